@@ -1,0 +1,175 @@
+package raftlock
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"slices"
+	"strings"
+	"time"
+)
+
+const (
+	waitMax      = 10 * time.Minute // the most that one request may ask for
+	waitPart     = 3 * time.Second  // a server answers a wait so often; it keeps the place for 10 s
+	noPartsPause = time.Minute      // then a server that refused parts may have been upgraded
+)
+
+// errAgain says that a request came to nothing, and that a new one may succeed.
+var errAgain = errors.New("ask again under a new request id")
+
+// acquisition is one call's way to its leases.
+type acquisition struct {
+	*Client
+	terms
+	deadline time.Duration
+}
+
+// acquire returns a fresh lease for each name, or leaves nothing behind.
+func (c *Client) acquire(ctx context.Context, t terms) ([]*lease, error) {
+	q := acquisition{c, t, now() + t.wait}
+	ctx, cancel := withPatience(ctx, max(t.wait+attemptLimit, patience))
+	defer cancel()
+	first := slices.Min(t.names) // callers with the same names meet in one queue
+	for round := time.Duration(1); ; round++ {
+		leases, err := q.takeAll(ctx, first)
+		if err == nil {
+			return leases, nil
+		}
+		if len(leases) > 0 {
+			select {
+			case <-c.cleanUp(func(ctx context.Context) { c.unlockAll(ctx, leases, 0) }):
+			case <-ctx.Done():
+			}
+		}
+		var busy *BusyError
+		if errors.As(err, &busy) && busy.kind == ErrNotAcquired && now() < q.deadline {
+			first = busy.Name
+		} else if err != errAgain {
+			return nil, err
+		}
+		sleep(ctx, jitter(min(pauseMin*round, pauseMax)))
+	}
+}
+
+// takeAll waits for the first name, and only tries the others: who waits while he holds can deadlock.
+// With an error, it returns the leases that must be given back.
+func (q acquisition) takeAll(ctx context.Context, first string) ([]*lease, error) {
+	one, err := q.take(ctx, first, q.wait > 0)
+	if err != nil {
+		return nil, err
+	}
+	if len(q.names) == 1 && now() <= one.due() {
+		return []*lease{one}, nil
+	}
+	leases := make([]*lease, len(q.names))
+	errs := together(len(leases), func(i int) (err error) {
+		if leases[i] = one; q.names[i] != first {
+			leases[i], err = q.take(ctx, q.names[i], false)
+		}
+		return err
+	})
+	leases = slices.DeleteFunc(leases, func(l *lease) bool { return l == nil })
+	for _, failure := range errs {
+		if failure != nil && failure != errAgain && !errors.Is(failure, ErrNotAcquired) {
+			return leases, failure // no wait for another name would help
+		}
+	}
+	if err := cmp.Or(errs...); err != nil {
+		return leases, err
+	}
+	return leases, q.confirm(ctx, leases)
+}
+
+// confirm renews new leases. After a late answer, nobody knows when a lease began. And of several names, all must
+// have been held when the highest token was granted.
+func (q acquisition) confirm(ctx context.Context, leases []*lease) error {
+	ctx, cancel := withPatience(ctx, q.ttl)
+	defer cancel()
+	errs := together(len(leases), func(i int) error {
+		a, answered := q.renew(ctx, leases[i])
+		if !answered || !a.Success {
+			return errAgain
+		}
+		leases[i].countFrom(a.sent)
+		return nil
+	})
+	if now() >= firstEnd(leases) {
+		return errAgain
+	}
+	return cmp.Or(errs...)
+}
+
+// take asks for one name, under one request id.
+func (q acquisition) take(ctx context.Context, name string, waits bool) (*lease, error) {
+	l := &lease{name: name, id: rand.Text(), ttl: q.ttl.Truncate(time.Millisecond)}
+	var a answer
+	var mayBeKnown bool    // the cluster may have a place or a grant for this id
+	var strayedFrom string // the client's cluster when a foreign server got this id
+	attempt := func(s *server) (err error) {
+		home := q.cluster.identity()
+		a, err = q.askForLock(ctx, s, l, waits)
+		mayBeKnown = mayBeKnown || a.Queued || a.Success || mayHaveRun(err)
+		if errors.Is(err, errForeign) {
+			strayedFrom = cmp.Or(strayedFrom, home, q.cluster.identity())
+			giveUp := request{Name: name, Owner: q.owner, ID: l.id}
+			q.cleanUp(func(ctx context.Context) { q.cluster.ask(ctx, s, attemptLimit, "Unlock", giveUp) })
+		}
+		return err
+	}
+	err := q.cluster.retry(ctx, pauseMax, attempt)
+	for err == nil && a.Queued && now() < q.deadline {
+		err = q.cluster.retry(ctx, pauseMax, attempt)
+	}
+	switch {
+	case strayedFrom != "" && strayedFrom != q.cluster.identity():
+		err = errAgain // that cluster is ours now, and the Unlock that is on its way there would end this grant
+	case refusal(err).Reason == "REQUEST_ID_FINISHED":
+		err = errAgain
+	case err != nil:
+	case a.Success:
+		l.token = a.Token
+		l.countFrom(a.sent)
+		return l, nil
+	case a.Done:
+		err = &BusyError{name, a.Holder, ErrDone}
+	default:
+		mayBeKnown = mayBeKnown || waits // it may have been granted and revoked
+		err = &BusyError{name, a.Holder, ErrNotAcquired}
+	}
+	if mayBeKnown {
+		q.cleanUp(func(ctx context.Context) { q.unlock(ctx, l, 0) })
+	}
+	return nil, err
+}
+
+// askForLock makes one attempt, which is a part of the wait if s can do that. Otherwise only pings show that s lives.
+func (q acquisition) askForLock(ctx context.Context, s *server, l *lease, waits bool) (answer, error) {
+	r := request{
+		Name: l.name, Owner: q.owner, ID: l.id, TTLMs: l.ttl.Milliseconds(),
+		Mode: q.mode(), Permits: q.permits, Capacity: q.capacity, Metadata: q.metadata,
+	}
+	if !waits {
+		return q.cluster.ask(ctx, s, attemptLimit, "Lock", r)
+	}
+	// Rounded up, and never 0: that would leave an earlier part in the queue.
+	rest := min(max(q.deadline-now(), 0)+time.Millisecond, waitMax)
+	r.WaitMs = rest.Milliseconds()
+	if int64(now()) >= s.noPartsUntil.Load() {
+		part := r
+		part.AnswerMs = waitPart.Milliseconds()
+		a, err := q.cluster.ask(ctx, s, min(rest, waitPart)+attemptLimit, "Lock", part)
+		if !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "answerMs") {
+			return a, err
+		}
+		s.noPartsUntil.Store(int64(now() + noPartsPause))
+	}
+	return q.cluster.ask(ctx, s, rest+attemptLimit, "Lock", r)
+}
+
+// mayHaveRun reports whether an attempt failed so that its outcome is unknown.
+func mayHaveRun(err error) bool {
+	refused := refusal(err)
+	return err != nil && !errors.As(err, new(unsentError)) && refused.Unwrap() == nil
+}

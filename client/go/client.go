@@ -1,0 +1,118 @@
+// Package raftlock holds distributed locks of a RaftLock cluster. They renew themselves, fail over between servers,
+// and end a context when they are lost. The package needs only the standard library.
+//
+//	client, err := raftlock.New(raftlock.Config{Endpoints: "n1:50051,n2:50051,n3:50051"})
+//	if err != nil {
+//		return err
+//	}
+//	defer client.Close()
+//	return client.Do(ctx, "payment:42", func(ctx context.Context, lock *raftlock.Lock) error {
+//		return charge(ctx, 42, lock.Token())
+//	}, raftlock.Wait(5*time.Second))
+//
+// A frozen process does not notice a loss. So give [Lock.Token] to what the lock protects.
+package raftlock
+
+import (
+	"context"
+	"sync"
+	"time"
+)
+
+// Version is the version of this package.
+const Version = "0.1.1"
+
+// Client talks to one cluster. All goroutines may share it. Make it with [New].
+type Client struct {
+	owner   string
+	cluster *cluster
+
+	mu    sync.Mutex      // orders enter and Close
+	open  context.Context // ends when Close is called
+	close context.CancelFunc
+	users sync.WaitGroup // calls, locks and clean-ups: all that needs the connections
+}
+
+// New checks the settings and makes a client, which connects when it is first used. It fails with [ErrInvalid].
+func New(config Config) (*Client, error) {
+	config = config.withDefaults()
+	if err := checkText("the owner", config.Owner, ownerBytesMax); err != nil {
+		return nil, err
+	}
+	endpoints, err := config.endpoints()
+	if err != nil {
+		return nil, err
+	}
+	credentials, err := loadCredentials(config)
+	if err != nil {
+		return nil, err
+	}
+	c := &Client{owner: config.Owner, cluster: newCluster(endpoints, credentials)}
+	c.open, c.close = context.WithCancel(context.Background())
+	context.AfterFunc(c.open, func() {
+		c.users.Wait()
+		c.cluster.disconnect()
+	})
+	return c, nil
+}
+
+// Close ends all waits and watches, and the contexts of all locks, with [ErrClosed]. It releases the locks of
+// [Client.Lock] at once. Those of [Client.Do], [Client.Once] and [Client.Lead] are renewed until their work returns.
+//
+// Close waits for all this for 5 seconds at most. It may be called twice. The error is always nil.
+func (c *Client) Close() error {
+	c.mu.Lock()
+	c.close()
+	c.mu.Unlock()
+	sleep(c.cluster.connected, patience)
+	return nil
+}
+
+// enter begins a call. Its context also ends at Close. The connections stay until leave is called.
+func (c *Client) enter(ctx context.Context) (_ context.Context, leave func(), _ error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.open.Err() != nil {
+		return nil, nil, ErrClosed
+	}
+	c.users.Add(1)
+	ctx, cancel := context.WithCancelCause(ctx)
+	stop := context.AfterFunc(c.open, func() { cancel(ErrClosed) })
+	return ctx, func() { stop(); cancel(nil); c.users.Done() }, nil
+}
+
+// cleanUp runs task in the background, for a limited time. The caller must have entered.
+func (c *Client) cleanUp(task func(context.Context)) (done <-chan struct{}) {
+	ctx, cancel := withPatience(context.Background(), patience)
+	c.users.Add(1)
+	go func() {
+		defer c.users.Done()
+		defer cancel()
+		task(ctx)
+	}()
+	return ctx.Done()
+}
+
+// sleep reports whether ctx still lives after the pause.
+func sleep(ctx context.Context, pause time.Duration) bool {
+	select {
+	case <-ctx.Done():
+	case <-time.After(pause):
+	}
+	return ctx.Err() == nil
+}
+
+// together runs task for 0 to count-1 at the same time, and waits for all.
+func together(count int, task func(int) error) []error {
+	errs := make([]error, count)
+	var tasks sync.WaitGroup
+	tasks.Add(count)
+	for i := range count {
+		go func() {
+			defer tasks.Done()
+			errs[i] = task(i)
+		}()
+	}
+	tasks.Wait()
+	return errs
+}

@@ -1,0 +1,17 @@
+package raftlock
+
+import (
+	"syscall"
+	"time"
+	"unsafe"
+)
+
+// now reads the clock of leases. Unlike Go's own, CLOCK_BOOTTIME goes on while the machine sleeps.
+func now() time.Duration {
+	const clockBoottime = 7
+	var t syscall.Timespec
+	if _, _, errno := syscall.RawSyscall(syscall.SYS_CLOCK_GETTIME, clockBoottime, uintptr(unsafe.Pointer(&t)), 0); errno != 0 {
+		panic("raftlock: no lease can be counted without CLOCK_BOOTTIME: " + errno.Error())
+	}
+	return time.Duration(t.Nano())
+}

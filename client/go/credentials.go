@@ -1,0 +1,177 @@
+package raftlock
+
+import (
+	"bytes"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"time"
+)
+
+const (
+	readInterval = time.Second            // files are not read for each call
+	readLimit    = 100 * time.Millisecond // a file system that hangs must not stop renewals
+)
+
+// credentials give the newest token and TLS settings. Each is nil if the client has none.
+type credentials struct {
+	token func() string
+	tls   func() *tls.Config
+}
+
+func loadCredentials(config Config) (c credentials, err error) {
+	if config.hasToken() {
+		if c.token, err = reloading(config.readToken); err != nil {
+			return c, invalid("%w", err)
+		}
+	}
+	if config.TLS != "" {
+		folder := tlsFolder{path: config.TLS}
+		if c.tls, err = reloading(folder.read); err != nil {
+			return c, invalid("TLS folder %s: %w", config.TLS, err)
+		}
+	}
+	return c, nil
+}
+
+// reloading reads a value now, and again when it is needed and old. A failure then changes nothing: the files may be
+// half written. One read runs at a time.
+func reloading[T any](read func() (T, error)) (func() T, error) {
+	var mu sync.Mutex
+	var reading context.Context
+	value, err := read()
+	readAt := now()
+	return func() T {
+		mu.Lock()
+		defer mu.Unlock()
+		if reading == nil && now()-readAt >= readInterval {
+			ctx, done := context.WithTimeout(context.Background(), readLimit)
+			reading = ctx
+			go func() {
+				defer done()
+				fresh, err := read()
+				mu.Lock()
+				defer mu.Unlock()
+				if reading, readAt = nil, now(); err == nil {
+					value = fresh
+				}
+			}()
+		}
+		if ctx := reading; ctx != nil {
+			mu.Unlock()
+			<-ctx.Done()
+			mu.Lock()
+		}
+		return value
+	}, err
+}
+
+func (c Config) readToken() (string, error) {
+	token, what := c.AuthToken, "the token"
+	if c.AuthTokenFile != "" {
+		content, err := os.ReadFile(c.AuthTokenFile)
+		if err != nil {
+			return "", fmt.Errorf("the token file: %w", err)
+		}
+		token, what = string(content), "the token file "+c.AuthTokenFile
+	}
+	token = trim(token)
+	if token == "" || strings.ContainsFunc(token, func(r rune) bool { return r < ' ' || r > '~' }) {
+		return "", fmt.Errorf("%s must be one line of ASCII", what)
+	}
+	return token, nil
+}
+
+type tlsFolder struct {
+	path  string
+	inUse map[string][]byte
+}
+
+func (f *tlsFolder) read() (*tls.Config, error) {
+	files := map[string][]byte{}
+	for _, name := range []string{"ca.crt", "tls.crt", "tls.key", "crl.pem"} {
+		content, err := os.ReadFile(filepath.Join(f.path, name))
+		// A file that was there must stay: somebody may be copying the folder just now.
+		if errors.Is(err, os.ErrNotExist) && name != "ca.crt" && f.inUse[name] == nil {
+			continue
+		} else if err != nil {
+			return nil, err
+		}
+		files[name] = bytes.TrimPrefix(content, []byte(byteOrderMark))
+	}
+	config := &tls.Config{RootCAs: x509.NewCertPool(), MinVersion: tls.VersionTLS13, NextProtos: []string{"h2"}}
+	if !config.RootCAs.AppendCertsFromPEM(files["ca.crt"]) {
+		return nil, errors.New("ca.crt contains no certificate in the PEM format")
+	}
+	switch chain, key := files["tls.crt"], files["tls.key"]; {
+	case (chain == nil) != (key == nil):
+		return nil, errors.New("one of tls.crt and tls.key is missing")
+	case bytes.Contains(key, []byte("ENCRYPTED")):
+		return nil, errors.New("tls.key has a password; `openssl pkey -in tls.key` prints it without one")
+	case chain != nil:
+		pair, err := tls.X509KeyPair(chain, key)
+		if err != nil {
+			return nil, fmt.Errorf("tls.crt and tls.key: %w", err)
+		}
+		config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &pair, nil }
+	}
+	if content, found := files["crl.pem"]; found {
+		lists, err := parseRevocationLists(content)
+		if err != nil {
+			return nil, fmt.Errorf("crl.pem: %w", err)
+		}
+		config.VerifyConnection = lists.check
+	}
+	f.inUse = files
+	return config, nil
+}
+
+type revocationLists []*x509.RevocationList
+
+func parseRevocationLists(content []byte) (lists revocationLists, _ error) {
+	for block, rest := pem.Decode(content); block != nil; block, rest = pem.Decode(rest) {
+		if block.Type != "X509 CRL" {
+			continue
+		}
+		list, err := x509.ParseRevocationList(block.Bytes)
+		if err != nil {
+			return nil, err
+		}
+		lists = append(lists, list)
+	}
+	// pem.Decode skips what is damaged, which would silently revoke nothing.
+	if len(lists) == 0 || len(lists) != bytes.Count(content, []byte("-----BEGIN X509 CRL")) {
+		return nil, errors.New("it must contain whole revocation lists in the PEM format")
+	}
+	return lists, nil
+}
+
+// check refuses a revoked server. The lists are trusted like ca.crt beside them, whatever their date and signature.
+func (lists revocationLists) check(state tls.ConnectionState) error {
+	for _, chain := range state.VerifiedChains {
+		for _, certificate := range chain {
+			if lists.revoke(certificate) {
+				return errors.New("its certificate is revoked by crl.pem")
+			}
+		}
+	}
+	return nil
+}
+
+func (lists revocationLists) revoke(certificate *x509.Certificate) bool {
+	for _, list := range lists {
+		for _, entry := range list.RevokedCertificateEntries {
+			if entry.SerialNumber.Cmp(certificate.SerialNumber) == 0 && bytes.Equal(list.RawIssuer, certificate.RawIssuer) {
+				return true
+			}
+		}
+	}
+	return false
+}

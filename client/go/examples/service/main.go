@@ -1,0 +1,46 @@
+// A small service: a payment, a cron job and a leader. RAFTLOCK_ENDPOINTS names the servers.
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log"
+	"time"
+
+	"raftlock"
+)
+
+func main() {
+	if err := serve(context.Background()); err != nil {
+		log.Fatal(err)
+	}
+}
+
+func serve(ctx context.Context) error {
+	client, err := raftlock.New(raftlock.Config{})
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+
+	paymentErr := client.Do(ctx, "payment:42", func(ctx context.Context, lock *raftlock.Lock) error {
+		fmt.Println("payment: charged with token", lock.Token())
+		return nil
+	}, raftlock.Wait(5*time.Second))
+
+	today := time.Now().UTC().Format(time.DateOnly)
+	ran, reportErr := client.Once(ctx, "report:"+today, 48*time.Hour, func(context.Context, *raftlock.Lock) error {
+		fmt.Println("report: sent")
+		return nil
+	})
+	if !ran && reportErr == nil {
+		fmt.Println("report: sent before")
+	}
+
+	leaderErr := client.Lead(ctx, "scheduler", func(ctx context.Context, lock *raftlock.Lock) error {
+		fmt.Println("leader: leading with token", lock.Token()) // a real one works until ctx ends
+		return nil
+	}, raftlock.TTL(10*time.Second))
+	return errors.Join(paymentErr, reportErr, leaderErr)
+}

@@ -1,0 +1,272 @@
+// The driver lets the common suite of all languages (tests/tests/languages) use this client.
+// It reads commands from stdin, runs each concurrently, and prints lines that begin with the command's ID.
+package main
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"raftlock"
+)
+
+var errFailed = errors.New("the work was told to fail")
+
+// endOfInput ends work that ignores its context, as that of once does.
+var endOfInput = make(chan struct{})
+
+// task is a command that later lines can refer to.
+type task struct {
+	id      string
+	client  *raftlock.Client
+	ctx     context.Context
+	cancel  context.CancelFunc
+	working context.Context // ends at finish and fail
+	finish  context.CancelCauseFunc
+	held    atomic.Pointer[raftlock.Lock]
+
+	name, file string
+	options    []raftlock.Option
+	keep       time.Duration
+}
+
+func main() {
+	client, err := raftlock.New(raftlock.Config{})
+	if err != nil {
+		(&task{id: "-"}).report(err)
+		os.Exit(1)
+	}
+	fmt.Println("- ready")
+	tasks := map[string]*task{}
+	var running sync.WaitGroup
+	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
+		words := strings.Split(lines.Text(), " ")
+		if len(words) < 2 {
+			continue
+		}
+		t := tasks[words[0]]
+		if t == nil || len(words) > 2 {
+			t = &task{id: words[0], client: client, keep: time.Minute}
+			t.ctx, t.cancel = context.WithCancel(context.Background())
+			t.working, t.finish = context.WithCancelCause(t.ctx)
+			tasks[t.id] = t
+			if err := t.parse(words[1], words[2:]); err != nil {
+				t.report(err)
+				continue
+			}
+		}
+		running.Add(1)
+		go func() {
+			defer running.Done()
+			t.report(t.run(words[1]))
+		}()
+	}
+	close(endOfInput)
+	client.Close()
+	running.Wait()
+}
+
+func (t *task) parse(verb string, words []string) error {
+	if len(words) == 0 {
+		return errors.New("unknown ID")
+	}
+	names := strings.Split(words[0], ",")
+	t.name, t.options, words = names[0], []raftlock.Option{raftlock.Also(names[1:]...)}, words[1:]
+	if verb == "work" && len(words) > 0 {
+		t.file, words = words[0], words[1:]
+	}
+	for _, word := range words {
+		key, value, _ := strings.Cut(word, "=")
+		var number, capacity int
+		fmt.Sscanf(value, "%d/%d", &number, &capacity)
+		switch span := time.Duration(number) * time.Millisecond; key {
+		case "":
+		case "ttl":
+			t.options = append(t.options, raftlock.TTL(span))
+		case "wait":
+			t.options = append(t.options, raftlock.Wait(span))
+		case "shared":
+			t.options = append(t.options, raftlock.Shared())
+		case "permits":
+			t.options = append(t.options, raftlock.Permits(number, capacity))
+		case "meta":
+			key, value, _ := strings.Cut(value, ":")
+			t.options = append(t.options, raftlock.Metadata(key, value))
+		case "keep":
+			t.keep = span
+		default:
+			return fmt.Errorf("unknown option %q", word)
+		}
+	}
+	return nil
+}
+
+func (t *task) run(verb string) error {
+	switch lock := t.held.Load(); verb {
+	case "lock":
+		return t.lock()
+	case "once":
+		return t.once()
+	case "lead":
+		return t.lead()
+	case "work":
+		return t.work()
+	case "get":
+		return t.state(t.client.Get(t.ctx, t.name))
+	case "watch":
+		for info, err := range t.client.Watch(t.ctx, t.name) {
+			t.report(t.state(info, err))
+		}
+	case "cancel":
+		t.cancel()
+	case "finish":
+		t.finish(nil)
+	case "fail":
+		t.finish(errFailed)
+	case "check":
+		if lock != nil && lock.Check() == nil {
+			t.say("valid")
+		} else {
+			t.say("invalid")
+		}
+	case "release":
+		if lock != nil {
+			lock.Release()
+		}
+		t.say("released")
+	default:
+		return fmt.Errorf("unknown command %q", verb)
+	}
+	return nil
+}
+
+func (t *task) lock() error {
+	lock, err := t.client.Lock(t.ctx, t.name, t.options...)
+	if err != nil {
+		return err
+	}
+	t.held.Store(lock)
+	t.say("held", lock.Token())
+	select {
+	case <-lock.Revoked():
+	case <-lock.Context().Done():
+	}
+	if revocation := lock.Revocation(); revocation.By != "" {
+		t.say("revoked", revocation.By, revocation.Reason)
+	}
+	<-lock.Context().Done()
+	if errors.Is(context.Cause(lock.Context()), raftlock.ErrLost) {
+		t.say("lost")
+	}
+	return nil
+}
+
+func (t *task) once() error {
+	ran, err := t.client.Once(t.ctx, t.name, t.keep, func(ctx context.Context, lock *raftlock.Lock) error {
+		t.say("working", lock.Token())
+		select {
+		case <-t.working.Done():
+		case <-endOfInput:
+			return raftlock.ErrClosed
+		}
+		if context.Cause(t.working) == errFailed {
+			return errFailed
+		}
+		return nil
+	}, t.options...)
+	if err == nil && ran {
+		t.say("ran")
+	} else if err == nil {
+		t.say("done")
+	}
+	return err
+}
+
+func (t *task) lead() error {
+	err := t.client.Lead(t.ctx, t.name, func(ctx context.Context, lock *raftlock.Lock) error {
+		t.say("working", lock.Token())
+		select {
+		case <-t.working.Done():
+		case <-ctx.Done():
+		}
+		if errors.Is(context.Cause(ctx), raftlock.ErrLost) {
+			t.say("lost")
+		}
+		return context.Cause(ctx)
+	}, t.options...)
+	if err == nil {
+		t.say("ran")
+	}
+	return err
+}
+
+func (t *task) work() error {
+	file, err := os.OpenFile(t.file, os.O_WRONLY|os.O_APPEND|os.O_CREATE, 0o644)
+	if err != nil {
+		return err
+	}
+	defer file.Close()
+	for t.working.Err() == nil {
+		err := t.client.Do(t.working, t.name, func(_ context.Context, lock *raftlock.Lock) error {
+			_, in := fmt.Fprintln(file, "in", lock.Token())
+			time.Sleep(2 * time.Millisecond)
+			_, out := fmt.Fprintln(file, "out", lock.Token())
+			return errors.Join(in, out)
+		}, t.options...)
+		passes := errors.Is(err, raftlock.ErrLost) || errors.Is(err, raftlock.ErrUnavailable) || errors.Is(err, raftlock.ErrNotAcquired)
+		if err != nil && !passes && t.working.Err() == nil {
+			return err
+		}
+	}
+	t.say("ran")
+	return nil
+}
+
+func (t *task) state(info raftlock.Info, err error) error {
+	if err != nil {
+		return err
+	}
+	var tokens []string
+	for _, holder := range info.Holders {
+		tokens = append(tokens, fmt.Sprint(holder.Token))
+	}
+	t.say("state", info.Waiters, cmp.Or(strings.Join(tokens, ","), "-"))
+	return nil
+}
+
+func (t *task) report(err error) {
+	is := func(kind error) bool { return errors.Is(err, kind) }
+	switch text := strings.ReplaceAll(fmt.Sprint(err), "\n", "; "); {
+	case err == nil, is(raftlock.ErrClosed):
+	case is(raftlock.ErrLost), is(raftlock.ErrMayRunAgain):
+		t.say("unsure")
+	case is(errFailed):
+		t.say("failed")
+	case is(raftlock.ErrNotAcquired):
+		t.say("busy")
+	case is(raftlock.ErrDone):
+		t.say("done")
+	case is(context.Canceled):
+		t.say("cancelled")
+	case is(raftlock.ErrInvalid):
+		t.say("error invalid", text)
+	case is(raftlock.ErrDenied):
+		t.say("error denied", text)
+	case is(raftlock.ErrUnavailable):
+		t.say("error unavailable", text)
+	case is(raftlock.ErrLimit):
+		t.say("error limit", text)
+	default:
+		t.say("error other", text)
+	}
+}
+
+// say prints a line with one write.
+func (t *task) say(words ...any) { fmt.Println(append([]any{t.id}, words...)...) }

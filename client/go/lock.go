@@ -1,0 +1,246 @@
+package raftlock
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+	"sync"
+	"time"
+)
+
+// Lock is a held lock. It is renewed until it is released or lost. All goroutines may share it.
+type Lock struct {
+	client       *Client
+	ctx          context.Context // the holder's
+	tell         context.CancelCauseFunc
+	stopRenewals context.CancelFunc
+	revoked      chan struct{}
+	release      sync.Once
+	released     error // the outcome of that
+
+	mu          sync.Mutex // never held during a call, so that the loss is never late
+	leases      []*lease
+	timer       *time.Timer
+	ignoreClose func() bool
+	ended       bool
+	loss        error
+	revocation  Revocation
+}
+
+// Revocation says who has revoked a lock, and why.
+type Revocation struct{ By, Reason string }
+
+// Lock waits for a lock, first come, first served. The caller must call [Lock.Release]. A lock is not re-entrant.
+//
+// ctx limits only the wait: when it ends, the place in the queue is given back, and the error is its cause.
+// The held lock has a context of its own, [Lock.Context].
+func (c *Client) Lock(ctx context.Context, name string, options ...Option) (*Lock, error) {
+	return c.hold(ctx, context.WithoutCancel(ctx), newTerms(name, options), func(l *Lock) {
+		l.tell(ErrClosed)
+		l.Release()
+	})
+}
+
+// TryLock is [Client.Lock] with Wait(0): it fails with [ErrNotAcquired] if another has the lock.
+func (c *Client) TryLock(ctx context.Context, name string, options ...Option) (*Lock, error) {
+	return c.Lock(ctx, name, append(options[:len(options):len(options)], Wait(0))...)
+}
+
+// hold acquires a lock within ctx. The lock's context is a child of parent.
+func (c *Client) hold(ctx, parent context.Context, t terms, atClose func(*Lock)) (*Lock, error) {
+	if err := t.check(); err != nil {
+		return nil, err
+	}
+	ctx, leave, err := c.enter(ctx)
+	if err != nil {
+		return nil, err
+	}
+	defer leave()
+	leases, err := c.acquire(ctx, t)
+	if err != nil {
+		return nil, err
+	}
+	if c.open.Err() != nil || ctx.Err() != nil {
+		c.cleanUp(func(ctx context.Context) { c.unlockAll(ctx, leases, 0) })
+		return nil, cmp.Or(context.Cause(ctx), ErrClosed)
+	}
+	c.users.Add(1) // until the loss, or the end of the release
+	c.cluster.held.Add(1)
+	renewing, stop := context.WithCancel(context.Background())
+	l := &Lock{client: c, leases: leases, stopRenewals: stop, revoked: make(chan struct{})}
+	l.ctx, l.tell = context.WithCancelCause(parent)
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.timer = time.AfterFunc(firstEnd(leases)-now(), l.onTimer)
+	l.ignoreClose = context.AfterFunc(c.open, func() { atClose(l) })
+	for _, one := range leases {
+		go l.keep(renewing, one)
+	}
+	return l, nil
+}
+
+// Token is higher than that of every earlier holder. Give it to what the lock protects.
+func (l *Lock) Token() (token uint64) {
+	for _, one := range l.leases {
+		token = max(token, one.token)
+	}
+	return token
+}
+
+// Context ends when the lock is lost or released, or the client is closed. [context.Cause] says why.
+// If renewals fail, it ends before another can have the lock.
+func (l *Lock) Context() context.Context { return l.ctx }
+
+// Check returns nil while the work may go on, and otherwise why [Lock.Context] has ended. It asks no server.
+// It reads the clock, so it is right at once after a pause of the process.
+func (l *Lock) Check() error { return cmp.Or(l.lost(), context.Cause(l.ctx)) }
+
+// Revoked is closed when a renewal finds that somebody has revoked the lock. Finish the work and release the lock
+// then: it is lost at the end of its lease.
+func (l *Lock) Revoked() <-chan struct{} { return l.revoked }
+
+// Revocation is empty until [Lock.Revoked] is closed.
+func (l *Lock) Revocation() Revocation {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.revocation
+}
+
+// Release ends the lock's context, and then frees the lock. Later calls return what the first one did.
+//
+// After a loss, it returns [ErrLost] at once. Otherwise it takes 5 seconds at most. If it fails with
+// [ErrUnavailable], the lock is free after its TTL.
+func (l *Lock) Release() error {
+	l.release.Do(func() { l.released = l.unlock(0, patience) })
+	return l.released
+}
+
+// finish releases the lock, and keeps it closed. It tries until the lease ends.
+func (l *Lock) finish(keep time.Duration) error {
+	err := ErrReleased
+	l.release.Do(func() {
+		err = l.unlock(keep, endless)
+		l.released = err
+	})
+	return err
+}
+
+func (l *Lock) unlock(keep, limit time.Duration) error {
+	l.mu.Lock()
+	if l.isHeld() {
+		l.end(ErrReleased)
+	}
+	loss, end := l.loss, firstEnd(l.leases)
+	l.mu.Unlock()
+	if loss != nil {
+		return loss
+	}
+	defer l.client.users.Done()
+	ctx, cancel := withPatience(context.Background(), min(limit, end-now()))
+	defer cancel()
+	err := l.client.unlockAll(ctx, l.leases, keep)
+	if keep > 0 && isFinal(err) { // a refused finish leaves the lock held
+		<-l.client.cleanUp(func(ctx context.Context) { l.client.unlockAll(ctx, l.leases, 0) })
+	}
+	return err
+}
+
+// keep renews one lease. Nobody else changes its times.
+func (l *Lock) keep(ctx context.Context, one *lease) {
+	for sleep(ctx, one.due()-now()) && l.lost() == nil {
+		a, answered := l.client.renew(ctx, one)
+		if !answered || !l.renewed(one, a) {
+			return
+		}
+	}
+}
+
+// renewed takes the answer to a renewal, and reports whether to go on.
+func (l *Lock) renewed(one *lease, a answer) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	switch {
+	case !l.isHeld(): // a late answer revives nothing
+		return false
+	case a.Success:
+		one.countFrom(a.sent)
+	case a.RemainingMs > 0:
+		one.end = min(one.end, a.sent+safe(time.Duration(a.RemainingMs)*time.Millisecond))
+		select {
+		case <-l.revoked: // by another name
+		default:
+			l.revocation = revocationOf(a)
+			close(l.revoked)
+		}
+	default:
+		l.lose(one, a.Message)
+	}
+	l.setTimer()
+	return a.Success
+}
+
+func (l *Lock) onTimer() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.setTimer()
+}
+
+// lost returns why the lock was lost, if it was.
+func (l *Lock) lost() error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.isHeld()
+	return l.loss
+}
+
+// The methods below need the mutex.
+
+func (l *Lock) setTimer() {
+	if l.isHeld() {
+		l.timer.Reset(firstEnd(l.leases) - now())
+	}
+}
+
+// isHeld ends the lock if a lease is over.
+func (l *Lock) isHeld() bool {
+	at := now()
+	for _, one := range l.leases {
+		switch {
+		case l.ended || at < one.end:
+		case l.revocation.By != "":
+			l.lose(one, "revoked by "+l.revocation.By)
+		default:
+			l.lose(one, "its lease was not renewed in time")
+		}
+	}
+	return !l.ended
+}
+
+func (l *Lock) lose(one *lease, why string) {
+	l.loss = fmt.Errorf("%w: %q: %s", ErrLost, one.name, why)
+	l.end(l.loss)
+	l.client.users.Done()
+}
+
+func (l *Lock) end(cause error) {
+	l.ended = true
+	l.tell(cause)
+	l.stopRenewals()
+	l.timer.Stop()
+	l.ignoreClose()
+	l.client.cluster.held.Add(-1)
+}
+
+func revocationOf(a answer) Revocation {
+	if a.RevokedBy != "" {
+		return Revocation{a.RevokedBy, a.RevokedReason}
+	}
+	// Older servers only say "Lock not renewed: revoked by ann: stuck; your hold ends in 900 ms".
+	_, text, _ := strings.Cut(a.Message, "revoked by ")
+	if end := strings.LastIndex(text, "; your hold ends"); end >= 0 {
+		text = text[:end]
+	}
+	by, reason, _ := strings.Cut(text, ": ")
+	return Revocation{by, reason}
+}

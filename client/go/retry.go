@@ -1,0 +1,88 @@
+package raftlock
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"math/rand/v2"
+	"time"
+)
+
+const (
+	attemptLimit  = 2 * time.Second        // for an answer that needs no wait; then another server is asked
+	patience      = 5 * time.Second        // for a call that needs no wait; longer than an election
+	pauseMin      = 25 * time.Millisecond  // after all servers have failed; it grows with each round
+	pauseMax      = 500 * time.Millisecond // so that the end of an outage is soon noticed
+	pauseLimited  = 200 * time.Millisecond // if a server says "too fast" and names no time
+	retryDelayMax = time.Minute            // a wrong time from a server must not stop a call for ever
+)
+
+var (
+	errSilent   = errors.New("no answer in time")
+	errPatience = errors.New("the time for this call is over")
+)
+
+// withPatience makes a context at whose end retry fails with ErrUnavailable.
+func withPatience(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
+	return context.WithTimeoutCause(ctx, limit, errPatience)
+}
+
+// retry asks one server after the other, until an attempt succeeds, is refused for good, or ctx ends.
+func (c *cluster) retry(ctx context.Context, longestPause time.Duration, attempt func(*server) error) error {
+	began := now()
+	var last error
+	for failures, skip := 1, 0; ctx.Err() == nil; failures++ {
+		s, count := c.pick(skip)
+		var pause time.Duration
+		if count == 0 || failures%count == 0 {
+			pause = min(pauseMin*time.Duration(failures), longestPause)
+		}
+		if s != nil {
+			err := attempt(s)
+			if err == nil || isFinal(err) {
+				return err
+			} else if ctx.Err() != nil {
+				break
+			}
+			last = err
+			refused := refusal(err)
+			pause = max(pause, refused.retryDelay)
+			switch refused.Reason {
+			case "RATE_LIMITED":
+				pause = cmp.Or(refused.retryDelay, pauseLimited)
+			case "QUEUE_BUSY", "TOO_MANY_WATCHES", "CHANGES_MISSED", "SLOW_CONSUMER": // other calls may stay there
+				skip++
+			default:
+				c.failed(s, err)
+				if skip > 0 {
+					skip = (skip + 1) % count
+				}
+			}
+		}
+		c.lookUp()
+		// Wrong endpoints or certificates must not look like a long wait.
+		if failures >= count && now()-began >= patience && c.identity() == "" {
+			return c.unavailable()
+		}
+		sleep(ctx, jitter(pause))
+	}
+	if cause := context.Cause(ctx); cause != errPatience {
+		return cause
+	} else if errors.Is(last, ErrLimit) {
+		return last
+	}
+	return c.unavailable()
+}
+
+// isFinal reports whether asking again would get the same refusal.
+func isFinal(err error) bool {
+	refused := refusal(err)
+	switch refused.Code {
+	case "", "unavailable", "deadline_exceeded", "aborted", "canceled":
+		return false
+	}
+	return refused.Reason != "RATE_LIMITED"
+}
+
+// jitter adds up to a half, so that clients do not all ask at once.
+func jitter(pause time.Duration) time.Duration { return pause + rand.N(pause/2+1) }

@@ -1,0 +1,137 @@
+package raftlock
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"encoding/json"
+	"io"
+	"iter"
+	"time"
+)
+
+const (
+	silenceLimit = 12 * time.Second // a server sends a line every 5 s
+	pollInterval = time.Second      // for servers that cannot watch
+)
+
+// Info is the state of a lock.
+type Info struct {
+	Holders     []Holder `json:"holders"`     // by token; at most 1,000, and in a watch the newest 16
+	HolderCount int      `json:"holderCount"` // all of them
+	Waiters     int      `json:"queueLength"`
+}
+
+// Holder is one who holds a lock, or who has done its work.
+type Holder struct {
+	Owner         string            `json:"owner"`
+	Token         uint64            `json:"fencingToken,string"`
+	Metadata      map[string]string `json:"metadata"`
+	Permits       int               `json:"permits"`   // 0 without the option Permits
+	Done          bool              `json:"done"`      // the work is finished, and the lock stays closed
+	RevokedBy     string            `json:"revokedBy"` // empty unless the hold is revoked
+	RevokedReason string            `json:"revokedReason"`
+}
+
+// Get asks who holds a lock. A free lock has no holders. After 5 seconds it fails with [ErrUnavailable].
+func (c *Client) Get(ctx context.Context, name string) (Info, error) {
+	ctx, cancel := withPatience(ctx, patience)
+	defer cancel()
+	var info Info
+	err := c.read(ctx, name, func(ctx context.Context, s *server) (err error) {
+		info, err = c.get(ctx, s, name)
+		return err
+	})
+	return info, err
+}
+
+// Watch yields the state of a lock, now and after each change. States that last only a moment may be left out.
+// It goes on through outages. An error is the last thing that it yields; when ctx ends, that is its cause.
+func (c *Client) Watch(ctx context.Context, name string) iter.Seq2[Info, error] {
+	return func(yield func(Info, error) bool) {
+		var told string // as text, because the caller may change what it gets
+		tell := func(info Info) bool {
+			state, _ := json.Marshal(info) // texts and numbers cannot fail
+			if string(state) == told {
+				return true
+			}
+			told = string(state)
+			return yield(info, nil)
+		}
+		err := c.read(ctx, name, func(ctx context.Context, s *server) error {
+			err := c.stream(ctx, s, name, tell)
+			if refusal(err).Code == "unimplemented" {
+				return c.poll(ctx, s, name, tell)
+			}
+			return err
+		})
+		if err != nil {
+			yield(Info{}, err)
+		}
+	}
+}
+
+func (c *Client) read(ctx context.Context, name string, attempt func(context.Context, *server) error) error {
+	if err := checkName(name); err != nil {
+		return err
+	}
+	ctx, leave, err := c.enter(ctx)
+	if err != nil {
+		return err
+	}
+	defer leave()
+	return c.cluster.retry(ctx, pauseMax, func(s *server) error { return attempt(ctx, s) })
+}
+
+func (c *Client) get(ctx context.Context, s *server, name string) (info Info, _ error) {
+	ctx, cancel := context.WithTimeout(ctx, attemptLimit)
+	defer cancel()
+	body, err := c.cluster.post(ctx, s, s.calls, "GetLock", request{Name: name})
+	if err == nil {
+		err = decode(body, &info)
+	}
+	return info, err
+}
+
+// stream returns nil only when tell wants no more. So does poll.
+func (c *Client) stream(ctx context.Context, s *server, name string, tell func(Info) bool) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	silence := time.AfterFunc(patience, cancel) // the first line needs no wait
+	defer silence.Stop()
+	body, err := c.cluster.post(ctx, s, s.calls, "Watch", request{Name: name})
+	if err != nil {
+		return err
+	}
+	defer body.Close()
+	lines := bufio.NewScanner(body)
+	lines.Buffer(nil, answerBytesMax)
+	for ctx.Err() == nil && lines.Scan() {
+		silence.Stop() // a slow caller is no silent server
+		var line struct {
+			Locks []Info
+			Error *wireError
+		}
+		if err := json.Unmarshal(lines.Bytes(), &line); err != nil {
+			return err
+		} else if line.Error != nil {
+			return line.Error.asError()
+		}
+		for _, info := range line.Locks {
+			if !tell(info) {
+				return nil
+			}
+		}
+		silence.Reset(silenceLimit)
+	}
+	return cmp.Or(lines.Err(), io.ErrUnexpectedEOF)
+}
+
+func (c *Client) poll(ctx context.Context, s *server, name string, tell func(Info) bool) error {
+	for {
+		if info, err := c.get(ctx, s, name); err != nil || !tell(info) {
+			return err
+		}
+		sleep(ctx, pollInterval)
+	}
+}

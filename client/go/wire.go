@@ -1,0 +1,129 @@
+package raftlock
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"time"
+)
+
+// answerBytesMax bounds an answer, and a line of a watch. Servers send 384 KiB at most, which JSON can make six times as long.
+const answerBytesMax = 4 << 20
+
+// request has the fields of all methods of raftlock.proto. Each method sets its own.
+type request struct {
+	Name     string            `json:"resourceId"`
+	Owner    string            `json:"clientId,omitempty"`
+	ID       string            `json:"requestId,omitempty"`
+	Token    uint64            `json:"fencingToken,omitempty,string"`
+	TTLMs    int64             `json:"ttlMs,omitempty"`
+	WaitMs   int64             `json:"waitMs,omitempty"`
+	AnswerMs int64             `json:"answerMs,omitempty"`
+	KeepMs   int64             `json:"keepMs,omitempty"`
+	Mode     string            `json:"mode,omitempty"`
+	Permits  int               `json:"permits,omitempty"`
+	Capacity int               `json:"capacity,omitempty"`
+	Metadata map[string]string `json:"metadata,omitempty"`
+}
+
+// answer has the fields of the answers to Lock, Renew and Unlock.
+type answer struct {
+	Success, Queued, Done    bool
+	Message, Holder          string
+	RevokedBy, RevokedReason string
+	Token                    uint64 `json:"fencingToken,string"`
+	RemainingMs              int64  `json:"remainingMs,string"`
+
+	sent time.Duration // before its request left
+}
+
+type wireError struct {
+	Code, Message string
+	Details       []struct {
+		Debug struct{ Reason, RetryDelay string }
+	}
+}
+
+func (w *wireError) asError() error {
+	refused := &ServerError{Code: w.Code, Message: w.Message}
+	for _, detail := range w.Details {
+		refused.Reason = cmp.Or(refused.Reason, detail.Debug.Reason)
+		if delay, _ := time.ParseDuration(detail.Debug.RetryDelay); delay > 0 {
+			refused.retryDelay = min(delay, retryDelayMax)
+		}
+	}
+	return refused
+}
+
+// ask makes one attempt of Lock, Renew or Unlock.
+func (c *cluster) ask(ctx context.Context, s *server, limit time.Duration, method string, r request) (answer, error) {
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	over := s.calls
+	if method != "Lock" {
+		over = s.upkeep
+		select {
+		case s.upkeepSlots <- struct{}{}:
+			defer func() { <-s.upkeepSlots }()
+		case <-ctx.Done():
+			return answer{}, unsentError{errSilent}
+		}
+	}
+	a := answer{sent: now()}
+	body, err := c.post(ctx, s, over, method, r)
+	if err == nil {
+		err = decode(body, &a)
+	}
+	return a, err
+}
+
+// post returns the body of a good answer from the client's own cluster.
+func (c *cluster) post(ctx context.Context, s *server, over *connection, method string, r request) (io.ReadCloser, error) {
+	// The address and not the name: servers refuse host names that they do not know.
+	link := url.URL{Scheme: "http", Host: s.address.String(), Path: "/raftlock.v1.RaftLock/" + method}
+	if c.tls != nil {
+		link.Scheme = "https"
+	}
+	content, _ := json.Marshal(r) // texts and numbers cannot fail
+	message, err := http.NewRequest(http.MethodPost, link.String(), bytes.NewReader(content))
+	if err != nil {
+		return nil, unsentError{err}
+	}
+	message.Header.Set("Content-Type", "application/json")
+	message.Header.Set("User-Agent", "raftlock-go/"+Version)
+	if c.token != nil {
+		message.Header.Set("Authorization", "Bearer "+c.token())
+	}
+	response, err := over.roundTrip(ctx, message)
+	if err != nil {
+		return nil, err
+	}
+	if id := response.Header.Get("Raftlock-Cluster-Id"); id != "" {
+		if !c.admit(s, id) {
+			response.Body.Close()
+			return nil, fmt.Errorf("%w, %s", errForeign, id)
+		} else if response.StatusCode == http.StatusOK {
+			return response.Body, nil
+		}
+	}
+	var refused wireError
+	if decode(response.Body, &refused) != nil || refused.Code == "" || response.StatusCode == http.StatusOK {
+		return nil, fmt.Errorf("its answer is not that of a RaftLock server (HTTP %d)", response.StatusCode)
+	}
+	return nil, refused.asError()
+}
+
+// decode reads a body to its end, and closes it.
+func decode(body io.ReadCloser, into any) error {
+	defer body.Close()
+	content, err := io.ReadAll(io.LimitReader(body, answerBytesMax))
+	if err != nil {
+		return err
+	}
+	return json.Unmarshal(content, into)
+}
