@@ -1,0 +1,120 @@
+package raftlock;
+
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Map;
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import raftlock.RaftLockException.Kind;
+
+/**
+ * Gets all names of a request, or none, on the caller's thread. It waits for one name and only tries the others:
+ * to hold one while it waits for another could deadlock.
+ */
+final class Acquisition {
+    /** Between two rounds, so that two clients who want the same names do not meet again. */
+    private static final long PAUSE = 30;
+
+    private final RaftLock client;
+    private final Map<String, Object> terms;
+    private final long ttl;
+    private final long waitEnd;
+    /** All that the servers may know of in this round. */
+    private final List<Lease> leases = new ArrayList<>();
+    private String obstacle;
+    /** Null if the round has failed because a grant was gone. */
+    private Json refusal;
+
+    Acquisition(RaftLock client, Map<String, Object> terms, long ttl, long wait) {
+        this.client = client;
+        this.terms = terms;
+        this.ttl = ttl;
+        waitEnd = wait == 0 ? 0 : Background.now() + wait;
+    }
+
+    Guard run(List<String> names, Interrupts interrupts) throws InterruptedException {
+        var ended = client.finishBeforeClose(new CompletableFuture<Void>());
+        try {
+            if (Thread.interrupted()) throw new InterruptedException();
+            client.checkOpen();
+            // The answer to the last part comes after the wait. A short wait still has time to find a server.
+            long deadline = Math.max(waitEnd + Call.ATTEMPT_LIMIT, Background.now() + Call.PATIENCE);
+            obstacle = names.get(0);
+            while (!round(names, deadline)) {
+                boolean hasGrants = leases.stream().anyMatch(lease -> lease.token != 0);
+                var returned = giveBack();
+                if (hasGrants) client.await(returned); // Or the next try would find them busy.
+                if (refusal != null && Background.now() >= waitEnd) {
+                    throw new NotAcquiredException(obstacle + ": " + refusal.text("message"), refusal.text("holder"));
+                }
+                if (Background.now() >= deadline) throw new RaftLockException(Kind.UNAVAILABLE, "no grant was confirmed in time", null);
+                Thread.sleep(Background.around(PAUSE));
+            }
+            var guard = Guard.open(client, List.copyOf(leases), interrupts);
+            leases.clear();
+            return guard;
+        } finally {
+            giveBack().thenRun(() -> ended.complete(null));
+        }
+    }
+
+    private boolean round(List<String> names, long deadline) throws InterruptedException {
+        refusal = null;
+        var first = obstacle;
+        if (!take(first, waitEnd, deadline)) return false;
+        for (var name : names) {
+            if (!name.equals(first) && !take(name, 0, deadline)) return false;
+        }
+        // The last token stands for all names. That is right only if the others were still held when it was granted.
+        for (var earlier : leases.subList(0, leases.size() - 1)) {
+            if (confirm(earlier, deadline).isEmpty()) return false;
+        }
+        return leases.stream().allMatch(lease -> lease.loss() == null);
+    }
+
+    private boolean take(String name, long until, long deadline) throws InterruptedException {
+        client.checkOpen();
+        var lease = new Lease(client, name, ttl);
+        leases.add(lease);
+        Call.Answer answer;
+        try {
+            do {
+                answer = client.await(new LockCall(client.cluster, lease, terms, until).start(deadline));
+            } while (answer.json().is("queued"));
+        } catch (RaftLockException error) {
+            // The client has changed to a cluster to which it had given this request back.
+            if (error.getCause() instanceof Failure failure && failure.reason.equals("REQUEST_ID_FINISHED")) return false;
+            throw error;
+        }
+        var json = answer.json();
+        if (!json.is("success")) {
+            if (until == 0 && !answer.isRepeat()) leases.remove(lease); // It has left nothing behind.
+            if (json.is("done")) throw new RaftLockException(Kind.DONE, name + ": " + json.text("message"), null);
+            obstacle = name;
+            refusal = json;
+            return false;
+        }
+        lease.token = json.number("fencingToken");
+        // Nobody knows at which moment of a long call the lease began.
+        var fresh = Background.now() - answer.sent() <= ttl / 3 ? Optional.of(answer) : confirm(lease, deadline);
+        fresh.ifPresent(proof -> lease.begin(proof.sent()));
+        return fresh.isPresent();
+    }
+
+    private Optional<Call.Answer> confirm(Lease lease, long deadline) throws InterruptedException {
+        try {
+            var answer = client.await(lease.renewCall().start(Math.min(deadline, Background.now() + ttl)));
+            return answer.json().is("success") ? Optional.of(answer) : Optional.empty();
+        } catch (RaftLockException error) {
+            if (error.kind() == Kind.UNAVAILABLE) return Optional.empty();
+            throw error;
+        }
+    }
+
+    private CompletableFuture<Void> giveBack() {
+        long deadline = Background.now() + (client.cluster.wasReached ? Call.PATIENCE : Call.ATTEMPT_LIMIT);
+        var calls = leases.stream().map(lease -> lease.unlock(0, deadline)).toArray(CompletableFuture<?>[]::new);
+        leases.clear();
+        return CompletableFuture.allOf(calls).exceptionally(endsWithItsLease -> null);
+    }
+}

@@ -1,0 +1,41 @@
+package raftlock;
+
+import java.util.LinkedHashSet;
+import java.util.List;
+import java.util.Locale;
+import java.util.regex.Pattern;
+
+/** A server as the user names it. An IPv6 address has its brackets. */
+record Endpoint(String host, int port) {
+    private static final Pattern FORM = Pattern.compile("(?:(https?)://)?([\\w.-]+|\\[[\\w:.%]+\\]):(\\d{1,5})/?");
+
+    static List<Endpoint> parse(String list, boolean hasTls) {
+        var endpoints = new LinkedHashSet<Endpoint>();
+        for (var text : list.split(",")) {
+            if (text.isBlank()) continue;
+            if (text.contains("@")) throw RaftLockException.invalid("an endpoint has no user and no password; write host:port");
+            var parts = FORM.matcher(text.strip().toLowerCase(Locale.ROOT));
+            var it = "endpoint \"" + text.strip() + "\" ";
+            int port = parts.matches() ? Integer.parseInt(parts.group(3)) : 0;
+            if (port < 1 || port > 65_535) throw RaftLockException.invalid(it + "is no address with a port; write host:port");
+            if (hasTls && "http".equals(parts.group(1))) throw RaftLockException.invalid(it + "is without TLS, but there is a TLS folder");
+            if (!hasTls && "https".equals(parts.group(1))) throw RaftLockException.invalid(it + "needs a TLS folder with the file ca.crt");
+            endpoints.add(new Endpoint(parts.group(2), port));
+        }
+        if (endpoints.isEmpty()) throw RaftLockException.invalid("no endpoint given; name one as host:port, or set RAFTLOCK_ENDPOINTS");
+        return List.copyOf(endpoints);
+    }
+
+    boolean isAddress() {
+        return host.startsWith("[") || host.matches("[\\d.]+");
+    }
+
+    boolean isThisMachine() {
+        return host.matches("localhost|127(\\.(25[0-5]|2[0-4]\\d|1?\\d?\\d)){3}|\\[[0:]+:0*1\\]");
+    }
+
+    @Override
+    public String toString() {
+        return host + ":" + port;
+    }
+}

@@ -1,0 +1,200 @@
+package raftlock;
+
+import java.util.List;
+import java.util.Objects;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionException;
+import java.util.function.Consumer;
+import raftlock.RaftLockException.Kind;
+
+/**
+ * A held lock. It is renewed until {@link #close()}. If it is lost, the thread that acquired it is interrupted, before another can have
+ * the lock. No interrupt comes once {@code close} has begun. All threads may call all methods.
+ */
+public final class Guard implements AutoCloseable {
+    /**
+     * Somebody has ended the renewals of a lock.
+     *
+     * @param by who
+     * @param reason why; may be empty
+     */
+    public record Revocation(String by, String reason) {}
+
+    private final RaftLock client;
+    private final List<Lease> leases;
+    /** Null if nobody is to be interrupted. */
+    private final Interrupts interrupts;
+    private final Thread holder = Thread.currentThread();
+    private final CompletableFuture<String> lost = new CompletableFuture<>();
+    private final CompletableFuture<Revocation> revoked = new CompletableFuture<>();
+    private final CompletableFuture<Void> released = new CompletableFuture<>();
+    private final Runnable atClientClose = this::clientCloses;
+    /** Not the guard itself, which the application can lock. */
+    private final Object mutex = new Object();
+    private boolean isEnded;
+    private boolean hasInterrupted;
+
+    private Guard(RaftLock client, List<Lease> leases, Interrupts interrupts) {
+        this.client = client;
+        this.leases = leases;
+        this.interrupts = interrupts;
+    }
+
+    static Guard open(RaftLock client, List<Lease> leases, Interrupts interrupts) {
+        var guard = new Guard(client, leases, interrupts);
+        client.tellAtClose(guard.atClientClose);
+        for (var lease : leases) {
+            lease.revoked.thenAccept(guard.revoked::complete);
+            lease.lost.thenAccept(guard::lose);
+        }
+        return guard;
+    }
+
+    /** {@return the fencing token, which is higher than that of each earlier grant} Give it to what the lock protects. */
+    public long token() {
+        return leases.get(leases.size() - 1).token;
+    }
+
+    /** {@return whether {@link #check()} would pass} */
+    public boolean isHeld() {
+        synchronized (mutex) {
+            return !isEnded && loss() == null && !client.isClosed();
+        }
+    }
+
+    /**
+     * Makes sure that the work may go on. Reads the clock, and asks no server.
+     *
+     * @throws LockLostException if the lock was lost or released
+     * @throws RaftLockException of the kind CLOSED if the client was closed
+     */
+    public void check() {
+        synchronized (mutex) {
+            var loss = isEnded ? lost.getNow("the lock was released") : loss();
+            if (loss != null) throw new LockLostException(loss, null);
+        }
+        client.checkOpen();
+    }
+
+    /**
+     * Tells of the loss, also if it has happened already. Use it to end what an interrupt does not end.
+     *
+     * @param listener runs at most once, on another thread; not for a release, nor for the close of the client
+     */
+    public void onLost(Consumer<LockLostException> listener) {
+        lost.thenAccept(why -> Background.THREADS.execute(() -> listener.accept(new LockLostException(why, null))));
+    }
+
+    /**
+     * Tells of a revocation, also if it has happened already. The lock is held for the rest of its lease, and is lost then.
+     *
+     * @param listener runs at most once, on another thread
+     */
+    public void onRevoked(Consumer<Revocation> listener) {
+        revoked.thenAccept(revocation -> Background.THREADS.execute(() -> listener.accept(revocation)));
+    }
+
+    /**
+     * Releases the lock, also on an interrupted thread, and clears the interrupt that this guard has sent. Takes at most 5 seconds:
+     * without an answer, the lock ends with its lease. After a loss it asks no server. A second call does nothing.
+     *
+     * @throws LockLostException if the lock was lost before
+     */
+    @Override
+    public void close() {
+        close(null);
+    }
+
+    /** `failure` is what the work has thrown, or null. */
+    void close(Throwable failure) {
+        if (end(failure) && !release()) throw new LockLostException("the lock was not held any more at its release", failure);
+    }
+
+    boolean wasLost() {
+        return lost.isDone();
+    }
+
+    /** As close, but what the servers say does not count. */
+    void resign() {
+        if (end(null)) release();
+    }
+
+    /** Keeps the lock closed, because its work is done. */
+    void finish(long keep) {
+        if (!end(null)) throw mayRunAgain("it has released its lock");
+        var lease = leases.get(0);
+        try {
+            var answer = lease.unlock(keep, lease.end()).join().json();
+            if (!answer.is("success")) throw mayRunAgain(answer.text("message"));
+        } catch (CompletionException failed) {
+            if (lease.loss() == null) release();
+            throw mayRunAgain(failed.getCause().getMessage());
+        } finally {
+            released.complete(null);
+        }
+    }
+
+    private static RaftLockException mayRunAgain(String why) {
+        return new RaftLockException(Kind.MAY_RUN_AGAIN, "the work has run, but may run again: " + why, null);
+    }
+
+    /** False if it had ended before. Throws if the lock was lost. */
+    private boolean end(Throwable failure) {
+        String loss;
+        synchronized (mutex) {
+            if (isEnded) return false;
+            isEnded = true;
+            loss = loss();
+            if (hasInterrupted) interrupts.withdraw();
+        }
+        client.forget(atClientClose);
+        if (loss == null) {
+            client.finishBeforeClose(released);
+            return true;
+        }
+        lose(loss);
+        throw new LockLostException(loss, failure);
+    }
+
+    /** False if the servers say that it was not held. Of a repeat they say so too. */
+    private boolean release() {
+        long deadline = Background.now() + Call.PATIENCE;
+        var calls = leases.stream().map(lease -> lease.unlock(0, Math.min(lease.end(), deadline))).toList();
+        boolean wasHeld = true;
+        for (var call : calls) {
+            wasHeld &= call.handle((answer, error) -> error != null || answer.isRepeat() || answer.json().is("success")).join();
+        }
+        released.complete(null);
+        return wasHeld;
+    }
+
+    private String loss() {
+        return leases.stream().map(Lease::loss).filter(Objects::nonNull).findFirst().orElse(null);
+    }
+
+    private void lose(String why) {
+        interrupt();
+        lost.complete(why);
+        leases.forEach(Lease::stop);
+        client.forget(atClientClose);
+        released.complete(null);
+    }
+
+    private void clientCloses() {
+        if (holder == Thread.currentThread()) return; // It knows, and would wait for itself.
+        client.finishBeforeClose(released);
+        interrupt();
+    }
+
+    /** Not on the timer's thread: an interrupt closes the channel that the holder uses, and waits for a slow disk then. */
+    private void interrupt() {
+        if (interrupts == null) return;
+        Background.THREADS.execute(() -> {
+            synchronized (mutex) {
+                if (isEnded || hasInterrupted) return;
+                hasInterrupted = true;
+                interrupts.raise();
+            }
+        });
+    }
+}

@@ -1,0 +1,169 @@
+package raftlock;
+
+import java.util.HashMap;
+import java.util.Map;
+import java.util.Objects;
+import java.util.UUID;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Future;
+import java.util.regex.Pattern;
+
+/**
+ * One request for one name, and the lease after its grant. A lease that has ended never lives again.
+ * Futures are completed and cancelled outside of the monitor, because they lead to other leases.
+ */
+final class Lease {
+    private static final Pattern REVOKED = Pattern.compile("revoked by (.*?)(?:: (.*))?; your hold ends");
+    /** Renewals begin together, in so many steps for each TTL: to wake a thread costs more than to send one. */
+    private static final long STEPS = 100;
+
+    /** What names this request in Lock and Unlock. */
+    final Map<String, Object> key;
+    /** Says why. Never completes after `stop`. */
+    final CompletableFuture<String> lost = new CompletableFuture<>();
+    final CompletableFuture<Guard.Revocation> revoked = new CompletableFuture<>();
+    /** 0 before the grant. */
+    volatile long token;
+
+    private final RaftLock client;
+    private final String name;
+    private final long ttl;
+    private boolean isRunning;
+    private long end;
+    private String why = "its lease was not renewed in time";
+    private Future<?> expiry;
+    private Future<?> renewal;
+
+    Lease(RaftLock client, String name, long ttl) {
+        this.client = client;
+        this.name = name;
+        this.ttl = ttl;
+        key = Map.of("resourceId", name, "clientId", client.owner, "requestId", UUID.randomUUID().toString());
+    }
+
+    /** Counts the lease from `sent`, and renews it from now on. */
+    synchronized void begin(long sent) {
+        isRunning = true;
+        client.cluster.held.incrementAndGet();
+        extend(sent);
+    }
+
+    /** Why the lease has ended, or null. Reads the clock: the timer may be late. */
+    synchronized String loss() {
+        return Background.now() < end ? null : "the lock " + name + " is lost: " + why;
+    }
+
+    synchronized long end() {
+        return end;
+    }
+
+    /** Ends timers and renewals. False if there were none. */
+    boolean stop() {
+        Future<?> pending;
+        synchronized (this) {
+            if (!isRunning) return false;
+            isRunning = false;
+            expiry.cancel(false);
+            pending = renewal;
+        }
+        client.cluster.held.decrementAndGet();
+        pending.cancel(false);
+        return true;
+    }
+
+    Call renewCall() {
+        return new LeaseCall("Renew", Map.of("resourceId", name, "clientId", client.owner, "fencingToken", Long.toUnsignedString(token))) {
+            @Override
+            boolean isFinal(Failure failure) {
+                return false;
+            }
+        };
+    }
+
+    /** Frees the lock, or keeps it closed for `keep`. Before the grant it gives up the request. */
+    CompletableFuture<Call.Answer> unlock(long keep, long deadline) {
+        stop();
+        var fields = new HashMap<>(key);
+        if (token != 0) fields.put("fencingToken", Long.toUnsignedString(token));
+        if (keep != 0) fields.put("keepMs", keep);
+        return client.finishBeforeClose(new LeaseCall("Unlock", fields).start(deadline));
+    }
+
+    void undoAt(Cluster.Server foreign) {
+        client.finishBeforeClose(new Call(client.cluster, "Unlock", key).startAt(foreign));
+    }
+
+    private void extend(long sent) {
+        endAt(sent + safe(ttl));
+        long due = sent + ttl / 3;
+        renewal = Background.at(due - due % (ttl / STEPS), this::renew);
+    }
+
+    private void endAt(long time) {
+        if (expiry != null) expiry.cancel(false);
+        end = time;
+        expiry = Background.at(time, () -> {
+            var loss = loss();
+            if (loss != null && stop()) lost.complete(loss);
+        });
+    }
+
+    private void renew() {
+        var call = renewCall();
+        synchronized (this) {
+            if (!isRunning || loss() != null) return;
+            renewal = call.result;
+        }
+        call.start(Background.NEVER).thenAccept(this::renewed); // `stop` ends it.
+    }
+
+    private void renewed(Call.Answer answer) {
+        var json = answer.json();
+        long remaining = json.number("remainingMs");
+        synchronized (this) {
+            if (!isRunning || loss() != null) return;
+            if (json.is("success")) {
+                extend(answer.sent());
+                return;
+            }
+            why = json.text("message");
+            endAt(Math.min(end, answer.sent() + safe(remaining)));
+        }
+        if (remaining > 0) revoked.complete(revocation(json));
+    }
+
+    /** Older servers say it only in words. */
+    private static Guard.Revocation revocation(Json answer) {
+        var words = REVOKED.matcher(answer.text("message"));
+        return answer.text("revokedBy").isEmpty() && words.find()
+            ? new Guard.Revocation(words.group(1), Objects.toString(words.group(2), ""))
+            : new Guard.Revocation(answer.text("revokedBy"), answer.text("revokedReason"));
+    }
+
+    /** A tenth less: a time service may slow this machine's clock down by 8 %. */
+    private static long safe(long time) {
+        return time - time / 10;
+    }
+
+    /** Leaves a frozen server early enough to ask the others within the lease. */
+    private class LeaseCall extends Call {
+        LeaseCall(String method, Map<String, ?> fields) {
+            super(client.cluster, method, fields);
+        }
+
+        @Override
+        Pool pool(Cluster.Server server) {
+            return server.leases;
+        }
+
+        @Override
+        long limit(Map<String, ?> request) {
+            return Math.min(ATTEMPT_LIMIT, ttl / 6);
+        }
+
+        @Override
+        long pauseMax() {
+            return Math.min(super.pauseMax(), ttl / 30);
+        }
+    }
+}

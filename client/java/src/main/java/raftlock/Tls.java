@@ -1,0 +1,188 @@
+package raftlock;
+
+import java.io.ByteArrayInputStream;
+import java.io.ByteArrayOutputStream;
+import java.io.IOException;
+import java.net.http.HttpClient;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.security.GeneralSecurityException;
+import java.security.KeyFactory;
+import java.security.KeyStore;
+import java.security.PrivateKey;
+import java.security.PublicKey;
+import java.security.Signature;
+import java.security.cert.CRL;
+import java.security.cert.CertificateException;
+import java.security.cert.CertificateFactory;
+import java.security.cert.X509Certificate;
+import java.security.spec.PKCS8EncodedKeySpec;
+import java.util.ArrayList;
+import java.util.Arrays;
+import java.util.Base64;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.regex.Pattern;
+import javax.net.ssl.KeyManager;
+import javax.net.ssl.KeyManagerFactory;
+import javax.net.ssl.SNIHostName;
+import javax.net.ssl.SSLContext;
+import javax.net.ssl.SSLParameters;
+import javax.net.ssl.TrustManager;
+import javax.net.ssl.TrustManagerFactory;
+import javax.net.ssl.X509TrustManager;
+import raftlock.RaftLockException.Kind;
+
+/** The PEM files of a TLS folder at one moment, in the form that the JDK wants. */
+final class Tls {
+    private static final Pattern PEM = Pattern.compile("-----BEGIN ([A-Z0-9 ]+)-----([^-]*)-----END \\1-----");
+    /** The kind of a subject alternative name (RFC 5280, 4.2.1.6). */
+    private static final Integer DNS_NAME = 2;
+
+    private final Map<String, String> files;
+    private final X509TrustManager authorities;
+    private final List<CRL> revoked = new ArrayList<>();
+    private KeyManager[] identity = {};
+
+    /** Returns `before`, which may be null, if nothing has changed. A file that it had must still be there. */
+    static Tls read(Path folder, Tls before) {
+        var files = new HashMap<String, String>();
+        for (var name : List.of("ca.crt", "tls.crt", "tls.key", "crl.pem")) {
+            boolean isNeeded = before != null && before.files.containsKey(name);
+            if (isNeeded || !Files.notExists(folder.resolve(name))) files.put(name, Credentials.read(folder.resolve(name)));
+        }
+        return before != null && before.files.equals(files) ? before : new Tls(folder, files);
+    }
+
+    private Tls(Path folder, Map<String, String> files) {
+        this.files = files;
+        var file = "ca.crt";
+        try {
+            var store = emptyStore();
+            for (var authority : certificates(file)) store.setCertificateEntry("ca" + store.size(), authority);
+            var trust = TrustManagerFactory.getInstance("PKIX");
+            trust.init(store);
+            authorities = (X509TrustManager) trust.getTrustManagers()[0];
+            file = "crl.pem";
+            if (files.containsKey(file)) revoked.addAll(CertificateFactory.getInstance("X.509").generateCRLs(items(file, "X509 CRL")));
+            if (!files.containsKey("tls.crt") && !files.containsKey("tls.key")) return;
+            file = "tls.crt";
+            var chain = certificates(file);
+            chain[0].checkValidity();
+            file = "tls.key";
+            store = emptyStore();
+            store.setKeyEntry("client", key(chain[0].getPublicKey()), new char[0], chain);
+            var keys = KeyManagerFactory.getInstance("SunX509");
+            keys.init(store, new char[0]);
+            identity = keys.getKeyManagers();
+        } catch (GeneralSecurityException | IOException | IllegalArgumentException error) {
+            throw new RaftLockException(Kind.INVALID, folder.resolve(file) + ": " + error.getMessage(), error);
+        }
+    }
+
+    /** Makes the client accept only this endpoint, at whichever of its addresses. */
+    void configure(HttpClient.Builder client, Endpoint endpoint) throws GeneralSecurityException {
+        var name = endpoint.isAddress() ? null : endpoint.host().replaceFirst("\\.$", "");
+        var context = SSLContext.getInstance("TLSv1.3");
+        context.init(identity, new TrustManager[] {new Verifier(name)}, null);
+        var parameters = new SSLParameters(null, new String[] {"TLSv1.3"});
+        parameters.setEndpointIdentificationAlgorithm("HTTPS");
+        if (name != null) parameters.setServerNames(List.of(new SNIHostName(name)));
+        client.sslContext(context).sslParameters(parameters);
+    }
+
+    private static KeyStore emptyStore() throws GeneralSecurityException, IOException {
+        var store = KeyStore.getInstance("JKS"); // It stays in memory. PKCS12 would take long to encrypt it.
+        store.load(null, null);
+        return store;
+    }
+
+    private X509Certificate[] certificates(String file) throws GeneralSecurityException, IOException {
+        return CertificateFactory.getInstance("X.509").generateCertificates(items(file, "CERTIFICATE")).toArray(X509Certificate[]::new);
+    }
+
+    private ByteArrayInputStream items(String file, String kind) throws IOException {
+        if (!files.containsKey(file)) throw new IOException("is missing");
+        var bytes = new ByteArrayOutputStream();
+        PEM.matcher(files.get(file)).results().filter(item -> item.group(1).endsWith(kind))
+            .forEach(item -> bytes.writeBytes(Base64.getMimeDecoder().decode(item.group(2))));
+        if (bytes.size() == 0) throw new IOException("contains no whole " + kind + " in the PEM format");
+        return new ByteArrayInputStream(bytes.toByteArray());
+    }
+
+    private PrivateKey key(PublicKey certified) throws GeneralSecurityException, IOException {
+        var text = files.getOrDefault("tls.key", "");
+        if (text.contains("ENCRYPTED")) throw new IOException("has a password; `openssl pkey -in tls.key` prints it without one");
+        var bytes = items("tls.key", "PRIVATE KEY").readAllBytes();
+        var spec = new PKCS8EncodedKeySpec(text.contains("BEGIN PRIVATE KEY") ? bytes : pkcs8(bytes, certified.getEncoded()));
+        var kind = certified.getAlgorithm();
+        var key = KeyFactory.getInstance(kind).generatePrivate(spec);
+        var signature = Signature.getInstance(Map.of("EC", "SHA256withECDSA", "RSA", "SHA256withRSA").getOrDefault(kind, kind));
+        signature.initSign(key);
+        signature.update(certified.getEncoded());
+        var signed = signature.sign();
+        signature.initVerify(certified);
+        signature.update(certified.getEncoded());
+        if (!signature.verify(signed)) throw new IOException("is not the key of tls.crt");
+        return key;
+    }
+
+    /** The JDK reads no "RSA PRIVATE KEY" or "EC PRIVATE KEY". PKCS #8 is the same after a version and the algorithm of the public key. */
+    private static byte[] pkcs8(byte[] key, byte[] publicKey) {
+        int start = 2 + (publicKey[1] < 0 ? publicKey[1] & 0x7f : 0);
+        var algorithm = Arrays.copyOfRange(publicKey, start, start + 2 + publicKey[start + 1]);
+        return der(0x30, der(0x02, new byte[1]), algorithm, der(0x04, key));
+    }
+
+    private static byte[] der(int tag, byte[]... parts) {
+        int length = Arrays.stream(parts).mapToInt(part -> part.length).sum();
+        var bytes = new ByteArrayOutputStream();
+        bytes.write(tag);
+        if (length > 0x7f) bytes.write(length > 0xff ? 0x82 : 0x81);
+        if (length > 0xff) bytes.write(length >> 8);
+        bytes.write(length);
+        for (var part : parts) bytes.writeBytes(part);
+        return bytes.toByteArray();
+    }
+
+    /** The JDK checks the host too. But for a DNS name it would also take the common name, or the address that DNS gave. */
+    private final class Verifier implements X509TrustManager {
+        private final String name;
+
+        Verifier(String name) {
+            this.name = name;
+        }
+
+        @Override
+        public void checkServerTrusted(X509Certificate[] chain, String type) throws CertificateException {
+            try {
+                authorities.checkServerTrusted(chain, type);
+            } catch (CertificateException wrong) {
+                throw new CertificateException("its certificate is not valid by ca.crt: " + wrong.getMessage(), wrong);
+            }
+            for (var list : revoked) {
+                if (Arrays.stream(chain).anyMatch(list::isRevoked)) throw new CertificateException("its certificate was revoked");
+            }
+            var names = chain[0].getSubjectAlternativeNames();
+            if (name != null && (names == null || names.stream().noneMatch(this::fits))) {
+                throw new CertificateException("its certificate is not for " + name);
+            }
+        }
+
+        private boolean fits(List<?> entry) {
+            return DNS_NAME.equals(entry.get(0)) && entry.get(1) instanceof String shown
+                && (shown.equalsIgnoreCase(name) || shown.equalsIgnoreCase(name.replaceFirst("^[^.]+\\.", "*.")));
+        }
+
+        @Override
+        public void checkClientTrusted(X509Certificate[] chain, String type) throws CertificateException {
+            throw new CertificateException("this is a client");
+        }
+
+        @Override
+        public X509Certificate[] getAcceptedIssuers() {
+            return authorities.getAcceptedIssuers();
+        }
+    }
+}
