@@ -17,9 +17,9 @@ import (
 const (
 	lookupInterval = time.Second      // an outage must not flood the name server
 	lookupLimit    = 15 * time.Second // lets the resolver try three name servers
-	// upkeepMax is how many renewals and releases are under way to a server. It fills the server's batches, and is
-	// below the 100 streams that HTTP/2 assumes of a new connection.
-	upkeepMax = 96
+	// upkeepMax is how many renewals, and how many releases, are under way to a server. That is enough for 1,000 in a
+	// second if each takes a quarter of it.
+	upkeepMax = 256
 )
 
 var errForeign = errors.New("it belongs to another cluster")
@@ -44,8 +44,8 @@ type server struct {
 	address  netip.AddrPort
 	// Renewals and releases have their own connection, so that waits cannot starve them.
 	calls, upkeep *connection
-	upkeepSlots   chan struct{}
-	noPartsUntil  atomic.Int64 // it has refused answerMs
+	slots         map[string]chan struct{} // by method, so that releases cannot starve renewals either
+	noPartsUntil  atomic.Int64             // it has refused answerMs
 
 	// Guarded by the cluster's mutex.
 	named   string // the cluster of its last answer; empty if it was silent since
@@ -102,11 +102,11 @@ func (c *cluster) setAddresses(e endpoint, ips []netip.Addr) {
 		address := netip.AddrPortFrom(ips[i], e.port)
 		if !slices.ContainsFunc(c.servers, func(s *server) bool { return s.address == address }) {
 			c.servers = append(c.servers, &server{
-				endpoint:    e,
-				address:     address,
-				calls:       newConnection(c.connected, e.host, c.tls),
-				upkeep:      newConnection(c.connected, e.host, c.tls),
-				upkeepSlots: make(chan struct{}, upkeepMax),
+				endpoint: e,
+				address:  address,
+				calls:    newConnection(c.connected, e.host, c.tls),
+				upkeep:   newConnection(c.connected, e.host, c.tls),
+				slots:    map[string]chan struct{}{"Renew": make(chan struct{}, upkeepMax), "Unlock": make(chan struct{}, upkeepMax)},
 			})
 		}
 	}

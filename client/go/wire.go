@@ -62,18 +62,21 @@ func (w *wireError) asError() error {
 
 // ask makes one attempt of Lock, Renew or Unlock.
 func (c *cluster) ask(ctx context.Context, s *server, limit time.Duration, method string, r request) (answer, error) {
-	ctx, cancel := context.WithTimeout(ctx, limit)
-	defer cancel()
 	over := s.calls
-	if method != "Lock" {
+	if slots := s.slots[method]; slots != nil {
 		over = s.upkeep
 		select {
-		case s.upkeepSlots <- struct{}{}:
-			defer func() { <-s.upkeepSlots }()
+		case slots <- struct{}{}:
+			defer func() { <-slots }()
+		case <-time.After(limit):
+			return answer{}, unsentError{errSilent}
 		case <-ctx.Done():
 			return answer{}, unsentError{errSilent}
 		}
 	}
+	// The limit begins anew. Otherwise, in a burst, each request would be cancelled just after it was sent.
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
 	a := answer{sent: now()}
 	body, err := c.post(ctx, s, over, method, r)
 	if err == nil {

@@ -1,0 +1,152 @@
+package raftlock
+
+import (
+	"context"
+	"errors"
+	"math"
+	"net"
+	"strings"
+	"testing"
+	"time"
+)
+
+func TestLostAnswersAndPartsKeepTheRequestID(t *testing.T) {
+	t.Parallel()
+	one := serve(t, script{"Lock": drop})
+	two := serve(t, script{"Lock": inTurn(say(`{"queued":true}`), say(granted))})
+	lock := mustLock(t, connect(t, one, two), Wait(math.MaxInt64))
+	want(t, lock.Token(), math.MaxUint64)
+	id := next(t, one.seen["Lock"]).ID
+	for range 2 {
+		part := next(t, two.seen["Lock"])
+		want(t, [3]any{part.ID, part.WaitMs, part.AnswerMs}, [3]any{id, int64(600_000), int64(3000)})
+	}
+}
+
+func TestRefusalOfPartsIsRemembered(t *testing.T) {
+	t.Parallel()
+	f := serve(t, script{"Lock": inTurn(refuse("invalid_argument", "", "unrecognized field name 'answerMs'", ""), say(granted))})
+	client := connect(t, f)
+	mustLock(t, client)
+	mustLock(t, client)
+	for _, ms := range []int64{3000, 0, 0} {
+		want(t, next(t, f.seen["Lock"]).AnswerMs, ms)
+	}
+}
+
+func TestPingsEndAWaitAtAFrozenServer(t *testing.T) {
+	t.Parallel()
+	frozen, err := net.Listen("tcp", "127.0.0.1:0")
+	wantError(t, err, nil)
+	defer frozen.Close()
+	client := configure(t, Config{Endpoints: frozen.Addr().String() + "," + serve(t, nil).URL})
+	client.cluster.current.noPartsUntil.Store(math.MaxInt64)
+	mustLock(t, client)
+}
+
+func TestRateLimitIsWaitedOutAtTheSameServer(t *testing.T) {
+	t.Parallel()
+	for delay, pause := range map[string]time.Duration{"0.500s": 500 * time.Millisecond, "": pauseLimited} {
+		f := serve(t, script{"Lock": inTurn(refuse("resource_exhausted", "RATE_LIMITED", "", delay), say(granted))})
+		mustLock(t, connect(t, f, serve(t, nil)))
+		first, second := next(t, f.seen["Lock"]), next(t, f.seen["Lock"])
+		want(t, second.at.Sub(first.at) >= pause, true)
+	}
+}
+
+func TestBusyServerMovesOnlyThatCall(t *testing.T) {
+	t.Parallel()
+	one, two := serve(t, script{"Lock": refuse("unavailable", "QUEUE_BUSY", "", "")}), serve(t, nil)
+	mustLock(t, connect(t, one, two)).Release()
+	next(t, one.seen["Unlock"])
+}
+
+func TestRefusalsHaveKinds(t *testing.T) {
+	t.Parallel()
+	for code, kind := range map[string]error{"unauthenticated": ErrDenied, "resource_exhausted": ErrLimit, "invalid_argument": ErrInvalid} {
+		_, err := connect(t, serve(t, script{"Lock": refuse(code, "", "because", "")})).Lock(t.Context(), "a")
+		wantError(t, err, kind, "because")
+	}
+	_, err := connect(t, serve(t, script{"Lock": say(`{"holder":"ann"}`)})).TryLock(t.Context(), "a")
+	wantError(t, err, ErrNotAcquired, "ann")
+}
+
+func TestCancelGivesThePlaceBackBeforeCloseReturns(t *testing.T) {
+	t.Parallel()
+	ctx, cancel := context.WithCancel(t.Context())
+	f := serve(t, script{"Lock": func(c call) string { cancel(); return never(c) }})
+	client := connect(t, f)
+	_, err := client.Lock(ctx, "a")
+	wantError(t, err, context.Canceled)
+	client.Close()
+	want(t, len(f.seen["Unlock"]) > 0, true)
+	unlock := next(t, f.seen["Unlock"])
+	want(t, unlock.ID, next(t, f.seen["Lock"]).ID)
+	want(t, unlock.Token, 0)
+}
+
+func TestLateGrantThatIsGoneIsNotReturned(t *testing.T) {
+	t.Parallel()
+	f := serve(t, script{
+		"Lock": inTurn(late(400*time.Millisecond, `{"success":true,"fencingToken":"1"}`), say(granted)),
+		"Renew": func(c call) string {
+			if c.Token == 1 {
+				return `{}`
+			}
+			return success
+		},
+	})
+	want(t, mustLock(t, connect(t, f), TTL(time.Second)).Token(), math.MaxUint64)
+	want(t, next(t, f.seen["Lock"]).ID == next(t, f.seen["Lock"]).ID, false)
+}
+
+func TestSeveralNamesWaitWithEmptyHands(t *testing.T) {
+	t.Parallel()
+	f := serve(t, script{"Lock": inTurn(say(granted), say(`{}`), say(`{"success":true,"fencingToken":"8"}`), say(`{"success":true,"fencingToken":"9"}`))})
+	want(t, mustLock(t, connect(t, f), Also("b")).Token(), 9)
+	want(t, len(f.seen["Renew"]) >= 2, true)
+	released := next(t, f.seen["Unlock"]).at
+	for i, name := range []string{"a", "b", "b", "a"} {
+		c := next(t, f.seen["Lock"])
+		want(t, [3]any{c.Name, c.WaitMs > 0, c.at.After(released)}, [3]any{name, i%2 == 0, i >= 2})
+	}
+}
+
+func TestGrantsOfStrangersDoNotCount(t *testing.T) {
+	t.Parallel()
+	const wrong = `{"success":true,"fencingToken":"1"}`
+	ours := serve(t, script{"Lock": inTurn(refuse("unavailable", "NO_LEADER", "", ""), say(granted))})
+	foreign, nameless := serve(t, script{"Lock": from("other", wrong)}), serve(t, script{"Lock": from("", wrong)})
+	want(t, mustLock(t, connect(t, ours, foreign, nameless)).Token(), math.MaxUint64)
+	want(t, next(t, foreign.seen["Unlock"]).ID, next(t, foreign.seen["Lock"]).ID)
+}
+
+func TestClusterChangesOnlyWithoutLocksAndWithANewRequestID(t *testing.T) {
+	t.Parallel()
+	f := serve(t, script{"Lock": inTurn(say(granted), from("new", granted)), "Unlock": from("new", success)})
+	client := connect(t, f)
+	old := mustLock(t, client)
+	locks := make(chan *Lock)
+	go func() { lock, _ := client.Lock(t.Context(), "b"); locks <- lock }()
+	givenUp := next(t, f.seen["Unlock"]).ID
+	want(t, client.cluster.identity(), "ours")
+	old.Release()
+	want(t, next(t, locks).leases[0].id == givenUp, false)
+}
+
+func TestEndlessWaitFailsIfNoServerWasEverReached(t *testing.T) {
+	t.Parallel()
+	f := serve(t, script{"Lock": from("", "<html>")})
+	_, err := connect(t, f).Lock(t.Context(), "a")
+	wantError(t, err, ErrUnavailable, f.Listener.Addr().String(), "not that of a RaftLock server")
+}
+
+func TestBurstSharesAConnectionAndNamesTheAddress(t *testing.T) {
+	t.Parallel()
+	f := serve(t, nil)
+	client := configure(t, Config{Endpoints: f.URL})
+	wantError(t, errors.Join(together(80, func(int) error { _, err := client.Get(t.Context(), "a"); return err })...), nil)
+	want(t, f.sockets.Load() < 10, true)
+	mustLock(t, configure(t, Config{Endpoints: strings.Replace(f.URL, "127.0.0.1", "localhost", 1)}))
+	want(t, next(t, f.seen["Lock"]).http.Host, f.Listener.Addr().String())
+}

@@ -1,0 +1,121 @@
+package raftlock
+
+import (
+	"bytes"
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/pem"
+	"fmt"
+	"math/big"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+)
+
+func TestEndpointsAsPeopleWriteThem(t *testing.T) {
+	t.Setenv("RAFTLOCK_ENDPOINTS", " HTTP://N1:1/ , n1:1,,[::1]:2\r\n")
+	endpoints, err := Config{}.withDefaults().endpoints()
+	wantError(t, err, nil)
+	want(t, fmt.Sprint(endpoints), "[n1:1 [::1]:2]")
+	for cause, config := range map[string]Config{
+		"no endpoint":   {},
+		"no port":       {Endpoints: "n1"},
+		"commas":        {Endpoints: "n1:1 n2:1"},
+		"contains @":    {Endpoints: "http://ann@n1:1"},
+		"needs a TLS":   {Endpoints: "https://n1:1"},
+		"without TLS":   {Endpoints: "http://n1:1", TLS: "folder"},
+		"only with TLS": {Endpoints: "n1:1", AuthToken: "secret"},
+	} {
+		_, err := config.endpoints()
+		wantError(t, err, ErrInvalid, cause)
+		want(t, strings.Contains(fmt.Sprintf("%+v %#v %v", config, config, err), "secret"), false)
+	}
+}
+
+func TestWrongOptionsAreNamed(t *testing.T) {
+	client := connect(t, serve(t, nil))
+	for cause, option := range map[string]Option{
+		"30ns": TTL(30), "twice": Also("a"), "UTF-8": Also("\xff"), "64": Also(make([]string, 64)...),
+		"0 of 0": Permits(0, 0), "4096": Metadata("k", strings.Repeat("v", 4096)),
+	} {
+		_, err := client.Lock(t.Context(), "a", option)
+		wantError(t, err, ErrInvalid, cause)
+	}
+	_, err := client.Once(t.Context(), "a", 0, nil)
+	wantError(t, err, ErrInvalid, "keep")
+	_, err = client.Once(t.Context(), "a", time.Hour, nil, Shared())
+	wantError(t, err, ErrInvalid, "exclusive")
+}
+
+// save writes a file as an editor of Windows does.
+func save(t *testing.T, path string, content []byte) {
+	content = append([]byte(byteOrderMark), bytes.ReplaceAll(content, []byte("\n"), []byte("\r\n"))...)
+	wantError(t, os.WriteFile(path, content, 0o600), nil)
+}
+
+func eventually(t *testing.T, holds func() bool) {
+	t.Helper()
+	for began := time.Now(); !holds(); time.Sleep(20 * time.Millisecond) {
+		want(t, time.Since(began) < long, true)
+	}
+}
+
+func TestTokenFileWinsAndIsReadAgain(t *testing.T) {
+	t.Parallel()
+	f, file := serve(t, nil), filepath.Join(t.TempDir(), "token")
+	save(t, file, []byte("one\n"))
+	client := configure(t, Config{Endpoints: f.URL, AuthToken: "other", AuthTokenFile: file})
+	shown := func() string {
+		client.Get(t.Context(), "a")
+		return next(t, f.seen["GetLock"]).http.Header.Get("Authorization")
+	}
+	want(t, shown(), "Bearer one")
+	save(t, file, []byte("two\n"))
+	eventually(t, func() bool { return shown() == "Bearer two" })
+}
+
+func TestTLSChecksTheNameAndANewRevocationList(t *testing.T) {
+	t.Parallel()
+	folder := t.TempDir()
+	write := func(name, kind string, der []byte, err error) {
+		wantError(t, err, nil)
+		save(t, filepath.Join(folder, name), pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}))
+	}
+	public, key, _ := ed25519.GenerateKey(nil)
+	template := &x509.Certificate{
+		SerialNumber: big.NewInt(7), DNSNames: []string{"localhost"}, NotAfter: time.Now().Add(time.Hour),
+		SubjectKeyId: []byte{1}, KeyUsage: x509.KeyUsageCRLSign | x509.KeyUsageDigitalSignature,
+	}
+	der, err := x509.CreateCertificate(rand.Reader, template, template, public, key)
+	write("ca.crt", "CERTIFICATE", der, err)
+	write("tls.crt", "CERTIFICATE", der, err)
+	f := serveTLS(t, nil, &tls.Config{ClientAuth: tls.RequireAnyClientCert, Certificates: []tls.Certificate{{Certificate: [][]byte{der}, PrivateKey: key}}})
+	byAddress := Config{Endpoints: f.URL, TLS: folder}
+	_, err = New(byAddress)
+	wantError(t, err, ErrInvalid, "tls.key is missing")
+
+	der, err = x509.MarshalPKCS8PrivateKey(key)
+	write("tls.key", "PRIVATE KEY", der, err)
+	client := configure(t, Config{Endpoints: strings.Replace(f.URL, "127.0.0.1", "localhost", 1), TLS: folder})
+	wantError(t, mustLock(t, client).Release(), nil)
+	failsWith := func(client *Client, words string) bool {
+		s, _ := client.cluster.pick(0)
+		_, err := client.get(t.Context(), s, "a")
+		return strings.Contains(fmt.Sprint(err), words)
+	}
+	stranger := configure(t, byAddress)
+	eventually(t, func() bool { return failsWith(stranger, "certificate for 127.0.0.1") })
+
+	revoked := []x509.RevocationListEntry{{SerialNumber: template.SerialNumber, RevocationTime: time.Now()}}
+	der, err = x509.CreateRevocationList(rand.Reader, &x509.RevocationList{Number: big.NewInt(1), RevokedCertificateEntries: revoked}, template, key)
+	write("crl.pem", "X509 CRL", der, err)
+	eventually(t, func() bool { f.CloseClientConnections(); return failsWith(client, "revoked") })
+
+	save(t, filepath.Join(folder, "crl.pem"), nil)
+	_, err = New(byAddress)
+	wantError(t, err, ErrInvalid, "crl.pem")
+}

@@ -1,0 +1,169 @@
+package raftlock
+
+import (
+	"crypto/tls"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+)
+
+const (
+	granted = `{"success":true,"fencingToken":"18446744073709551615"}`
+	success = `{"success":true}`
+	// long is reached only by a test that fails.
+	long = 30 * time.Second
+)
+
+func TestMain(m *testing.M) {
+	for _, name := range []string{"ENDPOINTS", "TLS", "AUTH_TOKEN", "AUTH_TOKEN_FILE"} {
+		os.Unsetenv("RAFTLOCK_" + name)
+	}
+	m.Run()
+}
+
+// fake is a server that answers by script.
+type fake struct {
+	*httptest.Server
+	seen    map[string]chan call // the first calls of each method
+	sockets atomic.Int32
+}
+
+// script has the answers to some methods. The others succeed.
+type script map[string]func(call) string
+
+type call struct {
+	request
+	number int32 // among the calls of its method, from 1
+	at     time.Time
+	http   *http.Request
+	writer http.ResponseWriter
+}
+
+func serve(t *testing.T, answers script) *fake { return serveTLS(t, answers, nil) }
+
+func serveTLS(t *testing.T, answers script, config *tls.Config) *fake {
+	f, counts := &fake{seen: map[string]chan call{}}, map[string]*atomic.Int32{}
+	for _, method := range []string{"Lock", "Renew", "Unlock", "GetLock", "Watch"} {
+		f.seen[method], counts[method] = make(chan call, 100), new(atomic.Int32)
+	}
+	f.Server = httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		method := path.Base(r.URL.Path)
+		c := call{number: counts[method].Add(1), at: time.Now(), http: r, writer: w}
+		json.NewDecoder(r.Body).Decode(&c.request)
+		select {
+		case f.seen[method] <- c:
+		default:
+		}
+		w.Header().Set("Raftlock-Cluster-Id", "ours")
+		if answer := answers[method]; answer != nil {
+			io.WriteString(w, answer(c))
+		} else {
+			io.WriteString(w, granted)
+		}
+	}))
+	f.Config.ErrorLog = log.New(io.Discard, "", 0)
+	f.Config.ConnState = func(_ net.Conn, state http.ConnState) {
+		if state == http.StateNew {
+			f.sockets.Add(1)
+		}
+	}
+	if config == nil {
+		f.Config.Protocols = new(http.Protocols)
+		f.Config.Protocols.SetUnencryptedHTTP2(true)
+		f.Start()
+	} else {
+		f.TLS, f.EnableHTTP2 = config, true
+		f.StartTLS()
+	}
+	t.Cleanup(func() { f.CloseClientConnections(); f.Close() })
+	return f
+}
+
+// inTurn gives one answer after the other, and repeats the last.
+func inTurn(answers ...func(call) string) func(call) string {
+	return func(c call) string { return answers[min(int(c.number), len(answers))-1](c) }
+}
+
+func say(text string) func(call) string { return func(call) string { return text } }
+
+func late(delay time.Duration, text string) func(call) string {
+	return func(c call) string { sleep(c.http.Context(), delay); return text }
+}
+
+func never(c call) string { <-c.http.Context().Done(); return "" }
+
+func drop(call) string { panic(http.ErrAbortHandler) }
+
+func refuse(code, reason, message, delay string) func(call) string {
+	return func(c call) string {
+		c.writer.WriteHeader(http.StatusBadRequest)
+		return fmt.Sprintf(`{"code":%q,"message":%q,"details":[{"debug":{"reason":%q}},{"debug":{"retryDelay":%q}}]}`, code, message, reason, delay)
+	}
+}
+
+func from(cluster, text string) func(call) string {
+	return func(c call) string { c.writer.Header().Set("Raftlock-Cluster-Id", cluster); return text }
+}
+
+func connect(t *testing.T, servers ...*fake) *Client {
+	var endpoints []string
+	for _, f := range servers {
+		endpoints = append(endpoints, f.URL)
+	}
+	return configure(t, Config{Endpoints: strings.Join(endpoints, ",")})
+}
+
+func configure(t *testing.T, config Config) *Client {
+	t.Helper()
+	client, err := New(config)
+	wantError(t, err, nil)
+	t.Cleanup(func() { client.Close() })
+	return client
+}
+
+func mustLock(t *testing.T, client *Client, options ...Option) *Lock {
+	t.Helper()
+	lock, err := client.Lock(t.Context(), "a", append([]Option{Wait(long)}, options...)...)
+	wantError(t, err, nil)
+	return lock
+}
+
+func next[T any](t *testing.T, values <-chan T) (value T) {
+	t.Helper()
+	select {
+	case value = <-values:
+	case <-time.After(long):
+		t.Fatal("nothing came")
+	}
+	return value
+}
+
+func want[T comparable](t *testing.T, got, wanted T) {
+	t.Helper()
+	if got != wanted {
+		t.Fatalf("got %v, want %v", got, wanted)
+	}
+}
+
+func wantError(t *testing.T, err, kind error, words ...string) {
+	t.Helper()
+	if !errors.Is(err, kind) {
+		t.Fatalf("got the error %v, want %v", err, kind)
+	}
+	for _, word := range words {
+		if !strings.Contains(err.Error(), word) {
+			t.Fatalf("%q does not say %q", err, word)
+		}
+	}
+}

@@ -1,0 +1,175 @@
+package raftlock
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"testing"
+	"time"
+)
+
+// short leaves a busy machine more than a second for a renewal.
+var short = TTL(3 * time.Second)
+
+func TestLossIsToldWhileARenewalHangs(t *testing.T) {
+	t.Parallel()
+	f := serve(t, script{"Renew": never})
+	lock := mustLock(t, connect(t, f), short)
+	next(t, lock.Context().Done())
+	wantError(t, context.Cause(lock.Context()), ErrLost)
+	want(t, lock.renewed(lock.leases[0], answer{Success: true, sent: now()}), false)
+	wantError(t, lock.Release(), ErrLost)
+	for len(f.seen["Unlock"]) > 0 {
+		want(t, next(t, f.seen["Unlock"]).ID == lock.leases[0].id, false)
+	}
+}
+
+func TestLeaseCountsFromBeforeTheCallAndCheckReadsTheClock(t *testing.T) {
+	t.Parallel()
+	arrived := make(chan time.Duration, 10)
+	f := serve(t, script{"Lock": func(call) string { arrived <- now(); return granted }})
+	lock := mustLock(t, connect(t, f))
+	lock.mu.Lock()
+	end := lock.leases[0].end
+	lock.leases[0].end = now()
+	lock.mu.Unlock()
+	want(t, end <= next(t, arrived)+27*time.Second, true)
+	wantError(t, lock.Check(), ErrLost)
+}
+
+func TestRenewalGetsThrough(t *testing.T) {
+	t.Parallel()
+	for name, scripts := range map[string][2]script{
+		"slow":    {{"Renew": late(400*time.Millisecond, success)}, {"Renew": never}},
+		"frozen":  {{"Renew": never}, nil},
+		"refused": {{"Renew": refuse("unauthenticated", "", "", "")}, nil},
+	} {
+		t.Run(name, func(t *testing.T) {
+			client := connect(t, serve(t, scripts[0]), serve(t, scripts[1]))
+			ctx, cancel := context.WithTimeout(t.Context(), renewalLimit/2)
+			defer cancel()
+			a, _ := client.renew(ctx, &lease{name: "a", ttl: time.Second})
+			want(t, a.Success, true)
+			want(t, name != "slow" || now()-a.sent >= 400*time.Millisecond, true)
+		})
+	}
+}
+
+func TestRevocationIsToldBeforeTheLoss(t *testing.T) {
+	t.Parallel()
+	f := serve(t, script{"Renew": say(`{"remainingMs":"60000","revokedBy":"ann","revokedReason":"stuck"}`)})
+	lock := mustLock(t, connect(t, f), short)
+	next(t, lock.Revoked())
+	want(t, lock.Revocation(), Revocation{"ann", "stuck"})
+	next(t, lock.Context().Done())
+	wantError(t, lock.Check(), ErrLost, "ann")
+	old := answer{Message: "Lock not renewed: revoked by host:7: a: b; your hold ends in 9 ms"}
+	want(t, revocationOf(old), Revocation{"host:7", "a: b"})
+}
+
+func TestReleaseWithALostAnswerIsNoLoss(t *testing.T) {
+	t.Parallel()
+	client := connect(t, serve(t, script{"Unlock": inTurn(drop, say(`{}`))}))
+	lock := mustLock(t, client)
+	wantError(t, errors.Join(lock.Release(), lock.Release()), nil)
+	wantError(t, lock.Check(), ErrReleased)
+	wantError(t, client.Do(t.Context(), "a", func(context.Context, *Lock) error { return nil }), ErrLost)
+}
+
+func TestPlainLockOutlivesItsContextButNotTheClient(t *testing.T) {
+	t.Parallel()
+	f := serve(t, nil)
+	client := connect(t, f)
+	ctx, cancel := context.WithCancel(t.Context())
+	lock, err := client.Lock(ctx, "a")
+	cancel()
+	wantError(t, errors.Join(err, lock.Check()), nil)
+	client.Close()
+	wantError(t, lock.Check(), ErrClosed)
+	want(t, next(t, f.seen["Unlock"]).Token, lock.Token())
+	_, err = client.Lock(t.Context(), "a")
+	wantError(t, err, ErrClosed)
+}
+
+func TestCloseLeavesTheLockToRunningWork(t *testing.T) {
+	t.Parallel()
+	f := serve(t, nil)
+	client := connect(t, f)
+	_, err := client.Once(t.Context(), "a", time.Minute, func(ctx context.Context, _ *Lock) error {
+		go client.Close()
+		next(t, ctx.Done())
+		next(t, f.seen["Renew"])
+		want(t, len(f.seen["Unlock"]), 0)
+		return nil
+	}, TTL(6*time.Second))
+	wantError(t, err, nil)
+	want(t, next(t, f.seen["Unlock"]).KeepMs, 60_000)
+	next(t, client.cluster.connected.Done())
+}
+
+func TestPanicReleasesWithoutFinishing(t *testing.T) {
+	t.Parallel()
+	f := serve(t, nil)
+	defer func() {
+		want(t, recover(), "oh")
+		want(t, next(t, f.seen["Unlock"]).KeepMs, 0)
+	}()
+	connect(t, f).Once(t.Context(), "a", time.Minute, func(context.Context, *Lock) error { panic("oh") })
+}
+
+func TestRefusedFinishReleases(t *testing.T) {
+	t.Parallel()
+	f := serve(t, script{"Unlock": inTurn(drop, refuse("resource_exhausted", "LIMIT_REACHED", "", ""), say(success))})
+	ran, err := connect(t, f).Once(t.Context(), "a", time.Second, func(context.Context, *Lock) error { return nil })
+	want(t, ran, true)
+	wantError(t, err, ErrMayRunAgain)
+	for _, ms := range []int64{1000, 1000, 0} {
+		want(t, next(t, f.seen["Unlock"]).KeepMs, ms)
+	}
+}
+
+func TestLeadRunsAgainOnlyAfterItsOwnLoss(t *testing.T) {
+	t.Parallel()
+	terms := 0
+	err := connect(t, serve(t, script{"Renew": say(`{}`)})).Lead(t.Context(), "a", func(ctx context.Context, _ *Lock) error {
+		if terms++; terms == 1 {
+			next(t, ctx.Done())
+		}
+		want(t, terms <= 2, true)
+		return ErrLost // in the second term: of some other lock
+	}, short)
+	wantError(t, err, ErrLost)
+	want(t, terms, 2)
+}
+
+func TestWatchReconnectsPollsAndTellsOnlyChanges(t *testing.T) {
+	t.Parallel()
+	f := serve(t, script{
+		"Watch": inTurn(
+			say(`{"locks":[{"queueLength":1}]}`+"\n{}\n"+`{"error":{"code":"aborted"}}`),
+			say(`{"locks":[{"queueLength":1}]}`+"\n"+`{"locks":[{"queueLength":2}]}`+"\n"+`{"lo`),
+			refuse("unimplemented", "", "", "")),
+		"GetLock": inTurn(say(`{"queueLength":3}`), refuse("permission_denied", "", "", "")),
+	})
+	var waiters []int
+	var last error
+	for info, err := range connect(t, f).Watch(t.Context(), "a") {
+		waiters, last = append(waiters, info.Waiters), err
+	}
+	want(t, slices.Equal(waiters, []int{1, 2, 3, 0}), true)
+	wantError(t, last, ErrDenied)
+}
+
+func TestBreakEndsTheStreamOfAWatch(t *testing.T) {
+	t.Parallel()
+	f := serve(t, script{"Watch": func(c call) string {
+		c.writer.Write([]byte(`{"locks":[{}]}` + "\n"))
+		c.writer.(interface{ Flush() }).Flush()
+		return never(c)
+	}})
+	for _, err := range connect(t, f).Watch(t.Context(), "a") {
+		wantError(t, err, nil)
+		break
+	}
+	next(t, next(t, f.seen["Watch"]).http.Context().Done())
+}
