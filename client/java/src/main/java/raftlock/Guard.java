@@ -31,7 +31,7 @@ public final class Guard implements AutoCloseable {
     private final Runnable atClientClose = this::clientCloses;
     /** Not the guard itself, which the application can lock. */
     private final Object mutex = new Object();
-    private boolean isEnded;
+    private volatile boolean isEnded;
     private boolean hasInterrupted;
 
     private Guard(RaftLock client, List<Lease> leases, Interrupts interrupts) {
@@ -45,7 +45,9 @@ public final class Guard implements AutoCloseable {
         client.tellAtClose(guard.atClientClose);
         for (var lease : leases) {
             lease.revoked.thenAccept(guard.revoked::complete);
-            lease.lost.thenAccept(guard::lose);
+            lease.lost.thenAccept(why -> {
+                if (!guard.isEnded) guard.lose(why);
+            });
         }
         return guard;
     }
@@ -147,9 +149,9 @@ public final class Guard implements AutoCloseable {
             loss = loss();
             if (hasInterrupted) interrupts.withdraw();
         }
-        client.forget(atClientClose);
         if (loss == null) {
             client.finishBeforeClose(released);
+            client.forget(atClientClose);
             return true;
         }
         lose(loss);

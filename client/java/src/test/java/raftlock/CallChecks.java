@@ -1,0 +1,126 @@
+package raftlock;
+
+import static raftlock.Checks.equal;
+import static raftlock.Checks.fails;
+import static raftlock.Checks.spawn;
+import static raftlock.Checks.until;
+import static raftlock.FakeServer.NO;
+import static raftlock.FakeServer.YES;
+import static raftlock.FakeServer.never;
+
+import java.time.Duration;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CopyOnWriteArrayList;
+import raftlock.RaftLockException.Kind;
+
+/** Waits, repeats and watches, with servers that misbehave. */
+final class CallChecks {
+    private CallChecks() {}
+
+    static void lostAnswersAndPartsKeepTheRequestId(FakeServer server) throws Exception {
+        server.on("Lock", (request, count) -> count == 1 ? null : count == 2 ? "{'queued':true}" : count == 3 ? "{'succ" : YES);
+        server.client().lock("a").run(guard -> equal(9007199254740993L, guard.token()));
+        equal(1, server.seen("Lock", "requestId").size());
+        equal(List.of("3000"), server.seen("Lock", "answerMs"));
+        equal(List.of("9007199254740993"), server.seen("Unlock", "fencingToken"));
+    }
+
+    static void aWaitWithoutPartsLeavesAFrozenServer(FakeServer server) throws Exception {
+        var refusal = "{'code':'invalid_argument','message':'unrecognized field name answerMs'}";
+        server.on("Lock", (request, count) -> request.text("answerMs").isEmpty() ? never() : refusal);
+        server.on("GetLock", (request, count) -> never());
+        var other = new FakeServer();
+        RaftLock.create(server.endpoint(), other.endpoint()).lock("a").acquire().close();
+        equal(List.of("3000", ""), server.seen("Lock", "answerMs"));
+        equal(server.seen("Lock", "requestId"), other.seen("Lock", "requestId"));
+    }
+
+    static void theRetryTimeIsKept(FakeServer server) throws Exception {
+        var times = new CopyOnWriteArrayList<Long>();
+        var limited = "{'code':'resource_exhausted','details':[{'debug':{'reason':'RATE_LIMITED'}},{'debug':{'retryDelay':'0.900s'}}]}";
+        server.on("Lock", (request, count) -> times.add(Background.now()) && count == 1 ? limited : YES);
+        server.client().lock("a").acquire().close();
+        equal(true, times.get(1) - times.get(0) >= 890);
+    }
+
+    static void aLateGrantThatIsGoneIsAskedForAnew(FakeServer server) throws Exception {
+        server.on("Lock", (request, count) -> {
+            if (count > 1) return YES;
+            Thread.sleep(1_100);
+            return "{'success':true,'fencingToken':'1'}";
+        });
+        server.on("Renew", (request, count) -> request.number("fencingToken") == 1 ? NO : YES);
+        server.client().lock("a").ttl(Duration.ofSeconds(3)).run(guard -> equal(9007199254740993L, guard.token()));
+        equal(2, server.seen("Lock", "requestId").size());
+    }
+
+    static void anInterruptedWaitIsGivenBackBeforeCloseReturns(FakeServer server) throws Exception {
+        server.on("Lock", (request, count) -> count == 1 ? "{'queued':true}" : never());
+        try (var client = server.client()) {
+            var wait = spawn(() -> client.lock("a").acquire());
+            until(() -> server.calls("Lock").size() > 1);
+            wait.cancel(true);
+        }
+        equal(server.seen("Lock", "requestId"), server.seen("Unlock", "requestId"));
+        equal(List.of(""), server.seen("Unlock", "fencingToken"));
+    }
+
+    static void severalNamesHoldNothingWhileTheyWait(FakeServer server) throws Exception {
+        var freed = new CompletableFuture<List<String>>();
+        server.on("Lock", (request, count) -> {
+            if (request.text("resourceId").equals("a")) return YES;
+            if (request.number("waitMs") == 0) return NO;
+            freed.complete(server.seen("Unlock", "resourceId"));
+            return YES;
+        });
+        server.client().lock("a", "b").acquire().close();
+        equal(true, freed.get().contains("a"));
+        equal(List.of("b"), server.seen("Renew", "resourceId"));
+    }
+
+    static void aForeignGrantIsGivenBackWhileALockIsHeld(FakeServer server) throws Exception {
+        var client = server.client();
+        var held = client.lock("a").ttl(Duration.ofSeconds(8)).withoutInterrupt().acquire();
+        server.cluster = "foreign";
+        client.lock("b").run(guard -> {
+            equal(false, held.isHeld());
+            equal(List.of("b"), server.seen("Unlock", "resourceId"));
+        });
+    }
+
+    static void oneForeignServerOfTwoIsNoMajority(FakeServer server) throws Exception {
+        var other = new FakeServer();
+        other.cluster = "foreign";
+        var client = RaftLock.create(server.endpoint(), other.endpoint());
+        client.lock("a").acquire().close();
+        server.on("GetLock", (request, count) -> null);
+        fails(Kind.UNAVAILABLE, "another cluster", () -> client.get("a"));
+    }
+
+    static void anEndlessWaitFailsIfNoServerWasEverReached(FakeServer server) throws Exception {
+        server.cluster = null;
+        fails(Kind.UNAVAILABLE, server.endpoint() + ": it is no RaftLock server", () -> server.client().lock("a").acquire());
+    }
+
+    static void aWatchSkipsEqualAndOlderStates(FakeServer server) throws Exception {
+        var line = "{'revision':'%d','locks':[{'queueLength':%d}]}\n";
+        server.on("Watch", (request, count) -> count == 1 ? line.formatted(5, 1) + "{'error':{'code':'aborted'}}\n"
+            : line.formatted(4, 9) + line.formatted(5, 1) + "{'revision':'6'}\n" + line.formatted(7, 2));
+        var client = server.client();
+        var watch = client.watch("a");
+        equal(List.of(1, 2), List.of(watch.next().waiters(), watch.next().waiters()));
+        client.close();
+        fails(Kind.CLOSED, "", watch::next);
+    }
+
+    static void aWatchPollsAnOlderServer(FakeServer server) throws Exception {
+        server.on("Watch", (request, count) -> "{'code':'unimplemented'}");
+        server.on("GetLock", (request, count) -> "{'holders':[{'metadata':{'k':'v'}}]}");
+        var watch = server.client().watch("a");
+        equal(Map.of("k", "v"), watch.next().holder().orElseThrow().metadata());
+        server.on("GetLock", (request, count) -> "{'code':'permission_denied'}");
+        fails(Kind.DENIED, "", watch::next);
+    }
+}

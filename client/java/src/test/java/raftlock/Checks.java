@@ -1,0 +1,84 @@
+package raftlock;
+
+import java.util.HashMap;
+import java.util.List;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.Executors;
+import java.util.concurrent.Future;
+import java.util.concurrent.FutureTask;
+import java.util.concurrent.TimeUnit;
+import java.util.function.BooleanSupplier;
+import raftlock.RaftLockException.Kind;
+
+/** Runs the tests side by side, without a library: each static method that takes a FakeServer. */
+final class Checks {
+    /** Only a test that fails waits so long. */
+    static final long LIMIT_SECONDS = 30;
+
+    interface Action {
+        void run() throws Exception;
+    }
+
+    private Checks() {}
+
+    public static void main(String[] arguments) throws Exception {
+        var threads = Executors.newFixedThreadPool(6);
+        var tests = new HashMap<String, Future<?>>();
+        for (var suite : List.of(CallChecks.class, GuardChecks.class, SettingsChecks.class)) {
+            for (var test : suite.getDeclaredMethods()) {
+                if (test.isSynthetic() || !List.of(test.getParameterTypes()).equals(List.of(FakeServer.class))) continue;
+                tests.put(test.getName(), threads.submit(() -> test.invoke(null, new FakeServer())));
+            }
+        }
+        int failed = 0;
+        for (var test : tests.entrySet()) {
+            try {
+                test.getValue().get(2 * LIMIT_SECONDS, TimeUnit.SECONDS);
+            } catch (Exception error) {
+                failed++;
+                System.err.println("FAILED " + test.getKey());
+                (error instanceof ExecutionException ? error.getCause().getCause() : error).printStackTrace();
+            }
+        }
+        System.out.println(tests.size() + " tests, " + failed + " failed");
+        System.exit(failed == 0 && !tests.isEmpty() ? 0 : 1);
+    }
+
+    static void equal(Object expected, Object actual) {
+        if (!expected.equals(actual)) throw new AssertionError("expected " + expected + ", not " + actual);
+    }
+
+    static RaftLockException fails(Kind kind, String words, Action action) throws Exception {
+        try {
+            action.run();
+        } catch (RaftLockException error) {
+            if (error.kind() == kind && error.getMessage().contains(words)) return error;
+            throw error;
+        }
+        throw new AssertionError("expected " + kind + " " + words);
+    }
+
+    /** Leaves the interrupt flag as it is. */
+    static void until(BooleanSupplier condition) {
+        long end = Background.now() + LIMIT_SECONDS * 1_000;
+        while (!condition.getAsBoolean()) {
+            if (Background.now() > end) throw new AssertionError("it did not happen");
+            new CompletableFuture<Void>().completeOnTimeout(null, 10, TimeUnit.MILLISECONDS).join();
+        }
+    }
+
+    static void untilInterrupted() throws InterruptedException {
+        new CountDownLatch(1).await();
+    }
+
+    static Future<?> spawn(Action action) {
+        var task = new FutureTask<Void>(() -> {
+            action.run();
+            return null;
+        });
+        new Thread(task).start();
+        return task;
+    }
+}

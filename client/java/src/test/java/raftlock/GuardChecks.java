@@ -1,0 +1,119 @@
+package raftlock;
+
+import static raftlock.Checks.equal;
+import static raftlock.Checks.fails;
+import static raftlock.Checks.spawn;
+import static raftlock.Checks.until;
+import static raftlock.Checks.untilInterrupted;
+import static raftlock.FakeServer.NO;
+import static raftlock.FakeServer.YES;
+import static raftlock.FakeServer.never;
+
+import java.time.Duration;
+import java.util.List;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicInteger;
+import raftlock.RaftLockException.Kind;
+
+/** Leases, interrupts, and the end of work. */
+final class GuardChecks {
+    private static final Duration TTL = Duration.ofSeconds(3);
+
+    private GuardChecks() {}
+
+    static void aLossInterruptsTheWorkAndNothingAfterIt(FakeServer server) throws Exception {
+        var request = server.client().lock("a").ttl(TTL);
+        fails(Kind.LOST, "not renewed", () -> request.run(guard -> {
+            server.on("Renew", (any, count) -> never());
+            until(Thread.currentThread()::isInterrupted);
+        }));
+        equal(false, Thread.interrupted());
+        equal(List.of(), server.calls("Unlock"));
+    }
+
+    static void aLeaseThatEndsDuringTheReleaseInterruptsNobody(FakeServer server) throws Exception {
+        var guard = server.client().lock("a").ttl(TTL).acquire();
+        server.on("Unlock", (request, count) -> never());
+        server.on("Renew", (request, count) -> NO);
+        guard.close();
+        guard.close();
+        equal(false, Thread.interrupted() || guard.wasLost() || guard.isHeld());
+    }
+
+    static void anInterruptedThreadReleasesAndStaysInterrupted(FakeServer server) throws Exception {
+        server.client().lock("a").run(guard -> Thread.currentThread().interrupt());
+        equal(true, Thread.interrupted());
+        equal(List.of("a"), server.seen("Unlock", "resourceId"));
+    }
+
+    static void anInnerGuardLeavesTheInterruptOfAnOuterOne(FakeServer server) throws Exception {
+        var client = server.client();
+        var outer = client.lock("outer").ttl(TTL).acquire();
+        var inner = client.lock("inner").ttl(TTL).acquire();
+        for (var name : List.of("outer", "inner")) {
+            server.on("Renew", (request, count) -> request.text("resourceId").equals(name) ? NO : YES);
+            until(Thread::interrupted);
+        }
+        fails(Kind.LOST, "inner", inner::close);
+        equal(true, Thread.currentThread().isInterrupted());
+        fails(Kind.LOST, "outer", outer::close);
+        equal(false, Thread.interrupted());
+    }
+
+    static void renewalsCountAfterErrorsAndAfterTheirLimit(FakeServer server) throws Exception {
+        server.on("Renew", (request, count) -> {
+            if (count == 1) return "{'code':'unauthenticated'}";
+            Thread.sleep(1_100);
+            return YES;
+        });
+        server.client().lock("a").ttl(Duration.ofSeconds(6)).run(guard -> Thread.sleep(6_000));
+    }
+
+    static void aRevocationInWordsIsToldAndLeadBeginsAgain(FakeServer server) throws Exception {
+        var revoked = "{'remainingMs':'500','message':'Lock not renewed: revoked by host:7: stuck: again; your hold ends in 500 ms'}";
+        var told = new CompletableFuture<Guard.Revocation>();
+        var terms = new AtomicInteger();
+        server.client().lock("a").ttl(TTL).lead(guard -> {
+            if (terms.incrementAndGet() > 1) return;
+            guard.onRevoked(told::complete);
+            server.on("Renew", (request, count) -> told.isDone() ? YES : revoked);
+            untilInterrupted();
+        });
+        equal(new Guard.Revocation("host:7", "stuck: again"), told.get());
+        equal(2, terms.get());
+    }
+
+    static void closeFreesNoLockUnderRunningWork(FakeServer server) throws Exception {
+        var client = server.client();
+        client.lock("a").ttl(TTL).once(TTL, guard -> {
+            spawn(client::close);
+            until(Thread.currentThread()::isInterrupted);
+            fails(Kind.CLOSED, "", guard::check);
+            int renewals = server.calls("Renew").size();
+            until(() -> server.calls("Renew").size() > renewals);
+            equal(List.of(), server.calls("Unlock"));
+        });
+        equal(List.of("3000"), server.seen("Unlock", "keepMs"));
+        fails(Kind.CLOSED, "", () -> client.lock("a").acquire());
+    }
+
+    static void aRefusedFinishReleases(FakeServer server) throws Exception {
+        server.on("Unlock", (request, count) -> request.number("keepMs") == 0 ? YES : "{'code':'resource_exhausted','message':'full'}");
+        fails(Kind.MAY_RUN_AGAIN, "full", () -> server.client().lock("a").once(TTL, Guard::check));
+        equal(List.of("3000", ""), server.seen("Unlock", "keepMs"));
+    }
+
+    static void failedWorkIsNotDone(FakeServer server) throws Exception {
+        fails(Kind.DONE, "of the work", () -> server.client().lock("a").once(TTL, guard -> {
+            throw new RaftLockException(Kind.DONE, "of the work", null);
+        }));
+        equal(List.of(""), server.seen("Unlock", "keepMs"));
+    }
+
+    static void aReleaseTellsOfALossUnlessItWasRepeated(FakeServer server) throws Exception {
+        server.on("Unlock", (request, count) -> count == 1 ? null : NO);
+        var request = server.client().lock("a");
+        request.acquire().close();
+        fails(Kind.LOST, "at its release", request.acquire()::close);
+    }
+}

@@ -1,0 +1,84 @@
+package raftlock;
+
+import static raftlock.Checks.equal;
+import static raftlock.Checks.fails;
+import static raftlock.Checks.until;
+import static raftlock.FakeServer.NO;
+
+import java.nio.file.Files;
+import java.time.Duration;
+import java.util.List;
+import java.util.Map;
+import java.util.Optional;
+import raftlock.RaftLockException.Kind;
+
+/** Options and files, as people type and save them. */
+final class SettingsChecks {
+    private SettingsChecks() {}
+
+    static void endpoints(FakeServer server) throws Exception {
+        equal("[n_1:1, [::1]:2]", Endpoint.parse(" HTTP://n_1:1/ ,[::1]:2,,n_1:1\r\n", false).toString());
+        for (var wrong : List.of("", "n1", "n1:0", "n1:70000", "n1:1/path", "u:p@n1:1", "n1:1 n2:1")) {
+            fails(Kind.INVALID, "host:port", () -> Endpoint.parse(wrong, false));
+        }
+        fails(Kind.INVALID, "ca.crt", () -> RaftLock.create("https://" + server.endpoint()));
+        fails(Kind.INVALID, "without TLS", () -> Endpoint.parse("http://" + server.endpoint(), true));
+        equal(false, new Endpoint("127.0.0.1.invalid", 1).isThisMachine());
+        // The same server, by an address that the client does not know as its own.
+        var mapped = server.endpoint().replace("127.0.0.1", "[::ffff:127.0.0.1]");
+        fails(Kind.INVALID, "only with TLS", RaftLock.builder().endpoints(mapped).authToken("secret")::build);
+    }
+
+    static void wrongOptionsAskNoServer(FakeServer server) throws Exception {
+        var client = server.client();
+        fails(Kind.INVALID, "twice", () -> client.lock("a", "a"));
+        fails(Kind.INVALID, "1 to 64", client::lock);
+        fails(Kind.INVALID, "TTL", () -> client.lock("a").ttl(Duration.ofMillis(30)));
+        fails(Kind.INVALID, "permits", () -> client.lock("a").permits(3, 2));
+        fails(Kind.INVALID, "keep", () -> client.lock("a").once(Duration.ofDays(367), Guard::check));
+        fails(Kind.INVALID, "exclusive", () -> client.lock("a").shared().once(Duration.ofDays(1), Guard::check));
+        equal(List.of(), server.calls("Lock"));
+    }
+
+    static void aTryDoesNotWaitAndNamesStayWhole(FakeServer server) throws Exception {
+        var name = "\"\\\n\u00e4\ud83d\udd12\ud83d";
+        server.on("Lock", (request, count) -> NO);
+        equal(Optional.empty(), server.client().lock(name).tryAcquire());
+        equal(List.of(name), server.seen("Lock", "resourceId"));
+        equal(List.of(""), server.seen("Lock", "waitMs"));
+    }
+
+    static void theTokenFileIsReadAgain(FakeServer server) throws Exception {
+        var file = Files.writeString(Files.createTempFile("token", ""), "\uFEFFfirst\r\n");
+        var builder = RaftLock.builder().environment(Map.of("RAFTLOCK_ENDPOINTS", server.endpoint(), "RAFTLOCK_TLS", "",
+            "RAFTLOCK_AUTH_TOKEN", "other", "RAFTLOCK_AUTH_TOKEN_FILE", file.toString()));
+        var client = builder.build();
+        client.get("a");
+        equal("Bearer first", server.authorization);
+        for (var text : List.of("second", "")) {
+            Files.writeString(file, text);
+            client.get("a");
+            equal("Bearer second", server.authorization);
+        }
+        equal(false, fails(Kind.INVALID, "one word", builder.authToken("secret\nword")::build).toString().contains("secret"));
+    }
+
+    static void tlsFilesAreCheckedAndReadAgain(FakeServer server) throws Exception {
+        var all = Files.createTempDirectory("tls").resolve("certs");
+        equal(0, new ProcessBuilder("raftlock", "cert", all.toString(), "--client", "a,b").start().waitFor());
+        var folder = all.resolve("a");
+        var credentials = new Credentials(folder, null, null);
+        var first = credentials.tls();
+        equal(first, Tls.read(folder, first));
+        var key = folder.resolve("tls.key");
+        Files.writeString(key, "\uFEFF" + Files.readString(key).replace("\n", "\r\n"));
+        until(() -> credentials.tls() != first);
+        var builder = RaftLock.builder().endpoints(server.endpoint()).tls(folder);
+        Files.writeString(key, Files.readString(all.resolve("b/tls.key")));
+        fails(Kind.INVALID, "tls.key: is not the key of tls.crt", builder::build);
+        Files.delete(key);
+        fails(Kind.INVALID, "tls.key: is missing", builder::build);
+        Files.writeString(folder.resolve("crl.pem"), "");
+        fails(Kind.INVALID, "crl.pem: contains no", builder::build);
+    }
+}
