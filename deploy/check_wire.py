@@ -92,7 +92,7 @@ MISTAKES = [
     ("Lock", '{"resourceId":"a","clientId":"b","mode":"shared"}', {}, 400, "mode is one of MODE_EXCLUSIVE, MODE_SHARED, MODE_PERMITS"),
     ("Lock", '"' + 70_000 * "a" + '"', {}, 413, "65536 bytes"),
     ("Lok", "{}", {}, 404, "no method /raftlock.v1.RaftLock/Lok"),
-    ("Watch", "{}", {}, 404, "use gRPC"),
+    ("Session", "{}", {}, 404, "use gRPC"),
     ("ListLocks", "{}", {"host": "raftlock.example.com"}, 403, "raftlock.example.com"),
     ("ListLocks", "{}", {"origin": "http://localhost"}, 403, "origin"),
     ("ListLocks", "{}", {"content_encoding": "br"}, 415, "br"),

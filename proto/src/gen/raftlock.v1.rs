@@ -39,6 +39,10 @@ pub struct LockRequest {
     /// Set by servers only: the answer, unless this repeats a request that the cluster knows.
     #[prost(message, optional, tag = "11")]
     pub unless_repeated: ::core::option::Option<OpError>,
+    /// For a wait in parts: answer after so many milliseconds, with `queued` if the request still waits. Needs a `request_id`. 0: answer when
+    /// the wait is over. Refused with INVALID_ARGUMENT while the cluster has rules 1.
+    #[prost(int64, tag = "12")]
+    pub answer_ms: i64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LockResponse {
@@ -68,6 +72,9 @@ pub struct LockResponse {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
+    /// `answer_ms` is over, and the request keeps its place for 10 s. Repeat the call at once, or give up by Unlock with the `request_id`.
+    #[prost(bool, tag = "10")]
+    pub queued: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UnlockRequest {
@@ -115,6 +122,11 @@ pub struct RenewResponse {
     pub message: ::prost::alloc::string::String,
     #[prost(int64, tag = "3")]
     pub remaining_ms: i64,
+    /// If the hold was revoked: by whom, and why. It ends after `remaining_ms`.
+    #[prost(string, tag = "4")]
+    pub revoked_by: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub revoked_reason: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RevokeRequest {

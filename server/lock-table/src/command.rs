@@ -24,7 +24,7 @@ pub const RULES_NEWEST: u32 = 2;
 
 /// From this version on, a unary lock with a request id that waits belongs to the newest call that asked for it, and an `Unlock` with
 /// this id ends the wait.
-pub(crate) const RULES_OF_WAITS: u32 = 2;
+pub const RULES_OF_WAITS: u32 = 2;
 
 /// Maximum size of an encoded batch. A larger one would delay replication to a slow follower for longer than
 /// a heartbeat interval.

@@ -137,7 +137,9 @@ mod session;
 mod table;
 mod types;
 
-pub use command::{BATCH_BYTES_MAX, Batch, Command, RULES_NEWEST, RULES_OLDEST, Renewal, SEAL_BYTES_MAX};
+pub use command::{
+    BATCH_BYTES_MAX, Batch, Command, RULES_NEWEST, RULES_OF_WAITS, RULES_OLDEST, Renewal, SEAL_BYTES_MAX,
+};
 pub use envelope::DecodeError;
 pub use limits::{
     KEEP_MS_MAX, KEEP_MS_MIN, Limits, METADATA_BYTES_CEILING, NAMES_PER_REQUEST_CEILING, Settings,

@@ -54,8 +54,13 @@ pub fn name(resource_id: &str) -> Checked<Name> {
 }
 
 pub fn lock_command(request: v1::LockRequest, default_ttl: Ttl, call: CallId) -> Checked<Command> {
-    if !(0..=WAIT_MS_CEILING).contains(&request.wait_ms) {
-        return Err(invalid("wait_ms", format!("must be 0 to {WAIT_MS_CEILING} (10 minutes)")));
+    for (field, ms) in [("wait_ms", request.wait_ms), ("answer_ms", request.answer_ms)] {
+        if !(0..=WAIT_MS_CEILING).contains(&ms) {
+            return Err(invalid(field, format!("must be 0 to {WAIT_MS_CEILING} (10 minutes)")));
+        }
+    }
+    if request.answer_ms > 0 && request.request_id.is_empty() {
+        return Err(invalid("answer_ms", "needs a request_id, by which the next call finds its place"));
     }
     Ok(Command::UnaryLock {
         owner: owner(&request.client_id)?,
@@ -181,6 +186,7 @@ pub fn not_acquired(what: &str, contention: Option<&Contention>) -> v1::LockResp
     };
     v1::LockResponse {
         success: false,
+        queued: false,
         message: format!("{what}: {}", in_words(contention)),
         fencing_token: contention.token.map_or(0, Token::get),
         remaining_ms: clamp(contention.remaining_ms),

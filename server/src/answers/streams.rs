@@ -81,8 +81,8 @@ impl Origin {
 pub struct Caller {
     /// Where the outcome goes.
     pub answer: oneshot::Sender<CallAnswer>,
-    /// Whether it waits on while its lock request is queued.
-    pub waits: bool,
+    /// Of a call that waits on while its lock request is queued: gets the session of the request then.
+    pub queued: Option<oneshot::Sender<SessionId>>,
 }
 
 /// The answer to a unary call.
@@ -303,11 +303,12 @@ impl StreamsState {
                 drop(reserved);
                 self.outcome(*origin, outcome);
             }
-            Origin::Call(caller) => match outcome {
-                Outcome::Queued { session, .. } if caller.waits => {
+            Origin::Call(mut caller) => match (outcome, caller.queued.take()) {
+                (Outcome::Queued { session, .. }, Some(queued)) => {
+                    let _ = queued.send(session);
                     self.parked.entry(session).or_default().push(caller);
                 }
-                other => drop(caller.answer.send(CallAnswer::Outcome(other))),
+                (other, _) => drop(caller.answer.send(CallAnswer::Outcome(other))),
             },
             Origin::Open { stream, key, attachment } => match outcome {
                 Outcome::Opened { session, number } => {

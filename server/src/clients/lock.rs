@@ -102,9 +102,10 @@ impl RaftLock for LockService {
                 }
                 Err(refused) => return Err(status::access_refused(&refused)),
             };
+            let machine = self.raft.get().map(|raft| raft.machine().clone());
+            let call = request.map(|request| wait::WaitingCall { request, machine });
             let answer =
-                admitted(&self.edge, request, async |request| wait::lock(&self.edge, request, limit).await)
-                    .await;
+                admitted(&self.edge, call, async |call| wait::lock(&self.edge, call, limit).await).await;
             drop(place);
             return answer;
         }

@@ -2,12 +2,15 @@
 //!
 //! The lock table keeps the place of a call for some seconds after its leader is gone. So the server that has the client's call sends it again,
 //! to the next leader, where it finds its place. A server that stops has its clients repeat their calls at another one.
+//!
+//! A client that cannot tell a long wait from a frozen server waits in parts: each call has `answer_ms`, and the next one finds its place.
 
 use std::time::Duration;
 
+use lock_table::{CallId, LockTable, RULES_OF_WAITS, Ttl};
 use raftlock_proto::reason;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
-use raftlock_proto::v1::{LockRequest, LockResponse};
+use raftlock_proto::v1::{LockRequest, LockResponse, OpError};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
 use tonic_types::StatusExt;
@@ -15,7 +18,9 @@ use tonic_types::StatusExt;
 use crate::answers::convert;
 use crate::clients::edge::{Edge, NoRouteReason, Route};
 use crate::clients::relay::CallKind;
-use crate::leader::OUTCOME_WAIT;
+use crate::leader::{OUTCOME_WAIT, status};
+use crate::raft::Machine;
+use crate::rights::{AccessRefused, Guarded, Principal};
 
 /// How long to look for the next leader. Longer than several elections. Then the client still has time to find its place through another
 /// server, which may reach the leader.
@@ -27,14 +32,45 @@ const SERVED: Duration = Duration::from_secs(1);
 /// Pause before the next attempt: the route may still name the old leader.
 const PAUSE: Duration = Duration::from_millis(20);
 
+/// A `Lock` call that may wait, at the server that has its client.
+pub struct WaitingCall {
+    pub request: LockRequest,
+    /// `None` until this server is a member.
+    pub machine: Option<Machine>,
+}
+
+impl WaitingCall {
+    /// Whether this is a part of a wait, and this server's own table is so.
+    fn is_part_and(&self, is_so: impl FnOnce(&LockTable) -> bool) -> bool {
+        self.request.answer_ms > 0
+            && self.machine.as_ref().is_some_and(|machine| machine.read_unsynchronized(is_so))
+    }
+}
+
+impl Guarded for WaitingCall {
+    fn admit(&mut self, principal: &Principal) -> Result<(), AccessRefused> {
+        self.request.admit(principal)
+    }
+
+    /// Only the first part counts for `rate`. Else a team's waiters would use it up.
+    fn unless_repeated(&mut self) -> Option<&mut Option<OpError>> {
+        let command = || convert::lock_command(self.request.clone(), Ttl::new(0), CallId::NONE);
+        let is_later = self.is_part_and(|table| command().is_ok_and(|command| table.is_repeat(&command)));
+        self.request.unless_repeated().filter(|_| !is_later)
+    }
+}
+
 /// Waits for a lock at the leader, and at those that follow it. `limit` is the rest of the caller's deadline.
 ///
 /// Cancel safe: dropped, the call gives up its place.
-pub async fn lock(
-    edge: &Edge,
-    mut request: LockRequest,
-    limit: Option<Duration>,
-) -> Result<LockResponse, Status> {
+pub async fn lock(edge: &Edge, call: WaitingCall, limit: Option<Duration>) -> Result<LockResponse, Status> {
+    // Under older rules, the leader may not know the field, and nobody can give up a repeated wait. Clients look for its name in JSON.
+    if call.is_part_and(|table| table.settings().is_some() && table.rules() < RULES_OF_WAITS) {
+        return Err(status::invalid(
+            "answer_ms: needs rules 2 (see `raftlock status`); until then, ask without answerMs",
+        ));
+    }
+    let (answer_ms, mut request) = (call.request.answer_ms, call.request);
     // The leader refuses a longer wait. Here it would become a timeout that tonic panics over.
     let wait = Duration::from_millis(request.wait_ms.clamp(0, convert::WAIT_MS_CEILING) as u64);
     let began = Instant::now();
@@ -66,6 +102,9 @@ pub async fn lock(
         }
         // Never 0, which would ask whether the lock is free now, and leave the place to nobody.
         request.wait_ms = wait.saturating_sub(began.elapsed()).as_millis().max(1) as i64;
+        if answer_ms > 0 {
+            request.answer_ms = (answer_ms - began.elapsed().as_millis() as i64).max(1);
+        }
     }
 }
 

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use lock_table::{
-    CallId, Command, ContentionKind, Event as TableEvent, LockTable, Outcome, RevokedHold, Token,
+    CallId, Command, ContentionKind, EndCause, Event as TableEvent, LockTable, Outcome, RenewalNumber,
+    RevokedHold, SessionId, Token,
 };
 use raftlock_proto::v1;
 use tokio::sync::oneshot;
@@ -64,6 +65,7 @@ impl LocalLeader {
     ) -> Result<v1::LockResponse, Status> {
         let asked = Instant::now();
         let call = CallId::new(random_u64());
+        let part = (request.answer_ms > 0).then(|| Duration::from_millis(request.answer_ms as u64));
         loop {
             let command = convert::lock_command(request.clone(), self.default_ttl, call);
             let command = command.map_err(status::rejected)?;
@@ -72,7 +74,8 @@ impl LocalLeader {
             };
             let (owner, name, request_id) = (owner.clone(), name.clone(), request_id.clone());
             let (answer, outcome) = oneshot::channel();
-            let origin = Origin::Call(Caller { answer, waits: request.wait_ms > 0 });
+            let (queued, place) = (request.wait_ms > 0).then(oneshot::channel).unzip();
+            let origin = Origin::Call(Caller { answer, queued });
             let has_waited = abandon.command.is_some();
             let taken = match has_waited {
                 false => {
@@ -91,7 +94,11 @@ impl LocalLeader {
             };
             taken.map_err(|why| self.not_taken(why))?;
             abandon.command = Some(Command::UnaryAbandon { owner, name, request_id, call });
-            let answer = self.settled(outcome).await;
+            let answer = tokio::select! {
+                biased;
+                answer = self.settled(outcome) => answer,
+                Some(session) = queued_at(part.map(|part| asked + part), place) => return Ok(self.keep_place(session)),
+            };
             if answer.is_err() && !has_waited {
                 abandon.command = None; // nothing to take back
             }
@@ -101,6 +108,12 @@ impl LocalLeader {
                 }
                 CallAnswer::Outcome(Outcome::AlreadyHeld { token, remaining_ms }) => {
                     return Ok(convert::acquired(convert::ALREADY_HELD, token, remaining_ms));
+                }
+                // A later part has given the place back. This one must not take a new one.
+                CallAnswer::Parked(TableEvent::SessionEnded { cause: EndCause::Closed, .. })
+                    if part.is_some() =>
+                {
+                    return Ok(convert::not_acquired("Lock not acquired: the wait was given up", None));
                 }
                 CallAnswer::Parked(TableEvent::Granted { .. } | TableEvent::SessionEnded { .. }) => {}
                 CallAnswer::Outcome(Outcome::UnaryRefused { contention }) => {
@@ -125,6 +138,14 @@ impl LocalLeader {
             }
             request.wait_ms = wait.saturating_sub(asked.elapsed()).as_millis() as i64;
         }
+    }
+
+    /// Ends a part of a wait. The place gets a whole lease, in which the caller asks again.
+    fn keep_place(&self, session: SessionId) -> v1::LockResponse {
+        // Only the renewals of streams are told apart by their numbers.
+        self.proposer.renew(vec![session], RenewalNumber::new(1), None);
+        let message = "Lock not acquired yet: repeat the call to keep your place".to_owned();
+        v1::LockResponse { queued: true, message, ..Default::default() }
     }
 
     pub async fn unlock(
@@ -152,19 +173,25 @@ impl LocalLeader {
     ) -> Result<v1::RenewResponse, Status> {
         let me = request.client_id.clone();
         let command = convert::renew_command(request).map_err(status::rejected)?;
-        let (success, message, remaining_ms) = match self.propose(command, limit).await? {
-            CallAnswer::Outcome(Outcome::Renewed { remaining_ms, .. }) => {
-                (true, "Lock renewed".to_owned(), convert::clamp(remaining_ms))
-            }
+        match self.propose(command, limit).await? {
+            CallAnswer::Outcome(Outcome::Renewed { remaining_ms, .. }) => Ok(v1::RenewResponse {
+                success: true,
+                message: "Lock renewed".to_owned(),
+                remaining_ms: convert::clamp(remaining_ms),
+                ..Default::default()
+            }),
             CallAnswer::Outcome(Outcome::UnaryNotHolder { holder }) => {
-                (false, not_held(&me, holder.as_ref()), 0)
+                Ok(v1::RenewResponse { message: not_held(&me, holder.as_ref()), ..Default::default() })
             }
-            CallAnswer::Outcome(Outcome::Revoked(hold)) => {
-                (false, format!("Lock not renewed: {}", revoked(&hold)), convert::clamp(hold.ends_in_ms))
-            }
-            other => return Err(unexpected("Renew", other)),
-        };
-        Ok(v1::RenewResponse { success, message, remaining_ms })
+            CallAnswer::Outcome(Outcome::Revoked(hold)) => Ok(v1::RenewResponse {
+                success: false,
+                message: format!("Lock not renewed: {}", revoked(&hold)),
+                remaining_ms: convert::clamp(hold.ends_in_ms),
+                revoked_by: hold.revocation.by.to_string(),
+                revoked_reason: hold.revocation.reason.as_ref().map(ToString::to_string).unwrap_or_default(),
+            }),
+            other => Err(unexpected("Renew", other)),
+        }
     }
 
     pub async fn revoke(
@@ -292,7 +319,7 @@ impl LocalLeader {
 
     async fn propose(&self, command: Command, limit: Option<Duration>) -> Result<CallAnswer, Status> {
         let (answer, outcome) = oneshot::channel();
-        let origin = Origin::Call(Caller { answer, waits: false });
+        let origin = Origin::Call(Caller { answer, queued: None });
         self.proposer.submit(command, origin).map_err(|why| self.not_taken(why))?;
         let settled = tokio::time::timeout(limit.unwrap_or(OUTCOME_WAIT), self.settled(outcome)).await;
         settled.unwrap_or_else(|_| Err(status::outcome_unknown()))
@@ -330,6 +357,13 @@ impl Drop for Abandon<'_> {
             let _ = self.proposer.follow_up_after(self.away, command);
         }
     }
+}
+
+/// Waits until a request is queued, and `end` has come. `None` if it is never queued, or there is no such end.
+async fn queued_at(end: Option<Instant>, place: Option<oneshot::Receiver<SessionId>>) -> Option<SessionId> {
+    let (end, session) = (end?, place?.await.ok()?);
+    tokio::time::sleep_until(end).await;
+    Some(session)
 }
 
 fn revoked(hold: &RevokedHold) -> String {

@@ -490,7 +490,7 @@ mod tests {
         submit(&proposer, Origin::Node);
         assert!(closes_a_batch(&proposer));
         let (answer, outcome) = tokio::sync::oneshot::channel();
-        submit(&proposer, Origin::Call(crate::answers::streams::Caller { answer, waits: false }));
+        submit(&proposer, Origin::Call(crate::answers::streams::Caller { answer, queued: None }));
         let streams = Streams::default();
         let pause = proposer.pause();
         tokio::join!(pause.settled(), async { proposer.0.close(&streams) });

@@ -342,7 +342,7 @@ impl Controller {
     async fn set(&self, settings: Settings) -> Result<(), ChangeRefused> {
         let command = Command::SetSettings { settings };
         let (answer, outcome) = oneshot::channel();
-        let origin = Origin::Call(Caller { answer, waits: false });
+        let origin = Origin::Call(Caller { answer, queued: None });
         self.0.proposer.submit(command, origin).map_err(|_| ChangeRefused::NotLeader)?;
         match outcome.await {
             Ok(CallAnswer::Outcome(Outcome::Rejected(why))) => Err(ChangeRefused::Invalid(why.to_string())),

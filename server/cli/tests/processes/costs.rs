@@ -1,0 +1,93 @@
+//! What a lock and its release cost three servers in processor time, by each way to ask. 64 ask at once, at the leader.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use h2::client::SendRequest;
+use prost::Message;
+use raftlock_proto::v1::{LockRequest, UnlockRequest};
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+
+use crate::support::{CALM, Processes, cpu_seconds};
+
+const GRPC: &str = "application/grpc";
+
+/// Makes a call, and expects `word` in its answer.
+async fn call(server: &SendRequest<Bytes>, method: &str, kind: &str, mut body: Vec<u8>, word: &[u8]) {
+    if kind == GRPC {
+        body = [&[0], &(body.len() as u32).to_be_bytes()[..], &body].concat();
+    }
+    let request = http::Request::post(format!("http://localhost/{method}")).header("content-type", kind);
+    let mut server = server.clone().ready().await.expect("it is up");
+    let (answer, mut sending) =
+        server.send_request(request.body(()).expect("a request"), false).expect("sent");
+    sending.send_data(body.into(), true).expect("sent");
+    let (mut answer, mut all) = (answer.await.expect("an answer").into_body(), Vec::new());
+    while let Some(data) = answer.data().await.transpose().expect("an answer") {
+        answer.flow_control().release_capacity(data.len()).expect("it was received");
+        all.extend_from_slice(&data);
+    }
+    assert!(all.windows(word.len()).any(|it| it == word), "{method}: {}", String::from_utf8_lossy(&all));
+}
+
+/// Microseconds of all servers for one `pair`.
+async fn cost(nodes: &Processes, pair: impl AsyncFn(&str)) -> f64 {
+    let used = || (0..3).map(|at| cpu_seconds(nodes.pid(at))).sum::<f64>();
+    let (before, end) = (used(), Instant::now() + Duration::from_secs(1));
+    let clients = (0..64).map(async |client| {
+        let (name, mut pairs) = (format!("lock-{client}"), 0);
+        while Instant::now() < end {
+            pair(&name).await;
+            pairs += 1;
+        }
+        pairs
+    });
+    let pairs: u32 = join_all(clients).await.into_iter().sum();
+    (used() - before) * 1e6 / f64::from(pairs)
+}
+
+#[tokio::test]
+#[cfg_attr(debug_assertions, ignore = "measured: needs a release build")]
+async fn unary_calls_cost_little_more_than_empty_ones() {
+    let nodes = Processes::start(3, CALM).await;
+    let leader = &nodes.nodes[nodes.leader().await].listen;
+    let client = raftlock::Client::connect(leader.as_str()).await.expect("it serves");
+    let stream = TcpStream::connect(leader).await.expect("it listens");
+    stream.set_nodelay(true).expect("it is TCP");
+    let (server, connection) = h2::client::handshake(stream).await.expect("it speaks HTTP/2");
+    tokio::spawn(connection);
+
+    let pair = async |kind, lock, unlock| {
+        call(&server, "raftlock.v1.RaftLock/Lock", kind, lock, b"Lock acquired").await;
+        call(&server, "raftlock.v1.RaftLock/Unlock", kind, unlock, b"Lock released").await;
+    };
+    let sdk = async |name: &str| client.lock(name).await.expect("free").release().await.expect("held");
+    let empty = async |_: &str| {
+        for _ in 0..2 {
+            call(&server, "grpc.health.v1.Health/Check", GRPC, Vec::new(), &[8, 1]).await;
+        }
+    };
+    let grpc = async |name: &str| {
+        let lock = LockRequest { resource_id: name.into(), client_id: "me".into(), ..Default::default() };
+        let unlock = UnlockRequest { resource_id: name.into(), client_id: "me".into(), ..Default::default() };
+        pair(GRPC, lock.encode_to_vec(), unlock.encode_to_vec()).await;
+    };
+    let json = async |name: &str| {
+        let body = format!(r#"{{"resourceId":"{name}","clientId":"me"}}"#).into_bytes();
+        pair("application/json", body.clone(), body).await;
+    };
+    let mut rounds = Vec::new();
+    for _ in 0..7 {
+        let (sdk, empty) = (cost(&nodes, &sdk).await, cost(&nodes, &empty).await);
+        rounds.push([sdk, empty, cost(&nodes, &grpc).await, cost(&nodes, &json).await]);
+    }
+    let [sdk, empty, grpc, json] = [0, 1, 2, 3].map(|way| {
+        rounds.sort_by(|a, b| a[way].total_cmp(&b[way]));
+        Duration::from_secs_f64(rounds[rounds.len() / 2][way] / 1e6)
+    });
+    println!("SDK {sdk:?}, two empty calls {empty:?}, gRPC {grpc:?}, JSON {json:?}");
+    raftlock_testing::wait::at_most("gRPC", grpc, sdk + 2 * empty);
+    raftlock_testing::wait::at_most("JSON", json, grpc * 3 / 2);
+}

@@ -1,0 +1,178 @@
+//! What clients without gRPC need: waits in parts, watches as lines, and when to ask again.
+
+use std::time::Duration;
+
+use raftlock_testing::wait::{at_most, eventually, soon};
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+
+use crate::support::{CALM, Processes};
+
+/// A call under way. Dropping it hangs up.
+struct Call(Lines<BufReader<TcpStream>>);
+
+impl Call {
+    async fn with(address: &str, method: &str, headers: &str, body: Value) -> Call {
+        let mut stream = TcpStream::connect(address).await.expect("it listens");
+        let head = format!(
+            "POST /raftlock.v1.RaftLock/{method} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n{headers}"
+        );
+        let length = body.to_string().len();
+        let request =
+            format!("{head}content-type: application/json\r\ncontent-length: {length}\r\n\r\n{body}");
+        stream.write_all(request.as_bytes()).await.expect("it reads");
+        Call(BufReader::new(stream).lines())
+    }
+
+    async fn next(&mut self) -> Value {
+        loop {
+            let line = soon("an answer", self.0.next_line()).await.expect("it is open").expect("an answer");
+            if line.starts_with('{') {
+                return serde_json::from_str(&line).expect("JSON");
+            }
+        }
+    }
+}
+
+async fn call(address: &str, method: &str, body: Value) -> Value {
+    Call::with(address, method, "", body).await.next().await
+}
+
+fn of(owner: &str) -> Value {
+    json!({ "resourceId": "k", "clientId": owner, "requestId": "1" })
+}
+
+/// A part of a wait.
+fn part(owner: &str, answer_ms: i64) -> Value {
+    json!({
+        "resourceId": "k", "clientId": owner, "requestId": "1", "ttlSeconds": 600, "waitMs": 600_000,
+        "answerMs": answer_ms,
+    })
+}
+
+async fn waiters(address: &str) -> Value {
+    call(address, "GetLock", json!({ "resourceId": "k" })).await["waiters"].take()
+}
+
+#[tokio::test]
+async fn a_wait_in_parts_keeps_its_place_on_every_server() {
+    let nodes = Processes::start(3, CALM).await;
+    let at = &nodes.nodes[0].listen;
+    assert_eq!(call(at, "Lock", part("holder", 1)).await["success"], true);
+    assert_eq!(call(at, "Lock", part("first", 1)).await["queued"], true);
+    for node in &nodes.nodes {
+        for owner in ["second", "first"] {
+            let began = Instant::now();
+            assert_eq!(call(&node.listen, "Lock", part(owner, 50)).await["queued"], true);
+            assert!(began.elapsed() >= Duration::from_millis(50));
+        }
+    }
+    // The grant comes between two parts.
+    call(at, "Unlock", of("holder")).await;
+    assert_eq!(call(at, "Lock", part("second", 1)).await["queued"], true);
+    let granted = call(at, "Lock", part("first", 1)).await;
+    assert_eq!((&granted["success"], &granted["remainingMs"]), (&json!(true), &json!("600000")));
+    call(at, "Unlock", of("second")).await;
+    assert_eq!(waiters(at).await, json!([]));
+}
+
+#[tokio::test]
+async fn a_place_is_kept_for_ten_seconds_after_its_last_part() {
+    let nodes = Processes::start(1, &[]).await;
+    let at = &nodes.nodes[0].listen;
+    call(at, "Lock", part("holder", 1)).await;
+    let began = Instant::now();
+    assert_eq!(call(at, "Lock", part("gone", 2_000)).await["queued"], true);
+    eventually("it is forgotten", async || (nodes.status(0).await?.waiters == 0).then_some(())).await;
+    assert!(began.elapsed() > Duration::from_millis(11_900), "{:?}", began.elapsed());
+}
+
+#[tokio::test]
+async fn only_the_end_of_the_newest_part_gives_the_place_back() {
+    let nodes = Processes::start(1, &[]).await;
+    let at = &nodes.nodes[0].listen;
+    call(at, "Lock", part("holder", 1)).await;
+    let proposed = async |commands: u64| {
+        let is_so = async || (nodes.status(0).await?.counters?.commands >= commands).then_some(());
+        eventually("it is proposed", is_so).await;
+    };
+    let before = eventually("it answers", async || nodes.status(0).await?.counters).await.commands;
+    let begin = async |commands: u64| {
+        let call = Call::with(at, "Lock", "", part("first", 500_000)).await;
+        proposed(before + commands).await;
+        call
+    };
+    let (oldest, mut older) = (begin(1).await, begin(2).await);
+    drop(oldest);
+    proposed(before + 3).await;
+    call(at, "Lock", part("second", 100)).await;
+    let (newest, began) = (begin(5).await, Instant::now());
+    assert_eq!(waiters(at).await[1]["owner"], "second");
+    drop(newest);
+    assert_eq!(older.next().await["message"], "Lock not acquired: the wait was given up");
+    at_most("it is given back", began.elapsed(), Duration::from_secs(5));
+    assert_eq!(waiters(at).await[0]["owner"], "second");
+}
+
+#[tokio::test]
+async fn parts_that_cannot_work_are_refused() {
+    let nodes = Processes::start(1, &[]).await;
+    let without_id = json!({ "resourceId": "k", "clientId": "me", "waitMs": 9, "answerMs": 1 });
+    for wrong in [without_id, part("me", -1), part("me", i64::MAX)] {
+        let refusal = call(&nodes.nodes[0].listen, "Lock", wrong).await;
+        assert!(refusal["message"].to_string().contains("answer_ms"), "{refusal}");
+    }
+    // These have rules 1.
+    let nodes = Processes::start_from(&raftlock_tests::released::folder().join("data.tar.gz")).await;
+    let refusal = call(&nodes.nodes[nodes.leader().await].listen, "Lock", part("me", 1)).await;
+    assert_eq!(refusal["code"], "invalid_argument");
+    assert!(refusal["message"].to_string().contains("answerMs"), "{refusal}");
+}
+
+#[tokio::test]
+async fn later_parts_use_up_no_rate_and_a_refusal_says_when_to_ask_again() {
+    let rights = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&rights, "[anonymous]\nlock = [\"*\"]\nobserve = true\nrate = 4\n").expect("written");
+    let nodes = Processes::start(1, &[&format!("--auth={}", rights.path().display())]).await;
+    let at = &nodes.nodes[0].listen;
+    call(at, "Lock", part("holder", 1)).await;
+    for owner in ["first"; 20].into_iter().chain(["second", "third"]) {
+        assert_eq!(call(at, "Lock", part(owner, 1)).await["queued"], true, "{owner}");
+    }
+    let refused = async || call(at, "Lock", of("hasty")).await.get("details").cloned();
+    let details = eventually("it asks too fast", refused).await;
+    assert_eq!(details[0]["debug"]["reason"], "RATE_LIMITED");
+    let delay = details[1]["debug"]["retryDelay"].as_str().and_then(|it| it.strip_suffix('s')?.parse().ok());
+    assert!(delay.is_some_and(|seconds: f64| 0.0 < seconds && seconds < 0.26), "{details}");
+}
+
+#[tokio::test]
+async fn a_watch_is_lines_of_json_and_the_last_one_says_why_it_ends() {
+    let mut nodes = Processes::start(1, &[]).await;
+    let (at, lock) = (&nodes.nodes[0].listen.clone(), json!({ "resourceId": "k" }));
+    assert_eq!(call(at, "Watch", json!({})).await["code"], "invalid_argument");
+    let mut watch = Call::with(at, "Watch", "", lock.clone()).await;
+    let mut short = Call::with(at, "Watch", "connect-timeout-ms: 2000\r\n", lock).await;
+    watch.next().await;
+    let token = call(at, "Lock", of("holder")).await["fencingToken"].take();
+    let told = async || watch.next().await.pointer("/locks/0/holders/0/fencingToken").cloned();
+    assert_eq!(eventually("it is told", told).await, token);
+    let end =
+        async |call: &mut Call| eventually("it ends", async || call.next().await.get("error").cloned()).await;
+    assert_eq!(end(&mut short).await["code"], "deadline_exceeded");
+    nodes.terminate(0).await;
+    assert_eq!(end(&mut watch).await["code"], "unavailable");
+}
+
+#[tokio::test]
+async fn headers_for_the_compression_of_grpc_stop_no_server() {
+    let nodes = Processes::start(1, &[]).await;
+    let headers = "grpc-encoding: gzip\r\ngrpc-accept-encoding: gzip\r\n";
+    for (method, field) in [("GetLock", "holders"), ("Watch", "locks")] {
+        let mut call =
+            Call::with(&nodes.nodes[0].listen, method, headers, json!({ "resourceId": "k" })).await;
+        assert!(call.next().await[field].is_array());
+    }
+}

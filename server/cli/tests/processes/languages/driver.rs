@@ -1,0 +1,128 @@
+//! The program around the client that is tested.
+
+use std::collections::{HashMap, VecDeque};
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Child, Command, Stdio};
+
+use raftlock::Client;
+use raftlock_tests::cluster::{PATIENCE, eventually, within};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use crate::support::Processes;
+
+/// Dropping it kills the program.
+pub struct Driver {
+    child: Child,
+    /// Unbounded, so that each line has the time at which it came. A command causes a few of them.
+    lines: mpsc::UnboundedReceiver<(String, Instant)>,
+    unread: HashMap<String, VecDeque<(String, Instant)>>,
+}
+
+impl Driver {
+    pub async fn start(endpoints: &str) -> Driver {
+        Driver::with(endpoints, &[]).await
+    }
+
+    pub async fn with(endpoints: &str, variables: &[(&str, &std::path::Path)]) -> Driver {
+        let driver = std::env::var("DRIVER").expect("DRIVER names a program: see tests/check-clients");
+        let mut command = Command::new("sh");
+        command.args(["-c", &format!("exec {driver}")]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command.env("RAFTLOCK_ENDPOINTS", endpoints).envs(variables.iter().copied());
+        let mut child = command.spawn().expect("it starts");
+        let stdout = BufReader::new(child.stdout.take().expect("piped"));
+        let (said, lines) = mpsc::unbounded_channel();
+        std::thread::spawn(move || {
+            stdout.lines().map_while(Result::ok).try_for_each(|line| said.send((line, Instant::now())))
+        });
+        let mut driver = Driver { child, lines, unread: HashMap::new() };
+        driver.says("-", "ready").await;
+        driver
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
+    pub fn tell(&mut self, id: &str, command: &str) {
+        let stdin = self.child.stdin.as_mut().expect("open");
+        stdin.write_all(format!("{id} {command}\n").as_bytes()).expect("it reads");
+    }
+
+    /// Expects that the next line for `id` begins with these words. Returns the rest of it, and when it came.
+    pub async fn says(&mut self, id: &str, words: &str) -> (String, Instant) {
+        loop {
+            if let Some((line, at)) = self.unread.get_mut(id).and_then(VecDeque::pop_front) {
+                let rest =
+                    line.strip_prefix(words).unwrap_or_else(|| panic!("{id}: {line:?}, not {words:?}"));
+                return (rest.trim().to_owned(), at);
+            }
+            let next = within(PATIENCE, &format!("{id} says {words:?}"), self.lines.recv()).await;
+            let (line, at) = next.expect("the driver runs");
+            let (of, line) = line.split_once(' ').expect("an id, and more");
+            self.unread.entry(of.to_owned()).or_default().push_back((line.to_owned(), at));
+        }
+    }
+
+    /// Expects an answer that begins with these words, and returns the rest of it.
+    pub async fn ask(&mut self, id: &str, command: &str, words: &str) -> String {
+        self.tell(id, command);
+        self.says(id, words).await.0
+    }
+
+    /// Expects a line with a token after this word.
+    pub async fn token(&mut self, id: &str, word: &str) -> u64 {
+        self.says(id, word).await.0.parse().expect("a token")
+    }
+
+    /// Takes `count` locks, whose names are their ids. Returns names and tokens.
+    pub async fn hold(&mut self, count: usize, options: &str) -> Vec<(String, u64)> {
+        let names: Vec<String> = (0..count).map(|number| format!("lock-{number}")).collect();
+        let mut held = Vec::new();
+        for names in names.chunks(50) {
+            names.iter().for_each(|name| self.tell(name, &format!("lock {name} {options}")));
+            for name in names {
+                held.push((name.clone(), self.token(name, "held").await));
+            }
+        }
+        held
+    }
+
+    /// Expects that it has told of no loss, and counts on each lock.
+    pub async fn still_holds(&mut self, held: &[(String, u64)]) {
+        for (name, _) in held {
+            self.ask(name, "check", "valid").await;
+        }
+    }
+
+    /// Expects that the program closes its client, and ends by itself.
+    pub async fn end(mut self) {
+        drop(self.child.stdin.take());
+        let status = eventually("the driver ends", async || self.child.try_wait().expect("ours")).await;
+        assert!(status.success(), "{status}");
+    }
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        let _ = self.child.kill().and_then(|()| self.child.wait());
+    }
+}
+
+/// Servers, a driver, and a client of the SDK.
+pub async fn start(servers: usize) -> (Processes, Driver, Client) {
+    let nodes = Processes::start(servers, &[]).await;
+    let (driver, sdk) = (Driver::start(&nodes.endpoints()).await, sdk(&nodes).await);
+    (nodes, driver, sdk)
+}
+
+pub async fn sdk(nodes: &Processes) -> Client {
+    Client::connect(nodes.endpoints()).await.expect("it serves")
+}
+
+/// Waits until the cluster has so many waiters.
+pub async fn waiters(nodes: &Processes, count: usize) {
+    let leader = nodes.leader().await;
+    let are_there = async || (nodes.status(leader).await?.waiters == count as u64).then_some(());
+    eventually(&format!("{count} wait"), are_there).await;
+}

@@ -1,0 +1,137 @@
+//! Servers fail, and clients keep their locks and their places.
+
+use std::time::Duration;
+
+use raftlock::Client;
+use raftlock_testing::wait::{at_most, eventually, soon};
+use tokio::time::{Instant, sleep};
+
+use super::driver::{Driver, sdk, start, waiters};
+use crate::support::{Processes, cpu_seconds};
+
+/// Waits until the cluster has renewed each lock, under its token.
+async fn are_renewed(sdk: &Client, held: &[(String, u64)]) {
+    let remaining = async |(name, token): &(String, u64)| {
+        let holders = eventually("it answers", async || sdk.get(name).await.ok()).await.holders;
+        assert_eq!(holders.first().map(|holder| holder.token.get()), Some(*token), "{name}");
+        holders[0].remaining
+    };
+    let renewed = held.iter().map(async |lock| {
+        let mut before = remaining(lock).await;
+        loop {
+            sleep(Duration::from_millis(200)).await;
+            let now = remaining(lock).await;
+            if now > std::mem::replace(&mut before, now) {
+                return;
+            }
+        }
+    });
+    soon("all are renewed", futures_util::future::join_all(renewed)).await;
+}
+
+/// The driver holds locks, watches one, and waits for it before somebody else does. It knows the leader as its first server.
+async fn outlasts(mut nodes: Processes, failure: impl AsyncFnOnce(&mut Processes, usize)) {
+    let (leader, sdk) = (nodes.leader().await, sdk(&nodes).await);
+    let endpoints = [0, 1, 2].map(|after| nodes.nodes[(leader + after) % 3].listen.clone());
+    let mut driver = Driver::start(&endpoints.join(",")).await;
+    let held = driver.hold(20, "ttl=10000").await;
+    let busy = sdk.lock("busy").await.expect("free");
+    driver.ask("watch", "watch busy", "state").await;
+    driver.tell("first", "lock busy");
+    waiters(&nodes, 1).await;
+    let second = tokio::spawn(sdk.lock("busy").acquire());
+    waiters(&nodes, 2).await;
+
+    failure(&mut nodes, leader).await;
+    are_renewed(&sdk, &held).await;
+    busy.release().await.expect("released");
+    let token = driver.token("first", "held").await;
+    assert!(!second.is_finished());
+    while !driver.says("watch", "state").await.0.ends_with(&token.to_string()) {}
+    driver.still_holds(&held).await;
+    driver.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn locks_and_places_outlast_a_killed_leader() {
+    outlasts(Processes::start(3, &[]).await, async |nodes, leader| nodes.kill(leader)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn locks_and_places_outlast_a_frozen_leader() {
+    outlasts(Processes::start(3, &[]).await, async |nodes, leader| nodes.signal(leader, libc::SIGSTOP)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn locks_and_places_outlast_a_server_that_is_replaced() {
+    outlasts(Processes::start(3, &[]).await, async |nodes, old| {
+        assert_eq!(nodes.terminate(old).await, Some(0));
+        std::fs::remove_dir_all(&nodes.nodes[old].data).expect("it was there");
+        nodes.spawn(old);
+        nodes.ready().await;
+    })
+    .await;
+}
+
+/// They know neither `answer_ms` nor `Watch` in JSON.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn released_servers_serve_it_too() {
+    outlasts(Processes::start_released(3, &[]).await, async |nodes, leader| nodes.kill(leader)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn sixteen_workers_are_never_two_inside_while_ten_leaders_die() {
+    let (mut nodes, one, _) = start(3).await;
+    let mut drivers = [one, Driver::start(&nodes.endpoints()).await];
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let written = || std::fs::read_to_string(file.path()).expect("it is there");
+    for worker in 0..16 {
+        drivers[worker % 2]
+            .tell(&worker.to_string(), &format!("work account {} ttl=10000", file.path().display()));
+    }
+    let goes_on = async || {
+        let before = written().lines().count();
+        eventually("the work goes on", async || (written().lines().count() > before + 64).then_some(()))
+            .await;
+    };
+    for _ in 0..10 {
+        goes_on().await;
+        let leader = nodes.leader().await;
+        nodes.kill(leader);
+        goes_on().await;
+        nodes.spawn(leader);
+        nodes.ready().await;
+    }
+    for worker in 0..16 {
+        drivers[worker % 2].ask(&worker.to_string(), "finish", "ran").await;
+    }
+    let (written, mut last) = (written(), 0);
+    for turn in written.lines().collect::<Vec<_>>().chunks(2) {
+        let token: u64 = turn[0].trim_start_matches("in ").parse().expect("a token");
+        assert_eq!(turn[1], format!("out {token}"), "two are inside");
+        assert!(token > last, "{token} after {last}");
+        last = token;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn ten_thousand_locks_take_less_than_a_fifth_of_a_core() {
+    const TTL: Duration = Duration::from_secs(30);
+    let (nodes, mut driver, _) = start(1).await;
+    let held = driver.hold(10_000, "ttl=30000").await;
+    // In the first round of renewals, some languages still compile their code.
+    sleep(TTL / 3).await;
+    let (began, before) = (Instant::now(), cpu_seconds(driver.pid()));
+    sleep(TTL).await;
+    let (used, took) = (Duration::from_secs_f64(cpu_seconds(driver.pid()) - before), began.elapsed());
+    println!("10,000 locks: {:.1} % of a core", 100.0 * used.div_duration_f64(took));
+    driver.still_holds(&held).await;
+    assert_eq!(eventually("it answers", async || nodes.status(0).await).await.locks, 10_000);
+    at_most("the processor has renewed them", used, took / 5);
+}

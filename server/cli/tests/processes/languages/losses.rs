@@ -1,0 +1,136 @@
+//! A holder that loses its lock is told before the next one begins.
+
+use std::time::Duration;
+
+use raftlock::Client;
+use raftlock_testing::wait::{at_most, soon};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use super::driver::{Driver, sdk, start, waiters};
+use super::line::Line;
+use crate::cli_support::{finish, raftlock};
+use crate::support::{Processes, signal_process};
+
+/// A holder is told a tenth of it early. That must be more than a busy machine needs to pass a line on.
+const TTL: &str = "ttl=5000";
+
+/// The SDK waits for each lock. Each task returns when it got its lock, with a higher token.
+async fn successors(nodes: &Processes, sdk: &Client, held: &[(String, u64)]) -> Vec<JoinHandle<Instant>> {
+    let wait = |(name, token): (String, u64)| {
+        let sdk = sdk.clone();
+        tokio::spawn(async move {
+            let guard = soon("the next one gets the lock", sdk.lock(name).acquire()).await.expect("granted");
+            assert!(guard.token().get() > token);
+            Instant::now()
+        })
+    };
+    let waiting = held.iter().cloned().map(wait).collect();
+    waiters(nodes, held.len()).await;
+    waiting
+}
+
+async fn is_told_first(driver: &mut Driver, held: &[(String, u64)], successors: Vec<JoinHandle<Instant>>) {
+    let mut least = Duration::MAX;
+    for ((name, _), successor) in held.iter().zip(successors) {
+        let (told, began) = (driver.says(name, "lost").await.1, successor.await.expect("no panic"));
+        assert!(told < began, "{name}: two holders for {:?}", told - began);
+        least = least.min(began - told);
+        driver.ask(name, "check", "invalid").await;
+    }
+    println!("{} losses, each told at least {least:?} before the next holder began", held.len());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn a_holder_that_is_cut_off_is_told_first_and_its_release_does_not_block() {
+    let nodes = Processes::start(3, &[]).await;
+    let line = Line::to(&nodes).await;
+    let (mut driver, sdk) = (Driver::start(&line.endpoints).await, sdk(&nodes).await);
+    let held = driver.hold(200, TTL).await;
+    let next = successors(&nodes, &sdk, &held).await;
+    driver.still_holds(&held).await;
+    line.cut();
+    is_told_first(&mut driver, &held, next).await;
+    let began = Instant::now();
+    for (name, _) in &held {
+        driver.ask(name, "release", "released").await;
+        at_most("all releases return", began.elapsed(), Duration::from_secs(2));
+    }
+    line.mend();
+    driver.ask("again", "lock lock-0", "held").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn a_holder_is_told_while_all_servers_are_frozen() {
+    let (nodes, mut driver, sdk) = start(3).await;
+    let held = driver.hold(50, TTL).await;
+    let next = successors(&nodes, &sdk, &held).await;
+    (0..3).for_each(|at| nodes.signal(at, libc::SIGSTOP));
+    for (name, _) in &held {
+        driver.says(name, "lost").await;
+    }
+    (0..3).for_each(|at| nodes.signal(at, libc::SIGCONT));
+    // The answers to its renewals come now, and revive nothing.
+    for ((name, _), next) in held.iter().zip(next) {
+        driver.ask(name, "check", "invalid").await;
+        next.await.expect("no panic");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn a_revoked_holder_learns_why_and_is_told_first() {
+    let (nodes, mut driver, sdk) = start(1).await;
+    let held = driver.hold(50, TTL).await;
+    let next = successors(&nodes, &sdk, &held).await;
+    let revoke =
+        format!("revoke --prefix lock- --yes --id ann --reason stuck --endpoints {}", nodes.endpoints());
+    finish(raftlock(revoke.split(' '))).exits(0);
+    for (name, _) in &held {
+        driver.says(name, "revoked ann stuck").await;
+    }
+    is_told_first(&mut driver, &held, next).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn a_program_that_was_frozen_knows_at_its_first_check() {
+    let (nodes, mut driver, sdk) = start(1).await;
+    let held = driver.hold(50, TTL).await;
+    let next = successors(&nodes, &sdk, &held).await;
+    signal_process(driver.pid(), libc::SIGSTOP);
+    for ((name, _), next) in held.iter().zip(next) {
+        next.await.expect("no panic");
+        driver.tell(name, "check");
+    }
+    signal_process(driver.pid(), libc::SIGCONT);
+    for (name, _) in &held {
+        let mut said = [driver.says(name, "").await.0, driver.says(name, "").await.0];
+        said.sort();
+        assert_eq!(said, ["invalid", "lost"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn a_program_that_ends_leaves_nothing_and_one_that_is_killed_only_its_leases() {
+    let (nodes, mut driver, sdk) = start(1).await;
+    let _busy = sdk.lock("busy").await.expect("free");
+    let held = driver.hold(20, "ttl=600000").await;
+    driver.tell("waits", "lock busy");
+    waiters(&nodes, 1).await;
+    driver.end().await;
+    assert!(sdk.get("busy").await.expect("it serves").waiters.is_empty());
+    for (name, _) in held {
+        assert!(sdk.get(name).await.expect("it serves").holders.is_empty());
+    }
+
+    let mut driver = Driver::start(&nodes.endpoints()).await;
+    let next = successors(&nodes, &sdk, &driver.hold(20, TTL).await).await;
+    drop(driver);
+    for next in next {
+        next.await.expect("no panic");
+    }
+}

@@ -1,0 +1,135 @@
+//! Each use of a client means to the cluster what it means in the SDK.
+
+use std::time::Duration;
+
+use raftlock_testing::wait::at_most;
+use tokio::time::Instant;
+
+use super::driver::{Driver, start, waiters};
+use crate::cli_support::{dead_endpoint, finish, raftlock};
+use crate::support::Processes;
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn locks_are_tried_shared_counted_and_read() {
+    let (_nodes, mut driver, sdk) = start(1).await;
+    let name = r#"zahlung:"ä\🔒""#;
+    let token = driver.ask("1", &format!("lock {name} meta=addr:here"), "held").await;
+    let holder = sdk.get(name).await.expect("it serves").holders.remove(0);
+    assert_eq!((holder.token.to_string(), &*holder.metadata["addr"]), (token.clone(), "here"));
+    driver.ask("2", &format!("get {name}"), &format!("state 0 {token}")).await;
+    driver.ask("3", &format!("lock {name} wait=0"), "busy").await;
+    driver.ask("4", &format!("lock {name} wait=300"), "busy").await;
+    driver.ask("1", "release", "released").await;
+    driver.ask("5", &format!("get {name}"), "state 0 -").await;
+    let steps = [
+        ("book shared=1", "held"),
+        ("book shared=1", "held"),
+        ("book wait=0", "busy"),
+        ("pool permits=2/3", "held"),
+        ("pool permits=2/3 wait=0", "busy"),
+        ("pool permits=1/3", "held"),
+        ("short ttl=5", "error invalid"),
+        ("twice,twice", "error invalid"),
+    ];
+    for (step, (lock, answer)) in steps.into_iter().enumerate() {
+        driver.ask(&format!("step-{step}"), &format!("lock {lock}"), answer).await;
+    }
+    driver.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn a_cancelled_wait_leaves_the_queue() {
+    let (nodes, mut driver, sdk) = start(1).await;
+    let _busy = sdk.lock("busy").await.expect("free");
+    driver.tell("1", "lock busy");
+    waiters(&nodes, 1).await;
+    let began = Instant::now();
+    driver.ask("1", "cancel", "cancelled").await;
+    waiters(&nodes, 0).await;
+    at_most("it has left, and not only expired", began.elapsed(), Duration::from_secs(5));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn who_waits_for_several_locks_holds_none_of_them() {
+    let (nodes, mut driver, sdk) = start(1).await;
+    let b = sdk.lock("b").await.expect("free");
+    driver.tell("1", "lock a,b");
+    waiters(&nodes, 1).await;
+    let a = sdk.lock("a").wait(Duration::from_secs(20)).await.expect("it is not kept meanwhile");
+    let before = a.token().get();
+    drop((a, b));
+    assert!(driver.token("1", "held").await > before);
+    for name in ["a", "b"] {
+        assert_eq!(sdk.get(name).await.expect("it serves").holders.len(), 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn work_runs_once_unless_it_fails() {
+    let (nodes, mut driver, _) = start(1).await;
+    driver.ask("0", "once report keep=1", "error invalid").await;
+    driver.ask("1", "once report keep=600000", "working").await;
+    driver.ask("1", "fail", "failed").await;
+    driver.ask("2", "once report keep=600000", "working").await;
+    driver.tell("3", "once report keep=600000");
+    waiters(&nodes, 1).await;
+    driver.ask("2", "finish", "ran").await;
+    driver.says("3", "done").await;
+    driver.ask("4", "lock report", "done").await;
+
+    driver.ask("5", "once untold keep=600000 ttl=3000", "working").await;
+    nodes.signal(0, libc::SIGSTOP);
+    driver.ask("5", "finish", "unsure").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn a_leader_that_has_lost_its_lock_leads_again() {
+    let (nodes, mut driver, sdk) = start(1).await;
+    driver.tell("1", "lead scheduler ttl=3000");
+    let first = driver.token("1", "working").await;
+    finish(raftlock(["revoke", "scheduler", "--now", "--endpoints", &nodes.endpoints()])).exits(0);
+    driver.says("1", "lost").await;
+    assert!(driver.token("1", "working").await > first);
+    driver.ask("1", "finish", "ran").await;
+    assert!(sdk.get("scheduler").await.expect("it serves").holders.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn a_wrong_address_is_named() {
+    let address = dead_endpoint();
+    let why = Driver::start(&address).await.ask("1", "lock job", "error unavailable").await;
+    assert!(why.contains(&address), "{why}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn certificates_and_tokens_give_their_rights_at_their_rate() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let (rights, token_file) = (folder.path().join("auth.toml"), folder.path().join("token"));
+    let (token, hash) = raftlock_server::rights::new_token();
+    let rules = "lock = [\"lock-*\"]\nrate = 5";
+    std::fs::write(&rights, format!("[client]\n{rules}\n[script]\ntokens = [\"{hash}\"]\n{rules}\n"))
+        .expect("written");
+    std::fs::write(&token_file, format!("{token}\r\n")).expect("written");
+    let nodes = Processes::start_with_tls(1, &[&format!("--auth={}", rights.display())]).await;
+    let (certificate, ca) = (nodes.tls("client"), nodes.ca_only());
+    let by_token = [("RAFTLOCK_TLS", ca.path()), ("RAFTLOCK_AUTH_TOKEN_FILE", &token_file)];
+    for credentials in [&[("RAFTLOCK_TLS", &*certificate)][..], &by_token] {
+        let mut driver = Driver::with(&nodes.endpoints(), credentials).await;
+        driver.hold(10, "ttl=600000").await;
+        driver.ask("1", "lock foreign", "error denied").await;
+        driver.end().await;
+    }
+    Driver::with(&nodes.endpoints(), &by_token[..1]).await.ask("1", "lock lock-1", "error denied").await;
+
+    // A server that another CA has certified gets no token.
+    nodes.certify("other");
+    std::fs::copy(nodes.tls("other/client/ca.crt"), ca.path().join("ca.crt")).expect("copied");
+    Driver::with(&nodes.endpoints(), &by_token).await.ask("1", "lock lock-1", "error").await;
+}

@@ -1,0 +1,135 @@
+//! Messages as JSON, and as gRPC frames them. They come from the descriptor of the `.proto` files, so nothing here knows a method or a field.
+
+use std::sync::LazyLock;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use http::header::CONTENT_TYPE;
+use http::request::Parts;
+use http::{Method, StatusCode};
+use prost::Message;
+use prost_reflect::{
+    DescriptorPool, DeserializeOptions, DynamicMessage, FieldDescriptor, Kind, MethodDescriptor,
+    SerializeOptions,
+};
+use raftlock_proto::DESCRIPTOR;
+use serde_json::Value;
+use tonic::Code;
+
+use super::error::CallError;
+
+/// The bytes before a message in gRPC: whether it is compressed, and its length.
+pub const FRAME_HEAD: usize = 5;
+
+static METHODS: LazyLock<DescriptorPool> =
+    LazyLock::new(|| DescriptorPool::decode(DESCRIPTOR).expect("the descriptor is checked in with the code"));
+
+/// The fields of a message, under the names that the `.proto` files give them. `kind` is the name of the message.
+pub fn fields(kind: &str, message: &impl Message) -> Value {
+    let kind = METHODS.get_message_by_name(&format!("raftlock.v1.{kind}")).expect("the descriptor has it");
+    let mut fields = DynamicMessage::new(kind);
+    fields.transcode_from(message).expect("the code and the descriptor are made from the same files");
+    let options = SerializeOptions::new().use_proto_field_name(true).stringify_64_bit_integers(false);
+    let json =
+        fields.serialize_with_options(serde_json::value::Serializer, &options.skip_default_fields(false));
+    json.expect("its fields have JSON")
+}
+
+/// How the messages are written.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Codec {
+    Json,
+    Protobuf,
+}
+
+impl Codec {
+    pub fn of(head: &Parts) -> Result<Codec, CallError> {
+        if head.method != Method::POST {
+            let text = format!("this port answers gRPC and POST, not {}", head.method);
+            return Err(CallError::new(StatusCode::METHOD_NOT_ALLOWED, Code::Unimplemented, text));
+        }
+        let kind = head.headers.get(CONTENT_TYPE).map_or("", |kind| kind.to_str().unwrap_or("?"));
+        match kind.split(';').next().unwrap_or_default().trim().to_ascii_lowercase().as_str() {
+            "application/json" => Ok(Codec::Json),
+            "application/proto" => Ok(Codec::Protobuf),
+            _ => {
+                let text = format!(
+                    "content-type {kind:?} is not supported here: send application/json; or use gRPC, which needs HTTP/2"
+                );
+                Err(CallError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, Code::Unimplemented, text))
+            }
+        }
+    }
+
+    /// The method with this path. Only JSON can be written as lines, which a stream of answers needs.
+    pub fn method(self, path: &str) -> Result<MethodDescriptor, CallError> {
+        let names = path.strip_prefix('/').and_then(|path| path.split_once('/'));
+        let found = names.and_then(|(service, name)| {
+            METHODS.get_service_by_name(service)?.methods().find(|method| method.name() == name)
+        });
+        let text = match found {
+            Some(it) if it.is_client_streaming() || it.is_server_streaming() && self != Codec::Json => {
+                format!("{} is a stream: use gRPC", it.name())
+            }
+            Some(method) => return Ok(method),
+            None => format!("there is no method {path}: the paths are such as /raftlock.v1.RaftLock/Lock"),
+        };
+        Err(CallError::new(StatusCode::NOT_FOUND, Code::Unimplemented, text))
+    }
+
+    pub fn kind(self) -> &'static str {
+        match self {
+            Codec::Json => "application/json",
+            Codec::Protobuf => "application/proto",
+        }
+    }
+
+    pub fn decode(self, method: &MethodDescriptor, body: Bytes) -> Result<Bytes, CallError> {
+        let Codec::Json = self else { return Ok(body) };
+        let options = DeserializeOptions::new().deny_unknown_fields(true);
+        let mut json = serde_json::Deserializer::from_slice(&body);
+        let message = DynamicMessage::deserialize_with_options(method.input(), &mut json, &options)
+            .and_then(|message| json.end().map(|()| message));
+        let message = message.map_err(|error| {
+            let mut text = format!("the body is not the JSON of a {}: {error}", method.input().name());
+            if text.contains("enum value") {
+                text.extend(method.input().fields().filter_map(|field| names_of_values(&field)));
+            }
+            CallError::invalid(text)
+        })?;
+        Ok(message.encode_to_vec().into())
+    }
+
+    pub fn encode(self, method: &MethodDescriptor, message: &[u8]) -> Vec<u8> {
+        let Codec::Json = self else { return message.to_vec() };
+        let mut json = Vec::new();
+        let message =
+            DynamicMessage::decode(method.output(), message).expect("this server has made the message");
+        let mut serializer = serde_json::Serializer::new(&mut json);
+        message
+            // `success` must be there when it is false.
+            .serialize_with_options(&mut serializer, &SerializeOptions::new().skip_default_fields(false))
+            .expect("its fields have JSON, and memory can be written");
+        json
+    }
+}
+
+/// What can be written into a field that takes one of a few names.
+fn names_of_values(field: &FieldDescriptor) -> Option<String> {
+    let Kind::Enum(names) = field.kind() else { return None };
+    let names: Vec<String> = names.values().map(|value| value.name().to_owned()).collect();
+    Some(format!("; {} is one of {}", field.json_name(), names.join(", ")))
+}
+
+pub fn framed(message: &[u8]) -> Bytes {
+    let mut frame = BytesMut::with_capacity(FRAME_HEAD + message.len());
+    frame.put_u8(0);
+    frame.put_u32(u32::try_from(message.len()).expect("requests are limited to kilobytes"));
+    frame.put_slice(message);
+    frame.freeze()
+}
+
+/// Takes the first message, if all of it has arrived.
+pub fn unframed(unread: &mut BytesMut) -> Option<BytesMut> {
+    let end = FRAME_HEAD + unread.get(1..FRAME_HEAD)?.get_u32() as usize;
+    (unread.len() >= end).then(|| unread.split_to(end).split_off(FRAME_HEAD))
+}
