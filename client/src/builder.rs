@@ -23,6 +23,15 @@ impl Client {
     /// Connects to a cluster with default settings. `endpoints` is one string with commas, a slice or a `Vec` of `host:port` or
     /// `http://host:port`.
     ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let servers = cluster.endpoints();
+    /// let client = raftlock::Client::connect(servers).await?; // "n1:50051,n2:50051,n3:50051"
+    /// assert!(client.get("payment:42").await?.is_free());
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// As [`ClientBuilder::connect`].
@@ -37,6 +46,21 @@ impl Client {
 
     /// Connects as the environment variables say. See [`ClientBuilder::from_env`].
     ///
+    /// ```standalone_crate
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # for name in ["TLS", "AUTH_TOKEN", "AUTH_TOKEN_FILE"] { unsafe { std::env::remove_var(format!("RAFTLOCK_{name}")) } }
+    /// # unsafe { std::env::set_var("RAFTLOCK_ENDPOINTS", cluster.endpoints()) };
+    /// // RAFTLOCK_ENDPOINTS=n1:50051,n2:50051,n3:50051
+    /// let client = raftlock::Client::from_env().await?;
+    /// assert!(client.get("payment:42").await?.is_free());
+    ///
+    /// // For a service that must start while its lock servers are down:
+    /// let client = raftlock::ClientBuilder::from_env()?.lazy()?;
+    /// # assert!(client.get("payment:42").await?.is_free());
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// As [`ClientBuilder::from_env`] and [`ClientBuilder::connect`].
@@ -47,17 +71,20 @@ impl Client {
 
 /// Makes a [`Client`]. Begin with [`Client::builder`].
 ///
-/// ```no_run
+/// ```
 /// # use std::time::Duration;
-/// # async fn example() -> Result<(), raftlock::Error> {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let cluster = raftlock_testing::Cluster::start(1).await;
+/// # let servers = cluster.endpoints();
 /// let client = raftlock::Client::builder()
-///     .endpoints(["n1:50051", "n2:50051", "n3:50051"])
+///     .endpoints(servers) // ["n1:50051", "n2:50051", "n3:50051"]
 ///     .owner("billing-7")
 ///     .default_ttl(Duration::from_secs(10))
 ///     .connect()
 ///     .await?;
-/// # Ok(())
-/// # }
+/// let guard = client.lock("payment:42").await?;
+/// assert_eq!(client.get("payment:42").await?.holders[0].owner, "billing-7");
+/// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
 #[must_use = "a builder does nothing until `connect` or `lazy`"]
@@ -178,6 +205,19 @@ impl ClientBuilder {
 
     /// Makes the client and waits until a server has answered.
     ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let mut cluster = raftlock_testing::Cluster::start(1).await;
+    /// let builder = raftlock::Client::builder().endpoints(cluster.endpoints());
+    /// assert!(builder.clone().connect().await.is_ok());
+    ///
+    /// cluster.kill(0).await; // the only server
+    /// let failed = builder.connect_timeout(Duration::from_millis(200)).connect().await;
+    /// assert!(matches!(failed, Err(raftlock::Error::Unavailable(_))));
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// [`Error::InvalidArgument`] for a wrong setting, [`Error::Unavailable`] if no server answers within the connect
@@ -189,6 +229,18 @@ impl ClientBuilder {
     }
 
     /// Makes the client at once; it connects when it is first used. Needs no runtime.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let mut cluster = raftlock_testing::Cluster::start(1).await;
+    /// cluster.kill(0).await; // the only server
+    /// let client = raftlock::Client::builder().endpoints(cluster.endpoints()).lazy()?;
+    ///
+    /// cluster.restart(0).await;
+    /// # cluster.ready().await;
+    /// assert!(client.get("payment:42").await?.is_free());
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///

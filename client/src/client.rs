@@ -28,6 +28,15 @@ const PAGE_SIZE: u32 = 1_000;
 /// When the last clone and the last guard are dropped, the client releases its locks and ends its sessions in the background.
 /// When `main` returns, and in `std::process::exit`, the process waits for the cluster to answer the releases, at most 1 s. To
 /// wait earlier, call [`close`](Client::close).
+///
+/// ```
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// let for_task: raftlock::Client = client.clone();
+/// let guard = tokio::spawn(async move { for_task.lock("payment:42").await }).await??;
+/// assert!(client.holds("payment:42", guard.token()).await?);
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Client {
     handle: KeeperHandle,
@@ -52,26 +61,49 @@ impl Client {
     /// Describes an acquire of one lock. Await it to wait until the lock is granted, as with a mutex.
     ///
     /// Names are compared byte by byte: 1 to 512 bytes of UTF-8 without control characters.
+    ///
+    /// A lock is not re-entrant: its own client does not get it a second time.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// let _guard = client.lock("payment:42").await?; // `let _ =` would release it at once
+    /// assert!(client.lock("payment:42").try_acquire().await?.is_none());
+    /// # Ok(()) }
+    /// ```
     pub fn lock(&self, name: impl Into<String>) -> LockBuilder {
         LockBuilder::new(self.handle.clone(), vec![name.into()])
     }
 
     /// Describes an acquire of up to 64 locks at once: all or nothing, one token, one guard. Clients that name the
     /// same locks in different orders cannot block each other.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// let both = client.lock_all(["account:7", "account:9"]).await?;
+    /// assert!(client.holds("account:7", both.token()).await?);
+    /// assert!(client.holds("account:9", both.token()).await?);
+    /// # Ok(()) }
+    /// ```
     pub fn lock_all<S: Into<String>>(&self, names: impl IntoIterator<Item = S>) -> LockBuilder {
         LockBuilder::new(self.handle.clone(), names.into_iter().map(Into::into).collect())
     }
 
     /// Waits for the lock, runs `work` while it is held, and releases it, also when `work` panics.
     ///
+    /// Tasks that `work` has started go on after a loss, beside the next holder: see [`LockGuard::run`].
+    ///
     /// The future is `Send`, and so can be spawned, if the future of `work` is. The compiler checks this for a concrete closure:
     ///
-    /// ```no_run
-    /// # fn example(client: raftlock::Client) {
-    /// tokio::spawn(async move {
-    ///     client.with_lock("nightly", async |guard| println!("token {}", guard.token())).await
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// let task = tokio::spawn(async move {
+    ///     client.with_lock("nightly", async |guard| guard.is_held()).await
     /// });
-    /// # }
+    /// assert!(task.await??);
+    /// # Ok(()) }
     /// ```
     ///
     /// A function that is generic over such closures cannot require this, because stable Rust has no bound for it yet. Let it
@@ -99,15 +131,18 @@ impl Client {
     /// `Some`: it ran here, and the cluster knows it. `None`: it had been done, here or elsewhere. If `work` fails, is lost with its lock or dies with its process,
     /// the next client that asks or waits runs it. So it runs at least once: for payments, use a lock, a unique key and the fencing token.
     ///
-    /// ```no_run
+    /// Tasks that `work` has started go on after a loss, beside the next holder: see [`LockGuard::run`].
+    ///
+    /// ```
     /// # use std::time::Duration;
-    /// # use raftlock::FencingToken;
-    /// # async fn send_report(token: FencingToken) -> Result<u32, raftlock::Error> { Ok(1) }
-    /// # async fn example(client: raftlock::Client) -> Result<(), raftlock::Error> {
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
     /// const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-    /// let sent = client.once("report:2026-12-17", 2 * DAY, async |turn| send_report(turn.token()).await).await?;
-    /// # Ok(())
-    /// # }
+    /// // The compiler cannot guess the type of the error: name it, or write `anyhow::Ok`.
+    /// let send = async |_: &raftlock::LockGuard| Ok::<_, raftlock::Error>("sent");
+    /// assert_eq!(client.once("report:2026-12-17", 2 * DAY, send).await?, Some("sent"));
+    /// assert_eq!(client.once("report:2026-12-17", 2 * DAY, send).await?, None);
+    /// # Ok(()) }
     /// ```
     ///
     /// # Errors
@@ -132,6 +167,18 @@ impl Client {
     /// under this token. No other client gets the lock before its holder has lost it.
     ///
     /// Of a lock that is closed after finished work: opens it.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let guard = client.lock("import").await?;
+    /// let lock = client.get("import").await?;
+    /// let holder = lock.holder().ok_or("nobody holds it")?;
+    /// let free_in = client.revoke("import", holder.token, "it hangs").await?;
+    /// assert!(free_in > Duration::ZERO); // not at once: the holder keeps the lease that it has
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///
@@ -160,6 +207,17 @@ impl Client {
     /// Whether a lock is held under this token. The answer is old when it arrives, so it cannot replace the check of tokens in the
     /// resource. It is for a service that has just started, and has seen no token yet.
     ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// let guard = client.lock("payment:42").await?;
+    /// let token = guard.token();
+    /// assert!(client.holds("payment:42", token).await?);
+    /// guard.release().await?;
+    /// assert!(!client.holds("payment:42", token).await?);
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// As [`get`](Client::get).
@@ -169,6 +227,15 @@ impl Client {
     }
 
     /// Who holds a lock and who waits for it. Linearizable.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// let guard = client.lock("payment:42").await?;
+    /// let lock = client.get("payment:42").await?;
+    /// assert_eq!(lock.holder().map(|holder| holder.token), Some(guard.token()));
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///
@@ -188,26 +255,49 @@ impl Client {
 
     /// Watches a lock: its state now, then each time it has changed. For those who must know who leads, and don't want to lead.
     ///
-    /// ```no_run
-    /// # async fn example(client: raftlock::Client) -> Result<(), raftlock::Error> {
+    /// Read metadata with `get`. `metadata["addr"]` panics in all watchers when somebody takes the lock without that key.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
     /// let mut scheduler = client.watch("scheduler");
-    /// loop {
-    ///     let lock = scheduler.next().await?;
-    ///     println!("the leader is at {:?}", lock.holder().and_then(|leader| leader.metadata.get("addr")));
-    /// }
-    /// # }
+    /// assert!(scheduler.next().await?.is_free());
+    ///
+    /// let guard = client.lock("scheduler").metadata("addr", "10.0.0.7:80").await?;
+    /// let lock = scheduler.next().await?;
+    /// let address = lock.holder().and_then(|leader| leader.metadata.get("addr"));
+    /// assert_eq!(address.map(String::as_str), Some("10.0.0.7:80"));
+    /// # Ok(()) }
     /// ```
     pub fn watch(&self, name: impl Into<String>) -> Watch {
         Watch::new(self.handle.clone(), What::ResourceId(name.into()))
     }
 
     /// Watches all locks whose names begin with `prefix`: first those that are held or waited for, then each one that has changed.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// let mut shards = client.watch_all("shard:");
+    /// let guard = client.lock_all(["other", "shard:7"]).await?;
+    /// assert_eq!(shards.next().await?.name, "shard:7");
+    /// # Ok(()) }
+    /// ```
     pub fn watch_all(&self, prefix: impl Into<String>) -> Watch {
         Watch::new(self.handle.clone(), What::Prefix(prefix.into()))
     }
 
     /// All locks that are held or waited for and whose names begin with `prefix`, by name. Linearizable page by page;
     /// all of it is kept in memory, so prefer [`list_page`](Client::list_page) for more than some thousands.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// let guard = client.lock_all(["shard:2", "shard:1", "other"]).await?;
+    /// let names: Vec<String> = client.list("shard:").await?.into_iter().map(|lock| lock.name).collect();
+    /// assert_eq!(names, ["shard:1", "shard:2"]);
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///
@@ -228,6 +318,16 @@ impl Client {
 
     /// One page of [`list`](Client::list): at most `size` locks (1 to 1,000; 0: the server chooses). `from` is
     /// [`LockPage::next`] of the page before.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// let guard = client.lock_all(["shard:1", "shard:2", "shard:3"]).await?;
+    /// let first = client.list_page("shard:", None, 2).await?;
+    /// let second = client.list_page("shard:", first.next.as_deref(), 2).await?;
+    /// assert_eq!(second.locks[0].name, "shard:3");
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///
@@ -253,6 +353,16 @@ impl Client {
     /// Ends the sessions of this client and all its clones, and so frees all their locks. Waits until the cluster has confirmed
     /// this, at most 5 s. Locks without a confirmation are free when their TTL is over. Guards that still exist are lost before
     /// their locks are free. Every later call fails with [`Error::Closed`].
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// let guard = client.lock("payment:42").await?;
+    /// client.clone().close().await;
+    /// assert!(!guard.is_held());
+    /// assert!(matches!(client.get("payment:42").await, Err(raftlock::Error::Closed)));
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Cancel safety
     ///

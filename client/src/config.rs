@@ -7,6 +7,18 @@ use crate::error::Error;
 
 /// Names of servers, from one string with commas or a list. Each is `host:port`, or the same after `http://`, or after `https://` for
 /// a client with TLS.
+///
+/// ```
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let cluster = raftlock_testing::Cluster::start(1).await;
+/// # let (n1, n2) = (cluster.address(0), cluster.address(0));
+/// use raftlock::{Client, Endpoints};
+///
+/// for servers in [Endpoints::from(format!("{n1}, http://{n2}")), Endpoints::from(&vec![n1, n2])] {
+///     assert!(Client::connect(servers).await.is_ok());
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, Default)]
 pub struct Endpoints(Vec<String>);
 

@@ -18,18 +18,19 @@ use crate::wire::OpError;
 
 /// What went wrong. [`kind`](Error::kind) is for a `match`, [`is_retryable`](Error::is_retryable) for a loop.
 ///
-/// ```no_run
+/// ```
 /// # use std::time::Duration;
-/// use raftlock::Error;
-///
-/// # async fn example(client: raftlock::Client) {
-/// match client.lock("payment:42").wait(Duration::from_secs(5)).await {
-///     Ok(guard) => println!("mine, with token {}", guard.token()),
-///     Err(Error::WaitTimeout(busy)) => println!("{:?} has it", busy.holder),
-///     Err(error) if error.is_retryable() => println!("try later: {error}"),
-///     Err(error) => println!("{error}"),
-/// }
-/// # }
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// # let other = client.lock("payment:42").await?;
+/// let answer = match client.lock("payment:42").wait(Duration::ZERO).await {
+///     Ok(guard) => format!("mine, with token {}", guard.token()),
+///     Err(raftlock::Error::WaitTimeout(busy)) => format!("{} is busy", busy.name),
+///     Err(error) if error.is_retryable() => format!("try later: {error}"),
+///     Err(error) => return Err(error.into()),
+/// };
+/// assert_eq!(answer, "payment:42 is busy");
+/// # Ok(()) }
 /// ```
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -93,6 +94,14 @@ impl From<LostReason> for Error {
 }
 
 /// The variants of [`Error`], which describes them, without their data.
+///
+/// ```
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// let error = client.lock("").await.unwrap_err();
+/// assert_eq!(error.kind(), raftlock::ErrorKind::InvalidArgument);
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 #[allow(missing_docs)]
@@ -157,6 +166,16 @@ impl From<OpError> for Error {
 }
 
 /// A wait that ended without a grant, and who held the lock.
+///
+/// ```
+/// # use std::time::Duration;
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// let guard = client.lock("import").await?;
+/// let error = client.lock("import").wait(Duration::ZERO).await.unwrap_err();
+/// assert!(matches!(error, raftlock::Error::WaitTimeout(busy) if busy.token == Some(guard.token())));
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct WaitTimeout {
@@ -216,6 +235,16 @@ impl fmt::Display for WaitTimeout {
 }
 
 /// Work that was finished before, and by whom.
+///
+/// ```
+/// # use std::time::Duration;
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// client.lock("report").metadata("file", "a.pdf").await?.finish(Duration::from_secs(3600)).await?;
+/// let error = client.lock("report").await.unwrap_err();
+/// assert!(matches!(error, raftlock::Error::Done(done) if done.metadata.contains_key("file")));
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Done {
@@ -239,6 +268,17 @@ impl fmt::Display for Done {
 }
 
 /// Which endpoints were asked, and why none of them answered.
+///
+/// ```
+/// # use std::time::Duration;
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let mut cluster = raftlock_testing::Cluster::start(1).await;
+/// cluster.kill(0).await; // the only server
+/// let builder = raftlock::Client::builder().endpoints(cluster.endpoints());
+/// let error = builder.connect_timeout(Duration::from_millis(200)).connect().await.unwrap_err();
+/// assert!(matches!(error, raftlock::Error::Unavailable(outage) if outage.endpoints.len() == 1));
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Unavailable {
@@ -276,6 +316,18 @@ impl fmt::Display for ForPeople {
 }
 
 /// Why one endpoint gave no answer.
+///
+/// ```
+/// # use std::time::Duration;
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let mut cluster = raftlock_testing::Cluster::start(1).await;
+/// cluster.kill(0).await; // the only server
+/// let builder = raftlock::Client::builder().endpoints(cluster.endpoints());
+/// let error = builder.connect_timeout(Duration::from_millis(200)).connect().await.unwrap_err();
+/// let raftlock::Error::Unavailable(outage) = error else { return Err(error.into()) };
+/// assert_eq!(outage.endpoints[0].endpoint, cluster.address(0));
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct EndpointFailure {
@@ -415,6 +467,16 @@ impl CallFailure {
 }
 
 /// Why a lock is not held any more.
+///
+/// ```
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// # let guard = client.lock("import").await?;
+/// let lost = guard.lost();
+/// guard.release().await?;
+/// assert_eq!(lost.await, raftlock::LostReason::Released); // no loss
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum LostReason {

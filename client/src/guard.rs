@@ -20,6 +20,18 @@ use crate::tickets::AcquireId;
 use crate::transport::{Query, QueryAnswer};
 
 /// The state of a guard.
+///
+/// ```
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// # let guard = client.lock("import").await?;
+/// use raftlock::{GuardState, LostReason};
+///
+/// assert_eq!(guard.state(), GuardState::Held);
+/// client.close().await;
+/// assert_eq!(guard.state(), GuardState::Lost(LostReason::ClientClosed));
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum GuardState {
@@ -41,16 +53,19 @@ pub enum GuardState {
 /// guard, share a reference, or pass on its [`token`](LockGuard::token) and
 /// [`cancellation_token`](LockGuard::cancellation_token).
 ///
-/// ```no_run
+/// ```
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
 /// # async fn charge(_: raftlock::FencingToken) {}
-/// # async fn example(client: raftlock::Client) -> Result<(), raftlock::Error> {
 /// let guard = client.lock("payment:42").await?;
 /// tokio::select! {
 ///     () = charge(guard.token()) => println!("charged"),
 ///     why = guard.lost() => println!("somebody else may charge it: {why}"),
 /// }
-/// guard.release().await
-/// # }
+/// let token = guard.token();
+/// drop(guard);
+/// assert!(client.lock("payment:42").await?.token() > token);
+/// # Ok(()) }
 /// ```
 ///
 /// # Dropping
@@ -115,6 +130,16 @@ impl LockGuard {
     /// Resolves when the lock is lost, before the cluster can grant it to another client. Needs no network. Resolves at once if
     /// the lock is already lost. Any number of futures may wait, they may outlive the guard, and dropping one changes nothing.
     /// If the guard is released first, they resolve to [`LostReason::Released`].
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let mut cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// let guard = client.lock("import").ttl(Duration::from_secs(2)).await?;
+    /// cluster.kill(0).await; // the only server
+    /// assert_eq!(guard.lost().await, raftlock::LostReason::Expired);
+    /// # Ok(()) }
+    /// ```
     pub fn lost(&self) -> impl Future<Output = LostReason> + Send + Sync + 'static + use<> {
         let cell = self.cell.clone();
         async move {
@@ -129,6 +154,17 @@ impl LockGuard {
     /// Resolves when a renewal is overdue, so that you can put off work that must not be interrupted. The lock is still held, and may
     /// recover: [`state`](LockGuard::state) tells. Also resolves when the lock is lost or released. Dropping the future changes
     /// nothing.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let mut cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// let guard = client.lock("import").ttl(Duration::from_secs(3)).await?;
+    /// cluster.kill(0).await; // the only server
+    /// guard.at_risk().await;
+    /// assert_ne!(guard.state(), raftlock::GuardState::Held);
+    /// # Ok(()) }
+    /// ```
     pub fn at_risk(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
         let cell = self.cell.clone();
         async move {
@@ -144,6 +180,21 @@ impl LockGuard {
     ///
     /// Never resolves if the lock ends in another way, so use it beside other futures in a `select!`. If you don't use it, you just see
     /// the loss of the lock when its lease is over. Dropping the future changes nothing.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let guard = client.lock("import").await?;
+    /// # client.revoke("import", guard.token(), "it hangs").await?;
+    /// # let import = std::future::pending::<()>;
+    /// tokio::select! {
+    ///     imported = guard.run(import()) => imported?,
+    ///     revocation = guard.revoked() => assert_eq!(revocation.reason, "it hangs"),
+    /// }
+    /// assert!(guard.is_held()); // there is time to save what is done
+    /// guard.release().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn revoked(&self) -> impl Future<Output = Revocation> + Send + 'static + use<> {
         let cell = self.cell.clone();
         async move { cell.until_revoked().await }
@@ -151,6 +202,25 @@ impl LockGuard {
 
     /// A token that is cancelled when the lock is lost or released: hand it to workers. Cancelling it yourself
     /// changes nothing about the lock.
+    ///
+    /// A thread cannot be aborted, so it must look at the token between its steps. The step that it has begun goes on after a loss.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let guard = client.lock("import").await?;
+    /// # fn import_a_row() { std::thread::yield_now() }
+    /// let over = guard.cancellation_token();
+    /// let worker = tokio::task::spawn_blocking(move || {
+    ///     while !over.is_cancelled() {
+    ///         import_a_row();
+    ///     }
+    /// });
+    /// assert!(!worker.is_finished());
+    /// client.close().await; // the lock is lost
+    /// worker.await?;
+    /// # Ok(()) }
+    /// ```
     pub fn cancellation_token(&self) -> CancellationToken {
         self.cell.over().child_token()
     }
@@ -161,15 +231,19 @@ impl LockGuard {
     /// `JoinHandle` of [`tokio::spawn`] or `spawn_blocking`: dropping one only detaches its task. Abort the task instead, or give it the
     /// [`cancellation_token`](LockGuard::cancellation_token):
     ///
-    /// ```no_run
-    /// # async fn write_report() {}
-    /// # async fn example(guard: raftlock::LockGuard) -> Result<(), Box<dyn std::error::Error>> {
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let guard = client.lock("import").await?;
+    /// # async fn write_report() -> u32 { 12 }
     /// use tokio_util::task::AbortOnDropHandle;
     ///
-    /// guard.run(AbortOnDropHandle::new(tokio::spawn(write_report()))).await??;
-    /// # Ok(())
-    /// # }
+    /// let pages = guard.run(AbortOnDropHandle::new(tokio::spawn(write_report()))).await??;
+    /// assert_eq!(pages, 12);
+    /// # Ok(()) }
     /// ```
+    ///
+    /// Work that returns a `Result` needs both question marks. The first is only for the lock: `.await?;` swallows the error of `work`.
     ///
     /// # Errors
     ///
@@ -194,6 +268,16 @@ impl LockGuard {
     /// A lock with automatic renewal shares its lease with the client's other locks of the same TTL. There the TTL can only be
     /// raised. With `auto_renew(false)`, the lock gets exactly this TTL. If it is shorter, [`remaining`](LockGuard::remaining)
     /// falls at once.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// let guard = client.lock("import").ttl(Duration::from_secs(60)).auto_renew(false).await?;
+    /// guard.extend(Duration::from_secs(600)).await?;
+    /// assert!(guard.remaining() > Duration::from_secs(60));
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///
@@ -225,6 +309,16 @@ impl LockGuard {
     }
 
     /// Replaces the metadata that [`Client::get`](crate::Client::get) shows of this lock: the address of a leader that is ready, or how far the work is. At most 4 KiB, keys and values together.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// let guard = client.lock("import").metadata("file", "a.csv").await?;
+    /// guard.annotate([("rows", "500")]).await?;
+    /// let metadata = &client.get("import").await?.holders[0].metadata;
+    /// assert!(metadata.contains_key("rows") && !metadata.contains_key("file"));
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///
@@ -268,6 +362,16 @@ impl LockGuard {
     ///
     /// It is for jobs and webhooks. For payments, use a unique key and a fencing token in the database.
     ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// let guard = client.lock("webhook:81").await?;
+    /// guard.finish(Duration::from_secs(3600)).await?;
+    /// assert!(matches!(client.lock("webhook:81").await, Err(raftlock::Error::Done(_))));
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// As [`release`](LockGuard::release). [`Error::InvalidArgument`] and [`Error::LimitReached`] say that the lock cannot be closed. It is
@@ -282,6 +386,19 @@ impl LockGuard {
 
     /// Like [`finish`](LockGuard::finish), but goes on telling the cluster until it knows, or until the lease ends, also through an outage.
     /// After a success, nobody does the work again for the time `keep`.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let mut cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// let guard = client.lock("webhook:81").await?;
+    /// cluster.kill(0).await; // the only server
+    /// let finished = guard.finish_within_lease(Duration::from_secs(3600));
+    /// cluster.restart(0).await;
+    /// finished.await?;
+    /// assert!(matches!(client.lock("webhook:81").await, Err(raftlock::Error::Done(_))));
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///
@@ -321,6 +438,15 @@ impl LockGuard {
     }
 
     /// Releases the lock and waits until the cluster has confirmed it.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// let guard = client.lock("payment:42").await?;
+    /// guard.release().await?;
+    /// assert!(client.get("payment:42").await?.is_free());
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///

@@ -7,6 +7,14 @@ use std::time::Duration;
 pub use raftlock_fence::FencingToken;
 
 /// How a lock is held.
+///
+/// ```
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// let readers = [client.lock("index").shared().await?, client.lock("index").shared().await?];
+/// assert_eq!(client.get("index").await?.holders[1].mode, raftlock::Mode::Shared);
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
@@ -27,6 +35,15 @@ pub enum Mode {
 
 /// Who holds a lock and who waits for it, as the cluster knew it at one moment. Times are for people, never for
 /// deciding whether a lease is over.
+///
+/// ```
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// let guard = client.lock("import").await?;
+/// let lock: raftlock::LockInfo = client.get("import").await?;
+/// assert_eq!((lock.holder_count, lock.queue_length), (1, 0));
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
@@ -50,12 +67,34 @@ impl LockInfo {
     }
 
     /// Who holds the lock; of several, the newest. `None` also if it is closed after finished work.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// client.lock("webhook:81").await?.finish(Duration::from_secs(3600)).await?;
+    /// let lock = client.get("webhook:81").await?;
+    /// assert!(lock.holder().is_none());
+    /// assert!(lock.holders[0].done && !lock.is_free());
+    /// # Ok(()) }
+    /// ```
     pub fn holder(&self) -> Option<&Holder> {
         self.holders.last().filter(|holder| !holder.done)
     }
 }
 
 /// One holder of a lock.
+///
+/// ```
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// let guard = client.lock("scheduler").await?;
+/// let lock = client.get("scheduler").await?;
+/// let leader: &raftlock::Holder = lock.holder().ok_or("nobody leads")?;
+/// assert_eq!(leader.token, guard.token());
+/// assert_eq!(leader.metadata.get("addr"), None); // `metadata["addr"]` would panic
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
@@ -79,6 +118,16 @@ pub struct Holder {
 }
 
 /// Who revoked a hold, and why. See [`Client::revoke`](crate::Client::revoke).
+///
+/// ```
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// # let guard = client.lock("import").await?;
+/// let operator = raftlock::Client::builder().endpoints(cluster.endpoints()).owner("ops").connect().await?;
+/// operator.revoke("import", guard.token(), "it hangs").await?;
+/// assert_eq!(guard.revoked().await.to_string(), "ops: it hangs");
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
@@ -97,6 +146,20 @@ impl fmt::Display for Revocation {
 }
 
 /// One waiter for a lock.
+///
+/// ```
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// let guard = client.lock("import").await?;
+/// let reader = tokio::spawn(client.lock("import").shared().acquire());
+/// let mut import = client.watch("import");
+/// while import.next().await?.queue_length == 0 {}
+///
+/// // A watch only counts the waiters. `get` names them.
+/// let waiter = &client.get("import").await?.waiters[0];
+/// assert_eq!((waiter.place, waiter.mode), (1, raftlock::Mode::Shared));
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
@@ -112,6 +175,15 @@ pub struct Waiter {
 }
 
 /// One lock in a listing.
+///
+/// ```
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// let guard = client.lock("shard:7").await?;
+/// let shards: Vec<raftlock::LockSummary> = client.list("shard:").await?;
+/// assert_eq!((shards[0].name.as_str(), shards[0].token), ("shard:7", Some(guard.token())));
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
@@ -135,6 +207,20 @@ pub struct LockSummary {
 }
 
 /// One page of a listing.
+///
+/// ```
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// let guard = client.lock_all(["shard:1", "shard:2", "shard:3"]).await?;
+/// let mut page = client.list_page("shard:", None, 2).await?;
+/// let mut count = page.locks.len();
+/// while let Some(next) = page.next {
+///     page = client.list_page("shard:", Some(&next), 2).await?;
+///     count += page.locks.len();
+/// }
+/// assert_eq!(count, 3);
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]

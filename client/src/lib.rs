@@ -5,22 +5,23 @@
 //! it works only while the process runs. So give [`LockGuard::token`] to the resource that the lock protects, and let the
 //! resource refuse a token lower than the highest it has seen: tokens rise with every grant of the cluster.
 //!
-//! ```no_run
+//! ```
+//! # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let cluster = raftlock_testing::Cluster::start(1).await;
+//! # let servers = cluster.endpoints();
+//! # async fn charge(_: raftlock::FencingToken) -> std::io::Result<()> { Ok(()) }
 //! use std::time::Duration;
-//! use raftlock::{Client, FencingToken};
 //!
-//! # async fn charge(token: FencingToken) -> Result<(), Box<dyn std::error::Error + Send + Sync>> { Ok(()) }
-//! # async fn example() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-//! let client = Client::connect("n1:50051,n2:50051,n3:50051").await?;
+//! let client = raftlock::Client::connect(servers).await?; // "n1:50051,n2:50051,n3:50051"
 //! let guard = client.lock("payment:42").wait(Duration::from_secs(5)).await?;
 //! tokio::select! {
 //!     charged = charge(guard.token()) => charged?,
 //!     why = guard.lost() => return Err(why.into()),
 //! }
 //! guard.release().await?; // or drop it
+//! # assert!(client.get("payment:42").await?.is_free());
 //! client.close().await; // or return from `main`, which waits for the release too
-//! # Ok(())
-//! # }
+//! # Ok(()) }
 //! ```
 //!
 //! # What it does
@@ -32,12 +33,16 @@
 //! - **Release**: by [`LockGuard::release`] or by dropping the guard, on any thread, repeated until it is answered or
 //!   the lease is over.
 //! - **Not** re-entrant, and no upgrade from shared to exclusive: a second acquire by the same client waits.
+//! - **Any runtime**, or none: the futures need no tokio. `futures::executor::block_on` is enough.
 //!
-//! # Code map
+//! # Tests
 //!
-//! `client` and `lock` send commands to the `keeper`. The keeper owns the sessions (`session`, with `lease` and `tickets`) and
-//! chooses among the `endpoints`. `wire` makes and packs its messages, `transport` sends them, with `tls` if the client has it. `guard` checks its lease without
-//! the keeper. The keeper wakes those who wait for the loss of a lock.
+//! `raftlock-testing` starts a cluster for a test, and can kill its servers. Add it under `[dev-dependencies]`, from the same source as
+//! this crate. The examples on these pages run on such a cluster: `cluster` is that cluster, and `client` a [`Client`] of it.
+
+// `client` and `lock` send commands to the `keeper`. The keeper owns the sessions (`session`, with `lease` and `tickets`) and
+// chooses among the `endpoints`. `wire` makes and packs its messages, `transport` sends them, with `tls` if the client has it. `guard` checks its lease without
+// the keeper. The keeper wakes those who wait for the loss of a lock.
 
 #![warn(missing_docs)]
 

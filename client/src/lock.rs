@@ -27,12 +27,14 @@ const WAIT_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
 /// An acquire that has not started yet. Await it, or call [`try_acquire`](LockBuilder::try_acquire).
 ///
-/// ```no_run
+/// ```
 /// # use std::time::Duration;
-/// # async fn example(client: raftlock::Client) -> Result<(), raftlock::Error> {
-/// let one_of_four = client.lock("gpu").permits(1, 4).wait(Duration::from_secs(60)).await?;
-/// # Ok(())
-/// # }
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// let three_of_four = client.lock("gpu").permits(3, 4).wait(Duration::from_secs(60)).await?;
+/// assert!(client.lock("gpu").permits(2, 4).try_acquire().await?.is_none());
+/// assert!(client.lock("gpu").permits(1, 4).try_acquire().await?.is_some());
+/// # Ok(()) }
 /// ```
 ///
 /// Without [`wait`](LockBuilder::wait), it waits until the lock is granted, also through outages. Only a client that has never
@@ -95,19 +97,20 @@ impl LockBuilder {
     /// Ends the wait with [`Error::Stopped`] when `stop` is cancelled. A lock that was granted before stays held: whoever holds it
     /// ends his work in order. So a leader can be stopped, whether it leads or waits:
     ///
-    /// ```no_run
-    /// # use raftlock::{CancellationToken, Client, Error};
-    /// # async fn write_the_rest() {}
-    /// # async fn example(client: Client, stop: CancellationToken) -> Result<(), Error> {
-    /// let lead = client.lock("scheduler").until(stop.clone()).lead(async |_| {
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # async fn write_the_rest() -> &'static str { "written" }
+    /// let stop = raftlock::CancellationToken::new();
+    /// let candidate = client.lock("scheduler").until(stop.clone());
+    /// let led = candidate.clone().lead(async |_| {
+    /// #   stop.cancel();
     ///     stop.cancelled().await;
-    ///     write_the_rest().await; // nobody else leads before this is done
+    ///     write_the_rest().await // nobody else leads before this is done
     /// });
-    /// match lead.await {
-    ///     Ok(()) | Err(Error::Stopped) => Ok(()),
-    ///     Err(error) => Err(error),
-    /// }
-    /// # }
+    /// assert_eq!(led.await?, "written");
+    /// assert!(matches!(candidate.await, Err(raftlock::Error::Stopped)));
+    /// # Ok(()) }
     /// ```
     pub fn until(mut self, stop: CancellationToken) -> LockBuilder {
         self.stop = Some(stop);
@@ -135,12 +138,33 @@ impl LockBuilder {
 
     /// With `false`, the client does not renew the lock after the grant; only [`LockGuard::extend`] does. Without it, the lock
     /// is lost when its TTL is over, even if the holder is alive. Default: `true`.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// let guard = client.lock("import").ttl(Duration::from_secs(1)).auto_renew(false).await?;
+    /// guard.lost().await;
+    /// assert!(!guard.is_held());
+    /// # Ok(()) }
+    /// ```
     pub fn auto_renew(mut self, auto_renew: bool) -> LockBuilder {
         self.wanted.kind = if auto_renew { LeaseUse::Shared } else { LeaseUse::Own };
         self
     }
 
     /// Acquires the lock if it is free and nobody waits for it; `None` if not. Never queues.
+    ///
+    /// Keep what it returns: `try_acquire().await?;` releases the lock at once, and the compiler does not warn.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// let guard = client.lock("import").try_acquire().await?;
+    /// assert!(guard.is_some());
+    /// assert!(client.lock("import").try_acquire().await?.is_none());
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///
@@ -159,6 +183,18 @@ impl LockBuilder {
     ///
     /// If the lock is lost, `work` is dropped before the cluster can grant the lock to another client. A frozen process cannot do that:
     /// give [`LockGuard::token`] to what the leader changes. Tasks that `work` has started go on after a loss: see [`LockGuard::run`].
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # async fn schedule(_: raftlock::FencingToken) -> std::io::Result<u32> { Ok(3) }
+    /// let candidate = client.lock("scheduler").metadata("addr", "10.0.0.7:80");
+    /// // The first `?` is for the lock, the second for `schedule`.
+    /// let jobs = candidate.lead(async |guard| schedule(guard.token()).await).await??;
+    /// # assert_eq!(jobs, 3);
+    /// assert!(client.get("scheduler").await?.is_free());
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///
@@ -188,6 +224,16 @@ impl LockBuilder {
 
     /// [`Client::with_lock`](crate::Client::with_lock) with what this builder says, such as a TTL or metadata.
     ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// let nightly = client.lock("nightly").ttl(Duration::from_secs(600));
+    /// let left = nightly.with_lock(async |guard| guard.remaining()).await?;
+    /// assert!(left > raftlock::DEFAULT_TTL);
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// As there.
@@ -201,6 +247,21 @@ impl LockBuilder {
     }
 
     /// [`Client::once`](crate::Client::once) with what this builder says, such as a TTL or metadata.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// const HOUR: Duration = Duration::from_secs(60 * 60);
+    /// let webhook = client.lock("webhook:81").ttl(Duration::from_secs(60));
+    /// let failed: Result<Option<()>, Box<dyn std::error::Error>> =
+    ///     webhook.clone().once(HOUR, async |_| Err("no network".into())).await;
+    /// assert!(failed.is_err());
+    ///
+    /// // Work that has failed is not done.
+    /// assert_eq!(webhook.once(HOUR, async |_| Ok::<_, raftlock::Error>(200)).await?, Some(200));
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///
@@ -238,10 +299,13 @@ impl LockBuilder {
 
     /// Waits for the lock, as awaiting the builder does. For what wants a future, such as [`tokio::spawn`]:
     ///
-    /// ```no_run
-    /// # fn example(client: raftlock::Client) {
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
     /// let acquiring = tokio::spawn(client.lock("payment:42").acquire());
-    /// # }
+    /// let guard = acquiring.await??;
+    /// assert!(guard.is_held());
+    /// # Ok(()) }
     /// ```
     pub fn acquire(self) -> impl Future<Output = Result<LockGuard, Error>> + Send {
         let stop = self.stop.clone();

@@ -20,13 +20,17 @@ const REPEATED_SIGNAL_WINDOW: std::time::Duration = std::time::Duration::from_se
 /// - Each lock is held until its work has ended or was dropped, and is then free at once.
 /// - When the last lock is given back, the signal ends the program. A second signal does that at once, if it comes more than a second later.
 ///
-/// ```no_run
-/// # async fn schedule() {}
-/// # async fn example() -> Result<(), raftlock::Error> {
+/// ```standalone_crate
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let mut cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// # use signal_hook::{consts::SIGTERM, low_level};
+/// # async fn schedule() { low_level::raise(SIGTERM).unwrap(); std::future::pending().await }
 /// let stop = raftlock::stop_on_sigterm()?;
-/// let client = raftlock::Client::from_env().await?;
+/// # let _keeps_the_test_alive = client.lock("other").await?;
 /// client.lock("scheduler").lead(async |_| stop.run_until_cancelled(schedule()).await).await?;
-/// # Ok(())
+/// # assert!(client.get("scheduler").await?.is_free());
+/// # // Without a return, after which the signal would end the test.
+/// # cluster.kill(0).await; drop(cluster); low_level::exit(0)
 /// # }
 /// ```
 ///

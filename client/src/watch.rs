@@ -24,6 +24,19 @@ use crate::transport::{Query, QueryAnswer, WatchedStates};
 /// The states of one lock, or of all locks whose names begin alike: see [`Client::watch`](crate::Client::watch).
 ///
 /// Dropping it ends the watch.
+///
+/// It is a [`Stream`] too:
+///
+/// ```
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// use futures_util::TryStreamExt;
+///
+/// let guard = client.lock("scheduler").await?;
+/// let mut tokens = client.watch("scheduler").map_ok(|lock| lock.holder().map(|leader| leader.token));
+/// assert_eq!(tokens.try_next().await?, Some(Some(guard.token())));
+/// # Ok(()) }
+/// ```
 pub struct Watch {
     handle: KeeperHandle,
     request: AcquireId,
@@ -74,6 +87,17 @@ impl Watch {
     ///
     /// A state never comes after a newer one of the same lock. States that came and went while you were busy are left out. While no
     /// server can be reached, this waits: the last state may be old, so don't use it to decide who holds the lock.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// let guard = client.lock("scheduler").await?;
+    /// let mut scheduler = client.watch("scheduler");
+    /// assert!(scheduler.next().await?.holder().is_some());
+    /// guard.release().await?;
+    /// assert!(scheduler.next().await?.is_free());
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///

@@ -6,6 +6,14 @@ use std::str::FromStr;
 
 /// A number that rises with every grant of the cluster. Give it to the resource that the lock protects, and let the
 /// resource refuse a lower one than the highest it has seen.
+///
+/// ```
+/// # use raftlock_fence::FencingToken;
+/// let highest = FencingToken::try_from(42_i64)?; // from the database
+/// let sent: FencingToken = "41".parse()?; // from a header
+/// assert!(sent < highest); // refuse it: its lock has had another holder since
+/// # Ok::<(), raftlock_fence::InvalidToken>(())
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct FencingToken(u64);
@@ -65,6 +73,11 @@ impl FromStr for FencingToken {
 }
 
 /// A text or a number that is no fencing token.
+///
+/// ```
+/// # use raftlock_fence::{FencingToken, InvalidToken};
+/// assert_eq!("0".parse::<FencingToken>(), Err(InvalidToken));
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InvalidToken;
 

@@ -5,4 +5,5 @@ mod sigterm;
 
 mod alone;
 mod readme;
+mod sdk_pages;
 mod simultaneous;

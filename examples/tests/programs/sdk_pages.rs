@@ -1,0 +1,79 @@
+//! Checks that each public type of the SDK, and each method with a future, has an example that runs. `cargo test --doc` runs them.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+
+fn read(file: &str) -> String {
+    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file)).expect(file)
+}
+
+/// The files of the modules that `lib.rs` shows, or shows something of.
+fn shown_files(lib: &str) -> BTreeSet<String> {
+    let shown = lib.lines().zip(lib.lines().skip(1)).filter(|(above, _)| *above != "#[doc(hidden)]");
+    let paths = shown.filter_map(|(_, line)| line.strip_prefix("pub use ").or(line.strip_prefix("pub mod ")));
+    let modules = paths.filter_map(|path| path.split([':', ';']).next());
+    modules.filter(|module| *module != "tokio_util").map(|module| format!("client/src/{module}.rs")).collect()
+}
+
+/// What is wrong with the examples of one file.
+fn faults(text: &str) -> Vec<String> {
+    let lines: Vec<&str> = text.lines().map(str::trim).collect();
+    let mut faults: Vec<String> = Vec::new();
+    // The comment and the attributes of the next item.
+    let mut above = String::new();
+    for (at, line) in lines.iter().enumerate() {
+        if line.starts_with("//") || line.starts_with("#[") {
+            above.extend([line, "\n"]);
+            continue;
+        }
+        let blocks = above.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'));
+        let examples: Vec<(&str, &str)> =
+            blocks.filter(|(tag, _)| !["text", "toml", "sh"].contains(tag)).collect();
+        for (tag, code) in &examples {
+            if !["", "rust", "standalone_crate"].contains(tag) || !code.contains("assert") {
+                faults.push(format!("{}: the example must run, and assert something: {line}", at + 1));
+            }
+        }
+        if examples.is_empty() && needs_example(&lines[at..]) && !above.contains("#[doc(hidden)]") {
+            faults.push(format!("{}: no example: {line}", at + 1));
+        }
+        above.clear();
+    }
+    faults
+}
+
+/// Whether these lines begin with a public type, or with a public function that returns a future.
+fn needs_example(lines: &[&str]) -> bool {
+    let Some(item) = lines[0].strip_prefix("pub ") else { return false };
+    let returned = lines.iter().take_while(|line| **line != "}").find_map(|line| line.rsplit_once(") -> "));
+    ["struct ", "enum ", "trait ", "type ", "async fn "].iter().any(|kind| item.starts_with(kind))
+        || item.starts_with("fn ") && returned.is_some_and(|(_, returned)| returned.contains("Future"))
+}
+
+#[test]
+fn each_type_and_each_future_has_an_example_that_runs() {
+    let mut files: BTreeSet<String> = shown_files(&read("client/src/lib.rs"));
+    assert!(files.contains("client/src/guard.rs"), "{files:?}");
+    files.extend(["client/src/lib.rs", "fence/src/token.rs"].map(str::to_owned));
+    let mut wrong: Vec<String> = Vec::new();
+    for file in files {
+        wrong.extend(faults(&read(&file)).iter().map(|fault| format!("{file}:{fault}")));
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn an_example_that_is_missing_or_does_not_run_is_seen() {
+    for item in ["pub struct A;", "pub enum A {}", "pub async fn a() {}", "pub fn a(\n) -> impl Future {\n}"]
+    {
+        let with =
+            |tag: &str, code: &str| faults(&format!("/// ```{tag}\n/// {code}\n/// ```\n#[a]\n{item}")).len();
+        assert_eq!(faults(item).len(), 1, "{item}");
+        assert_eq!(with("", "assert!(a());"), 0, "{item}");
+        assert_eq!(with("", "a();"), 1, "{item}");
+        for tag in ["no_run", "rust,ignore", "text"] {
+            assert_eq!(with(tag, "assert!(a());"), 1, "{tag} {item}");
+        }
+    }
+}
