@@ -139,7 +139,7 @@ enum Subcommands {
 fn main() -> ExitCode {
     abort_on_panic();
     tune_malloc();
-    let command = variables::with_variables(Cli::command());
+    let command = variables::with_variables(target::hidden_from_serve(Cli::command()));
     let line = one_dash::with_two_dashes(&command, std::env::args_os());
     let matches = match command.try_get_matches_from(line) {
         Ok(matches) => matches,

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use clap::ArgMatches;
 use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Command};
 use raftlock::auth_token::{AuthToken, TokenSource};
 use raftlock::environment::ClientEnvironment;
 use raftlock::tls::{self, TlsFiles, TlsFolder};
@@ -51,6 +51,13 @@ pub struct Target {
     /// Opens the connections, with TLS if there is a folder for it.
     #[arg(skip = ClientEnvironment::production())]
     pub environment: ClientEnvironment,
+}
+
+/// Takes these flags out of the help of `serve`, which uses none of them. It has a `--tls` of its own.
+pub fn hidden_from_serve(program: Command) -> Command {
+    let unused = program.get_arguments().filter(|flag| flag.get_id() != "tls");
+    let hidden: Vec<Arg> = unused.map(|flag| flag.clone().hide(true)).collect();
+    program.mut_subcommand("serve", |serve| serve.args(hidden))
 }
 
 /// In a Kubernetes namespace with a service named `raftlock`, every container has RAFTLOCK_PORT=tcp://ADDRESS:PORT.

@@ -146,8 +146,12 @@ fn a_misspelled_variable_is_named_without_its_value() {
 
 #[test]
 fn flags_for_clients_are_refused() {
+    let help: String = finish(raftlock(["serve", "--help"])).exits(0).stdout;
+    assert!(help.contains("--listen") && help.contains("--tls <"), "{help}");
+    assert!(!["--port", "--host", "--endpoints"].iter().any(|flag| help.contains(flag)), "{help}");
     for flag in ["--port=6000", "--host=0.0.0.0", "--endpoints=a:1"] {
         finish(raftlock(["serve", flag])).exits(2).complains(&["--listen"]);
+        finish(raftlock([flag, "serve"])).exits(2).complains(&["--listen"]);
     }
 }
 
