@@ -1,7 +1,6 @@
 //! The failures of commands, and their exit codes.
 
 use std::error::Error;
-use std::fmt;
 
 use super::durations::brief;
 
@@ -9,7 +8,8 @@ use super::durations::brief;
 pub const USAGE: u8 = 2;
 
 /// Each variant is named for what the user can do about it. The text is the complete message.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub enum Failure {
     /// The command line, a setting or the request is wrong.
     Usage(String),
@@ -75,22 +75,6 @@ impl From<raftlock::Error> for Failure {
             ErrorKind::PermissionDenied => Failure::NotAllowed(text),
             _ => Failure::Other(text),
         }
-    }
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Failure::Usage(text)
-        | Failure::NoLeader(text)
-        | Failure::Disk(text)
-        | Failure::NotAllowed(text)
-        | Failure::NotAcquired(text)
-        | Failure::Lost(text)
-        | Failure::NotReleased(text)
-        | Failure::CommandNotFound(text)
-        | Failure::CommandNotStarted(text)
-        | Failure::Other(text)) = self;
-        f.write_str(text)
     }
 }
 

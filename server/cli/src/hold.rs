@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use raftlock::{Client, GuardState, LockGuard};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::sync::oneshot;
 
 use super::failure::Failure;
@@ -77,9 +77,10 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 }
 
 /// Says that the locks are held, and what happens to them. Releases them when `asked_to_end` returns.
+/// If nobody reads its lines, the end of stdin follows.
 async fn hold(guard: LockGuard, asked_to_end: impl Future<Output = ()> + Clone) -> Result<(), Failure> {
     // As text: in JavaScript, a number of this size may lose its last digits.
-    say(&json!({ "token": guard.token().to_string(), "names": guard.names() }))?;
+    print::line(json!({ "token": guard.token().to_string(), "names": guard.names() }))?;
     let mut revoked = pin!(guard.revoked());
     let mut is_revoked = false;
     loop {
@@ -88,14 +89,14 @@ async fn hold(guard: LockGuard, asked_to_end: impl Future<Output = ()> + Clone) 
             _ = guard.lost() => break,
             why = &mut revoked, if !is_revoked => {
                 let left = u64::try_from(guard.remaining().as_millis()).unwrap_or(u64::MAX);
-                say(&json!({ "revoked": why.to_string(), "remaining_ms": left }))?;
+                print::line(json!({ "revoked": why.to_string(), "remaining_ms": left }))?;
                 is_revoked = true;
             }
         }
     }
     // Look again: if this process stood still, stdin may have ended only after the lease.
     if let GuardState::Lost(reason) = guard.state() {
-        say(&json!({ "lost": reason.to_string() }))?;
+        print::line(json!({ "lost": reason.to_string() }))?;
         return Err(Failure::Lost(format!("the lock {} is lost: {reason}", guard.name())));
     }
     release(guard).await;
@@ -115,11 +116,6 @@ pub async fn release(guard: LockGuard) {
 /// Closes a client. The servers may not answer, so this waits only for a moment.
 pub async fn close(client: &Client) {
     let _ = tokio::time::timeout(CLOSE_LIMIT, client.close()).await;
-}
-
-/// One line of JSON. If nobody reads it, the end of stdin follows.
-fn say(what: &Value) -> Result<(), Failure> {
-    print::line(what)
 }
 
 /// Returns when stdin ends or has something to read. Also after a signal that asks this process to end, if no program can mean it for itself.

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::failure::Failure;
 use super::target::Target;
-use super::values::{Bytes, duration};
+use super::values::{bytes, duration};
 use super::{members, print};
 
 /// Show the limits of the cluster, or change one.
@@ -42,8 +42,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 
 /// A bare number is in the unit of the limit: for times, milliseconds.
 fn read(name: &str, value: &str) -> Result<u64, String> {
-    match value.parse::<Bytes>() {
-        Ok(Bytes(value)) => Ok(value),
+    match bytes(value) {
+        Ok(value) => Ok(value),
         Err(_) if name.contains("_ms_") && value.parse::<f64>().is_err() => {
             let time = duration(value).map_err(|why| format!("{name}: {why}"))?;
             u64::try_from(time.as_millis()).map_err(|_| format!("{name}: is too long"))

@@ -21,7 +21,7 @@ use super::print::brief;
 #[cfg(unix)]
 use super::service_manager::{self, READY, STOPPING};
 use super::signals::Stops;
-use super::values::{self, Bytes, DurationValue};
+use super::values;
 use super::{data_dir, variables};
 
 /// How long a failed node may take to stop. Short, because other nodes take over when it is gone.
@@ -101,41 +101,50 @@ struct ServeSettings {
     #[serde(deserialize_with = "values::number")]
     voters: Option<u32>,
     /// TTL of a lock when the request has none. Default: 30s.
-    #[arg(long, value_name = "TIME")]
-    default_ttl: Option<DurationValue>,
+    #[arg(long, value_name = "TIME", value_parser = values::duration)]
+    #[serde(deserialize_with = "values::time")]
+    default_ttl: Option<Duration>,
     /// In a new cluster, all fencing tokens are higher than this number.
     #[arg(long, value_name = "TOKEN")]
     #[serde(deserialize_with = "values::number")]
     token_floor: Option<u64>,
     /// Found no cluster until this time after the start: after the loss of a cluster, clients may still hold its locks. Give it the longest
     /// TTL that they use. Does nothing where there is a cluster. Default: 0s.
-    #[arg(long, value_name = "TIME")]
-    grant_after: Option<DurationValue>,
+    #[arg(long, value_name = "TIME", value_parser = values::duration)]
+    #[serde(deserialize_with = "values::time")]
+    grant_after: Option<Duration>,
     /// Take a snapshot when the log has grown by this many bytes. Default: 64MiB.
-    #[arg(long, value_name = "BYTES")]
-    snapshot_log_bytes: Option<Bytes>,
+    #[arg(long, value_name = "BYTES", value_parser = values::bytes)]
+    #[serde(deserialize_with = "values::size")]
+    snapshot_log_bytes: Option<u64>,
     /// Heartbeat interval. Must be longer than your slowest disk sync, which `raftlock bench floor` measures. Later answers do
     /// not count, and a leader without answers stops serving. Default: 60ms.
-    #[arg(long, value_name = "TIME")]
-    heartbeat: Option<DurationValue>,
+    #[arg(long, value_name = "TIME", value_parser = values::duration)]
+    #[serde(deserialize_with = "values::time")]
+    heartbeat: Option<Duration>,
     /// Shortest election timeout. At least five heartbeat intervals. Default: 300ms.
-    #[arg(long, value_name = "TIME")]
-    election_min: Option<DurationValue>,
+    #[arg(long, value_name = "TIME", value_parser = values::duration)]
+    #[serde(deserialize_with = "values::time")]
+    election_min: Option<Duration>,
     /// Longest election timeout. Default: 600ms.
-    #[arg(long, value_name = "TIME")]
-    election_max: Option<DurationValue>,
+    #[arg(long, value_name = "TIME", value_parser = values::duration)]
+    #[serde(deserialize_with = "values::time")]
+    election_max: Option<Duration>,
     /// Size of a file that the node deletes when the disk is nearly full, to have space for a clean stop. 0: no such file. Default:
     /// 64MiB.
-    #[arg(long, value_name = "BYTES")]
-    ballast: Option<Bytes>,
+    #[arg(long, value_name = "BYTES", value_parser = values::bytes)]
+    #[serde(deserialize_with = "values::size")]
+    ballast: Option<u64>,
     /// Keep a history of who had which lock, in a file of about this size in the data directory: `raftlock history` reads it. A hold
     /// takes about a hundred bytes. Default: 0, only the last thousand lost and revoked holds are remembered, until the next start.
-    #[arg(long, value_name = "BYTES")]
-    history: Option<Bytes>,
+    #[arg(long, value_name = "BYTES", value_parser = values::bytes)]
+    #[serde(deserialize_with = "values::size")]
+    history: Option<u64>,
     /// Remove a member that has been dead for this long. A learner replaces a removed voter. Choose a time that is longer than
     /// any maintenance. Default: never.
-    #[arg(long, value_name = "TIME")]
-    remove_dead_after: Option<DurationValue>,
+    #[arg(long, value_name = "TIME", value_parser = values::duration)]
+    #[serde(deserialize_with = "values::time")]
+    remove_dead_after: Option<Duration>,
     /// Allow a data directory that is lost at a reboot, such as tmpfs. For tests and demos.
     #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true", require_equals = true, value_parser = BoolishValueParser::new())]
     allow_volatile_data: Option<bool>,
@@ -191,16 +200,16 @@ impl ServeSettings {
         set(&mut config.seeds, self.seeds.map(seeds));
         set(&mut config.bootstrap_expect, self.bootstrap_expect.map(Some));
         set(&mut config.voters, self.voters);
-        set(&mut config.default_ttl, self.default_ttl.map(|span| span.0));
+        set(&mut config.default_ttl, self.default_ttl);
         set(&mut config.token_floor, self.token_floor);
-        set(&mut config.grant_after, self.grant_after.map(|span| span.0));
-        set(&mut config.snapshot_log_bytes, self.snapshot_log_bytes.map(|bytes| bytes.0));
-        set(&mut config.heartbeat, self.heartbeat.map(|span| span.0));
-        set(&mut config.election_min, self.election_min.map(|span| span.0));
-        set(&mut config.election_max, self.election_max.map(|span| span.0));
-        set(&mut config.ballast_bytes, self.ballast.map(|bytes| bytes.0));
-        set(&mut config.history_bytes, self.history.map(|bytes| Some(bytes.0).filter(|bytes| *bytes > 0)));
-        set(&mut config.remove_dead_after, self.remove_dead_after.map(|span| Some(span.0)));
+        set(&mut config.grant_after, self.grant_after);
+        set(&mut config.snapshot_log_bytes, self.snapshot_log_bytes);
+        set(&mut config.heartbeat, self.heartbeat);
+        set(&mut config.election_min, self.election_min);
+        set(&mut config.election_max, self.election_max);
+        set(&mut config.ballast_bytes, self.ballast);
+        set(&mut config.history_bytes, self.history.map(|bytes| Some(bytes).filter(|bytes| *bytes > 0)));
+        set(&mut config.remove_dead_after, self.remove_dead_after.map(Some));
         set(&mut config.allow_volatile_data, self.allow_volatile_data);
         set(&mut config.reflection, self.reflection);
     }

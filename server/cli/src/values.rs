@@ -5,6 +5,7 @@ use std::io::Write;
 use std::str::FromStr;
 use std::time::Duration;
 
+pub use raftlock_server::bytes;
 use serde::de::{self, Deserializer, Visitor};
 
 /// A bare number is seconds (`30`, `1.5`), else as `300ms`, `30s`, `1h 30m`.
@@ -27,41 +28,27 @@ pub fn ttl(text: &str) -> Result<Duration, String> {
     if ttl.is_zero() { Err("a TTL is 1s to 24h".to_owned()) } else { Ok(ttl) }
 }
 
-/// A duration in a flag or a TOML file. In TOML it may also be a number, of seconds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DurationValue(pub Duration);
-
-impl FromStr for DurationValue {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<DurationValue, String> {
-        duration(text).map(DurationValue)
-    }
+/// Reads a duration from TOML.
+pub fn time<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
+    from.deserialize_any(AsText(duration)).map(Some)
 }
 
-/// A number of bytes: `67108864`, `64KiB`, `64MiB`, `1GiB`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bytes(pub u64);
-
-impl FromStr for Bytes {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Bytes, String> {
-        raftlock_server::bytes(text).map(Bytes)
-    }
+/// Reads a number of bytes from TOML.
+pub fn size<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+    from.deserialize_any(AsText(bytes)).map(Some)
 }
 
 /// Reads a number from TOML.
 pub fn number<'de, T: FromStr<Err: fmt::Display>, D: Deserializer<'de>>(
     from: D,
 ) -> Result<Option<T>, D::Error> {
-    from.deserialize_any(AsText(std::marker::PhantomData)).map(Some)
+    from.deserialize_any(AsText(T::from_str)).map(Some)
 }
 
 /// Reads a flag's value from TOML, where `30` and `"30"` mean the same.
-struct AsText<T>(std::marker::PhantomData<T>);
+struct AsText<T, Wrong>(fn(&str) -> Result<T, Wrong>);
 
-impl<T: FromStr<Err: fmt::Display>> Visitor<'_> for AsText<T> {
+impl<T, Wrong: fmt::Display> Visitor<'_> for AsText<T, Wrong> {
     type Value = T;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -69,7 +56,7 @@ impl<T: FromStr<Err: fmt::Display>> Visitor<'_> for AsText<T> {
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<T, E> {
-        text.parse().map_err(E::custom)
+        (self.0)(text).map_err(E::custom)
     }
 
     fn visit_i64<E: de::Error>(self, number: i64) -> Result<T, E> {
@@ -78,18 +65,6 @@ impl<T: FromStr<Err: fmt::Display>> Visitor<'_> for AsText<T> {
 
     fn visit_f64<E: de::Error>(self, number: f64) -> Result<T, E> {
         self.visit_str(&number.to_string())
-    }
-}
-
-impl<'de> de::Deserialize<'de> for DurationValue {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<DurationValue, D::Error> {
-        from.deserialize_any(AsText(std::marker::PhantomData))
-    }
-}
-
-impl<'de> de::Deserialize<'de> for Bytes {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
-        from.deserialize_any(AsText(std::marker::PhantomData))
     }
 }
 
@@ -134,11 +109,11 @@ mod tests {
 
     #[test]
     fn sizes_have_binary_units() {
-        assert_eq!("0".parse(), Ok(Bytes(0)));
-        assert_eq!("64MiB".parse(), Ok(Bytes(64 << 20)));
-        assert_eq!("2 GiB".parse(), Ok(Bytes(2 << 30)));
+        assert_eq!(bytes("0"), Ok(0));
+        assert_eq!(bytes("64MiB"), Ok(64 << 20));
+        assert_eq!(bytes("2 GiB"), Ok(2 << 30));
         for wrong in ["", "MiB", "-1", "64MB", "99999999999999999999", "17179869184GiB"] {
-            assert!(wrong.parse::<Bytes>().is_err(), "{wrong}");
+            assert!(bytes(wrong).is_err(), "{wrong}");
         }
     }
 

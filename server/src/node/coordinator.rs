@@ -64,7 +64,7 @@ pub struct CoordinatorLock {
 /// # async fn example() -> Result<(), raftlock_server::CoordinatorError> {
 /// use raftlock_server::{Coordinator, Node};
 ///
-/// let config = Node::builder().data_dir("/var/lib/billing/raftlock");
+/// let config = Node::builder().tls("/etc/billing/raftlock").data_dir("/var/lib/billing/raftlock");
 /// let coordinator = Coordinator::new("10.0.0.1:7946", ["10.0.0.1:7946"], config);
 /// coordinator.connect().await?;
 /// let token = coordinator.lock("payment:42", Duration::from_secs(60)).await?; // give it to the resource
@@ -161,7 +161,7 @@ impl Coordinator {
                 *slot = Some(self.start().await?);
             }
             let node = slot.as_ref().expect("it was started");
-            (node.until_ready(), node.watch_failed())
+            (node.until_ready(), node.failed.clone())
         };
         // Not under the lock: it may take long, and a shutdown must not wait for it.
         tokio::select! {
@@ -179,8 +179,8 @@ impl Coordinator {
         let node = self.plan.clone().start().await?;
         *lock(&self.reach) = Some(RunningNode {
             client: node.client(),
-            members: node.watch_members(),
-            failed: node.watch_failed(),
+            members: node.admin.roster.views(),
+            failed: node.failed.clone(),
         });
         Ok(node)
     }

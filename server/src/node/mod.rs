@@ -331,15 +331,7 @@ impl Node {
 
     /// The membership changes, starting with one `Joined` for each current member. Ends when the node stops.
     pub fn member_events(&self) -> MemberEvents {
-        MemberEvents::new(self.watch_members())
-    }
-
-    pub(crate) fn watch_members(&self) -> watch::Receiver<Vec<MemberView>> {
-        self.admin.roster.views()
-    }
-
-    pub(crate) fn watch_failed(&self) -> watch::Receiver<Option<NodeError>> {
-        self.failed.clone()
+        MemberEvents::new(self.admin.roster.views())
     }
 
     /// Where clients reach it; empty if it has no public port.

@@ -10,6 +10,7 @@ use std::task::{Context, Poll};
 
 use futures_util::stream::{self, BoxStream, Stream, StreamExt};
 use tokio::sync::watch;
+use tokio_stream::wrappers::WatchStream;
 
 use super::{Liveness, MemberView};
 
@@ -76,15 +77,9 @@ fn by_id(views: &[MemberView]) -> BTreeMap<u64, &MemberView> {
 pub struct MemberEvents(BoxStream<'static, MemberEvent>);
 
 impl MemberEvents {
-    pub(crate) fn new(mut views: watch::Receiver<Vec<MemberView>>) -> MemberEvents {
-        views.mark_changed();
-        let views = stream::unfold(views, |mut views| async move {
-            views.changed().await.ok()?;
-            let now = views.borrow_and_update().clone();
-            Some((now, views))
-        });
+    pub(crate) fn new(views: watch::Receiver<Vec<MemberView>>) -> MemberEvents {
         let mut seen = Vec::new();
-        let changes = views.flat_map(move |now| {
+        let changes = WatchStream::new(views).flat_map(move |now| {
             let changes = events(&seen, &now);
             seen = now;
             stream::iter(changes)
