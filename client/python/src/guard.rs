@@ -45,7 +45,7 @@ impl Guard {
 
 #[pymethods]
 impl Guard {
-    /// Bound<'_, PyAny>; 0 if the lock is not held.
+    /// Seconds; 0 if the lock is not held.
     fn remaining(&self, py: Python<'_>) -> f64 {
         self.ask(py, LockGuard::remaining).unwrap_or_default().as_secs_f64()
     }

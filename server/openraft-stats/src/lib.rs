@@ -2,8 +2,8 @@
 //!
 //! openraft records its own histograms with that crate and shows them under its feature `runtime-stats`, which we do
 //! not use: a node has counters of its own. The first histogram of a process fills tables for all sixteen widths that
-//! the crate supports. They keep 26 MiB resident, two thirds of an idle node. This crate has the functions that
-//! openraft calls, and stores nothing. Without the `[patch]` everything works as before, with that much more memory.
+//! the crate supports. They stay resident: `server/README.md` has their size. This crate has the functions that
+//! openraft calls, and stores nothing. Without the `[patch]` everything works too, with that much more memory.
 
 use std::fmt;
 use std::marker::PhantomData;

@@ -178,7 +178,7 @@ fn check_rights(dir: &Path) -> Result<(), StoreError> {
 enum Suitability {
     Fit,
     Overlay,
-    /// Often a network file system. One with data is opened, because earlier versions accepted it.
+    /// Often a network file system. One with data is opened, because an update must not stop a server.
     Doubtful(&'static str),
     Volatile(&'static str),
     Remote(&'static str),

@@ -42,7 +42,8 @@ async fn every_command_has_the_same_answers_on_every_node() {
 /// token.
 fn the_life_of_a_lock(at: &At<'_>) -> u64 {
     let taken = at.run(&["lock", "job", "--ttl", "60"]).exits(0).stdout;
-    let token = taken.strip_prefix("Lock acquired: job by cli-client, token ").expect("the seed's answer");
+    let token =
+        taken.strip_prefix("Lock acquired: job by cli-client, token ").expect("the answer of a grant");
     let token = token.strip_suffix(", for 1m\n").expect("the lease that was asked for").to_owned();
 
     let twice = at.run(&["lock", "job"]).exits(75).complains(&["raftlock renew job"]);

@@ -219,8 +219,8 @@ impl LockTable {
         }
     }
 
-    /// The state of a session. Takes time in proportion to its tickets. Each place in a queue of 100,000
-    /// costs about 1,600 additions more.
+    /// The state of a session. Takes time in proportion to its tickets. For each one that waits, it also counts
+    /// its place in the queue.
     pub fn resume(&self, session: SessionId) -> Option<SessionView> {
         let stream = self.stream(session)?;
         let (mut held, mut revoked, mut queued) = (Vec::new(), Vec::new(), Vec::new());

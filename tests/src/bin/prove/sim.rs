@@ -7,12 +7,12 @@ use anyhow::{Context, bail};
 use super::jobs::{bounded, share_out};
 use super::{Tally, tiers};
 
-/// Seeds that found a bug in the past.
+/// Seeds that reach a rare case.
 const FIXTURES: &str = include_str!("../../../fixtures/seeds");
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// The first seed. By default, the seeds that found a bug in the past, then those from 1 on
+    /// The first seed. By default, the seeds of tests/fixtures/seeds, then those from 1 on
     #[arg(long)]
     from: Option<u64>,
     /// How many

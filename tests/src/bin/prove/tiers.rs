@@ -44,7 +44,7 @@ impl Tier {
                     format!("schedules {}", block(3_000)),
                     format!("founding {}", block(70)),
                     format!("crash {}", block(4)),
-                    // The seeds that found a bug in the past, and two more.
+                    // The seeds of tests/fixtures/seeds, and two more.
                     "sim --seeds 2".to_owned(),
                     format!("sim {}", block(150)),
                 ];
