@@ -1,0 +1,86 @@
+// Gets all names of a lock, or none. It never holds one name while it waits for another, because that could deadlock.
+import { Claim } from "./claim.js";
+import { now } from "./clock.js";
+import { ATTEMPT_LIMIT, CALL_LIMIT } from "./cluster.js";
+import { AlreadyDone, NotAcquired, Unavailable } from "./errors.js";
+import { leaseEnd } from "./lease.js";
+import { backoff, within } from "./waiting.js";
+
+/** The longest pause before a new round. It parts clients that take each other's names. */
+const PAUSE_MAX = 200;
+
+/** @typedef {import("./claim.js").Bounds} Bounds */
+
+/**
+ * Granted claims whose leases run. If it rejects, they are taken back in the background.
+ * @param {import("./cluster.js").Cluster} cluster
+ * @param {import("./options.js").Terms} terms
+ * @param {number} began When the wait began.
+ */
+export async function acquire(cluster, { names, wait, fields, signal }, began) {
+  const end = began + wait;
+  const bounds = { signal, until: Math.max(end + ATTEMPT_LIMIT, now() + CALL_LIMIT) };
+  // Clients with the same names meet in the same queue.
+  let [first] = [...names].sort();
+  for (let round = 1; ; round++) {
+    const claims = [first, ...names.filter((name) => name !== first)].map((name) => new Claim(cluster, name, fields));
+    let answers;
+    try {
+      answers = await ask(claims, wait > 0 ? end : undefined, bounds);
+      if (answers.every((answer) => answer?.success) && await confirm(claims, bounds)) return claims;
+    } catch (error) {
+      for (const claim of claims) claim.abandon();
+      throw error;
+    }
+    const hasGrant = claims.some(({ token }) => token);
+    const abandoned = Promise.all(claims.map((claim) => claim.abandon()));
+    // Else the next try could fail on this client's own grant.
+    if (hasGrant) await within(ATTEMPT_LIMIT, signal, abandoned);
+
+    const obstacle = answers.find((answer) => answer?.done) ?? answers.find((answer) => answer && !answer.success);
+    if (obstacle) first = claims[answers.indexOf(obstacle)].name;
+    if (obstacle && (obstacle.done || now() >= end)) {
+      const Kind = obstacle.done ? AlreadyDone : NotAcquired;
+      const message = obstacle.queued ? "Lock not acquired in time" : obstacle.message;
+      throw Object.assign(new Kind(`${first}: ${message}`), { holder: obstacle.holder ?? "" });
+    }
+    await within(backoff(round, PAUSE_MAX), signal);
+    if (now() >= bounds.until) throw new Unavailable(`${first}: no grant was confirmed in time`);
+  }
+}
+
+/**
+ * Waits for the first claim, and then tries the others.
+ * @param {Claim[]} claims
+ * @param {number | undefined} waitEnd
+ * @param {Bounds} bounds
+ */
+async function ask([first, ...others], waitEnd, bounds) {
+  const answer = await first.ask(waitEnd, bounds);
+  return answer?.success ? [answer, ...await all(others.map((claim) => claim.ask(undefined, bounds)))] : [answer];
+}
+
+/**
+ * Whether all claims are held now. After a wait, nobody knows when the lease began, so it is renewed first.
+ * So are several names: the highest token fences all of them only if none had ended when it was given.
+ * @param {Claim[]} claims
+ * @param {Bounds} bounds
+ */
+async function confirm(claims, { signal, until }) {
+  const [{ since, ttl }] = claims;
+  if (claims.length === 1 && now() - since <= ttl / 3) return true;
+  const renewals = await Promise.allSettled(claims.map((claim) => claim.renew({ signal, until: Math.min(until, now() + ttl) })));
+  signal?.throwIfAborted();
+  return renewals.every((renewal) => renewal.status === "fulfilled" && renewal.value.answer.success)
+    && claims.every((claim) => now() < leaseEnd(claim.since, ttl));
+}
+
+/**
+ * As `Promise.all`, but it rejects only when all have ended: no Lock may follow the Unlock that takes it back.
+ * @template T
+ * @param {Promise<T>[]} calls
+ */
+async function all(calls) {
+  await Promise.allSettled(calls);
+  return Promise.all(calls);
+}

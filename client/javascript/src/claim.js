@@ -1,0 +1,114 @@
+// One request id for one name, and the calls that belong to it: Lock, Renew and Unlock.
+import { randomUUID } from "node:crypto";
+import { now } from "./clock.js";
+import { ATTEMPT_LIMIT, CALL_LIMIT, PAUSE_MAX } from "./cluster.js";
+import { within } from "./waiting.js";
+import { refusalOf } from "./wire.js";
+
+/** The longest wait that a server takes. */
+const WAIT_MAX = 600_000;
+/** A server answers a wait after so long, and keeps its place for 10 s. */
+const PART = 3000;
+
+/** @typedef {{ until: number, signal?: AbortSignal }} Bounds */
+
+export class Claim {
+  /** 0 until it is granted. */
+  token = 0n;
+  /** When the request was sent that began the newest lease. */
+  since = -Infinity;
+  #cluster;
+  #fields;
+  #key;
+  /** The cluster may have a grant or a place for this request id. */
+  #mayExist = false;
+
+  /**
+   * @param {import("./cluster.js").Cluster} cluster
+   * @param {string} name
+   * @param {import("./options.js").Terms["fields"]} fields
+   */
+  constructor(cluster, name, fields) {
+    this.name = name;
+    this.ttl = fields.ttlMs;
+    this.#cluster = cluster;
+    this.#fields = fields;
+    this.#key = { resourceId: name, clientId: cluster.owner, requestId: randomUUID() };
+  }
+
+  /**
+   * Asks for the lock, and returns the last answer. `undefined`: this request id is of no use any more.
+   * @param {number | undefined} waitEnd Without it, this only tries.
+   * @param {Bounds} bounds
+   */
+  async ask(waitEnd, bounds) {
+    /** The foreign clusters that got an Unlock. If the client changes to one of them, that could still hit a grant. */
+    const undone = new Set();
+    try {
+      for (;;) {
+        const { answer, sent, cluster } = await this.#cluster.call({
+          ...bounds,
+          method: "Lock",
+          prepare: (server) => this.#part(server, waitEnd),
+          onUnsure: () => (this.#mayExist = true),
+          onForeign: (foreign) => {
+            if (!foreign.answer.success && !foreign.answer.queued) return;
+            undone.add(foreign.cluster);
+            const attempt = foreign.server.send("Unlock", this.#key);
+            this.#cluster.track(within(ATTEMPT_LIMIT, undefined, attempt.outcome).finally(attempt.cancel));
+          },
+        });
+        if (answer.success || answer.queued || (waitEnd && !answer.done)) this.#mayExist = true;
+        if (undone.has(cluster)) return undefined;
+        if (answer.success) [this.token, this.since] = [BigInt(answer.fencingToken), sent];
+        if (!answer.queued || sent >= (waitEnd ?? 0)) return answer;
+      }
+    } catch (error) {
+      if (refusalOf(error).reason === "REQUEST_ID_FINISHED") return undefined;
+      throw error;
+    }
+  }
+
+  /** @param {Bounds} bounds */
+  async renew({ until, signal }) {
+    const request = { resourceId: this.name, clientId: this.#key.clientId, fencingToken: String(this.token), ttlMs: this.ttl };
+    // Neither a frozen server nor the pauses may use up the lease.
+    const [limit, pauseMax] = [Math.min(ATTEMPT_LIMIT, this.ttl / 6), Math.min(PAUSE_MAX, this.ttl / 20)];
+    const outcome = await this.#cluster.call({ method: "Renew", prepare: () => ({ request, limit }), until, signal, pauseMax });
+    if (outcome.answer.success) this.since = outcome.sent;
+    return outcome;
+  }
+
+  /**
+   * Ends the grant or the wait. `wasGone`: it had ended before, and not by an earlier attempt of this call.
+   * @param {number} until
+   * @param {number} [keepMs] The work is done, and the lock stays closed for so long.
+   */
+  async unlock(until, keepMs) {
+    const request = { ...this.#key, fencingToken: this.token ? String(this.token) : undefined, keepMs };
+    const limit = Math.min(ATTEMPT_LIMIT, this.ttl / 3);
+    let isSure = true;
+    const call = this.#cluster.call({ method: "Unlock", prepare: () => ({ request, limit }), until, onUnsure: () => (isSure = false) });
+    const { success, message } = (await this.#cluster.track(call)).answer;
+    return { success, message, wasGone: !success && isSure };
+  }
+
+  /** Takes back whatever the cluster has for a claim that no caller got. If that fails, it expires. */
+  async abandon() {
+    this.token = 0n; // a late copy of the Lock may have another one
+    if (this.#mayExist) await this.unlock(now() + CALL_LIMIT).catch(() => {});
+  }
+
+  /**
+   * @param {import("./server.js").Server} server
+   * @param {number | undefined} waitEnd
+   */
+  #part(server, waitEnd) {
+    const request = { ...this.#key, ...this.#fields };
+    if (waitEnd === undefined) return { request };
+    // Never 0: that would not end the wait of an earlier part.
+    const waitMs = Math.max(1, Math.min(WAIT_MAX, Math.ceil(waitEnd - now())));
+    if (now() < server.refusesPartsUntil) return { request: { ...request, waitMs }, limit: waitMs + ATTEMPT_LIMIT };
+    return { request: { ...request, waitMs, answerMs: PART }, limit: Math.min(waitMs, PART) + ATTEMPT_LIMIT };
+  }
+}

@@ -1,0 +1,138 @@
+// Checks what callers pass, and fills in the defaults. The lengths of names and metadata are checked by the servers.
+import { isIPv4, isIPv6 } from "node:net";
+import { hostname } from "node:os";
+import { inspect } from "node:util";
+import { InvalidArgument } from "./errors.js";
+
+const DAY = 86_400_000;
+/** As in a request of the Rust SDK. */
+const NAMES_MAX = 64;
+const LOCK_OPTIONS = ["ttl", "wait", "metadata", "signal", "onRevoked"];
+
+/** @typedef {{ name: string, host: string, port: number }} Endpoint */
+/** @typedef {ReturnType<typeof clientSettings>} Settings */
+/** @typedef {ReturnType<typeof lockTerms>} Terms */
+
+/**
+ * @param {string | readonly string[] | undefined} list
+ * @param {import("../types.js").ClientOptions} options
+ */
+export function clientSettings(list, options) {
+  knownOptions(options, ["tls", "authToken", "authTokenFile", "owner"]);
+  for (const [key, value] of Object.entries(options)) demand(value === undefined || typeof value === "string", `${key} is a string`);
+  const { env } = process;
+  const { tls = env.RAFTLOCK_TLS, owner = `${hostname()}:${process.pid}` } = options;
+  const { authToken, authTokenFile } = (options.authToken ?? options.authTokenFile) === undefined
+    ? { authToken: env.RAFTLOCK_AUTH_TOKEN, authTokenFile: env.RAFTLOCK_AUTH_TOKEN_FILE }
+    : options;
+  demand(owner !== "" && Buffer.byteLength(owner) <= 256, "owner has 1 to 256 bytes");
+
+  const parts = [list ?? env.RAFTLOCK_ENDPOINTS ?? ""].flat();
+  demand(parts.every((part) => typeof part === "string"), "endpoints are strings; the options are the second argument");
+  const texts = parts.join(",").split(",").map((text) => text.trim()).filter(Boolean);
+  demand(texts.length > 0, 'no endpoint: pass such as "n1:50051,n2:50051", or set RAFTLOCK_ENDPOINTS');
+  const endpoints = texts.map((text) => endpoint(text, tls));
+  if ((authToken || authTokenFile) && !tls) {
+    for (const { name, host } of endpoints) demand(isThisMachine(host), `a token needs TLS, because ${name} is not this machine`);
+  }
+  return { endpoints, tls, authToken, authTokenFile, owner };
+}
+
+/**
+ * @param {import("../types.js").Names} given
+ * @param {import("../types.js").LockOptions} options
+ */
+export function lockTerms(given, options) {
+  knownOptions(options, [...LOCK_OPTIONS, "shared", "permits", "capacity"]);
+  const { ttl = 30_000, wait = Infinity, shared = false, permits, capacity, metadata = {}, signal, onRevoked } = options;
+  const names = [given].flat().map(lockName);
+  demand(names.length >= 1 && names.length <= NAMES_MAX, `a lock has 1 to ${NAMES_MAX} names, not ${names.length}`);
+  demand(new Set(names).size === names.length, "a name is there twice");
+  demand(typeof shared === "boolean", "shared is true or false");
+  demand(isRecord(metadata) && Object.values(metadata).every((value) => typeof value === "string"), "metadata is an object of strings");
+  demand(onRevoked === undefined || typeof onRevoked === "function", "onRevoked is a function");
+  /** @type {object} */
+  let mode = shared ? { mode: "MODE_SHARED" } : {};
+  if (permits !== undefined || capacity !== undefined) {
+    const [taken, all] = [permits ?? 1, capacity ?? 0];
+    demand(!shared, "a lock is shared or has permits, not both");
+    demand([taken, all].every(Number.isInteger) && taken >= 1 && taken <= all, "permits is a whole number from 1 to capacity");
+    mode = { mode: "MODE_PERMITS", permits: taken, capacity: all };
+  }
+  const fields = { ...mode, ttlMs: milliseconds("ttl", ttl, 1000, DAY), metadata: { ...metadata } };
+  return { names, wait: milliseconds("wait", wait, 0, Infinity), fields, signal, onRevoked };
+}
+
+/**
+ * @param {string} name
+ * @param {import("../types.js").OnceOptions} options
+ */
+export function onceTerms(name, options) {
+  knownOptions(options, ["keep", ...LOCK_OPTIONS]);
+  const { keep, ...rest } = options;
+  return { ...lockTerms(lockName(name), rest), keep: milliseconds("keep", keep, 1000, 366 * DAY) };
+}
+
+/** @param {unknown} name */
+export function lockName(name) {
+  demand(typeof name === "string" && name !== "", "the name of a lock is one string that is not empty");
+  return name;
+}
+
+/**
+ * An option with a wrong name must not pass: `timeout` in place of `wait` would wait for ever.
+ * @param {object} options
+ * @param {string[]} known
+ */
+export function knownOptions(options, known) {
+  demand(isRecord(options), `the options are an object with ${known.join(", ")}`);
+  for (const [key, value] of Object.entries(options)) {
+    if (value === undefined) continue;
+    demand(known.includes(key), `there is no option ${key} here, only ${known.join(", ")}`);
+    demand(key !== "signal" || typeof value?.aborted === "boolean", "signal is an AbortSignal");
+  }
+}
+
+/**
+ * @param {boolean} condition
+ * @param {string} rule
+ * @returns {asserts condition}
+ */
+export function demand(condition, rule) {
+  if (!condition) throw new InvalidArgument(rule);
+}
+
+/**
+ * @param {string} text
+ * @param {string | undefined} tls
+ * @returns {Endpoint}
+ */
+function endpoint(text, tls) {
+  demand(!text.includes("@"), "an endpoint has no user and no password; write host:port");
+  const [, scheme = "", name, v6, host, port] = /^(?:(https?):\/\/)?((?:\[(.+)\]|([\w.-]+)):(\d+))\/?$/i.exec(text) ?? [];
+  demand(Number(port) >= 1 && Number(port) <= 65_535 && (!v6 || isIPv6(v6)), `endpoint "${text}" is not host:port`);
+  if (tls) demand(scheme.toLowerCase() !== "http", `endpoint "${text}" is without TLS, but the client has a TLS folder`);
+  else demand(scheme.toLowerCase() !== "https", `endpoint "${text}" needs a TLS folder with the file ca.crt`);
+  return { name, host: (v6 ?? host).toLowerCase(), port: Number(port) };
+}
+
+/** @param {string} host */
+function isThisMachine(host) {
+  return host === "localhost" || host === "::1" || (isIPv4(host) && host.startsWith("127."));
+}
+
+/** @param {unknown} value */
+function isRecord(value) {
+  return Object.prototype.toString.call(value) === "[object Object]";
+}
+
+/**
+ * @param {string} name
+ * @param {unknown} value
+ * @param {number} least
+ * @param {number} most
+ */
+function milliseconds(name, value, least, most) {
+  if (typeof value === "number" && value >= least && value <= most) return Math.ceil(value);
+  throw new InvalidArgument(`${name} is a number of milliseconds from ${least} to ${most}, not ${inspect(value)}`);
+}

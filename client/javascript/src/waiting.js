@@ -1,0 +1,109 @@
+// Ways to wait that leave no timer and no listener behind.
+
+/** @type {WeakMap<AbortSignal, Set<() => void>>} */
+const listeners = new WeakMap();
+
+/**
+ * Calls `listener` when `signal` aborts, or now if it has. Returns the function that takes this back.
+ * A signal gets one listener for all: Node warns at the eleventh, and is slow with thousands.
+ * @param {AbortSignal | undefined} signal
+ * @param {() => void} listener
+ * @returns {() => void}
+ */
+export function onAbort(signal, listener) {
+  if (!signal || signal.aborted) {
+    if (signal) listener();
+    return () => {};
+  }
+  const all = listeners.get(signal) ?? listenTo(signal);
+  all.add(listener);
+  return () => all.delete(listener);
+}
+
+/** @param {AbortSignal} signal */
+function listenTo(signal) {
+  /** @type {Set<() => void>} */
+  const all = new Set();
+  listeners.set(signal, all);
+  signal.addEventListener("abort", () => all.forEach((listener) => listener()), { once: true });
+  return all;
+}
+
+/**
+ * A signal that follows the first of `signals`, until `detach`. `AbortSignal.any` of Node 20 leaks with a signal that lives long.
+ * @param {(AbortSignal | undefined)[]} signals
+ */
+export function either(...signals) {
+  const both = new AbortController();
+  const undo = signals.map((signal) => onAbort(signal, () => both.abort(signal?.reason)));
+  return { signal: both.signal, detach: () => undo.forEach((detach) => detach()) };
+}
+
+/**
+ * The first result of `promises`, or `undefined` after `ms`. Rejects when `signal` aborts.
+ * @template T
+ * @param {number} ms
+ * @param {AbortSignal | undefined} signal
+ * @param {Promise<T>[]} promises
+ * @returns {Promise<T | undefined>}
+ */
+export async function within(ms, signal, ...promises) {
+  let timer;
+  let detach = () => {};
+  try {
+    return await new Promise((resolve, reject) => {
+      timer = setTimeout(resolve, Math.max(1, Math.ceil(ms)), undefined);
+      detach = onAbort(signal, () => reject(signal?.reason));
+      for (const promise of promises) promise.then(resolve, reject);
+    });
+  } finally {
+    clearTimeout(timer);
+    detach();
+  }
+}
+
+/**
+ * A pause that doubles with each round, up to `most`. It is random, so that clients do not come back together.
+ * @param {number} round From 1.
+ * @param {number} most
+ */
+export function backoff(round, most) {
+  return Math.min(25 * 2 ** round, most) * (0.5 + Math.random() / 2);
+}
+
+/** Lets a number of tasks run at once, and the others in turn. */
+export class Gate {
+  #free;
+  /** @type {Set<() => void>} One for each call of the program that waits here. */
+  #queue = new Set();
+
+  /** @param {number} places */
+  constructor(places) {
+    this.#free = places;
+  }
+
+  /** `turn` resolves when a place is free. `leave` gives up the place or the wait, and may be called again. */
+  enter() {
+    let isInside = false;
+    let admit = () => {};
+    /** @type {Promise<void>} */
+    const turn = new Promise((resolve) => {
+      admit = () => {
+        this.#queue.delete(admit);
+        this.#free--;
+        isInside = true;
+        resolve();
+      };
+    });
+    if (this.#free > 0) admit();
+    else this.#queue.add(admit);
+    const leave = () => {
+      this.#queue.delete(admit);
+      if (!isInside) return;
+      isInside = false;
+      this.#free++;
+      this.#queue.values().next().value?.();
+    };
+    return { turn, leave };
+  }
+}

@@ -1,0 +1,112 @@
+// The JSON of the servers, and what it means to callers. Numbers of 64 bits are text there.
+import { InvalidArgument, LimitReached, PermissionDenied, RaftLockError } from "./errors.js";
+
+/** The most characters of a message. The largest one has 384 KiB as protobuf, and JSON can take six times that. */
+export const MESSAGE_MAX = 4 << 20;
+/** A server cannot ask for a longer pause: a place in a queue is kept for 10 s. */
+const RETRY_DELAY_MAX = 5000;
+const REFUSALS = new Map([
+  ["invalid_argument", InvalidArgument],
+  ["permission_denied", PermissionDenied],
+  ["unauthenticated", PermissionDenied],
+  ["resource_exhausted", LimitReached],
+]);
+
+/** @typedef {Record<string, any>} Message A message of raftlock.proto. */
+/** @typedef {{ code: string, message: string, reason?: string, retryDelay?: number }} Failure */
+
+/**
+ * `undefined` if the text is no JSON object.
+ * @param {string} text
+ * @returns {Message | undefined}
+ */
+export function parse(text) {
+  try {
+    return text.trimStart().startsWith("{") ? JSON.parse(text) : undefined;
+  } catch {
+    return undefined;
+  }
+}
+
+/**
+ * @param {string} message
+ * @returns {Failure}
+ */
+export function unavailable(message) {
+  return { code: "unavailable", message };
+}
+
+/**
+ * @param {Message} error An error of the Connect protocol.
+ * @returns {Failure}
+ */
+export function toFailure({ code, message, details }) {
+  const { reason, retryDelay } = Object.assign({}, ...[details].flat().map((detail) => detail?.debug));
+  return { code, message: String(message ?? code), reason, retryDelay: Math.min(parseFloat(retryDelay) * 1000 || 0, RETRY_DELAY_MAX) };
+}
+
+/**
+ * Whether another attempt may succeed.
+ * @param {Failure} failure
+ */
+export function isPassing({ code, reason }) {
+  return ["unavailable", "deadline_exceeded", "aborted", "canceled"].includes(code) || reason === "RATE_LIMITED";
+}
+
+/**
+ * Whether the attempt is known to have had no effect.
+ * @param {Failure} failure
+ */
+export function isRefusal({ code }) {
+  return REFUSALS.has(code);
+}
+
+/** @param {Failure} failure */
+export function toError(failure) {
+  const Kind = REFUSALS.get(failure.code) ?? RaftLockError;
+  return new Kind(failure.message, { cause: failure });
+}
+
+/**
+ * The refusal from which `toError` made this error. Empty for other errors.
+ * @param {unknown} error
+ * @returns {Partial<Failure>}
+ */
+export function refusalOf(error) {
+  return error instanceof RaftLockError ? Object(error.cause) : {};
+}
+
+/**
+ * @param {Message} answer Of Renew. Older servers tell who and why only in words.
+ * @returns {import("../types.js").Revocation}
+ */
+export function toRevocation({ revokedBy, revokedReason = "", message }) {
+  if (revokedBy) return { by: revokedBy, reason: revokedReason };
+  const [, by = "", reason = ""] = /revoked by (.*?)(?:: (.*))?; your hold ends in \d+ ms$/s.exec(message) ?? [];
+  return { by, reason };
+}
+
+/**
+ * @param {Message} lock A GetLockResponse.
+ * @returns {import("../types.js").LockInfo}
+ */
+export function toLockInfo({ resourceId, holders = [], holderCount = 0, queueLength = 0 }) {
+  return { name: resourceId, holders: holders.map(toHolder), holderCount, waiterCount: queueLength };
+}
+
+/**
+ * @param {Message} holder
+ * @returns {import("../types.js").Holder}
+ */
+function toHolder(holder) {
+  const { owner, fencingToken, mode = "MODE_EXCLUSIVE", metadata = {}, remainingMs = 0, done = false } = holder;
+  return {
+    owner,
+    token: BigInt(fencingToken),
+    mode: mode.replace("MODE_", "").toLowerCase(),
+    metadata,
+    remaining: Number(remainingMs),
+    done,
+    revocation: holder.revokedBy ? toRevocation(holder) : undefined,
+  };
+}

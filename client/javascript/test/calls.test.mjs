@@ -1,0 +1,130 @@
+// Waits, fail-over and watches, against servers that misbehave.
+import assert from "node:assert/strict";
+import { connect, createServer } from "node:net";
+import { describe, it } from "node:test";
+import { AlreadyDone, LimitReached, PermissionDenied } from "raftlock";
+import { BUSY, GRANT, HANG_UP, NEVER, TOGETHER, TOKEN, clientOf, fake, listen, refusal } from "./fake.mjs";
+
+const NO_PARTS = { code: "invalid_argument", message: "unrecognized field name 'answerMs'" };
+const state = (/** @type {number} */ queueLength, remainingMs = "9") => ({ queueLength, holders: [{ fencingToken: "1", remainingMs }] });
+
+describe("calls", TOGETHER, () => {
+  it("repeats a lost or missing answer elsewhere with the same id, and stays there", async (t) => {
+    const [a, b, c] = [await fake(t, { Lock: () => HANG_UP }), await fake(t, { Lock: () => NEVER }), await fake(t)];
+    const client = clientOf(t, a, b, c);
+    assert.equal((await client.tryLock("a"))?.token, TOKEN);
+    assert.equal(c.calls.Lock[0].requestId, a.calls.Lock[0].requestId);
+    await client.lock("b");
+    assert.equal(a.calls.Lock.length, 1);
+  });
+
+  it("keeps its id through parts, and takes a new one when the place is gone", async (t) => {
+    const { client, calls, called } = await fake(t, { Lock: (_, count) => [{ queued: true }, BUSY][count - 1] });
+    await client.lock("a");
+    const [first, second, third] = calls.Lock;
+    assert.deepEqual([first.waitMs, first.answerMs, second.requestId], [600_000, 3000, first.requestId]);
+    assert.notEqual(third.requestId, first.requestId);
+    assert.equal((await called("Unlock")).requestId, first.requestId);
+  });
+
+  it("remembers a refusal of answerMs", async (t) => {
+    const { client, calls } = await fake(t, { Lock: ({ answerMs }) => answerMs && NO_PARTS });
+    await client.lock("a");
+    await client.lock("b");
+    assert.deepEqual(calls.Lock.map(({ answerMs }) => answerMs), [3000, undefined, undefined]);
+  });
+
+  it("finds a frozen server by pings", async (t) => {
+    const old = await fake(t, { Lock: ({ answerMs }) => (answerMs ? NO_PARTS : NEVER) });
+    const endpoint = await listen(createServer((near) => {
+      const far = connect(Number(old.endpoint.split(":")[1]), "127.0.0.1").unref();
+      near.pipe(far).pipe(near);
+      old.called("Lock", 2).then(() => far.unpipe());
+    }));
+    const next = await fake(t);
+    await clientOf(t, { endpoint }, next).lock("a");
+    assert.equal(next.calls.Lock[0].requestId, old.calls.Lock[1].requestId);
+  });
+
+  it("takes a cancelled wait back before close returns", async (t) => {
+    const { client, calls, called } = await fake(t, { Lock: () => NEVER });
+    const stop = new AbortController();
+    called("Lock").then(() => stop.abort(new Error("enough")));
+    await assert.rejects(client.lock("a", { signal: stop.signal }), /enough/);
+    await client.close();
+    assert.deepEqual([calls.Unlock[0].requestId, calls.Unlock[0].fencingToken], [calls.Lock[0].requestId, undefined]);
+  });
+
+  it("waits as long as a rate limit says, at the same server", async (t) => {
+    const a = await fake(t, { Lock: (_, count) => (count === 1 ? refusal("resource_exhausted", "RATE_LIMITED", "1.500s") : GRANT) });
+    await clientOf(t, a, await fake(t)).lock("a");
+    assert.ok(a.calls.Lock[1].at - a.calls.Lock[0].at > 1490);
+  });
+
+  it("moves only one call away from a busy server, also past a dead one", async (t) => {
+    const a = await fake(t, { Lock: ({ resourceId }) => (resourceId === "a" ? refusal("unavailable", "QUEUE_BUSY") : GRANT) });
+    const client = clientOf(t, a, await fake(t, { Lock: () => HANG_UP }), await fake(t));
+    await client.lock("a");
+    await client.lock("b");
+    assert.equal(a.calls.Lock.at(-1)?.resourceId, "b");
+  });
+
+  it("tells refusals apart", async (t) => {
+    const { client } = await fake(t, { Lock: ({ resourceId }) => Object({ busy: BUSY, done: { done: true } })[resourceId] });
+    await assert.rejects(client.lock("busy", { wait: 1 }), { name: "NotAcquired", holder: "ann" });
+    assert.equal(await client.tryLock("busy"), null);
+    await assert.rejects(client.lock(["a", "done"]), AlreadyDone);
+    const strict = await fake(t, { Lock: ({ resourceId }) => refusal(resourceId) });
+    await assert.rejects(strict.client.lock("unauthenticated"), PermissionDenied);
+    await assert.rejects(strict.client.lock("resource_exhausted"), LimitReached);
+  });
+
+  it("does not wait for ever if it never reached a server", async (t) => {
+    const { client, endpoint } = await fake(t, {}, "");
+    await assert.rejects(client.watch("a").next(), { name: "Unavailable", message: new RegExp(`${endpoint}: `) });
+  });
+
+  it("gives the grant of a foreign cluster back", async (t) => {
+    const ours = await fake(t, { Lock: (_, count) => (count === 1 ? refusal("unavailable") : GRANT) });
+    const foreign = await fake(t, { Lock: () => ({ success: true, fencingToken: "7" }) }, "theirs");
+    assert.equal((await clientOf(t, ours, foreign).lock("a")).token, TOKEN);
+    assert.equal((await foreign.called("Unlock")).requestId, ours.calls.Lock[0].requestId);
+  });
+
+  it("changes to a new cluster only without locks, and not with an id that it has given back", async (t) => {
+    const server = await fake(t);
+    const held = await server.client.lock("a");
+    server.cluster = "new";
+    const next = server.client.lock("b");
+    const { requestId } = await server.called("Unlock");
+    await held.release();
+    await next;
+    assert.notEqual(server.calls.Lock.at(-1)?.requestId, requestId);
+  });
+
+  it("holds no name while it waits for another", async (t) => {
+    const { client, calls } = await fake(t, { Lock: (_, count) => (count === 2 ? BUSY : { success: true, fencingToken: String(count) }) });
+    assert.equal((await client.lock(["b", "a"])).token, 4n);
+    const asked = calls.Lock.map((call) => `${call.waitMs ? "wait" : "try"} ${call.resourceId}`);
+    assert.deepEqual(asked, ["wait a", "try b", "wait b", "try a"]);
+    assert.ok(calls.Unlock[0].at < calls.Lock[2].at);
+    assert.equal(calls.Renew.length, 2);
+  });
+
+  it("goes on with a watch, without repeats and older states", async (t) => {
+    const streams = [[5, 1], [5, 1], [4, 0], [6, 2]].map(([revision, waiters], index) => {
+      return [{ revision, locks: [state(waiters, String(index))] }, { error: refusal(index < 3 ? "aborted" : "permission_denied") }];
+    });
+    const watch = (await fake(t, { Watch: (_, count) => streams[count - 1] })).client.watch("a");
+    assert.equal((await watch.next()).value?.waiterCount, 1);
+    assert.equal((await watch.next()).value?.waiterCount, 2);
+    await assert.rejects(watch.next(), PermissionDenied);
+  });
+
+  it("polls a server without Watch, until close", async (t) => {
+    const { client } = await fake(t, { Watch: () => refusal("unimplemented"), GetLock: (_, count) => state(count < 3 ? 0 : 1) });
+    const seen = [];
+    for await (const { waiterCount } of client.watch("a")) if (seen.push(waiterCount) === 2) await client.close();
+    assert.deepEqual(seen, [0, 1]);
+  });
+});

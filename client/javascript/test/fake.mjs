@@ -1,0 +1,95 @@
+// A server that answers by script.
+import { EventEmitter, once } from "node:events";
+import { createServer } from "node:http2";
+import { Client } from "raftlock";
+
+// Tests name all their settings.
+for (const name of Object.keys(process.env)) if (name.startsWith("RAFTLOCK_")) delete process.env[name];
+
+/** Too large for a `number`. */
+export const TOKEN = 2n ** 63n + 1n;
+export const GRANT = { success: true, fencingToken: String(TOKEN) };
+export const BUSY = { success: false, holder: "ann", message: "Lock not acquired" };
+export const NEVER = new Promise(() => {});
+/** In place of an answer: the connection breaks. */
+export const HANG_UP = {};
+/** The tests of a file mostly wait, so they run together. */
+export const TOGETHER = { concurrency: true, timeout: 60_000 };
+
+/** @typedef {Record<string, any>} Json */
+/** @typedef {{ after: (hook: () => unknown) => void }} Test */
+
+/**
+ * @param {Test} test
+ * @param {Record<string, (request: Json, count: number) => any>} script By method; `undefined` is success. A list is the lines of a Watch.
+ */
+export async function fake(test, script = {}, cluster = "ours") {
+  const events = new EventEmitter();
+  const state = {
+    cluster,
+    endpoint: "",
+    /** @type {Record<string, Json[]>} The requests so far, with `at`, `headers` and `session`. */
+    calls: { Lock: [], Renew: [], Unlock: [], GetLock: [], Watch: [] },
+    /** Waits for a request. */
+    async called(/** @type {string} */ method, count = 1) {
+      while (state.calls[method].length < count) await once(events, method);
+      return state.calls[method][count - 1];
+    },
+  };
+  const server = createServer().on("stream", (stream, headers) => {
+    const method = String(headers[":path"]).split("/")[2];
+    let body = "";
+    stream.on("error", () => {}).on("data", (part) => (body += part)).on("end", async () => {
+      if (!body) return;
+      const request = { ...JSON.parse(body), at: performance.now(), headers, session: stream.session };
+      const count = state.calls[method].push(request);
+      events.emit(method);
+      const answer = await script[method]?.(request, count) ?? GRANT;
+      if (answer === HANG_UP) stream.session?.destroy();
+      if (stream.destroyed || stream.closed) return;
+      stream.respond({ ":status": answer.code ? 400 : 200, "raftlock-cluster-id": state.cluster || undefined });
+      if (Array.isArray(answer)) for await (const line of answer) stream.write(`${JSON.stringify(line)}\n`);
+      else stream.end(JSON.stringify(answer));
+    });
+  });
+  state.endpoint = await listen(server);
+  const client = new Client(state.endpoint);
+  test.after(() => client.close());
+  return Object.assign(state, { client });
+}
+
+/**
+ * Listens on a free port until the process ends.
+ * @param {import("node:net").Server} server
+ */
+export async function listen(server) {
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  server.unref().on("connection", (socket) => socket.on("error", () => {}).unref());
+  return `127.0.0.1:${Object(server.address()).port}`;
+}
+
+/**
+ * A client of several servers.
+ * @param {Test} test
+ * @param {{ endpoint: string }[]} servers
+ */
+export function clientOf(test, ...servers) {
+  const client = new Client(servers.map(({ endpoint }) => endpoint));
+  test.after(() => client.close());
+  return client;
+}
+
+/**
+ * @param {string} code
+ * @param {string} [reason]
+ * @param {string} [retryDelay]
+ */
+export function refusal(code, reason, retryDelay) {
+  return { code, message: code, details: [{ debug: { reason } }, { debug: { retryDelay } }] };
+}
+
+/** @param {AbortSignal} signal */
+export async function aborted(signal) {
+  if (!signal.aborted) await once(signal, "abort");
+  return signal.reason;
+}

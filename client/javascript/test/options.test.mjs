@@ -1,0 +1,91 @@
+// Options, variables and files. Needs `raftlock` in PATH, for certificates.
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { cpSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { createSecureServer } from "node:http2";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { after, describe, it } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { inspect } from "node:util";
+import { Client } from "raftlock";
+import { clientSettings } from "../src/options.js";
+import { TOGETHER, fake, listen } from "./fake.mjs";
+
+const root = mkdtempSync(join(tmpdir(), "raftlock-"));
+for (const ca of ["ours", "theirs"]) {
+  execFileSync("raftlock", ["cert", join(root, ca), "--node", "n1", "--client", "me"], { stdio: "pipe" });
+}
+const read = (/** @type {string} */ file) => readFileSync(join(root, file), "utf8");
+const invalid = (/** @type {RegExp} */ message) => ({ name: "InvalidArgument", message });
+
+/** A copy of a client's TLS folder. */
+function folder(/** @type {string} */ ca) {
+  const copy = mkdtempSync(join(root, "tls-"));
+  cpSync(join(root, ca, "me"), copy, { recursive: true });
+  return copy;
+}
+
+/** A server that wants a certificate. */
+function secureServer() {
+  const [ca, cert, key] = ["ca.crt", "tls.crt", "tls.key"].map((file) => read(`ours/n1/${file}`));
+  return listen(createSecureServer({ ca, cert, key, requestCert: true }, (request, response) => {
+    request.resume().on("end", () => response.writeHead(200, { "raftlock-cluster-id": "ours" }).end("{}"));
+  }));
+}
+
+describe("options", TOGETHER, () => {
+  after(() => rmSync(root, { recursive: true }));
+
+  it("reads endpoints as people type them", () => {
+    const { endpoints } = clientSettings(["\uFEFF HTTP://N1:1/ , [::1]:2,\r\n", "n3:3"], {});
+    assert.deepEqual(endpoints.map(({ host, port }) => [host, port]), [["n1", 1], ["::1", 2], ["n3", 3]]);
+    for (const text of ["n1", "n1:0", "n1:70000", "ftp://n1:1", "a:b@n1:1"]) assert.throws(() => clientSettings(text, {}), /host:port/);
+    assert.throws(() => clientSettings(undefined, {}), invalid(/RAFTLOCK_ENDPOINTS/));
+    assert.throws(() => clientSettings("https://n1:1", {}), invalid(/needs a TLS folder/));
+    assert.throws(() => clientSettings("n1:1", { authToken: "secret" }), invalid(/needs TLS/));
+  });
+
+  it("names a wrong option before it asks a server", async (t) => {
+    const { client, calls } = await fake(t);
+    for (const [key, value] of Object.entries({ ttl: 30, wait: "5s", timeout: 1, permits: 2, metadata: { a: 1 }, signal: {} })) {
+      await assert.rejects(client.lock("a", { [key]: value }), invalid(new RegExp(key)));
+    }
+    await assert.rejects(client.lock(["a", "a"]), invalid(/twice/));
+    await assert.rejects(client.lock([...Array(65).keys()].map(String)), invalid(/64/));
+    await assert.rejects(client.once("a", { keep: 5 }, () => {}), invalid(/keep/));
+    await assert.rejects(client.once("a", Object({ keep: 5000, shared: true }), () => {}), invalid(/shared/));
+    assert.equal(calls.Lock.length, 0);
+  });
+
+  it("reads the token file again, and never prints the token", async (t) => {
+    const { endpoint, calls } = await fake(t);
+    const authTokenFile = join(root, "token");
+    writeFileSync(authTokenFile, "\uFEFFsecret\r\n");
+    const client = new Client(endpoint, { authTokenFile });
+    await client.get("a");
+    assert.equal(calls.GetLock[0].headers.authorization, "Bearer secret");
+    assert.doesNotMatch(inspect(client, { depth: null, showHidden: true }), /secret/);
+    writeFileSync(authTokenFile, "next");
+    while (calls.GetLock.at(-1)?.headers.authorization !== "Bearer next") await sleep(100, 0, t).then(() => client.get("a"));
+  });
+
+  it("names the TLS file that is wrong", async () => {
+    const endpoint = await secureServer();
+    for (const [file, text] of Object.entries({ "ca.crt": "", "tls.crt": "x", "tls.key": read("theirs/me/tls.key"), "crl.pem": "" })) {
+      const tls = folder("ours");
+      writeFileSync(join(tls, file), text);
+      assert.throws(() => new Client(endpoint, { tls }), invalid(new RegExp(`: ${file} `)));
+    }
+  });
+
+  it("refuses a server of another CA, until the files are replaced by an editor of Windows", async () => {
+    const tls = folder("theirs");
+    const client = new Client(await secureServer(), { tls });
+    await assert.rejects(client.get("a"), { name: "Unavailable", message: /certificate/ });
+    for (const file of ["ca.crt", "tls.crt", "tls.key"]) {
+      writeFileSync(join(tls, file), `\uFEFF${read(`ours/me/${file}`).replaceAll("\n", "\r\n")}`);
+    }
+    await client.get("a");
+  });
+});
