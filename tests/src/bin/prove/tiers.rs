@@ -19,7 +19,7 @@ use super::Tally;
 pub enum Tier {
     /// Inside `.ci/run`: a part of every suite
     Ci {
-        /// Which part. Ten turns in a row have different seeds. Every eighth also runs half of the scenarios of `chaos`
+        /// Which part. Ten turns in a row have different seeds. Every ninth also runs half of the scenarios of `chaos`
         #[arg(long)]
         turn: u64,
     },
@@ -48,8 +48,8 @@ impl Tier {
                     "sim --seeds 2".to_owned(),
                     format!("sim {}", block(150)),
                 ];
-                if turn.is_multiple_of(8) {
-                    steps.push(chaos[turn as usize / 8 % 2].to_owned());
+                if turn.is_multiple_of(9) {
+                    steps.push(chaos[turn as usize / 9 % 2].to_owned());
                 }
                 steps
             }

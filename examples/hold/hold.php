@@ -1,0 +1,53 @@
+<?php
+// Holds a lock through a child process: `raftlock hold`. The class is the part to copy.
+declare(strict_types=1);
+
+final class Lock
+{
+    public readonly string $token;
+    private mixed $child;
+    private array $pipes = [];
+
+    /** Waits for a lock. Throws if it is not granted, with the exit code as its code. The flags are those of `raftlock hold`. */
+    public function __construct(string $name, string ...$flags)
+    {
+        $this->child = proc_open(['raftlock', 'hold', ...$flags, '--', $name], [['pipe', 'r'], ['pipe', 'w']], $this->pipes);
+        $first = fgets($this->pipes[1]);
+        if ($first === false) {
+            $code = proc_close($this->child);
+            throw new RuntimeException("$name was not granted: exit code $code", $code);
+        }
+        $this->token = json_decode($first)->token;
+    }
+
+    /** Whether the lock is revoked, lost or released. Ask between the steps of your work. Waits so many seconds for it. */
+    public function isOver(int $seconds = 0): bool
+    {
+        [$read, $none] = [[$this->pipes[1]], null];
+        return !is_resource($this->child) || stream_select($read, $none, $none, $seconds) !== 0;
+    }
+
+    public function release(): void
+    {
+        if (is_resource($this->child)) {
+            // A line works after a fork too. After a loss, nobody reads it.
+            @fwrite($this->pipes[0], "\n");
+            stream_get_contents($this->pipes[1]);
+            proc_close($this->child);
+        }
+    }
+}
+
+$first = new Lock('job', '--ttl', '10');
+echo "holds the lock, with token $first->token\n";
+try {
+    new Lock('job', '--wait', '0');
+} catch (RuntimeException $error) {
+    echo $error->getMessage(), "\n";
+}
+$first->release();
+$second = new Lock('job', '--ttl', '10');
+echo "holds it again, with token $second->token\n";
+// Now run `raftlock revoke job`.
+echo $second->isOver(60) ? "lost it\n" : "kept it\n";
+$second->release();
