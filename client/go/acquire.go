@@ -14,6 +14,9 @@ const (
 	waitMax      = 10 * time.Minute // the most that one request may ask for
 	waitPart     = 3 * time.Second  // a server answers a wait so often; it keeps the place for 10 s
 	noPartsPause = time.Minute      // then a server that refused parts may have been upgraded
+	// burstMax is how many tries are under way. Thousands at once would time out, be repeated, and leave the servers
+	// no time for renewals.
+	burstMax = 128
 )
 
 // errAgain says that a request came to nothing, and that a new one may succeed.
@@ -101,8 +104,29 @@ func (q acquisition) confirm(ctx context.Context, leases []*lease) error {
 	return cmp.Or(errs...)
 }
 
-// take asks for one name, under one request id.
+// take gets one name. Waits cannot be limited, because each needs its place in a queue. So in a burst a try comes first.
 func (q acquisition) take(ctx context.Context, name string, waits bool) (*lease, error) {
+	isBurst := q.taking.Add(1) > burstMax
+	defer q.taking.Add(-1)
+	if !waits || isBurst {
+		if l, err := q.try(ctx, name); !waits || !errors.Is(err, ErrNotAcquired) {
+			return l, err
+		}
+	}
+	return q.request(ctx, name, true)
+}
+
+func (q acquisition) try(ctx context.Context, name string) (*lease, error) {
+	select {
+	case q.tries <- struct{}{}:
+		defer func() { <-q.tries }()
+	case <-ctx.Done(): // request sends nothing then, and says why
+	}
+	return q.request(ctx, name, false)
+}
+
+// request asks for one name, under one request id.
+func (q acquisition) request(ctx context.Context, name string, waits bool) (*lease, error) {
 	l := &lease{name: name, id: rand.Text(), ttl: q.ttl.Truncate(time.Millisecond)}
 	var a answer
 	var mayBeKnown bool    // the cluster may have a place or a grant for this id

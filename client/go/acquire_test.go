@@ -6,6 +6,7 @@ import (
 	"math"
 	"net"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -149,4 +150,24 @@ func TestBurstSharesAConnectionAndNamesTheAddress(t *testing.T) {
 	want(t, f.sockets.Load() < 10, true)
 	mustLock(t, configure(t, Config{Endpoints: strings.Replace(f.URL, "127.0.0.1", "localhost", 1)}))
 	want(t, next(t, f.seen["Lock"]).http.Host, f.Listener.Addr().String())
+}
+
+func TestBurstIsPacedAndWaitsHoldNobodyUp(t *testing.T) {
+	var waits, tries atomic.Int32
+	f := serve(t, script{"Lock": func(c call) string {
+		if c.Name == "a" {
+			return granted
+		} else if c.WaitMs == 0 {
+			tries.Add(1)
+			return `{}`
+		}
+		waits.Add(1)
+		return never(c)
+	}})
+	client := connect(t, f)
+	for range 3 * burstMax {
+		go client.Lock(t.Context(), "busy")
+	}
+	eventually(t, func() bool { return waits.Load() >= 3*burstMax && tries.Load() >= 2*burstMax })
+	mustLock(t, client)
 }

@@ -16,6 +16,7 @@ package raftlock
 import (
 	"context"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -26,6 +27,8 @@ const Version = "0.1.1"
 type Client struct {
 	owner   string
 	cluster *cluster
+	taking  atomic.Int64  // names that are asked or waited for
+	tries   chan struct{} // a slot for each request without a wait
 
 	mu    sync.Mutex      // orders enter and Close
 	open  context.Context // ends when Close is called
@@ -47,7 +50,7 @@ func New(config Config) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &Client{owner: config.Owner, cluster: newCluster(endpoints, credentials)}
+	c := &Client{owner: config.Owner, cluster: newCluster(endpoints, credentials), tries: make(chan struct{}, burstMax)}
 	c.open, c.close = context.WithCancel(context.Background())
 	context.AfterFunc(c.open, func() {
 		c.users.Wait()

@@ -200,5 +200,8 @@ func (c *cluster) unavailable() error {
 			causes = append(causes, fmt.Sprintf("%v: %v", name.endpoint, name.failure))
 		}
 	}
+	if c.id == "" && c.tls == nil {
+		causes = append(causes, "servers with TLS need Config.TLS or RAFTLOCK_TLS")
+	}
 	return fmt.Errorf("%w: %s", ErrUnavailable, strings.Join(causes, "; "))
 }
