@@ -1,7 +1,6 @@
 package raftlock;
 
 import java.io.IOException;
-import java.net.ConnectException;
 import java.security.GeneralSecurityException;
 import java.util.Map;
 import java.util.Set;
@@ -163,7 +162,7 @@ class Call {
                 }
             } catch (IOException | GeneralSecurityException | InterruptedException | RuntimeException error) {
                 forget();
-                fail(Failure.silent(error instanceof ConnectException && error.getMessage() == null ? "cannot connect" : error.toString()));
+                fail(Failure.ofTransport(error));
             }
         }
 

@@ -1,5 +1,6 @@
 package raftlock;
 
+import java.net.ConnectException;
 import raftlock.RaftLockException.Kind;
 
 /** Why one attempt failed, and what follows from it. */
@@ -27,6 +28,13 @@ final class Failure extends Exception {
 
     static Failure silent(String message) {
         return new Failure(SILENT, "", message, 0);
+    }
+
+    static Failure ofTransport(Exception error) {
+        if (error instanceof ConnectException && error.getMessage() == null) return silent("cannot connect");
+        // The JDK quotes what came in place of HTTP. These two bytes begin an alert of TLS.
+        if (error.toString().contains("\u0015\u0003")) return silent("it speaks TLS: name a TLS folder, or set RAFTLOCK_TLS");
+        return silent(error.toString());
     }
 
     static Failure of(Json error) {
