@@ -51,7 +51,8 @@ pub(super) async fn execute<Q: Guarded, A>(
     admitted(edge, request, async |request| match edge.route() {
         Route::Here(leader) => here(&leader, request, limit).await,
         Route::There(relay) if no_forward => Err(status::not_leader(Some(&relay.leader))),
-        Route::There(relay) => relay.call(kind, request, limit, there).await,
+        // Boxed, because this future is large: each call at the leader would copy it several times.
+        Route::There(relay) => Box::pin(relay.call(kind, request, limit, there)).await,
         Route::Nowhere(why) => Err(why.status()),
     })
     .await
@@ -105,7 +106,8 @@ impl RaftLock for LockService {
             let machine = self.raft.get().map(|raft| raft.machine().clone());
             let call = request.map(|request| wait::WaitingCall { request, machine });
             let answer =
-                admitted(&self.edge, call, async |call| wait::lock(&self.edge, call, limit).await).await;
+                admitted(&self.edge, call, async |call| Box::pin(wait::lock(&self.edge, call, limit)).await)
+                    .await;
             drop(place);
             return answer;
         }

@@ -121,7 +121,7 @@ async fn lock_at(
             let send = async |leader, request| RaftLockClient::new(leader).lock(request).await;
             tokio::select! {
                 biased;
-                answer = relay.call(CallKind::Wait, request, Some(limit), send) => answer,
+                answer = Box::pin(relay.call(CallKind::Wait, request, Some(limit), send)) => answer,
                 () = edge.stopping() => Err(NoRouteReason::Stopping.status()),
             }
         }

@@ -125,8 +125,8 @@ async fn ten_thousand_locks_take_less_than_a_fifth_of_a_core() {
     const TTL: Duration = Duration::from_secs(30);
     let (nodes, mut driver, _) = start(1).await;
     let held = driver.hold(10_000, "ttl=30000").await;
-    // In the first round of renewals, some languages still compile their code.
-    sleep(TTL / 3).await;
+    // In the first rounds of renewals, some languages still compile their code.
+    sleep(TTL).await;
     let (began, before) = (Instant::now(), cpu_seconds(driver.pid()));
     sleep(TTL).await;
     let (used, took) = (Duration::from_secs_f64(cpu_seconds(driver.pid()) - before), began.elapsed());
