@@ -84,9 +84,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         until_ms: args.at.unwrap_or_default(),
         most: args.limit,
     };
-    let asked =
-        calls::each(target, async |channel| RaftLockClient::new(channel).history(request.clone()).await)
-            .await;
+    let asked = ask_each(&request, target).await;
     let missing: Vec<String> =
         asked.iter().filter(|(_, answer)| answer.is_err()).map(|(name, _)| name.clone()).collect();
     let answers = calls::some_answers(asked)?;
@@ -152,12 +150,20 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     Ok(())
 }
 
-fn span(hold: &PastHold) -> TimeSpan {
+/// What each server has seen.
+pub async fn ask_each(
+    request: &HistoryRequest,
+    target: &Target,
+) -> Vec<(String, Result<HistoryResponse, Failure>)> {
+    calls::each(target, async |channel| RaftLockClient::new(channel).history(request.clone()).await).await
+}
+
+pub fn span(hold: &PastHold) -> TimeSpan {
     hold.held.unwrap_or_default()
 }
 
 /// The newest holds of all answers, the oldest of them first.
-fn merged(answers: &[HistoryResponse], most: usize) -> Vec<PastHold> {
+pub fn merged(answers: &[HistoryResponse], most: usize) -> Vec<PastHold> {
     let mut all: BTreeMap<(u64, &str), &PastHold> = BTreeMap::new();
     for hold in answers.iter().flat_map(|answer| &answer.holds) {
         all.entry((hold.fencing_token, &hold.resource_id)).or_insert(hold);
@@ -168,7 +174,7 @@ fn merged(answers: &[HistoryResponse], most: usize) -> Vec<PastHold> {
 }
 
 /// Times that none of the servers has seen, within those that were asked for.
-fn unseen(answers: &[HistoryResponse], since_ms: i64, until_ms: i64) -> Vec<TimeSpan> {
+pub fn unseen(answers: &[HistoryResponse], since_ms: i64, until_ms: i64) -> Vec<TimeSpan> {
     let until_ms = if until_ms == 0 { i64::MAX } else { until_ms };
     let of = |answer: &HistoryResponse| -> Vec<TimeSpan> {
         let before = TimeSpan { from_ms: i64::MIN, to_ms: answer.reaches_back_ms };
@@ -240,7 +246,8 @@ fn row(hold: &PastHold) -> [String; 7] {
     ]
 }
 
-fn ending(hold: &PastHold) -> String {
+/// How a hold ended, in words.
+pub fn ending(hold: &PastHold) -> String {
     match hold.end() {
         End::Released | End::Unspecified => "released".to_owned(),
         End::Done => "done".to_owned(),

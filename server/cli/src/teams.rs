@@ -77,13 +77,17 @@ fn certificate(end: i64) -> String {
     }
 }
 
-/// Asks all servers, and adds up what each of them counts for itself.
-async fn ask(target: &Target) -> Result<BTreeMap<String, TeamUsage>, Failure> {
+/// Each team as each server counts it.
+pub async fn ask_each(target: &Target) -> Result<Vec<TeamUsage>, Failure> {
     let asked =
         calls::each(target, async |channel| AdminClient::new(channel).teams(TeamsRequest {}).await).await;
+    Ok(calls::some_answers(asked)?.into_iter().flat_map(|answer| answer.teams).collect())
+}
+
+/// Asks all servers, and adds up what each of them counts for itself.
+async fn ask(target: &Target) -> Result<BTreeMap<String, TeamUsage>, Failure> {
     let mut all: BTreeMap<String, TeamUsage> = BTreeMap::new();
-    let answers = calls::some_answers(asked)?;
-    for team in answers.into_iter().flat_map(|answer| answer.teams) {
+    for team in ask_each(target).await? {
         let Some(sum) = all.get_mut(&team.name) else {
             all.insert(team.name.clone(), team);
             continue;

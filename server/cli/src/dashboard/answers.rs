@@ -1,12 +1,13 @@
-//! What the page asks for: the same calls as `status`, `list`, `get` and `revoke`.
+//! What the page asks for: the same calls as `status`, `list`, `get`, `history`, `teams` and `revoke`.
 
-use raftlock_proto::v1::{GetLockRequest, ListLocksRequest, RevokeRequest};
+use raftlock_proto::v1::{GetLockRequest, ListLocksRequest, LockSummary, RevokeRequest};
 use serde_json::{Value, json};
 
+use super::{past, quotas};
 use crate::answer::as_json;
 use crate::failure::Failure;
 use crate::target::Target;
-use crate::{get, list, revoke_call, status};
+use crate::{get, list, revoke_call, status, teams};
 
 /// How many of the locks that somebody waits for the page shows: those with the most waiters.
 const WAITED_FOR_MAX: u32 = 300;
@@ -38,6 +39,9 @@ impl Answers<'_> {
                 let lock = get::ask(request, self.target).await;
                 lock.map(|lock| as_json("GetLockResponse", &lock))
             }
+            "history" => past::of_lock(text("name"), self.target).await,
+            "lost" => past::lost(text("prefix"), self.target).await,
+            "quotas" => teams::ask_each(self.target).await.map(|teams| quotas::nearly_used(&teams)),
             "revoke" if self.read_only => {
                 Err(Failure::NotAllowed("the command runs with --read-only".to_owned()))
             }
@@ -76,11 +80,15 @@ impl Answers<'_> {
             })
             .collect();
         let mut view = json!({ "servers": servers, "locks": [], "read_only": self.read_only });
+        if self.target.is_named {
+            // A command that is copied from the page needs them too.
+            view["endpoints"] = json!(self.target.endpoints.join(","));
+        }
         match locks {
             Ok(page) => {
                 // An older server answers with all locks.
                 let waited_for = page.locks.iter().filter(|lock| lock.queue_length > 0);
-                view["locks"] = waited_for.map(|lock| as_json("LockSummary", lock)).collect();
+                view["locks"] = waited_for.map(row).collect();
                 view["more"] = json!(!page.next_page_token.is_empty());
             }
             Err(failure) => {
@@ -93,4 +101,15 @@ impl Answers<'_> {
         }
         view
     }
+}
+
+/// Only what the list and the rings need: the page reads hundreds of these every two seconds.
+fn row(lock: &LockSummary) -> Value {
+    let owner = |owner: &str| json!({ "owner": owner });
+    json!({
+        "name": lock.resource_id, "owner": lock.owner, "fencing_token": lock.fencing_token, "revoked": lock.revoked,
+        "holder_count": lock.holder_count, "queue_length": lock.queue_length, "held_ms": lock.held_ms, "waiting_ms": lock.waiting_ms,
+        "holders": lock.holders.iter().map(|holder| owner(&holder.owner)).collect::<Value>(),
+        "waiters": lock.waiters.iter().map(|waiter| owner(&waiter.owner)).collect::<Value>(),
+    })
 }

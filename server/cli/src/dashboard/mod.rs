@@ -12,6 +12,8 @@
 //! | names and metadata that are HTML | the page shows them as text, and `content-security-policy` lets nothing else run |
 
 mod answers;
+mod past;
+mod quotas;
 
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
@@ -72,16 +74,37 @@ const HEADERS: [(&str, &str); 6] = [
     ("cross-origin-resource-policy", "same-origin"),
 ];
 
+/// What `raftlock demo --page` adds to the page.
+pub struct PageAddition<'a> {
+    /// Runs after the script of the page, and can use all of it.
+    pub script: &'static str,
+    pub style: &'static str,
+    /// Answers the call `demo`.
+    pub answer: &'a dyn Fn(&Value) -> Result<Value, Failure>,
+}
+
 /// Serves the page until a signal ends the process.
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
-    let failed = |error: std::io::Error| Failure::Other(format!("--page-port {}: {error}", args.page_port));
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.page_port)).await.map_err(failed)?;
+    serve(args.page_port, Answers { target, read_only: args.read_only }, None).await
+}
+
+/// Serves the page with an addition, until this is dropped.
+pub async fn serve_with(addition: PageAddition<'_>, port: u16, target: &Target) -> Result<(), Failure> {
+    serve(port, Answers { target, read_only: false }, Some(addition)).await
+}
+
+async fn serve(port: u16, answers: Answers<'_>, addition: Option<PageAddition<'_>>) -> Result<(), Failure> {
+    let failed = |error: std::io::Error| Failure::Other(format!("--page-port {port}: {error}"));
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(failed)?;
     let port = listener.local_addr().map_err(failed)?.port();
     let key: String = rand::random::<[u8; 24]>().iter().map(|byte| format!("{byte:02x}")).collect();
-    print::line("Open this address in your browser. Whoever has it can do what you can do:")?;
+    print::line(match addition {
+        Some(_) => "Three servers and three workers run. Open this address in your browser:",
+        None => "Open this address in your browser. Whoever has it can do what you can do:",
+    })?;
     print::line(format_args!("  http://127.0.0.1:{port}/#key={key}"))?;
     print::line("Ctrl-C ends it.")?;
-    let page = DashboardPage { port, key, answers: Answers { target, read_only: args.read_only } };
+    let page = DashboardPage { port, key, answers, addition };
     let mut connections = FuturesUnordered::new();
     loop {
         tokio::select! {
@@ -102,12 +125,15 @@ struct DashboardPage<'a> {
     port: u16,
     key: String,
     answers: Answers<'a>,
+    addition: Option<PageAddition<'a>>,
 }
 
 impl DashboardPage<'_> {
     async fn answer(&self, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
         let (status, kind, body) = match *request.method() {
-            Method::GET if self.is_own_host(request.headers()) => file(request.uri().path()),
+            Method::GET if self.is_own_host(request.headers()) => {
+                file(request.uri().path(), self.addition.as_ref())
+            }
             Method::GET => {
                 refusal(StatusCode::MISDIRECTED_REQUEST, "open the address that the command printed")
             }
@@ -147,7 +173,11 @@ impl DashboardPage<'_> {
         let Ok(asked) = serde_json::from_slice(&body.to_bytes()) else {
             return refused(StatusCode::BAD_REQUEST, "body", "the request is not JSON");
         };
-        match self.answers.to(path.strip_prefix("/api/").unwrap_or_default(), &asked).await {
+        let answer = match (path.strip_prefix("/api/").unwrap_or_default(), &self.addition) {
+            ("demo", Some(addition)) => Some((addition.answer)(&asked)),
+            (call, _) => self.answers.to(call, &asked).await,
+        };
+        match answer {
             Some(Ok(answer)) => (StatusCode::OK, answer),
             Some(Err(failure)) => {
                 let (status, code) = match failure {
@@ -179,14 +209,15 @@ fn is_same(shown: &[u8], wanted: &[u8]) -> bool {
     shown.len() == wanted.len() && shown.iter().zip(wanted).fold(0, |differ, (a, b)| differ | (a ^ b)) == 0
 }
 
-fn file(path: &str) -> (StatusCode, &'static str, String) {
-    let (kind, text) = match path {
-        "/" => ("text/html; charset=utf-8", include_str!("page.html")),
-        "/page.css" => ("text/css; charset=utf-8", include_str!("page.css")),
-        "/page.js" => ("text/javascript; charset=utf-8", include_str!("page.js")),
+fn file(path: &str, addition: Option<&PageAddition<'_>>) -> (StatusCode, &'static str, String) {
+    let (script, style) = addition.map_or(("", ""), |addition| (addition.script, addition.style));
+    let (kind, parts) = match path {
+        "/" => ("text/html; charset=utf-8", [include_str!("page.html"), ""]),
+        "/page.css" => ("text/css; charset=utf-8", [include_str!("page.css"), style]),
+        "/page.js" => ("text/javascript; charset=utf-8", [include_str!("page.js"), script]),
         _ => return refusal(StatusCode::NOT_FOUND, "there is no such page"),
     };
-    (StatusCode::OK, kind, text.to_owned())
+    (StatusCode::OK, kind, parts.concat())
 }
 
 fn refusal(status: StatusCode, why: &str) -> (StatusCode, &'static str, String) {

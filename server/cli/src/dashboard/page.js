@@ -2,21 +2,39 @@
 // Everything that comes from the cluster gets into the page as text (textContent), never as HTML.
 
 const $ = id => document.getElementById(id);
-const SHOWN_MAX = 300;
+/** Most rows under "All": with more the tab gets slow, and a prefix finds the others. */
+const LISTED_MAX = 1000;
+/** Most holds in the history of a lock, and most quotas: more would push the rest out of sight. */
+const PAST_MAX = 12, QUOTAS_MAX = 6;
+
+/** Characters that hide or turn text. They are shown by their number. */
+const ODD = /(\p{Default_Ignorable_Code_Point}|[\u2028\u2029\ufff9-\ufffb])/gu;
+const visible = (/** @type {string} */ text) => text.replace(ODD, odd => `[U+${odd.codePointAt(0).toString(16).toUpperCase().padStart(4, "0")}]`);
 
 function el(tag, props = {}, ...children) {
   const [name, ...classes] = tag.split(".");
   const node = document.createElement(name || "div");
   if (classes.length) node.className = classes.join(" ");
   for (const [key, value] of Object.entries(props)) key in node ? node[key] = value : node.setAttribute(key, value);
-  node.append(...children.flat(9).filter(child => child || child === ""));
+  node.append(...children.flat(9).filter(Boolean).map(child => typeof child === "string" ? visible(child) : child));
   return node;
 }
 
-/** A name as people can read it: characters that hide or turn text are shown by their number. */
+/** Changes a text only if it is another one, so that it stays selected. */
+function say(/** @type {Node} */ node, /** @type {string} */ text) {
+  if (!node.firstChild || !text) node.textContent = text;
+  else if (node.firstChild.data !== text) node.firstChild.data = text;
+}
+
+function bar(/** @type {number} */ share) {
+  const filled = el("i");
+  filled.style.width = `${100 * share}%`;
+  return el("div.lease", {}, filled);
+}
+
+/** A name as people can read it. */
 function name(text, tag = "span") {
-  const odd = /([\u00ad\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ufff9-\ufffb])/;
-  const parts = text.split(odd).map((part, n) => n % 2 ? el("span.odd", {}, `[U+${part.codePointAt(0).toString(16).toUpperCase().padStart(4, "0")}]`) : part);
+  const parts = text.split(ODD).map((part, n) => n % 2 ? el("span.odd", {}, part) : part);
   return el(tag + ".name", { dir: "auto", title: text.length > 40 ? text.slice(0, 512) : "" }, parts);
 }
 
@@ -35,8 +53,10 @@ function brief(ms) {
 }
 const count = number => Number(number).toLocaleString("en");
 const many = (n, one, more) => n === 1 ? `1 ${one}` : `${count(n)} ${more}`;
-const clock = time => new Date(time).toLocaleTimeString("en-GB");
-const quoted = text => /^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
+const TIME = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" }), DAY = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" });
+const clock = time => (DAY.format(time) === DAY.format() ? "" : `${DAY.format(time)} `) + TIME.format(time);
+/** One word of a shell. Backslashes stand outside the quotes too, because fish reads them inside. */
+const quoted = text => /^\w[\w@+:,./-]*$/.test(text) ? text : `'${text.replace(/['\\]/g, "'\\$&'")}'`;
 const latest = lock => lock.holders?.reduce((last, holder) => +holder.remaining_ms > +last.remaining_ms ? holder : last, lock.holders[0]);
 
 // ------------------------------------------------------------------------------------------------ calls
@@ -55,25 +75,37 @@ async function call(what, body) {
     const headers = { "content-type": "application/json", authorization: `Bearer ${localStorage.getItem(KEY)}` };
     answer = await fetch(`api/${what}`, { method: "POST", headers, body: JSON.stringify(body), signal: AbortSignal.timeout(15_000) });
   } catch {
-    throw { code: "ended", message: "The command “raftlock dashboard” does not answer. Start it again, and open the address that it prints." };
+    throw { code: "ended", message: `The command “${state.command}” does not answer. Start it again, and open the address that it prints.` };
   }
   const data = await answer.json().catch(() => ({}));
   if (answer.ok) return data;
-  if (answer.status === 401) data.message = "Open the address that “raftlock dashboard” printed last: it contains the key.";
+  if (answer.status === 401) data.message = `Open the address that “${state.command}” printed last: it contains the key.`;
   throw data;
 }
 
 // ---------------------------------------------------------------------------------------------- the view
 
-const state = { view: null, seen: 0, all: false, listed: [], next: "", error: null, open: null, lock: null, past: [], form: null, longest: new Map(), rings: new Set(), tokens: [] };
+const state = {
+  command: "raftlock dashboard", view: null, seen: 0, error: null, rings: new Set(), tokens: [],
+  // The list: "waited", "all" or "lost".
+  tab: "waited", listed: [], next: "", lost: null,
+  // The open lock. `history` is what the servers remember, `ended` what this page saw end.
+  open: null, lock: null, history: null, ended: [], form: null,
+};
+const TABS = ["waited", "all", "lost"];
+const rowLinks = () => [...document.querySelectorAll("table:not([hidden]) td a")];
 
 /** Makes `old` like `now`, and keeps each element that can stay: focus, hover, selected text and moving bars live on. */
 function morph(old, now) {
   if (old.nodeName !== now.nodeName) return old.replaceWith(now);
   if (old.nodeType === Node.TEXT_NODE) { if (old.data !== now.data) old.data = now.data; return; }
-  for (const { name, value } of [...now.attributes]) if (name !== "style" && old.getAttribute(name) !== value) old.setAttribute(name, value);
-  for (const { name } of [...old.attributes]) if (!now.hasAttribute(name)) old.removeAttribute(name);
-  if (old.style.cssText !== now.style.cssText) old.style.cssText = now.style.cssText;
+  for (const name of now.getAttributeNames()) {
+    const value = now.getAttribute(name);
+    if (old.getAttribute(name) === value) continue;
+    // The security policy refuses a style as an attribute.
+    if (name === "style") old.style.cssText = value; else old.setAttribute(name, value);
+  }
+  for (const name of old.getAttributeNames()) if (!now.hasAttribute(name)) old.removeAttribute(name);
   old.onclick = now.onclick;
   const before = [...old.childNodes], after = [...now.childNodes];
   after.forEach((child, at) => before[at] ? morph(before[at], child) : old.append(child));
@@ -140,7 +172,7 @@ function grantsPerSecond(view) {
   const now = Date.now(), tokens = view.servers.map(server => +server.last_token || 0);
   state.tokens = [...state.tokens.filter(([time]) => time > now - 12_000), [now, Math.max(0, ...tokens)]];
   const [[began, first], [ended, last]] = [state.tokens[0], state.tokens.at(-1)];
-  return first && ended > began ? 1000 * (last - first) / (ended - began) : null;
+  return first && last >= first && ended > began ? 1000 * (last - first) / (ended - began) : null;
 }
 
 /** In one line: does the cluster work, and what may still fail? */
@@ -154,6 +186,8 @@ function health(view) {
   if (!answering.some(server => server.ready) || view.error === "unavailable") {
     return ["bad", spare < 0 ? `No leader: ${quorum} of ${voters.length} servers are needed` : "No leader: the servers elect one"];
   }
+  const full = answering.find(server => server.node.role === "leader")?.no_new_locks;
+  if (full) return ["bad", `No new locks: ${full}`];
   if (answering.some(server => server.disk_low)) return ["warn", "Works, but a disk is nearly full"];
   if (["slow", "fast"].includes(known.cluster_clock)) return ["warn", `Works, but the cluster's clock is ${known.cluster_clock}`];
   if (voters.length === 1) return ["", "Works: the only server"];
@@ -164,7 +198,7 @@ function health(view) {
 function drawHead(view) {
   const known = view.servers.find(server => server.ready) ?? view.servers.find(server => server.node);
   const [tone, words] = health(view);
-  $("cluster").textContent = known?.cluster_name || "RaftLock";
+  say($("cluster"), known?.cluster_name || "RaftLock");
   document.title = (tone === "bad" ? "✕ " : "") + $("cluster").textContent + " – RaftLock";
   $("health").className = tone;
   if ($("health").textContent !== words) $("health").replaceChildren(el("span.dot"), el("span.say", {}, words));
@@ -178,7 +212,7 @@ function drawHead(view) {
   sync($("servers"), members, member => member.name, member =>
     el("li" + (member.bad ? ".bad" : member.leads ? ".leads" : ""), {}, el("span.dot"), member.name, member.bad && ` ${member.bad}`, member.what && ` ${member.what}`));
   const most = field => Math.max(...view.servers.filter(server => server.node).map(server => +server[field]));
-  const numbers = known ? [[most("locks"), "locks"], [most("waiters"), "waiting"]] : [];
+  const numbers = known ? [[most("locks"), most("locks") === 1 ? "lock" : "locks"], [most("waiters"), "waiting"]] : [];
   if (view.grantsPerSecond != null) numbers.push([view.grantsPerSecond < 10 ? view.grantsPerSecond.toFixed(1) : Math.round(view.grantsPerSecond), "grants/s"]);
   sync($("numbers"), numbers, pair => pair[1], ([value, unit]) => el("div", {}, el("dt", {}, unit), el("dd", {}, count(value))));
   $("show-all").lastChild.textContent = known ? count(most("locks")) : "";
@@ -232,58 +266,87 @@ function drawKnot({ ring, rows }) {
   }
   shown.forEach((row, at) => draw("circle", { cx: x(row.depth), cy: y(at), r: 4, class: row.ring ? "ring" : at ? "" : "root" }));
   const title = ring ? `A ring: ${ring} holders wait for each other` : `${many(total(first), "waits", "wait")} because of one lock`;
-  const newest = ring && rows.slice(0, ring).reduce((a, b) => +latest(a.lock).held_ms < +latest(b.lock).held_ms ? a : b).lock;
+  const newest = ring && rows.slice(0, ring).reduce((a, b) => a.lock.token > b.lock.token ? a : b).lock;
   return el("section.knot" + (ring ? ".ring" : ""), {}, el("h2", {}, title),
     el("div.map", {}, svg, el("ol", {}, shown.map(({ lock, depth }) => {
       const item = el("li", {}, el("a", { href: to(lock.name) }, el("span.cut", {}, name(lock.name)),
-        el("span", {}, `${count(lock.queue_length)} waiting`), el("span.cut.soft", {}, latest(lock)?.owner ?? "free")));
+        el("span", {}, `${count(lock.queue_length)} waiting`), el("span.cut.soft", {}, lock.owner ? `held by ${lock.owner}` : "free")));
       item.style.paddingLeft = `${x(depth) + 17}px`;
       return item;
     }))),
     rows.length > shown.length && el("p.soft", {}, `and ${rows.length - shown.length} more locks`),
     ring && el("footer", {}, el("span.soft", {}, "Nobody in it goes on."),
-      el("button.danger.cut", { title: "The newest hold: least work is lost", onclick: () => open(newest.name, "waits in a ring") }, "Free ", newest.name, "…")));
+      !state.view.read_only && el("button.danger.cut", { title: "The newest hold: least work is lost", onclick: () => open(newest.name, "waits in a ring") }, "Free ", newest.name, "…")));
 }
 
 const to = resource => `#lock=${encodeURIComponent(resource)}`;
 
+/** A row of a table. It opens its lock. */
+function row(/** @type {{name: string, chosen: boolean, revoked?: boolean, done?: boolean}} */ lock, ...cells) {
+  return el(lock.chosen ? "tr.chosen" : "tr", { onclick: event => event.target.closest("a") || (location.hash = to(lock.name)) },
+    el("td", {}, el("a", { href: to(lock.name) }, name(lock.name), lock.revoked && el("span.tag.red", {}, "revoked"), lock.done && el("span.tag", {}, "done"))),
+    cells.map(cell => el("td", {}, cell)));
+}
+
 function drawRow(lock) {
-  const held = lock.holder_count > 0, done = lock.done ?? lock.holders?.[0]?.done, revoked = lock.holders?.some(holder => holder.revoked_by);
   const others = lock.holder_count > 1 ? ` and ${many(lock.holder_count - 1, "other", "others")}` : "";
-  const owner = lock.holders ? latest(lock)?.owner : lock.owner;
-  return el("tr" + (state.open === lock.name ? ".chosen" : ""), { onclick: event => event.target.closest("a") || (location.hash = to(lock.name)) },
-    el("td", {}, el("a", { href: to(lock.name) }, name(lock.name), revoked && el("span.tag.red", {}, "revoked"), done && el("span.tag", {}, "done"))),
-    el("td", {}, held ? owner + others : "free"),
-    el("td", {}, lock.heldFor ?? ""),
-    el("td", {}, lock.queue_length ? count(lock.queue_length) : "", lock.behind > 0 && el("span.behind", { title: "wait for locks whose holders wait for this one" }, ` +${count(lock.behind)}`)),
-    el("td", {}, lock.waitedFor ?? ""));
+  const behind = lock.behind > 0 && el("span.behind", { title: "wait for locks whose holders wait for this one" }, ` +${count(lock.behind)}`);
+  return row(lock, lock.holder_count ? lock.owner + others : "free", "", [lock.queue_length && count(lock.queue_length), behind], "");
+}
+
+/** What the list does not show. */
+function hints(/** @type {boolean} */ isEmpty) {
+  const { view, tab, lost } = state, prefix = $("prefix").value;
+  const which = prefix ? `a lock whose name begins with “${prefix}”. Only the beginning of names is searched.` : "a lock.";
+  if (view.message) return [view.message];
+  if (tab === "lost") {
+    if (!lost?.holds) return [lost?.message ?? "Asking the servers…"];
+    return [isEmpty && `As far as is known, nobody lost ${which}`, lost.count > lost.holds.length && `These are the newest ${lost.holds.length}.`,
+      lost.only_since_ms && `This reaches back only to ${clock(lost.only_since_ms)}.`, lost.more && "Search by the beginning of a name to see older ones.",
+      lost.has_gaps && "The servers have missed a part of this time."];
+  }
+  if (view.error) return [isEmpty && "Without a leader, the locks are not known."];
+  if (tab === "all") return [isEmpty && `Nobody holds ${which}`, state.listed.length > 100 && "So long a list is not updated.", state.next && "Search by the beginning of a name to see others."];
+  return [isEmpty && `Nobody waits for ${which} Held locks are under “All”.`,
+    view.links.length && "After the +: those who wait for another lock, whose holder waits for this one.",
+    view.more && "These have the most waiters. Search by the beginning of a name to see others."];
 }
 
 function drawList() {
-  const view = state.view, prefix = $("prefix").value;
-  const known = new Map(view.locks.map(lock => [lock.name, lock]));
-  const rows = state.all ? state.listed.map(lock => ({ ...lock, ...known.get(lock.name) })) : [...view.locks].sort((a, b) => total(b) - total(a));
-  const now = Date.now() - state.seen;
-  sync($("locks").tBodies[0], rows.slice(0, state.all ? Infinity : SHOWN_MAX).map(lock => {
-    const holder = latest(lock), waiter = lock.waiters?.[0];
-    return { name: lock.name, owner: holder?.owner ?? lock.owner, holder_count: lock.holder_count, queue_length: lock.queue_length, behind: lock.behind,
-      done: lock.done ?? holder?.done, holders: lock.holders?.map(({ owner, remaining_ms, revoked_by, done }) => ({ owner, revoked_by, done, remaining_ms: 0 })),
-      heldFor: holder && brief(+holder.held_ms + now), waitedFor: waiter && brief(+waiter.waiting_ms + now), chosen: state.open === lock.name };
-  }), lock => lock.name, drawRow);
-  $("locks").hidden = !rows.length;
-  const nothing = prefix ? `Nobody ${state.all ? "holds" : "waits for"} a lock whose name begins with “${prefix}”. Only the beginning of names is searched.` : state.all ? "No lock is held." : "Nobody waits for a lock.";
-  const hints = [view.message ?? (rows.length ? "" : nothing)];
-  if (!state.all && view.more) hints.push("These have the most waiters. Search by the beginning of a name to see others.");
-  $("hint").textContent = hints.join(" ").trim();
-  $("more").hidden = !state.all || !state.next;
-  $("show-all").ariaPressed = state.all; $("show-waited").ariaPressed = !state.all;
+  const { view, tab, lost } = state, known = new Map(view.locks.map(lock => [lock.name, lock]));
+  const locks = tab === "lost" ? [] : tab === "all" ? state.listed.map(lock => known.get(lock.name) ?? lock) : [...view.locks].sort((a, b) => total(b) - total(a));
+  sync($("locks").tBodies[0], locks.map(({ name, owner, holder_count, queue_length, behind, done, revoked }) => ({
+    name, owner, holder_count, queue_length, behind, done, revoked, chosen: state.open === name,
+  })), lock => lock.name, drawRow);
+  // Times change with each look. To make 300 rows anew for them would fill the tab with garbage.
+  locks.forEach(({ held_ms, waiting_ms }, at) => {
+    const { cells } = $("locks").tBodies[0].rows[at];
+    say(cells[2], held_ms ? brief(held_ms) : "");
+    say(cells[4], waiting_ms ? brief(waiting_ms) : "");
+  });
+  const holds = tab === "lost" && lost?.holds || [];
+  sync($("lost").tBodies[0], holds.map(hold => ({ ...hold, chosen: state.open === hold.name })), hold => `${hold.token} ${hold.name}`,
+    hold => row(hold, hold.owner, brief(hold.held_ms), el("time", {}, clock(hold.to_ms)), hold.ending));
+  $("locks").hidden = !locks.length;
+  $("lost").hidden = !holds.length;
+  say($("hint"), hints(!locks.length && !holds.length).filter(Boolean).join(" "));
+  $("more").hidden = tab !== "all" || !state.next || state.listed.length >= LISTED_MAX;
+  morph($("show-lost").lastChild, el(lost?.count ? "b.loss" : "b", {}, lost?.holds && count(lost.count) + (lost.more ? "+" : "")));
+  for (const other of TABS) $(`show-${other}`).ariaPressed = other === tab;
+}
+
+function drawQuotas(/** @type {{team: string, used: string, percent: number}[]} */ near) {
+  $("quotas").hidden = !near.length;
+  morph($("quotas").lastChild, el("ul", {}, near.slice(0, QUOTAS_MAX).map(({ team, used, percent }) =>
+    el(percent < 100 ? "li" : "li.loss", {}, el("b", {}, team), ` has ${used}`, percent >= 100 && ", and gets no more")),
+    near.length > QUOTAS_MAX && el("li", {}, `and ${near.length - QUOTAS_MAX} more: see “raftlock teams”`)));
 }
 
 function draw() {
   if (!state.view) return;
   drawHead(state.view);
-  sync($("knots"), knots(state.view).map(knot => ({ ring: knot.ring, rows: knot.rows.map(({ lock, ...row }) => ({ ...row, lock: { name: lock.name, queue_length: lock.queue_length, behind: lock.behind,
-    holders: lock.holders.map(holder => ({ owner: holder.owner, held_ms: Math.round(holder.held_ms / 6e4) + 1 / +holder.fencing_token, remaining_ms: 0 })) } })) })), knot => knot.rows[0].lock.name, drawKnot);
+  const shown = ({ name, queue_length, behind, owner, fencing_token }) => ({ name, queue_length, behind, owner, token: fencing_token });
+  sync($("knots"), knots(state.view).map(({ ring, rows }) => ({ ring, rows: rows.map(row => ({ ...row, lock: shown(row.lock) })) })), knot => knot.rows[0].lock.name, drawKnot);
   drawList();
 }
 
@@ -301,30 +364,39 @@ function route() {
   state.open = resource; state.form = null;
   document.body.classList.toggle("open", resource != null);
   $("lock").hidden = resource == null;
-  if (resource !== before) { state.lock = null; state.past = []; state.longest.clear(); $("lock").replaceChildren(); }
+  if (resource !== before) { state.lock = state.history = null; state.ended = []; $("lock").replaceChildren(); }
   draw();
   if (resource != null) look().then(() => {
     if (state.reason != null && state.lock) { const holder = latest(state.lock); if (holder) ask(holder, state.reason); state.reason = null; }
-    else if (resource !== before) $("lock").querySelector("button")?.focus({ preventScroll: true });
+    else if (resource !== before && !state.form) $("lock").querySelector("h2")?.focus();
   });
-  else if (before != null) [...document.querySelectorAll("td a")].find(link => link.hash === to(before))?.focus();
+  else if (before != null) rowLinks().find(link => link.hash === to(before))?.focus();
 }
 
-/** What has changed between two looks. */
+/** Notes the holds that have ended between two looks: servers without a history file forget those that were released. */
 function remember(before, now) {
-  const time = Date.now(), add = (...what) => state.past.unshift({ time: clock(time), what });
-  const old = new Map(before?.holders.map(holder => [holder.fencing_token, holder])), current = new Set(now.holders.map(holder => holder.fencing_token));
-  for (const [token, holder] of old) {
-    if (current.has(token)) continue;
-    const over = holder.remaining_ms - (time - state.lookedAt) < 500;
-    add(holder.owner, holder.revoked_by ? " lost it: revoked" : over ? " lost it: its lease was over" : " let it go");
-  }
-  for (const holder of now.holders) {
-    const known = old.get(holder.fencing_token);
-    if (!known) state.past.unshift({ time: clock(time - holder.held_ms), what: [holder.owner, holder.done ? " finished the work" : " got the lock"] });
-    if (holder.revoked_by && !known?.revoked_by) add("revoked by ", holder.revoked_by, holder.revoked_reason && `: ${holder.revoked_reason}`);
-  }
-  state.past.length = Math.min(state.past.length, 30);
+  // Of very many holders, only some are told.
+  const ended = now.holders.length < now.holder_count ? [] : before?.holders.filter(old => !old.done && !now.holders.some(holder => holder.fencing_token === old.fencing_token)) ?? [];
+  const holds = ended.map(({ owner, fencing_token, held_ms }) => ({ owner, token: fencing_token, held_ms, to_ms: Date.now() }));
+  state.ended = [...holds, ...state.ended].slice(0, PAST_MAX);
+  if (!before) lookBack();
+}
+
+async function lookBack() {
+  const resource = state.open, history = await call("history", { name: resource }).catch(({ message }) => ({ ...state.history, message }));
+  if (state.open !== resource) return;
+  state.history = history;
+  drawLock();
+}
+
+function drawHistory() {
+  const { holds = [], message, only_lost, has_gaps } = state.history;
+  const all = [...holds, ...state.ended.filter(seen => !holds.some(hold => hold.token === seen.token))].sort((a, b) => b.to_ms - a.to_ms);
+  return [el("h3", {}, "Held before"),
+    el("ul.past", {}, all.slice(0, PAST_MAX).map(hold => el("li", {}, el("time.soft", {}, clock(hold.to_ms)),
+      el("div", {}, name(hold.owner), ` for ${brief(hold.held_ms)}`, hold.ending && el(hold.is_lost ? "div.loss" : "div.soft", {}, hold.ending))))),
+    el("small", {}, message ?? [!all.length && "No earlier hold is known. ", has_gaps && "The servers have missed some holds. ",
+      only_lost ? "Without “serve --history”, servers remember only lost and revoked holds." : all.length >= PAST_MAX && "“raftlock history” shows more."])];
 }
 
 async function look() {
@@ -333,7 +405,7 @@ async function look() {
     const lock = await call("lock", { name: resource });
     if (state.open !== resource) return;
     remember(state.lock, lock);
-    state.lock = lock; state.lookedAt = Date.now(); state.lockError = null;
+    state.lock = lock; state.lockError = null;
   } catch (error) {
     if (state.open !== resource) return;
     state.lockError = error.message;
@@ -342,20 +414,16 @@ async function look() {
 }
 
 function drawHolder(holder, lock) {
-  const left = +holder.remaining_ms, longest = Math.max(state.longest.get(holder.fencing_token) ?? 0, left);
-  state.longest.set(holder.fencing_token, longest);
-  // An older server does not tell how long the lease is.
-  const length = +holder.ttl_ms || longest;
-  const bar = el("i");
-  bar.style.width = `${100 * left / length}%`;
+  const left = holder.remaining_ms;
   const permits = holder.mode === "permits" ? `${holder.permits} of ${holder.capacity} permits` : holder.mode === "shared" ? "shared" : "";
   const facts = [["Token", holder.fencing_token], permits && ["Mode", permits], ...Object.entries(holder.metadata ?? {}).sort(([a], [b]) => a < b ? -1 : 1)].filter(Boolean);
   const since = holder.done ? `finished ${brief(holder.held_ms)} ago` : `for ${brief(holder.held_ms)}`;
   const says = holder.done ? `stays closed for ${brief(left)} more` : holder.revoked_by ? `ends in ${brief(left)} at the latest` : `lease: ${brief(left)} left, if it is not renewed`;
   return el("div.holder" + (holder.revoked_by ? ".ending" : ""), {},
     el("div", {}, el("strong", {}, name(holder.owner)), el("span.soft", {}, since)),
-    el("div.lease", {}, bar), el("div", {}, el("span.soft", {}, says),
-      !holder.revoked_by && !state.view?.read_only && el("button.danger", { onclick: () => ask(holder, "") }, holder.done ? "Open again…" : "Revoke…")),
+    // An older server does not tell how long the lease is.
+    holder.ttl_ms > 0 && bar(left / holder.ttl_ms), el("div", {}, el("span.soft", {}, says),
+      state.view?.read_only === false && el("button.danger", { onclick: () => ask(holder, holder.revoked_reason) }, holder.done ? "Open again…" : holder.revoked_by ? "Free it now…" : "Revoke…")),
     holder.revoked_by && el("p.note", {}, `Revoked by ${holder.revoked_by}`, holder.revoked_reason && `: ${holder.revoked_reason}`),
     lock.holders.length > 3 ? el("p.soft", {}, name(facts.slice(1).map(([key, value]) => key === "Mode" ? value : `${key}=${value}`).join(", "))) :
       el("dl.facts", {}, facts.map(([key, value]) => [el("dt", {}, key), el("dd", {}, linked(String(value)))])));
@@ -363,7 +431,7 @@ function drawHolder(holder, lock) {
 
 function drawLock() {
   const lock = state.lock, resource = state.open, panel = $("lock");
-  const head = el("header", {}, el("h2", {}, name(resource)), el("button", { onclick: close, title: "Back (Esc)" }, innerWidth > 900 ? "✕" : "Back"));
+  const head = el("header", {}, el("h2", { tabIndex: -1 }, name(resource)), el("button", { onclick: close, title: "Esc" }, "Close"));
   if (!lock) return panel.replaceChildren(head, el("p.note", {}, state.lockError));
   const words = lock.holder_count ? [lock.holders[0].done ? "Its work is finished" : lock.holder_count === 1 ? "Held" : `${count(lock.holder_count)} holders`] : ["Free"];
   words.push(lock.queue_length ? `${many(lock.queue_length, "waits", "wait")}, the first for ${brief(lock.waiters[0].waiting_ms)}` : "nobody waits");
@@ -382,9 +450,7 @@ function drawLock() {
       el("li", {}, el("span.soft", {}, String(waiter.place)), el("span.cut", {}, name(waiter.owner)), el("span.soft", {}, brief(waiter.waiting_ms))))),
       lock.queue_length > 10 && el("p.soft", {}, `and ${count(lock.queue_length - 10)} more`));
   }
-  if (state.past.length) {
-    rest.push(el("h3", {}, "Changes"), el("ul.past", {}, state.past.slice(0, 12).map(event => el("li", {}, el("span.soft", {}, event.time), el("span", {}, event.what.filter(Boolean).join(""))))));
-  }
+  if (state.history) rest.push(drawHistory());
   if (panel.children.length !== 3) panel.replaceChildren(el("div"), el("div"), el("div"));
   const [top, middle, bottom] = panel.children;
   morph(top, el("div", {}, parts));
@@ -396,29 +462,35 @@ function drawLock() {
 /** Asks for a reason, and says beforehand what happens. */
 function ask(holder, reason) {
   const resource = state.open, token = holder.fencing_token;
-  const why = el("input", { id: "why", value: reason, maxLength: 200, placeholder: "stuck since 3:10", autocomplete: "off" });
-  const now = el("input", { type: "checkbox" }), what = el("p"), shell = el("code"), failed = el("p.note", { hidden: true });
+  const why = el("input", { id: "why", value: reason, maxLength: 200, placeholder: "for example: stuck since 3:10", autocomplete: "off" });
+  const now = el("input", { type: "checkbox", checked: !!holder.revoked_by }), what = el("p"), shell = el("code"), failed = el("p.note", { hidden: true, role: "alert" });
   const sure = el("button.sure", {}, (holder.done ? "Open again" : "Revoke") + (state.view.servers.some(server => server.cluster_name) ? ` in ${$("cluster").textContent}` : ""));
+  // A terminal would act on control characters that were pasted here.
+  const typed = () => why.value.replace(/\p{Cc}/gu, " ");
+  const copy = el("button", { type: "button", title: "The same as a command for a shell" }, "Copy");
+  copy.onclick = () => navigator.clipboard.writeText(shell.textContent).then(() => say(copy, "Copied"), () => getSelection().selectAllChildren(shell));
   const tell = () => {
-    const next = state.lock.waiters[0]?.owner, current = state.lock.holders.find(other => other.fencing_token === token);
+    const next = state.lock.holder_count === 1 && state.lock.waiters[0]?.owner, current = state.lock.holders.find(other => other.fencing_token === token);
     if (current) holder = current;
     sure.disabled = !current || state.asking;
-    what.textContent = !current ? "This hold is over. There is nothing left to revoke." : holder.done ? "The lock is free at once. Whoever asks next does the work again."
+    say(what, visible(!current ? "This hold is over. There is nothing left to revoke." : holder.done ? "The lock is free at once. Whoever asks next does the work again."
       : now.checked ? `The lock is free at once. If ${holder.owner} still runs, two work at the same time, and only fencing tokens protect your data.`
-      : `${holder.owner} is told, and can let go at once. Otherwise it loses the lock when its lease is over, in ${brief(holder.remaining_ms)} at the latest.` + (next ? ` Then ${next} gets it.` : "");
-    const flags = ` --token ${token}` + (why.value ? ` --reason ${quoted(why.value)}` : "") + (now.checked ? " --now" : "");
-    shell.textContent = `raftlock revoke${resource.startsWith("-") ? `${flags} -- ${quoted(resource)}` : ` ${quoted(resource)}${flags}`}`;
+      : `${holder.owner} is told, and can let go at once. Otherwise it loses the lock when its lease is over, in ${brief(holder.remaining_ms)} at the latest.` + (next ? ` Then ${next} gets it.` : "")));
+    const { endpoints } = state.view;
+    const flags = ` --token ${token}` + (typed() && ` --reason=${quoted(typed())}`) + (now.checked ? " --now" : "") + (endpoints ? ` --endpoints ${quoted(endpoints)}` : "");
+    say(shell, `raftlock revoke${resource.startsWith("-") ? `${flags} -- ${quoted(resource)}` : ` ${quoted(resource)}${flags}`}`);
   };
-  const form = el("form", { id: "ask", oninput: tell }, what,
+  const form = el("form", { id: "ask", oninput: () => { say(copy, "Copy"); tell(); } }, what,
     el("label", { htmlFor: "why" }, "Why? The holder and the log of the servers get it", why),
     !holder.done && el("label.check", {}, now, "The holder is gone for good: do not wait for its lease"),
-    el("div.row", {}, sure, el("button", { type: "button", onclick: () => { state.form = null; drawLock(); } }, "Cancel")), failed, shell);
+    el("div.row", {}, sure, el("button", { type: "button", onclick: () => { state.form = null; drawLock(); } }, "Cancel")), failed, el("div.row", {}, shell, copy));
   form.onsubmit = async event => {
     event.preventDefault();
     sure.disabled = state.asking = true;
     try {
-      const answer = await call("revoke", { name: resource, token, reason: why.value, at_once: now.checked });
+      const answer = await call("revoke", { name: resource, token, reason: typed(), at_once: now.checked });
       if (!answer.success) throw { message: `${answer.message}. Nothing was done.` };
+      if (state.form !== form) return;
       state.form = null;
       await look();
     } catch (error) {
@@ -437,11 +509,36 @@ function close() { history.pushState(null, "", location.pathname); route(); }
 // -------------------------------------------------------------------------------------- looking again
 
 async function list(more) {
-  const prefix = $("prefix").value;
+  const prefix = $("prefix").value, before = state.listed.length;
   const page = await call("list", { prefix, page_token: more ? state.next : "" });
-  if (prefix !== $("prefix").value) return;
+  if (prefix !== $("prefix").value || before !== state.listed.length) return;
   state.listed = more ? [...state.listed, ...page.locks] : page.locks;
   state.next = page.next_page_token;
+}
+
+async function lookForLost() {
+  const prefix = $("prefix").value, lost = await call("lost", { prefix }).catch(error => error);
+  if (prefix !== $("prefix").value) return;
+  state.lost = { ...lost, at: performance.now() };
+  draw();
+}
+
+/** What changes slowly. It has calls of its own, so that the overview never waits for it. */
+async function lookAround() {
+  const { view, lost } = state;
+  // The servers note each refusal in their audit log.
+  if (view.servers.some(server => server.node)) drawQuotas(await call("quotas", {}).catch(() => []));
+  // Servers with a history file may read all of it.
+  const rests = lost && (lost.reads_files || lost.message) && performance.now() - lost.at < 60_000;
+  if (!view.message && !rests) await lookForLost();
+}
+
+async function show(/** @type {string} */ tab) {
+  if (!state.view) return;
+  state.tab = tab;
+  if (tab === "all") await list(false).catch(error => { state.view.message = error.message; });
+  draw();
+  if (tab === "lost") await lookForLost();
 }
 
 async function refresh() {
@@ -451,16 +548,18 @@ async function refresh() {
     view.grantsPerSecond = grantsPerSecond(view);
     if (prefix !== $("prefix").value) return;
     // Without a leader nobody can say how the locks are. What was there before stays, and says its age.
-    if (view.error && state.view && view.error === "unavailable") Object.assign(view, { locks: state.view.locks, links: state.view.links, rings: state.view.rings, more: state.view.more, message: undefined });
+    const { locks, links, rings, more } = state.view ?? view, isFirst = !state.view;
+    if (view.error === "unavailable") Object.assign(view, { locks, links, rings, more, message: undefined });
     else state.seen = Date.now();
     state.view = view;
-    if (state.all && !view.error && state.listed.length <= 100) await list(false);
+    if (isFirst) every(5000, lookAround);
+    if (state.tab === "all" && !view.error && state.listed.length <= 100) await list(false);
     // An election takes a moment: the line above tells it, and the page does not jump.
     state.misses = view.error === "unavailable" ? (state.misses ?? 0) + 1 : 0;
-    state.error = state.misses > 1 ? `The cluster does not answer, so nobody gets a lock now. The locks below are as of ${clock(state.seen)}.` : null;
+    state.error = state.misses > 1 ? "The cluster does not answer, so nobody gets a lock now." + (state.seen ? ` The locks below are as of ${clock(state.seen)}.` : "") : null;
   } catch (error) { state.error = error.message + (state.seen ? ` What you see is as of ${clock(state.seen)}.` : ""); }
   $("stale").hidden = !state.error;
-  if ($("stale").textContent !== (state.error ?? "")) $("stale").textContent = state.error ?? "";
+  say($("stale"), state.error ?? "");
   document.body.classList.toggle("old", !!state.error);
   draw();
 }
@@ -474,11 +573,16 @@ async function every(ms, what) {
 }
 
 addEventListener("hashchange", route);
-addEventListener("popstate", route);
-let typed;
-$("prefix").oninput = () => { clearTimeout(typed); typed = setTimeout(() => { state.next = ""; state.listed = []; refresh(); }, 200); };
-$("show-waited").onclick = () => { state.all = false; draw(); };
-$("show-all").onclick = async () => { state.all = true; await list(false).catch(error => { state.view.message = error.message; }); draw(); };
+let typing;
+$("prefix").oninput = () => {
+  clearTimeout(typing);
+  typing = setTimeout(() => {
+    Object.assign(state, { next: "", listed: [], lost: null });
+    refresh();
+    if (state.tab === "lost") lookForLost();
+  }, 200);
+};
+for (const tab of TABS) $(`show-${tab}`).onclick = () => show(tab);
 $("more").onclick = async () => { await list(true); draw(); };
 addEventListener("keydown", event => {
   if (event.ctrlKey || event.metaKey || event.altKey) return;
@@ -486,14 +590,16 @@ addEventListener("keydown", event => {
     if (state.form) { state.form = null; drawLock(); } else if (state.open != null) close(); else { $("prefix").blur(); }
     return;
   }
+  if (event.target === $("prefix") && ["Enter", "ArrowDown"].includes(event.key)) { event.preventDefault(); rowLinks()[0]?.focus(); }
   if (event.target.matches("input")) return;
-  const links = [...document.querySelectorAll("td a")], step = { j: 1, ArrowDown: 1, k: -1, ArrowUp: -1 }[event.key];
+  const links = rowLinks(), step = { j: 1, ArrowDown: 1, k: -1, ArrowUp: -1 }[event.key];
   if (event.key === "/") { if (state.open != null && innerWidth <= 900) close(); $("prefix").focus(); }
   else if (step && links.length) links[Math.max(0, Math.min(links.length - 1, links.indexOf(document.activeElement) + step))].focus();
-  else if (event.key === "r" && state.lock?.holders.length === 1 && !state.form && !state.view.read_only) ask(state.lock.holders[0], "");
+  else if (event.key === "r" && state.lock?.holders.length === 1 && !state.form && state.view?.read_only === false && !state.lock.holders[0].revoked_by) ask(state.lock.holders[0], "");
   else return;
   event.preventDefault();
 });
 route();
 every(2000, refresh);
 every(1000, async () => { if (state.open != null) await look(); });
+every(2500, async () => { if (state.lock) await lookBack(); });

@@ -1,9 +1,13 @@
 //! `raftlock demo`: runs three nodes and some workers in this process, and kills the leader.
 //!
 //! The nodes come from the library, the workers use the SDK, and they talk over 127.0.0.1. `check.rs` checks at the end which
-//! worker held which lock when.
+//! worker held which lock when. With `--page`, `page.rs` runs instead.
 
 mod check;
+mod nodes;
+mod page;
+mod scene;
+mod worker;
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -11,28 +15,22 @@ use std::time::Duration;
 
 use raftlock::{Client, LockGuard};
 use raftlock_server::clock::{Clock, SystemClock};
-use raftlock_server::config::Config;
-use raftlock_server::node::{Environment, Node};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::check::Hold;
+use self::nodes::DemoNodes;
 use super::failure::{Failure, chain};
 use super::logging::{self, LogFormat};
-use super::print;
-use super::scratch::{Folder, free_ports};
+use super::scratch::Folder;
 use super::signals::Signals;
-
-const NODES: usize = 3;
+use super::{print, variables};
 
 /// Few locks, so that the workers compete for them.
 const LOCKS: [&str; 3] = ["invoices", "payments", "shipping"];
 
 /// Longer than a change of leader takes.
 const TTL: Duration = Duration::from_secs(10);
-
-/// How long nodes may take to elect a leader after their start, on a busy machine.
-const START_LIMIT: Duration = Duration::from_secs(10);
 
 /// How long a worker holds a lock, in milliseconds.
 const HOLD_MS: std::ops::Range<u64> = 250..750;
@@ -46,13 +44,29 @@ pub struct Args {
     /// Length of the demo in seconds, at least 3. The leader is killed after a third of it.
     #[arg(long, value_name = "SECONDS", default_value = "9", value_parser = clap::value_parser!(u64).range(3..=3600))]
     seconds: u64,
+    /// Show the demo in your browser, with buttons that freeze a worker, cut its network, and kill the leader. Ctrl-C ends it.
+    #[arg(long, conflicts_with_all = ["workers", "seconds"])]
+    page: bool,
+    /// With --page: port of the page on this machine. Default: a free one.
+    #[arg(long, value_name = "PORT", default_value = "0", hide_default_value = true)]
+    page_port: u16,
 }
 
 pub fn execute(args: Args) -> Result<(), Failure> {
+    // Its variable may be meant for `dashboard`.
+    if !args.page && variables::source("page-port").as_deref() == Some("--page-port") {
+        return Err(Failure::Usage("--page-port needs --page".into()));
+    }
     logging::start("off", LogFormat::Text)?;
     let folder = folder()?;
     super::block_on(async {
         let mut signals = Signals::listen()?;
+        if args.page {
+            let stop = async {
+                signals.next().await;
+            };
+            return page::show(args.page_port, folder.path(), stop).await;
+        }
         tokio::select! {
             outcome = play(args, folder.path()) => outcome,
             _ = signals.next() => Err(Failure::Other("interrupted".into())),
@@ -63,22 +77,20 @@ pub fn execute(args: Args) -> Result<(), Failure> {
 async fn play(args: Args, folder: &Path) -> Result<(), Failure> {
     let (workers, time) = (args.workers, Duration::from_secs(args.seconds));
     print::line(format_args!("Three nodes in one process, their data in {}", folder.display()))?;
-    let mut nodes = start_nodes(folder).await?;
+    let mut nodes = DemoNodes::start(folder).await?;
     let stage = Arc::new(DemoState::default());
-    stage.say(format_args!("{} leads the cluster", leader_of(&nodes).await?))?;
+    stage.say(format_args!("{} leads the cluster", nodes.leader().await?))?;
     stage.say(format_args!("{workers} workers contend for {}", LOCKS.join(", ")))?;
 
-    let endpoints: Vec<String> = nodes.iter().map(|node| node.client_address().to_owned()).collect();
     let mut working = JoinSet::new();
     for number in 1..=workers {
-        working.spawn(work(format!("worker-{number}"), endpoints.clone(), stage.clone()));
+        working.spawn(work(format!("worker-{number}"), nodes.endpoints(), stage.clone()));
     }
     tokio::time::sleep(time / 3).await;
-    let leader = leader_of(&nodes).await?;
-    let at = nodes.iter().position(|node| name_of(node) == leader).unwrap_or(0);
+    let leader = nodes.leader().await?;
     stage.say(format_args!("*** {leader} is killed ***"))?;
-    nodes.remove(at).abandon().await;
-    let successor = leader_of(&nodes).await?;
+    nodes.kill(&leader).await;
+    let successor = nodes.leader().await?;
     stage.say(format_args!("*** {successor} leads the cluster now ***"))?;
     tokio::time::sleep(time * 2 / 3).await;
 
@@ -86,9 +98,7 @@ async fn play(args: Args, folder: &Path) -> Result<(), Failure> {
     while let Some(worked) = working.join_next().await {
         worked.map_err(|error| Failure::Other(format!("a worker failed: {error}")))??;
     }
-    for node in nodes {
-        node.shutdown().await;
-    }
+    nodes.stop().await;
     let holds = std::mem::take(&mut *stage.holds.lock().expect("nobody panics while adding a hold"));
     report(&holds)
 }
@@ -100,7 +110,9 @@ fn report(holds: &[Hold]) -> Result<(), Failure> {
     print::line(format_args!("{} grants of {} locks, one leader killed.", found.grants, found.locks))?;
     print::line(format_args!("  no two holds of a lock overlapped  ok"))?;
     print::line(format_args!("  fencing tokens rose in every lock  ok"))?;
-    print::line(format_args!("  longest time without a new grant   {}", print::brief(found.longest_pause)))
+    print::line(format_args!("  longest time without a new grant   {}", print::brief(found.longest_pause)))?;
+    print::line("")?;
+    print::line("To break things yourself, in your browser: raftlock demo --page")
 }
 
 /// What the workers share.
@@ -159,46 +171,6 @@ async fn hold(worker: &str, guard: LockGuard, stage: &DemoState) -> Result<(), F
     let hold = Hold { lock, worker: worker.to_owned(), token, from, until };
     stage.holds.lock().expect("nobody panics while adding a hold").push(hold);
     Ok(())
-}
-
-async fn start_nodes(folder: &Path) -> Result<Vec<Node>, Failure> {
-    let ports = free_ports(NODES)?;
-    let seeds = &ports.addresses;
-    let mut nodes = Vec::new();
-    for (number, peer) in seeds.iter().enumerate() {
-        let name = format!("node-{}", number + 1);
-        let mut config = Config::new(&name, folder.join(&name));
-        config.cluster_name = format!("demo-{}", std::process::id());
-        config.listen = "127.0.0.1:0".into();
-        config.peer_listen = peer.clone();
-        config.seeds = seeds.clone();
-        config.bootstrap_expect = Some(NODES);
-        config.allow_volatile_data = true;
-        config.ballast_bytes = 0;
-        let started = Node::start(config, Environment::default()).await;
-        nodes.push(started.map_err(|error| Failure::Other(format!("{name}: {}", chain(&error))))?);
-    }
-    Ok(nodes)
-}
-
-/// The name of the leader, as soon as all nodes agree on one of them.
-async fn leader_of(nodes: &[Node]) -> Result<String, Failure> {
-    let agreed = async {
-        loop {
-            let names: Vec<String> = nodes.iter().map(name_of).collect();
-            let told: Vec<String> = nodes.iter().map(|node| node.status().leader_name).collect();
-            if told.iter().all(|leader| names.contains(leader) && *leader == told[0]) {
-                return told[0].clone();
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    let agreed = tokio::time::timeout(START_LIMIT, agreed).await;
-    agreed.map_err(|_| Failure::NoLeader(format!("no leader was found within {}", print::brief(START_LIMIT))))
-}
-
-fn name_of(node: &Node) -> String {
-    node.status().node.map(|node| node.name).unwrap_or_default()
 }
 
 /// Where the nodes keep their data: in a build's `target` folder if there is one here.

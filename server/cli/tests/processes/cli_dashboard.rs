@@ -2,13 +2,19 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::process::Command;
 
 use crate::cli_client::without_first_answer;
 use crate::cli_support::{Running, Server};
 
 /// A running command: its address, and the key of the page.
 fn start(server: &Server, flags: &[&str]) -> (Running, String, String) {
-    let dashboard = Running::printing(server.command([&["dashboard"], flags].concat()));
+    with_page(server.command([&["dashboard"], flags].concat()))
+}
+
+/// The same for any command that serves the page.
+pub fn with_page(command: Command) -> (Running, String, String) {
+    let dashboard = Running::printing(command);
     let address = dashboard.line(|line| {
         Some(line.trim().strip_prefix("http://")?.split_once("/#key=")?)
             .map(|(a, k)| (a.to_owned(), k.to_owned()))
@@ -17,7 +23,7 @@ fn start(server: &Server, flags: &[&str]) -> (Running, String, String) {
 }
 
 /// Sends a call of the page, with other headers in place of the right ones. Returns the status and the answer.
-fn call(address: &str, key: &str, path: &str, body: &str, other: &[(&str, &str)]) -> (String, String) {
+pub fn call(address: &str, key: &str, path: &str, body: &str, other: &[(&str, &str)]) -> (String, String) {
     let (authorization, length) = (format!("Bearer {key}"), body.len().to_string());
     let right = [
         ("host", address),
@@ -79,4 +85,9 @@ fn it_revokes_unless_it_only_reads() {
     let (status, answer) = call(&address, &key, "/api/revoke", &revoke, &[]);
     assert!(status == "200" && answer.contains(r#""success":true"#), "{status} {answer}");
     server.run(["lock", "a"]).exits(0);
+    let (_reader, address, key) = start(&server, &["--read-only"]);
+    for (path, asked) in [("/api/lost", "{}"), ("/api/history", r#"{"name":"a"}"#)] {
+        let (status, holds) = call(&address, &key, path, asked, &[]);
+        assert!(status == "200" && holds.contains(": stuck"), "{path}: {status} {holds}");
+    }
 }

@@ -3,8 +3,10 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use raftlock_tests::cluster::{at_most, late};
+use raftlock_tests::cluster::{at_most, eventually, late};
+use serde_json::Value;
 
+use crate::cli_dashboard::{call, with_page};
 use crate::cli_support::{finish, raftlock};
 
 #[test]
@@ -24,6 +26,38 @@ fn it_checks_itself_and_exits_with_0() {
     for text in ["is killed", "leads the cluster now", "token", "no two holds of a lock overlapped  ok"] {
         assert!(done.stdout.contains(text), "{done:?}");
     }
+    assert!(done.stdout.ends_with("raftlock demo --page\n"), "{done:?}");
     let left = fs::read_dir(folder.path().join("target")).expect("the folder").count();
     assert_eq!(left, 0, "the nodes' data is removed");
+}
+
+#[tokio::test]
+async fn on_the_page_the_late_write_of_a_frozen_worker_is_refused() {
+    let folder = tempfile::tempdir().expect("a folder");
+    fs::create_dir(folder.path().join("target")).expect("a folder");
+    let mut command = raftlock(["demo", "--page"]);
+    command.current_dir(folder.path()).env("RAFTLOCK_TLS", "of-another-cluster");
+    let (mut demo, address, key) = with_page(command);
+    let ask = |body: &str| -> Value {
+        serde_json::from_str(&call(&address, &key, "/api/demo", body, &[]).1).expect("JSON")
+    };
+    assert_eq!(call(&address, "0", "/api/demo", r#"{"press":"kill"}"#, &[]).0, "401");
+    assert_eq!(ask(r#"{"press":"other"}"#)["code"], "refused");
+    ask(r#"{"press":"freeze"}"#);
+    assert_eq!(ask(r#"{"press":"kill"}"#)["button"], "freeze", "one at a time");
+    let scene =
+        eventually("the story ends", async || Some(ask("{}")).filter(|scene| scene["is_playing"] == false))
+            .await;
+    assert!(scene["story"].to_string().contains("The account refuses the write"), "{scene}");
+    let lost = call(&address, &key, "/api/lost", "{}", &[]).1;
+    assert!(lost.contains("charge:account-42"), "the servers have ended its hold: {lost}");
+    demo.signal(libc::SIGINT);
+    assert!(demo.wait().success());
+    assert_eq!(fs::read_dir(folder.path().join("target")).expect("the folder").count(), 0);
+}
+
+#[test]
+fn flags_of_the_other_demo_are_refused() {
+    finish(raftlock(["demo", "--page", "--seconds=5"])).exits(2);
+    finish(raftlock(["demo", "--page-port=29100"])).exits(2).complains(&["needs --page"]);
 }
