@@ -1,0 +1,320 @@
+"""What people do with the page of `raftlock dashboard` and `raftlock demo --page`, in chromium."""
+
+import argparse
+import contextlib
+import http.client
+import os
+import re
+import shutil
+import signal
+import sys
+import time
+from collections.abc import Iterator
+
+import crowd
+import measure
+import shop
+from cluster import PATIENCE, Cluster
+from reader import Reader, chromium
+
+PAGE_BYTES_MAX = 60_000
+SCRIPT = "<script>document.title='owned'</script>"
+IMAGE = "<img src=x onerror=\"document.title='owned'\">"
+# Names that are HTML, an object's own, an address, as long as can be, and with a character that nobody sees.
+ODD_NAMES = [IMAGE, "__proto__", "a/b?c=d&e#f%20 \"'+", "x" * 512, "a\u200bb"]
+# Names that mean something to a shell, or to `raftlock`.
+ODD_NAMES += ["$(touch owned) `touch owned` !! *", "\\'; touch owned; #\\", "--now", "two  spaces", "=ls"]
+
+
+@contextlib.contextmanager
+def promptly(what: str) -> Iterator[None]:
+    """Within 5 s. On a machine with more work than cores, as much later as it is slower."""
+    began = time.monotonic()
+    yield
+    took, limit = time.monotonic() - began, 5 * (1 + os.getloadavg()[0] / len(os.sched_getaffinity(0)))
+    print(f"  {what}: {took:.1f} s")
+    assert took < limit, f"late: {what}"
+
+
+def keyboard(reader: Reader) -> None:
+    """From opening the page to the freed lock."""
+    page = reader.page
+    with Cluster(1) as cluster:
+        cluster.lock("another", "someone")
+        cluster.wait_for("another", "later")
+        cluster.lock("migrate:db", "deploy-1")
+        for number in range(1, 5):
+            cluster.wait_for("migrate:db", f"api-{number}")
+        url = cluster.page("dashboard")[1]
+        with promptly("the first row"):
+            page.goto(url)
+            reader.until(lambda: reader.names() == ["migrate:db", "another"], "the most waited for comes first")
+        first = reader.text("#locks td:nth-child(3)")
+        reader.until(lambda: reader.text("#locks td:nth-child(3)") != first, "the times go on")
+        assert "key" not in page.url, page.url
+        reader.types("/", *"migr")
+        reader.until(lambda: reader.names() == ["migrate:db"], "it is found")
+        reader.types("Enter", "j", "Enter")
+        reader.sees("deploy-1", "#lock")
+        reader.types("r")
+        reader.sees("at the latest. Then api-1 gets it.", "#ask")
+        page.keyboard.type("stuck since")
+        cluster.wait_for("migrate:db", "api-5")
+        reader.sees("api-5", ".queue")
+        page.keyboard.type(" 3:10")
+        reader.types("Enter")
+        reader.sees("Revoked by oncall@", "#lock")
+        holder = cluster.get("migrate:db")["holders"][0]
+        assert holder["revoked_by"].startswith("oncall@") and holder["revoked_reason"] == "stuck since 3:10", holder
+
+        # The holder is dead, and its lease is long.
+        reader.clicks("Free it now")
+        reader.sees("two work at the same time", "#ask")
+        reader.types("Enter")
+        with promptly("the next holder, and why"):
+            reader.sees("api-1", ".holder")
+            reader.sees(": stuck since 3:10", ".past")
+        reader.types("r")
+        reader.sees("api-1 is told", "#ask")
+        cluster.must("unlock", "migrate:db", "--id=api-1")
+        reader.sees("This hold is over", "#ask")
+        assert page.locator(".sure").is_disabled()
+        reader.sees("api-1 for", ".past")
+        reader.types("Escape", "Escape")
+        assert page.evaluate("document.activeElement.firstChild.textContent") == "migrate:db", "the focus is back"
+        page.go_back()
+        reader.sees("migrate:db", "#lock h2")
+        page.fill("#prefix", "zzz")
+        reader.sees("Only the beginning of names is searched", "#hint")
+
+
+def hostile(reader: Reader) -> None:
+    """Names, owners, metadata and reasons stay text, in the page and in a shell that gets the copied command."""
+    page, owner, shown_owner = reader.page, f"{SCRIPT}\u200b", f"{SCRIPT}[U+200B]"
+    shells = [shell for shell in ("sh", "bash", "zsh", "fish") if shutil.which(shell)]
+    print(f"  shells: {', '.join(shells)}")
+
+    def is_text() -> bool:
+        return page.title() != "owned" and page.locator("main :is(img, script, u, a:not([href^='#lock=']))").count() == 0
+
+    with Cluster(1) as cluster:
+        for name in ODD_NAMES:
+            cluster.lock(name, owner, f"--metadata=<u>k</u>={SCRIPT}", "--metadata=link=javascript:document.title='owned'")
+            cluster.wait_for(name, IMAGE)
+        page.goto(cluster.page("dashboard", "--endpoints", cluster.clients[0])[1])
+        reason = f"-{IMAGE}\\'$(touch owned)"
+        for name in ODD_NAMES:
+            reader.opens(name.replace("\u200b", "[U+200B]"))
+            reader.sees(IMAGE, ".queue")
+            assert all(text in reader.text(".holder") for text in (shown_owner, "<u>k</u>", "javascript:"))
+            reader.types("r")
+            page.fill("#why", f"{reason}\x1b\x03\t.")
+            page.click("#ask code")
+            selected = page.evaluate("getSelection().toString()")
+            reader.clicks("Copy")
+            reader.sees("Copied", "#ask")
+            command = page.evaluate("navigator.clipboard.readText()")
+            assert command == selected.strip("\n") and cluster.clients[0] in command and is_text(), (command, selected)
+            if len(name) == 512:
+                reader.looks_good("hostile")
+            words = {cluster.run("-c", f"printf '%s\\n' {command}", program=shell).stdout for shell in shells}
+            assert len(words) == 1, f"the shells read it differently: {words}"
+            done = cluster.run("-c", command, program="sh")
+            assert cluster.get(name)["holders"][0]["revoked_reason"] == f"{reason}   .", done
+        assert not os.path.exists(f"{cluster.folder.name}/owned")
+        reader.sees(reason, ".holder .note")
+        assert is_text()
+        cluster.must("revoke", "--now", f"--reason={reason}", IMAGE)
+        reader.clicks("Lost")
+        reader.sees(reason, "#lost")
+        reader.opens(IMAGE)
+        reader.sees(reason, ".past")
+        assert shown_owner in reader.text("#lost") and shown_owner in reader.text(".past") and is_text()
+
+
+def night(reader: Reader) -> None:
+    """Rings, quotas, history and lost holds. And somebody with few rights."""
+    page = reader.page
+    with shop.servers(1) as cluster:
+        page.goto(cluster.page("dashboard", shop.ONCALL)[1])
+        reader.sees("Nobody waits for a lock.", "#hint")
+        assert page.locator("#quotas").is_hidden()
+        reader.looks_good("empty")
+        shop.fill(cluster)
+        reader.sees("A ring: 2 holders wait for each other", "#knots")
+        reader.sees("6 wait because of one lock", "#knots")
+        reader.sees("billing has 9 of 10 locks", "#quotas")
+        cluster.lock("payment:5", "pay-5", shop.BILLING)
+        # Each click asks the servers again.
+        reader.until(lambda: reader.clicks("Lost") or reader.names() == [shop.MIGRATION, "report:daily", "stock:sku-114"], "the lost ones")
+        reader.sees("its host is gone", "#lost")
+        reader.sees("This reaches back only to", "#hint")
+        reader.looks_good("lost")
+        reader.clicks("All")
+        reader.sees("billing/pay-5", "#locks")
+        reader.clicks("Waited for")
+        reader.sees("10 of 10 locks, and gets no more", "#quotas")
+        reader.looks_good("full")
+        reader.opens(shop.MIGRATION)
+        reader.sees("deploy-41", ".past")
+        assert re.search(r"(?s)deploy-42 .*lost: its lease was not renewed.*deploy-41 .*released", reader.text(".past"))
+        reader.looks_good("lock")
+        reader.clicks("Free audit:december")
+        reader.sees("Then billing/month-end gets it.", "#ask")
+        reader.looks_good("revoke")
+        page.check("#ask [type=checkbox]")
+        reader.clicks("Revoke in orders")
+        reader.until(lambda: "A ring" not in reader.text("#knots"), "the ring is gone")
+
+        page.goto(cluster.page("dashboard", shop.LOOK)[1])
+        reader.sees("ask for a prefix", "#hint")
+        page.fill("#prefix", "payment:")
+        reader.opens("payment:1")
+        reader.clicks("Revoke…")
+        reader.types("Enter")
+        reader.sees("Somebody with the right “force” can run the command below", "#ask")
+        assert not cluster.get("payment:1")["holders"][0]["revoked_by"] and page.locator("#quotas").is_hidden()
+        reader.looks_good("no-right")
+
+        page.goto(cluster.page("dashboard", shop.ONCALL, "--read-only")[1])
+        reader.opens("payment:1")
+        reader.types("r")
+        assert page.locator(".holder").count() == 1 and page.locator(".holder button, #ask").count() == 0
+        cluster.wait_for("rollout:orders-api", "deploy-43", shop.ORDERS)
+        reader.sees("A ring", "#knots")
+        assert page.locator("#knots button").count() == 0
+
+
+def outages(reader: Reader) -> None:
+    """Servers and the command go and come back, without a reload."""
+    page = reader.page
+    with Cluster(3) as cluster:
+        cluster.lock("migrate:db", "deploy-1")
+        cluster.spawn("run", "--id=api-1", "--wait=9m", "--ttl=10m", "migrate:db", "true")
+        line = ["dashboard", f"--page-port={cluster.free_port()}"]
+        process, old_url = cluster.page(*line)
+        page.goto(old_url)
+        reader.sees("Healthy", "#health")
+        killed = cluster.leader()
+        cluster.servers[killed].kill()
+        reader.sees(f"{killed} is down", "#servers")
+        reader.sees(" leads", "#servers")
+        reader.sees("no other server may fail", "#health")
+        cluster.start(killed)
+        reader.sees("Healthy", "#health")
+        frozen = cluster.leader()
+        cluster.servers[frozen].send_signal(signal.SIGSTOP)
+        reader.sees(f"{frozen} does not answer", "#servers")
+        cluster.servers[frozen].send_signal(signal.SIGCONT)
+        reader.sees("Healthy", "#health")
+        reader.sees("migrate:db", "#locks")
+        for name in ("n1", "n2"):
+            cluster.servers[name].kill()
+        reader.sees("No leader: 2 of 3 servers are needed", "#health")
+        reader.sees("as of", "#stale")
+        assert reader.names() == ["migrate:db"], "the locks stay"
+        reader.looks_good("no-leader")
+        for name in ("n1", "n2"):
+            cluster.start(name)
+        reader.sees("Healthy", "#health")
+
+        process.terminate()
+        process.wait(PATIENCE)
+        reader.sees("does not answer. Start it again", "#stale")
+        url = cluster.page(*line)[1]
+        reader.sees("it contains the key", "#stale")
+        page.goto(url)
+        reader.until(lambda: reader.names() == ["migrate:db"] and page.locator("#stale").is_hidden(), "the new address works")
+        refuse_others(url, old_url, cluster)
+
+
+def refuse_others(url: str, old_url: str, cluster: Cluster) -> None:
+    """All requests go to the command: only their headers name others."""
+    address, key = url.removeprefix("http://").split("/#key=")
+
+    def ask(method: str = "POST", path: str = "/api/overview", **other: str) -> int:
+        headers = {"host": address, "content-type": "application/json", "authorization": f"Bearer {key}"}
+        headers |= {name.replace("_", "-"): value for name, value in other.items()}
+        connection = http.client.HTTPConnection(address, timeout=PATIENCE)
+        connection.request(method, path, "{}" if method == "POST" else None, headers)
+        return connection.getresponse().status
+
+    port = address.split(":")[1]
+    assert ask() == 200
+    assert ask(authorization="") == 401 and ask(authorization="Bearer " + old_url.split("#key=")[1]) == 401
+    for others in (
+        {"host": f"evil.example:{port}"},
+        {"host": f"127.0.0.1.evil.example:{port}"},
+        {"origin": "http://evil.example"},
+        {"origin": "null"},
+        {"origin": "http://127.0.0.1:8080"},
+        {"content_type": "text/plain"},
+        {"sec_fetch_site": "cross-site"},
+    ):
+        assert ask(**others) == 403, others
+    assert ask("GET", "/") == 200 and ask("GET", "/", host=f"evil.example:{port}") == 421
+    _, url = cluster.page("dashboard", "--read-only")
+    address, key = url.removeprefix("http://").split("/#key=")
+    assert ask(path="/api/list") == 200 and ask(path="/api/revoke") == 403
+
+
+def demo(reader: Reader) -> None:
+    """The three buttons. And the page is small and loads nothing from elsewhere, also with what the demo adds."""
+    page = reader.page
+    with Cluster(0) as commands:
+        process, url = commands.page("demo", "--page")
+        page.goto(url)
+        reader.sees("holds the lock", ".scene")
+        loaded = page.evaluate("performance.getEntries().filter(it => it.initiatorType).map(it => [it.name, it.decodedBodySize])")
+        assert all(address.startswith(url.split("#")[0]) for address, _ in loaded), loaded
+        sizes = [size for address, size in loaded if "/api/" not in address]
+        print(f"  the page: {sum(sizes)} bytes")
+        assert len(sizes) == 3 and 0 < sum(sizes) < PAGE_BYTES_MAX, loaded
+        reader.looks_good("demo")
+
+        reader.clicks("Cut its network")
+        reader.sees("It stops before the next one begins", ".lesson")
+        assert re.search(r"(?s)and stops.*The servers give the lock to", reader.text(".story")) and not reader.text(".refused")
+
+        reader.clicks("Freeze the worker")
+        reader.sees("refused", ".writes")
+        late, newer = re.findall(r"#(\d+)", reader.text(".writes .refused"))
+        assert 0 < (int(newer) - int(late)) % 100_000 < 100, (late, newer)
+        reader.sees("what a fencing token is for", ".lesson")
+        reader.looks_good("demo-frozen")
+
+        reader.clicks("Kill the leader")
+        reader.sees("is killed", ".story")
+        reader.sees(f"{reader.text('.story').split(',')[0]} is down", "#servers")
+        reader.sees("The work goes on", ".story")
+        reader.sees("Two of three servers are enough", ".lesson")
+        reader.sees("Healthy", "#health")
+        # Not SIGINT: a check that runs in the background passes it on as ignored.
+        process.terminate()
+        assert process.wait(PATIENCE) == 0 and not os.listdir(commands.folder.name)
+        reader.sees("“raftlock demo --page” does not answer", "#stale")
+
+
+def main() -> None:
+    parts = {"keyboard": keyboard, "hostile": hostile, "night": night, "outages": outages, "demo": demo, "million": crowd.one_waiter}
+    parser = argparse.ArgumentParser("tests/check-page", description=__doc__)
+    parser.add_argument("pictures", nargs="?", help="a folder that gets a picture of each state")
+    which = parser.add_mutually_exclusive_group()
+    which.add_argument("--only", action="append", choices=parts, help="run this part; may be repeated")
+    which.add_argument("--minutes", type=int, help="in place of the checks: keep the page open beside a million locks, and measure it")
+    args = parser.parse_args()
+    # So that the servers end too.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("ended by SIGTERM"))
+    if args.minutes is not None:
+        return measure.run(args.minutes)
+    with chromium() as browser:
+        for name in args.only or parts:
+            began, reader = time.monotonic(), Reader(browser, args.pictures)
+            parts[name](reader)
+            reader.leaves()
+            print(f"{name}: {time.monotonic() - began:.0f} s", flush=True)
+    print("check-page: passed")
+
+
+if __name__ == "__main__":
+    main()
