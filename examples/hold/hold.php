@@ -2,6 +2,7 @@
 // Holds a lock through a child process: `raftlock hold`. The class is the part to copy.
 declare(strict_types=1);
 
+/** Keep it in a variable: the lock ends when PHP frees the object. Call `release` in a `finally`, or a zombie process stays. */
 final class Lock
 {
     public readonly string $token;
@@ -20,11 +21,19 @@ final class Lock
         $this->token = json_decode($first)->token;
     }
 
-    /** Whether the lock is revoked, lost or released. Ask between the steps of your work. Waits so many seconds for it. */
+    /** Whether the lock is revoked, lost or released. Ask between the steps of your work. Waits so many seconds, or until a signal. */
     public function isOver(int $seconds = 0): bool
     {
+        if (!is_resource($this->child)) {
+            return true;
+        }
         [$read, $none] = [[$this->pipes[1]], null];
-        return !is_resource($this->child) || stream_select($read, $none, $none, $seconds) !== 0;
+        $ready = @stream_select($read, $none, $none, $seconds);
+        if ($ready === false) {
+            // A signal is no loss, so look again. A second failure counts as one.
+            $ready = stream_select($read, $none, $none, 0);
+        }
+        return $ready !== 0;
     }
 
     public function release(): void
@@ -38,7 +47,7 @@ final class Lock
     }
 }
 
-$first = new Lock('job', '--ttl', '10');
+$first = new Lock('job', '--ttl', '10s');
 echo "holds the lock, with token $first->token\n";
 try {
     new Lock('job', '--wait', '0');
@@ -46,7 +55,7 @@ try {
     echo $error->getMessage(), "\n";
 }
 $first->release();
-$second = new Lock('job', '--ttl', '10');
+$second = new Lock('job', '--ttl', '10s');
 echo "holds it again, with token $second->token\n";
 // Now run `raftlock revoke job`.
 echo $second->isOver(60) ? "lost it\n" : "kept it\n";
