@@ -58,6 +58,23 @@ fn generate(root: &Path, out: &Path) {
         .emit_rerun_if_changed(false)
         .compile_fds(descriptors)
         .expect("the wire code can be generated");
+    let file = out.join("raftlock.v1.rs");
+    let code = fs::read_to_string(&file).expect("just written");
+    fs::write(file, LATER_METHODS.into_iter().fold(code, with_default)).expect("it can be written");
+}
+
+/// Unary methods that the first release did not have. Programs that implement its services, such as fakes in tests, must compile without them.
+const LATER_METHODS: [&str; 2] = ["history", "teams"];
+
+/// Gives a method of a service's trait a body. tonic's own option for that would change the types of all streams.
+fn with_default(mut code: String, method: &str) -> String {
+    let begin = code.find(&format!("  async fn {method}(")).expect("a trait has it");
+    let end = begin + code[begin..].find(';').expect("it has no body");
+    code.replace_range(
+        end..=end,
+        &format!(" {{\n            Err(tonic::Status::unimplemented({method:?}))\n        }}"),
+    );
+    code
 }
 
 /// A line for each field, enum value and method, with all that the other side must know of it. A test in `tests/src/released.rs`

@@ -346,6 +346,9 @@ pub struct HistoryRequest {
     /// 1 to 1,000; 0 is 100.
     #[prost(uint32, tag = "6")]
     pub most: u32,
+    /// Only the last thousand holds that were lost or revoked since this server started, from its memory.
+    #[prost(bool, tag = "7")]
+    pub only_lost: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HistoryResponse {
@@ -1683,7 +1686,9 @@ pub mod raft_lock_server {
         async fn history(
             &self,
             request: tonic::Request<super::HistoryRequest>,
-        ) -> std::result::Result<tonic::Response<super::HistoryResponse>, tonic::Status>;
+        ) -> std::result::Result<tonic::Response<super::HistoryResponse>, tonic::Status> {
+            Err(tonic::Status::unimplemented("history"))
+        }
         /// Server streaming response type for the Watch method.
         type WatchStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::WatchResponse, tonic::Status>,
@@ -2405,7 +2410,9 @@ pub mod admin_server {
         async fn teams(
             &self,
             request: tonic::Request<super::TeamsRequest>,
-        ) -> std::result::Result<tonic::Response<super::TeamsResponse>, tonic::Status>;
+        ) -> std::result::Result<tonic::Response<super::TeamsResponse>, tonic::Status> {
+            Err(tonic::Status::unimplemented("teams"))
+        }
         /// Changes who belongs to the cluster, who votes, who leads, and how much the cluster takes. Any node takes it; the leader
         /// does it.
         async fn change_members(

@@ -83,6 +83,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         since_ms: args.at.or(args.since).unwrap_or_default(),
         until_ms: args.at.unwrap_or_default(),
         most: args.limit,
+        only_lost: false,
     };
     let asked = ask_each(&request, target).await;
     let missing: Vec<String> =

@@ -33,7 +33,8 @@ pub async fn answer(raft: Option<&RaftHandle>, request: HistoryRequest) -> Resul
         until_ms,
         most: most as usize + 1,
     };
-    let (found, only_lost) = past.read(filter).await;
+    let (found, only_lost) =
+        if request.only_lost { (past.lost(&filter), true) } else { past.read(filter).await };
     let wanted = found.holds.len().min(most as usize);
     let holds = found.holds.iter().take(wanted).cloned().map(past_hold);
     let holds = convert::that_fit(holds, ANSWER_BYTES_MAX);

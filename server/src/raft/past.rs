@@ -150,11 +150,16 @@ impl Past {
             }
             drop(awaited);
         }
+        (self.lost(&filter), true)
+    }
+
+    /// The last holds that were lost or revoked, from memory.
+    pub fn lost(&self, filter: &HoldFilter) -> PastHolds {
         let state = lock(&self.state);
         let holds = state.lost.iter().rev().filter(|hold| filter.wants(hold)).take(filter.most).cloned();
         let first = state.lost.front().filter(|_| state.lost.len() >= LOST_MAX);
         let reaches_back_ms = first.map_or(state.since_ms, |hold| hold.to_ms);
-        (PastHolds { holds: holds.collect(), reaches_back_ms, gaps: Vec::new() }, true)
+        PastHolds { holds: holds.collect(), reaches_back_ms, gaps: Vec::new() }
     }
 }
 

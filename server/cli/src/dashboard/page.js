@@ -302,8 +302,7 @@ function hints(/** @type {boolean} */ isEmpty) {
   if (tab === "lost") {
     if (!lost?.holds) return [lost?.message ?? "Asking the servers…"];
     return [isEmpty && `As far as is known, nobody lost ${which}`, lost.count > lost.holds.length && `These are the newest ${lost.holds.length}.`,
-      lost.only_since_ms && `This reaches back only to ${clock(lost.only_since_ms)}.`, lost.more && "Search by the beginning of a name to see older ones.",
-      lost.has_gaps && "The servers have missed a part of this time."];
+      lost.only_since_ms && `This reaches back only to ${clock(lost.only_since_ms)}.`, lost.more && "Search by the beginning of a name to see older ones."];
   }
   if (view.error) return [isEmpty && "Without a leader, the locks are not known."];
   if (tab === "all") return [isEmpty && `Nobody holds ${which}`, state.listed.length > 100 && "So long a list is not updated.", state.next && "Search by the beginning of a name to see others."];
@@ -528,8 +527,7 @@ async function lookAround() {
   const { view, lost } = state;
   // The servers note each refusal in their audit log.
   if (view.servers.some(server => server.node)) drawQuotas(await call("quotas", {}).catch(() => []));
-  // Servers with a history file may read all of it.
-  const rests = lost && (lost.reads_files || lost.message) && performance.now() - lost.at < 60_000;
+  const rests = lost?.message && performance.now() - lost.at < 60_000;
   if (!view.message && !rests) await lookForLost();
 }
 

@@ -14,7 +14,7 @@ const OF_LOCK_MAX: usize = 12;
 /// How many lost holds the page shows: nobody reads more, and a prefix finds the others.
 const LOST_MAX: usize = 100;
 
-/// The most that a server tells at once. One with `--history` tells released holds too, and cannot leave them out.
+/// The most that a server tells at once.
 const SEARCHED_MAX: u32 = 1_000;
 
 const HOUR_MS: i64 = 3_600_000;
@@ -37,7 +37,8 @@ pub async fn of_lock(name: String, target: &Target) -> Result<Value, Failure> {
 /// The holds that were lost or revoked in the last hour.
 pub async fn lost(prefix: String, target: &Target) -> Result<Value, Failure> {
     let since_ms = print::unix_ms() - HOUR_MS;
-    let request = HistoryRequest { prefix, since_ms, most: SEARCHED_MAX, ..Default::default() };
+    let request =
+        HistoryRequest { prefix, since_ms, most: SEARCHED_MAX, only_lost: true, ..Default::default() };
     let answers = calls::some_answers(history::ask_each(&request, target).await)?;
     Ok(lost_among(&answers, since_ms))
 }
@@ -55,8 +56,6 @@ fn lost_among(answers: &[HistoryResponse], since_ms: i64) -> Value {
         "count": holds.len(),
         "more": answers.iter().any(|answer| answer.more),
         "only_since_ms": answers.iter().map(searched_since).min().filter(|since| *since > since_ms),
-        "has_gaps": !history::unseen(answers, since_ms, 0).is_empty(),
-        "reads_files": answers.iter().any(|answer| !answer.only_lost),
     })
 }
 

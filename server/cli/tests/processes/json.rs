@@ -176,3 +176,17 @@ async fn headers_for_the_compression_of_grpc_stop_no_server() {
         assert!(call.next().await[field].is_array());
     }
 }
+
+#[tokio::test]
+async fn released_holds_hide_no_lost_one_from_who_asks_only_for_those() {
+    let nodes = Processes::start(1, &["--history=1MiB"]).await;
+    let at = &nodes.nodes[0].listen;
+    call(at, "Lock", json!({ "resourceId": "k", "clientId": "lost", "ttlSeconds": 1 })).await;
+    call(at, "Lock", part("released", 60_000)).await;
+    call(at, "Unlock", of("released")).await;
+    let newest = async |only_lost: bool| {
+        call(at, "History", json!({ "most": 1, "onlyLost": only_lost })).await["holds"][0]["owner"].clone()
+    };
+    eventually("it is written", async || (newest(false).await == "released").then_some(())).await;
+    assert_eq!(newest(true).await, "lost");
+}
