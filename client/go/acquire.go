@@ -5,7 +5,9 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
+	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 )
@@ -21,6 +23,9 @@ const (
 
 // errAgain says that a request came to nothing, and that a new one may succeed.
 var errAgain = errors.New("ask again under a new request id")
+
+// lowerWaitMax matches the refusal of a cluster whose limit wait_ms_max was lowered. With 0, nobody can wait.
+var lowerWaitMax = regexp.MustCompile(`wait_ms.* at most ([1-9]\d{0,5}) `)
 
 // acquisition is one call's way to its leases.
 type acquisition struct {
@@ -177,12 +182,34 @@ func (q acquisition) askForLock(ctx context.Context, s *server, l *lease, waits 
 	if !waits {
 		return q.cluster.ask(ctx, s, attemptLimit, "Lock", r)
 	}
+	for {
+		most := cmp.Or(time.Duration(s.waitMax.Load()), waitMax)
+		a, err := q.askToWait(ctx, s, r, most)
+		lower := allowedWait(err)
+		if lower == 0 || lower >= most {
+			return a, err
+		}
+		s.waitMax.Store(int64(lower))
+	}
+}
+
+// allowedWait returns the limit that err names, or 0.
+func allowedWait(err error) time.Duration {
+	words := lowerWaitMax.FindStringSubmatch(refusal(err).Message)
+	if words == nil {
+		return 0
+	}
+	ms, _ := strconv.Atoi(words[1]) // six digits at most
+	return time.Duration(ms) * time.Millisecond
+}
+
+func (q acquisition) askToWait(ctx context.Context, s *server, r request, most time.Duration) (answer, error) {
 	// Rounded up, and never 0: that would leave an earlier part in the queue.
-	rest := min(max(q.deadline-now(), 0)+time.Millisecond, waitMax)
+	rest := min(max(q.deadline-now(), 0)+time.Millisecond, most)
 	r.WaitMs = rest.Milliseconds()
 	if int64(now()) >= s.noPartsUntil.Load() {
 		part := r
-		part.AnswerMs = waitPart.Milliseconds()
+		part.AnswerMs = min(waitPart, most/2).Milliseconds() // the next part must come before the wait ends
 		a, err := q.cluster.ask(ctx, s, min(rest, waitPart)+attemptLimit, "Lock", part)
 		if !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "answerMs") {
 			return a, err

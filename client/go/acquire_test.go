@@ -171,3 +171,17 @@ func TestBurstIsPacedAndWaitsHoldNobodyUp(t *testing.T) {
 	eventually(t, func() bool { return waits.Load() >= 3*burstMax && tries.Load() >= 2*burstMax })
 	mustLock(t, client)
 }
+
+func TestLoweredLimitOfWaitsIsKept(t *testing.T) {
+	t.Parallel()
+	tooLong := refuse("invalid_argument", "", "wait_ms: is 600000, at most 2000 are allowed", "")
+	f := serve(t, script{"Lock": inTurn(tooLong, say(granted), tooLong)})
+	client := connect(t, f)
+	mustLock(t, client, Wait(endless))
+	_, err := client.Lock(t.Context(), "b")
+	wantError(t, err, ErrInvalid) // a refusal that names nothing lower is final
+	for _, times := range [][2]int64{{600_000, 3000}, {2000, 1000}, {2000, 1000}} {
+		c := next(t, f.seen["Lock"])
+		want(t, [2]int64{c.WaitMs, c.AnswerMs}, times)
+	}
+}

@@ -46,6 +46,7 @@ type server struct {
 	calls, upkeep *connection
 	slots         map[string]chan struct{} // by method, so that releases cannot starve renewals either
 	noPartsUntil  atomic.Int64             // it has refused answerMs
+	waitMax       atomic.Int64             // 0 until it has refused a wait as too long
 
 	// Guarded by the cluster's mutex.
 	named   string // the cluster of its last answer; empty if it was silent since

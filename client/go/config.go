@@ -3,6 +3,7 @@ package raftlock
 import (
 	"cmp"
 	"fmt"
+	"log/slog"
 	"net"
 	"net/url"
 	"os"
@@ -36,6 +37,9 @@ func (c Config) String() string {
 
 // GoString leaves the token out.
 func (c Config) GoString() string { return c.String() }
+
+// LogValue leaves the token out. A log in JSON does not use String.
+func (c Config) LogValue() slog.Value { return slog.StringValue(c.String()) }
 
 func (c Config) withDefaults() Config {
 	c.Endpoints = cmp.Or(c.Endpoints, os.Getenv("RAFTLOCK_ENDPOINTS"))

@@ -8,6 +8,7 @@ import (
 	"crypto/x509"
 	"encoding/pem"
 	"fmt"
+	"log/slog"
 	"math/big"
 	"os"
 	"path/filepath"
@@ -118,4 +119,10 @@ func TestTLSChecksTheNameAndANewRevocationList(t *testing.T) {
 	save(t, filepath.Join(folder, "crl.pem"), nil)
 	_, err = New(byAddress)
 	wantError(t, err, ErrInvalid, "crl.pem")
+}
+
+func TestLogInJSONHasNoToken(t *testing.T) {
+	var line strings.Builder
+	slog.New(slog.NewJSONHandler(&line, nil)).Info("start", "config", Config{AuthToken: "secret"})
+	want(t, strings.Contains(line.String(), "secret"), false)
 }

@@ -9,6 +9,9 @@ import (
 	"time"
 )
 
+// clockInterval is how often a lock reads the clock, because timers do not count the machine's sleep.
+const clockInterval = time.Second
+
 // Lock is a held lock. It is renewed until it is released or lost. All goroutines may share it.
 type Lock struct {
 	client       *Client
@@ -72,7 +75,7 @@ func (c *Client) hold(ctx, parent context.Context, t terms, atClose func(*Lock))
 	l.ctx, l.tell = context.WithCancelCause(parent)
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.timer = time.AfterFunc(firstEnd(leases)-now(), l.onTimer)
+	l.timer = time.AfterFunc(l.untilCheck(), l.onTimer)
 	l.ignoreClose = context.AfterFunc(c.open, func() { atClose(l) })
 	for _, one := range leases {
 		go l.keep(renewing, one)
@@ -198,8 +201,14 @@ func (l *Lock) lost() error {
 
 func (l *Lock) setTimer() {
 	if l.isHeld() {
-		l.timer.Reset(firstEnd(l.leases) - now())
+		l.timer.Reset(l.untilCheck())
 	}
+}
+
+// untilCheck lets all locks wake at the same moments, which is cheaper.
+func (l *Lock) untilCheck() time.Duration {
+	at := now()
+	return min(firstEnd(l.leases)-at, clockInterval-at%clockInterval)
 }
 
 // isHeld ends the lock if a lease is over.

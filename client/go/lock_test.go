@@ -173,3 +173,27 @@ func TestBreakEndsTheStreamOfAWatch(t *testing.T) {
 	}
 	next(t, next(t, f.seen["Watch"]).http.Context().Done())
 }
+
+func TestLossIsToldSoonAfterTheMachineHasSlept(t *testing.T) {
+	t.Parallel()
+	lock := mustLock(t, connect(t, serve(t, nil)), TTL(time.Hour))
+	lock.mu.Lock()
+	lock.leases[0].end -= time.Hour // as if the clock had gone on, and the timers had not
+	lock.mu.Unlock()
+	next(t, lock.Context().Done())
+	wantError(t, context.Cause(lock.Context()), ErrLost)
+}
+
+func TestWatchDoesNotGoBackAtAServerThatIsBehind(t *testing.T) {
+	t.Parallel()
+	line := func(n string) string { return `{"revision":"` + n + `","locks":[{"queueLength":` + n + "}]}\n" }
+	f := serve(t, script{"Watch": inTurn(say(line("5")), say(line("4")+line("6")), from("new", line("1")))})
+	rest := []int{5, 6, 1}
+	for info, err := range connect(t, f).Watch(t.Context(), "a") {
+		wantError(t, err, nil)
+		want(t, info.Waiters, rest[0])
+		if rest = rest[1:]; len(rest) == 0 {
+			break
+		}
+	}
+}

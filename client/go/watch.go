@@ -58,8 +58,9 @@ func (c *Client) Watch(ctx context.Context, name string) iter.Seq2[Info, error] 
 			told = string(state)
 			return yield(info, nil)
 		}
+		var seen progress
 		err := c.read(ctx, name, func(ctx context.Context, s *server) error {
-			err := c.stream(ctx, s, name, tell)
+			err := c.stream(ctx, s, name, &seen, tell)
 			if refusal(err).Code == "unimplemented" {
 				return c.poll(ctx, s, name, tell)
 			}
@@ -93,8 +94,14 @@ func (c *Client) get(ctx context.Context, s *server, name string) (info Info, _ 
 	return info, err
 }
 
+// progress is how far a watch has come. The next server may be behind that.
+type progress struct {
+	cluster  string
+	revision uint64
+}
+
 // stream returns nil only when tell wants no more. So does poll.
-func (c *Client) stream(ctx context.Context, s *server, name string, tell func(Info) bool) error {
+func (c *Client) stream(ctx context.Context, s *server, name string, seen *progress, tell func(Info) bool) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	silence := time.AfterFunc(patience, cancel) // the first line needs no wait
@@ -104,13 +111,17 @@ func (c *Client) stream(ctx context.Context, s *server, name string, tell func(I
 		return err
 	}
 	defer body.Close()
+	if id := c.cluster.identity(); id != seen.cluster {
+		*seen = progress{cluster: id}
+	}
 	lines := bufio.NewScanner(body)
 	lines.Buffer(nil, answerBytesMax)
 	for ctx.Err() == nil && lines.Scan() {
 		silence.Stop() // a slow caller is no silent server
 		var line struct {
-			Locks []Info
-			Error *wireError
+			Revision uint64 `json:"revision,string"`
+			Locks    []Info
+			Error    *wireError
 		}
 		if err := json.Unmarshal(lines.Bytes(), &line); err != nil {
 			return err
@@ -118,6 +129,10 @@ func (c *Client) stream(ctx context.Context, s *server, name string, tell func(I
 			return line.Error.asError()
 		}
 		for _, info := range line.Locks {
+			if line.Revision < seen.revision {
+				break
+			}
+			seen.revision = line.Revision
 			if !tell(info) {
 				return nil
 			}
