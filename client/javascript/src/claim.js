@@ -1,12 +1,11 @@
 // One request id for one name, and the calls that belong to it: Lock, Renew and Unlock.
 import { randomUUID } from "node:crypto";
 import { now } from "./clock.js";
-import { ATTEMPT_LIMIT, CALL_LIMIT, PAUSE_MAX } from "./cluster.js";
+import { ATTEMPT_LIMIT, CALL_LIMIT, PAUSE_MAX, TRIES_MAX } from "./cluster.js";
+import { Unavailable } from "./errors.js";
 import { within } from "./waiting.js";
 import { refusalOf } from "./wire.js";
 
-/** The longest wait that a server takes. */
-const WAIT_MAX = 600_000;
 /** A server answers a wait after so long, and keeps its place for 10 s. */
 const PART = 3000;
 
@@ -22,6 +21,8 @@ export class Claim {
   #key;
   /** The cluster may have a grant or a place for this request id. */
   #mayExist = false;
+  /** @type {(string | undefined)[]} The foreign clusters that got an Unlock. After a change to one of them, it could hit a grant. */
+  #undone = [];
 
   /**
    * @param {import("./cluster.js").Cluster} cluster
@@ -42,8 +43,38 @@ export class Claim {
    * @param {Bounds} bounds
    */
   async ask(waitEnd, bounds) {
-    /** The foreign clusters that got an Unlock. If the client changes to one of them, that could still hit a grant. */
-    const undone = new Set();
+    // Waits cannot be limited, because each needs its place in a queue. So in a burst a try comes first.
+    const isBurst = ++this.#cluster.asking > TRIES_MAX;
+    try {
+      if (waitEnd === undefined || isBurst) {
+        const answer = await this.#try(bounds);
+        if (waitEnd === undefined || !answer || answer.success || answer.done) return answer;
+      }
+      return await this.#request(waitEnd, bounds);
+    } finally {
+      this.#cluster.asking--;
+    }
+  }
+
+  /** @param {Bounds} bounds */
+  async #try(bounds) {
+    const { turn, leave } = this.#cluster.tries.enter();
+    try {
+      // In steps, because no timer is endless.
+      while (!await within(Math.min(bounds.until - now(), CALL_LIMIT), bounds.signal, turn.then(() => true))) {
+        if (now() >= bounds.until) throw new Unavailable(`earlier calls have used up the time: ${this.#cluster.endpoints.report()}`);
+      }
+      return await this.#request(undefined, bounds);
+    } finally {
+      leave();
+    }
+  }
+
+  /**
+   * @param {number | undefined} waitEnd
+   * @param {Bounds} bounds
+   */
+  async #request(waitEnd, bounds) {
     try {
       for (;;) {
         const { answer, sent, cluster } = await this.#cluster.call({
@@ -53,13 +84,13 @@ export class Claim {
           onUnsure: () => (this.#mayExist = true),
           onForeign: (foreign) => {
             if (!foreign.answer.success && !foreign.answer.queued) return;
-            undone.add(foreign.cluster);
+            if (!this.#undone.includes(foreign.cluster)) this.#undone.push(foreign.cluster);
             const attempt = foreign.server.send("Unlock", this.#key);
             this.#cluster.track(within(ATTEMPT_LIMIT, undefined, attempt.outcome).finally(attempt.cancel));
           },
         });
         if (answer.success || answer.queued || (waitEnd && !answer.done)) this.#mayExist = true;
-        if (undone.has(cluster)) return undefined;
+        if (this.#undone.includes(cluster)) return undefined;
         if (answer.success) [this.token, this.since] = [BigInt(answer.fencingToken), sent];
         if (!answer.queued || sent >= (waitEnd ?? 0)) return answer;
       }
@@ -107,8 +138,10 @@ export class Claim {
     const request = { ...this.#key, ...this.#fields };
     if (waitEnd === undefined) return { request };
     // Never 0: that would not end the wait of an earlier part.
-    const waitMs = Math.max(1, Math.min(WAIT_MAX, Math.ceil(waitEnd - now())));
+    const waitMs = Math.max(1, Math.min(server.waitMax, Math.ceil(waitEnd - now())));
     if (now() < server.refusesPartsUntil) return { request: { ...request, waitMs }, limit: waitMs + ATTEMPT_LIMIT };
-    return { request: { ...request, waitMs, answerMs: PART }, limit: Math.min(waitMs, PART) + ATTEMPT_LIMIT };
+    // The next part must come before the wait ends.
+    const answerMs = Math.min(PART, Math.floor(server.waitMax / 2));
+    return { request: { ...request, waitMs, answerMs }, limit: Math.min(waitMs, PART) + ATTEMPT_LIMIT };
   }
 }

@@ -8,7 +8,7 @@ import { clientSettings, demand, knownOptions, lockName, lockTerms, onceTerms } 
 import { Gate, either, onAbort, within } from "./waiting.js";
 import { get, watch } from "./watch.js";
 
-/** So many locks are asked for at once. Thousands would run into their time limits together, and hold up the event loop. */
+/** So many acquisitions start at once. Thousands would run into their time limits together, and hold up the event loop. */
 const STARTS_MAX = 256;
 /** A request that has no answer after so long waits in a queue, most likely. It lets the next one start. */
 const START_TIME = 250;

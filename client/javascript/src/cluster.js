@@ -2,7 +2,7 @@
 import { now } from "./clock.js";
 import { Endpoints } from "./endpoints.js";
 import { Unavailable } from "./errors.js";
-import { backoff, within } from "./waiting.js";
+import { Gate, backoff, within } from "./waiting.js";
 import { isPassing, isRefusal, toError, unavailable } from "./wire.js";
 
 /** How long one server has for an answer that needs no wait. */
@@ -11,12 +11,12 @@ export const ATTEMPT_LIMIT = 2000;
 export const CALL_LIMIT = 5000;
 /** The longest pause between rounds. When a server stops, its waiters keep their places for two seconds. */
 export const PAUSE_MAX = 1000;
+/** So many tries are under way. At slow servers, thousands would time out, be repeated, and leave no time for renewals. */
+export const TRIES_MAX = 128;
 /** Attempts of one renewal that stay open. Four times a sixth of the TTL is more than is left of the lease. */
 const LATE_ATTEMPTS_MAX = 4;
 /** After RATE_LIMITED from a server that names no time. */
 const RATE_PAUSE = 200;
-/** How long a refusal of `answerMs` is remembered. The server may be updated. */
-const REFUSAL_MEMORY = 60_000;
 
 /** @typedef {import("./server.js").Server} Server */
 /** @typedef {import("./server.js").Outcome} Outcome */
@@ -36,6 +36,10 @@ const REFUSAL_MEMORY = 60_000;
 export class Cluster {
   /** @type {string | undefined} The first answer sets it. */
   id;
+  /** How many names are asked or waited for. */
+  asking = 0;
+  /** For each Lock without a wait. */
+  tries = new Gate(TRIES_MAX);
   /** While a lock is held, the client does not change to another cluster. */
   #holdsLocks;
   /** @type {Set<Promise<unknown>>} */
@@ -77,8 +81,7 @@ export class Cluster {
           const outcome = await this.#attempt(call, { server, request, limit: Math.min(limit, until - now()) }, late);
           const { failure } = outcome;
           if (!failure) return outcome;
-          if ("answerMs" in request && failure.code === "invalid_argument" && failure.message.includes("answerMs")) {
-            server.refusesPartsUntil = now() + REFUSAL_MEMORY;
+          if (server.adapt(request, failure)) {
             aside = server;
             continue;
           }
@@ -144,8 +147,10 @@ export class Cluster {
     try {
       const first = own.finally(() => (isAnswered = true));
       outcome = await within(Math.min(limit, ATTEMPT_LIMIT), call.signal, first, ...late.answers());
-      // Only a server that has spoken gets the time of a wait.
-      if (!outcome && limit > ATTEMPT_LIMIT && attempt.isGreeted()) outcome = await within(limit - ATTEMPT_LIMIT, call.signal, first);
+      // The limit counts from the attempt's turn. Else, in a burst, requests would be cancelled just after they have left.
+      const rest = Math.min(attempt.sent() + limit, call.until) - now();
+      // Only a server that has spoken gets more time.
+      if (!outcome && rest > 0 && attempt.isGreeted()) outcome = await within(rest, call.signal, first, ...late.answers());
       return outcome ?? this.#judge({ server, sent: 0, answer: {}, failure: unavailable("no answer in time") }, call);
     } finally {
       isOver = true;

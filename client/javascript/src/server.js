@@ -14,6 +14,8 @@ const CONNECTIONS_MAX = 16;
 const LEASE_CALLS_MAX = 256;
 /** After a failure to connect, attempts fail at once for so long: thousands of renewals must not each open a socket. */
 const REDIAL_PAUSE = 50;
+/** How long a refusal of `answerMs` is remembered. The server may be updated. */
+const REFUSAL_MEMORY = 60_000;
 /** Made once: every stream closes, and a stack trace is slow. */
 const HUNG_UP = new Error("it has hung up");
 
@@ -34,6 +36,8 @@ export class Server {
   cluster;
   /** Until then it is asked without `answerMs`. */
   refusesPartsUntil = 0;
+  /** The longest wait that it takes: the cluster's limit `wait_ms_max`, which can be lowered. */
+  waitMax = 600_000;
   #credentials;
   #address;
   /** Renew and Unlock have their own connection, so that waits cannot hold them up. */
@@ -66,11 +70,13 @@ export class Server {
     /** @type {import("node:http2").ClientHttp2Stream | undefined} */
     let stream;
     let isCancelled = false;
+    let sent = -Infinity;
 
     /** @returns {Promise<Outcome>} */
     const run = async () => {
       if (place) await place.turn;
-      const empty = { server: this, sent: now(), answer: {} };
+      sent = now();
+      const empty = { server: this, sent, answer: {} };
       try {
         if (isCancelled) return { ...empty, failure: unavailable("no answer in time") };
         connection = this.#connection(place ? "leases" : "others");
@@ -88,6 +94,7 @@ export class Server {
     };
     return {
       outcome: run(),
+      sent: () => sent,
       isGreeted: () => Boolean(connection?.isGreeted),
       mayHaveArrived: () => Boolean(stream && connection?.hasConnected),
       cancel: () => {
@@ -96,6 +103,20 @@ export class Server {
         if (stream) cancel(stream);
       },
     };
+  }
+
+  /**
+   * Learns from a refusal how this server wants to be asked. False if no other request would help.
+   * @param {import("./wire.js").Message} request
+   * @param {import("./wire.js").Failure} failure
+   */
+  adapt(request, { code, message }) {
+    if (code !== "invalid_argument") return false;
+    const allowed = Number(/wait_ms.* at most (\d+) /.exec(message)?.[1]);
+    if (allowed > 0 && allowed < request.waitMs) this.waitMax = allowed;
+    else if ("answerMs" in request && message.includes("answerMs")) this.refusesPartsUntil = now() + REFUSAL_MEMORY;
+    else return false;
+    return true;
   }
 
   close() {

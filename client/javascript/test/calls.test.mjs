@@ -2,7 +2,8 @@
 import assert from "node:assert/strict";
 import { connect, createServer } from "node:net";
 import { describe, it } from "node:test";
-import { AlreadyDone, LimitReached, PermissionDenied } from "raftlock";
+import { setTimeout as sleep } from "node:timers/promises";
+import { AlreadyDone, InvalidArgument, LimitReached, PermissionDenied } from "raftlock";
 import { BUSY, GRANT, HANG_UP, NEVER, TOGETHER, TOKEN, clientOf, fake, listen, refusal } from "./fake.mjs";
 
 const NO_PARTS = { code: "invalid_argument", message: "unrecognized field name 'answerMs'" };
@@ -32,6 +33,14 @@ describe("calls", TOGETHER, () => {
     await client.lock("a");
     await client.lock("b");
     assert.deepEqual(calls.Lock.map(({ answerMs }) => answerMs), [3000, undefined, undefined]);
+  });
+
+  it("keeps to a lowered limit of waits", async (t) => {
+    const tooLong = { code: "invalid_argument", message: "wait_ms: is 600000, at most 2000 are allowed" };
+    const { client, calls } = await fake(t, { Lock: (_, count) => (count === 2 ? GRANT : tooLong) });
+    await client.lock("a");
+    await assert.rejects(client.lock("b"), InvalidArgument);
+    assert.deepEqual(calls.Lock.map(({ waitMs, answerMs }) => [waitMs, answerMs]), [[600_000, 3000], [2000, 1000], [2000, 1000]]);
   });
 
   it("finds a frozen server by pings", async (t) => {
@@ -127,4 +136,30 @@ describe("calls", TOGETHER, () => {
     for await (const { waiterCount } of client.watch("a")) if (seen.push(waiterCount) === 2) await client.close();
     assert.deepEqual(seen, [0, 1]);
   });
+});
+
+// Not together with the others, whose timers it would hold up.
+it("gives a release its whole time after the wait for its turn", async (t) => {
+  const { client, calls } = await fake(t, { Unlock: () => sleep(1100) });
+  const locks = await Promise.all(Array.from({ length: 257 }, (_, index) => client.lock(String(index))));
+  await Promise.all(locks.map((lock) => lock.release()));
+  assert.equal(calls.Unlock.filter(({ resourceId }) => resourceId === "256").length, 1);
+});
+
+it("paces a burst by the answers of a slow server, and lets all of it wait", async (t) => {
+  let [open, most] = [0, 0];
+  const { client, called } = await fake(t, {
+    async Lock({ resourceId, waitMs }) {
+      if (resourceId === "free") return GRANT;
+      if (waitMs) return NEVER;
+      most = Math.max(most, ++open);
+      await sleep(600);
+      open--;
+      return BUSY;
+    },
+  });
+  for (let index = 0; index < 3 * 128; index++) client.lock("busy").catch(() => {});
+  await called("Lock", 5 * 128); // a wait for each, and a try for all but the first 128
+  assert.ok(most > 0 && most <= 128, `${most} tries at once`);
+  await client.lock("free");
 });
