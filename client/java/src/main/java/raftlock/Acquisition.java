@@ -1,6 +1,7 @@
 package raftlock;
 
 import java.util.ArrayList;
+import java.util.Collections;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
@@ -39,7 +40,7 @@ final class Acquisition {
             client.checkOpen();
             // The answer to the last part comes after the wait. A short wait still has time to find a server.
             long deadline = Math.max(waitEnd + Call.ATTEMPT_LIMIT, Background.now() + Call.PATIENCE);
-            obstacle = names.get(0);
+            obstacle = Collections.min(names); // Clients with the same names meet in one queue.
             while (!round(names, deadline)) {
                 boolean hasGrants = leases.stream().anyMatch(lease -> lease.token != 0);
                 var returned = giveBack();
@@ -78,9 +79,7 @@ final class Acquisition {
         leases.add(lease);
         Call.Answer answer;
         try {
-            do {
-                answer = client.await(new LockCall(client.cluster, lease, terms, until).start(deadline));
-            } while (answer.json().is("queued"));
+            answer = ask(lease, until, deadline);
         } catch (RaftLockException error) {
             // The client has changed to a cluster to which it had given this request back.
             if (error.getCause() instanceof Failure failure && failure.reason.equals("REQUEST_ID_FINISHED")) return false;
@@ -94,11 +93,23 @@ final class Acquisition {
             refusal = json;
             return false;
         }
-        lease.token = json.number("fencingToken");
+        if (!lease.accept(answer)) return false;
         // Nobody knows at which moment of a long call the lease began.
         var fresh = Background.now() - answer.sent() <= ttl / 3 ? Optional.of(answer) : confirm(lease, deadline);
         fresh.ifPresent(proof -> lease.begin(proof.sent()));
         return fresh.isPresent();
+    }
+
+    /** In a crowd a try comes first. So a burst opens few connections, and a free lock does not queue behind waits and watches. */
+    private Call.Answer ask(Lease lease, long until, long deadline) throws InterruptedException {
+        if (until != 0 && client.cluster.isCrowded()) {
+            var tried = ask(lease, 0, deadline);
+            if (tried.json().is("success") || tried.json().is("done")) return tried;
+        }
+        while (true) {
+            var answer = client.await(new LockCall(client.cluster, lease, terms, until).start(deadline));
+            if (!answer.json().is("queued")) return answer;
+        }
     }
 
     private Optional<Call.Answer> confirm(Lease lease, long deadline) throws InterruptedException {

@@ -30,7 +30,7 @@ class Call {
     private static final long PAUSE_MAX = 1_000;
 
     /** `sent` is from before the attempt that was answered. `isRepeat`: another attempt may have been executed too. */
-    record Answer(Json json, long sent, boolean isRepeat) {}
+    record Answer(Json json, String clusterId, long sent, boolean isRepeat) {}
 
     /** Fails with a Failure. To cancel it ends all attempts. */
     final CompletableFuture<Answer> result = new CompletableFuture<>();
@@ -43,6 +43,8 @@ class Call {
     private final AtomicInteger failures = new AtomicInteger();
     private volatile Failure last;
     private volatile Cluster.Server only;
+    /** The server in use when this call last found one busy. */
+    private volatile Cluster.Server busy;
 
     Call(Cluster cluster, String method, Map<String, ?> fields) {
         this.cluster = cluster;
@@ -93,8 +95,13 @@ class Call {
         return failure.kind() != Kind.UNAVAILABLE && !failure.isRateLimit();
     }
 
+    /** Learns from a refusal how this server wants to be asked. False if no other request would help. */
+    boolean adapt(Cluster.Server server, Map<String, ?> request, String refusal) {
+        return false;
+    }
+
     /** A server of another cluster has executed the request. */
-    void undo(Cluster.Server server) {}
+    void undo(Cluster.Server server, String clusterId) {}
 
     /** Takes a line of a Watch. Must not block. */
     void line(Json line, String clusterId) {}
@@ -114,7 +121,8 @@ class Call {
             result.completeExceptionally(failure);
             return;
         }
-        var next = failure.isRateLimit() ? server : cluster.failed(server, failure);
+        if (!failure.isRateLimit()) cluster.failed(server, failure);
+        if (failure.isBusy()) busy = cluster.current();
         int count = failures.incrementAndGet();
         int size = cluster.size();
         if (!cluster.wasReached && count >= size && Background.now() - began >= PATIENCE) {
@@ -122,8 +130,13 @@ class Call {
             return;
         }
         long pause = count % size != 0 ? 0 : Background.around(Math.min(PAUSE_FIRST << Math.min(count / size - 1, 10), pauseMax()));
-        boolean isAlone = failure.isRateLimit() || failure.isBusy();
-        Background.at(Background.now() + Math.max(pause, failure.delay), () -> attempt(isAlone ? next : cluster.current()));
+        Background.at(Background.now() + Math.max(pause, failure.delay), () -> attempt(failure.isRateLimit() ? server : next(server)));
+    }
+
+    /** Back at the busy server, this call would never reach those after the failed one. */
+    private Cluster.Server next(Cluster.Server failed) {
+        var current = cluster.current();
+        return current == busy ? cluster.after(failed) : current;
     }
 
     private void giveUp() {
@@ -154,12 +167,8 @@ class Call {
                 else send();
             } catch (Failure failure) {
                 forget();
-                if (failure.kind() == Kind.INVALID && request.containsKey("answerMs") && failure.getMessage().contains("answerMs")) {
-                    server.refusesPartsUntil = Background.now() + LockCall.REFUSAL_MEMORY;
-                    replaceAt(server);
-                } else {
-                    fail(failure);
-                }
+                if (failure.kind() == Kind.INVALID && adapt(server, request, failure.getMessage())) replaceAt(server);
+                else fail(failure);
             } catch (IOException | GeneralSecurityException | InterruptedException | RuntimeException error) {
                 forget();
                 fail(Failure.ofTransport(error));
@@ -174,7 +183,7 @@ class Call {
             var message = pool.post(method, Json.write(request), isStream ? this::takeLine : null);
             forget();
             if (isStream && message.status() == 200) throw Failure.silent("it ended the watch");
-            result.complete(new Answer(read(message), sent, failures.get() > 0));
+            result.complete(new Answer(read(message), message.cluster(), sent, failures.get() > 0));
         }
 
         private void takeLine(Pool.Message message) {
@@ -194,7 +203,7 @@ class Call {
         private Json read(Pool.Message message) throws Failure {
             boolean isOk = message.status() == 200;
             if (only == null && !message.cluster().isEmpty() && !cluster.accepts(server, message.cluster())) {
-                if (isOk) undo(server);
+                if (isOk) undo(server, message.cluster());
                 throw new Failure("unavailable", "", "it belongs to another cluster, " + message.cluster(), 0);
             }
             var json = message.text().startsWith("{") ? Json.parse(message.text()) : new Json(null);

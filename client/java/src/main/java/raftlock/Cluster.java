@@ -29,6 +29,8 @@ final class Cluster {
         final Pool waits;
         /** Until then it is asked without answerMs. */
         volatile long refusesPartsUntil;
+        /** The longest wait that it takes: the cluster's limit wait_ms_max, which can be lowered. */
+        volatile long waitMax = 600_000;
         /** The cluster that it named last. Empty if it was silent, null if it was not asked. */
         private String named;
         private String failure = "no answer yet";
@@ -62,6 +64,11 @@ final class Cluster {
         return current;
     }
 
+    /** Whether more waits and watches are under way than other calls may be. */
+    boolean isCrowded() {
+        return WAITS_MAX - current().waits.free() >= CALLS_MAX;
+    }
+
     synchronized int size() {
         return servers.size();
     }
@@ -70,16 +77,15 @@ final class Cluster {
         return servers.get((servers.indexOf(server) + 1) % servers.size());
     }
 
-    /** Returns the server to ask next. Many failures of one server move the client once. */
-    synchronized Server failed(Server server, Failure failure) {
+    /** Many failures of one server move the client once. */
+    synchronized void failed(Server server, Failure failure) {
         server.failure = failure.getMessage();
-        if (failure.isBusy()) return after(server);
+        if (failure.isBusy()) return;
         if (failure.code.equals(Failure.SILENT) || server.named == null) server.named = "";
         if (server == current) {
             current = after(server);
             if (lookups.add(server.endpoint)) Background.THREADS.execute(() -> refresh(server.endpoint));
         }
-        return current;
     }
 
     /** Asks DNS, and returns the first server of this endpoint. */

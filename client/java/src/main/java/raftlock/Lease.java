@@ -1,8 +1,10 @@
 package raftlock;
 
 import java.util.HashMap;
+import java.util.HashSet;
 import java.util.Map;
 import java.util.Objects;
+import java.util.Set;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Future;
@@ -28,6 +30,8 @@ final class Lease {
     private final RaftLock client;
     private final String name;
     private final long ttl;
+    /** The foreign clusters that got an Unlock for this request. */
+    private final Set<String> undone = new HashSet<>();
     private boolean isRunning;
     private long end;
     private String why = "its lease was not renewed in time";
@@ -72,7 +76,9 @@ final class Lease {
     }
 
     Call renewCall() {
-        return new LeaseCall("Renew", Map.of("resourceId", name, "clientId", client.owner, "fencingToken", Long.toUnsignedString(token))) {
+        // Without ttlMs, the servers would take that of the last Renew, which another program may have sent.
+        var fields = Map.of("resourceId", name, "clientId", client.owner, "fencingToken", Long.toUnsignedString(token), "ttlMs", ttl);
+        return new LeaseCall("Renew", fields) {
             @Override
             boolean isFinal(Failure failure) {
                 return false;
@@ -89,7 +95,17 @@ final class Lease {
         return client.finishBeforeClose(new LeaseCall("Unlock", fields).start(deadline));
     }
 
-    void undoAt(Cluster.Server foreign) {
+    /** Takes a grant. False if the client has changed to a cluster to which an Unlock is on its way: that would end it. */
+    synchronized boolean accept(Call.Answer grant) {
+        token = grant.json().number("fencingToken");
+        return !undone.contains(grant.clusterId());
+    }
+
+    void undoAt(Cluster.Server foreign, String clusterId) {
+        synchronized (this) {
+            if (token != 0) return; // Another attempt was granted, perhaps by that very cluster.
+            undone.add(clusterId);
+        }
         client.finishBeforeClose(new Call(client.cluster, "Unlock", key).startAt(foreign));
     }
 

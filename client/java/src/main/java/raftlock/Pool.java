@@ -67,6 +67,12 @@ final class Pool {
         });
     }
 
+    int free() {
+        synchronized (queue) {
+            return free;
+        }
+    }
+
     /** False if the task has begun. */
     boolean withdraw(Runnable task) {
         synchronized (queue) {

@@ -90,6 +90,59 @@ final class CallChecks {
         });
     }
 
+    static void aRequestThatWasGivenBackHoldsNothingInTheNewCluster(FakeServer server) throws Exception {
+        var client = server.client();
+        var held = client.lock("a").withoutInterrupt().acquire();
+        server.cluster = "new";
+        spawn(() -> {
+            until(() -> !server.calls("Unlock").isEmpty());
+            held.close();
+        });
+        client.lock("b").run(guard -> {
+            var ids = server.seen("Lock", "requestId");
+            equal(false, server.seen("Unlock", "requestId").contains(ids.get(ids.size() - 1)));
+        });
+    }
+
+    static void aCallGetsPastABusyAndADeadServer(FakeServer server) throws Exception {
+        server.on("Lock", (request, count) -> "{'code':'unavailable','details':[{'debug':{'reason':'QUEUE_BUSY'}}]}");
+        var dead = new FakeServer();
+        dead.on("Lock", (request, count) -> null);
+        RaftLock.create(server.endpoint(), dead.endpoint(), new FakeServer().endpoint()).lock("a").tryAcquire().orElseThrow().close();
+    }
+
+    static void aLoweredLimitOfWaitsIsKept(FakeServer server) throws Exception {
+        var tooLong = "{'code':'invalid_argument','message':'wait_ms: is 600000, at most 2000 are allowed'}";
+        server.on("Lock", (request, count) -> request.number("waitMs") > 2_000 || request.text("resourceId").equals("b") ? tooLong : YES);
+        var client = server.client();
+        client.lock("a").acquire().close();
+        fails(Kind.INVALID, "wait_ms", () -> client.lock("b").acquire());
+        equal(List.of("600000", "2000"), server.seen("Lock", "waitMs"));
+        equal(List.of("3000", "1000"), server.seen("Lock", "answerMs"));
+    }
+
+    static void inACrowdOnlyABusyLockIsWaitedFor(FakeServer server) throws Exception {
+        server.on("Watch", (request, count) -> never());
+        try (var client = server.client()) {
+            for (int i = 0; i < 64; i++) client.watch("a");
+            until(() -> server.calls("Watch").size() >= 64);
+            client.lock("free").acquire().close();
+            equal(List.of(""), server.seen("Lock", "waitMs"));
+            server.on("Lock", (request, count) -> request.number("waitMs") == 0 ? NO : YES);
+            client.lock("busy").acquire().close();
+        }
+    }
+
+    static void theLowestNameIsWaitedFor(FakeServer server) throws Exception {
+        server.client().lock("b", "a").acquire().close();
+        equal(List.of("a", "b"), server.seen("Lock", "resourceId"));
+    }
+
+    static void aRenewalNamesItsTtl(FakeServer server) throws Exception {
+        server.client().lock("a", "b").acquire().close();
+        equal(List.of("30000"), server.seen("Renew", "ttlMs"));
+    }
+
     static void oneForeignServerOfTwoIsNoMajority(FakeServer server) throws Exception {
         var other = new FakeServer();
         other.cluster = "foreign";
