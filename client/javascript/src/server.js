@@ -52,7 +52,7 @@ export class Server {
   constructor(endpoint, address, credentials) {
     this.endpoint = endpoint;
     this.isV6 = isIPv6(address);
-    /** Not the name: servers refuse host names that they do not know, unless the client has a certificate. */
+    /** Not the name: without TLS, servers refuse host names that they do not know. */
     this.authority = `${this.isV6 ? `[${address.split("%")[0]}]` : address}:${endpoint.port}`;
     this.#address = address;
     this.#credentials = credentials;
