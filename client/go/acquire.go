@@ -100,7 +100,7 @@ func (q acquisition) confirm(ctx context.Context, leases []*lease) error {
 		if !answered || !a.Success {
 			return errAgain
 		}
-		leases[i].countFrom(a.sent)
+		leases[i].countFrom(a.sent, a.remaining())
 		return nil
 	})
 	if now() >= firstEnd(leases) {
@@ -159,7 +159,7 @@ func (q acquisition) request(ctx context.Context, name string, waits bool) (*lea
 	case err != nil:
 	case a.Success:
 		l.token = a.Token
-		l.countFrom(a.sent)
+		l.countFrom(a.sent, l.ttl)
 		return l, nil
 	case a.Done:
 		err = &BusyError{name, a.Holder, ErrDone}

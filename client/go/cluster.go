@@ -201,8 +201,17 @@ func (c *cluster) unavailable() error {
 			causes = append(causes, fmt.Sprintf("%v: %v", name.endpoint, name.failure))
 		}
 	}
-	if c.id == "" && c.tls == nil {
+	if c.id == "" && c.tls == nil && slices.ContainsFunc(c.servers, (*server).mayWantTLS) {
 		causes = append(causes, "servers with TLS need Config.TLS or RAFTLOCK_TLS")
 	}
 	return fmt.Errorf("%w: %s", ErrUnavailable, strings.Join(causes, "; "))
+}
+
+// mayWantTLS reports whether s took the connection, and then spoke no HTTP. It needs the cluster's mutex.
+func (s *server) mayWantTLS() bool {
+	var network *net.OpError
+	if errors.As(s.failure, &network) && network.Op == "dial" {
+		return false
+	}
+	return s.failure != nil && !errors.Is(s.failure, errNotRaftLock) && refusal(s.failure).Code == ""
 }

@@ -28,6 +28,8 @@ type connection struct {
 // unsentError is the failure of a request that no server has seen.
 type unsentError struct{ error }
 
+func (e unsentError) Unwrap() error { return e.error }
+
 // newConnection does not dial yet. Its sockets are closed when life ends. The server's certificate must name host.
 func newConnection(life context.Context, host string, settings func() *tls.Config) *connection {
 	var dialing sync.Mutex

@@ -1,6 +1,7 @@
 package raftlock
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"time"
@@ -76,6 +77,16 @@ func refusal(err error) ServerError {
 		return *refused
 	}
 	return ServerError{}
+}
+
+// whyEnded wraps the error of ctx and its cause. It is nil while ctx lives. The causes of this package stay as they are:
+// who ignores context.Canceled must not miss a loss.
+func whyEnded(ctx context.Context) error {
+	cause := context.Cause(ctx)
+	if cause == nil || cause == ErrClosed || cause == ErrReleased || errors.Is(cause, ErrLost) || errors.Is(cause, ctx.Err()) {
+		return cause
+	}
+	return fmt.Errorf("%w: %w", ctx.Err(), cause)
 }
 
 func invalid(format string, values ...any) error {

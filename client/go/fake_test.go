@@ -19,8 +19,8 @@ import (
 )
 
 const (
-	granted = `{"success":true,"fencingToken":"18446744073709551615"}`
-	success = `{"success":true}`
+	granted = `{"success":true,"fencingToken":"18446744073709551615","remainingMs":"86400000"}`
+	success = `{"success":true,"remainingMs":"86400000"}`
 	// long is reached only by a test that fails.
 	long = 30 * time.Second
 )

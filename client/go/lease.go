@@ -16,13 +16,17 @@ type lease struct {
 	name, id   string
 	token      uint64
 	ttl        time.Duration
+	length     time.Duration // less than ttl if another program has renewed with less
 	start, end time.Duration
 }
 
-func (l *lease) countFrom(sent time.Duration) { l.start, l.end = sent, sent+safe(l.ttl) }
+func (l *lease) countFrom(sent, granted time.Duration) {
+	l.length = min(l.ttl, granted)
+	l.start, l.end = sent, sent+safe(l.length)
+}
 
 // due is the time of the next renewal.
-func (l *lease) due() time.Duration { return l.start + l.ttl/3 }
+func (l *lease) due() time.Duration { return l.start + l.length/3 }
 
 // safe is the part of a lease that a holder uses. A time service may slow this machine's clock down by 8.3 %.
 func safe(length time.Duration) time.Duration { return length - length/10 }
@@ -40,9 +44,10 @@ func firstEnd(leases []*lease) time.Duration {
 func (c *Client) renew(ctx context.Context, l *lease) (_ answer, answered bool) {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
-	r := request{Name: l.name, Owner: c.owner, Token: l.token, TTLMs: l.ttl.Milliseconds()}
+	// Without a TTL: it would be refused if the limit ttl_ms_max was lowered since the grant.
+	r := request{Name: l.name, Owner: c.owner, Token: l.token}
 	first := make(chan answer, 1)
-	c.cluster.retry(ctx, min(pauseMax, l.ttl/20), func(s *server) error {
+	c.cluster.retry(ctx, min(pauseMax, l.length/20), func(s *server) error {
 		outcome := make(chan error, 1)
 		go func() {
 			a, err := c.cluster.ask(ctx, s, renewalLimit, "Renew", r)
@@ -62,7 +67,7 @@ func (c *Client) renew(ctx context.Context, l *lease) (_ answer, answered bool) 
 				return errors.New(err.Error()) // not final here: rights or the token may be mended in time
 			}
 			return err
-		case <-time.After(min(attemptLimit, l.ttl/6)):
+		case <-time.After(min(attemptLimit, l.length/6)):
 			return errSilent
 		case <-ctx.Done():
 			return nil

@@ -36,7 +36,7 @@ type Revocation struct{ By, Reason string }
 
 // Lock waits for a lock, first come, first served. The caller must call [Lock.Release]. A lock is not re-entrant.
 //
-// ctx limits only the wait: when it ends, the place in the queue is given back, and the error is its cause.
+// ctx limits only the wait: when it ends, the place in the queue is given back, and the error wraps ctx.Err() and the cause.
 // The held lock has a context of its own, [Lock.Context].
 func (c *Client) Lock(ctx context.Context, name string, options ...Option) (*Lock, error) {
 	return c.hold(ctx, context.WithoutCancel(ctx), newTerms(name, options), func(l *Lock) {
@@ -66,7 +66,7 @@ func (c *Client) hold(ctx, parent context.Context, t terms, atClose func(*Lock))
 	}
 	if c.open.Err() != nil || ctx.Err() != nil {
 		c.cleanUp(func(ctx context.Context) { c.unlockAll(ctx, leases, 0) })
-		return nil, cmp.Or(context.Cause(ctx), ErrClosed)
+		return nil, cmp.Or(whyEnded(ctx), ErrClosed)
 	}
 	c.users.Add(1) // until the loss, or the end of the release
 	c.cluster.held.Add(1)
@@ -97,7 +97,7 @@ func (l *Lock) Context() context.Context { return l.ctx }
 
 // Check returns nil while the work may go on, and otherwise why [Lock.Context] has ended. It asks no server.
 // It reads the clock, so it is right at once after a pause of the process.
-func (l *Lock) Check() error { return cmp.Or(l.lost(), context.Cause(l.ctx)) }
+func (l *Lock) Check() error { return cmp.Or(l.lost(), whyEnded(l.ctx)) }
 
 // Revoked is closed when a renewal finds that somebody has revoked the lock. Finish the work and release the lock
 // then: it is lost at the end of its lease.
@@ -167,9 +167,9 @@ func (l *Lock) renewed(one *lease, a answer) bool {
 	case !l.isHeld(): // a late answer revives nothing
 		return false
 	case a.Success:
-		one.countFrom(a.sent)
+		one.countFrom(a.sent, a.remaining())
 	case a.RemainingMs > 0:
-		one.end = min(one.end, a.sent+safe(time.Duration(a.RemainingMs)*time.Millisecond))
+		one.end = min(one.end, a.sent+safe(a.remaining()))
 		select {
 		case <-l.revoked: // by another name
 		default:
@@ -217,6 +217,8 @@ func (l *Lock) isHeld() bool {
 	for _, one := range l.leases {
 		switch {
 		case l.ended || at < one.end:
+		case l.revocation.Reason != "":
+			l.lose(one, "revoked by "+l.revocation.By+": "+l.revocation.Reason)
 		case l.revocation.By != "":
 			l.lose(one, "revoked by "+l.revocation.By)
 		default:

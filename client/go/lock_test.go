@@ -48,7 +48,7 @@ func TestRenewalGetsThrough(t *testing.T) {
 			client := connect(t, serve(t, scripts[0]), serve(t, scripts[1]))
 			ctx, cancel := context.WithTimeout(t.Context(), renewalLimit/2)
 			defer cancel()
-			a, _ := client.renew(ctx, &lease{name: "a", ttl: time.Second})
+			a, _ := client.renew(ctx, &lease{name: "a", ttl: time.Second, length: time.Second})
 			want(t, a.Success, true)
 			want(t, name != "slow" || now()-a.sent >= 400*time.Millisecond, true)
 		})
@@ -62,7 +62,7 @@ func TestRevocationIsToldBeforeTheLoss(t *testing.T) {
 	next(t, lock.Revoked())
 	want(t, lock.Revocation(), Revocation{"ann", "stuck"})
 	next(t, lock.Context().Done())
-	wantError(t, lock.Check(), ErrLost, "ann")
+	wantError(t, lock.Check(), ErrLost, "ann: stuck")
 	old := answer{Message: "Lock not renewed: revoked by host:7: a: b; your hold ends in 9 ms"}
 	want(t, revocationOf(old), Revocation{"host:7", "a: b"})
 }
@@ -196,4 +196,34 @@ func TestWatchDoesNotGoBackAtAServerThatIsBehind(t *testing.T) {
 			break
 		}
 	}
+}
+
+func TestRenewalNamesNoTTLAndTheShorterLeaseCounts(t *testing.T) {
+	t.Parallel()
+	f := serve(t, script{"Renew": inTurn(say(success), say(`{"success":true,"remainingMs":"60000"}`))})
+	lock := mustLock(t, connect(t, f), TTL(time.Hour))
+	one := *lock.leases[0]
+	for _, length := range []time.Duration{time.Hour, time.Minute} {
+		a, _ := lock.client.renew(t.Context(), &one)
+		want(t, next(t, f.seen["Renew"]).TTLMs, 0)
+		want(t, lock.renewed(&one, a), true)
+		want(t, one.end-a.sent, length/10*9)
+		want(t, one.due()-a.sent, length/3)
+	}
+}
+
+func TestRevokedLeaderKeepsItsLeaseAndLeadsAgain(t *testing.T) {
+	t.Parallel()
+	f := serve(t, script{"Renew": say(`{"remainingMs":"60000","revokedBy":"ann"}`)})
+	terms := 0
+	err := connect(t, f).Lead(t.Context(), "a", func(ctx context.Context, lock *Lock) error {
+		if terms++; terms == 1 {
+			next(t, lock.Revoked())
+			wantError(t, lock.Check(), nil)
+			next(t, ctx.Done())
+		}
+		return lock.Check()
+	}, short)
+	wantError(t, err, nil)
+	want(t, terms, 2)
 }

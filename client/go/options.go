@@ -25,7 +25,7 @@ const endless = 100 * 365 * 24 * time.Hour
 type Option func(*terms)
 
 // Wait limits the wait for the lock, which then fails with [ErrNotAcquired]. Wait(0) only tries.
-// By default, the wait lasts as long as its context.
+// Any other wait is at least 1 ms. By default, the wait lasts as long as its context.
 func Wait(limit time.Duration) Option { return func(t *terms) { t.wait = min(max(limit, 0), endless) } }
 
 // TTL says how long the lock stays held without a renewal: 1 second to 24 hours, by default 30 seconds.
@@ -83,6 +83,8 @@ func (t terms) check() error {
 	switch {
 	case t.ttl < time.Second || t.ttl > ttlMax:
 		return invalid("a TTL is 1 second to 24 hours, not %v", t.ttl)
+	case t.wait > 0 && t.wait < time.Millisecond:
+		return invalid("a Wait is 0 or at least 1 ms, not %v: give it a unit, as in 5*time.Second", t.wait)
 	case len(t.names) > namesMax:
 		return invalid("a lock has at most %d names, not %d", namesMax, len(t.names))
 	case t.shared && t.counted:

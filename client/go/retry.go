@@ -66,8 +66,8 @@ func (c *cluster) retry(ctx context.Context, longestPause time.Duration, attempt
 		}
 		sleep(ctx, jitter(pause))
 	}
-	if cause := context.Cause(ctx); cause != errPatience {
-		return cause
+	if context.Cause(ctx) != errPatience {
+		return whyEnded(ctx)
 	} else if errors.Is(last, ErrLimit) {
 		return last
 	}

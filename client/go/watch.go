@@ -46,7 +46,7 @@ func (c *Client) Get(ctx context.Context, name string) (Info, error) {
 }
 
 // Watch yields the state of a lock, now and after each change. States that last only a moment may be left out.
-// It goes on through outages. An error is the last thing that it yields; when ctx ends, that is its cause.
+// It goes on through outages. An error is the last thing that it yields; when ctx ends, it wraps ctx.Err() and the cause.
 func (c *Client) Watch(ctx context.Context, name string) iter.Seq2[Info, error] {
 	return func(yield func(Info, error) bool) {
 		var told string // as text, because the caller may change what it gets

@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"net/http"
@@ -14,6 +15,8 @@ import (
 
 // answerBytesMax bounds an answer, and a line of a watch. Servers send 384 KiB at most, which JSON can make six times as long.
 const answerBytesMax = 4 << 20
+
+var errNotRaftLock = errors.New("its answer is not that of a RaftLock server")
 
 // request has the fields of all methods of raftlock.proto. Each method sets its own.
 type request struct {
@@ -41,6 +44,8 @@ type answer struct {
 
 	sent time.Duration // before its request left
 }
+
+func (a answer) remaining() time.Duration { return time.Duration(a.RemainingMs) * time.Millisecond }
 
 type wireError struct {
 	Code, Message string
@@ -116,7 +121,7 @@ func (c *cluster) post(ctx context.Context, s *server, over *connection, method 
 	}
 	var refused wireError
 	if decode(response.Body, &refused) != nil || refused.Code == "" || response.StatusCode == http.StatusOK {
-		return nil, fmt.Errorf("its answer is not that of a RaftLock server (HTTP %d)", response.StatusCode)
+		return nil, fmt.Errorf("%w (HTTP %d): this may not be the port for clients (50051 by default)", errNotRaftLock, response.StatusCode)
 	}
 	return nil, refused.asError()
 }

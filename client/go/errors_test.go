@@ -1,0 +1,47 @@
+package raftlock
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"strings"
+	"testing"
+)
+
+func TestEndedContextGivesItsErrorAndItsCause(t *testing.T) {
+	t.Parallel()
+	client, signal := connect(t, serve(t, nil)), errors.New("terminated")
+	ctx, cancel := context.WithCancelCause(t.Context())
+	ofCheck := client.Do(ctx, "a", func(_ context.Context, lock *Lock) error { cancel(signal); return lock.Check() })
+	_, ofLock := client.Lock(ctx, "a")
+	_, ofGet := client.Get(ctx, "a")
+	for _, err := range []error{ofCheck, ofLock, ofGet} {
+		wantError(t, err, context.Canceled)
+		wantError(t, err, signal)
+	}
+}
+
+func TestWaitWithoutAUnitIsRefused(t *testing.T) {
+	t.Parallel()
+	_, err := connect(t, serve(t, nil)).Lock(t.Context(), "a", Wait(5000))
+	wantError(t, err, ErrInvalid, "1 ms")
+}
+
+func TestHintFitsTheFailure(t *testing.T) {
+	t.Parallel()
+	servers := map[string]*fake{
+		"port for clients":   serve(t, script{"GetLock": from("", "")}),
+		"RAFTLOCK_TLS":       serveTLS(t, nil, new(tls.Config)),
+		"connection refused": serve(t, nil),
+	}
+	servers["connection refused"].Close()
+	for words, f := range servers {
+		client := configure(t, Config{Endpoints: f.Listener.Addr().String()})
+		s, _ := client.cluster.pick(0)
+		_, err := client.get(t.Context(), s, "a")
+		client.cluster.failed(s, err)
+		err = client.cluster.unavailable()
+		wantError(t, err, ErrUnavailable, words)
+		want(t, strings.Contains(err.Error(), "TLS"), f.TLS != nil)
+	}
+}
