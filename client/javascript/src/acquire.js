@@ -42,7 +42,8 @@ export async function acquire(cluster, { names, wait, fields, signal }, began) {
     if (obstacle && (obstacle.done || now() >= end)) {
       const Kind = obstacle.done ? AlreadyDone : NotAcquired;
       const message = obstacle.queued ? "Lock not acquired in time" : obstacle.message;
-      throw Object.assign(new Kind(`${first}: ${message}`), { holder: obstacle.holder ?? "" });
+      const waited = wait > 0 && !obstacle.done ? ` (the wait was ${wait} ms)` : "";
+      throw Object.assign(new Kind(`${first}: ${message}${waited}`), { holder: obstacle.holder ?? "" });
     }
     await within(backoff(round, PAUSE_MAX), signal);
     if (now() >= bounds.until) throw new Unavailable(`${first}: no grant was confirmed in time`);
@@ -72,7 +73,7 @@ async function confirm(claims, { signal, until }) {
   const renewals = await Promise.allSettled(claims.map((claim) => claim.renew({ signal, until: Math.min(until, now() + ttl) })));
   signal?.throwIfAborted();
   return renewals.every((renewal) => renewal.status === "fulfilled" && renewal.value.answer.success)
-    && claims.every((claim) => now() < leaseEnd(claim.since, ttl));
+    && claims.every((claim) => now() < leaseEnd(claim.since, claim.length));
 }
 
 /**

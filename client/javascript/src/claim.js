@@ -32,6 +32,8 @@ export class Claim {
   constructor(cluster, name, fields) {
     this.name = name;
     this.ttl = fields.ttlMs;
+    /** Of the newest lease. Less than the TTL if another program has renewed with less. */
+    this.length = this.ttl;
     this.#cluster = cluster;
     this.#fields = fields;
     this.#key = { resourceId: name, clientId: cluster.owner, requestId: randomUUID() };
@@ -102,11 +104,12 @@ export class Claim {
 
   /** @param {Bounds} bounds */
   async renew({ until, signal }) {
-    const request = { resourceId: this.name, clientId: this.#key.clientId, fencingToken: String(this.token), ttlMs: this.ttl };
+    // Without a TTL: it would be refused if the limit `ttl_ms_max` was lowered since the grant.
+    const request = { resourceId: this.name, clientId: this.#key.clientId, fencingToken: String(this.token) };
     // Neither a frozen server nor the pauses may use up the lease.
-    const [limit, pauseMax] = [Math.min(ATTEMPT_LIMIT, this.ttl / 6), Math.min(PAUSE_MAX, this.ttl / 20)];
+    const [limit, pauseMax] = [Math.min(ATTEMPT_LIMIT, this.length / 6), Math.min(PAUSE_MAX, this.length / 20)];
     const outcome = await this.#cluster.call({ method: "Renew", prepare: () => ({ request, limit }), until, signal, pauseMax });
-    if (outcome.answer.success) this.since = outcome.sent;
+    if (outcome.answer.success) [this.since, this.length] = [outcome.sent, Math.min(this.ttl, Number(outcome.answer.remainingMs) || 0)];
     return outcome;
   }
 

@@ -3,7 +3,7 @@ import { now } from "./clock.js";
 import { Endpoints } from "./endpoints.js";
 import { Unavailable } from "./errors.js";
 import { Gate, backoff, within } from "./waiting.js";
-import { isPassing, isRefusal, toError, unavailable } from "./wire.js";
+import { PORT_HINT, isPassing, isRefusal, toError, unavailable } from "./wire.js";
 
 /** How long one server has for an answer that needs no wait. */
 export const ATTEMPT_LIMIT = 2000;
@@ -174,7 +174,7 @@ export class Cluster {
       server.trouble = failure?.message ?? "";
       return outcome;
     }
-    server.trouble = cluster ? `it belongs to cluster ${cluster}, not to ${this.id}` : "it names no cluster, so it is no RaftLock server";
+    server.trouble = cluster ? `it belongs to cluster ${cluster}, not to ${this.id}` : `it is no RaftLock server: ${PORT_HINT}`;
     if (!failure) call.onForeign?.(outcome);
     return { ...outcome, answer: {}, failure: unavailable(server.trouble) };
   }

@@ -45,11 +45,11 @@ export class Lease {
   }
 
   #begin() {
-    const { since, ttl } = this.claim;
-    this.#endAt(leaseEnd(since, ttl));
+    const { since, length } = this.claim;
+    this.#endAt(leaseEnd(since, length));
     // Rounded down, so that the renewals of many locks share their packets.
-    const due = since + ttl / 3;
-    this.#renewalTimer = setTimeout(() => this.#renew(), Math.max(1, Math.ceil(due - (due % (ttl / 300)) - now())));
+    const due = since + length / 3;
+    this.#renewalTimer = setTimeout(() => this.#renew(), Math.max(1, Math.ceil(due - (due % (length / 300)) - now())));
   }
 
   /** @param {number} end */

@@ -4,7 +4,7 @@ import { isIPv6 } from "node:net";
 import { now } from "./clock.js";
 import { Connection } from "./connection.js";
 import { Gate } from "./waiting.js";
-import { MESSAGE_MAX, parse, toFailure, unavailable } from "./wire.js";
+import { MESSAGE_MAX, PORT_HINT, parse, toFailure, unavailable } from "./wire.js";
 
 /** Half of what a server takes on one connection. */
 const STREAMS_MAX = 2048;
@@ -179,7 +179,7 @@ function read(stream, method) {
         const answer = parse(text);
         if (answer && status === 200) resolve({ cluster, answer });
         else if (typeof answer?.code === "string") resolve({ cluster, failure: toFailure(answer) });
-        else resolve({ cluster, failure: unavailable(`HTTP status ${status} without an answer of RaftLock`) });
+        else resolve({ cluster, failure: unavailable(`HTTP status ${status} without an answer of RaftLock: ${PORT_HINT}`) });
       });
     });
   });

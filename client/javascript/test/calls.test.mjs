@@ -1,5 +1,6 @@
 // Waits, fail-over and watches, against servers that misbehave.
 import assert from "node:assert/strict";
+import { createServer as createHttpServer } from "node:http2";
 import { connect, createServer } from "node:net";
 import { describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -26,6 +27,11 @@ describe("calls", TOGETHER, () => {
     assert.deepEqual([first.waitMs, first.answerMs, second.requestId], [600_000, 3000, first.requestId]);
     assert.notEqual(third.requestId, first.requestId);
     assert.equal((await called("Unlock")).requestId, first.requestId);
+  });
+
+  it("says that the port may be wrong", async (t) => {
+    const endpoint = await listen(createHttpServer((_, response) => response.writeHead(415).end()));
+    await assert.rejects(clientOf(t, { endpoint }).lock("a"), /415.*port for clients/);
   });
 
   it("remembers a refusal of answerMs", async (t) => {
@@ -80,7 +86,7 @@ describe("calls", TOGETHER, () => {
 
   it("tells refusals apart", async (t) => {
     const { client } = await fake(t, { Lock: ({ resourceId }) => Object({ busy: BUSY, done: { done: true } })[resourceId] });
-    await assert.rejects(client.lock("busy", { wait: 1 }), { name: "NotAcquired", holder: "ann" });
+    await assert.rejects(client.lock("busy", { wait: 1 }), { name: "NotAcquired", holder: "ann", message: /the wait was 1 ms/ });
     assert.equal(await client.tryLock("busy"), null);
     await assert.rejects(client.lock(["a", "done"]), AlreadyDone);
     const strict = await fake(t, { Lock: ({ resourceId }) => refusal(resourceId) });

@@ -8,7 +8,7 @@ for (const name of Object.keys(process.env)) if (name.startsWith("RAFTLOCK_")) d
 
 /** Too large for a `number`. */
 export const TOKEN = 2n ** 63n + 1n;
-export const GRANT = { success: true, fencingToken: String(TOKEN) };
+export const GRANT = { success: true, fencingToken: String(TOKEN), remainingMs: "86400000" };
 export const BUSY = { success: false, holder: "ann", message: "Lock not acquired" };
 export const NEVER = new Promise(() => {});
 /** In place of an answer: the connection breaks. */

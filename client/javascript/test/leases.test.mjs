@@ -38,6 +38,24 @@ describe("leases", TOGETHER, () => {
     assert.ok(session !== calls.Lock[0].session);
   });
 
+  it("renews without a TTL, and keeps to a shorter lease", async (t) => {
+    const { client, calls } = await fake(t, { Renew: (_, count) => (count <= 2 ? { ...GRANT, remainingMs: String(ttl) } : NEVER) });
+    // Several names are renewed at once.
+    const lock = await client.lock(["a", "b"], { ttl: 3_600_000 });
+    assert.ok(await aborted(lock.signal) instanceof LockLost);
+    assert.ok(calls.Renew.length > 2);
+    assert.ok(calls.Renew.every(({ ttlMs }) => ttlMs === undefined));
+  });
+
+  it("leaves a revoked leader its lease, and leads again", async (t) => {
+    const { client } = await fake(t, { Renew: () => ({ revokedBy: "ann", remainingMs: "99000" }) });
+    const began = performance.now();
+    let terms = 0;
+    await client.lead("a", { ttl }, (signal) => ++terms === 1 && aborted(signal));
+    assert.ok(performance.now() - began > ttl * 0.8);
+    assert.equal(terms, 2);
+  });
+
   it("does not trust a late grant", async (t) => {
     const { client, calls } = await fake(t, {
       Lock: (_, count) => (count === 1 ? sleep(ttl / 2, { success: true, fencingToken: "1" }) : GRANT),
