@@ -1,5 +1,6 @@
 import java.time.Duration;
 import java.time.LocalDate;
+import java.time.ZoneOffset;
 import raftlock.RaftLock;
 
 /** A payment, a cron job and a leader. Set RAFTLOCK_ENDPOINTS, then: java -cp raftlock-0.1.1.jar Service.java */
@@ -12,7 +13,7 @@ public class Service {
             }
 
             // Start it on all hosts: it runs on one.
-            var report = client.lock("report:" + LocalDate.now());
+            var report = client.lock("report:" + LocalDate.now(ZoneOffset.UTC));
             if (!report.once(Duration.ofDays(2), guard -> System.out.println("report sent"))) {
                 System.out.println("report was sent before");
             }

@@ -94,9 +94,13 @@ final class Acquisition {
             return false;
         }
         if (!lease.accept(answer)) return false;
+        if (Background.now() - answer.sent() <= ttl / 3) {
+            lease.begin(answer.sent(), ttl);
+            return true;
+        }
         // Nobody knows at which moment of a long call the lease began.
-        var fresh = Background.now() - answer.sent() <= ttl / 3 ? Optional.of(answer) : confirm(lease, deadline);
-        fresh.ifPresent(proof -> lease.begin(proof.sent()));
+        var fresh = confirm(lease, deadline);
+        fresh.ifPresent(proof -> lease.begin(proof.sent(), proof.json().number("remainingMs")));
         return fresh.isPresent();
     }
 

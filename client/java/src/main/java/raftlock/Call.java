@@ -208,9 +208,9 @@ class Call {
             }
             var json = message.text().startsWith("{") ? Json.parse(message.text()) : new Json(null);
             if (json.value() == null || (isOk ? message.cluster() : json.text("code")).isEmpty()) {
-                throw Failure.silent("it is no RaftLock server (HTTP " + message.status() + ")");
+                throw Failure.silent("it is no RaftLock server (HTTP " + message.status() + "): " + Failure.PORT_HINT);
             }
-            cluster.wasReached = true;
+            if (!message.cluster().isEmpty()) cluster.wasReached = true;
             var error = isOk ? json.get("error") : json;
             if (error.value() != null) throw Failure.of(error);
             return json;

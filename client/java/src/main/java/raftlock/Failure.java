@@ -7,6 +7,7 @@ import raftlock.RaftLockException.Kind;
 final class Failure extends Exception {
     /** The code of a server that gave no answer of RaftLock. */
     static final String SILENT = "silent";
+    static final String PORT_HINT = "this may not be the port for clients (50051 by default)";
 
     private static final long serialVersionUID = 1;
     /** No answer puts a client to sleep for longer. */
@@ -34,6 +35,9 @@ final class Failure extends Exception {
         if (error instanceof ConnectException && error.getMessage() == null) return silent("cannot connect");
         // The JDK quotes what came in place of HTTP. These two bytes begin an alert of TLS.
         if (error.toString().contains("\u0015\u0003")) return silent("it speaks TLS: name a TLS folder, or set RAFTLOCK_TLS");
+        // The port for peers hangs up on HTTP/1.1, at once or after a greeting in HTTP/2.
+        if (error.toString().contains("received no bytes")) return silent("it hung up without an answer: " + PORT_HINT);
+        if (error.toString().contains("status line")) return silent("it does not speak HTTP/1.1: " + PORT_HINT);
         return silent(error.toString());
     }
 

@@ -32,6 +32,8 @@ final class Lease {
     private final long ttl;
     /** The foreign clusters that got an Unlock for this request. */
     private final Set<String> undone = new HashSet<>();
+    /** Of the newest lease. Less than the TTL if another program has renewed with less. */
+    private volatile long length;
     private boolean isRunning;
     private long end;
     private String why = "its lease was not renewed in time";
@@ -42,14 +44,15 @@ final class Lease {
         this.client = client;
         this.name = name;
         this.ttl = ttl;
+        length = ttl;
         key = Map.of("resourceId", name, "clientId", client.owner, "requestId", UUID.randomUUID().toString());
     }
 
     /** Counts the lease from `sent`, and renews it from now on. */
-    synchronized void begin(long sent) {
+    synchronized void begin(long sent, long granted) {
         isRunning = true;
         client.cluster.held.incrementAndGet();
-        extend(sent);
+        extend(sent, granted);
     }
 
     /** Why the lease has ended, or null. Reads the clock: the timer may be late. */
@@ -76,8 +79,8 @@ final class Lease {
     }
 
     Call renewCall() {
-        // Without ttlMs, the servers would take that of the last Renew, which another program may have sent.
-        var fields = Map.of("resourceId", name, "clientId", client.owner, "fencingToken", Long.toUnsignedString(token), "ttlMs", ttl);
+        // Without a TTL: it would be refused if the limit ttl_ms_max was lowered since the grant.
+        var fields = Map.of("resourceId", name, "clientId", client.owner, "fencingToken", Long.toUnsignedString(token));
         return new LeaseCall("Renew", fields) {
             @Override
             boolean isFinal(Failure failure) {
@@ -109,10 +112,11 @@ final class Lease {
         client.finishBeforeClose(new Call(client.cluster, "Unlock", key).startAt(foreign));
     }
 
-    private void extend(long sent) {
-        endAt(sent + safe(ttl));
-        long due = sent + ttl / 3;
-        renewal = Background.at(due - due % (ttl / STEPS), this::renew);
+    private void extend(long sent, long granted) {
+        length = Math.min(ttl, granted);
+        endAt(sent + safe(length));
+        long due = sent + length / 3;
+        renewal = Background.at(due - due % Math.max(1, length / STEPS), this::renew);
     }
 
     private void endAt(long time) {
@@ -139,7 +143,7 @@ final class Lease {
         synchronized (this) {
             if (!isRunning || loss() != null) return;
             if (json.is("success")) {
-                extend(answer.sent());
+                extend(answer.sent(), remaining);
                 return;
             }
             why = json.text("message");
@@ -174,12 +178,12 @@ final class Lease {
 
         @Override
         long limit(Map<String, ?> request) {
-            return Math.min(ATTEMPT_LIMIT, ttl / 6);
+            return Math.min(ATTEMPT_LIMIT, length / 6);
         }
 
         @Override
         long pauseMax() {
-            return Math.min(super.pauseMax(), ttl / 30);
+            return Math.min(super.pauseMax(), length / 30);
         }
     }
 }

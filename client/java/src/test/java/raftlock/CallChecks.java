@@ -8,6 +8,7 @@ import static raftlock.FakeServer.NO;
 import static raftlock.FakeServer.YES;
 import static raftlock.FakeServer.never;
 
+import java.io.IOException;
 import java.time.Duration;
 import java.util.List;
 import java.util.Map;
@@ -138,9 +139,18 @@ final class CallChecks {
         equal(List.of("a", "b"), server.seen("Lock", "resourceId"));
     }
 
-    static void aRenewalNamesItsTtl(FakeServer server) throws Exception {
-        server.client().lock("a", "b").acquire().close();
-        equal(List.of("30000"), server.seen("Renew", "ttlMs"));
+    static void aWrongPortIsSuggested(FakeServer server) throws Exception {
+        equal(true, Failure.ofTransport(new IOException("parsing HTTP/1.1 status line")).getMessage().contains("port for clients"));
+        server.cluster = null;
+        fails(Kind.UNAVAILABLE, "port for clients", () -> server.client().get("a"));
+        server.on("GetLock", (request, count) -> null);
+        fails(Kind.UNAVAILABLE, "port for clients", () -> server.client().get("a"));
+    }
+
+    static void anEndlessWaitFailsIfNoServerEverNamesACluster(FakeServer server) throws Exception {
+        server.cluster = null;
+        server.on("Lock", (request, count) -> "{'code':'unavailable','message':'not ready'}");
+        fails(Kind.UNAVAILABLE, "not ready", () -> server.client().lock("a").acquire());
     }
 
     static void oneForeignServerOfTwoIsNoMajority(FakeServer server) throws Exception {

@@ -14,7 +14,7 @@ import java.util.concurrent.Executors;
 
 /** A server that answers by script, in JSON with single quotes. Without a script it agrees to everything. */
 final class FakeServer {
-    static final String YES = "{'success':true,'fencingToken':'9007199254740993'}";
+    static final String YES = "{'success':true,'fencingToken':'9007199254740993','remainingMs':'86400000'}";
     static final String NO = "{'success':false,'holder':'ann'}";
 
     interface Script {

@@ -83,6 +83,27 @@ final class GuardChecks {
         equal(2, terms.get());
     }
 
+    static void aRevokedLeaderKeepsItsLease(FakeServer server) throws Exception {
+        var terms = new AtomicInteger();
+        server.client().lock("a").ttl(Duration.ofSeconds(6)).lead(guard -> {
+            equal(1, terms.incrementAndGet());
+            var told = new CompletableFuture<Guard.Revocation>();
+            guard.onRevoked(told::complete);
+            server.on("Renew", (request, count) -> "{'remainingMs':'60000','revokedBy':'ann'}");
+            told.get();
+            guard.check();
+        });
+    }
+
+    static void aRenewalNamesNoTtlAndAShorterLeaseCounts(FakeServer server) throws Exception {
+        server.on("Renew", (request, count) -> count == 1 ? "{'success':true,'remainingMs':'4000'}" : never());
+        var lease = new Lease(server.client(), "a", 3_600_000);
+        lease.begin(Background.now(), 6_000);
+        until(lease.lost::isDone);
+        equal(true, server.calls("Renew").size() > 1);
+        equal(List.of(""), server.seen("Renew", "ttlMs"));
+    }
+
     static void closeFreesNoLockUnderRunningWork(FakeServer server) throws Exception {
         var client = server.client();
         client.lock("a").ttl(TTL).once(TTL, guard -> {
