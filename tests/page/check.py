@@ -56,6 +56,18 @@ def keyboard(reader: Reader) -> None:
         reader.until(lambda: reader.names() == ["migrate:db"], "it is found")
         reader.types("Enter", "j", "Enter")
         reader.sees("deploy-1", "#lock")
+        reader.sees("Not renewed since its grant. Usual: every 3m 20s.", ".holder")
+        cluster.must("renew", "migrate:db", "--id=deploy-1")
+        reader.sees("Last renewed", ".holder")
+        for remaining_ms, held_ms, words in [
+            (46_000, 90_000, "Last renewed 14s ago. Usual: every 20s."),
+            (20_000, 90_000, "Last renewed 40s ago. It may be dead."),
+            (20_000, 40_050, "Not renewed since its grant. It may be dead."),
+            # A grant that is not confirmed yet has a short lease.
+            (5_000, 100, "Just granted. Usual: every 20s."),
+        ]:
+            hold = {"ttl_ms": 60_000, "remaining_ms": remaining_ms, "held_ms": held_ms}
+            assert page.evaluate("hold => drawRenewal(hold).textContent", hold) == words, hold
         reader.types("r")
         reader.sees("at the latest. Then api-1 gets it.", "#ask")
         page.keyboard.type("stuck since")
@@ -64,6 +76,9 @@ def keyboard(reader: Reader) -> None:
         page.keyboard.type(" 3:10")
         reader.types("Enter")
         reader.sees("Revoked by oncall@", "#lock")
+        reader.sees("waits for its holder to let go", "#lock")
+        assert "renewed" not in reader.text(".holder") and not reader.text(".freed")
+        reader.looks_good("revoked")
         holder = cluster.get("migrate:db")["holders"][0]
         assert holder["revoked_by"].startswith("oncall@") and holder["revoked_reason"] == "stuck since 3:10", holder
 
@@ -74,6 +89,11 @@ def keyboard(reader: Reader) -> None:
         with promptly("the next holder, and why"):
             reader.sees("api-1", ".holder")
             reader.sees(": stuck since 3:10", ".past")
+        reader.sees("Freed. api-1 holds it now.", ".freed")
+        assert not reader.text(".holder button")
+        reader.looks_good("freed")
+        reader.clicks("OK")
+        reader.sees("Revoke…", ".holder button")
         reader.types("r")
         reader.sees("api-1 is told", "#ask")
         cluster.must("unlock", "migrate:db", "--id=api-1")
@@ -85,7 +105,7 @@ def keyboard(reader: Reader) -> None:
         page.go_back()
         reader.sees("migrate:db", "#lock h2")
         page.fill("#prefix", "zzz")
-        reader.sees("Only the beginning of names is searched", "#hint")
+        reader.sees("Only lock names are searched", "#hint")
 
 
 def hostile(reader: Reader) -> None:
@@ -141,7 +161,7 @@ def night(reader: Reader) -> None:
         assert page.locator("#quotas").is_hidden()
         reader.looks_good("empty")
         shop.fill(cluster)
-        reader.sees("A ring: 2 holders wait for each other", "#knots")
+        reader.sees("Deadlock: 2 holders wait in a ring", "#knots")
         reader.sees("6 wait because of one lock", "#knots")
         reader.sees("billing has 9 of 10 locks", "#quotas")
         cluster.lock("payment:5", "pay-5", shop.BILLING)
@@ -152,19 +172,23 @@ def night(reader: Reader) -> None:
         reader.looks_good("lost")
         reader.clicks("All")
         reader.sees("billing/pay-5", "#locks")
-        reader.clicks("Waited for")
+        reader.clicks("Locks with waiters")
         reader.sees("10 of 10 locks, and gets no more", "#quotas")
         reader.looks_good("full")
         reader.opens(shop.MIGRATION)
         reader.sees("deploy-41", ".past")
         assert re.search(r"(?s)deploy-42 .*lost: its lease was not renewed.*deploy-41 .*released", reader.text(".past"))
         reader.looks_good("lock")
+        reader.clicks(f"Free {shop.MIGRATION}")
+        reader.sees("orders/deploy-43 is told", "#ask")
         reader.clicks("Free audit:december")
         reader.sees("Then billing/month-end gets it.", "#ask")
         reader.looks_good("revoke")
+        reader.sees("Revoke in cluster “orders”", ".sure")
         page.check("#ask [type=checkbox]")
-        reader.clicks("Revoke in orders")
-        reader.until(lambda: "A ring" not in reader.text("#knots"), "the ring is gone")
+        reader.clicks("Free now in cluster “orders”")
+        reader.sees("Freed. billing/month-end holds it now.", ".freed")
+        reader.until(lambda: "Deadlock" not in reader.text("#knots"), "the ring is gone")
 
         page.goto(cluster.page("dashboard", shop.LOOK)[1])
         reader.sees("ask for a prefix", "#hint")
@@ -172,7 +196,7 @@ def night(reader: Reader) -> None:
         reader.opens("payment:1")
         reader.clicks("Revoke…")
         reader.types("Enter")
-        reader.sees("Somebody with the right “force” can run the command below", "#ask")
+        reader.sees("Somebody with the right “force” can run the command below, or start the dashboard with --auth-token-file", "#ask")
         assert not cluster.get("payment:1")["holders"][0]["revoked_by"] and page.locator("#quotas").is_hidden()
         reader.looks_good("no-right")
 
@@ -181,8 +205,30 @@ def night(reader: Reader) -> None:
         reader.types("r")
         assert page.locator(".holder").count() == 1 and page.locator(".holder button, #ask").count() == 0
         cluster.wait_for("rollout:orders-api", "deploy-43", shop.ORDERS)
-        reader.sees("A ring", "#knots")
+        reader.sees("Deadlock", "#knots")
         assert page.locator("#knots button").count() == 0
+
+
+def cards(reader: Reader) -> None:
+    """No card takes the place of another one under the pointer."""
+    page = reader.page
+    with Cluster(1) as cluster:
+        for name in "abcd":
+            cluster.lock(name, f"has-{name}")
+        for name, waiter in [("a", "has-b"), ("b", "last"), ("c", "has-d")]:
+            cluster.wait_for(name, waiter)
+        page.goto(cluster.page("dashboard")[1])
+        chain, ring = (page.locator(".knot", has_text=text).locator("button") for text in ("because of one lock", "Deadlock"))
+        place = chain.bounding_box()
+        cluster.wait_for("d", "has-c")
+        ring.hover()
+        assert chain.bounding_box() == place
+        place = ring.bounding_box()
+        cluster.must("unlock", "a", "--id=has-a")
+        reader.until(lambda: chain.count() == 0, "the chain is gone")
+        assert ring.bounding_box() == place
+        page.mouse.move(0, 0)
+        reader.until(lambda: page.locator(".knot").count() == 1, "the gap closes")
 
 
 def outages(reader: Reader) -> None:
@@ -199,7 +245,7 @@ def outages(reader: Reader) -> None:
         cluster.servers[killed].kill()
         reader.sees(f"{killed} is down", "#servers")
         reader.sees(" leads", "#servers")
-        reader.sees("no other server may fail", "#health")
+        reader.sees("no server to spare", "#health")
         cluster.start(killed)
         reader.sees("Healthy", "#health")
         frozen = cluster.leader()
@@ -270,23 +316,32 @@ def demo(reader: Reader) -> None:
         sizes = [size for address, size in loaded if "/api/" not in address]
         print(f"  the page: {sum(sizes)} bytes")
         assert len(sizes) == 3 and 0 < sum(sizes) < PAGE_BYTES_MAX, loaded
+        reader.sees("stands for your database", ".scene")
+        reader.sees("Fencing token …", ".worker.works")
+        assert page.evaluate("getComputedStyle(document.querySelector('.waits .lease i')).display") == "none"
         reader.looks_good("demo")
 
         reader.clicks("Cut its network")
         reader.sees("It stops before the next one begins", ".lesson")
-        assert re.search(r"(?s)and stops.*The servers give the lock to", reader.text(".story")) and not reader.text(".refused")
+        assert re.search(r"(?s)still reached the account.*and stopped.*The servers gave the lock to.*Next: ", reader.text(".story"))
+        assert not reader.text(".refused")
 
         reader.clicks("Freeze the worker")
         reader.sees("refused", ".writes")
-        late, newer = re.findall(r"#(\d+)", reader.text(".writes .refused"))
+        late, newer = re.findall(r"…(\d+)", reader.text(".writes .refused"))
         assert 0 < (int(newer) - int(late)) % 100_000 < 100, (late, newer)
         reader.sees("what a fencing token is for", ".lesson")
         reader.looks_good("demo-frozen")
+        reader.sees("refused", ".writes li:nth-child(6)")
+        writes = reader.text(".writes")
+        reader.until(lambda: reader.text(".writes") != writes, "another write")
+        assert "refused" in reader.text(".writes li:nth-child(6)"), "it stays in sight"
 
-        reader.clicks("Kill the leader")
-        reader.sees("is killed", ".story")
+        reader.clicks("Kill a lock server")
+        reader.sees("was killed", ".story")
+        assert not reader.text(".refused"), "it goes with its story"
         reader.sees(f"{reader.text('.story').split(',')[0]} is down", "#servers")
-        reader.sees("The work goes on", ".story")
+        reader.sees("went on taking turns", ".story")
         reader.sees("Two of three servers are enough", ".lesson")
         reader.sees("Healthy", "#health")
         # Not SIGINT: a check that runs in the background passes it on as ignored.
@@ -296,7 +351,8 @@ def demo(reader: Reader) -> None:
 
 
 def main() -> None:
-    parts = {"keyboard": keyboard, "hostile": hostile, "night": night, "outages": outages, "demo": demo, "million": crowd.one_waiter}
+    parts = {"keyboard": keyboard, "hostile": hostile, "night": night, "cards": cards}
+    parts |= {"outages": outages, "demo": demo, "million": crowd.one_waiter}
     parser = argparse.ArgumentParser("tests/check-page", description=__doc__)
     parser.add_argument("pictures", nargs="?", help="a folder that gets a picture of each state")
     which = parser.add_mutually_exclusive_group()

@@ -89,8 +89,8 @@ const state = {
   command: "raftlock dashboard", view: null, seen: 0, error: null, rings: new Set(), tokens: [],
   // The list: "waited", "all" or "lost".
   tab: "waited", listed: [], next: "", lost: null,
-  // The open lock. `history` is what the servers remember, `ended` what this page saw end.
-  open: null, lock: null, history: null, ended: [], form: null,
+  // The open lock. `history` is what the servers remember, `ended` what this page saw end, `revoked` the token of a revoked hold.
+  open: null, revoked: null, lock: null, history: null, ended: [], form: null,
 };
 const TABS = ["waited", "all", "lost"];
 const rowLinks = () => [...document.querySelectorAll("table:not([hidden]) td a")];
@@ -191,8 +191,8 @@ function health(view) {
   if (answering.some(server => server.disk_low)) return ["warn", "Works, but a disk is nearly full"];
   if (["slow", "fast"].includes(known.cluster_clock)) return ["warn", `Works, but the cluster's clock is ${known.cluster_clock}`];
   if (voters.length === 1) return ["", "Works: the only server"];
-  if (spare <= 0) return ["warn", "Works, but no other server may fail"];
-  return ["", `Healthy: ${spare === 1 ? "one server" : `${spare} servers`} may fail`];
+  if (spare <= 0) return ["warn", "Works, but has no server to spare"];
+  return ["", `Healthy: ${many(spare, "server", "servers")} to spare`];
 }
 
 function drawHead(view) {
@@ -246,7 +246,15 @@ function knots(view) {
 }
 const total = lock => lock.queue_length + (lock.behind ?? 0);
 
+/** No card moves under the pointer: new ones come last, and those before the pointer keep their place when they are over. */
+function inPlace(/** @type {{key: string}[]} */ found) {
+  const cards = [...$("knots").children], pointed = cards.findIndex(card => card.matches(":hover"));
+  const kept = cards.map(({ key }, at) => found.find(knot => knot.key === key) ?? (at <= pointed && { key })).filter(Boolean);
+  return [...new Set([...kept, ...found])];
+}
+
 function drawKnot({ ring, rows }) {
+  if (!rows) return el("section.knot.soft", {}, "This has changed. See the list below.");
   const shown = rows.slice(0, 8), first = shown[0].lock, high = 44, x = depth => 5 + depth * 20;
   const svg = document.createElementNS("http://www.w3.org/2000/svg", "svg");
   svg.setAttribute("aria-hidden", "true");
@@ -265,8 +273,8 @@ function drawKnot({ ring, rows }) {
     draw("path", { class: "ring", d: `M5 ${y(last) + 4}v6q0 5 -5 5h-1q-5 0 -5 -5V${y(0) - 10}q0 -5 5 -5h1q5 0 5 5v4m-3 -4l3 4l3 -4` });
   }
   shown.forEach((row, at) => draw("circle", { cx: x(row.depth), cy: y(at), r: 4, class: row.ring ? "ring" : at ? "" : "root" }));
-  const title = ring ? `A ring: ${ring} holders wait for each other` : `${many(total(first), "waits", "wait")} because of one lock`;
-  const newest = ring && rows.slice(0, ring).reduce((a, b) => a.lock.token > b.lock.token ? a : b).lock;
+  const title = ring ? `Deadlock: ${ring} holders wait in a ring` : `${many(total(first), "waits", "wait")} because of one lock`;
+  const toFree = !ring ? first : rows.slice(0, ring).reduce((a, b) => a.lock.token > b.lock.token ? a : b).lock;
   return el("section.knot" + (ring ? ".ring" : ""), {}, el("h2", {}, title),
     el("div.map", {}, svg, el("ol", {}, shown.map(({ lock, depth }) => {
       const item = el("li", {}, el("a", { href: to(lock.name) }, el("span.cut", {}, name(lock.name)),
@@ -275,8 +283,10 @@ function drawKnot({ ring, rows }) {
       return item;
     }))),
     rows.length > shown.length && el("p.soft", {}, `and ${rows.length - shown.length} more locks`),
-    ring && el("footer", {}, el("span.soft", {}, "Nobody in it goes on."),
-      !state.view.read_only && el("button.danger.cut", { title: "The newest hold: least work is lost", onclick: () => open(newest.name, "waits in a ring") }, "Free ", newest.name, "…")));
+    el("footer", {}, el("span.soft", {}, ring && "Nobody in it goes on."),
+      !state.view.read_only && el("button.danger.cut", {
+        title: ring ? "The newest hold: least work is lost" : "", onclick: () => open(toFree.name, ring ? "deadlock" : "holds up others"),
+      }, "Free ", toFree.name, "…")));
 }
 
 const to = resource => `#lock=${encodeURIComponent(resource)}`;
@@ -290,14 +300,14 @@ function row(/** @type {{name: string, chosen: boolean, revoked?: boolean, done?
 
 function drawRow(lock) {
   const others = lock.holder_count > 1 ? ` and ${many(lock.holder_count - 1, "other", "others")}` : "";
-  const behind = lock.behind > 0 && el("span.behind", { title: "wait for locks whose holders wait for this one" }, ` +${count(lock.behind)}`);
+  const behind = lock.behind > 0 && el("span.behind", { title: "more are held up through other locks" }, ` +${count(lock.behind)}`);
   return row(lock, lock.holder_count ? lock.owner + others : "free", "", [lock.queue_length && count(lock.queue_length), behind], "");
 }
 
 /** What the list does not show. */
 function hints(/** @type {boolean} */ isEmpty) {
   const { view, tab, lost } = state, prefix = $("prefix").value;
-  const which = prefix ? `a lock whose name begins with “${prefix}”. Only the beginning of names is searched.` : "a lock.";
+  const which = prefix ? `a lock whose name begins with “${prefix}”. Only lock names are searched, not holders or waiters.` : "a lock.";
   if (view.message) return [view.message];
   if (tab === "lost") {
     if (!lost?.holds) return [lost?.message ?? "Asking the servers…"];
@@ -306,8 +316,9 @@ function hints(/** @type {boolean} */ isEmpty) {
   }
   if (view.error) return [isEmpty && "Without a leader, the locks are not known."];
   if (tab === "all") return [isEmpty && `Nobody holds ${which}`, state.listed.length > 100 && "So long a list is not updated.", state.next && "Search by the beginning of a name to see others."];
+  const chain = view.locks.find(lock => lock.behind);
   return [isEmpty && `Nobody waits for ${which} Held locks are under “All”.`,
-    view.links.length && "After the +: those who wait for another lock, whose holder waits for this one.",
+    chain && `“+${count(chain.behind)}”: a waiter holds another lock, and so holds up ${count(chain.behind)} more.`,
     view.more && "These have the most waiters. Search by the beginning of a name to see others."];
 }
 
@@ -345,7 +356,8 @@ function draw() {
   if (!state.view) return;
   drawHead(state.view);
   const shown = ({ name, queue_length, behind, owner, fencing_token }) => ({ name, queue_length, behind, owner, token: fencing_token });
-  sync($("knots"), knots(state.view).map(({ ring, rows }) => ({ ring, rows: rows.map(row => ({ ...row, lock: shown(row.lock) })) })), knot => knot.rows[0].lock.name, drawKnot);
+  const found = knots(state.view).map(({ ring, rows }) => ({ key: rows[0].lock.name, ring, rows: rows.map(row => ({ ...row, lock: shown(row.lock) })) }));
+  sync($("knots"), inPlace(found), knot => knot.key, drawKnot);
   drawList();
 }
 
@@ -363,7 +375,7 @@ function route() {
   state.open = resource; state.form = null;
   document.body.classList.toggle("open", resource != null);
   $("lock").hidden = resource == null;
-  if (resource !== before) { state.lock = state.history = null; state.ended = []; $("lock").replaceChildren(); }
+  if (resource !== before) { state.lock = state.history = state.revoked = null; state.ended = []; $("lock").replaceChildren(); }
   draw();
   if (resource != null) look().then(() => {
     if (state.reason != null && state.lock) { const holder = latest(state.lock); if (holder) ask(holder, state.reason); state.reason = null; }
@@ -378,6 +390,7 @@ function remember(before, now) {
   const ended = now.holders.length < now.holder_count ? [] : before?.holders.filter(old => !old.done && !now.holders.some(holder => holder.fencing_token === old.fencing_token)) ?? [];
   const holds = ended.map(({ owner, fencing_token, held_ms }) => ({ owner, token: fencing_token, held_ms, to_ms: Date.now() }));
   state.ended = [...holds, ...state.ended].slice(0, PAST_MAX);
+  state.revoked = now.holders.find(holder => holder.revoked_by)?.fencing_token ?? state.revoked;
   if (!before) lookBack();
 }
 
@@ -412,17 +425,35 @@ async function look() {
   drawLock();
 }
 
+/** Dead or slow? Each renewal starts a full lease, and the clients renew after a third of it. */
+function drawRenewal(/** @type {object} */ { ttl_ms, remaining_ms, held_ms }) {
+  // A lease can be older than the hold, or cut short until the holder confirms its grant. That takes a moment, and is no renewal.
+  const ago = Math.min(ttl_ms - remaining_ms, held_ms), isRenewed = held_ms - ago > 1000, isLate = ago > ttl_ms / 2;
+  return el(isLate ? "p.loss" : "p", {}, isRenewed ? `Last renewed ${brief(ago)} ago. ` : held_ms < 2000 ? "Just granted. " : "Not renewed since its grant. ",
+    isLate ? "It may be dead." : el("span.soft", {}, `Usual: every ${brief(Math.max(1000, ttl_ms / 3))}.`));
+}
+
+const isFreed = (/** @type {object} */ lock) => state.revoked && !lock.holders.some(holder => holder.fencing_token === state.revoked);
+
+/** Until this is dismissed, a holder has no button: a click that was meant for the last one would hit it. */
+function drawFreed(/** @type {object} */ { holders: [next], holder_count }) {
+  const who = holder_count > 1 ? `${count(holder_count)} others hold` : `${next && !next.done ? next.owner : "Nobody"} holds`;
+  return el("p.note.freed", { role: "status" }, `Freed. ${who} it now.`, el("button", { onclick: () => { state.revoked = null; drawLock(); } }, "OK"));
+}
+
 function drawHolder(holder, lock) {
   const left = holder.remaining_ms;
   const permits = holder.mode === "permits" ? `${holder.permits} of ${holder.capacity} permits` : holder.mode === "shared" ? "shared" : "";
-  const facts = [["Token", holder.fencing_token], permits && ["Mode", permits], ...Object.entries(holder.metadata ?? {}).sort(([a], [b]) => a < b ? -1 : 1)].filter(Boolean);
+  const facts = [["Fencing token", holder.fencing_token], permits && ["Mode", permits], ...Object.entries(holder.metadata ?? {}).sort(([a], [b]) => a < b ? -1 : 1)].filter(Boolean);
   const since = holder.done ? `finished ${brief(holder.held_ms)} ago` : `for ${brief(holder.held_ms)}`;
   const says = holder.done ? `stays closed for ${brief(left)} more` : holder.revoked_by ? `ends in ${brief(left)} at the latest` : `lease: ${brief(left)} left, if it is not renewed`;
   return el("div.holder" + (holder.revoked_by ? ".ending" : ""), {},
     el("div", {}, el("strong", {}, name(holder.owner)), el("span.soft", {}, since)),
     // An older server does not tell how long the lease is.
     holder.ttl_ms > 0 && bar(left / holder.ttl_ms), el("div", {}, el("span.soft", {}, says),
-      state.view?.read_only === false && el("button.danger", { onclick: () => ask(holder, holder.revoked_reason) }, holder.done ? "Open again…" : holder.revoked_by ? "Free it now…" : "Revoke…")),
+      state.view?.read_only === false && !isFreed(lock) && el("button.danger", { onclick: () => ask(holder, holder.revoked_reason) }, holder.done ? "Open again…" : holder.revoked_by ? "Free it now…" : "Revoke…")),
+    // A revoked lease runs out even if its holder lives.
+    holder.ttl_ms > 0 && !holder.done && !holder.revoked_by && drawRenewal(holder),
     holder.revoked_by && el("p.note", {}, `Revoked by ${holder.revoked_by}`, holder.revoked_reason && `: ${holder.revoked_reason}`),
     lock.holders.length > 3 ? el("p.soft", {}, name(facts.slice(1).map(([key, value]) => key === "Mode" ? value : `${key}=${value}`).join(", "))) :
       el("dl.facts", {}, facts.map(([key, value]) => [el("dt", {}, key), el("dd", {}, linked(String(value)))])));
@@ -432,14 +463,16 @@ function drawLock() {
   const lock = state.lock, resource = state.open, panel = $("lock");
   const head = el("header", {}, el("h2", { tabIndex: -1 }, name(resource)), el("button", { onclick: close, title: "Esc" }, "Close"));
   if (!lock) return panel.replaceChildren(head, el("p.note", {}, state.lockError));
-  const words = lock.holder_count ? [lock.holders[0].done ? "Its work is finished" : lock.holder_count === 1 ? "Held" : `${count(lock.holder_count)} holders`] : ["Free"];
+  const isRevoked = lock.holder_count === 1 && lock.holders[0].revoked_by;
+  const words = isRevoked ? ["Revoked"] : lock.holder_count ? [lock.holders[0].done ? "Its work is finished" : lock.holder_count === 1 ? "Held" : `${count(lock.holder_count)} holders`] : ["Free"];
   words.push(lock.queue_length ? `${many(lock.queue_length, "waits", "wait")}, the first for ${brief(lock.waiters[0].waiting_ms)}` : "nobody waits");
   const behind = state.view?.locks.find(other => other.name === resource)?.behind;
   if (behind) words.push(`${count(behind)} more behind them`);
   const next = state.view?.links.filter(link => link.lock === resource) ?? [], ring = state.view?.rings.some(ring => ring.includes(resource));
   const parts = [head, el("p.soft", {}, words.join(", ")),
+    isRevoked && el("p", {}, "The lock waits for its holder to let go, or for the lease to end."), isFreed(lock) && drawFreed(lock),
     state.lockError && el("p.note", {}, state.lockError),
-    ...next.slice(0, 3).map(link => el("p.note" + (ring ? "" : ".mild"), {}, `${link.owner} itself waits for `, el("a", { href: to(link.waitsFor) }, name(link.waitsFor)), ring && ", in a ring")),
+    ...next.slice(0, 3).map(link => el("p.note" + (ring ? "" : ".mild"), {}, `${link.owner} itself waits for `, el("a", { href: to(link.waitsFor) }, name(link.waitsFor)), ring && ", in a ring: a deadlock")),
     lock.holders.length > 0 && el("h3", {}, lock.holders[0].done ? "Done by" : "Held by"),
     ...lock.holders.slice(0, 50).map(holder => drawHolder(holder, lock)),
     lock.holder_count > 50 && el("p.soft", {}, `and ${count(lock.holder_count - 50)} others`)];
@@ -463,7 +496,7 @@ function ask(holder, reason) {
   const resource = state.open, token = holder.fencing_token;
   const why = el("input", { id: "why", value: reason, maxLength: 200, placeholder: "for example: stuck since 3:10", autocomplete: "off" });
   const now = el("input", { type: "checkbox", checked: !!holder.revoked_by }), what = el("p"), shell = el("code"), failed = el("p.note", { hidden: true, role: "alert" });
-  const sure = el("button.sure", {}, (holder.done ? "Open again" : "Revoke") + (state.view.servers.some(server => server.cluster_name) ? ` in ${$("cluster").textContent}` : ""));
+  const sure = el("button.sure"), where = state.view.servers.some(server => server.cluster_name) ? ` in cluster “${$("cluster").textContent}”` : "";
   // A terminal would act on control characters that were pasted here.
   const typed = () => why.value.replace(/\p{Cc}/gu, " ");
   const copy = el("button", { type: "button", title: "The same as a command for a shell" }, "Copy");
@@ -471,6 +504,7 @@ function ask(holder, reason) {
   const tell = () => {
     const next = state.lock.holder_count === 1 && state.lock.waiters[0]?.owner, current = state.lock.holders.find(other => other.fencing_token === token);
     if (current) holder = current;
+    say(sure, (holder.done ? "Open again" : now.checked ? "Free now" : "Revoke") + where);
     sure.disabled = !current || state.asking;
     say(what, visible(!current ? "This hold is over. There is nothing left to revoke." : holder.done ? "The lock is free at once. Whoever asks next does the work again."
       : now.checked ? `The lock is free at once. If ${holder.owner} still runs, two work at the same time, and only fencing tokens protect your data.`
@@ -480,7 +514,7 @@ function ask(holder, reason) {
     say(shell, `raftlock revoke${resource.startsWith("-") ? `${flags} -- ${quoted(resource)}` : ` ${quoted(resource)}${flags}`}`);
   };
   const form = el("form", { id: "ask", oninput: () => { say(copy, "Copy"); tell(); } }, what,
-    el("label", { htmlFor: "why" }, "Why? The holder and the log of the servers get it", why),
+    el("label", { htmlFor: "why" }, "Reason (sent to the holder, and logged)", why),
     !holder.done && el("label.check", {}, now, "The holder is gone for good: do not wait for its lease"),
     el("div.row", {}, sure, el("button", { type: "button", onclick: () => { state.form = null; drawLock(); } }, "Cancel")), failed, el("div.row", {}, shell, copy));
   form.onsubmit = async event => {
@@ -489,11 +523,12 @@ function ask(holder, reason) {
     try {
       const answer = await call("revoke", { name: resource, token, reason: typed(), at_once: now.checked });
       if (!answer.success) throw { message: `${answer.message}. Nothing was done.` };
+      if (state.open === resource) state.revoked = token;
       if (state.form !== form) return;
       state.form = null;
       await look();
     } catch (error) {
-      failed.textContent = error.code === "permission_denied" ? `You may not revoke this lock. Somebody with the right “force” can run the command below.` : error.message;
+      failed.textContent = error.code === "permission_denied" ? `You may not revoke this lock. Somebody with the right “force” can run the command below, or start the dashboard with --auth-token-file.` : error.message;
       failed.hidden = false;
     } finally { state.asking = false; tell(); }
   };

@@ -3,12 +3,16 @@ state.command = "raftlock demo --page";
 
 const ACTIVITIES = {
   waits: "waits for the lock", works: "holds the lock, and writes", frozen: "is frozen", refused: "wrote too late",
-  cut_off: "cannot reach the servers", stopped: "stopped by itself",
+  cut_off: "reaches only the account", stopped: "stopped by itself",
 };
+/** Each has its label, its lesson, and the next step. */
 const BUTTONS = {
-  freeze: ["Freeze the worker", "That is what a fencing token is for. No lock can stop a holder that wakes up too late. Without the token, its old write would overwrite the newer one."],
-  cut: ["Cut its network", "A worker that still runs knows when its lease ends. It stops before the next one begins."],
-  kill: ["Kill the leader", "Two of three servers are enough. No lock is forgotten, and tokens go on rising."],
+  freeze: ["Freeze the worker", "That is what a fencing token is for. No lock can stop a holder that wakes up too late. Without the token, its old write would overwrite the newer one.",
+    "What if the holder runs, but cannot renew its lease? Press “Cut its network”."],
+  cut: ["Cut its network", "A worker that still runs knows when its lease ends. It stops before the next one begins.",
+    "What if RaftLock itself fails? Press “Kill a lock server”."],
+  kill: ["Kill a lock server", "Two of three servers are enough. A holder keeps its lock, and tokens go on rising.",
+    "Start “raftlock serve”, and try “raftlock run my-job -- sleep 9” in two terminals. docs/fencing.md has the check for your database."],
 };
 
 const scene = el("section.scene", { ariaLabel: "Demo" });
@@ -17,7 +21,7 @@ $("overview").prepend(scene);
 function drawWorker(/** @type {object} */ worker, /** @type {number} */ ttlMs) {
   const lease = worker.left_ms ? `lease ${Math.ceil(worker.left_ms / 1000)}s` : "lease over";
   return el(`li.worker.${worker.activity}`, {}, el("span", {}, el("strong", {}, worker.name), ` ${ACTIVITIES[worker.activity]}`),
-    el("span.soft", {}, worker.token && `token ${worker.token}, ${lease}`), bar(worker.left_ms / ttlMs));
+    el("span.soft", {}, worker.token && `Fencing token ${worker.token}, ${lease}`), bar(worker.left_ms / ttlMs));
 }
 
 function drawWrite(/** @type {object} */ { worker, token, refused_for }) {
@@ -33,13 +37,14 @@ async function play(press) {
   morph(scene, el("section.scene", { ariaLabel: "Demo" },
     el("h2", {}, "Three workers charge one account. A lock lets one write at a time."),
     el("p.soft", {}, "Each new holder gets a higher number, its fencing token, and sends it with every write. It has the lock for a few seconds, its lease, and renews that while it works."),
+    el("p.soft", {}, "The account stands for your database. It must check the tokens itself: the lock servers never see a write."),
     el("div.row", {}, Object.entries(BUTTONS).map(([button, [text]]) =>
       el(button === (demo.button ?? "freeze") ? "button.last" : "button", { onclick: () => play(button), ariaDisabled: demo.is_playing }, text))),
     el("div.halves", {},
       el("div", {}, el("h3", {}, "The workers"), el("ul", {}, demo.workers.map(worker => drawWorker(worker, demo.ttl_ms)))),
       el("div", {}, el("h3", {}, "The account refuses a token below the highest it has seen. Newest write first"), el("ol.writes", {}, demo.writes.map(drawWrite)))),
     el("div.story", { role: "log" }, el("ol", {}, demo.story.map(line => el("li", {}, line))),
-      demo.is_playing ? el("p.soft", {}, "…") : demo.button ? el("p.lesson", {}, BUTTONS[demo.button][1])
+      demo.is_playing ? el("p.soft", {}, "…") : demo.button ? [el("p.lesson", {}, BUTTONS[demo.button][1]), el("p", {}, "Next: ", BUTTONS[demo.button][2])]
         : el("p", {}, "What if the holder stands still for some seconds, as in a long garbage collection? Press “Freeze the worker”."))));
   // The head and the list must not lag behind the story.
   const step = JSON.stringify([demo.story.length, demo.workers.map(worker => worker.token)]);

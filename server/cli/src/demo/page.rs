@@ -53,16 +53,19 @@ async fn kill_leaders(nodes: &mut DemoNodes, scene: &DemoScene) -> Result<(), Fa
         scene.pressed(Button::Kill).await;
         let killed = nodes.leader().await?;
         nodes.kill(&killed).await;
-        scene.tell(format!("{killed}, the leader of the three servers, is killed."));
+        scene.tell(format!("{killed}, the leader of the three lock servers, was killed. No worker was."));
         let successor = nodes.leader().await?;
-        scene.tell(format!("The other two elect {successor}. It knows who holds the lock, and who waits."));
+        scene.tell(format!("The other two elected {successor}. It knew who held the lock, and who waited."));
         if let Some(AccountWrite { worker, token }) = scene.write_after(scene.highest_token()).await {
-            scene.tell(format!("The work goes on: {worker} gets the lock, with token {}.", short(token)));
+            scene.tell(format!(
+                "The workers went on taking turns. {worker} was next, with token {}.",
+                short(token)
+            ));
         }
         tokio::time::sleep(DOWN).await;
         nodes.start_missing().await?;
         nodes.leader().await?;
-        scene.tell(format!("{killed} is started again, and joins the others."));
+        scene.tell(format!("{killed} was started again, and joined the others."));
         scene.end_story();
     }
 }

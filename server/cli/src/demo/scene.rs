@@ -56,7 +56,7 @@ struct SceneState {
     workers: BTreeMap<&'static str, (Activity, Weak<LockGuard>)>,
     /// The last write that the account took. It has the highest token.
     taken: AccountWrite,
-    /// The newest first, each with the token that it was refused for.
+    /// The newest first, each with the token that it was refused for. The last refused one stays as long as its story.
     writes: VecDeque<(AccountWrite, Option<u64>)>,
     button: Option<Button>,
     /// Nobody has begun to play the button.
@@ -75,6 +75,7 @@ impl DemoScene {
             if begins {
                 (state.button, state.is_pending, state.is_playing) = (pressed, true, true);
                 state.story.clear();
+                state.writes.retain(|(_, higher)| higher.is_none());
             }
             begins
         });
@@ -128,6 +129,9 @@ impl DemoScene {
                 state.taken = write;
             }
             state.writes.push_front((write, higher));
+            if state.writes.iter().position(|(_, higher)| higher.is_some()) == Some(WRITES_MAX) {
+                state.writes.swap(WRITES_MAX - 1, WRITES_MAX);
+            }
             state.writes.truncate(WRITES_MAX);
         });
         higher.map_or(Ok(()), Err)
@@ -147,5 +151,5 @@ impl DemoScene {
 
 /// The end of a token: nobody compares sixteen digits at a glance.
 pub fn short(token: u64) -> String {
-    format!("#{:05}", token % 100_000)
+    format!("…{:05}", token % 100_000)
 }

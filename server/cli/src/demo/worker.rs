@@ -85,15 +85,14 @@ impl<'a> DemoWorker<'a> {
         // The SDK renews on a thread of its own. Nothing of a frozen process would reach the servers.
         self.wires.isolate(name, self.endpoints);
         self.show(Activity::Frozen, guard);
-        self.scene.tell(format!("{name} holds the lock with token {token}. Just before a write it freezes, and its lease runs out."));
+        self.scene.tell(format!("{name} held the lock with token {token}. Just before a write it froze, and stopped renewing its lease."));
         self.tell_next_holder(guard).await;
         sleep(READING_PAUSE).await;
-        self.scene.tell(format!(
-            "{name} wakes up. It thinks that it still holds the lock, and writes with {token}."
-        ));
+        self.scene
+            .tell(format!("{name} woke up. It thought that it still held the lock, and wrote with {token}."));
         match self.write(guard) {
             Ok(()) => {
-                self.scene.tell("The account takes the write: nobody else has written since.".to_owned())
+                self.scene.tell("The account took the write: nobody else had written since.".to_owned())
             }
             Err(higher) => self.tell_refusal(higher, guard),
         }
@@ -105,14 +104,14 @@ impl<'a> DemoWorker<'a> {
         self.wires.isolate(name, self.endpoints);
         self.show(Activity::CutOff, guard);
         self.scene.tell(format!(
-            "{name} cannot reach the servers to renew its lease. It may write as long as the lease lasts."
+            "{name} could not reach the lock servers to renew its lease. It still reached the account, and wrote while the lease lasted."
         ));
         match guard.run(self.write_until_refused(guard)).await {
             // Somebody has revoked the lock, and has not waited for the lease.
             Ok(higher) => self.tell_refusal(higher, guard),
             Err(_) => {
                 self.show(Activity::Stopped, guard);
-                self.scene.tell(format!("{name} sees on its own clock that the lease ends, and stops."));
+                self.scene.tell(format!("{name} saw on its own clock that the lease ended, and stopped."));
                 self.tell_next_holder(guard).await;
             }
         }
@@ -136,15 +135,17 @@ impl<'a> DemoWorker<'a> {
         if let Some(AccountWrite { worker, token }) = self.scene.write_after(guard.token().get()).await {
             let token = short(token);
             self.scene.tell(format!(
-                "The servers give the lock to {worker}. It writes with the higher token {token}."
+                "The servers gave the lock to {worker}. It wrote with the higher token {token}."
             ));
         }
     }
 
     fn tell_refusal(&self, higher: u64, guard: &Arc<LockGuard>) {
         self.show(Activity::Refused, guard);
-        self.scene
-            .tell(format!("The account refuses the write, because it has seen {} already.", short(higher)));
+        let higher = short(higher);
+        self.scene.tell(format!(
+            "That was too late: {higher} had been there. The account refuses the writes of earlier holders."
+        ));
     }
 
     fn show(&self, activity: Activity, guard: &Arc<LockGuard>) {
