@@ -64,7 +64,7 @@ def keyboard(reader: Reader) -> None:
             (20_000, 90_000, "Last renewed 40s ago. It may be dead."),
             (20_000, 40_050, "Not renewed since its grant. It may be dead."),
             # A grant that is not confirmed yet has a short lease.
-            (5_000, 100, "Just granted. Usual: every 20s."),
+            (5_000, 100, "Not renewed yet. Usual: every 20s."),
         ]:
             hold = {"ttl_ms": 60_000, "remaining_ms": remaining_ms, "held_ms": held_ms}
             assert page.evaluate("hold => drawRenewal(hold).textContent", hold) == words, hold

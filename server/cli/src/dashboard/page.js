@@ -429,7 +429,7 @@ async function look() {
 function drawRenewal(/** @type {object} */ { ttl_ms, remaining_ms, held_ms }) {
   // A lease can be older than the hold, or cut short until the holder confirms its grant. That takes a moment, and is no renewal.
   const ago = Math.min(ttl_ms - remaining_ms, held_ms), isRenewed = held_ms - ago > 1000, isLate = ago > ttl_ms / 2;
-  return el(isLate ? "p.loss" : "p", {}, isRenewed ? `Last renewed ${brief(ago)} ago. ` : held_ms < 2000 ? "Just granted. " : "Not renewed since its grant. ",
+  return el(isLate ? "p.loss" : "p", {}, isRenewed ? `Last renewed ${brief(ago)} ago. ` : held_ms < 2000 ? "Not renewed yet. " : "Not renewed since its grant. ",
     isLate ? "It may be dead." : el("span.soft", {}, `Usual: every ${brief(Math.max(1000, ttl_ms / 3))}.`));
 }
 
