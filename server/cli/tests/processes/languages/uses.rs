@@ -133,3 +133,19 @@ async fn certificates_and_tokens_give_their_rights_at_their_rate() {
     std::fs::copy(nodes.tls("other/client/ca.crt"), ca.path().join("ca.crt")).expect("copied");
     Driver::with(&nodes.endpoints(), &by_token).await.ask("1", "lock lock-1", "error").await;
 }
+
+/// Clients read the longest wait from the text of the refusal.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn narrower_limits_end_no_lock_and_no_endless_wait() {
+    let (nodes, mut driver, _) = start(1).await;
+    let held = driver.hold(1, "ttl=5000").await;
+    for limit in ["ttl_ms_max", "wait_ms_max"] {
+        finish(raftlock(["limits", limit, "4000", "--endpoints", &nodes.endpoints()])).exits(0);
+    }
+    driver.tell("endless", "lock lock-0 ttl=4000");
+    driver.ask("longer", "lock lock-0 ttl=4000 wait=6000", "busy").await;
+    driver.still_holds(&held).await;
+    driver.ask("lock-0", "release", "released").await;
+    driver.says("endless", "held").await;
+}
