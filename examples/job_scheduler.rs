@@ -1,4 +1,5 @@
 //! Three schedulers follow the same cron table. Each time the job is due, one of them runs it.
+//! The wall clock decides when, and the lock decides who: a scheduler whose clock is wrong only asks early or late.
 //!
 //! ```sh
 //! cargo run --example job_scheduler                                      # starts servers of its own

@@ -9,8 +9,8 @@ use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 /// The first size of a buffer that messages are sent from. An acquire or a release fits; for larger messages the buffer grows.
-/// With tonic's 8 KiB, a node needs 3.5 KiB more memory for a connection whose client seldom asks. The buffers for reading keep
-/// tonic's size: smaller ones would cost 2 % more processor time with 1,024 requests in flight.
+/// With tonic's 8 KiB, a node needs more memory for each connection whose client seldom asks. The buffers for reading keep
+/// tonic's size: smaller ones would cost processor time under load.
 const BUFFER_BYTES: usize = 512;
 
 /// Encoded messages are handed on when they are so many bytes together, which is what tonic does by default.

@@ -98,8 +98,8 @@ pub struct Config {
     pub remove_dead_after: Option<Duration>,
     /// Accept a data directory on a file system that loses its data at a reboot. For tests and demos.
     pub allow_volatile_data: bool,
-    /// Keep a history of all holds that have ended, in a file in `data_dir` of about so many bytes. A hold takes about a hundred. `None`:
-    /// only the last thousand that were lost or revoked are remembered, in memory.
+    /// Keep a history of all holds that have ended, in a file in `data_dir` of about so many bytes. `None`: only
+    /// the last thousand that were lost or revoked are remembered, in memory.
     pub history_bytes: Option<u64>,
     /// Serve gRPC reflection on the public port, for grpcurl.
     pub reflection: bool,

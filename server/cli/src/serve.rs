@@ -135,8 +135,8 @@ struct ServeSettings {
     #[arg(long, value_name = "BYTES", value_parser = values::bytes)]
     #[serde(deserialize_with = "values::size")]
     ballast: Option<u64>,
-    /// Keep a history of who had which lock, in a file of about this size in the data directory: `raftlock history` reads it. A hold
-    /// takes about a hundred bytes. Default: 0, only the last thousand lost and revoked holds are remembered, until the next start.
+    /// Keep a history of who had which lock, in a file of about this size in the data directory: `raftlock history` reads it.
+    /// Default: 0, only the last thousand lost and revoked holds are remembered, until the next start.
     #[arg(long, value_name = "BYTES", value_parser = values::bytes)]
     #[serde(deserialize_with = "values::size")]
     history: Option<u64>,

@@ -1,5 +1,4 @@
-//! Bad input: each row of the table of wrong requests gets its answer, and the node continues to serve. The tests are named by
-//! row.
+//! Bad input: each wrong request gets its answer, and the node continues to serve.
 
 use std::time::Duration;
 
@@ -72,7 +71,7 @@ fn error_reason(outcome: Outcome) -> String {
 }
 
 #[tokio::test]
-async fn row_01_empty_names_and_owners() {
+async fn empty_names_and_owners() {
     let cluster = one_node().await;
     refused(&cluster, [LockRequest { resource_id: "".into(), ..good("k") }], "resource_id").await;
     refused(&cluster, [LockRequest { client_id: "".into(), ..good("k") }], "client_id").await;
@@ -80,7 +79,7 @@ async fn row_01_empty_names_and_owners() {
 }
 
 #[tokio::test]
-async fn row_02_names_above_their_bounds_in_bytes() {
+async fn names_above_their_bounds_in_bytes() {
     let cluster = one_node().await;
     refused(&cluster, [good(&"x".repeat(513)), good(&"ü".repeat(257))], "512").await;
     refused(&cluster, [LockRequest { client_id: "x".repeat(257), ..good("k") }], "256").await;
@@ -93,7 +92,7 @@ async fn row_02_names_above_their_bounds_in_bytes() {
 }
 
 #[tokio::test]
-async fn row_03_control_characters_and_their_kin() {
+async fn control_characters_and_their_kin() {
     let cluster = one_node().await;
     let bad = [
         "a\0b",
@@ -111,7 +110,7 @@ async fn row_03_control_characters_and_their_kin() {
 }
 
 #[tokio::test]
-async fn row_04_text_that_is_not_utf8() {
+async fn text_that_is_not_utf8() {
     let cluster = one_node().await;
     let channel = tonic::transport::Endpoint::from_shared(format!("http://{}", cluster.address(0)))
         .expect("an address")
@@ -134,7 +133,7 @@ async fn row_04_text_that_is_not_utf8() {
 }
 
 #[tokio::test]
-async fn row_05_and_06_odd_names_are_opaque_bytes() {
+async fn odd_names_are_opaque_bytes() {
     let cluster = one_node().await;
     let mut client = cluster.client(0).await;
     let names = ["é", "e\u{301}", "É", "../x", "'; DROP TABLE log; --", "%s%n", "a/b//c/../../d"];
@@ -151,7 +150,7 @@ async fn row_05_and_06_odd_names_are_opaque_bytes() {
 }
 
 #[tokio::test]
-async fn row_07_a_ttl_of_0_is_the_default_for_unary_calls_and_an_error_on_a_stream() {
+async fn a_ttl_of_0_is_the_default_for_unary_calls_and_an_error_on_a_stream() {
     let cluster = one_node().await;
     let request = LockRequest { ttl_seconds: 0, ..good("k") };
     let granted = cluster.client(0).await.lock(request).await.expect("the default").into_inner();
@@ -171,7 +170,7 @@ async fn row_07_a_ttl_of_0_is_the_default_for_unary_calls_and_an_error_on_a_stre
 }
 
 #[tokio::test]
-async fn row_08_to_10_ttls_out_of_bounds() {
+async fn ttls_out_of_bounds() {
     let cluster = one_node().await;
     let ttls = [(-1, 0), (0, -5), (0, 999), (24 * 3600 + 1, 0), (i64::MAX, 0), (0, i64::MAX), (i64::MIN, 0)];
     let bad = ttls.map(|(ttl_seconds, ttl_ms)| LockRequest { ttl_seconds, ttl_ms, ..good("k") });
@@ -181,7 +180,7 @@ async fn row_08_to_10_ttls_out_of_bounds() {
 }
 
 #[tokio::test]
-async fn row_11_waits_out_of_bounds() {
+async fn waits_out_of_bounds() {
     let cluster = one_node().await;
     let bad = [-1, 600_001, i64::MAX].map(|wait_ms| LockRequest { wait_ms, ..good("k") });
     refused(&cluster, bad, "600000").await;
@@ -189,7 +188,7 @@ async fn row_11_waits_out_of_bounds() {
 }
 
 #[tokio::test]
-async fn row_11_a_follower_passes_such_waits_on_and_survives_them() {
+async fn a_follower_passes_such_waits_on_and_survives_them() {
     let cluster = TestCluster::start(3).await;
     let follower = (cluster.leader().await + 1) % 3;
     let mut client = cluster.client(follower).await;
@@ -202,7 +201,7 @@ async fn row_11_a_follower_passes_such_waits_on_and_survives_them() {
 }
 
 #[tokio::test]
-async fn row_12_a_wait_without_a_deadline_ends_by_itself() {
+async fn a_wait_without_a_deadline_ends_by_itself() {
     let cluster = one_node().await;
     let mut client = cluster.client(0).await;
     client.lock(good("k")).await.expect("granted");
@@ -214,7 +213,7 @@ async fn row_12_a_wait_without_a_deadline_ends_by_itself() {
 }
 
 #[tokio::test]
-async fn row_13_and_14_a_try_on_a_held_lock_is_an_answer() {
+async fn a_try_on_a_held_lock_is_an_answer() {
     let cluster = one_node().await;
     let mut client = cluster.client(0).await;
     let granted = client.lock(good("k")).await.expect("granted").into_inner();
@@ -227,7 +226,7 @@ async fn row_13_and_14_a_try_on_a_held_lock_is_an_answer() {
 }
 
 #[tokio::test]
-async fn row_15_an_unknown_session_is_lost() {
+async fn an_unknown_session_is_lost() {
     let cluster = one_node().await;
     let mut stream = Stream::open(&cluster, 0).await;
     stream
@@ -260,7 +259,7 @@ async fn row_15_an_unknown_session_is_lost() {
 }
 
 #[tokio::test]
-async fn row_16_17_and_19_old_and_foreign_tokens_have_no_effect() {
+async fn old_and_foreign_tokens_have_no_effect() {
     let cluster = one_node().await;
     let mut client = cluster.client(0).await;
     let granted = client.lock(good("k")).await.expect("granted").into_inner();
@@ -301,7 +300,7 @@ async fn row_16_17_and_19_old_and_foreign_tokens_have_no_effect() {
 }
 
 #[tokio::test]
-async fn row_18_a_release_of_a_lock_never_seen() {
+async fn a_release_of_a_lock_never_seen() {
     let cluster = one_node().await;
     let unlock = UnlockRequest { resource_id: "never".into(), client_id: "me".into(), ..Default::default() };
     let answer = cluster.client(0).await.unlock(unlock).await.expect("OK").into_inner();
@@ -310,7 +309,7 @@ async fn row_18_a_release_of_a_lock_never_seen() {
 }
 
 #[tokio::test]
-async fn row_20_an_id_used_again_with_other_arguments() {
+async fn an_id_used_again_with_other_arguments() {
     let cluster = one_node().await;
     let mut client = cluster.client(0).await;
     client.lock(LockRequest { request_id: "r".into(), ..good("k") }).await.expect("granted");
@@ -333,7 +332,7 @@ async fn row_20_an_id_used_again_with_other_arguments() {
 }
 
 #[tokio::test]
-async fn row_21_and_22_tickets_below_and_above_the_window() {
+async fn tickets_below_and_above_the_window() {
     let cluster = one_node().await;
     let mut stream = Stream::open(&cluster, 0).await;
     let session = stream.session().await;
@@ -356,7 +355,7 @@ async fn row_21_and_22_tickets_below_and_above_the_window() {
 }
 
 #[tokio::test]
-async fn row_23_duplicates_and_too_many_locks_in_one_request() {
+async fn duplicates_and_too_many_locks_in_one_request() {
     let cluster = one_node().await;
     let mut stream = Stream::open(&cluster, 0).await;
     let session = stream.session().await;
@@ -370,7 +369,7 @@ async fn row_23_duplicates_and_too_many_locks_in_one_request() {
 }
 
 #[tokio::test]
-async fn row_24_metadata_above_4_kib() {
+async fn metadata_above_4_kib() {
     let cluster = one_node().await;
     let metadata = [("k".to_owned(), "v".repeat(4_096))].into();
     refused(&cluster, [LockRequest { metadata, ..good("k") }], "4096").await;
@@ -378,7 +377,7 @@ async fn row_24_metadata_above_4_kib() {
 }
 
 #[tokio::test]
-async fn row_25_more_waiters_than_a_lock_takes() {
+async fn more_waiters_than_a_lock_takes() {
     let cluster = TestCluster::start_with(1, |config| config.limits.waiters_per_lock_max = 2).await;
     let mut stream = Stream::open(&cluster, 0).await;
     let session = stream.session().await;
@@ -395,7 +394,7 @@ async fn row_25_more_waiters_than_a_lock_takes() {
 }
 
 #[tokio::test]
-async fn row_26_more_sessions_and_locks_than_the_limits() {
+async fn more_sessions_and_locks_than_the_limits() {
     let cluster = TestCluster::start_with(1, |config| {
         config.limits.sessions_max = 3;
         config.limits.locks_per_session_max = 2;
@@ -415,7 +414,7 @@ async fn row_26_more_sessions_and_locks_than_the_limits() {
 }
 
 #[tokio::test]
-async fn row_28_the_queue_of_proposals_is_full() {
+async fn the_queue_of_proposals_is_full() {
     let cluster = TestCluster::start(3).await;
     let leader = cluster.leader().await;
     let mut stream = Stream::open(&cluster, leader).await;
@@ -448,7 +447,7 @@ async fn row_28_the_queue_of_proposals_is_full() {
 }
 
 #[tokio::test]
-async fn row_29_messages_above_64_kib() {
+async fn messages_above_64_kib() {
     let cluster = one_node().await;
     let huge = good(&"x".repeat(70_000));
     let status = cluster.client(0).await.lock(huge).await.expect_err("too large");
@@ -481,7 +480,7 @@ async fn a_deadline_that_grpc_does_not_have_is_none() {
 }
 
 #[tokio::test]
-async fn row_36_and_37_without_a_quorum_nothing_is_claimed() {
+async fn without_a_quorum_nothing_is_claimed() {
     let cluster = TestCluster::start(3).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     let peers: Vec<String> = cluster.configs.iter().map(|config| config.peer_listen.clone()).collect();
@@ -511,7 +510,7 @@ async fn row_36_and_37_without_a_quorum_nothing_is_claimed() {
 }
 
 #[tokio::test]
-async fn row_38_a_node_that_has_no_cluster_yet_is_not_serving() {
+async fn a_node_that_has_no_cluster_yet_is_not_serving() {
     let cluster = TestCluster::start_with(1, |_| {}).await;
     let mut config = cluster.configs[0].clone();
     let reserved = raftlock_tests::wires::FreePorts::take(3);

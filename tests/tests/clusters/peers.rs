@@ -1,5 +1,5 @@
 //! The peer port: messages that are for another node, from another cluster, or from a disk that was wiped, copied or rolled
-//! back have no effect. Rows are those of the table of bad input.
+//! back have no effect.
 
 use std::time::Duration;
 
@@ -61,7 +61,7 @@ async fn vote(
 }
 
 #[tokio::test]
-async fn rows_47_to_51_messages_that_are_not_meant_or_cannot_be_right() {
+async fn messages_that_are_not_meant_or_cannot_be_right() {
     let cluster = TestCluster::start(1).await;
     let mut client = peer_of(&cluster, 0).await;
     let good = envelope(&cluster, 0);
@@ -75,7 +75,7 @@ async fn rows_47_to_51_messages_that_are_not_meant_or_cannot_be_right() {
     let refused = vote(&mut client, misled, 1).await.expect_err("another node");
     assert_eq!((refused.code(), reason(&refused).as_str()), (Code::FailedPrecondition, "WRONG_NODE"));
 
-    // Row 50: a sender that is not a member gets an answer. Raft decides whether its vote counts.
+    // A sender that is not a member gets an answer. Raft decides whether its vote counts.
     let later = Envelope { sender_boot: 5, ..good.clone() };
     vote(&mut client, later.clone(), 1).await.expect("an answer");
     for stale in [good.clone(), Envelope { sender_nonce: 2, ..later.clone() }] {
@@ -97,7 +97,7 @@ async fn rows_47_to_51_messages_that_are_not_meant_or_cannot_be_right() {
 }
 
 #[tokio::test]
-async fn row_52_a_snapshot_whose_bytes_are_not_what_their_checksum_says() {
+async fn a_snapshot_whose_bytes_are_not_what_their_checksum_says() {
     let cluster = TestCluster::start(1).await;
     let mut client = peer_of(&cluster, 0).await;
     let envelope = Some(envelope(&cluster, 0));
@@ -294,7 +294,7 @@ async fn the_second_of_two_clones_stops() {
 }
 
 #[tokio::test]
-async fn row_53_a_node_of_another_cluster_name_is_not_promised_anything() {
+async fn a_node_of_another_cluster_name_is_not_promised_anything() {
     let cluster = TestCluster::start(1).await;
     let reserved = raftlock_tests::wires::FreePorts::take(3);
     let ports = &reserved.addresses;

@@ -15,7 +15,7 @@ use crate::scratch::{Folder, free_ports};
 use crate::target::Target;
 use crate::{calls, members};
 
-/// How long nodes may take to start and elect a leader, on a busy machine. Loading ten million locks takes half a minute.
+/// How long nodes may take to start and elect a leader, on a busy machine. They may have ten million locks to load.
 const READY_LIMIT: Duration = Duration::from_secs(120);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

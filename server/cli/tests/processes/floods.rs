@@ -1,5 +1,5 @@
 //! Hostile clients at the ports of a real node: silent connections, invalid HTTP/2, and floods. The node must still serve
-//! others, and its memory must stay bounded. The numbers are rows in the table of bad input.
+//! others, and its memory must stay bounded.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -48,7 +48,7 @@ fn peak_memory(pid: u32) -> usize {
 /// The most memory for one open stream. Measured without optimisation: 8 kB for a call, 14 kB for a session stream.
 const STREAM_BYTES: usize = 24 * 1024;
 
-/// The most memory for all floods of frames together. They sent some megabytes, of which the node kept a hundred kilobytes.
+/// The most memory for all floods of frames together. They send some megabytes, of which a node keeps about a hundred kilobytes.
 const FLOODS_BYTES: usize = 4 * 1024 * 1024;
 
 /// The most memory for a client that does not read: 4 MiB of events wait for it, and as structures in memory they are a few
@@ -131,7 +131,7 @@ async fn serves(address: &str, from: [u8; 4], name: &str) {
 }
 
 #[tokio::test]
-async fn row_41_who_only_connects_takes_nobody_elses_place_and_is_shown_out() {
+async fn who_only_connects_takes_nobody_elses_place_and_is_shown_out() {
     let mut node = Processes::start(1, &[]).await;
     node.kill(0);
     node.nodes[0].descriptors_max = Some(256);
@@ -162,7 +162,7 @@ async fn row_41_who_only_connects_takes_nobody_elses_place_and_is_shown_out() {
 }
 
 #[tokio::test]
-async fn row_42_a_connection_whose_other_end_is_gone_is_closed() {
+async fn a_connection_whose_other_end_is_gone_is_closed() {
     let node = Processes::start(1, &[]).await;
     let mut raw = Raw::greet(&node.nodes[0].listen).await;
     let begun = tokio::time::Instant::now();
@@ -173,7 +173,7 @@ async fn row_42_a_connection_whose_other_end_is_gone_is_closed() {
 }
 
 #[tokio::test]
-async fn row_30_to_32_what_is_no_call_of_ours_gets_an_answer_that_says_so() {
+async fn what_is_no_call_of_ours_gets_an_answer_that_says_so() {
     let node = Processes::start(1, &["--reflection"]).await;
     let before = peak_memory(node.pid(0));
     let address = node.nodes[0].listen.clone();
@@ -183,14 +183,14 @@ async fn row_30_to_32_what_is_no_call_of_ours_gets_an_answer_that_says_so() {
     let unimplemented = (200, Some("12".to_owned()));
     let compressed = |way| [GRPC[0], GRPC[1], ("grpc-encoding", way)];
     let answer = ask(LOCK, &compressed("snappy"), lock_message("k", true)).await;
-    assert_eq!(answer.expect("an answer"), unimplemented, "row 30: compressed in a way that nobody knows");
+    assert_eq!(answer.expect("an answer"), unimplemented, "compressed in a way that nobody knows");
     let (gzip, message) = (compressed("gzip"), lock_message("k", false));
     let answer = ask(LOCK, &gzip, gzipped(&message[5..])).await;
-    assert_eq!(answer.expect("an answer"), (200, Some("0".to_owned())), "row 30: compressed");
+    assert_eq!(answer.expect("an answer"), (200, Some("0".to_owned())), "compressed");
     let answer = ask(LOCK, &gzip, gzipped(&vec![0; 16 << 20])).await;
-    assert_eq!(answer.expect("an answer"), (200, Some("8".to_owned())), "row 30: far larger than it came");
+    assert_eq!(answer.expect("an answer"), (200, Some("8".to_owned())), "far larger than it came");
     let answer = ask(LOCK, &gzip, lock_message("k", true)).await;
-    assert_eq!(answer.expect("an answer"), (200, Some("3".to_owned())), "row 30: not compressed at all");
+    assert_eq!(answer.expect("an answer"), (200, Some("3".to_owned())), "not compressed at all");
     assert_grew_less(node.pid(0), before, FLOODS_BYTES);
 
     let long = "x".repeat(2_000);
@@ -198,12 +198,12 @@ async fn row_30_to_32_what_is_no_call_of_ours_gets_an_answer_that_says_so() {
     let headers: Vec<(&str, &str)> =
         GRPC.into_iter().chain(names.iter().map(|name| (name.as_str(), long.as_str()))).collect();
     let answer = ask(LOCK, &headers, lock_message("k", false)).await;
-    assert!(answer.is_err() || answer.is_ok_and(|(http, _)| http == 431), "row 31: headers of 20 kB");
+    assert!(answer.is_err() || answer.is_ok_and(|(http, _)| http == 431), "headers of 20 kB");
 
     let answer = ask("/raftlock.v1.RaftLock/Nothing", &GRPC, Bytes::new()).await;
-    assert_eq!(answer.expect("an answer"), unimplemented, "row 32: no such method");
+    assert_eq!(answer.expect("an answer"), unimplemented, "no such method");
     let answer = ask("/nothing.v1.Nothing/Lock", &GRPC, Bytes::new()).await;
-    assert_eq!(answer.expect("an answer"), unimplemented, "row 32: no such service");
+    assert_eq!(answer.expect("an answer"), unimplemented, "no such service");
     for version in ["v1", "v1alpha"] {
         let path = format!("/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo");
         let answer = ask(&path, &GRPC, Bytes::new()).await;
@@ -211,17 +211,17 @@ async fn row_30_to_32_what_is_no_call_of_ours_gets_an_answer_that_says_so() {
     }
     let html = [("content-type", "text/html")];
     let answer = ask(LOCK, &html, Bytes::from_static(b"<html>")).await;
-    assert_eq!(answer.expect("an answer"), (415, None), "row 32: wrong content type");
+    assert_eq!(answer.expect("an answer"), (415, None), "wrong content type");
     let invalid = (200, Some("3".to_owned()));
     let answer = ask(LOCK, &GRPC, Bytes::from_static(b"<html>")).await;
-    assert_eq!(answer.expect("an answer"), invalid, "row 32: no gRPC message");
+    assert_eq!(answer.expect("an answer"), invalid, "no gRPC message");
 
     let mut plain = dial(&address, HOME).await;
     plain.write_all(b"GET / HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").await.expect("it is open");
     let mut heard = Vec::new();
     let ended = timeout(Duration::from_secs(4), plain.read_to_end(&mut heard)).await;
     let heard = String::from_utf8_lossy(&heard);
-    assert!(ended.is_ok() && heard.starts_with("HTTP/1.1 405") && heard.contains("gRPC"), "row 32: {heard}");
+    assert!(ended.is_ok() && heard.starts_with("HTTP/1.1 405") && heard.contains("gRPC"), "{heard}");
 
     // HTTP/1 has no flow control: the server must not keep what never ends.
     let mut endless = dial(&address, HOME).await;
@@ -233,8 +233,8 @@ async fn row_30_to_32_what_is_no_call_of_ours_gets_an_answer_that_says_so() {
         }
         written
     };
-    let written = within(Duration::from_secs(4), "row 32: endless headers", written).await;
-    assert!(written < 10_000_000, "row 32: the server has read {written} bytes of headers");
+    let written = within(Duration::from_secs(4), "endless headers", written).await;
+    assert!(written < 10_000_000, "the server has read {written} bytes of headers");
     serves(&address, HOME, "k").await;
 }
 
@@ -368,7 +368,7 @@ fn stream_number(at: u32) -> u32 {
 }
 
 #[tokio::test]
-async fn row_43_streams_above_the_bound_are_refused_one_by_one() {
+async fn streams_above_the_bound_are_refused_one_by_one() {
     let node = Processes::start(1, &[]).await;
     let address = node.nodes[0].listen.clone();
     let before = peak_memory(node.pid(0));
@@ -384,7 +384,7 @@ async fn row_43_streams_above_the_bound_are_refused_one_by_one() {
 }
 
 #[tokio::test]
-async fn row_44_floods_end_the_connection_and_cost_little_memory() {
+async fn floods_end_the_connection_and_cost_little_memory() {
     let node = Processes::start(1, &[]).await;
     let address = node.nodes[0].listen.clone();
     let pid = node.pid(0);
@@ -451,7 +451,7 @@ fn many_refused() -> Bytes {
 }
 
 #[tokio::test]
-async fn row_45_who_does_not_read_is_cut_off_and_holds_nobody_up() {
+async fn who_does_not_read_is_cut_off_and_holds_nobody_up() {
     let node = Processes::start(1, &[]).await;
     let address = node.nodes[0].listen.clone();
     let before = peak_memory(node.pid(0));

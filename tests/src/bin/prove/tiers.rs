@@ -23,7 +23,7 @@ pub enum Tier {
         #[arg(long)]
         turn: u64,
     },
-    /// Every suite at full length: an hour on two cores
+    /// Every suite at full length
     Full,
 }
 
