@@ -79,15 +79,18 @@ async fn unary_calls_cost_little_more_than_empty_ones() {
         pair("application/json", body.clone(), body).await;
     };
     let mut rounds = Vec::new();
-    for _ in 0..7 {
+    for _ in 0..9 {
         let (sdk, empty) = (cost(&nodes, &sdk).await, cost(&nodes, &empty).await);
         rounds.push([sdk, empty, cost(&nodes, &grpc).await, cost(&nodes, &json).await]);
     }
-    let [sdk, empty, grpc, json] = [0, 1, 2, 3].map(|way| {
-        rounds.sort_by(|a, b| a[way].total_cmp(&b[way]));
-        Duration::from_secs_f64(rounds[rounds.len() / 2][way] / 1e6)
-    });
-    println!("SDK {sdk:?}, two empty calls {empty:?}, gRPC {grpc:?}, JSON {json:?}");
+    // The machine's pace changes by half within seconds. So only costs of the same round are compared.
+    let mut middle = |ratio: fn(&[f64; 4]) -> f64| {
+        rounds.sort_by(|a, b| ratio(a).total_cmp(&ratio(b)));
+        rounds[rounds.len() / 2].map(|micros| Duration::from_secs_f64(micros / 1e6))
+    };
+    let [sdk, empty, grpc, _] = middle(|[sdk, empty, grpc, _]| grpc / (sdk + 2.0 * empty));
+    let [.., beside_json, json] = middle(|[.., grpc, json]| json / grpc);
+    println!("SDK {sdk:?}, two empty calls {empty:?}, gRPC {grpc:?}; JSON {json:?}, beside {beside_json:?}");
     raftlock_testing::wait::at_most("gRPC", grpc, sdk + 2 * empty);
-    raftlock_testing::wait::at_most("JSON", json, grpc * 3 / 2);
+    raftlock_testing::wait::at_most("JSON", json, beside_json * 3 / 2);
 }
