@@ -56,7 +56,7 @@ def keyboard(reader: Reader) -> None:
         reader.until(lambda: reader.names() == ["migrate:db"], "it is found")
         reader.types("Enter", "j", "Enter")
         reader.sees("deploy-1", "#lock")
-        reader.sees("Not renewed since its grant. Usual: every 3m 20s.", ".holder")
+        reader.sees("Its first renewal is due in 3m", ".holder")
         cluster.must("renew", "migrate:db", "--id=deploy-1")
         reader.sees("Last renewed", ".holder")
         for remaining_ms, held_ms, words in [
@@ -64,7 +64,8 @@ def keyboard(reader: Reader) -> None:
             (20_000, 90_000, "Last renewed 40s ago. It may be dead."),
             (20_000, 40_050, "Not renewed since its grant. It may be dead."),
             # A grant that is not confirmed yet has a short lease.
-            (5_000, 100, "Not renewed yet. Usual: every 20s."),
+            (5_000, 0, "Its first renewal is due in 20s."),
+            (35_000, 25_050, "Not renewed since its grant. Usual: every 20s."),
         ]:
             hold = {"ttl_ms": 60_000, "remaining_ms": remaining_ms, "held_ms": held_ms}
             assert page.evaluate("hold => drawRenewal(hold).textContent", hold) == words, hold
@@ -229,6 +230,22 @@ def cards(reader: Reader) -> None:
         assert ring.bounding_box() == place
         page.mouse.move(0, 0)
         reader.until(lambda: page.locator(".knot").count() == 1, "the gap closes")
+        cluster.must("revoke", "c")
+        reader.sees("revoked: held by has-c", ".knot")
+
+
+def silent(reader: Reader) -> None:
+    """A holder that keeps others waiting and does not renew is named without a click, until it renews."""
+    with Cluster(1) as cluster:
+        reader.page.goto(cluster.page("dashboard")[1])
+        cluster.lock("rollout", "api-1", ttl="24s")
+        cluster.wait_for("rollout", "api-2")
+        reader.sees("api-1", "#locks")
+        assert "dead" not in reader.text("main")
+        reader.sees("may be dead: held by api-1", ".knot")
+        reader.sees("may be dead", "#locks")
+        cluster.must("renew", "rollout", "--id=api-1", "--ttl=10m")
+        reader.until(lambda: "dead" not in reader.text("main"), "it lives")
 
 
 def outages(reader: Reader) -> None:
@@ -317,7 +334,7 @@ def demo(reader: Reader) -> None:
         print(f"  the page: {sum(sizes)} bytes")
         assert len(sizes) == 3 and 0 < sum(sizes) < PAGE_BYTES_MAX, loaded
         reader.sees("stands for your database", ".scene")
-        reader.sees("Fencing token …", ".worker.works")
+        reader.sees("Fencing token #", ".worker.works")
         assert page.evaluate("getComputedStyle(document.querySelector('.waits .lease i')).display") == "none"
         reader.looks_good("demo")
 
@@ -328,9 +345,11 @@ def demo(reader: Reader) -> None:
 
         reader.clicks("Freeze the worker")
         reader.sees("refused", ".writes")
-        late, newer = re.findall(r"…(\d+)", reader.text(".writes .refused"))
+        late, newer = re.findall(r"#(\d+)", reader.text(".writes .refused"))
         assert 0 < (int(newer) - int(late)) % 100_000 < 100, (late, newer)
         reader.sees("what a fencing token is for", ".lesson")
+        reader.sees("Refused: ", ".story .refused")
+        assert reader.text("button.next") == "Cut its network"
         reader.looks_good("demo-frozen")
         reader.sees("refused", ".writes li:nth-child(6)")
         writes = reader.text(".writes")
@@ -352,7 +371,7 @@ def demo(reader: Reader) -> None:
 
 def main() -> None:
     parts = {"keyboard": keyboard, "hostile": hostile, "night": night, "cards": cards}
-    parts |= {"outages": outages, "demo": demo, "million": crowd.one_waiter}
+    parts |= {"silent": silent, "outages": outages, "demo": demo, "million": crowd.one_waiter}
     parser = argparse.ArgumentParser("tests/check-page", description=__doc__)
     parser.add_argument("pictures", nargs="?", help="a folder that gets a picture of each state")
     which = parser.add_mutually_exclusive_group()

@@ -106,7 +106,10 @@ impl Answers<'_> {
 /// Only what the list and the rings need: the page reads hundreds of these every two seconds.
 fn row(lock: &LockSummary) -> Value {
     let owner = |owner: &str| json!({ "owner": owner });
+    let holder =
+        lock.holders.iter().find(|holder| holder.fencing_token == lock.fencing_token && !holder.done);
     json!({
+        "ttl_ms": holder.map_or(0, |holder| holder.ttl_ms), "remaining_ms": lock.remaining_ms,
         "name": lock.resource_id, "owner": lock.owner, "fencing_token": lock.fencing_token, "revoked": lock.revoked,
         "holder_count": lock.holder_count, "queue_length": lock.queue_length, "held_ms": lock.held_ms, "waiting_ms": lock.waiting_ms,
         "holders": lock.holders.iter().map(|holder| owner(&holder.owner)).collect::<Value>(),

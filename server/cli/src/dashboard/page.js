@@ -219,7 +219,13 @@ function drawHead(view) {
   $("show-waited").lastChild.textContent = view.error ? "" : count(view.locks.length) + (view.more ? "+" : "");
 }
 
-/** Groups of locks that hold up each other: rings first, then whatever holds up most. */
+/** Each renewal starts a full lease. A lease can be older than the hold, or cut short until the holder confirms its grant. */
+const silence = ({ ttl_ms, remaining_ms, held_ms }) => Math.min(ttl_ms - remaining_ms, held_ms);
+/** The clients renew after a third of the lease. */
+const isLate = hold => hold.ttl_ms > 0 && silence(hold) > hold.ttl_ms / 2;
+const trouble = lock => lock.revoked ? "revoked" : isLate(lock) && "may be dead";
+
+/** Groups of locks that hold up each other, and holders that may be dead: rings first, then whatever holds up most. */
 function knots(view) {
   const byName = new Map(view.locks.map(lock => [lock.name, lock])), done = new Set(), found = [];
   const behind = on => view.links.filter(link => link.waitsFor === on);
@@ -236,11 +242,11 @@ function knots(view) {
     for (const at of ring) for (const link of behind(at)) collect(link.lock, 1, rows, at);
     found.push({ ring: ring.length, rows });
   }
-  const roots = view.locks.filter(lock => lock.behind && !view.links.some(link => link.lock === lock.name));
+  const roots = view.locks.filter(lock => (lock.behind || isLate(lock)) && !view.links.some(link => link.lock === lock.name));
   for (const root of roots.sort((a, b) => total(b) - total(a))) {
     const rows = [];
     collect(root.name, 0, rows);
-    if (rows.length > 1) found.push({ ring: 0, rows });
+    if (rows.length > 1 || rows.length && isLate(root)) found.push({ ring: 0, rows });
   }
   return found.slice(0, 3);
 }
@@ -255,7 +261,7 @@ function inPlace(/** @type {{key: string}[]} */ found) {
 
 function drawKnot({ ring, rows }) {
   if (!rows) return el("section.knot.soft", {}, "This has changed. See the list below.");
-  const shown = rows.slice(0, 8), first = shown[0].lock, high = 44, x = depth => 5 + depth * 20;
+  const top = rows.slice(0, 8), first = top[0].lock, high = 44, x = depth => 5 + depth * 20;
   const svg = document.createElementNS("http://www.w3.org/2000/svg", "svg");
   svg.setAttribute("aria-hidden", "true");
   const draw = (shape, props) => {
@@ -263,26 +269,26 @@ function drawKnot({ ring, rows }) {
     for (const [key, value] of Object.entries(props)) node.setAttribute(key, value);
     svg.append(node);
   };
-  const y = at => at * high + 14, place = of => shown.findIndex(row => row.lock.name === of);
-  shown.forEach((row, at) => {
+  const y = at => at * high + 14, place = of => top.findIndex(row => row.lock.name === of);
+  top.forEach((row, at) => {
     if (row.from) draw("path", { d: `M${x(row.depth - 1)} ${y(place(row.from)) + 4}V${y(at) - 6}q0 6 6 6H${x(row.depth) - 4}` });
   });
   if (ring) {
-    const last = Math.min(ring, shown.length) - 1;
+    const last = Math.min(ring, top.length) - 1;
     draw("path", { class: "ring", d: `M5 ${y(0) + 4}V${y(last) - 4}` });
     draw("path", { class: "ring", d: `M5 ${y(last) + 4}v6q0 5 -5 5h-1q-5 0 -5 -5V${y(0) - 10}q0 -5 5 -5h1q5 0 5 5v4m-3 -4l3 4l3 -4` });
   }
-  shown.forEach((row, at) => draw("circle", { cx: x(row.depth), cy: y(at), r: 4, class: row.ring ? "ring" : at ? "" : "root" }));
+  top.forEach((row, at) => draw("circle", { cx: x(row.depth), cy: y(at), r: 4, class: row.ring ? "ring" : at ? "" : "root" }));
   const title = ring ? `Deadlock: ${ring} holders wait in a ring` : `${many(total(first), "waits", "wait")} because of one lock`;
   const toFree = !ring ? first : rows.slice(0, ring).reduce((a, b) => a.lock.token > b.lock.token ? a : b).lock;
   return el("section.knot" + (ring ? ".ring" : ""), {}, el("h2", {}, title),
-    el("div.map", {}, svg, el("ol", {}, shown.map(({ lock, depth }) => {
+    el("div.map", {}, svg, el("ol", {}, top.map(({ lock, depth }) => {
       const item = el("li", {}, el("a", { href: to(lock.name) }, el("span.cut", {}, name(lock.name)),
-        el("span", {}, `${count(lock.queue_length)} waiting`), el("span.cut.soft", {}, lock.owner ? `held by ${lock.owner}` : "free")));
+        el("span", {}, `${count(lock.queue_length)} waiting`), el("span.cut.soft", {}, lock.trouble && el("b.loss", {}, `${lock.trouble}: `), lock.owner ? `held by ${lock.owner}` : "free")));
       item.style.paddingLeft = `${x(depth) + 17}px`;
       return item;
     }))),
-    rows.length > shown.length && el("p.soft", {}, `and ${rows.length - shown.length} more locks`),
+    rows.length > top.length && el("p.soft", {}, `and ${rows.length - top.length} more locks`),
     el("footer", {}, el("span.soft", {}, ring && "Nobody in it goes on."),
       !state.view.read_only && el("button.danger.cut", {
         title: ring ? "The newest hold: least work is lost" : "", onclick: () => open(toFree.name, ring ? "deadlock" : "holds up others"),
@@ -292,9 +298,9 @@ function drawKnot({ ring, rows }) {
 const to = resource => `#lock=${encodeURIComponent(resource)}`;
 
 /** A row of a table. It opens its lock. */
-function row(/** @type {{name: string, chosen: boolean, revoked?: boolean, done?: boolean}} */ lock, ...cells) {
+function row(/** @type {{name: string, chosen: boolean, trouble?: string, done?: boolean}} */ lock, ...cells) {
   return el(lock.chosen ? "tr.chosen" : "tr", { onclick: event => event.target.closest("a") || (location.hash = to(lock.name)) },
-    el("td", {}, el("a", { href: to(lock.name) }, name(lock.name), lock.revoked && el("span.tag.red", {}, "revoked"), lock.done && el("span.tag", {}, "done"))),
+    el("td", {}, el("a", { href: to(lock.name) }, name(lock.name), lock.trouble && el("span.tag.red", {}, lock.trouble), lock.done && el("span.tag", {}, "done"))),
     cells.map(cell => el("td", {}, cell)));
 }
 
@@ -317,17 +323,21 @@ function hints(/** @type {boolean} */ isEmpty) {
   if (view.error) return [isEmpty && "Without a leader, the locks are not known."];
   if (tab === "all") return [isEmpty && `Nobody holds ${which}`, state.listed.length > 100 && "So long a list is not updated.", state.next && "Search by the beginning of a name to see others."];
   const chain = view.locks.find(lock => lock.behind);
-  return [isEmpty && `Nobody waits for ${which} Held locks are under “All”.`,
+  return [isEmpty && `Nobody waits for ${which} Other locks are under “All”.`,
     chain && `“+${count(chain.behind)}”: a waiter holds another lock, and so holds up ${count(chain.behind)} more.`,
     view.more && "These have the most waiters. Search by the beginning of a name to see others."];
+}
+
+/** What rows and cards show of a lock, but for its times. */
+function shown(lock) {
+  const { name, owner, holder_count, queue_length, behind, done, fencing_token } = lock;
+  return { name, owner, holder_count, queue_length, behind, done, token: fencing_token, trouble: trouble(lock) };
 }
 
 function drawList() {
   const { view, tab, lost } = state, known = new Map(view.locks.map(lock => [lock.name, lock]));
   const locks = tab === "lost" ? [] : tab === "all" ? state.listed.map(lock => known.get(lock.name) ?? lock) : [...view.locks].sort((a, b) => total(b) - total(a));
-  sync($("locks").tBodies[0], locks.map(({ name, owner, holder_count, queue_length, behind, done, revoked }) => ({
-    name, owner, holder_count, queue_length, behind, done, revoked, chosen: state.open === name,
-  })), lock => lock.name, drawRow);
+  sync($("locks").tBodies[0], locks.map(lock => ({ ...shown(lock), chosen: state.open === lock.name })), lock => lock.name, drawRow);
   // Times change with each look. To make 300 rows anew for them would fill the tab with garbage.
   locks.forEach(({ held_ms, waiting_ms }, at) => {
     const { cells } = $("locks").tBodies[0].rows[at];
@@ -355,7 +365,6 @@ function drawQuotas(/** @type {{team: string, used: string, percent: number}[]} 
 function draw() {
   if (!state.view) return;
   drawHead(state.view);
-  const shown = ({ name, queue_length, behind, owner, fencing_token }) => ({ name, queue_length, behind, owner, token: fencing_token });
   const found = knots(state.view).map(({ ring, rows }) => ({ key: rows[0].lock.name, ring, rows: rows.map(row => ({ ...row, lock: shown(row.lock) })) }));
   sync($("knots"), inPlace(found), knot => knot.key, drawKnot);
   drawList();
@@ -425,12 +434,12 @@ async function look() {
   drawLock();
 }
 
-/** Dead or slow? Each renewal starts a full lease, and the clients renew after a third of it. */
-function drawRenewal(/** @type {object} */ { ttl_ms, remaining_ms, held_ms }) {
-  // A lease can be older than the hold, or cut short until the holder confirms its grant. That takes a moment, and is no renewal.
-  const ago = Math.min(ttl_ms - remaining_ms, held_ms), isRenewed = held_ms - ago > 1000, isLate = ago > ttl_ms / 2;
-  return el(isLate ? "p.loss" : "p", {}, isRenewed ? `Last renewed ${brief(ago)} ago. ` : held_ms < 2000 ? "Not renewed yet. " : "Not renewed since its grant. ",
-    isLate ? "It may be dead." : el("span.soft", {}, `Usual: every ${brief(Math.max(1000, ttl_ms / 3))}.`));
+/** Dead or slow? To confirm a grant takes a moment, and is no renewal. */
+function drawRenewal(/** @type {object} */ hold) {
+  const ago = silence(hold), usual = hold.ttl_ms / 3, isRenewed = hold.held_ms - ago > 1000;
+  if (!isRenewed && ago < usual) return el("p.soft", {}, `Its first renewal is due in ${brief(Math.max(1000, usual - ago))}.`);
+  return el(isLate(hold) ? "p.loss" : "p", {}, isRenewed ? `Last renewed ${brief(ago)} ago. ` : "Not renewed since its grant. ",
+    isLate(hold) ? "It may be dead." : el("span.soft", {}, `Usual: every ${brief(Math.max(1000, usual))}.`));
 }
 
 const isFreed = (/** @type {object} */ lock) => state.revoked && !lock.holders.some(holder => holder.fencing_token === state.revoked);
@@ -465,9 +474,9 @@ function drawLock() {
   if (!lock) return panel.replaceChildren(head, el("p.note", {}, state.lockError));
   const isRevoked = lock.holder_count === 1 && lock.holders[0].revoked_by;
   const words = isRevoked ? ["Revoked"] : lock.holder_count ? [lock.holders[0].done ? "Its work is finished" : lock.holder_count === 1 ? "Held" : `${count(lock.holder_count)} holders`] : ["Free"];
-  words.push(lock.queue_length ? `${many(lock.queue_length, "waits", "wait")}, the first for ${brief(lock.waiters[0].waiting_ms)}` : "nobody waits");
+  words.push(lock.queue_length ? `${count(lock.queue_length)} waiting (longest ${brief(lock.waiters[0].waiting_ms)})` : "nobody waits");
   const behind = state.view?.locks.find(other => other.name === resource)?.behind;
-  if (behind) words.push(`${count(behind)} more behind them`);
+  if (behind) words.push(`holding up ${count(behind)} more`);
   const next = state.view?.links.filter(link => link.lock === resource) ?? [], ring = state.view?.rings.some(ring => ring.includes(resource));
   const parts = [head, el("p.soft", {}, words.join(", ")),
     isRevoked && el("p", {}, "The lock waits for its holder to let go, or for the lease to end."), isFreed(lock) && drawFreed(lock),
@@ -507,7 +516,7 @@ function ask(holder, reason) {
     say(sure, (holder.done ? "Open again" : now.checked ? "Free now" : "Revoke") + where);
     sure.disabled = !current || state.asking;
     say(what, visible(!current ? "This hold is over. There is nothing left to revoke." : holder.done ? "The lock is free at once. Whoever asks next does the work again."
-      : now.checked ? `The lock is free at once. If ${holder.owner} still runs, two work at the same time, and only fencing tokens protect your data.`
+      : now.checked ? `The lock is free at once. If ${holder.owner} still runs, two work at the same time. That can damage data, unless your database checks fencing tokens.`
       : `${holder.owner} is told, and can let go at once. Otherwise it loses the lock when its lease is over, in ${brief(holder.remaining_ms)} at the latest.` + (next ? ` Then ${next} gets it.` : "")));
     const { endpoints } = state.view;
     const flags = ` --token ${token}` + (typed() && ` --reason=${quoted(typed())}`) + (now.checked ? " --now" : "") + (endpoints ? ` --endpoints ${quoted(endpoints)}` : "");

@@ -26,7 +26,7 @@ function drawWorker(/** @type {object} */ worker, /** @type {number} */ ttlMs) {
 
 function drawWrite(/** @type {object} */ { worker, token, refused_for }) {
   return el(refused_for ? "li.refused" : "li", {}, el("span", {}, refused_for ? "✕" : "✓"),
-    `${worker} with ${token}` + (refused_for ? `: refused, ${refused_for} was here before` : ""));
+    `${worker} with ${token}` + (refused_for ? `: refused, older than ${refused_for}` : ""));
 }
 
 /** @param {string} [press] a key of BUTTONS */
@@ -34,16 +34,17 @@ async function play(press) {
   // If the command has ended, the page says so already.
   const demo = await call("demo", { press }).catch(() => null);
   if (!demo) return;
+  const order = Object.keys(BUTTONS), next = demo.is_playing ? demo.button : order[order.indexOf(demo.button) + 1];
   morph(scene, el("section.scene", { ariaLabel: "Demo" },
-    el("h2", {}, "Three workers charge one account. A lock lets one write at a time."),
+    el("h2", {}, "Three workers charge one account. A lock lets one worker write at a time."),
     el("p.soft", {}, "Each new holder gets a higher number, its fencing token, and sends it with every write. It has the lock for a few seconds, its lease, and renews that while it works."),
     el("p.soft", {}, "The account stands for your database. It must check the tokens itself: the lock servers never see a write."),
     el("div.row", {}, Object.entries(BUTTONS).map(([button, [text]]) =>
-      el(button === (demo.button ?? "freeze") ? "button.last" : "button", { onclick: () => play(button), ariaDisabled: demo.is_playing }, text))),
+      el(button === next ? "button.next" : "button", { onclick: () => play(button), ariaDisabled: demo.is_playing }, text))),
     el("div.halves", {},
       el("div", {}, el("h3", {}, "The workers"), el("ul", {}, demo.workers.map(worker => drawWorker(worker, demo.ttl_ms)))),
       el("div", {}, el("h3", {}, "The account refuses a token below the highest it has seen. Newest write first"), el("ol.writes", {}, demo.writes.map(drawWrite)))),
-    el("div.story", { role: "log" }, el("ol", {}, demo.story.map(line => el("li", {}, line))),
+    el("div.story", { role: "log" }, el("ol", {}, demo.story.map(line => el(line.startsWith("Refused") ? "li.refused" : "li", {}, line))),
       demo.is_playing ? el("p.soft", {}, "…") : demo.button ? [el("p.lesson", {}, BUTTONS[demo.button][1]), el("p", {}, "Next: ", BUTTONS[demo.button][2])]
         : el("p", {}, "What if the holder stands still for some seconds, as in a long garbage collection? Press “Freeze the worker”."))));
   // The head and the list must not lag behind the story.

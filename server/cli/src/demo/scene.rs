@@ -151,5 +151,5 @@ impl DemoScene {
 
 /// The end of a token: nobody compares sixteen digits at a glance.
 pub fn short(token: u64) -> String {
-    format!("…{:05}", token % 100_000)
+    format!("#{:05}", token % 100_000)
 }

@@ -85,7 +85,7 @@ impl<'a> DemoWorker<'a> {
         // The SDK renews on a thread of its own. Nothing of a frozen process would reach the servers.
         self.wires.isolate(name, self.endpoints);
         self.show(Activity::Frozen, guard);
-        self.scene.tell(format!("{name} held the lock with token {token}. Just before a write it froze, and stopped renewing its lease."));
+        self.scene.tell(format!("{name} held the lock with token {token}. It checked its lease, and froze right before a write. So it renewed nothing, and the lease ran out."));
         self.tell_next_holder(guard).await;
         sleep(READING_PAUSE).await;
         self.scene
@@ -143,9 +143,7 @@ impl<'a> DemoWorker<'a> {
     fn tell_refusal(&self, higher: u64, guard: &Arc<LockGuard>) {
         self.show(Activity::Refused, guard);
         let higher = short(higher);
-        self.scene.tell(format!(
-            "That was too late: {higher} had been there. The account refuses the writes of earlier holders."
-        ));
+        self.scene.tell(format!("Refused: the account had seen the higher token {higher} already."));
     }
 
     fn show(&self, activity: Activity, guard: &Arc<LockGuard>) {
