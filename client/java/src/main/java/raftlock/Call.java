@@ -10,6 +10,7 @@ import java.util.concurrent.Future;
 import java.util.concurrent.FutureTask;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.atomic.AtomicLong;
 import raftlock.RaftLockException.Kind;
 
 /**
@@ -28,6 +29,7 @@ class Call {
     private static final long PAUSE_FIRST = 50;
     /** A waiter whose server stopped keeps its place for two seconds. */
     private static final long PAUSE_MAX = 1_000;
+    private static final AtomicLong NUMBERS = new AtomicLong();
 
     /** `sent` is from before the attempt that was answered. `isRepeat`: another attempt may have been executed too. */
     record Answer(Json json, String clusterId, long sent, boolean isRepeat) {}
@@ -38,6 +40,7 @@ class Call {
     private final Cluster cluster;
     private final String method;
     private final Map<String, ?> fields;
+    private final long number = NUMBERS.incrementAndGet();
     private final long began = Background.now();
     private final Set<Attempt> attempts = ConcurrentHashMap.newKeySet();
     private final AtomicInteger failures = new AtomicInteger();
@@ -110,7 +113,7 @@ class Call {
         if (result.isDone()) return;
         var attempt = new Attempt(server);
         attempts.add(attempt);
-        attempt.pool.submit(attempt.task);
+        attempt.pool.submit(number, attempt.task);
         attempt.checkAt(attempt.heard + Math.min(limit(attempt.request), PROBE_INTERVAL));
         if (result.isDone()) attempt.abort();
     }
@@ -221,7 +224,7 @@ class Call {
             long end = heard + limit(request);
             if (isReplaced.get()) {
                 abort();
-            } else if (pool.withdraw(task)) {
+            } else if (pool.withdraw(number, task)) {
                 forget();
                 fail(new Failure("unavailable", "QUEUE_BUSY", "this client has too many calls under way there", 0));
             } else if (now >= end) {
@@ -260,7 +263,7 @@ class Call {
 
         private void abort() {
             forget();
-            pool.withdraw(task);
+            pool.withdraw(number, task);
             task.cancel(true);
         }
     }

@@ -32,7 +32,7 @@ final class Failure extends Exception {
     }
 
     static Failure ofTransport(Exception error) {
-        if (error instanceof ConnectException && error.getMessage() == null) return silent("cannot connect");
+        if (error instanceof ConnectException && error.getMessage() == null) return silent("cannot connect: does a server run there?");
         // The JDK quotes what came in place of HTTP. These two bytes begin an alert of TLS.
         if (error.toString().contains("\u0015\u0003")) return silent("it speaks TLS: name a TLS folder, or set RAFTLOCK_TLS");
         // The port for peers hangs up on HTTP/1.1, at once or after a greeting in HTTP/2.

@@ -32,6 +32,9 @@ public final class Guard implements AutoCloseable {
     /** Not the guard itself, which the application can lock. */
     private final Object mutex = new Object();
     private volatile boolean isEnded;
+    /** The holder needs no interrupt any more. */
+    private boolean isTold;
+    /** An interrupt was sent, and not withdrawn. */
     private boolean hasInterrupted;
 
     private Guard(RaftLock client, List<Lease> leases, Interrupts interrupts) {
@@ -65,7 +68,8 @@ public final class Guard implements AutoCloseable {
     }
 
     /**
-     * Makes sure that the work may go on. Reads the clock, and asks no server.
+     * Makes sure that the work may go on. Reads the clock, and asks no server. On the thread that acquired the lock, its exception
+     * takes the place of this guard's interrupt, which would hit the cleanup.
      *
      * @throws LockLostException if the lock was lost or released
      * @throws RaftLockException of the kind CLOSED if the client was closed
@@ -73,6 +77,8 @@ public final class Guard implements AutoCloseable {
     public void check() {
         synchronized (mutex) {
             var loss = isEnded ? lost.getNow("the lock was released") : loss();
+            if (loss == null && !client.isClosed()) return;
+            if (holder == Thread.currentThread()) withdrawInterrupt();
             if (loss != null) throw new LockLostException(loss, null);
         }
         client.checkOpen();
@@ -147,7 +153,7 @@ public final class Guard implements AutoCloseable {
             if (isEnded) return false;
             isEnded = true;
             loss = loss();
-            if (hasInterrupted) interrupts.withdraw();
+            withdrawInterrupt();
         }
         if (loss == null) {
             client.finishBeforeClose(released);
@@ -193,10 +199,17 @@ public final class Guard implements AutoCloseable {
         if (interrupts == null) return;
         Background.THREADS.execute(() -> {
             synchronized (mutex) {
-                if (isEnded || hasInterrupted) return;
-                hasInterrupted = true;
+                if (isTold) return;
+                isTold = hasInterrupted = true;
                 interrupts.raise();
             }
         });
+    }
+
+    /** Under the mutex. None is sent after this. */
+    private void withdrawInterrupt() {
+        if (hasInterrupted) interrupts.withdraw();
+        hasInterrupted = false;
+        isTold = true;
     }
 }

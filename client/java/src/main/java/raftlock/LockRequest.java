@@ -3,6 +3,7 @@ package raftlock;
 import java.time.Duration;
 import java.util.HashMap;
 import java.util.List;
+import java.util.Locale;
 import java.util.Map;
 import java.util.Optional;
 import java.util.Set;
@@ -198,7 +199,9 @@ public final class LockRequest {
     }
 
     private static long checked(Duration time, Duration most, String rule) {
-        if (time.getSeconds() < 1 || time.compareTo(most) > 0) throw RaftLockException.invalid(rule + ", not " + time);
+        if (time.getSeconds() < 1 || time.compareTo(most) > 0) {
+            throw RaftLockException.invalid(rule + ", not " + time.toString().substring(2).toLowerCase(Locale.ROOT));
+        }
         return time.toMillis();
     }
 

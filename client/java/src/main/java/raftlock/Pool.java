@@ -11,10 +11,10 @@ import java.net.http.HttpRequest;
 import java.net.http.HttpResponse;
 import java.nio.ByteBuffer;
 import java.security.GeneralSecurityException;
-import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Map;
-import java.util.Set;
+import java.util.NavigableMap;
+import java.util.TreeMap;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Flow;
@@ -39,8 +39,11 @@ final class Pool {
     private final InetAddress address;
     private final Credentials credentials;
     private final Map<String, URI> methods = new ConcurrentHashMap<>();
-    /** At most one task for each call. Also guards `free`. */
-    private final Set<Runnable> queue = new LinkedHashSet<>();
+    /**
+     * At most one task for each call, by the number of the call. So a repeat goes before younger calls: at the end of a long queue,
+     * one renewal could miss its turn again and again. Also guards `free`.
+     */
+    private final NavigableMap<Long, Runnable> queue = new TreeMap<>();
     private int free;
     private Tls tls;
     private volatile HttpClient http;
@@ -53,9 +56,9 @@ final class Pool {
         free = size;
     }
 
-    void submit(Runnable task) {
+    void submit(long call, Runnable task) {
         synchronized (queue) {
-            queue.add(task);
+            queue.put(call, task);
             if (free == 0) return;
             free--;
         }
@@ -74,9 +77,9 @@ final class Pool {
     }
 
     /** False if the task has begun. */
-    boolean withdraw(Runnable task) {
+    boolean withdraw(long call, Runnable task) {
         synchronized (queue) {
-            return queue.remove(task);
+            return queue.remove(call, task);
         }
     }
 
@@ -108,9 +111,7 @@ final class Pool {
                 free++;
                 return null;
             }
-            var first = queue.iterator().next();
-            queue.remove(first);
-            return first;
+            return queue.pollFirstEntry().getValue();
         }
     }
 

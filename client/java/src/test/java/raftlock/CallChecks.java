@@ -14,6 +14,8 @@ import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.Semaphore;
+import java.util.stream.IntStream;
 import raftlock.RaftLockException.Kind;
 
 /** Waits, repeats and watches, with servers that misbehave. */
@@ -110,6 +112,28 @@ final class CallChecks {
         var dead = new FakeServer();
         dead.on("Lock", (request, count) -> null);
         RaftLock.create(server.endpoint(), dead.endpoint(), new FakeServer().endpoint()).lock("a").tryAcquire().orElseThrow().close();
+    }
+
+    static void anOlderCallGetsTheNextFreeConnection(FakeServer server) throws Exception {
+        var client = server.client();
+        client.get("the address is known now");
+        var answers = new Semaphore(0);
+        server.on("Renew", (request, count) -> {
+            answers.acquire();
+            return YES;
+        });
+        var calls = IntStream.range(0, 66).mapToObj(number -> new Call(client.cluster, "Renew", Map.of("resourceId", "" + number)) {
+            @Override
+            long limit(Map<String, ?> request) {
+                return 60_000;
+            }
+        }).toList();
+        for (int number = 65; number >= 2; number--) calls.get(number).start(Background.NEVER);
+        until(() -> server.calls("Renew").size() == 64);
+        for (int number = 1; number >= 0; number--) calls.get(number).start(Background.NEVER);
+        answers.release();
+        until(() -> server.calls("Renew").size() > 64);
+        equal("0", server.calls("Renew").get(64).text("resourceId"));
     }
 
     static void aLoweredLimitOfWaitsIsKept(FakeServer server) throws Exception {
