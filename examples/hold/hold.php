@@ -12,16 +12,23 @@ final class Lock
     /** Waits for a lock. Throws if it is not granted, with the exit code as its code. The flags are those of `raftlock hold`. */
     public function __construct(string $name, string ...$flags)
     {
-        $this->child = proc_open(['raftlock', 'hold', ...$flags, '--', $name], [['pipe', 'r'], ['pipe', 'w']], $this->pipes);
+        // A file, because a pipe that nobody reads could fill.
+        $errors = tmpfile();
+        $this->child = proc_open(['raftlock', 'hold', ...$flags, '--', $name], [['pipe', 'r'], ['pipe', 'w'], $errors], $this->pipes);
         $first = fgets($this->pipes[1]);
         if ($first === false) {
             $code = proc_close($this->child);
-            throw new RuntimeException("$name was not granted: exit code $code", $code);
+            rewind($errors);
+            $why = $code === 127 ? 'there is no raftlock in PATH' : strtr(trim(stream_get_contents($errors)), "\n", ' ');
+            throw new RuntimeException("$name was not granted: exit code $code: $why", $code);
         }
         $this->token = json_decode($first)->token;
     }
 
-    /** Whether the lock is revoked, lost or released. Ask between the steps of your work. Waits so many seconds, or until a signal. */
+    /**
+     * Whether the lock is revoked, lost or released. Ask between the steps of your work. Waits so many seconds, or until a signal.
+     * After the whole machine was frozen, it can be one step late: only the token protects your data then.
+     */
     public function isOver(int $seconds = 0): bool
     {
         if (!is_resource($this->child)) {
