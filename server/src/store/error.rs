@@ -132,8 +132,8 @@ impl StoreError {
     /// a full disk. A failed sync is not, whatever its reason.
     pub(super) fn with_errno(self, errno: i32) -> Self {
         let is_write = |source: &(dyn std::error::Error + 'static)| {
-            let error = source.downcast_ref().and_then(rusqlite::Error::sqlite_error);
-            error.is_some_and(|error| error.extended_code == rusqlite::ffi::SQLITE_IOERR_WRITE)
+            let code = source.downcast_ref().and_then(rusqlite::Error::sqlite_extended_error_code);
+            code == Some(rusqlite::ffi::SQLITE_IOERR_WRITE)
         };
         let kind = io::Error::from_raw_os_error(errno).kind();
         match self {
