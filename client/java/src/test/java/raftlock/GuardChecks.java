@@ -39,9 +39,10 @@ final class GuardChecks {
         equal(true, Thread.currentThread().isInterrupted());
         fails(Kind.LOST, "", guard::check);
         equal(false, Thread.currentThread().isInterrupted());
-        Thread.currentThread().interrupt();
+        fails(Kind.LOST, "", guard::check);
+        equal(true, Thread.currentThread().isInterrupted());
         fails(Kind.LOST, "", guard::close);
-        equal(true, Thread.interrupted());
+        equal(false, Thread.interrupted());
     }
 
     static void aLeaseThatEndsDuringTheReleaseInterruptsNobody(FakeServer server) throws Exception {
