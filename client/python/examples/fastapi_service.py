@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import raftlock
-from fastapi import FastAPI, Request
+from fastapi import FastAPI, HTTPException, Request
 
 
 @asynccontextmanager
@@ -18,5 +18,11 @@ app = FastAPI(lifespan=lifespan)
 
 @app.post("/payments/{payment}/charge")
 async def charge(payment: int, request: Request) -> dict[str, int]:
-    async with request.app.state.locks.lock(f"payment:{payment}", wait=5) as guard:
-        return {"token": guard.token}  # charge it here, and let your database check the token
+    locks: raftlock.AsyncClient = request.app.state.locks
+    try:
+        async with locks.lock(f"payment:{payment}", wait=5) as guard:
+            return {"token": guard.token}  # charge it here, and let your database check the token
+    except raftlock.NotAcquired as busy:
+        raise HTTPException(409, str(busy)) from busy
+    except (raftlock.Unavailable, raftlock.LockLost) as error:
+        raise HTTPException(503, str(error)) from error

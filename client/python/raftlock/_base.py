@@ -47,7 +47,7 @@ class ClientBase(Generic[LockT]):
 
         - `endpoints`: all servers, as `"n1:50051,n2:50051"` or a list. Default: the environment variable `RAFTLOCK_ENDPOINTS`.
         - `owner`: the name that others see as the holder. Default: `host:pid`.
-        - `default_ttl`: how long a lock stays held after its process died, 1 s to 24 h. Use at least 4 s: with less, a change of leader can
+        - `default_ttl`: how long a lock stays held after its process died, 1 s to 24 h. Use at least 5 s: with less, a change of leader can
           cost a lock.
         - `connect_timeout`: how long a call waits if no server can be reached.
         - `tls`: a folder with `ca.crt`, and `tls.crt` and `tls.key` if this client has a certificate. Default: `RAFTLOCK_TLS`.

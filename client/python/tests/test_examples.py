@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import raftlock
+from conftest import SOON, eventually
 from servers import Servers
 
 EXAMPLES = Path(__file__).parent.parent / "examples"
@@ -16,3 +18,18 @@ def test_two_payment_services_charge_each_payment_once(servers: Servers, tmp_pat
     services = [subprocess.Popen(command, stdout=subprocess.PIPE, text=True) for _ in range(2)]
     charged = [int(service.communicate(timeout=60)[0].split()[1]) for service in services]
     assert sum(charged) == 40
+
+
+def test_sigterm_ends_a_waiting_process_at_once_and_a_leader_after_its_job(client: raftlock.Client) -> None:
+    command = [sys.executable, str(EXAMPLES / "leader.py")]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as leader:
+        try:
+            assert leader.stdout and leader.stdout.readline() == "a job begins\n"
+            waiter = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+            eventually(lambda: len(client.get("orderly-leader").waiters) == 1)
+            waiter.terminate()
+            assert (waiter.communicate(timeout=SOON)[0], waiter.returncode) == ("", 0)
+        finally:
+            leader.terminate()
+        assert leader.stdout.read().endswith("it is done\n") and leader.wait(SOON) == 0
+    assert client.get("orderly-leader").holder is None

@@ -23,6 +23,8 @@ def test_fastapi() -> None:
 
     with TestClient(fastapi_service.app) as web:
         tokens = [web.post("/payments/7/charge").json()["token"] for _ in range(2)]
+        with raftlock.Client() as other, other.lock("payment:7"):
+            assert web.post("/payments/7/charge").status_code == 409
     assert 0 < tokens[0] < tokens[1]
 
 
