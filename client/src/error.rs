@@ -41,7 +41,7 @@ pub enum Error {
     /// The lock was not granted within the time that the caller gave. Nothing is held, and the request no longer waits.
     #[error("{0}")]
     WaitTimeout(Box<WaitTimeout>),
-    /// [`LockBuilder::until`](crate::LockBuilder::until) ended the wait. Nothing is held, and the request no longer waits.
+    /// [`LockBuilder::until`](crate::LockBuilder::until) or [SIGTERM](crate::stop_on_sigterm) ended the wait. Nothing is held, and the request no longer waits.
     #[error("the wait for the lock was stopped")]
     Stopped,
     /// The work of this lock was finished before, here or elsewhere: see [`Client::once`](crate::Client::once).

@@ -5,7 +5,10 @@
 
 use std::fmt;
 use std::future::Future;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
@@ -16,6 +19,7 @@ use crate::info::{FencingToken, Revocation};
 use crate::keeper::{KeeperCommand, KeeperHandle};
 use crate::lease::GuardCell;
 use crate::limits;
+use crate::sigterm;
 use crate::tickets::AcquireId;
 use crate::transport::{Query, QueryAnswer};
 
@@ -225,7 +229,7 @@ impl LockGuard {
         self.cell.over().child_token()
     }
 
-    /// Runs `work` for as long as the lock is held.
+    /// Runs `work` for as long as the lock is held. It checks the lease each time before it polls `work`.
     ///
     /// Only `work` itself is dropped after a loss. **A task that it has started goes on beside the next holder**, also if `work` is the
     /// `JoinHandle` of [`tokio::spawn`] or `spawn_blocking`: dropping one only detaches its task. Abort the task instead, or give it the
@@ -253,14 +257,18 @@ impl LockGuard {
     ///
     /// Dropping this drops `work`. The guard stays held.
     pub async fn run<F: Future>(&self, work: F) -> Result<F::Output, Error> {
-        tokio::select! {
-            biased;
-            reason = self.lost() => Err(reason.into()),
-            output = work => {
-                self.cell.check()?;
-                Ok(output)
+        let (mut lost, mut work) = (pin!(self.lost()), pin!(sigterm::under_lock(work)));
+        let output = poll_fn(|cx| {
+            // After a freeze, the timer of `work` can wake this before the keeper does.
+            self.cell.check()?;
+            match lost.as_mut().poll(cx) {
+                Poll::Ready(reason) => Poll::Ready(Err(reason)),
+                Poll::Pending => work.as_mut().poll(cx).map(Ok),
             }
-        }
+        });
+        let output = output.await?;
+        self.cell.check()?;
+        Ok(output)
     }
 
     /// Renews the lease now, with a new TTL, and waits for the answer.

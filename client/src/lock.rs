@@ -184,6 +184,8 @@ impl LockBuilder {
     /// If the lock is lost, `work` is dropped before the cluster can grant the lock to another client. A frozen process cannot do that:
     /// give [`LockGuard::token`] to what the leader changes. Tasks that `work` has started go on after a loss: see [`LockGuard::run`].
     ///
+    /// The client logs each loss with `tracing`, at the level WARN. A revoked leader leads until its lease ends: [`LockGuard::revoked`] tells it earlier.
+    ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
@@ -265,13 +267,16 @@ impl LockBuilder {
     ///
     /// # Errors
     ///
-    /// As there.
+    /// As there. [`Error::InvalidArgument`] for several names, `shared` or `permits`: `work` does not run then.
     pub async fn once<T, E: From<Error>>(
         self,
         keep: Duration,
         work: impl AsyncFnOnce(&LockGuard) -> Result<T, E>,
     ) -> Result<Option<T>, E> {
         limits::keep(keep)?;
+        if self.wanted.lock.names.len() > 1 || self.wanted.lock.mode != Mode::Exclusive {
+            return Err(Error::InvalidArgument("once needs one name and an exclusive lock".to_owned()).into());
+        }
         let guard = match self.await {
             Err(Error::Done(_)) => return Ok(None),
             acquired => acquired?,
@@ -308,7 +313,7 @@ impl LockBuilder {
     /// # Ok(()) }
     /// ```
     pub fn acquire(self) -> impl Future<Output = Result<LockGuard, Error>> + Send {
-        let stop = self.stop.clone();
+        let stop = self.stop.clone().or_else(crate::sigterm::stop_of_inner_wait);
         let acquiring = self.acquire_now();
         match stop {
             None => Either::Left(acquiring),

@@ -10,15 +10,34 @@ use crate::error::Error;
 #[cfg(unix)]
 const REPEATED_SIGNAL_WINDOW: std::time::Duration = std::time::Duration::from_secs(1);
 
+static STOP: OnceLock<Result<CancellationToken, Error>> = OnceLock::new();
+
+tokio::task_local! {
+    static UNDER_LOCK: ();
+}
+
+/// Marks the work of a lock, whose end the process waits for after the signal.
+pub(crate) fn under_lock<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    UNDER_LOCK.scope((), work)
+}
+
+/// What ends a wait that begins now. Such work would otherwise wait for a lock that it never gets, and keep its own for ever.
+pub(crate) fn stop_of_inner_wait() -> Option<CancellationToken> {
+    let stop = STOP.get()?.as_ref().ok()?;
+    UNDER_LOCK.try_with(|()| stop.clone()).ok()
+}
+
 /// Lets SIGTERM end this program in order. Without this, the signal ends it at once, and its locks stay held until their TTL is over. systemd
 /// and Kubernetes send it when they stop or update a service.
 ///
 /// After the signal:
 ///
 /// - The returned token is cancelled. **Work that does not end by itself needs it**, such as that of a leader.
-/// - No client of this process takes new locks, as if others had them all.
+/// - No client of this process takes new locks, as if others had them all. Inside the work of `lead`, `once`, `with_lock` or `run`, the wait
+///   for another lock ends with [`Error::Stopped`]. Elsewhere, who holds a lock must give his waits an [`until`](crate::LockBuilder::until).
 /// - Each lock is held until its work has ended or was dropped, and is then free at once.
-/// - When the last lock is given back, the signal ends the program. A second signal does that at once, if it comes more than a second later.
+/// - When the last lock is given back, the signal ends the program. So clean up inside the work. A second signal
+///   does that at once, if it comes more than a second later.
 ///
 /// ```standalone_crate
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -43,7 +62,6 @@ const REPEATED_SIGNAL_WINDOW: std::time::Duration = std::time::Duration::from_se
 ///
 /// [`Error::System`] if the operating system refuses the signal handler or a thread.
 pub fn stop_on_sigterm() -> Result<CancellationToken, Error> {
-    static STOP: OnceLock<Result<CancellationToken, Error>> = OnceLock::new();
     STOP.get_or_init(|| listen().map_err(|error| Error::System(Arc::new(error)))).clone()
 }
 

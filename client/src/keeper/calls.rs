@@ -296,7 +296,9 @@ impl Keeper {
         let (slot, is_queued) = (*slot, place.is_some() || self.process_ends.is_some());
         let too_fast = self.sessions.get(slot).and_then(|session| session.tickets.too_fast(request));
         if is_queued {
-            self.not_acquired(request, LockContention::default(), self.streams.report());
+            // A process that is ending has asked no server.
+            let unreachable = if self.process_ends.is_some() { Vec::new() } else { self.streams.report() };
+            self.not_acquired(request, LockContention::default(), unreachable);
             self.give_back(slot, request);
         } else if let Some(error) = too_fast {
             self.fail(request, error.into());

@@ -253,6 +253,15 @@ async fn once_runs_the_work_or_tells_that_it_was_done() {
     assert_eq!(failed.await.unwrap().unwrap_err().to_string(), "a wrong row");
 }
 
+#[tokio::test(start_paused = true)]
+async fn once_does_no_work_that_the_cluster_could_not_remember() {
+    let (_net, _node, client) = pair().await;
+    for lock in [client.lock("k").shared(), client.lock("k").permits(1, 2), client.lock_all(["a", "b"])] {
+        let refused = lock.once::<(), Error>(s(60.0), async |_| panic!("it must not run")).await;
+        assert!(matches!(refused, Err(Error::InvalidArgument(_))), "{refused:?}");
+    }
+}
+
 /// The only server dies when the work ends, and is away for longer than the connect timeout.
 #[tokio::test(start_paused = true)]
 async fn once_tells_the_cluster_until_it_knows_or_the_lease_ends() {

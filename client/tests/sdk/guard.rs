@@ -486,3 +486,18 @@ async fn watchers_are_woken_after_a_suspension_without_asking_again() {
     assert_eq!(lost.await.unwrap(), LostReason::Expired);
     assert!(woken.elapsed() <= s(1.0), "{:?}", woken.elapsed());
 }
+
+#[tokio::test(start_paused = true)]
+async fn work_that_wakes_before_the_keeper_takes_no_step_after_its_lease() {
+    let (mut node, client, slept) = suspendable();
+    let mut stream = node_stream(&mut node, &client).await;
+    let guard = stream.grant(&client, "k", s(30.0), 5).await;
+    let mut running = std::pin::pin!(guard.run(async {
+        tokio::task::yield_now().await;
+        panic!("another may have the lock");
+    }));
+    assert!(futures_util::FutureExt::now_or_never(&mut running).is_none());
+    slept.store(40, Ordering::Relaxed);
+    let ran = futures_util::FutureExt::now_or_never(running);
+    assert!(matches!(ran, Some(Err(Error::Lost(LostReason::Expired)))));
+}

@@ -57,7 +57,7 @@ async fn work_that_asks_for_a_second_lock_goes_on_without_it() {
     wait::eventually("it holds the lock", async || client.get("first").await.ok()?.holder().map(drop)).await;
     terminate_twice(&program).await;
     let output = output(program).await;
-    assert!(output.contains("none: true, in time: true"), "{output}");
+    assert!(output.contains("none: true, in time: true, stopped: true"), "{output}");
     assert!(client.get("first").await.expect("an answer").is_free());
     cluster.end().await;
 }
@@ -68,10 +68,12 @@ async fn holder() {
     let stop = raftlock::stop_on_sigterm().expect("a handler");
     let client = Client::from_env().await.expect("a server answers");
     let first = client.lock("first").await.expect("granted");
-    stop.cancelled().await;
+    let itself = first.run(async { client.lock("first").await }).await;
+    let stopped = matches!(itself, Ok(Err(Error::Stopped))) && stop.is_cancelled();
     let none = client.lock("second").try_acquire().await.expect("an answer").is_none();
     let waited = client.lock("second").wait(Duration::from_millis(100)).await;
-    println!("none: {none}, in time: {}", matches!(waited, Err(Error::WaitTimeout(_))));
+    let in_time = matches!(waited, Err(Error::WaitTimeout(timeout)) if timeout.unreachable.is_empty());
+    println!("none: {none}, in time: {in_time}, stopped: {stopped}");
     drop(first);
     std::future::pending::<()>().await;
 }
