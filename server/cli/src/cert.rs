@@ -59,7 +59,14 @@ pub fn execute(args: Args) -> Result<(), Failure> {
     if let Some(name) = args.node.iter().find(|node| args.client.contains(node)) {
         return Err(Failure::Usage(format!("{name} is a node and a client: each needs a name of its own")));
     }
+    // A mistyped folder or a forgotten --cluster-name makes certificates that the cluster refuses.
+    let which = if args.dir.join("ca.key").exists() { "the CA" } else { "a new CA" };
     let ca = Ca::open(&args.dir)?;
+    print::aside(format_args!(
+        "for the cluster {}, signed by {which} in {}:",
+        args.cluster_name,
+        args.dir.display()
+    ));
     for node in &args.node {
         let all = [&peer_certificate_name(&args.cluster_name), node, "localhost", "127.0.0.1", "::1"];
         let names: Vec<String> =

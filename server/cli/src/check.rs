@@ -31,7 +31,9 @@ pub fn execute(args: Args) -> Result<(), Failure> {
         text.parse::<toml::Table>().is_ok_and(|keys| keys.values().any(|value| !value.is_table()));
     if is_settings && args.may.is_empty() {
         serve::check(&text).map_err(wrong)?;
-        return print::line(format_args!("{path}: these settings are right"));
+        return print::line(format_args!(
+            "{path}: these settings are right. Files that they name were not read"
+        ));
     }
     let cluster_name = Config::new("", "").cluster_name;
     let file = RightsFile::parse(&text, &cluster_name).map_err(wrong)?;

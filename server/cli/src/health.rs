@@ -34,6 +34,12 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             print::line(in_words(healthy))?;
         }
     }
+    let members = asked.iter().find(|asked| is_healthy(asked)).and_then(|(_, answer)| answer.as_ref().ok());
+    for member in members.iter().flat_map(|status| &status.members) {
+        if member.role == "voter" && member.state == "dead" {
+            print::aside(format_args!("warning: the voter {} is dead: start it, or replace it", member.name));
+        }
+    }
     let mut sick: Vec<String> = asked.iter().filter(|asked| !is_healthy(asked)).map(in_words).collect();
     sick.extend(status::several_clusters(&asked));
     let full = asked.iter().find_map(|(_, answer)| answer.as_ref().ok().and_then(no_new_locks));

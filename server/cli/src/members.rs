@@ -41,7 +41,7 @@ enum Verb {
         old: String,
         /// Name or id of the learner that replaces it.
         new: String,
-        /// Replace it even if it is the only voter.
+        /// Replace it even if it is the only voter, or if NEW is a voter already.
         #[arg(long)]
         force: bool,
     },

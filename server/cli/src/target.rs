@@ -39,7 +39,8 @@ pub struct Target {
     #[arg(long, global = true, value_name = "FILE")]
     auth_token_file: Option<PathBuf>,
     /// Your name, which others see as the holder. Who uses the same name can renew and unlock the locks that you took with `lock`. For
-    /// `run`, `once`, `elect` and `hold`, the default is HOST:PID. Their command gets it in RAFTLOCK_ID.
+    /// `run`, `once`, `elect` and `hold`, the default is HOST:PID. Their command gets it in RAFTLOCK_ID. For `revoke` and `dashboard`, it is
+    /// $USER@HOST if that variable is set.
     #[arg(long, global = true, value_name = "NAME", default_value = "cli-client")]
     pub id: String,
     /// Whether `id` was given.

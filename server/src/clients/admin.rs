@@ -203,6 +203,10 @@ fn no_new_locks(table: &LockTable, disk_is_low: bool) -> String {
 /// If too few voters are alive for a leader: which are dead, and what to do.
 pub fn lacks_voters(status: &StatusResponse) -> Option<String> {
     let voters: Vec<&MemberStatus> = status.members.iter().filter(|member| member.role == "voter").collect();
+    if voters.is_empty() {
+        let advice = "start as many as --bootstrap-expect says, and check --seeds";
+        return Some(format!("it waits for other nodes, to found or join a cluster: {advice}"));
+    }
     let dead: Vec<&str> =
         voters.iter().filter(|member| member.state == "dead").map(|member| &*member.name).collect();
     let needed = (voters.len() / 2 + 1).saturating_sub(voters.len() - dead.len());

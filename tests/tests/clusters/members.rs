@@ -441,9 +441,36 @@ async fn a_dead_member_shows_on_every_other_and_can_be_replaced() {
     let took = begun.elapsed();
     assert!(took < measured(Duration::from_secs(4)), "{took:?}");
     let (new, old) = (format!("n{}", learner + 1), name.clone());
+    let swapped = Change::Replace(ReplaceMember { old: new.clone(), new: old.clone() });
+    let refused = life.change(learner, swapped).await.expect_err("the spare would be gone");
+    assert!(refused.message().contains(&format!("members replace {old} {new}")), "{refused}");
     life.change(learner, Change::Replace(ReplaceMember { old, new })).await.expect("done");
     let voters: Vec<usize> = (0..4).filter(|at| *at != dead).collect();
     life.settled(&voters, &[]).await;
+    life.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dead_learner_gets_no_vote_and_to_replace_it_says_that_no_vote_moved() {
+    let mut life = Life::begin(3, 4).await;
+    for at in 1..3 {
+        life.start(at).await;
+    }
+    life.settled(&[0, 1, 2], &[]).await;
+    life.start(3).await;
+    life.settled(&[0, 1, 2], &[3]).await;
+    life.take(3).abandon().await;
+    let leader = life.leader().await;
+    let is_dead = |member: &MemberView| member.name == "n4" && member.liveness == Liveness::Dead;
+    eventually("it is seen dead", async || life.node(leader).members().iter().any(is_dead).then_some(()))
+        .await;
+    let (learner, voter) = ("n4".to_owned(), format!("n{}", (leader + 1) % 3 + 1));
+    let promote = Change::Replace(ReplaceMember { old: voter.clone(), new: learner.clone() });
+    let waiting = tokio::time::timeout(Duration::from_secs(1), life.change(leader, promote)).await;
+    assert!(waiting.is_err(), "{waiting:?}");
+    let said = life.change(leader, Change::Replace(ReplaceMember { old: learner, new: voter })).await;
+    assert!(said.as_ref().is_ok_and(|said| said.contains("is removed. Voters: n1, n2, n3")), "{said:?}");
+    life.settled(&[0, 1, 2], &[]).await;
     life.end().await;
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::cli_support::{self, Done, finish, raftlock};
 use crate::support::{CALM, Processes};
+use raftlock_testing::wait::eventually;
 use serde_json::Value;
 
 /// One node, and the flags that select it.
@@ -36,6 +37,17 @@ async fn every_command_has_the_same_answers_on_every_node() {
         }
     }
     assert!(tokens.is_sorted_by(|a, b| a < b), "tokens rise over all nodes: {tokens:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn health_passes_without_a_dead_voter_and_names_it() {
+    let mut processes = Processes::start(3, CALM).await;
+    let leader = processes.leader().await;
+    let (dead, address) = ((leader + 1) % 3, processes.nodes[leader].listen.clone());
+    let health = || finish(raftlock(["health", "--endpoints", &address])).exits(0).stderr;
+    processes.kill(dead);
+    let warning = format!("warning: the voter n{} is dead", dead + 1);
+    eventually("it warns", async || health().contains(&warning).then_some(())).await;
 }
 
 /// A lock is acquired, refused to other clients and to a second call of the same one, read, renewed and released. Returns its

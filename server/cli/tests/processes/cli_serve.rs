@@ -262,7 +262,9 @@ fn a_node_that_waits_for_others_is_ended_by_a_signal_too() {
         let line: serde_json::Value = serde_json::from_str(line).ok()?;
         Some(line.get("listen")?.as_str()?.to_owned())
     });
-    finish(raftlock(["health", "--endpoints", &address])).exits(69).complains(&["does not serve"]);
+    finish(raftlock(["health", "--endpoints", &address]))
+        .exits(69)
+        .complains(&["does not serve", "it waits for other nodes"]);
     finish(raftlock(["lock", "a", "--endpoints", &address])).exits(69).complains(&["nothing was done"]);
     node.signal(libc::SIGTERM);
     assert_eq!(node.wait().code(), Some(0));

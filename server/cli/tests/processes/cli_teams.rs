@@ -78,7 +78,8 @@ fn a_file_is_checked_before_a_server_reads_it() {
     check(&[&rights, "--may", "reports", "lock", "a"]).exits(2).complains(&["the file has no [reports]"]);
     let typo = file("typo.toml", "[billing]\nlock = [\"a\"]\nlcoks = 3\n");
     check(&[&typo]).exits(2).complains(&["line 3, column 1: unknown field `lcoks`"]);
-    check(&[&file("serve.toml", "listen = \"127.0.0.1:50051\"\nheartbeat = \"60ms\"\n")]).exits(0);
+    let settings = check(&[&file("serve.toml", "listen = \"127.0.0.1:50051\"\nheartbeat = \"60ms\"\n")]);
+    assert!(settings.exits(0).stdout.contains("Files that they name were not read"));
     check(&[&file("open.toml", "listen = \"0.0.0.0:50051\"\n")]).exits(2).complains(&["needs `tls`"]);
 }
 

@@ -34,7 +34,7 @@ async fn start(rights: &str) -> (Processes, RightsFile) {
 fn certify(nodes: &Processes, clients: &str) {
     let mut cert = raftlock(["cert", "--client", clients]);
     cert.arg(nodes.tls(""));
-    finish(cert).exits(0);
+    finish(cert).exits(0).complains(&["for the cluster raftlock, signed by the CA in"]);
 }
 
 /// The file for `--auth`.

@@ -122,7 +122,8 @@ impl Processes {
         let names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
         let mut cert = raftlock(["cert", "--node", &names.join(","), "--client", "client"]);
         cert.arg(self.tls(ca));
-        finish(cert).exits(0);
+        let is_first = !self.tls(ca).join("ca.crt").exists();
+        assert_eq!(finish(cert).exits(0).stderr.contains("a new CA"), is_first);
     }
 
     /// The folder with a TLS folder for each node, and one named `client`.

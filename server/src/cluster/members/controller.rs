@@ -294,6 +294,7 @@ impl Controller {
     /// `None`: the new member has not caught up yet.
     async fn replace(&self, old: &str, new: &str, force: bool) -> Result<Option<String>, ChangeRefused> {
         let (serving, membership) = self.settled().await?;
+        let swapped = format!("If you meant `members replace {new} {old}`, say that");
         let ((old, old_name), (new, new_name)) =
             find_pair(&membership, old, new, |id| self.liveness(id) == Liveness::Alive)?;
         self.hand_over_before_removal(old, serving, &membership, force).await?;
@@ -302,13 +303,22 @@ impl Controller {
             let why = format!("{new_name} votes already: to take {old_name} out, remove it");
             return Err(ChangeRefused::Not(why));
         }
+        // With a live voter, this can also be the repeat of a replacement that was interrupted.
+        if !votes(old) && votes(new) && self.liveness(new) == Liveness::Dead && !force {
+            let why = format!("{old_name} is a learner, and {new_name} a dead voter");
+            return Err(ChangeRefused::Not(format!("{why}. {swapped}. To take {old_name} out, remove it")));
+        }
         let view = self.view(&membership);
-        let is_fit = |member: &KnownMember| member.id == new && (member.voter || member.caught_up);
+        let is_ready = |member: &KnownMember| member.caught_up && member.dead_for.is_none();
+        let is_fit = |member: &KnownMember| member.id == new && (member.voter || is_ready(member));
         if votes(old) && !view.members.iter().any(is_fit) {
             return Ok(None);
         }
         self.apply_change(serving, &membership, view.replaced(old, new, "replaced by the operator")).await?;
-        Ok(Some(format!("{new_name} has taken the place of {old_name}")))
+        Ok(Some(match votes(old) {
+            true => format!("{new_name} has taken the place of {old_name}"),
+            false => format!("{old_name} was a learner, and is removed. {}", describe_voters(&membership)),
+        }))
     }
 
     async fn set_voters(&self, count: u32, force: bool) -> Result<String, ChangeRefused> {
