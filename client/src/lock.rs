@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::Either;
+use futures_util::future::{Either, OptionFuture};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
@@ -19,6 +19,7 @@ use crate::keeper::{AcquireRequest, Acquired, KeeperCommand, KeeperHandle};
 use crate::lease::LeaseTerms;
 use crate::limits;
 use crate::session::LeaseUse;
+use crate::sigterm;
 use crate::tickets::AcquireId;
 use crate::wire::LockArguments;
 
@@ -313,21 +314,25 @@ impl LockBuilder {
     /// # Ok(()) }
     /// ```
     pub fn acquire(self) -> impl Future<Output = Result<LockGuard, Error>> + Send {
-        let stop = self.stop.clone().or_else(crate::sigterm::stop_of_inner_wait);
+        let stop = self.stop.clone();
         let acquiring = self.acquire_now();
-        match stop {
-            None => Either::Left(acquiring),
-            Some(stop) => Either::Right(Box::pin(async move {
-                if stop.is_cancelled() {
-                    return Err(Error::Stopped);
-                }
-                tokio::select! {
-                    biased;
-                    acquired = acquiring => acquired,
-                    () = stop.cancelled() => Err(Error::Stopped),
-                }
-            })),
+        if stop.is_none() && !sigterm::is_handled() {
+            return Either::Left(acquiring);
         }
+        Either::Right(Box::pin(async move {
+            let stops = [stop, sigterm::stop_of_inner_wait()];
+            if stops.iter().flatten().any(CancellationToken::is_cancelled) {
+                return Err(Error::Stopped);
+            }
+            let [own, signal] =
+                stops.map(|stop| OptionFuture::from(stop.map(CancellationToken::cancelled_owned)));
+            tokio::select! {
+                biased;
+                acquired = acquiring => acquired,
+                Some(()) = own => Err(Error::Stopped),
+                Some(()) = signal => Err(Error::Stopped),
+            }
+        }))
     }
 
     /// Sends nothing before it is polled. One plain future with little state: a nested future is stored twice, and callers may

@@ -16,12 +16,16 @@ tokio::task_local! {
     static UNDER_LOCK: ();
 }
 
+pub(crate) fn is_handled() -> bool {
+    STOP.get().is_some()
+}
+
 /// Marks the work of a lock, whose end the process waits for after the signal.
 pub(crate) fn under_lock<F: Future>(work: F) -> impl Future<Output = F::Output> {
     UNDER_LOCK.scope((), work)
 }
 
-/// What ends a wait that begins now. Such work would otherwise wait for a lock that it never gets, and keep its own for ever.
+/// What ends a wait that is polled by such work. It would otherwise wait for a lock that it never gets, and keep its own for ever.
 pub(crate) fn stop_of_inner_wait() -> Option<CancellationToken> {
     let stop = STOP.get()?.as_ref().ok()?;
     UNDER_LOCK.try_with(|()| stop.clone()).ok()
@@ -34,7 +38,8 @@ pub(crate) fn stop_of_inner_wait() -> Option<CancellationToken> {
 ///
 /// - The returned token is cancelled. **Work that does not end by itself needs it**, such as that of a leader.
 /// - No client of this process takes new locks, as if others had them all. Inside the work of `lead`, `once`, `with_lock` or `run`, the wait
-///   for another lock ends with [`Error::Stopped`]. Elsewhere, who holds a lock must give his waits an [`until`](crate::LockBuilder::until).
+///   for another lock ends with [`Error::Stopped`]. A wait elsewhere, also in a task that the work has spawned, needs the token as its
+///   [`until`](crate::LockBuilder::until) if a held lock depends on it.
 /// - Each lock is held until its work has ended or was dropped, and is then free at once.
 /// - When the last lock is given back, the signal ends the program. So clean up inside the work. A second signal
 ///   does that at once, if it comes more than a second later.

@@ -11,7 +11,7 @@ use redis::aio::MultiplexedConnection;
 /// Longer than any run, so that nothing has to be renewed.
 const LEASE: Duration = Duration::from_secs(600);
 
-/// The clients of Redis share so many connections. Those of etcd share one to each server.
+/// The clients of Redis share so many connections. Those of etcd share one to the leader, as those of RaftLock's SDK do.
 const REDIS_CONNECTIONS: usize = 4;
 
 /// Deletes a lock only if its owner still has it.
@@ -27,15 +27,19 @@ enum Client {
 
 impl Client {
     async fn etcd(endpoints: &str, count: usize) -> Result<Vec<Client>> {
-        let (mut servers, mut clients) = (Vec::new(), Vec::new());
         for endpoint in endpoints.split(',') {
-            servers.push(etcd_client::Client::connect([endpoint], None).await?);
+            let mut server = etcd_client::Client::connect([endpoint], None).await?;
+            let status = server.status().await?;
+            if status.header().is_some_and(|header| header.member_id() == status.leader()) {
+                let mut clients = Vec::new();
+                for _ in 0..count {
+                    let lease = server.lease_grant(LEASE.as_secs() as i64, None).await?.id();
+                    clients.push(Client::Etcd(Box::new(server.clone()), lease));
+                }
+                return Ok(clients);
+            }
         }
-        for mut server in servers.into_iter().cycle().take(count) {
-            let lease = server.lease_grant(LEASE.as_secs() as i64, None).await?.id();
-            clients.push(Client::Etcd(Box::new(server), lease));
-        }
-        Ok(clients)
+        bail!("none of {endpoints} leads")
     }
 
     async fn redis(endpoint: &str, count: usize) -> Result<Vec<Client>> {

@@ -27,7 +27,7 @@ def schedule(guard: raftlock.Guard) -> None:
             print("it is done", flush=True)
     finally:
         is_leading = False
-        if must_stop:  # also after a loss, when `lead` would wait again
+        if must_stop and not guard.held:  # after a loss, `lead` would wait again
             sys.exit()
 
 

@@ -68,7 +68,7 @@ async fn holder() {
     let stop = raftlock::stop_on_sigterm().expect("a handler");
     let client = Client::from_env().await.expect("a server answers");
     let first = client.lock("first").await.expect("granted");
-    let itself = first.run(async { client.lock("first").await }).await;
+    let itself = first.run(client.lock("first").until(first.cancellation_token()).acquire()).await;
     let stopped = matches!(itself, Ok(Err(Error::Stopped))) && stop.is_cancelled();
     let none = client.lock("second").try_acquire().await.expect("an answer").is_none();
     let waited = client.lock("second").wait(Duration::from_millis(100)).await;

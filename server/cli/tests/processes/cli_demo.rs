@@ -48,7 +48,7 @@ async fn on_the_page_the_late_write_of_a_frozen_worker_is_refused() {
     let scene =
         eventually("the story ends", async || Some(ask("{}")).filter(|scene| scene["is_playing"] == false))
             .await;
-    assert!(scene["story"].to_string().contains("The account refuses the write"), "{scene}");
+    assert!(scene["story"].to_string().contains("Refused: the account had seen"), "{scene}");
     let lost = call(&address, &key, "/api/lost", "{}", &[]).1;
     assert!(lost.contains("charge:account-42"), "the servers have ended its hold: {lost}");
     demo.signal(libc::SIGINT);

@@ -32,11 +32,7 @@ public final class Guard implements AutoCloseable {
     /** Not the guard itself, which the application can lock. */
     private final Object mutex = new Object();
     private volatile boolean isEnded;
-    /** The holder needs no interrupt any more. */
-    private boolean isTold;
-    /** An interrupt was sent, and not withdrawn. */
     private boolean hasInterrupted;
-    private boolean hasFailedCheck;
 
     private Guard(RaftLock client, List<Lease> leases, Interrupts interrupts) {
         this.client = client;
@@ -69,8 +65,7 @@ public final class Guard implements AutoCloseable {
     }
 
     /**
-     * Makes sure that the work may go on. Reads the clock, and asks no server. On the thread that acquired the lock, its exception
-     * takes the place of this guard's interrupt, which would hit the cleanup. Work that catches it and checks again is interrupted.
+     * Makes sure that the work may go on. Reads the clock, and asks no server.
      *
      * @throws LockLostException if the lock was lost or released
      * @throws RaftLockException of the kind CLOSED if the client was closed
@@ -78,8 +73,6 @@ public final class Guard implements AutoCloseable {
     public void check() {
         synchronized (mutex) {
             var loss = isEnded ? lost.getNow("the lock was released") : loss();
-            if (loss == null && !client.isClosed()) return;
-            if (holder == Thread.currentThread() && !isEnded) noteFailedCheck();
             if (loss != null) throw new LockLostException(loss, null);
         }
         client.checkOpen();
@@ -154,7 +147,7 @@ public final class Guard implements AutoCloseable {
             if (isEnded) return false;
             isEnded = true;
             loss = loss();
-            withdrawInterrupt();
+            if (hasInterrupted) interrupts.withdraw();
         }
         if (loss == null) {
             client.finishBeforeClose(released);
@@ -200,28 +193,10 @@ public final class Guard implements AutoCloseable {
         if (interrupts == null) return;
         Background.THREADS.execute(() -> {
             synchronized (mutex) {
-                if (!isTold) raiseInterrupt();
+                if (isEnded || hasInterrupted) return;
+                hasInterrupted = true;
+                interrupts.raise();
             }
         });
-    }
-
-    /** Under the mutex. A loop that catches every exception would otherwise never end. */
-    private void noteFailedCheck() {
-        if (!hasFailedCheck) withdrawInterrupt();
-        else if (interrupts != null && !hasInterrupted) raiseInterrupt();
-        hasFailedCheck = true;
-    }
-
-    /** Under the mutex. */
-    private void raiseInterrupt() {
-        isTold = hasInterrupted = true;
-        interrupts.raise();
-    }
-
-    /** Under the mutex. No other thread sends one after this. */
-    private void withdrawInterrupt() {
-        if (hasInterrupted) interrupts.withdraw();
-        hasInterrupted = false;
-        isTold = true;
     }
 }

@@ -31,20 +31,6 @@ final class GuardChecks {
         equal(List.of(), server.calls("Unlock"));
     }
 
-    static void aFailedCheckLeavesNoInterruptForTheCleanup(FakeServer server) throws Exception {
-        var guard = server.client().lock("a").ttl(TTL).acquire();
-        server.on("Renew", (request, count) -> NO);
-        until(Thread.currentThread()::isInterrupted);
-        until(spawn(() -> fails(Kind.LOST, "", guard::check))::isDone);
-        equal(true, Thread.currentThread().isInterrupted());
-        fails(Kind.LOST, "", guard::check);
-        equal(false, Thread.currentThread().isInterrupted());
-        fails(Kind.LOST, "", guard::check);
-        equal(true, Thread.currentThread().isInterrupted());
-        fails(Kind.LOST, "", guard::close);
-        equal(false, Thread.interrupted());
-    }
-
     static void aLeaseThatEndsDuringTheReleaseInterruptsNobody(FakeServer server) throws Exception {
         var guard = server.client().lock("a").ttl(TTL).acquire();
         server.on("Unlock", (request, count) -> never());
