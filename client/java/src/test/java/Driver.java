@@ -66,7 +66,7 @@ public final class Driver {
 
     private void start(String command) throws InterruptedException {
         STARTING.acquire();
-        CompletableFuture.runAsync(() -> {
+        var running = CompletableFuture.runAsync(() -> {
             try {
                 execute(command);
             } catch (InterruptedException ended) {
@@ -84,7 +84,9 @@ public final class Driver {
             } catch (Exception error) {
                 say(outcome.getNow(true) ? "error other " + error : "failed");
             }
-        }, THREADS).completeOnTimeout(null, 200, TimeUnit.MILLISECONDS).thenRun(STARTING::release);
+        }, THREADS);
+        // On a copy: a task whose own future is complete before it begins never runs.
+        running.copy().completeOnTimeout(null, 200, TimeUnit.MILLISECONDS).thenRun(STARTING::release);
     }
 
     private void execute(String command) throws Exception {
