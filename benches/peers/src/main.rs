@@ -2,6 +2,8 @@
 //!
 //! With `pairs` each client has a lock of its own; with `hot` all want the same. `run` beside this crate starts the servers.
 
+#![allow(clippy::disallowed_methods, reason = "it measures real time")]
+
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
