@@ -192,6 +192,7 @@ fn acquire(session: SessionId, ticket: Ticket, name: &str, acked: Ticket) -> Com
         wait: Wait::None,
         metadata: Metadata::default(),
         acked,
+        schedule: None,
     }
 }
 

@@ -68,6 +68,7 @@ fn old_token(rng: &mut fastrand::Rng) -> Result<(), String> {
         mode: LockMode::Exclusive,
         metadata: Metadata::default(),
         call: CallId::default(),
+        schedule: None,
     };
     let unlock = |token| Command::UnaryUnlock {
         owner: owner("a"),
@@ -115,6 +116,7 @@ fn overdue(rng: &mut fastrand::Rng) -> Result<(), String> {
         wait: Wait::None,
         metadata: Metadata::default(),
         acked: Ticket::new(1),
+        schedule: None,
     };
     table.run(400, Vec::new());
     table.run(400, Vec::new());

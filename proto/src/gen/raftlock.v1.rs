@@ -46,6 +46,24 @@ pub struct LockRequest {
     /// Requires `request_id`. If 0, the server responds when the wait is over. Rejected with `INVALID_ARGUMENT` before state machine version 2.
     #[prost(int64, tag = "12")]
     pub answer_ms: i64,
+    /// Makes the request one run of a periodic job. Only for `MODE_EXCLUSIVE`.
+    #[prost(message, optional, tag = "13")]
+    pub schedule: ::core::option::Option<Schedule>,
+}
+/// The schedule of a periodic job. The cluster records when the run started, by the leader's wall clock, and keeps that time with the done mark.
+/// A later request with a schedule replaces the mark if it is due, even if the mark has not expired. Ignored before state machine version 3.
+/// After the work, release the lock with `keep_ms` set to the minimum gap minus the elapsed time, but at least a twelfth of the period.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Schedule {
+    /// The interval at which the job is scheduled, in milliseconds, from 1 second to 366 days.
+    #[prost(uint64, tag = "1")]
+    pub period_ms: u64,
+    /// The job is due if the last run started at least this many milliseconds before this run. The default and maximum is five sixths of the period.
+    #[prost(uint64, tag = "2")]
+    pub min_gap_ms: u64,
+    /// Milliseconds since this run started, including time spent on retries. Compute it again for each attempt.
+    #[prost(uint64, tag = "3")]
+    pub elapsed_ms: u64,
 }
 /// The response to `Lock`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -88,6 +106,9 @@ pub struct LockResponse {
     /// If `success` is true: the lease version, to pass to the next `Renew`. Always 0 before state machine version 3.
     #[prost(uint64, tag = "11")]
     pub lease_version: u64,
+    /// If `done` is true and the request had a `schedule`: how many milliseconds before this run the last run started, or 0 if unknown.
+    #[prost(int64, tag = "12")]
+    pub last_run_ms: i64,
 }
 /// The request for `Unlock`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -695,6 +716,9 @@ pub struct Acquire {
     /// Internal, set only by servers. See `LockRequest`.
     #[prost(message, optional, tag = "11")]
     pub unless_repeated: ::core::option::Option<OpError>,
+    /// Makes the request one run of a periodic job. Only for a single lock in `MODE_EXCLUSIVE`.
+    #[prost(message, optional, tag = "12")]
+    pub schedule: ::core::option::Option<Schedule>,
     /// How long to wait. If unset, the request does not wait.
     #[prost(oneof = "acquire::Wait", tags = "7, 8")]
     pub wait: ::core::option::Option<acquire::Wait>,
@@ -1004,6 +1028,9 @@ pub struct Contention {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
+    /// For `DONE`: as in `LockResponse`.
+    #[prost(uint64, tag = "10")]
+    pub last_run_ms: u64,
 }
 /// Nested message and enum types in `Contention`.
 pub mod contention {

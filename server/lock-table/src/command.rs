@@ -20,7 +20,7 @@ pub const RULES_OLDEST: u32 = 1;
 /// The newest version of the rules.
 ///
 /// - 2: a unary call that waits can be given up after it was repeated, see `unary.rs`.
-/// - 3: unary leases have versions, and the token floor of an existing cluster can be raised.
+/// - 3: unary leases have versions, the token floor of an existing cluster can be raised, and jobs can be periodic.
 ///
 /// Versions 1 and 2 are released and frozen: under them, outputs, snapshots and fingerprints never change. An older server skips
 /// the fields that it does not know, so under the older rules this code ignores those fields too.
@@ -36,11 +36,14 @@ pub const RULES_OF_LEASE_VERSIONS: u32 = 3;
 /// From this version on, [`Command::RaiseTokenFloor`] may be proposed. An older server cannot decode that command.
 pub const RULES_OF_TOKEN_FLOOR: u32 = 3;
 
+/// From this version on, a request may carry a [`JobSchedule`].
+pub const RULES_OF_SCHEDULES: u32 = 3;
+
 /// Maximum size of an encoded batch. A larger one would delay replication to a slow follower for longer than
 /// a heartbeat interval.
 pub const BATCH_BYTES_MAX: usize = 1024 * 1024;
 
-/// Most bytes that [`Batch::seal`] adds: format, checksum, and four numbers of at most ten bytes with their tags.
+/// Most bytes that [`Batch::seal`] adds: format, checksum, and five numbers of at most ten bytes with their tags.
 pub const SEAL_BYTES_MAX: usize = 64;
 
 /// One entry of the log.
@@ -52,6 +55,9 @@ pub struct Batch {
     pub stamp: u64,
     /// Cluster time that passed since the batch before, as its proposer measured and bounded it.
     pub dt_ms: u64,
+    /// The proposer's wall clock, as Unix time; 0 if unknown, as in the batches of released servers. It dates the history and the runs
+    /// of periodic jobs. No lease depends on it.
+    pub wall_ms: u64,
     /// Whether the batch has every renewal that the proposer had received. If not, cluster time does not
     /// advance, and no lease or wait ends in this batch.
     pub renewals_complete: bool,
@@ -68,6 +74,7 @@ impl Batch {
             rules: RULES_OLDEST,
             stamp: 0,
             dt_ms,
+            wall_ms: 0,
             renewals_complete: true,
             renewals: Vec::new(),
             commands: Vec::new(),
@@ -85,6 +92,34 @@ pub struct Renewal {
     /// A new TTL for this and all later renewals. The lease then ends one new TTL from now, even if that is
     /// earlier than before, because the client asked for it.
     pub ttl: Option<Ttl>,
+}
+
+/// Makes a request one run of a periodic job. A retry keeps the schedule of the first attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct JobSchedule {
+    /// The interval at which the job is scheduled. The table only stores it, for disaster recovery.
+    pub period_ms: u64,
+    /// The job is due if the last run started at least this long before this one.
+    pub min_gap_ms: u64,
+    /// How long ago the client started this run.
+    pub elapsed_ms: u64,
+}
+
+/// One run of a periodic job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ScheduledRun {
+    /// As in [`JobSchedule`].
+    pub period_ms: u64,
+    /// As in [`JobSchedule`].
+    pub min_gap_ms: u64,
+    /// When the client started, which may be long before it got the lock. Unix time by the leader's clock.
+    pub started_ms: u64,
+}
+
+impl ScheduledRun {
+    pub(crate) fn is_due_after(&self, last: &ScheduledRun) -> bool {
+        self.started_ms.checked_sub(last.started_ms).is_some_and(|gap| gap >= self.min_gap_ms)
+    }
 }
 
 /// A command to the lock table.
@@ -114,6 +149,7 @@ pub enum Command {
         /// The client has received the answer to every ticket below this one, except those that are still
         /// queued. A lower number than before has no effect.
         acked: Ticket,
+        schedule: Option<Box<JobSchedule>>,
     },
     /// Ends a ticket in whatever state it is: queued, held, or not seen yet.
     Cancel { session: SessionId, ticket: Ticket, acked: Ticket },
@@ -139,6 +175,7 @@ pub enum Command {
         mode: LockMode,
         metadata: Metadata,
         call: CallId,
+        schedule: Option<Box<JobSchedule>>,
     },
     /// The caller of a unary lock closed the call, or the call timed out, before an answer: releases its lock or ends its wait.
     /// Has no effect if another call asked for the same lock with the same request id, because that call may have been answered.
@@ -186,16 +223,18 @@ pub enum Command {
 
 messages! {
     Renewal { 1 session, 2 number, 3 ttl }
+    JobSchedule { 1 period_ms, 2 min_gap_ms, 3 elapsed_ms }
+    ScheduledRun { 1 period_ms, 2 min_gap_ms, 3 started_ms }
 }
 
 oneof! {
     Command {
         1 Configure { 1 settings, 2 token_start }
         3 Open { 1 secret, 2 owner, 3 ttl, 4 number }
-        5 Acquire { 1 session, 2 ticket, 3 names, 4 mode, 5..=6 wait, 7 metadata, 8 acked }
+        5 Acquire { 1 session, 2 ticket, 3 names, 4 mode, 5..=6 wait, 7 metadata, 8 acked, 9 schedule }
         6 Cancel { 1 session, 2 ticket, 3 acked }
         7 Release { 1 session, 2 ticket, 3 token, 4 acked, 5 keep }
-        8 UnaryLock { 1 owner, 2 name, 3 request_id, 4 ttl, 5 wait_ms, 6 mode, 7 metadata, 8 call }
+        8 UnaryLock { 1 owner, 2 name, 3 request_id, 4 ttl, 5 wait_ms, 6 mode, 7 metadata, 8 call, 9 schedule }
         9 UnaryUnlock { 1 owner, 2 name, 3 request_id, 4 token, 5 keep }
         10 UnaryRenew { 1 owner, 2 name, 3 token, 4 ttl, 5 at_least, 6 version }
         11 UnaryAbandon { 1 owner, 2 name, 3 request_id, 4 call }
@@ -207,13 +246,14 @@ oneof! {
     }
 }
 
-// The fields of a batch. The first four are its head.
+// The fields of a batch. Renewals and commands are written last.
 const RULES: u32 = 1;
 const STAMP: u32 = 2;
 const DT_MS: u32 = 3;
 const RENEWALS_COMPLETE: u32 = 4;
 const RENEWAL: u32 = 5;
 const COMMAND: u32 = 6;
+const WALL_MS: u32 = 7;
 
 /// The decoder reserves memory for at most so many commands before it has read them. Large batches have about as many, and the
 /// bytes may be invalid.
@@ -225,17 +265,18 @@ impl Batch {
         let mut content = Vec::new();
         self.renewals.iter().for_each(|renewal| renewal.encode_into(&mut content));
         self.commands.iter().for_each(|command| command.encode_into(&mut content));
-        Batch::seal(self.rules, self.stamp, self.dt_ms, self.renewals_complete, &content)
+        self.seal(&content)
     }
 
-    /// Encodes a batch whose content is encoded already: first the renewals, by [`Renewal::encode_into`], then the commands, by
+    /// Encodes this batch with `content` in place of its own: first the renewals, by [`Renewal::encode_into`], then the commands, by
     /// [`Command::encode_into`]. The result is at most [`SEAL_BYTES_MAX`] longer than the content.
-    pub fn seal(rules: u32, stamp: u64, dt_ms: u64, renewals_complete: bool, content: &[u8]) -> Vec<u8> {
+    pub fn seal(&self, content: &[u8]) -> Vec<u8> {
         envelope::seal(BATCH_FORMAT, SEAL_BYTES_MAX + content.len(), |out| {
-            rules.put(out, RULES);
-            stamp.put(out, STAMP);
-            dt_ms.put(out, DT_MS);
-            renewals_complete.put(out, RENEWALS_COMPLETE);
+            self.rules.put(out, RULES);
+            self.stamp.put(out, STAMP);
+            self.dt_ms.put(out, DT_MS);
+            self.renewals_complete.put(out, RENEWALS_COMPLETE);
+            self.wall_ms.put(out, WALL_MS);
             out.extend_from_slice(content);
         })
     }
@@ -270,6 +311,7 @@ fn read_batch(body: &[u8]) -> Result<Batch, DecodeError> {
             RULES => batch.rules = u32::read(value, None)?,
             STAMP => batch.stamp = value.number()?,
             DT_MS => batch.dt_ms = value.number()?,
+            WALL_MS => batch.wall_ms = value.number()?,
             RENEWALS_COMPLETE => batch.renewals_complete = value.number()? != 0,
             // The rules are the first field. A batch of unknown rules may have unknown commands.
             _ if !(RULES_OLDEST..=RULES_NEWEST).contains(&batch.rules) => break,
@@ -346,6 +388,7 @@ mod tests {
             wait,
             metadata,
             acked,
+            schedule: None,
         };
         let long = "x".repeat(200);
         let exclusive = LockMode::Exclusive;
@@ -384,6 +427,7 @@ mod tests {
                     mode: LockMode::Shared,
                     metadata: metadata(&[("k", "v")]),
                     call: CallId::new(u64::MAX),
+                    schedule: None,
                 },
                 Command::UnaryLock {
                     owner: owner(),
@@ -394,6 +438,7 @@ mod tests {
                     mode: exclusive,
                     metadata: metadata(&[]),
                     call: CallId::new(0),
+                    schedule: None,
                 },
                 Command::UnaryAbandon {
                     owner: owner(),
@@ -457,7 +502,7 @@ mod tests {
         let refused = |write: &dyn Fn(&mut Vec<u8>)| {
             let mut content = Vec::new();
             message(&mut content, COMMAND, |out| write(out));
-            let bytes = Batch::seal(RULES_OLDEST, 1, 0, true, &content);
+            let bytes = Batch::new(0).seal(&content);
             Batch::decode(&bytes).expect_err("refused").to_string()
         };
         let bytes = |out: &mut Vec<u8>, tag, bytes: &[u8]| {

@@ -321,6 +321,16 @@ impl<T: Field> Field for Option<T> {
     }
 }
 
+impl<T: Field> Field for Box<T> {
+    fn write(&self, out: &mut Vec<u8>, tag: u32) {
+        T::write(self, out, tag);
+    }
+
+    fn read(value: Value<'_>, _: Option<Self>) -> Result<Self, DecodeError> {
+        T::read(value, None).map(Box::new)
+    }
+}
+
 /// A repeated field.
 impl Field for NameList {
     fn write(&self, out: &mut Vec<u8>, tag: u32) {

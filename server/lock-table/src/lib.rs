@@ -50,6 +50,7 @@
 //!     wait: Wait::Forever,
 //!     metadata: Metadata::default(),
 //!     acked: Ticket::new(0),
+//!     schedule: None,
 //! };
 //!
 //! // A cluster begins with its settings, a client with a session. Its lease is 10 s.
@@ -115,6 +116,7 @@
 //! | the table: the order inside a batch | `table/mod.rs` |
 //! | what each command does | `table/`: `session_life.rs`, `tickets.rs` (streams), `unary.rs`, `unary_lease.rs`, `revoke.rs` |
 //! | locks that stay closed after finished work | `table/done.rs` |
+//! | whether a periodic job is due | `table/schedule.rs` |
 //! | when a request is granted, and the work after a lock is released | `table/grant.rs` |
 //! | reading | `table/`: `view.rs`, `waited_for.rs`, `teams.rs`, `changes.rs`, `ended.rs`, `check.rs` |
 //! | how much memory it takes | `table/memory.rs` |
@@ -139,8 +141,8 @@ mod table;
 mod types;
 
 pub use command::{
-    BATCH_BYTES_MAX, Batch, Command, RULES_NEWEST, RULES_OF_LEASE_VERSIONS, RULES_OF_TOKEN_FLOOR,
-    RULES_OF_WAITS, RULES_OLDEST, Renewal, SEAL_BYTES_MAX,
+    BATCH_BYTES_MAX, Batch, Command, JobSchedule, RULES_NEWEST, RULES_OF_LEASE_VERSIONS, RULES_OF_SCHEDULES,
+    RULES_OF_TOKEN_FLOOR, RULES_OF_WAITS, RULES_OLDEST, Renewal, SEAL_BYTES_MAX, ScheduledRun,
 };
 pub use envelope::DecodeError;
 pub use limits::{

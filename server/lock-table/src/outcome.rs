@@ -99,6 +99,8 @@ pub struct Contention {
     pub queue_length: u32,
     /// Of finished work, what its worker left. Otherwise empty.
     pub metadata: Metadata,
+    /// For a request with a schedule that met a done mark: how long before this run the last run started. Otherwise 0.
+    pub last_run_ms: u64,
 }
 
 /// What blocks a request.

@@ -15,6 +15,7 @@
 
 use std::num::NonZeroU64;
 
+use crate::command::ScheduledRun;
 use crate::limits::NAMES_PER_REQUEST_CEILING;
 use crate::outcome::ReleaseCause;
 use crate::types::{
@@ -142,6 +143,8 @@ pub(crate) struct Request {
     pub(crate) metadata: Metadata,
     pub(crate) arguments: ArgumentsHash,
     pub(crate) state: RequestState,
+    /// Of a periodic job. Its done mark keeps it.
+    pub(crate) run: Option<Box<ScheduledRun>>,
 }
 
 /// The numbers that are never 0 save memory: three words are enough for a state.
@@ -398,7 +401,7 @@ mod tests {
     // Millions of these records are in memory, so they must not grow by accident.
     #[test]
     fn records_stay_small() {
-        assert!(size_of::<Request>() <= 96);
+        assert!(size_of::<Request>() <= 104);
         assert!(size_of::<Session>() <= 120);
         assert!(size_of::<Finished>() <= 16);
         assert!(size_of::<crate::lock::Lock>() <= 16);

@@ -67,6 +67,7 @@ fn acquire(number: u64, names: &[String], entries: u64, entry_bytes: usize) -> C
         wait: Wait::Forever,
         metadata: Metadata::new((0..entries).map(entry).collect()),
         acked: Ticket::new(1),
+        schedule: None,
     }
 }
 
@@ -80,6 +81,7 @@ fn lock(number: u64) -> Command {
         mode: LockMode::Exclusive,
         metadata: Metadata::default(),
         call: CallId::new(number),
+        schedule: None,
     }
 }
 

@@ -126,6 +126,7 @@ proptest! {
             mode: LockMode::Exclusive,
             metadata: Metadata::default(),
             call: CallId::NONE,
+            schedule: None,
         };
         let renew = |ttl, at_least, version| {
             Command::UnaryRenew { owner: owner.clone(), name: name.clone(), token: None, ttl, at_least, version }
@@ -273,7 +274,7 @@ proptest! {
         let mut content = Vec::new();
         batch.renewals.iter().for_each(|renewal| renewal.encode_into(&mut content));
         batch.commands.iter().for_each(|command| command.encode_into(&mut content));
-        let sealed = Batch::seal(batch.rules, batch.stamp, batch.dt_ms, batch.renewals_complete, &content);
+        let sealed = batch.seal(&content);
         prop_assert!(sealed.len() <= content.len() + SEAL_BYTES_MAX);
         prop_assert_eq!(Batch::decode(&sealed), Ok(batch));
     }

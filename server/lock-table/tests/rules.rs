@@ -66,6 +66,16 @@ extend eve name=v ttl=20 version=1
 lock eve name=v call=2
 floor token=500
 lock dan name=v2 ttl=60
+wall 1000
+lock dan name=job every=60
+unlock dan name=job keep=50
+wall 1040
+lock eve name=job every=60
+lock eve name=job every=60 gap=30 elapsed=5
+wall 1100
+lock dan name=job every=60 wait=60
+unlock eve name=job keep=5
+unlock dan name=job keep=50
 advance 9
 ";
 

@@ -80,6 +80,7 @@ pub async fn lock(edge: &Edge, call: WaitingCall, limit: Option<Duration>) -> Re
     if let Route::Nowhere(why) = route {
         return Err(why.status()); // the client has lost nothing, and may find a leader elsewhere at once
     }
+    let elapsed_ms = request.schedule.map_or(0, |schedule| schedule.elapsed_ms);
     let mut find_by = None;
     loop {
         let tried = Instant::now();
@@ -103,6 +104,9 @@ pub async fn lock(edge: &Edge, call: WaitingCall, limit: Option<Duration>) -> Re
         }
         // Never 0, which would ask whether the lock is free now, and leave the place to nobody.
         request.wait_ms = wait.saturating_sub(began.elapsed()).as_millis().max(1) as i64;
+        if let Some(schedule) = &mut request.schedule {
+            schedule.elapsed_ms = elapsed_ms.saturating_add(began.elapsed().as_millis() as u64);
+        }
         if answer_ms > 0 {
             request.answer_ms = (answer_ms - began.elapsed().as_millis() as i64).max(1);
         }

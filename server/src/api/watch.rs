@@ -228,6 +228,7 @@ mod tests {
             mode: LockMode::Exclusive,
             metadata: Metadata::default(),
             call: CallId::default(),
+            schedule: None,
         };
         let configure = Command::Configure { settings, token_start: Token::new(0) };
         let commands = std::iter::once(configure).chain((0..300).map(lock)).collect();

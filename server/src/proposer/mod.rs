@@ -524,7 +524,7 @@ mod tests {
 
     fn batch(queue: &mut ProposalQueue) -> (Batch, Vec<Origin>) {
         let taken = queue.take();
-        let sealed = Batch::seal(RULES_OLDEST, 0, 150, taken.complete, &taken.content);
+        let sealed = Batch { renewals_complete: taken.complete, ..Batch::new(150) }.seal(&taken.content);
         (Batch::decode(&sealed).expect("sealed just now"), taken.origins)
     }
 

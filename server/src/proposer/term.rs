@@ -185,7 +185,9 @@ impl<'a> Term<'a> {
         let dt_ms = if taken.complete { dt_ms } else { 0 };
         // Batches in flight have at most the rules of this one.
         let rules = rules.max(self.shared.rules.load(Ordering::Relaxed));
-        Some(Batch::seal(rules, self.stamp, dt_ms, taken.complete, &taken.content).into())
+        let (stamp, wall_ms) = (self.stamp, self.clock.wall_ms());
+        let head = Batch { rules, stamp, wall_ms, renewals_complete: taken.complete, ..Batch::new(dt_ms) };
+        Some(head.seal(&taken.content).into())
     }
 
     fn propose(&self, bytes: Bytes) -> impl Future<Output = Proposed> + use<> {

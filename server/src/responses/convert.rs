@@ -20,6 +20,8 @@ use raftlock_proto::v1::session_event::Event;
 use raftlock_proto::v1::ticket_outcome::Outcome as WireOutcome;
 use raftlock_proto::v1::{self, acquire, contention, finished, session_lost};
 
+use super::schedule;
+
 /// The longest unary wait.
 pub const WAIT_MS_CEILING: i64 = 600_000;
 
@@ -78,6 +80,7 @@ pub fn lock_command(request: v1::LockRequest, default_ttl: Ttl, call: CallId) ->
         mode: mode(request.mode, request.permits, request.capacity)?,
         metadata: metadata(request.metadata)?,
         call,
+        schedule: schedule::convert(request.schedule, 1, request.mode)?,
     })
 }
 
@@ -220,6 +223,7 @@ pub fn not_acquired(what: &str, contention: Option<&Contention>) -> v1::LockResp
         done: contention.kind == ContentionKind::Done,
         metadata: entries(&contention.metadata),
         lease_version: 0,
+        last_run_ms: clamp(contention.last_run_ms),
     }
 }
 
@@ -397,6 +401,7 @@ pub fn acquire_command(acquire: v1::Acquire) -> Checked<Command> {
         wait,
         metadata: metadata(acquire.metadata)?,
         acked: Ticket::new(acquire.acked),
+        schedule: schedule::convert(acquire.schedule, acquire.names.len(), acquire.mode)?,
     })
 }
 
@@ -552,6 +557,7 @@ fn wire_contention(what: &Contention, place: u32) -> v1::Contention {
         queue_length: what.queue_length,
         place,
         metadata: entries(&what.metadata),
+        last_run_ms: what.last_run_ms,
     }
 }
 

@@ -12,4 +12,5 @@ pub mod convert;
 pub mod event_queue;
 pub mod in_flight;
 pub mod resumed_session;
+mod schedule;
 pub mod streams;

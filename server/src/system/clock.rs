@@ -27,7 +27,7 @@ pub trait Clock: Send + Sync + fmt::Debug + 'static {
     fn monotonic(&self) -> Duration;
     /// Returns the Unix time in seconds, used for a cluster's first fencing token.
     fn unix_seconds(&self) -> u64;
-    /// Returns the Unix time in milliseconds, used for lock history timestamps. No locking decision depends on it.
+    /// Returns the Unix time in milliseconds, used for the lock history and to decide whether a periodic job is due. No lease depends on it.
     fn unix_ms(&self) -> i64 {
         self.unix_seconds().saturating_mul(1_000).cast_signed()
     }
@@ -100,6 +100,11 @@ impl LeaderClock {
         let ms = dt.as_millis() as u64;
         self.rest = dt - Duration::from_millis(ms);
         ms
+    }
+
+    /// Returns the Unix time in milliseconds, or 0 if the clock is set before 1970.
+    pub fn wall_ms(&self) -> u64 {
+        self.clock.unix_ms().try_into().unwrap_or(0)
     }
 
     /// Returns how many times the gap between two batches exceeded three ticks while ticks were due.

@@ -1,9 +1,9 @@
 //! Batches of commands and snapshots of the lock table.
 
 use lock_table::{
-    Batch, CallId, Command, LeaseVersion, Limits, LockMode, LockTable, Metadata, Name, Owner, RULES_NEWEST,
-    RULES_OLDEST, Renewal, RenewalNumber, RequestId, Restore, RevokeReason, Secret, SessionId, Settings,
-    Ticket, Token, Ttl, Wait,
+    Batch, CallId, Command, JobSchedule, LeaseVersion, Limits, LockMode, LockTable, Metadata, Name, Owner,
+    RULES_NEWEST, RULES_OLDEST, Renewal, RenewalNumber, RequestId, Restore, RevokeReason, Secret, SessionId,
+    Settings, Ticket, Token, Ttl, Wait,
 };
 
 use super::{INPUTS, change, count, hex};
@@ -122,6 +122,7 @@ fn some_batch(rng: &mut fastrand::Rng) -> Batch {
     Batch {
         rules: RULES_NEWEST,
         stamp: rng.u64(..),
+        wall_ms: rng.u64(0..10_000),
         renewals_complete: rng.u8(0..5) > 0,
         renewals: (0..rng.u8(0..3)).map(|_| renewal(rng)).collect(),
         commands: (0..rng.u8(0..8)).map(|_| some_command(rng)).collect(),
@@ -136,6 +137,11 @@ fn some_ttl(rng: &mut fastrand::Rng) -> Ttl {
 /// Half of the times are too short.
 fn some_keep(rng: &mut fastrand::Rng) -> Option<Ttl> {
     (rng.u8(0..3) == 0).then(|| Ttl::new(rng.u64(0..2_000)))
+}
+
+fn some_schedule(rng: &mut fastrand::Rng) -> Option<Box<JobSchedule>> {
+    let (min_gap_ms, elapsed_ms) = (rng.u64(0..3_000), rng.u64(0..3_000));
+    rng.bool().then(|| Box::new(JobSchedule { period_ms: 3_000, min_gap_ms, elapsed_ms }))
 }
 
 fn some_name(rng: &mut fastrand::Rng) -> Name {
@@ -184,6 +190,7 @@ fn some_command(rng: &mut fastrand::Rng) -> Command {
                 wait,
                 metadata,
                 acked,
+                schedule: some_schedule(rng),
             }
         }
         7 => Command::Cancel { session, ticket, acked },
@@ -197,6 +204,7 @@ fn some_command(rng: &mut fastrand::Rng) -> Command {
             mode: some_mode(rng),
             metadata: Metadata::default(),
             call: CallId::new(rng.u64(0..3)),
+            schedule: some_schedule(rng),
         },
         10 => Command::UnaryUnlock {
             owner: some_owner(rng),

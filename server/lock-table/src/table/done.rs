@@ -2,15 +2,16 @@
 //!
 //! A release with a `keep` time does not end the hold. The hold passes to a session without a client ([`SessionKind::Done`]), with
 //! the same token, owner and metadata, and `keep` is its lease. All who wait for the lock are told at once, and all who ask later.
-//! When the lease is over, the lock is free again.
+//! When the lease is over, the lock is free again. The next run of a periodic job can end a mark earlier: see `schedule.rs`.
 
+use super::grant::Closing;
 use super::unary::UnaryKey;
 use super::{HoldEnd, LockTable};
 use crate::limits::{KEEP_MS_MAX, KEEP_MS_MIN};
 use crate::lock::Lock;
 use crate::outcome::Output;
 use crate::session::{Names, ONLY_TICKET, SessionKind};
-use crate::types::{LockMode, Name, Rejection, Sequence, SessionId, Token, Ttl};
+use crate::types::{LockMode, Rejection, Sequence, SessionId, Token, Ttl};
 
 impl LockTable {
     /// Closes the lock of a request for `keep`. The caller then ends the ticket, or the session, that had the request.
@@ -36,22 +37,38 @@ impl LockTable {
             return Err(Rejection::LimitReached { what: "bytes used by done marks", max: bytes_max });
         }
         let (name, owner) = (name.clone(), self.session(request.session).owner.clone());
+        let granted = request.state.since();
         let lease_end = self.header.now.after(keep.get());
         let session = self.create_session(SessionKind::Done, owner.clone(), keep, lease_end)?;
         self.note_end(sequence, &self.request(sequence).clone(), &owner, HoldEnd::Done);
         self.pass_hold(sequence, session);
         self.revocations.remove(sequence);
         self.note_change(&name);
-        self.work.closing = Some(name);
+        self.work.closing = Some(Closing { name, granted, last_due: None });
         Ok(())
     }
 
-    /// Ends the wait of one more request for a closed lock.
-    pub(crate) fn refuse_next(&mut self, name: Name, out: &mut Vec<Output>) {
-        if let Some(waiter) = self.locks.get(&name).and_then(|lock| lock.queue().first()) {
+    /// Ends the wait of one more request for a lock that was just marked done, unless that request is a later run of the job. If any
+    /// such request is left at the end, removes the mark.
+    ///
+    /// A run also covers all runs that were waiting when it got the lock. Otherwise a job that takes longer than its period would
+    /// build an ever longer queue.
+    pub(crate) fn refuse_next(&mut self, mut closing: Closing, out: &mut Vec<Output>) {
+        let Some(lock) = self.locks.get(&closing.name) else { return };
+        let Some(waiter) = lock.queue().partition(|waiter| Some(waiter) <= closing.last_due).1 else {
+            if let Some(mark) = closing.last_due.and(lock.first_holder()) {
+                self.remove_mark(mark);
+            }
+            return;
+        };
+        let request = self.request(waiter);
+        let is_due = self.mark_to_replace(&closing.name, request.run.as_deref()).is_some();
+        if is_due && request.state.since() >= closing.granted {
+            closing.last_due = Some(waiter);
+        } else {
             self.end_wait(waiter, out);
-            self.work.closing = Some(name);
         }
+        self.work.closing = Some(closing);
     }
 
     /// Whether a lock is closed because its work is finished.

@@ -174,6 +174,10 @@ impl Fingerprint {
         self.text(owner.as_str());
         self.numbers([kind, token.map_or(0, |token| token.get()), *remaining_ms]);
         self.numbers([u64::from(*holder_count), u64::from(*queue_length)]);
+        // Always 0 under rules 1 and 2, whose fingerprints are frozen.
+        if contention.last_run_ms > 0 {
+            self.number(contention.last_run_ms);
+        }
     }
 }
 
@@ -234,6 +238,7 @@ mod tests {
             mode: LockMode::Exclusive,
             metadata: Metadata::default(),
             call: CallId::default(),
+            schedule: None,
         }
     }
 

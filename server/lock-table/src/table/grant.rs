@@ -12,11 +12,14 @@
 use std::collections::BTreeSet;
 
 use super::{HoldEnd, LockTable};
+use crate::command::ScheduledRun;
 use crate::limits::check_len;
 use crate::lock::Lock;
 use crate::outcome::{Contention, ContentionKind, EndCause, Event, Output};
 use crate::session::{Request, RequestState, SessionKind, TeamId};
-use crate::types::{LockMode, Metadata, Name, Owner, Rejection, Sequence, SessionId, Ticket, Token};
+use crate::types::{
+    ClusterTime, LockMode, Metadata, Name, Owner, Rejection, Sequence, SessionId, Ticket, Token,
+};
 
 /// How many of the newest holders are compared to find the one whose lease ends last. Without this bound,
 /// refusing one request would take time in proportion to all holders of a shared lock.
@@ -38,13 +41,23 @@ pub(crate) struct EndingSession {
     pub(crate) cause: EndCause,
 }
 
+/// A lock that was just marked done, while its waiters are being told.
+#[derive(Debug)]
+pub(crate) struct Closing {
+    pub(crate) name: Name,
+    /// When the holder that did the work was granted the lock.
+    pub(crate) granted: ClusterTime,
+    /// The last waiter that stays in the queue, because its run is due.
+    pub(crate) last_due: Option<Sequence>,
+}
+
 /// The work that follows from the last renewal, deadline or command and is not done yet. Empty before the next of them.
 #[derive(Debug, Default)]
 pub(crate) struct FollowUpWork {
     /// A removed session whose requests are being removed.
     pub(crate) ending: Option<EndingSession>,
     /// A lock whose work is finished, and whose waiters are being told.
-    pub(crate) closing: Option<Name>,
+    pub(crate) closing: Option<Closing>,
     /// A session that was overdue and was renewed. Its requests from this ticket on must be checked again.
     pub(crate) rechecking: Option<(SessionId, Ticket)>,
     /// A session whose finished tickets are being removed, as far as the client has acknowledged them.
@@ -105,8 +118,8 @@ impl LockTable {
         }
     }
 
-    /// Describes an obstacle for the client.
-    pub(crate) fn contention(&self, obstacle: &Obstacle<'_>) -> Contention {
+    /// Describes an obstacle for the client. `run` is that of the blocked request.
+    pub(crate) fn contention(&self, obstacle: &Obstacle<'_>, run: Option<&ScheduledRun>) -> Contention {
         let Obstacle { kind, name, lock } = obstacle;
         let by = match kind {
             ContentionKind::Held | ContentionKind::Done => {
@@ -114,7 +127,7 @@ impl LockTable {
             }
             ContentionKind::QueuedBehind => lock.queue().first().expect("somebody waits ahead"),
         };
-        self.contention_by(*kind, name, lock, by)
+        Contention { last_run_ms: self.last_run_ms(name, run), ..self.contention_by(*kind, name, lock, by) }
     }
 
     /// Describes the holder of a lock for the client; `None` if there is no holder.
@@ -149,6 +162,7 @@ impl LockTable {
             } else {
                 Metadata::default()
             },
+            last_run_ms: 0,
         }
     }
 
@@ -241,8 +255,8 @@ impl LockTable {
         if let Some(session) = self.work.ending.take() {
             return Some(self.free_next(session, out));
         }
-        if let Some(name) = self.work.closing.take() {
-            self.refuse_next(name, out);
+        if let Some(closing) = self.work.closing.take() {
+            self.refuse_next(closing, out);
             return Some(1);
         }
         if let Some((session, from)) = self.work.rechecking {

@@ -14,6 +14,7 @@ mod records;
 mod requests;
 mod restore;
 mod revoke;
+mod schedule;
 mod session_life;
 mod snapshot;
 mod teams;
@@ -49,7 +50,7 @@ use session_life::Deadlines;
 use snapshot::Snapshot;
 use teams::Teams;
 pub use teams::{Growth, TeamCounts};
-use unary::{UnaryIndex, UnaryKey};
+use unary::{UnaryArguments, UnaryIndex, UnaryKey};
 pub use view::{HolderView, LockLine, LockView, SessionView, WaiterView};
 use waited_for::WaitedFor;
 pub use waited_for::WaitedForPlace;
@@ -93,6 +94,7 @@ pub struct LockTable {
 
     // Of the batch in progress.
     running: Option<Running>,
+    pub(crate) wall_ms: u64,
     pub(crate) work: FollowUpWork,
 
     // No part of the state: the snapshot in progress, the names of changed locks, if anybody watches locks, and the holds that have ended.
@@ -193,6 +195,7 @@ impl LockTable {
         // and no session may be removed.
         let (dt_ms, due_left) = if batch.renewals_complete { (batch.dt_ms, DUE_PER_BATCH) } else { (0, 0) };
         self.header.now = self.header.now.after(dt_ms);
+        self.wall_ms = batch.wall_ms;
         self.running = Some(Running {
             renewals: batch.renewals.into_iter(),
             due_left,
@@ -306,14 +309,15 @@ impl LockTable {
             Command::SetSettings { settings } => self.set_settings(settings),
             Command::Open { secret, owner, ttl, number } => self.open(secret, owner, ttl, number),
             Command::Close { session } => Ok(self.close(session)),
-            Command::Acquire { session, ticket, names, mode, wait, metadata, acked } => {
+            Command::Acquire { session, ticket, names, mode, wait, metadata, acked, schedule } => {
                 let names = Names::new(names)?;
+                let run = self.scheduled_run(schedule, names.as_slice(), mode);
                 let arguments = ArgumentsHash::of_ticket(&names, mode, &metadata, wait);
                 // It is queued, unless `acquire` grants or refuses it.
                 let since = self.header.now;
                 let wait_end = if let Wait::Ms(ms) = wait { Some(since.after(ms)) } else { None };
                 let state = RequestState::queued(since, wait_end);
-                let request = Request { session, ticket, names, mode, metadata, arguments, state };
+                let request = Request { session, ticket, names, mode, metadata, arguments, state, run };
                 self.acquire(request, wait, acked)
             }
             Command::Cancel { session, ticket, acked } => self.cancel(session, ticket, acked),
@@ -323,8 +327,10 @@ impl LockTable {
             Command::Annotate { session, ticket, token, metadata, acked } => {
                 self.annotate(session, ticket, token, metadata, acked)
             }
-            Command::UnaryLock { owner, name, request_id, ttl, wait_ms, mode, metadata, call } => {
-                self.unary_lock(UnaryKey { name, owner, request_id }, mode, metadata, ttl, wait_ms, call)
+            Command::UnaryLock { owner, name, request_id, ttl, wait_ms, mode, metadata, call, schedule } => {
+                let run = self.scheduled_run(schedule, std::slice::from_ref(&name), mode);
+                let asked = UnaryArguments { mode, metadata, ttl, wait_ms, call, run };
+                self.unary_lock(UnaryKey { name, owner, request_id }, asked)
             }
             Command::UnaryAbandon { owner, name, request_id, call } => {
                 Ok(self.unary_abandon(&UnaryKey { name, owner, request_id }, call))
@@ -442,6 +448,7 @@ mod tests {
             wait: Wait::None,
             metadata: Metadata::default(),
             acked: Ticket::new(number),
+            schedule: None,
         }));
         run(&mut table, commands);
         assert_eq!(table.counts().held, LOCKS);

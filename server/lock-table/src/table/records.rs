@@ -78,18 +78,19 @@ pub(crate) fn write_request(out: &mut Vec<u8>, sequence: Sequence, request: &Req
                 wait_end.put(out, 10);
             }
         }
+        request.run.put(out, 12);
     });
 }
 
 pub(crate) fn read_request(body: &[u8]) -> Result<(Sequence, Request), DecodeError> {
     read_fields!(body; 1 sequence, 2 session, 3 ticket, 4 names, 5 mode, 6 metadata, 7 arguments, 8 token, 9 since,
-        10 wait_end, 11 ends);
+        10 wait_end, 11 ends, 12 run);
     let state = match token {
         Some(token) => RequestState::Held { token, since, ends },
         None => RequestState::Queued { since, wait_end },
     };
     let names = Names::new(names).map_err(|_| invalid("names"))?;
-    Ok((sequence, Request { session, ticket, names, mode, metadata, arguments, state }))
+    Ok((sequence, Request { session, ticket, names, mode, metadata, arguments, state, run }))
 }
 
 pub(crate) fn write_finished(out: &mut Vec<u8>, (session, ticket): (SessionId, Ticket), finished: &Finished) {

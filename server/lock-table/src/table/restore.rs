@@ -241,6 +241,7 @@ mod tests {
                 wait: Wait::Ms(3000),
                 metadata: Metadata::default(),
                 acked: Ticket::new(1),
+                schedule: None,
             });
         }
         commands.push(Command::Cancel {
@@ -258,6 +259,7 @@ mod tests {
                 mode: LockMode::Exclusive,
                 metadata: Metadata::default(),
                 call: crate::CallId::default(),
+                schedule: None,
             });
         }
         commands.push(Command::UnaryUnlock {

@@ -227,6 +227,7 @@ mod tests {
             mode: LockMode::Exclusive,
             metadata: Metadata::default(),
             call: CallId::default(),
+            schedule: None,
         }
     }
 

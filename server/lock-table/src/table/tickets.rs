@@ -81,6 +81,11 @@ impl LockTable {
         self.check_arguments(names, mode, &request.metadata)?;
         let sequence = self.next_sequence()?;
         let room = self.check_room(info.lock_count, names);
+        if let Some(mark) = self.mark_to_replace(&names[0], request.run.as_deref()) {
+            self.next_token()?;
+            room.clone()?;
+            self.remove_mark(mark);
+        }
         // Most locks are free, and then one access to the lock is enough.
         if let (Ok(token), Ok(())) = (self.next_token(), &room)
             && self.take_free(sequence, &request.names) == Entered::Already
@@ -101,7 +106,7 @@ impl LockTable {
             (Some(obstacle), wait) if wait.is_none() || obstacle.kind == ContentionKind::Done => {
                 // The table keeps a record of the refused ticket, which takes memory.
                 self.check_memory()?;
-                let contention = self.contention(&obstacle);
+                let contention = self.contention(&obstacle, request.run.as_deref());
                 self.finish(session, ticket, ReleaseCause::Refused, Some(arguments));
                 return Ok(Outcome::Refused { session, ticket, contention });
             }
@@ -224,7 +229,7 @@ impl LockTable {
         let (session, ticket) = (request.session, request.ticket);
         let obstacle = self.obstacle(request.names.as_slice(), request.mode, Some(sequence));
         let contention = obstacle.map(|obstacle| {
-            let mut contention = self.contention(&obstacle);
+            let mut contention = self.contention(&obstacle, request.run.as_deref());
             contention.queue_length = contention.queue_length.saturating_sub(1); // this request has left the queue
             contention
         });

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use super::requests::Entered;
 use super::{HoldEnd, LockTable};
-use crate::command::RULES_OF_WAITS;
+use crate::command::{RULES_OF_WAITS, ScheduledRun};
 use crate::finished_ids::IdHash;
 use crate::limits::check_len;
 use crate::outcome::{ContentionKind, EndCause, Outcome};
@@ -59,16 +59,19 @@ impl UnaryIndex {
     }
 }
 
+/// The arguments of a `Lock` call, apart from its key.
+pub(crate) struct UnaryArguments {
+    pub(crate) mode: LockMode,
+    pub(crate) metadata: Metadata,
+    pub(crate) ttl: Ttl,
+    pub(crate) wait_ms: u64,
+    pub(crate) call: CallId,
+    pub(crate) run: Option<Box<ScheduledRun>>,
+}
+
 impl LockTable {
-    pub(crate) fn unary_lock(
-        &mut self,
-        key: UnaryKey,
-        mode: LockMode,
-        metadata: Metadata,
-        ttl: Ttl,
-        wait_ms: u64,
-        call: CallId,
-    ) -> Result<Outcome, Rejection> {
+    pub(crate) fn unary_lock(&mut self, key: UnaryKey, asked: UnaryArguments) -> Result<Outcome, Rejection> {
+        let UnaryArguments { mode, ttl, wait_ms, call, .. } = asked;
         self.check_ttl(ttl)?;
         let wait_ms_max = self.limits().wait_ms_max;
         if wait_ms > wait_ms_max {
@@ -77,8 +80,9 @@ impl LockTable {
             return Err(Rejection::invalid("wait_ms", problem));
         }
         let Some(session) = self.unary.get(&key) else {
-            return self.unary_lock_new(key, mode, metadata, ttl, wait_ms, call);
+            return self.unary_lock_new(key, asked);
         };
+        let metadata = asked.metadata;
         let (sequence, request) = self.unary_request(session);
         if request.mode != mode {
             return Err(Rejection::RequestIdReused);
@@ -101,7 +105,7 @@ impl LockTable {
             RequestState::Queued { .. } => {
                 let obstacle = self.obstacle(request.names.as_slice(), mode, None);
                 let obstacle = obstacle.expect("a lock with a waiter is not free");
-                return Ok(Outcome::UnaryRefused { contention: self.contention(&obstacle) });
+                return Ok(Outcome::UnaryRefused { contention: self.contention(&obstacle, None) });
             }
         }
         // Nobody was told of a grant yet, so who waits is the caller that asked last: the others have lost their connection. Without
@@ -129,15 +133,8 @@ impl LockTable {
         })
     }
 
-    fn unary_lock_new(
-        &mut self,
-        key: UnaryKey,
-        mode: LockMode,
-        metadata: Metadata,
-        ttl: Ttl,
-        wait_ms: u64,
-        call: CallId,
-    ) -> Result<Outcome, Rejection> {
+    fn unary_lock_new(&mut self, key: UnaryKey, asked: UnaryArguments) -> Result<Outcome, Rejection> {
+        let UnaryArguments { mode, metadata, ttl, wait_ms, call, run } = asked;
         if let Some(id) = &key.request_id
             && self.finished_ids.contains(IdHash::of(&key.owner, &key.name, id))
         {
@@ -149,11 +146,17 @@ impl LockTable {
         let names = std::slice::from_ref(&key.name);
         self.check_arguments(names, mode, &metadata)?;
         let sequence = self.next_sequence()?;
+        if let Some(mark) = self.mark_to_replace(&key.name, run.as_deref()) {
+            // The new session takes the place of the mark's, so only these checks could still reject the call.
+            self.next_token()?;
+            self.check_room(0, names)?;
+            self.remove_mark(mark);
+        }
         let now = self.header.now;
         let (state, lease_ms) = match self.obstacle(names, mode, None) {
             None => (self.held_from_now(self.next_token()?), ttl.get()),
             Some(obstacle) if wait_ms == 0 || obstacle.kind == ContentionKind::Done => {
-                return Ok(Outcome::UnaryRefused { contention: self.contention(&obstacle) });
+                return Ok(Outcome::UnaryRefused { contention: self.contention(&obstacle, run.as_deref()) });
             }
             Some(_) => {
                 self.check_queues(names)?;
@@ -168,7 +171,7 @@ impl LockTable {
         let session = self.create_session(kind, key.owner.clone(), ttl, now.after(lease_ms))?;
         self.unary.insert(key, session, state);
         let arguments = ArgumentsHash::of_unary(&names, mode, &metadata);
-        let request = Request { session, ticket: ONLY_TICKET, names, mode, metadata, arguments, state };
+        let request = Request { session, ticket: ONLY_TICKET, names, mode, metadata, arguments, state, run };
         self.add_request(sequence, request, Entered::NotYet);
         Ok(self.unary_outcome(sequence))
     }

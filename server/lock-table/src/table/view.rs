@@ -7,7 +7,7 @@ use std::ops::Bound;
 use super::LockTable;
 use super::grant::{HOLDERS_COMPARED, saturated};
 use super::unary::UnaryKey;
-use crate::command::Command;
+use crate::command::{Command, ScheduledRun};
 use crate::lock::Lock;
 use crate::outcome::RevokedHold;
 use crate::session::{Request, SessionKind};
@@ -47,6 +47,8 @@ pub struct HolderView {
     pub is_done: bool,
     /// If the hold is revoked: it ends after `remaining_ms`.
     pub revocation: Option<RevocationCause>,
+    /// If the holder runs a periodic job, or did.
+    pub run: Option<ScheduledRun>,
 }
 
 /// A waiter for a lock.
@@ -264,6 +266,7 @@ impl LockTable {
             held_ms: self.now().since(request.state.since()),
             mode: request.mode,
             metadata: request.metadata.clone(),
+            run: request.run.as_deref().copied(),
             is_done: matches!(session.kind, SessionKind::Done),
             revocation: self.revocations.get(sequence).map(|revoked| revoked.revocation.clone()),
         })

@@ -273,6 +273,7 @@ pub fn batch(round: &Round, model: &Model) -> Batch {
                 noted.then(|| ("by".to_owned(), "hand".to_owned())).into_iter().collect(),
             ),
             acked: Ticket::new(acked),
+            schedule: None,
         },
         Op::Again { pick, acked } => model.again(pick, Ticket::new(acked)),
         Op::Cancel { pick, ticket, acked } => {
@@ -310,6 +311,7 @@ pub fn batch(round: &Round, model: &Model) -> Batch {
             mode,
             metadata: Metadata::default(),
             call: CallId::new(call),
+            schedule: None,
         },
         Op::Abandon { who, name: of, id, call } => Command::UnaryAbandon {
             owner: owner(who),

@@ -42,7 +42,7 @@ impl Model {
                 self.end_session(session, EndCause::Closed, after);
                 Ok(Outcome::Closed { session })
             }
-            Command::Acquire { session, ticket, names, mode, wait, metadata, acked } => {
+            Command::Acquire { session, ticket, names, mode, wait, metadata, acked, schedule: _ } => {
                 if names.is_empty() {
                     let problem = "must not be empty".to_owned();
                     return Err(Rejection::InvalidArgument { field: "names", problem });
@@ -129,9 +129,17 @@ impl Model {
                 }
                 Ok(Outcome::Revoked(hold))
             }
-            Command::UnaryLock { owner, name, request_id, ttl, wait_ms, mode, metadata, call } => {
-                self.unary_lock((owner, name, request_id), ttl, wait_ms, (mode, metadata), call)
-            }
+            Command::UnaryLock {
+                owner,
+                name,
+                request_id,
+                ttl,
+                wait_ms,
+                mode,
+                metadata,
+                call,
+                schedule: _,
+            } => self.unary_lock((owner, name, request_id), ttl, wait_ms, (mode, metadata), call),
             Command::UnaryAbandon { owner, name, request_id, call } => {
                 let kind = Kind::Unary(name, request_id);
                 let its = |its: &&Session| its.kind == kind && its.owner == owner && its.call == call;

@@ -222,6 +222,7 @@ impl Model {
     fn contention_by(&self, kind: ContentionKind, name: &Name, request: &Request) -> Contention {
         let session = self.session(request.session);
         Contention {
+            last_run_ms: 0,
             kind,
             name: name.clone(),
             owner: session.owner.clone(),

@@ -56,6 +56,7 @@ impl Story {
                     },
                     metadata: words.metadata(),
                     acked: Ticket::new(words.number("acked").unwrap_or(0)),
+                    schedule: words.schedule(),
                 };
                 client.acquires.insert(client.ticket, command.clone());
                 command
@@ -84,6 +85,7 @@ impl Story {
                     mode: words.mode(),
                     metadata: words.metadata(),
                     call,
+                    schedule: words.schedule(),
                 }
             }
             "abandon" => {

@@ -17,6 +17,7 @@
 //! crowd PREFIX count=N name=K [..as acquire]   N sessions, each with one acquire
 //! get K        list [PREFIX] [after=K] [max=N]        resume S [stranger]        counts
 //! fresh        configure [token=N] [voters=N]         settings FIELD=N..         snapshot         rules N        floor token=N
+//! wall T       sets the leader's wall clock           acquire and lock also take [every=T [gap=T] [elapsed=T]]
 //! ```
 //!
 //! `name=x*600` is a name of 600 x.
@@ -40,6 +41,8 @@ pub struct Story {
     /// For the replay at the end.
     batches: Vec<Batch>,
     outputs: Vec<Vec<Output>>,
+    /// The leader's wall clock. It is unknown until a script sets it, and `advance` does not move it.
+    wall_ms: u64,
 }
 
 #[derive(Clone)]
@@ -68,6 +71,7 @@ impl Story {
             labels: BTreeMap::new(),
             batches: Vec::new(),
             outputs: Vec::new(),
+            wall_ms: 0,
         };
         let settings = Settings { limits: Limits::standard(), voters: 3 };
         let configure = Command::Configure { settings, token_start: Token::new(0) };
@@ -151,6 +155,10 @@ impl Story {
                 let rules = subject.parse().expect("a version of the rules");
                 self.run(Batch { rules, ..Batch::new(0) }, &[])
             }
+            "wall" => {
+                self.wall_ms = ms(subject);
+                vec![]
+            }
             "fresh" => {
                 *self = Self {
                     table: LockTable::new(),
@@ -158,6 +166,7 @@ impl Story {
                     labels: BTreeMap::new(),
                     batches: Vec::new(),
                     outputs: Vec::new(),
+                    wall_ms: 0,
                 };
                 vec![]
             }
@@ -213,6 +222,7 @@ impl Story {
 
     fn run(&mut self, mut batch: Batch, labels: &[String]) -> Vec<String> {
         batch.rules = batch.rules.max(self.table.rules());
+        batch.wall_ms = self.wall_ms;
         let outputs = self.apply(batch);
         for output in &outputs {
             self.remember(output, labels);

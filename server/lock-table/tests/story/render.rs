@@ -219,7 +219,11 @@ fn contention(why: &Contention) -> String {
     };
     let token = why.token.map_or(String::new(), |token| format!(" token={token}"));
     let left = seconds(why.remaining_ms);
-    format!("{by}{token} left={left}, {} holders, {} waiting", why.holder_count, why.queue_length)
+    let last_run = match why.last_run_ms {
+        0 => String::new(),
+        ms => format!(" last_run={}", seconds(ms)),
+    };
+    format!("{by}{token} left={left}{last_run}, {} holders, {} waiting", why.holder_count, why.queue_length)
 }
 
 fn finished(how: ReleaseCause) -> &'static str {

@@ -33,6 +33,12 @@ impl<'a> Words<'a> {
         }
     }
 
+    pub(super) fn schedule(&self) -> Option<Box<JobSchedule>> {
+        let period_ms = self.ms("every")?;
+        let min_gap_ms = self.ms("gap").unwrap_or(period_ms * 5 / 6);
+        Some(Box::new(JobSchedule { period_ms, min_gap_ms, elapsed_ms: self.ms("elapsed").unwrap_or(0) }))
+    }
+
     pub(super) fn metadata(&self) -> Metadata {
         Metadata::new(self.text("meta").map(|text| ("note".to_owned(), repeated(text))).into_iter().collect())
     }

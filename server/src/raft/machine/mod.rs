@@ -509,6 +509,7 @@ mod tests {
             mode: LockMode::Exclusive,
             metadata: Metadata::default(),
             call: CallId::default(),
+            schedule: None,
         }));
         {
             let mut state = machine.lock();
