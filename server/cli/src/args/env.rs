@@ -25,8 +25,14 @@ pub fn with_variables(command: Command) -> Command {
 }
 
 /// Commands, and their flags that would do harm if a forgotten variable set them.
-const FLAG_ONLY: [(&str, &str); 4] =
-    [("run", "shared"), ("run", "permits"), ("elect", "permits"), ("revoke", "all")];
+const FLAG_ONLY: [(&str, &str); 6] = [
+    ("run", "shared"),
+    ("run", "permits"),
+    ("elect", "permits"),
+    ("once", "min-gap"),
+    ("once", "started-at"),
+    ("revoke", "all"),
+];
 
 pub fn is_flag_only(command: &str, flag: &Arg) -> bool {
     flag.get_long().is_some_and(|long| FLAG_ONLY.contains(&(command, long)))

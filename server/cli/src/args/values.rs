@@ -5,8 +5,12 @@ use std::io::Write;
 use std::str::FromStr;
 use std::time::Duration;
 
+use raftlock_proto::limits::{TTL_MAX, TTL_MIN};
 pub use raftlock_server::bytes;
 use serde::de::{self, Deserializer, Visitor};
+
+/// The shortest period of `once --every`. A done mark lasts at least a twelfth of the period, and at least a second.
+pub const EVERY_MIN: Duration = Duration::from_secs(12);
 
 /// A bare number is seconds (`30`, `1.5`), else as `300ms`, `30s`, `1h 30m`.
 ///
@@ -22,10 +26,13 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     read.ok_or_else(|| "expected a duration such as 300ms, 30s or 1h, or a number of seconds".to_owned())
 }
 
-/// A TTL. The server takes 0 for its default, so 0 is refused here.
+/// A TTL. Checked here as well as by the server, which would take anything below a millisecond for its default.
 pub fn ttl(text: &str) -> Result<Duration, String> {
     let ttl = duration(text)?;
-    if ttl.is_zero() { Err("the TTL must be between 1s and 24h".to_owned()) } else { Ok(ttl) }
+    match (TTL_MIN..=TTL_MAX).contains(&ttl) {
+        true => Ok(ttl),
+        false => Err(format!("the TTL must be between 1s and 24h, got {text}")),
+    }
 }
 
 /// Reads a duration from TOML.
@@ -104,6 +111,14 @@ mod tests {
         assert_eq!(duration("1h 30m"), Ok(Duration::from_secs(5400)));
         for wrong in ["", "-1", "soon", "30 parsecs", "inf", "NaN", "1e300"] {
             assert!(duration(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_ttl_out_of_range_is_reported_as_it_was_typed() {
+        assert_eq!((ttl("1"), ttl("24h")), (Ok(TTL_MIN), Ok(TTL_MAX)));
+        for wrong in ["0", "30ms", "500us", "25h"] {
+            assert_eq!(ttl(wrong), Err(format!("the TTL must be between 1s and 24h, got {wrong}")));
         }
     }
 

@@ -10,7 +10,7 @@ use crate::cli_support::{Done, Running, Server, finish, raftlock, until};
 use crate::support::Processes;
 
 /// Runs `script` as an operator would, in a shell that has `raftlock` in its path.
-fn paste(script: &str, server: &Server) -> Done {
+pub fn paste(script: &str, server: &Server) -> Done {
     let programs = Path::new(env!("CARGO_BIN_EXE_raftlock")).parent().expect("a directory");
     let path = format!("{}:{}", programs.display(), std::env::var("PATH").expect("a path"));
     let mut shell = Command::new("sh");
@@ -28,7 +28,7 @@ fn names(server: &Server, flags: &[&str]) -> Vec<String> {
         .collect()
 }
 
-fn list_stopped(server: &Server, flags: &[&str]) -> Done {
+pub fn list_stopped(server: &Server, flags: &[&str]) -> Done {
     finish(raftlock([&["list", "--stopped", server.data.path().to_str().expect("ASCII")], flags].concat()))
         .exits(0)
 }

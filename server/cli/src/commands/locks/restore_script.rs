@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use raftlock_proto::limits::KEEP_MIN;
 use raftlock_proto::v1::LockSummary;
 use raftlock_server::LastState;
 
+use crate::args::values::EVERY_MIN;
 use crate::output::durations::brief_word;
 use crate::output::shell;
 
@@ -34,9 +36,25 @@ pub fn commands<'a>(state: &'a LastState, prefix: &'a str) -> impl Iterator<Item
         .chain(voters.map(|voters| format!("raftlock members voters {voters}")))
 }
 
+/// A periodic mark keeps its start, so that the next run is due on time however long the recovery takes.
+fn retention(state: &LastState, lock: &LockSummary) -> String {
+    match state.periodic_run(&lock.resource_id).filter(|(schedule, _)| schedule.period() >= EVERY_MIN) {
+        Some((schedule, started)) => {
+            let exact = |time| humantime::format_duration(time).to_string().replace(' ', "");
+            let (period, gap) = (exact(schedule.period()), exact(schedule.gap().max(KEEP_MIN)));
+            format!(
+                "--every {period} --min-gap {gap} --started-at {}",
+                humantime::format_rfc3339_millis(started)
+            )
+        }
+        None => {
+            format!("--keep {}", brief_word(Duration::from_millis(lock.remaining_ms.max(0).cast_unsigned())))
+        }
+    }
+}
+
 fn done_mark(state: &LastState, lock: &LockSummary) -> String {
-    let left = brief_word(Duration::from_millis(lock.remaining_ms.max(0).cast_unsigned()));
-    let mut command = format!("raftlock once --keep {left} --id={}", shell::word(&lock.owner));
+    let mut command = format!("raftlock once {} --id={}", retention(state, lock), shell::word(&lock.owner));
     // `--metadata` cannot express the other keys.
     for (key, value) in
         state.metadata(&lock.resource_id).iter().filter(|(key, _)| !key.is_empty() && !key.contains('='))

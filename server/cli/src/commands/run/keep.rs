@@ -2,30 +2,41 @@
 
 use std::time::Duration;
 
-/// How long a name stays closed.
+use raftlock::Schedule;
+
+/// How long a done mark is retained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keep {
     /// For this time from the end of the work.
     For(Duration),
-    /// Until shortly before the next start: the work is due once in each period.
-    Every { period: Duration },
+    /// Until the next run is due. The run counts as having started `backdated` before this process.
+    Every { schedule: Schedule, backdated: Duration },
 }
 
 impl Keep {
-    /// How long the name stays closed from now on. `since_start`: the time since this host started the line, and not its command. If a
-    /// host fails after hours and the next one does the work, the next period must not be left out.
+    #[cfg(test)]
+    pub fn every(schedule: impl Into<Schedule>) -> Keep {
+        Keep::Every { schedule: schedule.into(), backdated: Duration::ZERO }
+    }
+
+    /// The retention period from now on. `since_start` counts from the start of this process, not of its command: if a host fails after
+    /// hours and the next one does the work, the next run must still be due on time.
     pub fn left(self, since_start: Duration) -> Duration {
         match self {
             Keep::For(time) => time,
-            // The sixth that is left is room for clocks that change, and for hosts in other time zones. The least time is for a host
-            // that starts late.
-            Keep::Every { period } => (period / 6 * 5).saturating_sub(since_start).max(period / 12),
+            Keep::Every { schedule, backdated } => schedule.keep(backdated.saturating_add(since_start)),
         }
     }
 
-    /// Whether the name is still closed when the next period begins.
-    pub fn skips_the_next(self, since_start: Duration) -> bool {
-        matches!(self, Keep::Every { period } if since_start + self.left(since_start) > period)
+    /// Whether a run of this length and its shortest done mark reach into the next period.
+    pub fn overruns(self, since_start: Duration) -> bool {
+        matches!(self, Keep::Every { schedule, .. } if since_start > schedule.period() / 12 * 11)
+    }
+
+    /// Whether a skip deserves a warning, given how much earlier the last run started. Within half a period, that was the same run on
+    /// another host.
+    pub fn is_unexpected_skip(self, last_run: Duration) -> bool {
+        matches!(self, Keep::Every { schedule, .. } if last_run > schedule.period() / 2)
     }
 }
 
@@ -89,7 +100,7 @@ mod tests {
     /// Both hosts of a zone start the line each night, with clocks that differ by up to a minute. One night in ten, one of them dies
     /// within five hours.
     fn a_year(zones: &[Zone], random: &mut StdRng) -> Vec<Line> {
-        let keep = Keep::Every { period: DAY };
+        let keep = Keep::every(DAY);
         let mut lines = Vec::new();
         for (day, zone) in (1..=365).flat_map(|day| zones.iter().map(move |zone| (day, *zone))) {
             let dies_after = random.random_bool(0.1).then(|| HOUR.mul_f64(5.0 * random.random::<f64>()));
@@ -122,10 +133,10 @@ mod tests {
         }
     }
 
-    /// As `docs/guides/cron-jobs.md` says: with `--every 12h`, until the afternoon.
+    /// With `--every 12h`, until the afternoon.
     #[test]
     fn a_failed_night_that_is_repeated_by_hand_costs_no_other_night() {
-        let (berlin, keep) = (ZONES[3], Keep::Every { period: DAY });
+        let (berlin, keep) = (ZONES[3], Keep::every(DAY));
         for (work, hour) in
             [MINUTE, HOUR * 5].into_iter().flat_map(|work| (7..=15).map(move |hour| (work, hour)))
         {
@@ -134,7 +145,7 @@ mod tests {
                 Line { start: at_two(berlin, day), keep, dies_after }
             });
             let start = at_two(berlin, 3) + HOUR * (hour - 2);
-            let by_hand = Line { start, keep: Keep::Every { period: HOUR * 12 }, dies_after: None };
+            let by_hand = Line { start, keep: Keep::every(HOUR * 12), dies_after: None };
             let nights = [1, 2, 4, 5].map(|day| at_two(berlin, day));
             let expected = [nights[0], nights[1], start, nights[2], nights[3]];
             assert_eq!(successes(cron.chain([by_hand]).collect(), work), expected, "at {hour}, {work:?}");
@@ -143,11 +154,11 @@ mod tests {
 
     #[test]
     fn the_name_stays_closed_for_a_moment_after_long_work() {
-        let daily = Keep::Every { period: DAY };
-        assert_eq!((daily.left(MINUTE), daily.skips_the_next(MINUTE)), (HOUR * 20 - MINUTE, false));
-        assert_eq!((daily.left(HOUR * 22), daily.skips_the_next(HOUR * 22)), (HOUR * 2, false));
-        assert!(daily.skips_the_next(HOUR * 22 + MINUTE));
+        let daily = Keep::every(DAY);
+        assert_eq!((daily.left(MINUTE), daily.overruns(MINUTE)), (HOUR * 20 - MINUTE, false));
+        assert_eq!((daily.left(HOUR * 22), daily.overruns(HOUR * 22)), (HOUR * 2, false));
+        assert!(daily.overruns(HOUR * 22 + MINUTE));
         assert_eq!(Keep::For(DAY).left(HOUR), DAY);
-        assert!(!Keep::For(DAY).skips_the_next(DAY));
+        assert!(!Keep::For(DAY).overruns(DAY));
     }
 }

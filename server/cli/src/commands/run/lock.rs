@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlock::{Client, DEFAULT_CONNECT_TIMEOUT, Error, LockBuilder, LockGuard, Mode};
+use raftlock::{Client, DEFAULT_CONNECT_TIMEOUT, Done, Error, LockBuilder, LockGuard, Mode};
 use raftlock_server::clock::{Clock, SystemClock};
 use tokio::time::Instant;
 
@@ -59,6 +59,9 @@ impl CommandLock {
         for (key, value) in &args.metadata {
             request = request.metadata(key, value);
         }
+        if let AtEnd::Finish(Keep::Every { schedule, backdated }) = at_end {
+            request = request.scheduled(schedule, backdated);
+        }
         let has_delay = !args.lock_delay.is_zero();
         let clock = SystemClock::shared();
         let started = clock.monotonic();
@@ -70,17 +73,31 @@ impl CommandLock {
         tokio::select! {
             acquired = self.acquire_and_renew() => match acquired {
                 Err(Error::Done(done)) if self.is_work() => {
-                    // Cron sends everything that a job prints by mail, and this happens on all hosts but one.
-                    if std::io::stderr().is_terminal() {
-                        let (name, owner, next) = (&done.name, &done.owner, print::in_utc(done.remaining));
-                        print::aside(format_args!("raftlock: {name} was marked done by {owner}; it can run again after {next}"));
-                    }
+                    self.report_skip(&done);
                     Ok(None)
                 }
                 acquired => Ok(Some(acquired?)),
             },
             failure = self.held_by_our_own() => Err(failure),
             () = self.say_who_has_it() => unreachable!("it says it once, and rests"),
+        }
+    }
+
+    /// Usually prints nothing: cron mails a job's output, and all hosts but one skip every run.
+    fn report_skip(&self, done: &Done) {
+        let (name, owner, next) = (&done.name, &done.owner, print::in_utc(done.remaining));
+        match (self.at_end, done.last_run) {
+            (AtEnd::Finish(keep), Some(ago)) if keep.is_unexpected_skip(ago) => print::aside(format_args!(
+                "raftlock: skipped {name}: its last run, by {owner}, started {} before this one, and it is marked done until {next}; \
+                 if runs start late, lower --min-gap",
+                print::brief(ago)
+            )),
+            _ if std::io::stderr().is_terminal() => {
+                print::aside(format_args!(
+                    "raftlock: {name} was marked done by {owner}; it can run again after {next}"
+                ));
+            }
+            _ => {}
         }
     }
 
@@ -227,10 +244,10 @@ impl CommandLock {
             }
         };
         finished.map_err(|error| self.not_finished(error))?;
-        if keep.skips_the_next(since_start) {
+        if keep.overruns(since_start) {
             let (name, took) = (&self.name, print::brief(since_start));
             print::aside(format_args!(
-                "raftlock: {name} took {took}; the next scheduled run will find it still marked done and be skipped"
+                "raftlock: {name} took {took}, which leaves little or nothing of its period; the next run may be delayed or skipped"
             ));
         } else if std::io::stderr().is_terminal() {
             print::aside(format_args!(

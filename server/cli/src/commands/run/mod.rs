@@ -16,6 +16,8 @@ mod plan;
 mod terminal;
 mod tree;
 mod watchdog;
+#[cfg(test)]
+mod year;
 
 use std::ffi::OsString;
 use std::io;

@@ -3,22 +3,23 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use raftlock::Mode;
+use raftlock::{Mode, Schedule};
 use raftlock_proto::limits::{KEEP_MAX, KEEP_MIN};
 
 use super::keep::Keep;
 use super::{AtEnd, CommandArgs, hold_while};
 use crate::args::target::Target;
-use crate::args::values;
+use crate::args::values::EVERY_MIN;
+use crate::args::{moment, values};
+use crate::output::durations::unix_ms;
 use crate::output::failure::Failure;
 use crate::output::print::brief;
-
-/// The shortest period. After its end, long work stays closed for a twelfth of it.
-const EVERY_MIN: Duration = KEEP_MIN.saturating_mul(12);
 
 const EXAMPLES: &str = "Examples:
   # Run a daily job on one host
   raftlock once report --every 1d -- ./report.sh
+  # The same for a timer with RandomizedDelaySec=12h
+  raftlock once report --every 1d --min-gap 12h -- ./report.sh
   # Send an invoice, and skip repeated attempts for 30 days
   raftlock once invoice-1234 --keep 30d -- ./send-invoice.sh 1234";
 
@@ -30,18 +31,26 @@ const EXAMPLES: &str = "Examples:
 ///
 /// A typical crontab entry is `0 2 * * * raftlock once report --every 1d -- ./report.sh`.
 ///
-/// Exits with CMD's exit code on the host that ran CMD, with 0 if the job is already done, and with 75 if another host is still
+/// Exits with CMD's exit code on the host that ran CMD, with 0 if the job is already done (with a warning if the last run started more
+/// than half a period ago), and with 75 if another host is still
 /// running the job after --wait. Environment variables, signals and child processes are handled as in `raftlock run`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
     #[command(flatten)]
     command: CommandArgs,
-    /// Interval at which the job is scheduled, from 12s to 366d, such as 1h, 1d or 7d. The done mark expires shortly before the next
-    /// run: five sixths of the interval after `once` started, but no sooner than one twelfth of the interval after CMD succeeded.
-    /// Either --every or --keep is required.
+    /// Interval at which the job is scheduled, from 12s to 366d, such as 1h, 1d or 7d. CMD runs unless the last successful run
+    /// started less than --min-gap ago. Either --every or --keep is required.
     #[arg(long, value_name = "TIME", value_parser = values::duration, required_unless_present = "keep")]
     every: Option<Duration>,
+    /// Minimum time between the starts of two runs, from 1s to less than --every. Lower it for timers that have a random delay or that
+    /// catch up after a reboot. Default: five sixths of --every.
+    #[arg(long, value_name = "TIME", value_parser = values::duration, conflicts_with = "keep")]
+    min_gap: Option<Duration>,
+    /// Count this run as having started at an earlier time, such as 02:00 or 2026-01-31T02:00:00+01:00 (UTC unless it has an offset).
+    /// Use it to make up for a failed run without delaying the next one. A time in the future counts as now.
+    #[arg(long, value_name = "TIME", value_parser = moment::parse, conflicts_with = "keep")]
+    started_at: Option<i64>,
     /// For one-off tasks, such as invoice-1234: how long to retain the done mark after CMD succeeds, from 1s to 366d.
     #[arg(long, value_name = "TIME", value_parser = values::duration, conflicts_with = "every")]
     keep: Option<Duration>,
@@ -55,13 +64,32 @@ pub fn execute(args: Args, target: Target) -> Result<ExitCode, Failure> {
         (Some(period), _) if !(EVERY_MIN..=KEEP_MAX).contains(&period) => {
             return Err(out_of_range("--every", "12s", period));
         }
-        (Some(period), _) => Keep::Every { period },
+        (Some(period), _) => {
+            let backdated_ms = args.started_at.map_or(0, |at| unix_ms().saturating_sub(at).max(0));
+            let backdated = Duration::from_millis(backdated_ms.cast_unsigned());
+            Keep::Every { schedule: schedule(period, args.min_gap)?, backdated }
+        }
         (None, Some(time)) if (KEEP_MIN..=KEEP_MAX).contains(&time) => Keep::For(time),
         (None, time) => return Err(out_of_range("--keep", "1s", time.unwrap_or_default())),
     };
     hold_while(args.command, Mode::Exclusive, args.wait, AtEnd::Finish(keep), target)
 }
 
+fn schedule(period: Duration, min_gap: Option<Duration>) -> Result<Schedule, Failure> {
+    match min_gap {
+        None => Ok(Schedule::every(period)),
+        Some(gap) if (KEEP_MIN..period).contains(&gap) => Ok(Schedule::every(period).min_gap(gap)),
+        Some(gap) => Err(Failure::Usage(format!(
+            "--min-gap must be at least 1s and less than --every ({}), got {}",
+            brief(period),
+            humantime::format_duration(gap)
+        ))),
+    }
+}
+
 fn out_of_range(flag: &str, min: &str, given: Duration) -> Failure {
-    Failure::Usage(format!("{flag} must be between {min} and 366d, got {}", brief(given)))
+    Failure::Usage(format!(
+        "{flag} must be between {min} and 366d, got {}",
+        humantime::format_duration(given)
+    ))
 }

@@ -1,0 +1,80 @@
+//! `raftlock once --every` runs a job that is due, whatever happened to the cluster, and reports a skip that nobody expects.
+//!
+//! `--started-at` moves runs into the past, so that no test has to wait for a period.
+
+#![cfg(target_os = "linux")]
+
+use std::time::{Duration, Instant};
+
+use crate::cli_incidents::{list_stopped, paste};
+use crate::cli_support::{Done, Server, finish, raftlock};
+use crate::support::Processes;
+
+fn every(server: &Server, flags: &str) -> Done {
+    server.run(format!("once job --every {flags} -- echo ran").split(' ')).exits(0)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_outage_between_two_runs_skips_neither() {
+    let mut processes = Processes::start(1, &[]).await;
+    let line =
+        format!("once job --every 12s --min-gap 3s --endpoints {} -- echo ran", processes.nodes[0].listen);
+    assert_eq!(finish(raftlock(line.split(' '))).exits(0).stdout, "ran\n");
+    let due = Instant::now() + Duration::from_secs(3);
+    // The outage itself is what takes time here: cluster time stalls, so the mark is still there afterwards.
+    processes.kill(0);
+    tokio::time::sleep_until(due.into()).await;
+    processes.spawn(0);
+    assert_eq!(finish(raftlock(line.split(' '))).exits(0).stdout, "ran\n");
+}
+
+#[test]
+fn a_skip_is_reported_only_if_the_last_run_is_more_than_half_a_period_old() {
+    let server = Server::start();
+    assert_eq!(every(&server, "1d --started-at 13h").stdout, "ran\n");
+    let same_run = every(&server, "1d --started-at 2h");
+    assert_eq!((same_run.stdout.as_str(), same_run.stderr.as_str()), ("", ""));
+    let skipped = every(&server, "1d").complains(&["skipped job", "started 1", "--min-gap"]);
+    assert_eq!(skipped.stdout, "");
+    assert_eq!(every(&server, "1d --min-gap 12h").stdout, "ran\n");
+}
+
+#[test]
+fn a_shortened_period_replaces_a_periodic_mark_but_not_one_of_keep() {
+    let server = Server::start();
+    assert_eq!(every(&server, "1d --started-at 1h").stdout, "ran\n");
+    assert_eq!((every(&server, "1h").stdout, every(&server, "1h").stdout), ("ran\n".into(), String::new()));
+
+    server.run(["revoke", "job"]).exits(0);
+    server.run(["once", "job", "--keep", "1d", "--", "true"]).exits(0);
+    assert_eq!(every(&server, "12s --min-gap 1s --started-at 2999-01-01").stdout, "");
+}
+
+#[test]
+fn the_restore_script_keeps_the_start_of_a_periodic_run() {
+    let mut old = Server::start();
+    every(&old, "1d --min-gap 22h --started-at 13h");
+    old.node.signal(libc::SIGTERM);
+    old.node.wait();
+    let script = list_stopped(&old, &["--commands"]).stdout;
+    assert!(script.contains("--every 1day --min-gap 22h --started-at 2"), "{script}");
+
+    let new = Server::start();
+    assert_eq!(paste(&script, &new).exits(0).stderr, "");
+    let left = new.run(["get", "job", "--json"]).exits(0).json()["holders"][0]["remaining_ms"].as_u64();
+    assert_eq!(left.map(|ms| ms.div_ceil(3_600_000)), Some(9));
+    assert_eq!(every(&new, "1d --min-gap 14h").stdout, "");
+    assert_eq!(every(&new, "1d --min-gap 12h").stdout, "ran\n");
+}
+
+#[test]
+fn a_gap_that_cannot_work_is_rejected_before_anything_runs() {
+    for (flags, complaint) in [
+        ("--every 1d --min-gap 1d", "less than --every (1day), got 1day"),
+        ("--every 1d --min-gap 30ms", "got 30ms"),
+        ("--keep 1d --min-gap 1h", "--keep"),
+    ] {
+        let line = format!("once job {flags} -- echo ran");
+        assert_eq!(finish(raftlock(line.split(' '))).exits(2).complains(&[complaint]).stdout, "");
+    }
+}
