@@ -58,6 +58,9 @@ func (c *Client) acquire(ctx context.Context, t terms) ([]*lease, error) {
 		var busy *BusyError
 		if errors.As(err, &busy) && busy.kind == ErrNotAcquired && now() < q.deadline {
 			first = busy.Name
+		} else if q.candidate != nil && isOutOfCapacity(err) && now() < q.deadline {
+			q.candidate.pause(ctx, first, err, q.deadline-now())
+			continue
 		} else if err != errAgain {
 			return nil, err
 		}
@@ -171,10 +174,10 @@ func (q acquisition) request(ctx context.Context, name string, waits bool) (*lea
 		l.countFrom(a.sent, l.ttl)
 		return l, nil
 	case a.Done:
-		err = &BusyError{name, a.Holder, ErrDone}
+		err = &BusyError{Name: name, Holder: a.Holder, kind: ErrDone, sinceLastRun: time.Duration(a.LastRunMs) * time.Millisecond}
 	default:
 		mayBeKnown = mayBeKnown || waits // it may have been granted and revoked
-		err = &BusyError{name, a.Holder, ErrNotAcquired}
+		err = &BusyError{Name: name, Holder: a.Holder, kind: ErrNotAcquired}
 	}
 	if mayBeKnown {
 		q.cleanUp(func(ctx context.Context) { q.unlock(ctx, l, 0) })
@@ -189,7 +192,7 @@ func (q acquisition) askForLock(e *exchange, conn *connection, l *lease, waits b
 		Mode: q.mode(), Permits: q.permits, Capacity: q.capacity, Metadata: q.metadata,
 	}
 	if !waits {
-		return e.ask(conn, attemptLimit, r)
+		return q.ask(e, conn, attemptLimit, r)
 	}
 	s := conn.server
 	for {
@@ -221,13 +224,24 @@ func (q acquisition) askToWait(e *exchange, conn *connection, r request, most ti
 	if int64(now()) >= s.noPartsUntil.Load() {
 		part := r
 		part.AnswerMs = min(waitPart, most/2).Milliseconds() // the next part must come before the wait ends
-		a, err := e.ask(conn, min(rest, waitPart)+attemptLimit, part)
+		a, err := q.ask(e, conn, min(rest, waitPart)+attemptLimit, part)
 		if !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "answerMs") {
 			return a, err
 		}
 		s.noPartsUntil.Store(int64(now() + noPartsPause))
 	}
-	return e.ask(conn, rest+attemptLimit, r)
+	return q.ask(e, conn, rest+attemptLimit, r)
+}
+
+// ask sends r with the current schedule, if there is one, and again without it if the server does not know the field.
+func (q acquisition) ask(e *exchange, conn *connection, limit time.Duration, r request) (answer, error) {
+	r.Schedule = q.run.field()
+	a, err := e.ask(conn, limit, r)
+	if r.Schedule == nil || !isUnknownSchedule(err) {
+		return a, err
+	}
+	q.run.isUnsupported, r.Schedule = true, nil
+	return e.ask(conn, limit, r)
 }
 
 // mayHaveRun reports whether an attempt failed so that its outcome is unknown.

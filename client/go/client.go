@@ -62,8 +62,8 @@ func New(config Config) (*Client, error) {
 }
 
 // Close cancels all pending acquisitions, watches and lock contexts with [ErrClosed]. Locks acquired with [Client.Lock]
-// are released immediately. Locks held by [Client.Do], [Client.Once] and [Client.Lead] are renewed until their work
-// returns.
+// are released immediately. Locks held by [Client.Do], [Client.Once], [Client.Every] and [Client.Lead] are renewed
+// until their work returns.
 //
 // Close waits up to 5 seconds for the releases. It is safe to call more than once, and always returns nil.
 func (c *Client) Close() error {

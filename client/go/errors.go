@@ -17,7 +17,8 @@ var (
 	ErrLost = errors.New("raftlock: lock lost")
 	// ErrReleased means that the lock has already been released.
 	ErrReleased = errors.New("raftlock: lock released")
-	// ErrMayRunAgain means that the work passed to [Client.Once] succeeded, but the done mark was not confirmed.
+	// ErrMayRunAgain means that the work passed to [Client.Once] or [Client.Every] succeeded, but the done mark was not
+	// confirmed.
 	ErrMayRunAgain = errors.New("raftlock: work completed but may run again")
 	// ErrUnavailable means that no server could serve the request in time.
 	ErrUnavailable = errors.New("raftlock: cluster unavailable")
@@ -36,6 +37,8 @@ type BusyError struct {
 	Name   string // the lock name
 	Holder string // the owner that holds the lock or marked it done; empty if unknown
 	kind   error
+
+	sinceLastRun time.Duration // for OnSkip
 }
 
 // Error returns a message with the lock name and, if known, the holder.

@@ -53,6 +53,10 @@ type terms struct {
 	shared, counted   bool
 	permits, capacity int
 	metadata          map[string]string
+	minGap            *time.Duration
+	onSkip            func(time.Duration)
+	run               *scheduledRun // only for Every
+	candidate         *candidate    // only for Lead
 }
 
 func newTerms(name string, options []Option) terms {
@@ -92,6 +96,8 @@ func (t terms) check() error {
 		return invalid("Shared and Permits cannot be combined")
 	case t.counted && (t.permits < 1 || t.permits > t.capacity):
 		return invalid("permits must be between 1 and the capacity, got %d of %d", t.permits, t.capacity)
+	case t.run == nil && (t.minGap != nil || t.onSkip != nil):
+		return invalid("MinGap and OnSkip can only be used with Every")
 	case metadataBytes > metadataBytesMax:
 		return invalid("metadata must be at most %d bytes, got %d", metadataBytesMax, metadataBytes)
 	}

@@ -32,6 +32,13 @@ type request struct {
 	Permits  int               `json:"permits,omitempty"`
 	Capacity int               `json:"capacity,omitempty"`
 	Metadata map[string]string `json:"metadata,omitempty"`
+	Schedule *schedule         `json:"schedule,omitempty"`
+}
+
+type schedule struct {
+	PeriodMs  int64 `json:"periodMs"`
+	MinGapMs  int64 `json:"minGapMs,omitempty"`
+	ElapsedMs int64 `json:"elapsedMs"`
 }
 
 // answer has the fields of the answers to Lock, Renew and Unlock.
@@ -41,6 +48,7 @@ type answer struct {
 	RevokedBy, RevokedReason string
 	Token                    uint64 `json:"fencingToken,string"`
 	RemainingMs              int64  `json:"remainingMs,string"`
+	LastRunMs                int64  `json:"lastRunMs,string"`
 
 	sent time.Duration // before its request left
 }

@@ -36,8 +36,32 @@ func (c *Client) Once(ctx context.Context, name string, keep time.Duration, work
 	} else if len(t.names) > 1 || t.mode() != "" {
 		return false, invalid("Once requires an exclusive lock with a single name")
 	}
+	return c.runUnlessDone(ctx, t, work, func() time.Duration { return keep })
+}
+
+// Every runs one period of a periodic job. Call it on every host each time the job is scheduled; it starts no timer.
+// The job is due if the last successful run started at least the minimum gap ([MinGap]) before this call, however long
+// that run took. period must be between 1 second and 366 days.
+//
+// In all other respects, including its results, Every is like [Client.Once].
+func (c *Client) Every(ctx context.Context, name string, period time.Duration, work Work, options ...Option) (ran bool, err error) {
+	t := newTerms(name, options)
+	if t.run, err = newScheduledRun(period, t.minGap); err != nil {
+		return false, err
+	} else if len(t.names) > 1 || t.mode() != "" {
+		return false, invalid("Every requires an exclusive lock with a single name")
+	}
+	return c.runUnlessDone(ctx, t, work, t.run.keep)
+}
+
+// runUnlessDone calls keep when work has succeeded, for the retention period of the done mark.
+func (c *Client) runUnlessDone(ctx context.Context, t terms, work Work, keep func() time.Duration) (ran bool, err error) {
 	lock, err := c.holdForWork(ctx, t)
-	if errors.Is(err, ErrDone) {
+	var busy *BusyError
+	if errors.As(err, &busy) && busy.kind == ErrDone {
+		if t.onSkip != nil {
+			t.onSkip(busy.sinceLastRun)
+		}
 		return false, nil
 	} else if err != nil {
 		return false, err
@@ -46,7 +70,7 @@ func (c *Client) Once(ctx context.Context, name string, keep time.Duration, work
 		if err := work(ctx, lock); err != nil {
 			return err
 		}
-		if err := lock.finish(keep); err != nil {
+		if err := lock.finish(keep()); err != nil {
 			return fmt.Errorf("%w: %w", ErrMayRunAgain, err)
 		}
 		return nil
@@ -55,10 +79,14 @@ func (c *Client) Once(ctx context.Context, name string, keep time.Duration, work
 
 // Lead performs leader election: it runs work on one host at a time. If the lock is lost, Lead waits for work to
 // return, reacquires the lock, and calls work again. If work returns before the lock is lost, Lead returns its result.
-// Lead also returns if acquiring the lock fails.
+//
+// While a quota, the lock table, the lock's queue or the leader's disk is full, Lead retries about once a second, within
+// its [Wait], and logs the reason to [log/slog] once a minute. Lead returns if acquiring the lock fails in any other way.
 func (c *Client) Lead(ctx context.Context, name string, work Work, options ...Option) error {
+	t := newTerms(name, options)
+	t.candidate = new(candidate)
 	for {
-		lock, err := c.holdForWork(ctx, newTerms(name, options))
+		lock, err := c.holdForWork(ctx, t)
 		if err != nil {
 			return err
 		}

@@ -47,6 +47,16 @@ export interface OnceOptions extends Omit<LockOptions, "shared" | "permits" | "c
   keep: number;
 }
 
+/** Options for `Client.every`. */
+export interface EveryOptions extends Omit<LockOptions, "shared" | "permits" | "capacity"> {
+  /** The interval at which the job is scheduled. From 1,000 ms to 366 days. */
+  period: number;
+  /** How long after the start of the last run the job is due again. At least 1 ms, and less than `period`. Default: 5/6 of `period`. */
+  minGap?: number;
+  /** Called if the job is not due, with the milliseconds between the start of the last run and this call, or 0 if unknown. */
+  onSkip?: (sinceLastRun: number) => void;
+}
+
 /** One lock name, or up to 64 names to acquire all or nothing. */
 export type Names = string | readonly string[];
 
@@ -136,7 +146,17 @@ export class Client {
    */
   once(name: string, options: OnceOptions, work: Work<unknown>): Promise<boolean>;
 
-  /** Leader election. Like `using`, but if the lock is lost, waits for `work` to settle, reacquires the lock, and calls `work` again. */
+  /**
+   * Runs one period of a periodic job. Call it on every host each time the job is scheduled; it starts no timer. The job is due if the last
+   * successful run started at least `minGap` before this call, however long that run took. In all other respects, it is like `once`.
+   */
+  every(name: string, options: EveryOptions, work: Work<unknown>): Promise<boolean>;
+
+  /**
+   * Leader election. Like `using`, but if the lock is lost, waits for `work` to settle, reacquires the lock, and calls `work` again.
+   * While a quota, the lock table, the lock's queue or the leader's disk is full, retries about once a second, within `wait`, and emits a
+   * `RaftLockWarning` process warning once a minute.
+   */
   lead<T>(names: Names, work: Work<T>): Promise<T>;
   lead<T>(names: Names, options: LockOptions, work: Work<T>): Promise<T>;
 
@@ -151,7 +171,7 @@ export class Client {
 
   /**
    * Cancels pending acquisitions, aborts the signal of every lock, and releases the locks. Resolves within 5 seconds. A lock held by
-   * `using`, `once` or `lead` stays held until its work settles, even if that takes longer.
+   * `using`, `once`, `every` or `lead` stays held until its work settles, even if that takes longer.
    */
   close(): Promise<void>;
   /** Calls `close`. Enables `await using`. */
@@ -172,7 +192,7 @@ export class AlreadyDone extends RaftLockError {
 }
 /** The lock is no longer held: its lease expired or it was revoked. */
 export class LockLost extends RaftLockError {}
-/** The work passed to `once` completed, but the done mark was not confirmed. */
+/** The work passed to `once` or `every` completed, but the done mark was not confirmed. */
 export class MayRunAgain extends LockLost {}
 /** No server could serve the request in time. The message gives the cause for each server. */
 export class Unavailable extends RaftLockError {}

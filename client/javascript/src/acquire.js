@@ -1,4 +1,5 @@
 // Gets all names of a lock, or none. It never holds one name while it waits for another, because that could deadlock.
+import { isOutOfCapacity } from "./capacity.js";
 import { Claim } from "./claim.js";
 import { now } from "./clock.js";
 import { ATTEMPT_LIMIT, CALL_LIMIT } from "./cluster.js";
@@ -17,21 +18,23 @@ const PAUSE_MAX = 200;
  * @param {import("./options.js").Terms} terms
  * @param {number} began When the wait began.
  */
-export async function acquire(cluster, { names, wait, fields, signal }, began) {
+export async function acquire(cluster, { names, wait, fields, signal, scheduled, candidate }, began) {
   const end = began + wait;
   await cluster.endpoints.awaitAddress(signal);
   const bounds = { signal, until: Math.max(end + ATTEMPT_LIMIT, now() + CALL_LIMIT) };
   // Clients with the same names meet in the same queue.
   let [first] = [...names].sort();
   for (let round = 1; ; round++) {
-    const claims = [first, ...names.filter((name) => name !== first)].map((name) => new Claim(cluster, name, fields));
+    const claims = [first, ...names.filter((name) => name !== first)].map((name) => new Claim(cluster, name, { fields, scheduled }));
     let answers;
     try {
       answers = await ask(claims, wait > 0 ? end : undefined, bounds);
       if (answers.every((answer) => answer?.success) && await confirm(claims, bounds)) return claims;
     } catch (error) {
       for (const claim of claims) claim.abandon();
-      throw error;
+      if (!candidate || !isOutOfCapacity(error) || now() >= end) throw error;
+      await candidate.pause(first, error, { end, signal });
+      continue;
     }
     const hasGrant = claims.some(({ token }) => token);
     const abandoned = Promise.all(claims.map((claim) => claim.abandon()));
@@ -44,7 +47,8 @@ export async function acquire(cluster, { names, wait, fields, signal }, began) {
       const Kind = obstacle.done ? AlreadyDone : NotAcquired;
       const message = obstacle.queued ? "Lock not acquired in time" : obstacle.message;
       const waited = wait > 0 && !obstacle.done ? ` (waited ${wait} ms)` : "";
-      throw Object.assign(new Kind(`${first}: ${message}${waited}`), { holder: obstacle.holder ?? "" });
+      const lastRun = scheduled && obstacle.done ? { sinceLastRun: Number(obstacle.lastRunMs ?? 0) } : {};
+      throw Object.assign(new Kind(`${first}: ${message}${waited}`), { holder: obstacle.holder ?? "", ...lastRun });
     }
     await within(backoff(round, PAUSE_MAX), signal);
     if (now() >= bounds.until) throw new Unavailable(`${first}: timed out before a grant was confirmed`);

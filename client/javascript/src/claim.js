@@ -19,6 +19,7 @@ export class Claim {
   since = -Infinity;
   #cluster;
   #fields;
+  #scheduled;
   #key;
   /** The cluster may have a grant or a place for this request id. */
   #mayExist = false;
@@ -28,15 +29,16 @@ export class Claim {
   /**
    * @param {import("./cluster.js").Cluster} cluster
    * @param {string} name
-   * @param {import("./options.js").Terms["fields"]} fields
+   * @param {Pick<import("./options.js").Terms, "fields" | "scheduled">} terms
    */
-  constructor(cluster, name, fields) {
+  constructor(cluster, name, { fields, scheduled }) {
     this.name = name;
     this.ttl = fields.ttlMs;
     /** Of the newest lease. Less than the TTL if another program has renewed with less. */
     this.length = this.ttl;
     this.#cluster = cluster;
     this.#fields = fields;
+    this.#scheduled = scheduled;
     this.#key = { resourceId: name, clientId: cluster.owner, requestId: randomUUID() };
   }
 
@@ -86,6 +88,7 @@ export class Claim {
           method: "Lock",
           late,
           prepare: (server) => this.#part(server, waitEnd),
+          adapt: (request, failure) => this.#scheduled?.adapt(request, failure) ?? false,
           onUnsure: () => (this.#mayExist = true),
           onForeign: (foreign) => {
             if (!foreign.answer.success && !foreign.answer.queued) return;
@@ -143,7 +146,7 @@ export class Claim {
    * @param {number | undefined} waitEnd
    */
   #part(server, waitEnd) {
-    const request = { ...this.#key, ...this.#fields };
+    const request = { ...this.#key, ...this.#fields, ...this.#scheduled?.fields() };
     if (waitEnd === undefined) return { request };
     // Never 0: that would not end the wait of an earlier part.
     const waitMs = Math.max(1, Math.min(server.waitMax, Math.ceil(waitEnd - now())));

@@ -1,10 +1,11 @@
 // The client: the forms in which a lock is taken, and the close. types.d.ts says what each method promises.
 import { acquire } from "./acquire.js";
+import { Candidate } from "./capacity.js";
 import { now } from "./clock.js";
 import { CALL_LIMIT, Cluster } from "./cluster.js";
 import { AlreadyDone, ClientClosed, LockLost, NotAcquired } from "./errors.js";
 import { Hold } from "./hold.js";
-import { clientSettings, demand, knownOptions, lockName, lockTerms, onceTerms } from "./options.js";
+import { clientSettings, demand, everyTerms, knownOptions, lockName, lockTerms, onceTerms } from "./options.js";
 import { Gate, either, onAbort, within } from "./waiting.js";
 import { get, watch } from "./watch.js";
 
@@ -88,15 +89,17 @@ export class Client {
    */
   async once(name, options, work) {
     const terms = onceTerms(name, options);
-    demand(typeof work === "function", "the last argument must be a function");
-    return this.#cluster.track(this.#hold(terms).then(async (hold) => {
-      await run(hold, work);
-      await hold.finish(terms.keep);
-      return true;
-    }, (error) => {
-      if (error instanceof AlreadyDone) return false;
-      throw error;
-    }));
+    return this.#runUnlessDone(terms, work, () => terms.keep);
+  }
+
+  /**
+   * @param {string} name
+   * @param {import("../types.js").EveryOptions} options
+   * @param {Work<unknown>} work
+   */
+  async every(name, options, work) {
+    const terms = everyTerms(name, options);
+    return this.#runUnlessDone(terms, work, () => terms.scheduled.keep());
   }
 
   /**
@@ -107,9 +110,10 @@ export class Client {
    */
   async lead(names, options, last) {
     const { terms, work } = scope(names, options, last);
+    const candidate = new Candidate();
     const campaign = async () => {
       for (;;) {
-        const hold = await this.#hold(terms);
+        const hold = await this.#hold({ ...terms, candidate });
         try {
           const result = await run(hold, work);
           await hold.release();
@@ -163,6 +167,24 @@ export class Client {
 
   [Symbol.asyncDispose]() {
     return this.close();
+  }
+
+  /**
+   * @param {Terms & Pick<import("../types.js").EveryOptions, "onSkip">} terms
+   * @param {Work<unknown>} work
+   * @param {() => number} keep Called when the work has succeeded, for the retention period of the done mark.
+   */
+  #runUnlessDone(terms, work, keep) {
+    demand(typeof work === "function", "the last argument must be a function");
+    return this.#cluster.track(this.#hold(terms).then(async (hold) => {
+      await run(hold, work);
+      await hold.finish(keep());
+      return true;
+    }, (error) => {
+      if (!(error instanceof AlreadyDone)) throw error;
+      terms.onSkip?.(Object(error).sinceLastRun);
+      return false;
+    }));
   }
 
   /** @param {Terms} terms */

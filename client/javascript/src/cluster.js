@@ -32,6 +32,7 @@ const SILENCE = unavailable("timed out waiting for a response");
  * @property {AbortSignal} [signal]
  * @property {number} [pauseMax]
  * @property {LateAttempts} [late] Of a wait, which takes several calls. The caller cancels them.
+ * @property {(request: object, failure: import("./wire.js").Failure) => boolean} [adapt] Whether `prepare` now avoids this rejection.
  * @property {() => void} [onUnsure] An attempt may have had an effect that the result does not show.
  * @property {(outcome: Outcome) => void} [onForeign] A server of another cluster has executed an attempt.
  */
@@ -86,7 +87,7 @@ export class Cluster {
         aside = undefined;
         if (outcome?.failure) {
           const { failure, route: { server, link, connection } } = outcome;
-          if (server.adapt(request, failure)) {
+          if (server.adapt(request, failure) || call.adapt?.(request, failure)) {
             aside = server;
             continue;
           }

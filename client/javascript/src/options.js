@@ -3,6 +3,7 @@ import { isIPv4, isIPv6 } from "node:net";
 import { hostname } from "node:os";
 import { inspect } from "node:util";
 import { InvalidArgument } from "./errors.js";
+import { ScheduledRun } from "./schedule.js";
 
 const DAY = 86_400_000;
 /** As in a request of the Rust SDK. */
@@ -11,7 +12,7 @@ const LOCK_OPTIONS = ["ttl", "wait", "metadata", "signal", "onRevoked"];
 
 /** @typedef {{ name: string, host: string, port: number }} Endpoint */
 /** @typedef {ReturnType<typeof clientSettings>} Settings */
-/** @typedef {ReturnType<typeof lockTerms>} Terms */
+/** @typedef {ReturnType<typeof lockTerms> & { scheduled?: ScheduledRun, candidate?: import("./capacity.js").Candidate }} Terms */
 
 /**
  * @param {string | readonly string[] | undefined} list
@@ -71,6 +72,19 @@ export function onceTerms(name, options) {
   knownOptions(options, ["keep", ...LOCK_OPTIONS]);
   const { keep, ...rest } = options;
   return { ...lockTerms(lockName(name), rest), keep: milliseconds("keep", keep, 1000, 366 * DAY) };
+}
+
+/**
+ * @param {string} name
+ * @param {import("../types.js").EveryOptions} options
+ */
+export function everyTerms(name, options) {
+  knownOptions(options, ["period", "minGap", "onSkip", ...LOCK_OPTIONS]);
+  const { period, minGap, onSkip, ...rest } = options;
+  demand(onSkip === undefined || typeof onSkip === "function", "onSkip must be a function");
+  const periodMs = milliseconds("period", period, 1000, 366 * DAY);
+  const minGapMs = minGap === undefined ? undefined : milliseconds("minGap", minGap, 1, periodMs - 1);
+  return { ...lockTerms(lockName(name), rest), scheduled: new ScheduledRun(periodMs, minGapMs), onSkip };
 }
 
 /** @param {unknown} name */

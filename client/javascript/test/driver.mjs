@@ -62,20 +62,10 @@ const commands = {
     task.say("released");
   },
   async once(task, [name, ...words]) {
-    try {
-      const ranHere = await client.once(name, { keep: 0, ...options(words) }, async (_, lock) => {
-        task.lock = lock;
-        task.say(`working ${lock.token}`);
-        await aborted(task.stop.signal);
-        if (task.stop.signal.reason === FAILED) throw FAILED;
-      });
-      task.say(ranHere ? "ran" : "done");
-    } catch (error) {
-      if (error === FAILED) task.say("failed");
-      else if (error instanceof LockLost) task.say("unsure");
-      else if (error instanceof NotAcquired) task.say("busy");
-      else throw error;
-    }
+    if (await job(task, (work) => client.once(name, { keep: 0, ...options(words) }, work)) === false) task.say("done");
+  },
+  async every(task, [name, ...words]) {
+    await job(task, (work) => client.every(name, { period: 0, ...options(words), onSkip: (ms) => task.say(`done ${ms}`) }, work));
   },
   async lead(task, [name, ...words]) {
     await client.lead(name, options(words), async (signal, lock) => {
@@ -105,6 +95,30 @@ const commands = {
   },
 };
 
+/**
+ * Reports every outcome but a skip, for which it returns false.
+ * @param {Task} task
+ * @param {(work: import("raftlock").Work<void>) => Promise<boolean>} call
+ */
+async function job(task, call) {
+  try {
+    const ranHere = await call(async (_, lock) => {
+      task.lock = lock;
+      task.say(`working ${lock.token}`);
+      await aborted(task.stop.signal);
+      if (task.stop.signal.reason === FAILED) throw FAILED;
+    });
+    if (!ranHere) return false;
+    task.say("ran");
+  } catch (error) {
+    if (error === FAILED) task.say("failed");
+    else if (error instanceof LockLost) task.say("unsure");
+    else if (error instanceof NotAcquired) task.say("busy");
+    else throw error;
+  }
+  return true;
+}
+
 /** @param {string[]} words */
 function options(words) {
   /** @type {Record<string, any>} */
@@ -113,6 +127,7 @@ function options(words) {
     if (key === "shared") all.shared = value === "1";
     else if (key === "permits") [all.permits, all.capacity] = value.split("/").map(Number);
     else if (key === "meta") all.metadata = { ...all.metadata, ...Object.fromEntries([value.split(/:(.*)/)]) };
+    else if (key === "gap") all.minGap = Number(value);
     else all[key] = Number(value);
   }
   return all;

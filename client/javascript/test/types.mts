@@ -10,3 +10,5 @@ export const token: bigint = await client.using("a", async (_, lock) => lock.tok
 (await client.tryLock("a")).check();
 // @ts-expect-error: `keep` is missing
 await client.once("a", {}, () => {});
+// @ts-expect-error: `period` is missing
+await client.every("a", { minGap: 1000 }, () => {});

@@ -32,9 +32,9 @@ type task struct {
 	finish  context.CancelCauseFunc
 	held    atomic.Pointer[raftlock.Lock]
 
-	name, file string
-	options    []raftlock.Option
-	keep       time.Duration
+	name, file   string
+	options      []raftlock.Option
+	keep, period time.Duration
 }
 
 func main() {
@@ -101,6 +101,10 @@ func (t *task) parse(verb string, words []string) error {
 			t.options = append(t.options, raftlock.Metadata(key, value))
 		case "keep":
 			t.keep = span
+		case "period":
+			t.period = span
+		case "gap":
+			t.options = append(t.options, raftlock.MinGap(span))
 		default:
 			return fmt.Errorf("unknown option %q", word)
 		}
@@ -114,6 +118,8 @@ func (t *task) run(verb string) error {
 		return t.lock()
 	case "once":
 		return t.once()
+	case "every":
+		return t.every()
 	case "lead":
 		return t.lead()
 	case "work":
@@ -169,24 +175,35 @@ func (t *task) lock() error {
 }
 
 func (t *task) once() error {
-	ran, err := t.client.Once(t.ctx, t.name, t.keep, func(ctx context.Context, lock *raftlock.Lock) error {
-		t.say("working", lock.Token())
-		select {
-		case <-t.working.Done():
-		case <-endOfInput:
-			return raftlock.ErrClosed
-		}
-		if context.Cause(t.working) == errFailed {
-			return errFailed
-		}
-		return nil
-	}, t.options...)
+	ran, err := t.client.Once(t.ctx, t.name, t.keep, t.job, t.options...)
 	if err == nil && ran {
 		t.say("ran")
 	} else if err == nil {
 		t.say("done")
 	}
 	return err
+}
+
+func (t *task) every() error {
+	onSkip := raftlock.OnSkip(func(sinceLastRun time.Duration) { t.say("done", sinceLastRun.Milliseconds()) })
+	ran, err := t.client.Every(t.ctx, t.name, t.period, t.job, append(t.options, onSkip)...)
+	if err == nil && ran {
+		t.say("ran")
+	}
+	return err
+}
+
+func (t *task) job(_ context.Context, lock *raftlock.Lock) error {
+	t.say("working", lock.Token())
+	select {
+	case <-t.working.Done():
+	case <-endOfInput:
+		return raftlock.ErrClosed
+	}
+	if context.Cause(t.working) == errFailed {
+		return errFailed
+	}
+	return nil
 }
 
 func (t *task) lead() error {

@@ -39,6 +39,8 @@ public final class Driver {
     private Thread waiter;
     private boolean isCancelled;
     private Duration keep = Duration.ofHours(1);
+    private Duration period = Duration.ZERO;
+    private Duration gap;
 
     private Driver(RaftLock client, String[] words) {
         this.client = client;
@@ -104,6 +106,7 @@ public final class Driver {
             }
             case "finish", "fail" -> outcome.complete(command.equals("finish"));
             case "once" -> say(request(3).once(keep, this::workUntilTold) ? "ran" : "done");
+            case "every" -> every();
             case "lead" -> lead();
             case "work" -> work();
             case "get" -> say(client.get(words[2]));
@@ -157,6 +160,11 @@ public final class Driver {
         if (!outcome.get()) throw new IOException("told to fail");
     }
 
+    private void every() throws Exception {
+        var request = request(3).onSkip(sinceLastRun -> say("done " + sinceLastRun.toMillis()));
+        if (gap == null ? request.every(period, this::workUntilTold) : request.every(period, gap, this::workUntilTold)) say("ran");
+    }
+
     private void lead() throws Exception {
         request(3).lead(guard -> {
             try {
@@ -202,6 +210,8 @@ public final class Driver {
                 case "ttl" -> request = request.ttl(Duration.ofMillis(Long.parseLong(parts[1])));
                 case "wait" -> request = request.waitAtMost(Duration.ofMillis(Long.parseLong(parts[1])));
                 case "keep" -> keep = Duration.ofMillis(Long.parseLong(parts[1]));
+                case "period" -> period = Duration.ofMillis(Long.parseLong(parts[1]));
+                case "gap" -> gap = Duration.ofMillis(Long.parseLong(parts[1]));
                 case "shared" -> request = request.shared();
                 case "permits" -> request = request.permits(Integer.parseInt(parts[1]), Integer.parseInt(parts[2]));
                 case "meta" -> metadata.put(parts[1], parts[2]);

@@ -5,6 +5,7 @@ mod driver;
 mod line;
 
 mod failures;
+mod jobs;
 mod losses;
 mod upgrade;
 mod uses;

@@ -23,6 +23,10 @@ final class Acquisition {
     private final long waitEnd;
     /** All that the servers may know of in this round. */
     private final List<Lease> leases = new ArrayList<>();
+    /** Null except for `every`. */
+    private ScheduledRun scheduled;
+    /** Null except for `lead`. */
+    private Candidate candidate;
     private String obstacle;
     /** Null if the round has failed because a grant was gone. */
     private Json refusal;
@@ -34,6 +38,16 @@ final class Acquisition {
         waitEnd = wait == 0 ? 0 : Background.now() + wait;
     }
 
+    Acquisition of(ScheduledRun scheduled) {
+        this.scheduled = scheduled;
+        return this;
+    }
+
+    Acquisition of(Candidate candidate) {
+        this.candidate = candidate;
+        return this;
+    }
+
     Guard run(List<String> names, Interrupts interrupts) throws InterruptedException {
         var ended = client.finishBeforeClose(new CompletableFuture<Void>());
         try {
@@ -43,7 +57,7 @@ final class Acquisition {
             var patience = client.cluster.setup.patience();
             LongSupplier deadline = () -> Math.max(waitEnd + Call.ATTEMPT_LIMIT, patience.getAsLong());
             obstacle = Collections.min(names); // Clients with the same names meet in one queue.
-            while (!round(names, deadline)) {
+            while (!roundWithCapacity(names, deadline)) {
                 boolean hasGrants = leases.stream().anyMatch(lease -> lease.token != 0);
                 var returned = giveBack();
                 if (hasGrants) client.await(returned); // Or the next try would find them busy.
@@ -60,6 +74,19 @@ final class Acquisition {
             return guard;
         } finally {
             giveBack().thenRun(() -> ended.complete(null));
+        }
+    }
+
+    /** For a candidate, repeats a round that is rejected for lack of capacity. */
+    private boolean roundWithCapacity(List<String> names, LongSupplier deadline) throws InterruptedException {
+        while (true) {
+            try {
+                return round(names, deadline);
+            } catch (RaftLockException error) {
+                if (candidate == null || !Candidate.isOutOfCapacity(error) || Background.now() >= waitEnd) throw error;
+                giveBack();
+                client.await(candidate.pause(obstacle, error, waitEnd));
+            }
         }
     }
 
@@ -92,6 +119,7 @@ final class Acquisition {
         var json = answer.json();
         if (!json.is("success")) {
             if (until == 0 && !answer.isRepeat()) leases.remove(lease); // It has left nothing behind.
+            if (json.is("done") && scheduled != null) scheduled.skipped(json);
             if (json.is("done")) throw new RaftLockException(Kind.DONE, name + ": " + json.text("message"), null);
             obstacle = name;
             refusal = json;
@@ -110,11 +138,19 @@ final class Acquisition {
 
     /** In a crowd a try comes first. So a burst opens few connections, and a free lock does not queue behind waits and watches. */
     private Call.Answer ask(Lease lease, long until, LongSupplier deadline) throws InterruptedException {
-        if (until != 0 && client.cluster.isCrowded()) {
+        boolean triesFirst = until != 0 && client.cluster.isCrowded();
+        if (triesFirst) {
             var tried = ask(lease, 0, deadline);
             if (tried.json().is("success") || tried.json().is("done")) return tried;
         }
-        return client.await(new LockCall(client.cluster, lease, terms, until).start(deadline));
+        var call = new LockCall(client.cluster, lease, terms, scheduled, until);
+        try {
+            return client.await(call.start(deadline));
+        } catch (RaftLockException error) {
+            // Nothing is left behind. A candidate's Unlock after each attempt would add to a full table or disk.
+            if (Candidate.isOutOfCapacity(error) && !triesFirst && !call.wasRepeated()) leases.remove(lease);
+            throw error;
+        }
     }
 
     private Optional<Call.Answer> confirm(Lease lease, LongSupplier deadline) throws InterruptedException {

@@ -96,6 +96,11 @@ class Call {
         return start(Background.now() + PATIENCE);
     }
 
+    /** Whether the request was sent more than once, so that a rejection does not prove that it had no effect. */
+    final synchronized boolean wasRepeated() {
+        return sends > 1;
+    }
+
     /** The request to this server, at this moment. */
     Map<String, ?> fields(Server server) {
         return fields;

@@ -21,14 +21,17 @@ final class LockCall extends Call {
 
     private final Lease lease;
     private final Map<String, Object> terms;
+    /** Null except for `every`. */
+    private final ScheduledRun scheduled;
     private final long waitEnd;
     private volatile boolean isQueued;
 
     /** `waitEnd` is 0 for a call that only tries. */
-    LockCall(Cluster cluster, Lease lease, Map<String, Object> terms, long waitEnd) {
+    LockCall(Cluster cluster, Lease lease, Map<String, Object> terms, ScheduledRun scheduled, long waitEnd) {
         super(cluster, "Lock", lease.key);
         this.lease = lease;
         this.terms = terms;
+        this.scheduled = scheduled;
         this.waitEnd = waitEnd;
     }
 
@@ -36,6 +39,7 @@ final class LockCall extends Call {
     Map<String, ?> fields(Server server) {
         var fields = new HashMap<>(terms);
         fields.putAll(lease.key);
+        if (scheduled != null) fields.putAll(scheduled.fields());
         if (waitEnd == 0) return fields;
         // Never 0: that would leave the place of an earlier part in the queue.
         fields.put("waitMs", Math.max(1, Math.min(waitEnd - Background.now(), server.waitMax)));
@@ -78,6 +82,7 @@ final class LockCall extends Call {
 
     @Override
     boolean adapt(Server server, Map<String, ?> request, String refusal) {
+        if (scheduled != null && scheduled.adapt(request, refusal)) return true;
         if (request.containsKey("answerMs") && refusal.contains("answerMs")) {
             server.refusesPartsUntil = Background.now() + REFUSAL_MEMORY;
             return true;

@@ -5,9 +5,12 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.TimeUnit;
+import java.util.function.Consumer;
+import java.util.function.LongSupplier;
 import raftlock.RaftLockException.Kind;
 
 /**
@@ -41,19 +44,23 @@ public final class LockRequest {
     private final Map<String, Object> terms;
     private final long wait;
     private final boolean interrupts;
+    private final Consumer<Duration> onSkip;
 
-    private LockRequest(RaftLock client, List<String> names, Map<String, Object> terms, long wait, boolean interrupts) {
+    private LockRequest(
+        RaftLock client, List<String> names, Map<String, Object> terms, long wait, boolean interrupts, Consumer<Duration> onSkip
+    ) {
         this.client = client;
         this.names = names;
         this.terms = terms;
         this.wait = wait;
         this.interrupts = interrupts;
+        this.onSkip = onSkip;
     }
 
     static LockRequest of(RaftLock client, List<String> names, long ttl) {
         if (names.isEmpty() || names.size() > NAMES_MAX) throw RaftLockException.invalid("expected 1 to 64 names, got " + names.size());
         if (Set.copyOf(names).size() < names.size()) throw RaftLockException.invalid("duplicate lock name in " + names);
-        return new LockRequest(client, names, Map.of("ttlMs", ttl), Background.NEVER, true);
+        return new LockRequest(client, names, Map.of("ttlMs", ttl), Background.NEVER, true, sinceLastRun -> {});
     }
 
     /**
@@ -72,7 +79,7 @@ public final class LockRequest {
      */
     public LockRequest waitAtMost(Duration wait) {
         long limit = Math.max(0, Math.min(TimeUnit.MILLISECONDS.convert(wait), Background.NEVER));
-        return new LockRequest(client, names, terms, limit, interrupts);
+        return new LockRequest(client, names, terms, limit, interrupts, onSkip);
     }
 
     /** {@return a copy of this request in shared mode, like the read side of a read-write lock} */
@@ -102,7 +109,16 @@ public final class LockRequest {
 
     /** {@return a copy of this request whose guard never interrupts a thread} Use this if you hand the guard to another thread. */
     public LockRequest withoutInterrupt() {
-        return new LockRequest(client, names, terms, wait, false);
+        return new LockRequest(client, names, terms, wait, false, onSkip);
+    }
+
+    /**
+     * {@return a copy of this request that reports when {@link #every(Duration, Work) every} skips the job}
+     *
+     * @param listener called on the calling thread, with the time between the start of the last run and this call, or zero if unknown
+     */
+    public LockRequest onSkip(Consumer<Duration> listener) {
+        return new LockRequest(client, names, terms, wait, interrupts, Objects.requireNonNull(listener));
     }
 
     /**
@@ -113,7 +129,7 @@ public final class LockRequest {
      * @throws InterruptedException if the thread is interrupted, in which case the request leaves the queue
      */
     public Guard acquire() throws InterruptedException {
-        return new Acquisition(client, terms, (Long) terms.get("ttlMs"), wait).run(names, interrupts ? Interrupts.ofThisThread() : null);
+        return acquire(acquisition());
     }
 
     /**
@@ -159,22 +175,53 @@ public final class LockRequest {
      */
     public <E extends Exception> boolean once(Duration keep, Work<E> work) throws E, InterruptedException {
         long kept = checked(keep, Duration.ofDays(366), "keep must be between 1 second and 366 days");
-        if (names.size() > 1 || terms.containsKey("mode")) throw RaftLockException.invalid("once requires a single exclusive lock");
-        Guard guard;
-        try {
-            guard = acquire();
-        } catch (RaftLockException error) {
-            if (error.kind() == Kind.DONE) return false;
-            throw error;
+        requireSingleExclusiveLock("once");
+        return runUnlessDone(acquisition(), work, () -> kept);
+    }
+
+    /**
+     * Runs one period of a periodic job. Call this on every host each time the job is scheduled; it starts no timer. The job is due if the
+     * last successful run started at least five sixths of the period before this call, however long that run took. In all other respects,
+     * this is like {@link #once}.
+     *
+     * @param <E> the exception type that the work throws
+     * @param period the interval at which the job is scheduled, from 1 second to 366 days
+     * @param work the task to run, which counts as done if it returns normally
+     * @return true if this call ran the work, or false if the job was not due
+     * @throws E if the work fails
+     * @throws InterruptedException if the thread is interrupted for a reason other than the loss of this lock
+     */
+    public <E extends Exception> boolean every(Duration period, Work<E> work) throws E, InterruptedException {
+        return runIfDue(new ScheduledRun(checkedPeriod(period), 0), work);
+    }
+
+    /**
+     * Like {@link #every(Duration, Work)}, with a minimum gap other than five sixths of the period.
+     *
+     * @param <E> the exception type that the work throws
+     * @param period the interval at which the job is scheduled, from 1 second to 366 days
+     * @param minGap how long after the start of the last run the job is due again; at least 1 ms, and less than the period
+     * @param work the task to run, which counts as done if it returns normally
+     * @return true if this call ran the work, or false if the job was not due
+     * @throws E if the work fails
+     * @throws InterruptedException if the thread is interrupted for a reason other than the loss of this lock
+     */
+    public <E extends Exception> boolean every(Duration period, Duration minGap, Work<E> work) throws E, InterruptedException {
+        long periodMs = checkedPeriod(period);
+        long minGapMs = TimeUnit.MILLISECONDS.convert(minGap);
+        if (minGapMs < 1 || minGapMs >= periodMs) {
+            var rule = "minGap must be at least 1 ms and less than the period (" + format(period) + ")";
+            throw RaftLockException.invalid(rule + ", got " + format(minGap));
         }
-        perform(work, guard);
-        guard.finish(kept);
-        return true;
+        return runIfDue(new ScheduledRun(periodMs, minGapMs), work);
     }
 
     /**
      * Performs leader election: acquires the lock and holds it until the work returns. If the lock is lost, waits for the work to finish,
      * reacquires the lock, and runs the work again. To stop from another thread, close the client.
+     *
+     * <p>While a quota, the lock table, the lock's queue or the leader's disk is full, retries about once a second, within
+     * {@link #waitAtMost}, and logs the reason to the {@code raftlock} {@link System.Logger} once a minute.
      *
      * @param <E> the exception type that the work throws
      * @param work the leader's task, which is interrupted if the lock is lost
@@ -182,8 +229,9 @@ public final class LockRequest {
      * @throws InterruptedException if the thread is interrupted for a reason other than the loss of this lock
      */
     public <E extends Exception> void lead(Work<E> work) throws E, InterruptedException {
+        var candidate = new Candidate();
         while (true) {
-            var guard = acquire();
+            var guard = acquire(acquisition().of(candidate));
             try {
                 perform(work, guard);
                 guard.resign();
@@ -199,11 +247,53 @@ public final class LockRequest {
         return checked(ttl, Duration.ofHours(24), "TTL must be between 1s and 24h");
     }
 
+    private static long checkedPeriod(Duration period) {
+        return checked(period, Duration.ofDays(366), "period must be between 1 second and 366 days");
+    }
+
     private static long checked(Duration time, Duration most, String rule) {
         if (time.getSeconds() < 1 || time.compareTo(most) > 0) {
-            throw RaftLockException.invalid(rule + ", got " + time.toString().substring(2).toLowerCase(Locale.ROOT));
+            throw RaftLockException.invalid(rule + ", got " + format(time));
         }
         return time.toMillis();
+    }
+
+    private static String format(Duration time) {
+        return time.toString().substring(2).toLowerCase(Locale.ROOT);
+    }
+
+    private void requireSingleExclusiveLock(String method) {
+        if (names.size() > 1 || terms.containsKey("mode")) throw RaftLockException.invalid(method + " requires a single exclusive lock");
+    }
+
+    private Acquisition acquisition() {
+        return new Acquisition(client, terms, (Long) terms.get("ttlMs"), wait);
+    }
+
+    private Guard acquire(Acquisition acquisition) throws InterruptedException {
+        return acquisition.run(names, interrupts ? Interrupts.ofThisThread() : null);
+    }
+
+    private <E extends Exception> boolean runIfDue(ScheduledRun scheduled, Work<E> work) throws E, InterruptedException {
+        requireSingleExclusiveLock("every");
+        boolean ran = runUnlessDone(acquisition().of(scheduled), work, scheduled::keep);
+        if (!ran) onSkip.accept(scheduled.sinceLastRun());
+        return ran;
+    }
+
+    /** Calls `keep` when the work has succeeded, for the retention period of the done mark. */
+    private <E extends Exception> boolean runUnlessDone(Acquisition acquisition, Work<E> work, LongSupplier keep)
+        throws E, InterruptedException {
+        Guard guard;
+        try {
+            guard = acquire(acquisition);
+        } catch (RaftLockException error) {
+            if (error.kind() == Kind.DONE) return false;
+            throw error;
+        }
+        perform(work, guard);
+        guard.finish(keep.getAsLong());
+        return true;
     }
 
     /** Closes the guard if the work throws. A loss wins over an exception, which it has probably caused, but not over an Error. */
@@ -223,6 +313,6 @@ public final class LockRequest {
     private LockRequest with(Map<String, ?> changes) {
         var changed = new HashMap<>(terms);
         changed.putAll(changes);
-        return new LockRequest(client, names, changed, wait, interrupts);
+        return new LockRequest(client, names, changed, wait, interrupts, onSkip);
     }
 }

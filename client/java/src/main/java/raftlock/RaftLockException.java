@@ -12,7 +12,7 @@ public class RaftLockException extends RuntimeException {
         LOST,
         /** The lock is marked done, for example by {@link LockRequest#once}. */
         DONE,
-        /** The work passed to {@link LockRequest#once} completed, but the done mark was not confirmed. */
+        /** The work passed to {@link LockRequest#once} or {@code every} completed, but the done mark was not confirmed. */
         MAY_RUN_AGAIN,
         /** No server could serve the request in time. */
         UNAVAILABLE,

@@ -26,7 +26,9 @@ final class Checks {
     public static void main(String[] arguments) throws Exception {
         var threads = Executors.newFixedThreadPool(8);
         var tests = new HashMap<String, Future<?>>();
-        for (var suite : List.of(CallChecks.class, ConnectChecks.class, FailoverChecks.class, GuardChecks.class, SettingsChecks.class)) {
+        var suites = List.of(
+            CallChecks.class, ConnectChecks.class, FailoverChecks.class, GuardChecks.class, JobChecks.class, SettingsChecks.class);
+        for (var suite : suites) {
             for (var test : suite.getDeclaredMethods()) {
                 if (test.isSynthetic() || !List.of(test.getParameterTypes()).equals(List.of(FakeServer.class))) continue;
                 if (arguments.length > 0 && !List.of(arguments).contains(test.getName())) continue;

@@ -1,0 +1,56 @@
+package raftlock
+
+import (
+	"cmp"
+	"errors"
+	"strings"
+	"time"
+)
+
+// MinGap sets how long after the start of the last run a job is due again. It must be at least 1 ms and less than the
+// period, and defaults to five sixths of the period. Only [Client.Every] accepts this option.
+func MinGap(gap time.Duration) Option { return func(t *terms) { t.minGap = &gap } }
+
+// OnSkip sets a function that is called if the job is not due, with the time between the start of the last run and this
+// call, or 0 if unknown. Only [Client.Every] accepts this option.
+func OnSkip(report func(sinceLastRun time.Duration)) Option {
+	return func(t *terms) { t.onSkip = report }
+}
+
+// scheduledRun is one call of Every. Only the goroutine of that call uses it.
+type scheduledRun struct {
+	period, minGap time.Duration // a minGap of 0 is the default
+	began          time.Duration
+	isUnsupported  bool // a server has rejected the field; the next call tries again
+}
+
+func newScheduledRun(period time.Duration, minGap *time.Duration) (*scheduledRun, error) {
+	if period < time.Second || period > keepMax {
+		return nil, invalid("period must be between 1 second and 366 days, got %v", period)
+	}
+	run := &scheduledRun{period: period.Truncate(time.Millisecond), began: now()}
+	if minGap != nil {
+		if run.minGap = *minGap; run.minGap < time.Millisecond || run.minGap >= run.period {
+			return nil, invalid("MinGap must be at least 1 ms and less than the period (%v), got %v", period, run.minGap)
+		}
+	}
+	return run, nil
+}
+
+// field returns the schedule for an attempt that is sent now, or nil if there is none to send.
+func (r *scheduledRun) field() *schedule {
+	if r == nil || r.isUnsupported {
+		return nil
+	}
+	return &schedule{r.period.Milliseconds(), r.minGap.Milliseconds(), (now() - r.began).Milliseconds()}
+}
+
+// keep returns the retention period for a run that finishes now. It is all that older servers and clients go by.
+func (r *scheduledRun) keep() time.Duration {
+	return max(cmp.Or(r.minGap, r.period*5/6)-(now()-r.began), r.period/12, time.Second)
+}
+
+// isUnknownSchedule reports whether err comes from a server up to 0.1.1, which does not know the field.
+func isUnknownSchedule(err error) bool {
+	return errors.Is(err, ErrInvalid) && strings.Contains(err.Error(), "unrecognized field name 'schedule'")
+}

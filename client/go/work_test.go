@@ -1,0 +1,100 @@
+package raftlock
+
+import (
+	"context"
+	"log/slog"
+	"strings"
+	"testing"
+	"time"
+)
+
+func noWork(context.Context, *Lock) error { return nil }
+
+func TestEverySendsTheElapsedTimeWithEachAttemptAndKeepsTheRestOfTheGap(t *testing.T) {
+	t.Parallel()
+	const step = 50 * time.Millisecond
+	f := serve(t, script{"Lock": inTurn(late(step, `{"queued":true}`), refuse("unavailable", "NO_LEADER", "", "0.050s"), say(granted))})
+	ran, err := connect(t, f).Every(t.Context(), "a", 15*time.Minute, noWork, MinGap(14*time.Minute))
+	wantError(t, err, nil)
+	want(t, ran, true)
+	var least int64
+	for range 3 {
+		s := next(t, f.seen["Lock"]).Schedule
+		want(t, [3]any{s.PeriodMs, s.MinGapMs, s.ElapsedMs >= least}, [3]any{int64(900_000), int64(840_000), true})
+		least = s.ElapsedMs + step.Milliseconds()
+	}
+	keep := next(t, f.seen["Unlock"]).KeepMs
+	want(t, keep > 780_000 && keep <= 840_000-2*step.Milliseconds(), true)
+}
+
+func TestLongRunsKeepATwelfthOfThePeriodOrASecond(t *testing.T) {
+	t.Parallel()
+	for period, keep := range map[time.Duration]time.Duration{time.Hour: 5 * time.Minute, 2 * time.Second: time.Second} {
+		want(t, (&scheduledRun{period: period, began: now() - period}).keep(), keep)
+	}
+}
+
+func TestEveryFallsBackOnlyForOneCallAndOneError(t *testing.T) {
+	t.Parallel()
+	unknown := refuse("invalid_argument", "", "the body is not the JSON of a LockRequest: unrecognized field name 'schedule' at line 1 column 9", "")
+	other := refuse("invalid_argument", "", "schedule: can only be used with a single, exclusive lock", "")
+	f := serve(t, script{"Lock": inTurn(unknown, say(`{"queued":true}`), say(granted), other)})
+	client := connect(t, f)
+	_, err := client.Every(t.Context(), "a", time.Hour, noWork)
+	wantError(t, err, nil)
+	first := next(t, f.seen["Lock"])
+	for range 2 {
+		retry := next(t, f.seen["Lock"])
+		want(t, [2]any{retry.ID, retry.Schedule == nil}, [2]any{first.ID, true})
+	}
+	keep := next(t, f.seen["Unlock"]).KeepMs
+	want(t, keep > 2_900_000 && keep <= 3_000_000, true)
+	_, err = client.Every(t.Context(), "a", time.Hour, noWork, Wait(0))
+	wantError(t, err, ErrInvalid, "exclusive")
+	want(t, next(t, f.seen["Lock"]).Schedule != nil, true)
+	want(t, len(f.seen["Lock"]), 0)
+}
+
+func TestEveryReportsASkipAndRejectsInvalidValues(t *testing.T) {
+	t.Parallel()
+	client := connect(t, serve(t, script{"Lock": say(`{"done":true,"lastRunMs":"7000"}`)}))
+	var since time.Duration
+	ran, err := client.Every(t.Context(), "a", time.Hour, nil, OnSkip(func(d time.Duration) { since = d }))
+	want(t, [3]any{ran, err, since}, [3]any{false, nil, 7 * time.Second})
+	_, err = client.Every(t.Context(), "a", 15, nil)
+	wantError(t, err, ErrInvalid, "got 15ns")
+	for words, option := range map[string]Option{"got 1h0m0s": MinGap(time.Hour), "got 0s": MinGap(0), "exclusive": Shared()} {
+		_, err = client.Every(t.Context(), "a", time.Hour, nil, option)
+		wantError(t, err, ErrInvalid, words)
+	}
+	_, err = client.Once(t.Context(), "a", time.Hour, nil, MinGap(time.Minute))
+	wantError(t, err, ErrInvalid, "Every")
+}
+
+func full(reason string) func(call) string {
+	return refuse("resource_exhausted", reason, "no room", "")
+}
+
+// Not parallel, because it replaces the default logger.
+func TestLeadOutlastsAFullClusterAndSaysWhyOnce(t *testing.T) {
+	var log strings.Builder
+	defer slog.SetDefault(slog.Default())
+	slog.SetDefault(slog.New(slog.NewTextHandler(&log, nil)))
+	f := serve(t, script{"Lock": inTurn(full("LIMIT_REACHED"), full("QUEUE_FULL"), full("DISK_LOW"), say(granted))})
+	wantError(t, connect(t, f).Lead(t.Context(), "a", noWork), nil)
+	want(t, strings.Count(log.String(), "no room"), 1)
+	first, second := next(t, f.seen["Lock"]), next(t, f.seen["Lock"])
+	want(t, second.at.Sub(first.at) >= capacityPause/2, true)
+}
+
+func TestLeadStopsRetryingAfterItsWaitOrAtClose(t *testing.T) {
+	t.Parallel()
+	wantError(t, connect(t, serve(t, script{"Lock": full("MESSAGE_TOO_LARGE")})).Lead(t.Context(), "a", nil), ErrLimit)
+	wantError(t, connect(t, serve(t, script{"Lock": full("LIMIT_REACHED")})).Lead(t.Context(), "a", nil, Wait(100*time.Millisecond)), ErrLimit)
+	f := serve(t, script{"Lock": full("LIMIT_REACHED")})
+	client, result := connect(t, f), make(chan error)
+	go func() { result <- client.Lead(t.Context(), "a", nil) }()
+	next(t, f.seen["Lock"])
+	client.Close()
+	wantError(t, next(t, result), ErrClosed)
+}

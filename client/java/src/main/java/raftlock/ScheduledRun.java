@@ -1,0 +1,51 @@
+package raftlock;
+
+import java.time.Duration;
+import java.util.Map;
+
+/** One call of `every`: the schedule that it sends, and the retention period with which it finishes. */
+final class ScheduledRun {
+    /** How servers up to 0.1.1 reject the field. */
+    private static final String UNKNOWN_FIELD = "unrecognized field name 'schedule'";
+
+    private final long period;
+    /** 0 for the default. */
+    private final long minGap;
+    private final long began = Background.now();
+    /** A server has rejected the field. The next call of `every` tries again. */
+    private volatile boolean isUnsupported;
+    private Duration sinceLastRun = Duration.ZERO;
+
+    ScheduledRun(long period, long minGap) {
+        this.period = period;
+        this.minGap = minGap;
+    }
+
+    /** The fields for an attempt that is sent now. */
+    Map<String, ?> fields() {
+        if (isUnsupported) return Map.of();
+        return Map.of("schedule", Map.of("periodMs", period, "minGapMs", minGap, "elapsedMs", Background.now() - began));
+    }
+
+    /** Whether the request should be retried without its schedule. */
+    boolean adapt(Map<String, ?> request, String rejection) {
+        if (!request.containsKey("schedule") || !rejection.contains(UNKNOWN_FIELD)) return false;
+        isUnsupported = true;
+        return true;
+    }
+
+    /** Takes the response that says that the job is not due. */
+    void skipped(Json response) {
+        sinceLastRun = Duration.ofMillis(response.number("lastRunMs"));
+    }
+
+    Duration sinceLastRun() {
+        return sinceLastRun;
+    }
+
+    /** The retention period for a run that finishes now. It is all that older servers and clients go by. */
+    long keep() {
+        long rest = (minGap != 0 ? minGap : period * 5 / 6) - (Background.now() - began);
+        return Math.max(rest, Math.max(period / 12, 1_000));
+    }
+}

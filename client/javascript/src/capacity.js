@@ -1,0 +1,35 @@
+// One call of `lead`, which keeps trying while the cluster has no capacity for its request.
+import { now } from "./clock.js";
+import { within } from "./waiting.js";
+import { refusalOf } from "./wire.js";
+
+/** The average pause between attempts. Capacity returns when other clients release locks or an operator acts, so haste gains little. */
+const PAUSE = 1000;
+/** How often the reason is repeated, so that it shows in the recent log of a waiting service. */
+const REPORT_INTERVAL = 60_000;
+
+export class Candidate {
+  #quietUntil = -Infinity;
+
+  /**
+   * Reports the rejection and waits before the next attempt, until `end` at the latest.
+   * @param {string} name
+   * @param {unknown} rejection
+   * @param {{ end: number, signal?: AbortSignal }} bounds
+   */
+  async pause(name, rejection, { end, signal }) {
+    if (now() >= this.#quietUntil) {
+      this.#quietUntil = now() + REPORT_INTERVAL;
+      process.emitWarning(`cannot join the election for ${name}: ${refusalOf(rejection).message}; retrying`, "RaftLockWarning");
+    }
+    await within(Math.min(PAUSE * (0.5 + Math.random()), end - now()), signal);
+  }
+}
+
+/**
+ * Whether a quota, the lock table, a queue or the leader's disk is full.
+ * @param {unknown} error
+ */
+export function isOutOfCapacity(error) {
+  return ["LIMIT_REACHED", "QUEUE_FULL", "DISK_LOW"].includes(refusalOf(error).reason ?? "");
+}

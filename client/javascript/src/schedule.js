@@ -1,0 +1,45 @@
+// One call of `every`: the schedule that it sends, and the retention period with which it finishes.
+import { now } from "./clock.js";
+
+/** How servers up to 0.1.1 reject the field. */
+const UNKNOWN_FIELD = "unrecognized field name 'schedule'";
+
+export class ScheduledRun {
+  #period;
+  #minGap;
+  #began = now();
+  /** A server has rejected the field. The next call of `every` tries again. */
+  #isUnsupported = false;
+
+  /**
+   * @param {number} period
+   * @param {number | undefined} minGap
+   */
+  constructor(period, minGap) {
+    this.#period = period;
+    this.#minGap = minGap;
+  }
+
+  /** The fields for an attempt that is sent now. */
+  fields() {
+    if (this.#isUnsupported) return {};
+    return { schedule: { periodMs: this.#period, minGapMs: this.#minGap, elapsedMs: Math.floor(now() - this.#began) } };
+  }
+
+  /**
+   * Whether the request should be retried without its schedule.
+   * @param {object} request
+   * @param {import("./wire.js").Failure} failure
+   */
+  adapt(request, { code, message }) {
+    const isUnknown = "schedule" in request && code === "invalid_argument" && message.includes(UNKNOWN_FIELD);
+    this.#isUnsupported ||= isUnknown;
+    return isUnknown;
+  }
+
+  /** The retention period for a run that finishes now. It is all that older servers and clients go by. */
+  keep() {
+    const rest = (this.#minGap ?? this.#period * 5 / 6) - (now() - this.#began);
+    return Math.floor(Math.max(rest, this.#period / 12, 1000));
+  }
+}

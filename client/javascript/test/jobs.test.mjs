@@ -1,0 +1,74 @@
+// Periodic jobs and candidates, against servers that are old or full.
+import assert from "node:assert/strict";
+import { describe, it } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { ClientClosed, InvalidArgument, LimitReached } from "raftlock";
+import { GRANT, TOGETHER, fake, refusal } from "./fake.mjs";
+
+const HOUR = 3_600_000;
+const noWork = () => {};
+const full = (/** @type {string} */ reason) => ({ ...refusal("resource_exhausted", reason), message: "no room" });
+
+describe("every", TOGETHER, () => {
+  it("sends the elapsed time with each attempt, and keeps the rest of the gap", async (t) => {
+    const answers = [{ queued: true }, refusal("unavailable", "NO_LEADER")];
+    const { client, calls } = await fake(t, { Lock: (_, count) => sleep(60, answers[count - 1]) });
+    assert.equal(await client.every("a", { period: 900_000, minGap: 840_000 }, noWork), true);
+    const [first, second, third] = calls.Lock.map(({ schedule }) => schedule);
+    assert.deepEqual([first.periodMs, first.minGapMs], [900_000, 840_000]);
+    assert.ok(second.elapsedMs >= first.elapsedMs + 50 && third.elapsedMs >= second.elapsedMs + 50);
+    assert.ok(calls.Unlock[0].keepMs > 780_000 && calls.Unlock[0].keepMs <= 840_000 - 150);
+  });
+
+  it("keeps at least a twelfth of the period, and a second", async (t) => {
+    const { client, calls } = await fake(t);
+    for (const period of [HOUR, 2000]) await client.every("a", { period, minGap: 1 }, noWork);
+    assert.deepEqual(calls.Unlock.map(({ keepMs }) => keepMs), [300_000, 1000]);
+  });
+
+  it("falls back only for one call and one error", async (t) => {
+    const answers = [
+      { code: "invalid_argument", message: "the body is not the JSON of a LockRequest: unrecognized field name 'schedule' at line 1" },
+      { queued: true },
+      GRANT,
+      { code: "invalid_argument", message: "schedule: can only be used with a single, exclusive lock" },
+    ];
+    const { client, calls } = await fake(t, { Lock: (_, count) => answers[count - 1] });
+    assert.equal(await client.every("a", { period: HOUR }, noWork), true);
+    assert.equal(new Set(calls.Lock.map(({ requestId }) => requestId)).size, 1);
+    assert.ok(calls.Unlock[0].keepMs > 2_900_000 && calls.Unlock[0].keepMs <= 3_000_000);
+    await assert.rejects(client.every("a", { period: HOUR }, noWork), InvalidArgument);
+    assert.deepEqual(calls.Lock.map((call) => "schedule" in call), [true, false, false, true]);
+  });
+
+  it("reports a skip, and rejects invalid values", async (t) => {
+    const { client } = await fake(t, { Lock: () => ({ done: true, lastRunMs: "7000" }) });
+    let since = 0;
+    assert.equal(await client.every("a", { period: HOUR, onSkip: (ms) => (since = ms) }, noWork), false);
+    assert.equal(since, 7000);
+    await assert.rejects(client.every("a", { period: 15 }, noWork), { name: "InvalidArgument", message: /^period.*got 15$/ });
+    await assert.rejects(client.every("a", { period: HOUR, minGap: HOUR }, noWork), /minGap.*got 3600000$/);
+    await assert.rejects(client.every("a", { period: HOUR, minGap: 0 }, noWork), /minGap.*got 0$/);
+    await assert.rejects(client.every("a", Object({ period: HOUR, shared: true }), noWork), /unknown option shared/);
+  });
+});
+
+describe("lead", TOGETHER, () => {
+  it("outlasts a full cluster, and says why once", async (t) => {
+    /** @type {string[]} */
+    const warnings = [];
+    process.on("warning", ({ message }) => message.includes("patient") && warnings.push(message));
+    const { client, calls } = await fake(t, { Lock: (_, count) => ["LIMIT_REACHED", "QUEUE_FULL", "DISK_LOW"].map(full)[count - 1] });
+    assert.equal(await client.lead("patient", () => "led"), "led");
+    assert.deepEqual(warnings, ["cannot join the election for patient: no room; retrying"]);
+    assert.ok(calls.Lock[1].at - calls.Lock[0].at > 490);
+  });
+
+  it("stops retrying after its wait, or at close", async (t) => {
+    const { client, calls, called } = await fake(t, { Lock: ({ resourceId }) => full(resourceId) });
+    await assert.rejects(client.lead("MESSAGE_TOO_LARGE", noWork), LimitReached);
+    await assert.rejects(client.lead("LIMIT_REACHED", { wait: 100 }, noWork), LimitReached);
+    called("Lock", calls.Lock.length + 1).then(() => client.close());
+    await assert.rejects(client.lead("LIMIT_REACHED", noWork), ClientClosed);
+  });
+});

@@ -1,0 +1,83 @@
+//! Periodic jobs run once in each period, and candidates stay in their election.
+
+use std::time::Duration;
+
+use tokio::time::sleep_until;
+
+use super::driver::{Driver, start, waiters};
+use crate::support::Processes;
+
+/// ShedLock's standard example, at 100 ms a minute: every 15 minutes, at least 14 apart, a job of 3.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn a_periodic_job_runs_once_in_each_period() {
+    const PERIOD: Duration = Duration::from_millis(1500);
+    const JOB: Duration = Duration::from_millis(300);
+    let (nodes, mut a, _) = start(1).await;
+    let mut b = Driver::start(&nodes.endpoints()).await;
+    for host in [&mut a, &mut b] {
+        host.ask("connect", "get report", "state").await;
+    }
+    for round in 0..8 {
+        let id = round.to_string();
+        for host in [&mut a, &mut b] {
+            host.tell(&id, "every report period=1500 gap=1400");
+        }
+        let (a_runs, started) = tokio::select! {
+            (_, at) = a.says(&id, "working") => (true, at),
+            (_, at) = b.says(&id, "working") => (false, at),
+        };
+        let (runner, standby) = if a_runs { (&mut a, &mut b) } else { (&mut b, &mut a) };
+        waiters(&nodes, 1).await;
+        sleep_until(started + JOB).await;
+        runner.ask(&id, "finish", "ran").await;
+        standby.says(&id, "done").await;
+        // From the actual start, so that a slow machine cannot shorten a period.
+        sleep_until(started + PERIOD).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn a_periodic_job_runs_as_soon_as_its_period_is_shortened() {
+    let (_nodes, mut driver, _) = start(1).await;
+    for invalid in ["period=999", "period=5000 gap=5000"] {
+        driver.ask("0", &format!("every report {invalid}"), "error invalid").await;
+    }
+    driver.tell("1", "every report period=3600000");
+    let (_, started) = driver.says("1", "working").await;
+    driver.ask("1", "finish", "ran").await;
+    sleep_until(started + Duration::from_secs(1)).await;
+    let since_ms: u64 = driver.ask("2", "every report period=3600000", "done").await.parse().expect("ms");
+    assert!((900..600_000).contains(&since_ms), "{since_ms}");
+    driver.ask("3", "every report period=1000", "working").await;
+    driver.ask("3", "finish", "ran").await;
+}
+
+/// Clients recognize the rejection of `schedule` by its text.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client and a released binary: .ci/run upgrade"]
+async fn released_servers_run_jobs_without_their_schedule() {
+    let nodes = Processes::start_released(1, &[]).await;
+    let mut driver = Driver::start(&nodes.endpoints()).await;
+    driver.ask("1", "every report period=3600000", "working").await;
+    driver.ask("1", "finish", "ran").await;
+    driver.ask("2", "every report period=3600000", "done 0").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn a_candidate_outlasts_a_full_quota() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let acl = folder.path().join("auth.toml");
+    std::fs::write(&acl, "[anonymous]\nlock = [\"*\"]\nobserve = true\nlocks = 1\n").expect("written");
+    let nodes = Processes::start(1, &[&format!("--auth={}", acl.display())]).await;
+    let mut driver = Driver::start(&nodes.endpoints()).await;
+    driver.ask("other", "lock other", "held").await;
+    driver.ask("plain", "lock scheduler", "error limit").await;
+    driver.tell("endless", "lead scheduler");
+    driver.ask("limited", "lead scheduler wait=1500", "error limit").await;
+    driver.ask("other", "release", "released").await;
+    driver.says("endless", "working").await;
+    driver.ask("endless", "finish", "ran").await;
+}
