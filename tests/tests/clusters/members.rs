@@ -451,7 +451,7 @@ async fn a_dead_member_shows_on_every_other_and_can_be_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dead_learner_gets_no_vote_and_to_replace_it_says_that_no_vote_moved() {
+async fn a_replacement_that_cannot_succeed_names_the_cause_and_changes_nothing() {
     let mut life = Life::begin(3, 4).await;
     for at in 1..3 {
         life.start(at).await;
@@ -464,16 +464,41 @@ async fn a_dead_learner_gets_no_vote_and_to_replace_it_says_that_no_vote_moved()
     let is_dead = |member: &MemberView| member.name == "n4" && member.liveness == Liveness::Dead;
     eventually("it is seen dead", async || life.node(leader).members().iter().any(is_dead).then_some(()))
         .await;
-    let (learner, voter) = ("n4".to_owned(), format!("n{}", (leader + 1) % 3 + 1));
-    let promote = Change::Replace(ReplaceMember { old: voter.clone(), new: learner.clone() });
-    let waiting = tokio::time::timeout(Duration::from_secs(1), life.change(leader, promote)).await;
-    assert!(waiting.is_err(), "{waiting:?}");
-    let said = life.change(leader, Change::Replace(ReplaceMember { old: learner, new: voter })).await;
-    assert!(
-        said.as_ref().is_ok_and(|said| said.contains("has been removed. Voters: n1, n2, n3")),
-        "{said:?}"
-    );
-    life.settled(&[0, 1, 2], &[]).await;
+    let term = life.node(leader).status().term;
+    let (leading, follower) = (format!("n{}", leader + 1), format!("n{}", (leader + 1) % 3 + 1));
+    for (old, new, cause) in [
+        (&*leading, "n4", "n4 is dead"),
+        (&leading, &follower, "already a voter"),
+        ("n4", &follower, "Did you mean"),
+    ] {
+        let replace = Change::Replace(ReplaceMember { old: old.to_owned(), new: new.to_owned() });
+        let refused =
+            soon("it is rejected", life.change(leader, replace)).await.expect_err("it cannot succeed");
+        assert!(refused.message().contains(cause), "{refused}");
+    }
+    assert_eq!(life.node(leader).status().term, term, "the leadership has not moved");
+    let said = life.change(leader, Change::Voters(5)).await.expect("it is only a target");
+    assert!(said.contains("requires 5 live members, but the cluster has 3"), "{said}");
+    life.settled(&[0, 1, 2], &[3]).await;
+    life.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn swapped_names_keep_the_new_server_even_with_force() {
+    let mut life = Life::begin(3, 2).await;
+    life.start(1).await;
+    life.settled(&[0], &[1]).await;
+    let replace = |old: &str, new: &str| ChangeMembersRequest {
+        change: Some(Change::Replace(ReplaceMember { old: old.to_owned(), new: new.to_owned() })),
+        force: true,
+    };
+    let refused = life.ask(0, replace("n2", "n1")).await.expect_err("the names are swapped");
+    assert!(refused.message().contains("members replace n1 n2"), "{refused}");
+    let refused = life.change(0, Change::TransferLeader(String::new())).await.expect_err("n2 is a learner");
+    assert!(refused.message().contains("n1 is the only voter"), "{refused}");
+    life.ask(1, replace("n1", "n2")).await.expect("done");
+    life.take(0).shutdown().await;
+    life.settled(&[1], &[]).await;
     life.end().await;
 }
 
@@ -577,6 +602,12 @@ async fn no_living_voter_is_removed_while_the_rest_is_no_majority() {
     })
     .await;
     assert!(refused.message().contains(&format!("n{}", dead + 1)), "{refused}");
+    let term = life.node(leader).status().term;
+    for change in [remove(leader), Change::TransferLeader(format!("n{}", dead + 1))] {
+        let refused = life.change(leader, change).await.expect_err("it needs the dead voter");
+        assert!(refused.message().contains(&format!("n{}", dead + 1)), "{refused}");
+    }
+    assert_eq!(life.node(leader).status().term, term, "the leadership has not moved");
     life.change(leader, remove(dead)).await.expect("a majority is alive");
     life.settled(&[leader, alive], &[]).await;
     life.end().await;

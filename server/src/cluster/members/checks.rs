@@ -37,6 +37,20 @@ pub fn check_disks(voters: usize, next: usize, force: bool) -> Result<(), Change
     }
 }
 
+/// Rejects removing the only voter without `force`.
+pub fn check_only_voter(
+    membership: &MembershipState,
+    removed: u64,
+    force: bool,
+) -> Result<(), ChangeRefused> {
+    match membership.voters.iter().eq([&removed]) && !force {
+        true => Err(ChangeRefused::Not(
+            "cannot remove the only voter: use --force to let another member take over".to_owned(),
+        )),
+        false => Ok(()),
+    }
+}
+
 /// Checks what a node states about itself when it joins or comes back: all members will use and show it.
 pub fn check_member(member: &Member) -> Result<(), ChangeRefused> {
     const TEXT_BYTES_MAX: usize = 255;

@@ -14,9 +14,13 @@ use lock_table::{Command, LockTable, Outcome, Settings};
 use raftlock_proto::v1::change_members_request::Change as AdminChange;
 use raftlock_proto::v1::{ReplaceMember, SetLimit};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::Liveness;
-use super::checks::{check_disks, check_limit, check_member, describe_voters, find, find_pair, names};
+use super::checks::{
+    check_disks, check_limit, check_member, check_only_voter, describe_voters, find, find_pair, names,
+};
+use super::obstacles::{ChangeObstacle, RecentVoters, check_replacement, voters_delay};
 use super::plan::{Change, ClusterView, KnownMember};
 use super::roster::Roster;
 use super::rules::{RulesCount, SERVED_FOR};
@@ -59,6 +63,14 @@ struct ControllerShared {
     turn: Arc<tokio::sync::Mutex<()>>,
     /// Since when each member's log has been near the leader's, in this serving term.
     near: Mutex<Near>,
+    recent_voters: Mutex<RecentVoters>,
+}
+
+/// The result of one attempt at an operator's change.
+enum ChangeProgress {
+    /// A description of what was done.
+    Done(String),
+    Blocked(ChangeObstacle),
 }
 
 #[derive(Default)]
@@ -80,7 +92,7 @@ impl Controller {
         remove_dead_after: Option<Duration>,
         election_max: Duration,
     ) -> Controller {
-        let (turn, near) = Default::default();
+        let (turn, near, recent_voters) = Default::default();
         Controller(Arc::new(ControllerShared {
             raft,
             proposer,
@@ -91,6 +103,7 @@ impl Controller {
             election_max,
             turn,
             near,
+            recent_voters,
         }))
     }
 
@@ -99,6 +112,7 @@ impl Controller {
         let mut tick = ticker(LOOK_EVERY);
         loop {
             tick.tick().await;
+            lock(&self.0.recent_voters).note(&self.0.raft.membership().voters);
             let Some(serving) = self.serving() else { continue };
             self.note_who_is_near(serving);
             let Ok(_turn) = self.0.turn.try_lock() else { continue };
@@ -218,28 +232,29 @@ impl Controller {
         force: bool,
         limit: Option<Duration>,
     ) -> Result<String, ChangeRefused> {
+        let (began, limit) = (Instant::now(), limit.unwrap_or(OPERATOR_WAIT));
         let done = async {
             loop {
                 let (controller, change) = (self.clone(), change.clone());
                 let made = self.in_turn(Box::pin(async move { controller.make_change(change, force).await }));
                 match made.await? {
-                    Some(done) => return Ok(done),
-                    None => tokio::time::sleep(LOOK_EVERY).await,
+                    ChangeProgress::Done(done) => return Ok(done),
+                    ChangeProgress::Blocked(obstacle) => obstacle.check_wait(began.elapsed(), limit)?,
                 }
+                tokio::time::sleep(LOOK_EVERY).await;
             }
         };
-        let limit = limit.unwrap_or(OPERATOR_WAIT);
         tokio::time::timeout(limit, done).await.unwrap_or(Err(ChangeRefused::Unknown))
     }
 
-    /// What was done; `None` if it cannot be done yet.
-    async fn make_change(&self, change: AdminChange, force: bool) -> Result<Option<String>, ChangeRefused> {
+    async fn make_change(&self, change: AdminChange, force: bool) -> Result<ChangeProgress, ChangeRefused> {
+        use ChangeProgress::Done;
         match change {
-            AdminChange::Remove(who) => self.remove(&who, force).await.map(Some),
+            AdminChange::Remove(who) => self.remove(&who, force).await.map(Done),
             AdminChange::Replace(ReplaceMember { old, new }) => self.replace(&old, &new, force).await,
-            AdminChange::Voters(count) => self.set_voters(count, force).await.map(Some),
-            AdminChange::Limit(SetLimit { name, value }) => self.set_limit(&name, value).await.map(Some),
-            AdminChange::TransferLeader(to) => self.transfer(&to).await.map(Some),
+            AdminChange::Voters(count) => self.set_voters(count, force).await.map(Done),
+            AdminChange::Limit(SetLimit { name, value }) => self.set_limit(&name, value).await.map(Done),
+            AdminChange::TransferLeader(to) => self.transfer(&to).await,
         }
     }
 
@@ -255,7 +270,7 @@ impl Controller {
                 "{name} is the only member: stop it instead of removing it"
             )));
         }
-        self.hand_over_before_removal(id, serving, &membership, force).await?;
+        self.hand_over_before_removal(id, serving, &membership, &change, force).await?;
         self.apply_change(serving, &membership, change).await?;
         let voters = describe_voters(&self.0.raft.membership());
         Ok(format!("{name} was removed from the cluster; its data directory cannot be reused. {voters}"))
@@ -268,6 +283,7 @@ impl Controller {
         removed: u64,
         serving: ServingTerm,
         membership: &MembershipState,
+        change: &Change,
         force: bool,
     ) -> Result<(), ChangeRefused> {
         if removed != self.me() {
@@ -275,10 +291,7 @@ impl Controller {
         }
         if membership.voters.len() == 1 {
             // For the transfer there are two voters for a while. The next leader must remove one again.
-            if !force {
-                let only = "cannot remove the only voter: use --force to let another member take over";
-                return Err(ChangeRefused::Not(only.to_owned()));
-            }
+            check_only_voter(membership, removed, force)?;
             let view = self.view(membership);
             let others =
                 view.members.iter().filter(|member| member.id != removed && member.dead_for.is_none());
@@ -288,38 +301,34 @@ impl Controller {
             })?;
             let voters = [removed, successor.id].into();
             self.0.raft.set_voters(serving, membership, voters, BTreeSet::new()).await?;
+        } else if let Change::Voters { voters, .. } = change {
+            // A change that the next leader would reject must not cause a transfer.
+            self.check_quorum(membership, voters)?;
         }
         self.hand_over(None).await?;
         Err(ChangeRefused::NotLeader)
     }
 
-    /// `None`: the new member has not caught up yet.
-    async fn replace(&self, old: &str, new: &str, force: bool) -> Result<Option<String>, ChangeRefused> {
+    async fn replace(&self, old: &str, new: &str, force: bool) -> Result<ChangeProgress, ChangeRefused> {
         let (serving, membership) = self.settled().await?;
-        let swapped = format!("Did you mean `members replace {new} {old}`?");
         let ((old, old_name), (new, new_name)) =
             find_pair(&membership, old, new, |id| self.liveness(id) == Liveness::Alive)?;
-        self.hand_over_before_removal(old, serving, &membership, force).await?;
-        let votes = |id: u64| membership.voters.contains(&id);
-        if votes(old) && votes(new) && !force {
-            let why = format!("{new_name} is already a voter: to remove {old_name}, use `members remove`");
-            return Err(ChangeRefused::Not(why));
-        }
-        // With a live voter, this can also be the repeat of a replacement that was interrupted.
-        if !votes(old) && votes(new) && self.liveness(new) == Liveness::Dead && !force {
-            let why = format!("{old_name} is a learner and {new_name} is a dead voter");
-            return Err(ChangeRefused::Not(format!(
-                "{why}. {swapped} To remove {old_name}, use `members remove`"
-            )));
-        }
+        check_only_voter(&membership, old, force)?;
         let view = self.view(&membership);
-        let is_ready = |member: &KnownMember| member.caught_up && member.dead_for.is_none();
-        let is_fit = |member: &KnownMember| member.id == new && (member.voter || is_ready(member));
-        if votes(old) && !view.members.iter().any(is_fit) {
-            return Ok(None);
+        let known =
+            |id| view.members.iter().find(|member| member.id == id).expect("the view has all members");
+        let obstacle = {
+            let mut recent = lock(&self.0.recent_voters);
+            recent.note(&membership.voters);
+            check_replacement(known(old), known(new), &recent, force)?
+        };
+        if let Some(obstacle) = obstacle {
+            return Ok(ChangeProgress::Blocked(obstacle));
         }
-        self.apply_change(serving, &membership, view.replaced(old, new, "replaced by the operator")).await?;
-        Ok(Some(match votes(old) {
+        let change = view.replaced(old, new, "replaced by the operator");
+        self.hand_over_before_removal(old, serving, &membership, &change, force).await?;
+        self.apply_change(serving, &membership, change).await?;
+        Ok(ChangeProgress::Done(match known(old).voter {
             true => format!("{new_name} has replaced {old_name}"),
             false => {
                 format!("{old_name} was a learner and has been removed. {}", describe_voters(&membership))
@@ -335,10 +344,9 @@ impl Controller {
         }
         check_disks(self.0.raft.membership().voters.len(), count as usize, force)?;
         self.set(Settings { voters: count, ..self.settings()? }).await?;
-        Ok(format!(
-            "the target number of voters is now {count}. {}",
-            describe_voters(&self.0.raft.membership())
-        ))
+        let membership = self.0.raft.membership();
+        let delay = voters_delay(&self.view(&membership)).map(|why| format!(". {why}")).unwrap_or_default();
+        Ok(format!("the target number of voters is now {count}. {}{delay}", describe_voters(&membership)))
     }
 
     async fn set_limit(&self, name: &str, value: u64) -> Result<String, ChangeRefused> {
@@ -374,22 +382,31 @@ impl Controller {
     }
 
     /// Transfers the leadership to this member; with an empty name, to any voter that has the whole log.
-    async fn transfer(&self, to: &str) -> Result<String, ChangeRefused> {
+    async fn transfer(&self, to: &str) -> Result<ChangeProgress, ChangeRefused> {
         self.serving().ok_or(ChangeRefused::NotLeader)?;
-        if to.is_empty() {
-            return self.hand_over(None).await;
-        }
         let membership = self.0.raft.membership();
+        if to.is_empty() && membership.voters.len() == 1 {
+            return Err(ChangeRefused::Not(format!(
+                "{} is the only voter, so no other member can become the leader",
+                names(&membership, &membership.voters)
+            )));
+        }
+        if to.is_empty() {
+            return self.hand_over(None).await.map(ChangeProgress::Done);
+        }
         let (id, name) = find(&membership, to)?;
         if id == self.me() {
-            return Ok(format!("{name} is already the leader"));
+            return Ok(ChangeProgress::Done(format!("{name} is already the leader")));
         }
         if !membership.voters.contains(&id) {
             return Err(ChangeRefused::Not(format!(
                 "{name} is a learner: only a voter can become the leader"
             )));
         }
-        self.hand_over(Some(id)).await
+        if self.liveness(id) == Liveness::Dead {
+            return Ok(ChangeProgress::Blocked(ChangeObstacle::Dead(name)));
+        }
+        self.hand_over(Some(id)).await.map(ChangeProgress::Done)
     }
 
     async fn hand_over(&self, to: Option<u64>) -> Result<String, ChangeRefused> {
@@ -397,7 +414,7 @@ impl Controller {
         let leader = self.0.raft.leadership().borrow().leader.clone();
         match leader {
             Some((id, leader)) if id != self.me() => Ok(format!("{} is now the leader", leader.name)),
-            _ => Err(ChangeRefused::Not("leadership transfer failed: no live voter took over".to_owned())),
+            _ => Err(ChangeRefused::Not("leadership transfer failed: no live voter took over; check their state and lag with `raftlock members`".to_owned())),
         }
     }
 

@@ -6,6 +6,7 @@
 //! events      the differences between two views
 //! plan        a pure function that decides the next membership change
 //! checks      validation before a change
+//! obstacles   what a manual change waits for, and when it is rejected instead
 //! controller  applies manual and automatic changes on the leader, one at a time
 //! join        how a new server joins
 //! rules       how long all members have supported a newer state machine version
@@ -20,6 +21,7 @@ mod contacts;
 pub(crate) mod controller;
 mod events;
 pub(crate) mod join;
+mod obstacles;
 mod plan;
 pub(crate) mod roster;
 pub(crate) mod rules;

@@ -94,7 +94,11 @@ async fn learns(stage: &Stage, host: Host) -> anyhow::Result<()> {
 async fn complete(stage: &mut Stage, old: Host, new: Host, members: &[Host]) -> anyhow::Result<()> {
     let done = within(PATIENCE, async || {
         // If the replacement is already complete, the command fails because the old member no longer exists.
-        let _ = stage.nodes.order(&replacement(old, new)).await;
+        let said = stage.nodes.order(&replacement(old, new)).await;
+        // A leader that has restarted since the vote moved takes the retry for swapped names.
+        if said.is_err_and(|error| error.to_string().contains("Did you mean")) {
+            let _ = stage.nodes.order(&["members", "remove", &old.name()]).await;
+        }
         let leader = stage.nodes.leader().await.ok()?;
         let seen = stage.nodes.status(leader).await?.members;
         let is_out = seen.iter().all(|member| member.name != old.name());

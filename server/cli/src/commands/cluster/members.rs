@@ -16,6 +16,12 @@ use crate::rpc::calls;
 /// How long a change may take: a learner may have to catch up first.
 const CHANGE_WAIT: Duration = Duration::from_secs(60);
 
+/// When a slow change first reports what it is waiting for. An ordinary change has finished by then.
+const PROGRESS_AFTER: Duration = Duration::from_secs(3);
+
+/// Interval between further reports.
+const PROGRESS_EVERY: Duration = Duration::from_secs(10);
+
 const EXAMPLES: &str = "\
 Examples:
   # List the members
@@ -55,7 +61,7 @@ enum Verb {
     },
     /// Replace a member with a learner in a single step.
     ///
-    /// Waits until the learner has caught up with the leader.
+    /// Waits up to a minute for the learner to catch up with the leader. Fails if NEW is dead, or if OLD is a learner and NEW is a voter.
     Replace {
         /// Name or ID of the member to remove. A server that rejoined with an empty disk keeps its name, so use `replace n3 n3`.
         old: String,
@@ -90,7 +96,35 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 
 /// Requests a change of the cluster, and prints the answer.
 pub async fn change(change: Change, force: bool, target: &Target) -> Result<(), Failure> {
-    print::line(ask_for(change, force, target).await?)
+    let report = async {
+        tokio::time::sleep(PROGRESS_AFTER).await;
+        loop {
+            if let Ok(view) = best_view(target).await {
+                print::aside(format_args!("waiting for {}", awaited(&change, &view)));
+            }
+            tokio::time::sleep(PROGRESS_EVERY).await;
+        }
+    };
+    tokio::select! {
+        answer = ask_for(change.clone(), force, target) => print::line(answer?),
+        never = report => never,
+    }
+}
+
+/// What `change` is waiting for, judging by the cluster's status.
+fn awaited(change: &Change, view: &StatusResponse) -> String {
+    if !view.ready {
+        return "a leader with a quorum".to_owned();
+    }
+    let is_new = |member: &&MemberStatus| matches!(change, Change::Replace(ReplaceMember { new, .. }) if [&member.name, &member.id.to_string()].contains(&new));
+    match view.members.iter().filter(is_new).find(|member| member.role == "learner") {
+        Some(MemberStatus { name, state, .. }) if state != "alive" => format!("{name}, which is {state}"),
+        Some(MemberStatus { name, lag: Some(lag @ 1..), .. }) => {
+            format!("{name} to catch up with the leader ({lag} log entries behind)")
+        }
+        Some(MemberStatus { name, .. }) => format!("{name} to catch up with the leader"),
+        None => format!("the leader, {}, to complete the change", view.leader_name),
+    }
 }
 
 /// Requests a change of the cluster from any server, which passes it on to the leader. May repeat the request: a change that was
@@ -157,4 +191,27 @@ fn row(member: &MemberStatus) -> [String; 9] {
         contact.unwrap_or_default(),
         member.round_trip_us.map(|us| format!("{:.1}ms", us as f64 / 1e3)).unwrap_or_default(),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_change_names_what_it_waits_for() {
+        let replace = Change::Replace(ReplaceMember { old: "n3".into(), new: "4".into() });
+        let view = |state: &str| {
+            let (name, role, state) = ("n4".into(), "learner".into(), state.into());
+            let members =
+                vec![MemberStatus { id: 4, name, role, state, lag: Some(900), ..Default::default() }];
+            StatusResponse { ready: true, leader_name: "n1".into(), members, ..Default::default() }
+        };
+        assert_eq!(
+            awaited(&replace, &view("alive")),
+            "n4 to catch up with the leader (900 log entries behind)"
+        );
+        assert_eq!(awaited(&replace, &view("dead")), "n4, which is dead");
+        assert_eq!(awaited(&Change::Voters(5), &view("alive")), "the leader, n1, to complete the change");
+        assert_eq!(awaited(&replace, &StatusResponse::default()), "a leader with a quorum");
+    }
 }

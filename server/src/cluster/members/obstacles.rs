@@ -1,0 +1,195 @@
+//! What delays or prevents an operator's change, and how the operator is told. Pure: nothing here changes the membership.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::plan::{ClusterView, KnownMember};
+use crate::raft::ChangeRefused;
+
+/// How long a change waits for a dead member. A server that has just restarted counts as dead until it responds to a ping.
+const DEAD_WAIT: Duration = Duration::from_secs(2);
+
+/// A change stops waiting this long before its deadline, so that the caller learns the cause.
+const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
+
+/// Why a change cannot start yet, with the name of the member that it needs.
+#[derive(Debug, PartialEq, Eq)]
+pub enum ChangeObstacle {
+    Dead(String),
+    Behind(String),
+}
+
+impl ChangeObstacle {
+    /// Fails once a call with this time `limit` has waited long enough.
+    pub fn check_wait(&self, waited: Duration, limit: Duration) -> Result<(), ChangeRefused> {
+        let is_late = waited >= limit - RESPONSE_MARGIN.min(limit / 2);
+        match self {
+            ChangeObstacle::Dead(name) if is_late || waited >= DEAD_WAIT => Err(ChangeRefused::Not(format!(
+                "{name} is dead: the leader cannot reach it. Start it and retry, or choose another member"
+            ))),
+            ChangeObstacle::Behind(name) if is_late => Err(ChangeRefused::Not(format!(
+                "{name} has not caught up with the leader after {}s: check its lag with `raftlock members`, and retry",
+                waited.as_secs()
+            ))),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The last two sets of voters that this server has seen.
+///
+/// If the leader fails during a replacement, the next one finishes it but keeps the old member as a learner. The retried request then looks
+/// like one with swapped names, and only the previous voters tell them apart. After a restart they are unknown, and the retry is rejected.
+#[derive(Debug, Default)]
+pub struct RecentVoters {
+    previous: BTreeSet<u64>,
+    current: BTreeSet<u64>,
+}
+
+impl RecentVoters {
+    pub fn note(&mut self, voters: &BTreeSet<u64>) {
+        if self.current != *voters {
+            self.previous = std::mem::replace(&mut self.current, voters.clone());
+        }
+    }
+
+    fn vote_moved(&self, from: u64, to: u64) -> bool {
+        self.previous.difference(&self.current).eq([&from])
+            && self.current.difference(&self.previous).eq([&to])
+    }
+}
+
+/// Checks `members replace OLD NEW`. Returns the obstacle if the replacement has to wait.
+pub fn check_replacement(
+    old: &KnownMember,
+    new: &KnownMember,
+    recent: &RecentVoters,
+    force: bool,
+) -> Result<Option<ChangeObstacle>, ChangeRefused> {
+    let (old_name, new_name) = (&old.name, &new.name);
+    let (old_word, new_word) = (argument(old, new), argument(new, old));
+    // A dead namesake is the same server's previous data directory.
+    let is_leftover = recent.vote_moved(old.id, new.id)
+        || old.name == new.name && old.dead_for.is_some() && new.dead_for.is_none();
+    match (old.voter, new.voter) {
+        (false, true) if is_leftover => Ok(None),
+        // `force` does not override this, because every replacement of the only voter has it.
+        (false, true) => Err(ChangeRefused::Not(format!(
+            "{old_name} is a learner and {new_name} is a voter. Did you mean `members replace {new_word} {old_word}`? \
+             To remove {old_name}, use `members remove {old_word}`"
+        ))),
+        (true, true) if !force => Err(ChangeRefused::Not(format!(
+            "{new_name} is already a voter: to remove {old_name}, use `members remove {old_word}`"
+        ))),
+        _ if new.dead_for.is_some() => Ok(Some(ChangeObstacle::Dead(new_name.clone()))),
+        (true, false) if !new.caught_up => Ok(Some(ChangeObstacle::Behind(new_name.clone()))),
+        _ => Ok(None),
+    }
+}
+
+/// Names `member` in a suggested command: by its ID if its name is ambiguous or would need quoting.
+fn argument(member: &KnownMember, other: &KnownMember) -> String {
+    let is_plain = member.name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+    match is_plain && !member.name.starts_with('-') && member.name != other.name {
+        true => member.name.clone(),
+        false => member.id.to_string(),
+    }
+}
+
+/// What the cluster must wait for before it can have the wanted number of voters, as a sentence.
+pub fn voters_delay(view: &ClusterView) -> Option<String> {
+    let wanted = view.voters_wanted;
+    if view.members.iter().filter(|member| member.voter).count() == wanted {
+        return None;
+    }
+    if let Some(dead) = view.members.iter().find(|member| member.voter && member.dead_for.is_some()) {
+        return Some(format!("The voters will not change while {} is dead", dead.name));
+    }
+    let alive = view.members.iter().filter(|member| member.dead_for.is_none()).count();
+    (alive < wanted)
+        .then(|| format!("Reaching the target requires {wanted} live members, but the cluster has {alive}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    /// `v1` is a voter, and `l2` a learner. With `!` the member is dead, and with `-` it is behind.
+    fn member(word: &str) -> KnownMember {
+        KnownMember {
+            id: word[1..2].parse().expect("a digit"),
+            name: format!("n{}", &word[1..2]),
+            peer_address: String::new(),
+            voter: word.starts_with('v'),
+            dead_for: word.ends_with('!').then_some(DEAD_WAIT),
+            caught_up: !word.ends_with('-'),
+        }
+    }
+
+    fn replace(old: &str, new: &str, force: bool) -> Result<Option<ChangeObstacle>, String> {
+        let checked = check_replacement(&member(old), &member(new), &RecentVoters::default(), force);
+        checked.map_err(|refused| refused.to_string())
+    }
+
+    #[test]
+    fn swapped_names_are_rejected_even_with_force() {
+        for (old, new) in [("l4", "v3"), ("l4", "v3!"), ("l4!", "v3"), ("l4-", "v3")] {
+            for force in [false, true] {
+                let text = replace(old, new, force).expect_err("swapped");
+                assert!(text.contains("`members replace n3 n4`"), "{text}");
+            }
+        }
+        let odd = KnownMember { name: "a $(b)".to_owned(), ..member("l4") };
+        let refused = check_replacement(&odd, &member("v3"), &RecentVoters::default(), false);
+        assert!(refused.expect_err("swapped").to_string().contains("`members replace n3 4`"));
+    }
+
+    #[test]
+    fn a_replacement_waits_for_a_dead_or_lagging_member() {
+        for (old, new) in [("v3", "l4!"), ("l3", "l4!"), ("v3", "v4!")] {
+            assert_eq!(replace(old, new, true), Ok(Some(ChangeObstacle::Dead("n4".to_owned()))));
+        }
+        assert_eq!(replace("v3", "l4-", false), Ok(Some(ChangeObstacle::Behind("n4".to_owned()))));
+        assert_eq!(replace("v3!", "l4", false), Ok(None));
+    }
+
+    #[test]
+    fn the_retry_of_an_interrupted_replacement_finishes_it() {
+        let is_accepted = |previous: &[u64]| {
+            let mut recent = RecentVoters::default();
+            for voters in [previous, &[1, 2, 4], &[1, 2, 4]] {
+                recent.note(&voters.iter().copied().collect());
+            }
+            check_replacement(&member("l3"), &member("v4"), &recent, false) == Ok(None)
+        };
+        assert!(is_accepted(&[1, 2, 3]));
+        assert!(!is_accepted(&[1, 2, 3, 4]), "n3 was demoted");
+        assert!(!is_accepted(&[]), "this server has restarted");
+    }
+
+    #[test]
+    fn the_cause_is_reported_before_the_deadline() {
+        let seconds = Duration::from_secs;
+        let gives_up = |obstacle: ChangeObstacle, limit| {
+            (0..).find(|waited| obstacle.check_wait(seconds(*waited), seconds(limit)).is_err())
+        };
+        assert_eq!(gives_up(ChangeObstacle::Dead(String::new()), 60), Some(2));
+        assert_eq!(gives_up(ChangeObstacle::Dead(String::new()), 2), Some(1));
+        assert_eq!(gives_up(ChangeObstacle::Behind(String::new()), 60), Some(59));
+    }
+
+    #[test]
+    fn a_voter_count_that_is_out_of_reach_says_why() {
+        let delay = |voters_wanted, members: &str| {
+            let (members, moved) = (members.split(' ').map(member).collect(), BTreeMap::new());
+            let view =
+                ClusterView { me: 1, voters_wanted, joint: false, members, moved, remove_dead_after: None };
+            voters_delay(&view).unwrap_or_default()
+        };
+        assert!(delay(5, "v1 v2 v3! l4 l5").contains("n3 is dead"));
+        assert!(delay(5, "v1 v2 v3 l4 l5!").contains("the cluster has 4"));
+        assert_eq!(delay(5, "v1 v2 v3 l4 l5") + &delay(3, "v1 v2 v3!"), "");
+    }
+}
