@@ -18,6 +18,7 @@ import tempfile
 import time
 
 import grpc
+from connectrpc.compat import google_protobuf_json_codec
 from connectrpc.errors import ConnectError
 from google.protobuf import descriptor_pb2, descriptor_pool, json_format, message_factory
 from raftlock.v1 import raftlock_connect, raftlock_pb2
@@ -170,6 +171,25 @@ def check_hang_up(address):
     print(f"{address}: a client that hung up has left the queue")
 
 
+def check_connect_watch(address: str) -> None:
+    """The generated client can watch in both of its encodings, and gets the cause of a rejection."""
+    for options in ({}, {"codec": google_protobuf_json_codec()}):
+        client = raftlock_connect.RaftLockClientSync(f"http://{address}", timeout_ms=30_000, **options)
+        states = client.watch(raftlock_pb2.WatchRequest(resource_id="watched"))
+        next(states)
+        asked = {"resource_id": "watched", "client_id": "me"}
+        token = int(Http(address).call("Lock", asked)["fencing_token"])
+        assert any(holder.fencing_token == token for state in states for lock in state.locks for holder in lock.holders)
+        states.close()
+        Http(address).call("Unlock", asked)
+        try:
+            next(client.watch(raftlock_pb2.WatchRequest()))
+            sys.exit("Connect: a watch without a lock name was accepted")
+        except ConnectError as error:
+            assert error.code.value == "invalid_argument", error
+    print(f"{address}: a Connect client watches a lock")
+
+
 def until_served(wire):
     deadline = time.monotonic() + 30
     while True:
@@ -307,6 +327,7 @@ def main():
                 tokens += [check(address, kind) for kind in (Wire, Http, Connect)]
                 check_mistakes(address)
                 check_hang_up(address)
+                check_connect_watch(address)
             assert tokens == sorted(set(tokens)), f"tokens must rise: {tokens}"
             print("every node gives the same answers to every kind of client")
         except BaseException:

@@ -5,6 +5,8 @@
 
 use std::sync::{Arc, OnceLock};
 
+use raftlock_proto::SESSION_REQUEST_BYTES_MAX;
+use tonic::codec::CompressionEncoding;
 use tonic::{Request, Response, Status};
 use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
@@ -21,6 +23,8 @@ struct QuorumHealth {
 /// Serves the statuses of `reporter`. `raft` is set once this server is a member.
 pub fn service(reporter: HealthReporter, raft: Arc<OnceLock<RaftHandle>>) -> HealthServer<impl Health> {
     HealthServer::new(QuorumHealth { readiness: HealthService::from_health_reporter(reporter), raft })
+        .max_decoding_message_size(SESSION_REQUEST_BYTES_MAX)
+        .accept_compressed(CompressionEncoding::Gzip)
 }
 
 #[tonic::async_trait]

@@ -187,6 +187,8 @@ async fn what_is_no_call_of_ours_gets_an_answer_that_says_so() {
     let (gzip, message) = (compressed("gzip"), lock_message("k", false));
     let answer = ask(LOCK, &gzip, gzipped(&message[5..])).await;
     assert_eq!(answer.expect("an answer"), (200, Some("0".to_owned())), "compressed");
+    let answer = ask("/grpc.health.v1.Health/Check", &gzip, gzipped(&[])).await;
+    assert_eq!(answer.expect("an answer"), (200, Some("0".to_owned())), "a compressed health check");
     let answer = ask(LOCK, &gzip, gzipped(&vec![0; 16 << 20])).await;
     assert_eq!(answer.expect("an answer"), (200, Some("8".to_owned())), "far larger than it came");
     let answer = ask(LOCK, &gzip, lock_message("k", true)).await;

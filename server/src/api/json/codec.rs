@@ -8,11 +8,11 @@ use http::request::Parts;
 use http::{Method, StatusCode};
 use prost::Message;
 use prost_reflect::{
-    DescriptorPool, DeserializeOptions, DynamicMessage, FieldDescriptor, Kind, MethodDescriptor,
-    SerializeOptions,
+    DescriptorPool, DeserializeOptions, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor,
+    MethodDescriptor, SerializeOptions,
 };
 use raftlock_proto::DESCRIPTOR;
-use serde_json::Value;
+use serde_json::{Map, Value, json};
 use tonic::Code;
 
 use super::error::CallError;
@@ -41,8 +41,17 @@ pub enum Codec {
     Protobuf,
 }
 
-impl Codec {
-    pub fn of(head: &Parts) -> Result<Codec, CallError> {
+/// The content type of a request.
+#[derive(Clone, Copy)]
+pub enum ContentKind {
+    /// The body is one message.
+    Bare(Codec),
+    /// Connect's streaming protocol: each message is in an envelope, which has the layout of a gRPC frame.
+    Enveloped(Codec),
+}
+
+impl ContentKind {
+    pub fn of(head: &Parts) -> Result<ContentKind, CallError> {
         if head.method != Method::POST {
             let text = format!(
                 "method {} is not allowed: this port accepts only gRPC and POST requests",
@@ -52,8 +61,10 @@ impl Codec {
         }
         let kind = head.headers.get(CONTENT_TYPE).map_or("", |kind| kind.to_str().unwrap_or("?"));
         match kind.split(';').next().unwrap_or_default().trim().to_ascii_lowercase().as_str() {
-            "application/json" => Ok(Codec::Json),
-            "application/proto" => Ok(Codec::Protobuf),
+            "application/json" => Ok(ContentKind::Bare(Codec::Json)),
+            "application/proto" => Ok(ContentKind::Bare(Codec::Protobuf)),
+            "application/connect+json" => Ok(ContentKind::Enveloped(Codec::Json)),
+            "application/connect+proto" => Ok(ContentKind::Enveloped(Codec::Protobuf)),
             _ => {
                 let text = format!(
                     "unsupported content-type {kind:?}: send application/json, or use gRPC over HTTP/2"
@@ -63,29 +74,44 @@ impl Codec {
         }
     }
 
-    /// The method with this path. Only JSON can be written as lines, which a stream of answers needs.
+    /// The method with this path, if it can be called with this content type.
     pub fn method(self, path: &str) -> Result<MethodDescriptor, CallError> {
         let names = path.strip_prefix('/').and_then(|path| path.split_once('/'));
         let found = names.and_then(|(service, name)| {
             METHODS.get_service_by_name(service)?.methods().find(|method| method.name() == name)
         });
-        let text = match found {
-            Some(it) if it.is_client_streaming() || it.is_server_streaming() && self != Codec::Json => {
+        let text = match (found, self) {
+            (None, _) => format!("unknown method {path}: expected a path such as /raftlock.v1.RaftLock/Lock"),
+            (Some(it), _) if it.is_client_streaming() => {
                 format!("{} is a streaming method: use gRPC", it.name())
             }
-            Some(method) => return Ok(method),
-            None => format!("unknown method {path}: expected a path such as /raftlock.v1.RaftLock/Lock"),
+            (Some(it), ContentKind::Bare(Codec::Protobuf)) if it.is_server_streaming() => {
+                format!("{} is a streaming method: send application/connect+proto, or use gRPC", it.name())
+            }
+            (Some(it), ContentKind::Enveloped(codec)) if !it.is_server_streaming() => {
+                format!("{} is a unary method: send {}", it.name(), ContentKind::Bare(codec).name())
+            }
+            (Some(method), _) => return Ok(method),
         };
         Err(CallError::new(StatusCode::NOT_FOUND, Code::Unimplemented, text))
     }
 
-    pub fn kind(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
-            Codec::Json => "application/json",
-            Codec::Protobuf => "application/proto",
+            ContentKind::Bare(Codec::Json) => "application/json",
+            ContentKind::Bare(Codec::Protobuf) => "application/proto",
+            ContentKind::Enveloped(Codec::Json) => "application/connect+json",
+            ContentKind::Enveloped(Codec::Protobuf) => "application/connect+proto",
         }
     }
 
+    pub fn codec(self) -> Codec {
+        let (ContentKind::Bare(codec) | ContentKind::Enveloped(codec)) = self;
+        codec
+    }
+}
+
+impl Codec {
     pub fn decode(self, method: &MethodDescriptor, body: Bytes) -> Result<Bytes, CallError> {
         let Codec::Json = self else { return Ok(body) };
         let options = DeserializeOptions::new().deny_unknown_fields(true);
@@ -93,12 +119,13 @@ impl Codec {
         let message = DynamicMessage::deserialize_with_options(method.input(), &mut json, &options)
             .and_then(|message| json.end().map(|()| message));
         let message = message.map_err(|error| {
-            let mut text =
-                format!("the request body is not valid JSON for {}: {error}", method.input().name());
-            if text.contains("enum value") {
-                text.extend(method.input().fields().filter_map(|field| names_of_values(&field)));
-            }
-            CallError::invalid(text)
+            let fields = serde_json::from_slice(&body).ok();
+            let why = fields.and_then(|fields| invalid_field(&method.input(), &fields));
+            let why = why.map_or_else(|| error.to_string(), |why| format!("field {why}"));
+            CallError::invalid(format!(
+                "the request body is not valid JSON for {}: {why}",
+                method.input().name()
+            ))
         })?;
         Ok(message.encode_to_vec().into())
     }
@@ -117,6 +144,20 @@ impl Codec {
     }
 }
 
+/// The path of a field with an invalid value, and what is wrong with it. serde reports only a position, so each field is parsed alone.
+fn invalid_field(message: &MessageDescriptor, fields: &Map<String, Value>) -> Option<String> {
+    fields.iter().find_map(|(name, value)| {
+        let field = message.get_field_by_json_name(name).or_else(|| message.get_field_by_name(name))?;
+        let error = DynamicMessage::deserialize(message.clone(), json!({ name: value })).err()?;
+        if let (Kind::Message(inner), Some(fields), false) = (field.kind(), value.as_object(), field.is_map())
+            && let Some(why) = invalid_field(&inner, fields)
+        {
+            return Some(format!("{name}.{why}"));
+        }
+        Some(format!("{name}: {error}{}", names_of_values(&field).unwrap_or_default()))
+    })
+}
+
 /// What can be written into a field that takes one of a few names.
 fn names_of_values(field: &FieldDescriptor) -> Option<String> {
     let Kind::Enum(names) = field.kind() else { return None };
@@ -124,10 +165,10 @@ fn names_of_values(field: &FieldDescriptor) -> Option<String> {
     Some(format!("; {} must be one of {}", field.json_name(), names.join(", ")))
 }
 
-pub fn framed(message: &[u8]) -> Bytes {
+pub fn framed(flags: u8, message: &[u8]) -> Bytes {
     let mut frame = BytesMut::with_capacity(FRAME_HEAD + message.len());
-    frame.put_u8(0);
-    frame.put_u32(u32::try_from(message.len()).expect("requests are limited to kilobytes"));
+    frame.put_u8(flags);
+    frame.put_u32(u32::try_from(message.len()).expect("messages are limited to megabytes"));
     frame.put_slice(message);
     frame.freeze()
 }
@@ -136,4 +177,30 @@ pub fn framed(message: &[u8]) -> Bytes {
 pub fn unframed(unread: &mut BytesMut) -> Option<BytesMut> {
     let end = FRAME_HEAD + unread.get(1..FRAME_HEAD)?.get_u32() as usize;
     (unread.len() >= end).then(|| unread.split_to(end).split_off(FRAME_HEAD))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn error(method: &str, body: &'static str) -> String {
+        let method = ContentKind::Bare(Codec::Json).method(&format!("/raftlock.v1.{method}")).ok();
+        let decoded = Codec::Json.decode(&method.expect("it exists"), body.into());
+        decoded.expect_err(body).status().message().to_owned()
+    }
+
+    #[test]
+    fn an_invalid_value_is_reported_with_its_field() {
+        for (method, body, text) in [
+            ("RaftLock/Lock", r#"{"resourceId":"k","ttlMs":"30s"}"#, "field ttlMs: invalid digit"),
+            ("RaftLock/Lock", r#"{"client_id":7}"#, "field client_id: invalid type"),
+            ("RaftLock/Lock", r#"{"metadata":{"a":1}}"#, "field metadata: invalid type"),
+            ("RaftLock/Lock", r#"{"mode":"shared"}"#, "mode must be one of MODE_EXCLUSIVE"),
+            ("Admin/ChangeMembers", r#"{"replace":{"old":"a","new":[]}}"#, "field replace.new: invalid type"),
+            ("RaftLock/Lock", r#"{"resource":"k"}"#, "unrecognized field name 'resource'"),
+            ("RaftLock/Lock", r#"{"ttlMs":30s}"#, "column 12"),
+        ] {
+            assert!(error(method, body).contains(text), "{}", error(method, body));
+        }
+    }
 }

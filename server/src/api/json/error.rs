@@ -46,6 +46,10 @@ impl CallError {
         CallError::invalid("failed to read the request body".to_owned())
     }
 
+    pub fn status(&self) -> &Status {
+        &self.status
+    }
+
     pub fn into_http(self) -> Response<Body> {
         let mut response = Response::new(Body::new(Full::from(as_json(&self.status).to_string())));
         *response.status_mut() = self.http;

@@ -1,18 +1,18 @@
 //! The methods for programs without gRPC: `curl --json '{"resourceId":"job"}' localhost:50051/raftlock.v1.RaftLock/GetLock`.
 //!
-//! This is the unary part of the [Connect protocol](https://connectrpc.com/docs/protocol), with JSON or protobuf in the body, over HTTP/1.1 and
-//! HTTP/2. Each request becomes the gRPC request that it stands for, and passes through all that gRPC requests pass through.
+//! This is the [Connect protocol](https://connectrpc.com/docs/protocol) for unary and server-streaming methods, with JSON or protobuf in the body,
+//! over HTTP/1.1 and HTTP/2. Each request becomes the gRPC request that it stands for, and passes through all that gRPC requests pass through.
 
 mod codec;
 mod error;
-mod lines;
+mod streaming;
 
 use std::io::Read;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use flate2::read::GzDecoder;
 use futures_util::FutureExt;
 use futures_util::future::Either;
@@ -27,7 +27,7 @@ use tonic::{Code, Status};
 use tower::ServiceExt;
 
 pub use self::codec::fields;
-use self::codec::{Codec, FRAME_HEAD, framed};
+use self::codec::{ContentKind, FRAME_HEAD, framed, unframed};
 use self::error::CallError;
 use super::middleware::{Answer, Inner, Step};
 use super::serve::is_grpc;
@@ -55,35 +55,44 @@ impl Step for Json {
         }
         let (advertised, inner) = (self.advertised.clone(), inner.clone());
         // If the client hangs up, the HTTP server drops this future, and with it the call: it waits for no lock any more.
-        Either::Left(
-            async move { Ok(answer(&advertised, inner, request).await.unwrap_or_else(CallError::into_http)) }
-                .boxed(),
-        )
+        let answered = async move {
+            let (head, body) = request.into_parts();
+            Ok(match ContentKind::of(&head) {
+                Ok(kind) => answer(&advertised, inner, kind, head, body)
+                    .await
+                    .unwrap_or_else(|error| failure(kind, error)),
+                Err(error) => error.into_http(),
+            })
+        };
+        Either::Left(answered.boxed())
     }
 }
 
 async fn answer(
     advertised: &str,
     inner: impl Inner,
-    request: Request<Body>,
+    kind: ContentKind,
+    mut head: Parts,
+    body: Body,
 ) -> Result<Response<Body>, CallError> {
-    let (mut head, body) = request.into_parts();
-    let codec = Codec::of(&head)?;
     check_origin(&head, advertised)?;
-    let method = codec.method(head.uri.path())?;
+    let method = kind.method(head.uri.path())?;
     let time = time_limit(&head)?;
 
     let body = Limited::new(body, SESSION_REQUEST_BYTES_MAX).collect();
     let body = timeout(BODY_LIMIT, body).await.map_err(|_| CallError::slow(BODY_LIMIT))?;
-    let body =
-        uncompressed(head.headers.remove(CONTENT_ENCODING), body.map_err(CallError::of_body)?.to_bytes())?;
-    let message = codec.decode(&method, body)?;
+    let body = body.map_err(CallError::of_body)?.to_bytes();
+    let message = match kind {
+        ContentKind::Bare(_) => uncompressed(head.headers.remove(CONTENT_ENCODING), body)?,
+        ContentKind::Enveloped(_) => only_message(head.headers.remove("connect-content-encoding"), body)?,
+    };
+    let message = kind.codec().decode(&method, message)?;
 
     head.headers.remove(CONTENT_LENGTH);
     // The answer is read here, and must not be compressed.
     head.headers.remove("grpc-accept-encoding");
     head.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    let call = inner.oneshot(Request::from_parts(head, Body::new(Full::new(framed(&message)))));
+    let call = inner.oneshot(Request::from_parts(head, Body::new(Full::new(framed(0, &message)))));
     let mut cluster = None;
     let called = async {
         let Ok(response) = call.await;
@@ -93,7 +102,7 @@ async fn answer(
             return Err(status);
         }
         if method.is_server_streaming() {
-            return Ok((lines::KIND, lines::of(method, body, time)));
+            return Ok(streaming::of(kind, method, body, time));
         }
         let body = body.collect().await?;
         if let Some(status) = body.trailers().and_then(Status::from_header_map)
@@ -101,23 +110,37 @@ async fn answer(
         {
             return Err(status);
         }
-        let message = codec.encode(&method, body.to_bytes().get(FRAME_HEAD..).unwrap_or_default());
-        Ok((codec.kind(), Body::new(Full::from(message))))
+        let message = kind.codec().encode(&method, body.to_bytes().get(FRAME_HEAD..).unwrap_or_default());
+        let mut answer = Response::new(Body::new(Full::from(message)));
+        answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind.name()));
+        Ok(answer)
     };
-    let mut answer = match timeout(time, called).await.unwrap_or_else(|_| Err(error::time_over())) {
-        Ok((kind, body)) => {
-            let mut answer = Response::new(body);
-            answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
-            if kind == lines::KIND {
-                // Otherwise nginx buffers the stream, and the client receives nothing.
-                answer.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
-            }
-            answer
-        }
-        Err(status) => CallError::from(status).into_http(),
-    };
+    let answer = timeout(time, called).await.unwrap_or_else(|_| Err(error::time_over()));
+    let mut answer = answer.unwrap_or_else(|status| failure(kind, status.into()));
     answer.headers_mut().extend(cluster.map(|cluster| (HeaderName::from_static(CLUSTER_ID_KEY), cluster)));
     Ok(answer)
+}
+
+fn failure(kind: ContentKind, error: CallError) -> Response<Body> {
+    match kind {
+        ContentKind::Bare(_) => error.into_http(),
+        ContentKind::Enveloped(_) => streaming::failed(kind, error.status()),
+    }
+}
+
+/// Takes the request of a server-streaming call out of its envelope.
+fn only_message(encoding: Option<HeaderValue>, body: Bytes) -> Result<Bytes, CallError> {
+    const COMPRESSED: u8 = 1;
+    let (flags, mut rest) = (body.first().copied(), BytesMut::from(body));
+    match (flags, unframed(&mut rest).filter(|_| rest.is_empty())) {
+        (Some(0), Some(message)) => Ok(message.freeze()),
+        (Some(COMPRESSED), Some(message)) if encoding.is_some() => uncompressed(encoding, message.freeze()),
+        _ => Err(CallError::invalid(
+            "the request body must be exactly one Connect envelope, with connect-content-encoding if it is compressed; \
+             to send plain JSON, use application/json"
+                .to_owned(),
+        )),
+    }
 }
 
 /// Some Connect clients compress every request.
@@ -125,6 +148,7 @@ fn uncompressed(encoding: Option<HeaderValue>, body: Bytes) -> Result<Bytes, Cal
     let encoding = encoding.as_ref().map_or("identity", |encoding| encoding.to_str().unwrap_or("?"));
     match encoding.to_ascii_lowercase().as_str() {
         "identity" => Ok(body),
+        "gzip" if body.is_empty() => Ok(body),
         "gzip" => {
             let mut whole = Vec::new();
             // One byte more than is allowed tells whether there is more.
