@@ -410,7 +410,7 @@ fn a_wrong_command_line_is_2() {
     let server = Server::start();
     server.run(["lock", ""]).exits(2).complains(&["must not be empty"]);
     server.run(["lock", "a\nb"]).exits(2);
-    server.run(["lock", "a", "--ttl", "500ms"]).exits(2).complains(&["between 1 second and"]);
+    server.run(["lock", "a", "--ttl", "500ms"]).exits(2).complains(&["1s and 24h, got 500ms"]);
     server.run(["lock", "a", "--wait", "11m"]).exits(2);
 }
 
