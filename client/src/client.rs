@@ -17,6 +17,7 @@ use crate::info::{FencingToken, LockInfo, LockPage, LockSummary};
 use crate::keeper::{Keeper, KeeperCommand, KeeperHandle};
 use crate::limits;
 use crate::lock::LockBuilder;
+use crate::schedule::Schedule;
 use crate::transport::{Query, QueryAnswer};
 use crate::watch::Watch;
 
@@ -46,11 +47,11 @@ impl Client {
     pub(crate) fn start(config: ClientConfig) -> Result<Client, Error> {
         let system = |error| Error::System(Arc::new(error));
         let (executor, default_ttl) = (config.environment.executor.clone(), config.default_ttl);
-        let owner = config.owner.clone();
+        let (owner, clock) = (config.owner.clone(), config.environment.clock.clone());
         let (commands, inbox) = mpsc::unbounded_channel();
         let keeper = Keeper::new(config, inbox).map_err(system)?;
         environment::start(&executor, keeper.run()).map_err(system)?;
-        Ok(Client { handle: KeeperHandle::new(commands, default_ttl, owner) })
+        Ok(Client { handle: KeeperHandle::new(commands, default_ttl, owner, clock) })
     }
 
     pub(crate) async fn wait_for_server(&self) -> Result<(), Error> {
@@ -127,8 +128,8 @@ impl Client {
     }
 
     /// Runs `work` under the lock and, on success, marks the lock done so that no client runs the work again during the retention
-    /// period `keep` (1 s to 366 days). Use this for scheduled jobs and webhooks, with a lock name that identifies the run, such
-    /// as `report:2026-12-17`.
+    /// period `keep` (1 s to 366 days). Use this for webhooks and one-time jobs, with a lock name that identifies the run, such
+    /// as `report:2026-12-17`. For a periodic job, use [`every`](Client::every).
     ///
     /// Returns `Some` if `work` ran here and the cluster recorded the done mark, or `None` if the lock was already marked done.
     /// If `work` fails, the lock is lost or the process dies, the next client to acquire the lock runs the work again. Execution
@@ -164,6 +165,41 @@ impl Client {
         work: impl AsyncFnOnce(&LockGuard) -> Result<T, E>,
     ) -> Result<Option<T>, E> {
         self.lock(name).once(keep, work).await
+    }
+
+    /// Runs `work` under the lock if a periodic job is due. Call this from your timer on every host, and the job runs on one of
+    /// them in each period. `schedule` is the period, or a [`Schedule`]. This method does not start a timer.
+    ///
+    /// The job is due unless a successful run started less than the [minimum gap](Schedule::min_gap) before this call. Returns
+    /// `Some` if `work` ran here, or `None` if the run was skipped. Skipping is logged through `tracing` at WARN level if the last
+    /// run started more than half a period ago. As with [`once`](Client::once), the next waiter repeats work that failed.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// const HOUR: Duration = Duration::from_secs(60 * 60);
+    /// let send = async |_: &raftlock::LockGuard| Ok::<_, raftlock::Error>("sent");
+    /// assert_eq!(client.every("report", HOUR, send).await?, Some("sent"));
+    /// assert_eq!(client.every("report", HOUR, send).await?, None);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The same as [`once`](Client::once). A full quota is an error, never a skipped run.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future drops `work` and releases the lock.
+    #[doc(alias("cron", "periodic"))]
+    pub async fn every<T, E: From<Error>>(
+        &self,
+        name: impl Into<String>,
+        schedule: impl Into<Schedule>,
+        work: impl AsyncFnOnce(&LockGuard) -> Result<T, E>,
+    ) -> Result<Option<T>, E> {
+        self.lock(name).every(schedule, work).await
     }
 
     /// Revokes a lock, so that its holder can no longer renew it. `token` is the holder's fencing token, as reported by

@@ -151,6 +151,21 @@ impl Error {
         use ErrorKind::{LimitReached, Lost, QueueFull, Unavailable, WaitTimeout};
         matches!(self.kind(), WaitTimeout | Unavailable | Lost | QueueFull | LimitReached)
     }
+
+    /// Whether a quota, the lock table, the lock's queue or the leader's disk is full.
+    pub(crate) fn is_out_of_capacity(&self) -> bool {
+        match self {
+            Error::LimitReached(_) | Error::QueueFull(_) => true,
+            Error::Refused { reason: why, .. } => why == reason::DISK_LOW,
+            // A full `streams` quota rejects the client's stream, which looks like an outage.
+            Error::Unavailable(outage) => outage.endpoints.iter().any(|failure| {
+                let status =
+                    failure.source.as_deref().and_then(|source| source.downcast_ref::<tonic::Status>());
+                status.is_some_and(|status| status.code() == tonic::Code::ResourceExhausted)
+            }),
+            _ => false,
+        }
+    }
 }
 
 /// The cluster refused an operation.
@@ -260,6 +275,8 @@ pub struct Done {
     pub remaining: Duration,
     /// The lock's metadata when it was marked done.
     pub metadata: BTreeMap<String, String>,
+    /// For a [scheduled](crate::LockBuilder::scheduled) request: how long before this run the last run started, if known.
+    pub last_run: Option<Duration>,
 }
 
 impl fmt::Display for Done {

@@ -245,4 +245,6 @@ pub(crate) struct LockContention {
     pub place: Option<u32>,
     /// The work of this lock is finished, and the holder left this metadata.
     pub done: Option<BTreeMap<String, String>>,
+    /// As in [`Done`](crate::Done).
+    pub last_run: Option<Duration>,
 }

@@ -71,6 +71,7 @@ mod lock;
 #[doc(hidden)]
 pub mod process;
 mod retry;
+mod schedule;
 mod session;
 mod sigterm;
 #[doc(hidden)]
@@ -99,6 +100,7 @@ pub use info::{FencingToken, Holder, LockInfo, LockPage, LockSummary, Mode, Revo
 #[doc(hidden)]
 pub use limits::keep as check_keep;
 pub use lock::LockBuilder;
+pub use schedule::Schedule;
 pub use sigterm::stop_on_sigterm;
 pub use tokio_util::sync::CancellationToken;
 #[doc(hidden)]

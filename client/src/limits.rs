@@ -11,6 +11,7 @@ use raftlock_proto::limits::{
 use crate::error::Error;
 use crate::info::Mode;
 use crate::lease::LeaseTerms;
+use crate::schedule::Schedule;
 
 pub(crate) fn names(names: &[String]) -> Result<(), Error> {
     let count = names.len();
@@ -48,6 +49,16 @@ pub(crate) fn terms(LeaseTerms { ttl, lock_delay }: LeaseTerms) -> Result<(), Er
 pub fn keep(keep: Duration) -> Result<(), Error> {
     let is_kept = (KEEP_MIN..=KEEP_MAX).contains(&keep);
     check(is_kept, || format!("retention period (keep) must be between 1s and 366 days, got {keep:?}"))
+}
+
+pub(crate) fn schedule(schedule: Schedule) -> Result<(), Error> {
+    let (period, gap) = (schedule.period(), schedule.gap());
+    check((KEEP_MIN..=KEEP_MAX).contains(&period), || {
+        format!("period must be between 1s and 366 days, got {period:?}")
+    })?;
+    check((1..period.as_millis()).contains(&gap.as_millis()), || {
+        format!("minimum gap must be at least 1ms and less than the period ({period:?}), got {gap:?}")
+    })
 }
 
 /// The reason of a revocation; it may be empty.

@@ -1,5 +1,7 @@
 //! The builder of a lock request, and the future that acquires the lock.
 
+mod campaign;
+
 use std::fmt;
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
@@ -12,12 +14,13 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 use tracing::field::Empty;
 
-use crate::error::Error;
+use crate::error::{Error, ForPeople};
 use crate::guard::LockGuard;
 use crate::info::Mode;
 use crate::keeper::{AcquireRequest, Acquired, KeeperCommand, KeeperHandle};
 use crate::lease::LeaseTerms;
 use crate::limits;
+use crate::schedule::{RunStart, Schedule};
 use crate::session::LeaseUse;
 use crate::sigterm;
 use crate::tickets::AcquireId;
@@ -158,6 +161,35 @@ impl LockBuilder {
         self
     }
 
+    /// Makes the request one run of a periodic job, which started `elapsed` ago. If the run is due, the request replaces the last
+    /// run's done mark; otherwise it fails with [`Error::Done`]. Clones of this builder keep the same start.
+    ///
+    /// Prefer [`every`](LockBuilder::every), unless you need to finish the guard yourself:
+    ///
+    /// ```
+    /// # use std::time::{Duration, Instant};
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// let (hourly, started) = (raftlock::Schedule::every(Duration::from_secs(3600)), Instant::now());
+    /// let run = client.lock("report").scheduled(hourly, started.elapsed());
+    /// let guard = run.clone().await?;
+    /// guard.finish_within_lease(hourly.keep(started.elapsed())).await?;
+    /// assert!(matches!(run.await, Err(raftlock::Error::Done(_))));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// The request fails with [`Error::InvalidArgument`] if the schedule is out of range, or if the request has several lock names
+    /// or uses `shared` or `permits`.
+    pub fn scheduled(self, schedule: impl Into<Schedule>, elapsed: Duration) -> LockBuilder {
+        let run = RunStart::new(schedule.into(), elapsed, self.handle.clock());
+        self.for_run(Arc::new(run))
+    }
+
+    fn for_run(mut self, run: Arc<RunStart>) -> LockBuilder {
+        Arc::make_mut(&mut self.wanted.lock).run = Some(run);
+        self
+    }
+
     /// Acquires the lock if it is available and has no waiters, or returns `None`. Never queues.
     ///
     /// Bind the result to a variable: `try_acquire().await?;` releases the lock immediately, without a compiler warning.
@@ -193,6 +225,9 @@ impl LockBuilder {
     /// The client logs each lost lock through `tracing` at WARN level. A revoked leader keeps leading until its lease expires;
     /// use [`LockGuard::revoked`] to step down earlier.
     ///
+    /// While a quota, the lock table, the lock's queue or the leader's disk is full, the candidate retries about once a second and
+    /// logs the reason once a minute. It returns that error only when its [`wait`](LockBuilder::wait) timeout expires.
+    ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
@@ -214,8 +249,10 @@ impl LockBuilder {
     /// Dropping the future drops `work` and releases the lock.
     #[doc(alias("elect", "election", "campaign", "leader"))]
     pub async fn lead<T>(self, work: impl AsyncFnOnce(&LockGuard) -> T + Clone) -> Result<T, Error> {
+        let name = self.wanted.lock.names.first().map(String::as_str);
+        let report = |error: &Error| tracing::warn!(name, %error, "cannot join the election yet; retrying");
         loop {
-            let led = match self.clone().await {
+            let led = match self.clone().campaign(report).await {
                 Ok(guard) => {
                     let output = guard.run(work.clone()(&guard)).await;
                     // The next one leads as soon as this is sent. An error only says that the answer is missing.
@@ -294,12 +331,58 @@ impl LockBuilder {
         Ok(Some(output))
     }
 
+    /// Like [`Client::every`](crate::Client::every), but with this builder's options, such as a TTL or metadata.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// const MINUTE: Duration = Duration::from_secs(60);
+    /// let schedule = raftlock::Schedule::every(15 * MINUTE).min_gap(14 * MINUTE);
+    /// let sync = client.lock("sync").ttl(MINUTE);
+    /// assert_eq!(sync.every(schedule, async |_| Ok::<_, raftlock::Error>(200)).await?, Some(200));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The same as [`once`](LockBuilder::once).
+    pub async fn every<T, E: From<Error>>(
+        self,
+        schedule: impl Into<Schedule>,
+        work: impl AsyncFnOnce(&LockGuard) -> Result<T, E>,
+    ) -> Result<Option<T>, E> {
+        let run = Arc::new(RunStart::new(schedule.into(), Duration::ZERO, self.handle.clock()));
+        let guard = match self.for_run(run.clone()).await {
+            Err(Error::Done(done)) => {
+                // Hosts that start together skip each other's runs all the time. An older run may mean that a period is missed.
+                if let Some(last_run) = done.last_run.filter(|&ago| ago > run.schedule.period() / 2) {
+                    let (name, owner, last_run) = (&done.name, &done.owner, ForPeople(last_run));
+                    tracing::warn!(name, owner, %last_run, "job skipped, although its last run is over half a period old");
+                }
+                return Ok(None);
+            }
+            acquired => acquired?,
+        };
+        let output = guard.run(work(&guard)).await??;
+        guard.finish_within_lease(run.schedule.keep(run.elapsed())).await?;
+        Ok(Some(output))
+    }
+
     fn checked(self) -> Result<AcquireRequest, Error> {
         let AcquireRequest { lock, terms, kind, wait } = self.wanted;
         limits::names(&lock.names)?;
         limits::terms(terms)?;
         limits::mode(lock.mode)?;
         limits::metadata(&lock.metadata)?;
+        if let Some(run) = &lock.run {
+            limits::schedule(run.schedule)?;
+            if lock.names.len() > 1 || lock.mode != Mode::Exclusive {
+                return Err(Error::InvalidArgument(
+                    "a periodic job requires a single exclusive lock".to_owned(),
+                ));
+            }
+        }
         if kind == LeaseUse::Shared {
             self.handle.warn_of_short_ttl(terms.ttl);
         }
@@ -326,20 +409,7 @@ impl LockBuilder {
         if stop.is_none() && !sigterm::is_handled() {
             return Either::Left(acquiring);
         }
-        Either::Right(Box::pin(async move {
-            let stops = [stop, sigterm::stop_of_inner_wait()];
-            if stops.iter().flatten().any(CancellationToken::is_cancelled) {
-                return Err(Error::Stopped);
-            }
-            let [own, signal] =
-                stops.map(|stop| OptionFuture::from(stop.map(CancellationToken::cancelled_owned)));
-            tokio::select! {
-                biased;
-                acquired = acquiring => acquired,
-                Some(()) = own => Err(Error::Stopped),
-                Some(()) = signal => Err(Error::Stopped),
-            }
-        }))
+        Either::Right(Box::pin(unless_stopped(stop, acquiring)))
     }
 
     /// Sends nothing before it is polled. One plain future with little state: a nested future is stored twice, and callers may
@@ -381,6 +451,24 @@ impl LockBuilder {
             }
         };
         acquiring.instrument(span)
+    }
+}
+
+/// Fails with [`Error::Stopped`] when `stop` is canceled, or on SIGTERM if the caller is the work of another lock.
+async fn unless_stopped<T>(
+    stop: Option<CancellationToken>,
+    waiting: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    let stops = [stop, sigterm::stop_of_inner_wait()];
+    if stops.iter().flatten().any(CancellationToken::is_cancelled) {
+        return Err(Error::Stopped);
+    }
+    let [own, signal] = stops.map(|stop| OptionFuture::from(stop.map(CancellationToken::cancelled_owned)));
+    tokio::select! {
+        biased;
+        outcome = waiting => outcome,
+        Some(()) = own => Err(Error::Stopped),
+        Some(()) = signal => Err(Error::Stopped),
     }
 }
 

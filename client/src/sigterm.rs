@@ -38,7 +38,7 @@ pub(crate) fn stop_of_inner_wait() -> Option<CancellationToken> {
 ///
 /// - The returned cancellation token fires. **Work that runs indefinitely, such as a leader's, must observe it.**
 /// - Clients in this process stop acquiring locks, as if every lock were held elsewhere. Inside the work passed to `lead`,
-///   `once`, `with_lock` or `run`, waiting for another lock fails with [`Error::Stopped`]. Other waits, including those in tasks
+///   `once`, `every`, `with_lock` or `run`, waiting for another lock fails with [`Error::Stopped`]. Other waits, including those in tasks
 ///   spawned by that work, are not canceled: if a held lock depends on one, pass the cancellation token to
 ///   [`until`](crate::LockBuilder::until).
 /// - Each lock stays held until its work completes or is dropped, and is then released immediately.

@@ -4,6 +4,7 @@
 //! drops an event that makes no sense: the next resume repairs the state, as after a lost message.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
@@ -11,6 +12,7 @@ use raftlock_proto::v1::session_op::Op;
 use raftlock_proto::{SESSION_REQUEST_BYTES_MAX, reason, v1};
 
 use crate::info::{FencingToken, LockContention, Mode, Revocation};
+use crate::schedule::RunStart;
 
 /// The ID that the lock table gave a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,10 +48,11 @@ pub(crate) struct LockArguments {
     pub names: Vec<String>,
     pub mode: Mode,
     pub metadata: BTreeMap<String, String>,
+    pub run: Option<Arc<RunStart>>,
 }
 
 impl LockArguments {
-    /// The operation that asks for the lock.
+    /// The operation that asks for the lock. Build it again for every retry, because it contains the age of a scheduled run.
     pub(crate) fn acquire(&self, session: SessionId, ticket: Ticket, wait: WaitLimit, acked: Ticket) -> Op {
         let (mode, permits, capacity) = match self.mode {
             Mode::Exclusive => (v1::Mode::Exclusive, 0, 0),
@@ -70,6 +73,11 @@ impl LockArguments {
                 None => v1::acquire::Wait::WaitForever(true),
             }),
             unless_repeated: None,
+            schedule: self.run.as_ref().map(|run| v1::Schedule {
+                period_ms: millis(run.schedule.period()),
+                min_gap_ms: run.schedule.min_gap.map_or(0, millis),
+                elapsed_ms: millis(run.elapsed()),
+            }),
         })
     }
 }
@@ -297,6 +305,7 @@ fn contention(m: v1::Contention) -> LockContention {
         queue_length: m.queue_length,
         place: (m.place != 0).then_some(m.place),
         done: is_done.then_some(m.metadata),
+        last_run: (m.last_run_ms != 0).then(|| Duration::from_millis(m.last_run_ms)),
     }
 }
 

@@ -23,6 +23,10 @@ const WAIT_GRACE: Duration = Duration::from_millis(500);
 /// Pause before a read without an answer is sent again.
 const READ_PAUSE: Duration = Duration::from_millis(100);
 
+/// The average pause of a candidate that the cluster has no capacity for. Capacity returns when other clients release locks or an
+/// operator acts, so faster retries gain little.
+const CAPACITY_PAUSE: Duration = Duration::from_secs(1);
+
 /// One call in progress, or one guard.
 pub(super) struct Call {
     pub started: Instant,
@@ -38,6 +42,7 @@ pub(super) enum CallState {
     Releasing { reply: Option<ReplySender<()>> },
     Extending { slot: Slot, reply: ReplySender<()> },
     Annotating { reply: ReplySender<()> },
+    Pausing { reply: ReplySender<()> },
     // `task` is the read that was sent last, unless it failed or its connection is lost.
     Reading { query: Query, task: Option<AbortOnDropHandle<()>>, reply: ReplySender<QueryAnswer> },
 }
@@ -50,7 +55,7 @@ impl Call {
 
     /// Whether the caller waits for the server.
     pub(super) fn is_pending(&self) -> bool {
-        !matches!(self.state, CallState::Holding { .. })
+        !matches!(self.state, CallState::Holding { .. } | CallState::Pausing { .. })
     }
 }
 
@@ -64,6 +69,7 @@ pub(super) enum Timer {
     WaitEnd,
     WaitGrace,
     ReadAgain,
+    PauseEnd,
     /// The request has waited long in the queue. Does this client itself hold the lock?
     OwnLock,
 }
@@ -142,6 +148,13 @@ impl Keeper {
                 self.unsent_reads.insert(request);
             }
             KeeperCommand::EndRead { request } => drop(self.finish(request)),
+            KeeperCommand::Pause { request, limit, reply } => {
+                // Jitter, because all candidates are rejected together.
+                let pause =
+                    self.streams.random.around(CAPACITY_PAUSE, 0.5).min(limit.unwrap_or(Duration::MAX));
+                self.begin(now, request, CallState::Pausing { reply });
+                self.set_timer(request, now.at + pause, Timer::PauseEnd);
+            }
         }
     }
 
@@ -180,7 +193,8 @@ impl Keeper {
             Some(
                 CallState::Connecting { reply }
                 | CallState::Extending { reply, .. }
-                | CallState::Annotating { reply },
+                | CallState::Annotating { reply }
+                | CallState::Pausing { reply },
             ) => drop(reply.send(result)),
             Some(CallState::Releasing { reply }) => drop(reply.map(|reply| reply.send(result))),
             Some(CallState::Acquiring { reply, .. }) => drop(result.map_err(|error| reply.send(Err(error)))),
@@ -207,7 +221,7 @@ impl Keeper {
     /// No server accepts this client: whoever waits for the first one need not wait longer.
     pub(super) fn refused(&mut self, now: Now) {
         let not_known = self.streams.endpoints.not_known();
-        for request in self.calls_that(|_| true) {
+        for request in self.calls_that(|state| !matches!(state, CallState::Pausing { .. })) {
             match &not_known {
                 Some(error) => self.fail(request, error.clone()),
                 None => self.unavailable(now, request),
@@ -289,6 +303,7 @@ impl Keeper {
                 *task = None;
                 self.unsent_reads.insert(request);
             }
+            (Timer::PauseEnd, _) => self.answer(request, Ok(())),
             (Timer::OwnLock, CallState::Acquiring { wanted, .. }) => {
                 let lock = wanted.lock.clone();
                 self.warn_of_own_lock(now, request, &lock);

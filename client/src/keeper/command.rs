@@ -1,6 +1,7 @@
 //! How callers and guards reach the keeper: the commands, the answers, and the handle that sends them.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -8,6 +9,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tracing::warn;
 
+use crate::environment::LeaseClock;
 use crate::error::Error;
 use crate::info::Revocation;
 use crate::lease::{GuardCell, LeaseTerms};
@@ -67,6 +69,12 @@ pub(crate) enum KeeperCommand {
     EndRead {
         request: AcquireId,
     },
+    // Replies after about a second, or after `limit` if that is shorter.
+    Pause {
+        request: AcquireId,
+        limit: Option<Duration>,
+        reply: ReplySender<()>,
+    },
     // `done` is dropped when the keeper has ended.
     Close {
         done: oneshot::Sender<()>,
@@ -108,8 +116,8 @@ pub(crate) struct KeeperHandle {
     shared: Arc<HandleShared>,
 }
 
-#[derive(Debug)]
 struct HandleShared {
+    clock: LeaseClock,
     default_ttl: Duration,
     owner: String,
     last_request: AtomicU64,
@@ -117,13 +125,21 @@ struct HandleShared {
     process: ProcessId,
 }
 
+impl fmt::Debug for HandleShared {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HandleShared").field("owner", &self.owner).finish_non_exhaustive()
+    }
+}
+
 impl KeeperHandle {
     pub(crate) fn new(
         commands: mpsc::UnboundedSender<KeeperCommand>,
         default_ttl: Duration,
         owner: String,
+        clock: LeaseClock,
     ) -> KeeperHandle {
         let shared = HandleShared {
+            clock,
             default_ttl,
             owner,
             last_request: AtomicU64::new(0),
@@ -139,6 +155,10 @@ impl KeeperHandle {
 
     pub(crate) fn default_ttl(&self) -> Duration {
         self.shared.default_ttl
+    }
+
+    pub(crate) fn clock(&self) -> LeaseClock {
+        self.shared.clock.clone()
     }
 
     /// The owner name of this client.

@@ -295,9 +295,9 @@ impl Keeper {
         // Whoever did not want to wait has not waited.
         let waited = if wanted.wait == Some(Duration::ZERO) { Duration::ZERO } else { now.at - started };
         let error = match contention {
-            LockContention { done: Some(metadata), name, owner, token, remaining, .. } => {
+            LockContention { done: Some(metadata), name, owner, token, remaining, last_run, .. } => {
                 let remaining = remaining.unwrap_or_default();
-                Error::Done(Box::new(Done { name, owner, token, remaining, metadata }))
+                Error::Done(Box::new(Done { name, owner, token, remaining, metadata, last_run }))
             }
             contention => {
                 let timeout = WaitTimeout::new(&wanted.lock.names[0], waited, place, contention);

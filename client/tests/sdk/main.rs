@@ -3,8 +3,10 @@
 mod support;
 
 mod acquire;
+mod capacity;
 mod close;
 mod coordination;
+mod every;
 mod failover;
 mod guard;
 mod names;

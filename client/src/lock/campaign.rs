@@ -1,0 +1,41 @@
+//! Keeps a candidate in an election while the cluster has no capacity for its request.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{LockBuilder, unless_stopped};
+use crate::error::Error;
+use crate::guard::LockGuard;
+use crate::keeper::KeeperCommand;
+
+/// How often the reason is reported again, so that it shows in the recent log of a service that is still waiting.
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+
+impl LockBuilder {
+    /// Acquires the lock as [`lead`](LockBuilder::lead) does, and passes the reason for a retry to `report`. For the Python
+    /// package; not part of the stable API.
+    #[doc(hidden)]
+    pub async fn campaign(self, report: impl Fn(&Error) + Send) -> Result<LockGuard, Error> {
+        let started = Instant::now();
+        let wait_left = || self.wanted.wait.map(|wait| wait.saturating_sub(started.elapsed()));
+        let mut reported: Option<Instant> = None;
+        let mut attempt = self.clone();
+        loop {
+            let error = match attempt.await {
+                Err(error) if error.is_out_of_capacity() && wait_left() != Some(Duration::ZERO) => error,
+                outcome => return outcome,
+            };
+            if reported.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL) {
+                report(&error);
+                reported = Some(Instant::now());
+            }
+            // The keeper times the pause, because the caller's runtime may have no timers.
+            let (request, limit) = (self.handle.next_request(), wait_left());
+            let pause = self.handle.ask(|reply| KeeperCommand::Pause { request, limit, reply });
+            unless_stopped(self.stop.clone(), pause).await?;
+            attempt = self.clone();
+            attempt.wanted.wait = wait_left();
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! The schedule of a periodic job, and the start of one run. The cluster decides whether a run is due.
+
+use std::fmt;
+use std::time::Duration;
+
+use raftlock_proto::limits::KEEP_MIN;
+
+use crate::environment::LeaseClock;
+
+/// How often a periodic job runs. See [`Client::every`](crate::Client::every).
+///
+/// ```
+/// # use std::time::Duration;
+/// const MINUTE: Duration = Duration::from_secs(60);
+/// let schedule = raftlock::Schedule::every(15 * MINUTE).min_gap(14 * MINUTE);
+/// assert_eq!(schedule.keep(3 * MINUTE), 11 * MINUTE);
+/// assert_eq!(raftlock::Schedule::from(60 * MINUTE).gap(), 50 * MINUTE);
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Schedule {
+    period: Duration,
+    pub(crate) min_gap: Option<Duration>,
+}
+
+impl Schedule {
+    /// Creates the schedule of a job that is triggered once per `period`, from 1 s to 366 days.
+    pub const fn every(period: Duration) -> Schedule {
+        Schedule { period, min_gap: None }
+    }
+
+    /// Sets the minimum time between the starts of two successful runs, which must be at least 1 ms and less than the period.
+    /// Lower it for a timer with a random delay. Default: five sixths of the period.
+    #[doc(alias = "lockAtLeastFor")]
+    #[must_use = "this returns a new schedule"]
+    pub const fn min_gap(self, gap: Duration) -> Schedule {
+        Schedule { min_gap: Some(gap), ..self }
+    }
+
+    /// Returns the period.
+    pub const fn period(&self) -> Duration {
+        self.period
+    }
+
+    /// Returns the minimum gap that was set, or the default.
+    pub fn gap(&self) -> Duration {
+        // The remaining sixth allows for daylight saving changes and for hosts in other time zones.
+        self.min_gap.unwrap_or(self.period / 6 * 5)
+    }
+
+    /// Returns the retention period for the done mark of a run that started `elapsed` ago: the rest of the minimum gap, but at
+    /// least a twelfth of the period and 1 s, so that a host that starts late does not repeat a long run.
+    pub fn keep(&self, elapsed: Duration) -> Duration {
+        self.gap().saturating_sub(elapsed).max(self.period / 12).max(KEEP_MIN)
+    }
+}
+
+impl From<Duration> for Schedule {
+    fn from(period: Duration) -> Schedule {
+        Schedule::every(period)
+    }
+}
+
+/// When one run of a periodic job started. Uses the lease clock, which keeps counting while the machine is suspended, as the
+/// leader's wall clock does.
+pub(crate) struct RunStart {
+    pub schedule: Schedule,
+    clock: LeaseClock,
+    /// A reading of `clock`, and the age of the run at that time. The run may be older than the clock.
+    measured: Duration,
+    age: Duration,
+}
+
+impl RunStart {
+    /// A run that started `elapsed` ago.
+    pub(crate) fn new(schedule: Schedule, elapsed: Duration, clock: LeaseClock) -> RunStart {
+        RunStart { schedule, measured: clock(), clock, age: elapsed }
+    }
+
+    pub(crate) fn elapsed(&self) -> Duration {
+        self.age.saturating_add((self.clock)().saturating_sub(self.measured))
+    }
+}
+
+impl fmt::Debug for RunStart {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RunStart").field("schedule", &self.schedule).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_mark_lasts_for_the_rest_of_the_gap_but_has_a_minimum() {
+        let s = Duration::from_secs;
+        let hourly = Schedule::every(s(3_600));
+        assert_eq!(hourly.keep(s(600)), s(2_400));
+        assert_eq!(hourly.keep(Duration::MAX), s(300));
+        assert_eq!(hourly.min_gap(s(1_800)).keep(s(600)), s(1_200));
+        assert_eq!(Schedule::every(s(1)).keep(s(0)), s(1));
+    }
+}

@@ -1,0 +1,115 @@
+//! Periodic jobs, against real and scripted servers.
+
+use std::cell::RefCell;
+
+use futures_util::future::join_all;
+use raftlock::{Error, LockGuard, Schedule};
+use raftlock_proto::v1::ticket_outcome::Outcome;
+use raftlock_proto::{reason, v1};
+use raftlock_testing::Cluster;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::support::*;
+
+async fn succeed(_: &LockGuard) -> Result<(), Error> {
+    Ok(())
+}
+
+/// Every 15 minutes, at least 14 apart, a job of 3. One minute is 100 ms here.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shedlocks_example_runs_once_in_each_of_eight_periods() {
+    let cluster = Cluster::start(1).await;
+    let hosts = [cluster.connect().await, cluster.connect().await, cluster.connect().await];
+    let schedule = Schedule::every(s(1.5)).min_gap(s(1.4));
+    let starts = RefCell::new(Vec::new());
+    let job = async |_: &LockGuard| {
+        starts.borrow_mut().push(Instant::now());
+        sleep(s(0.3)).await;
+        Ok::<_, Error>(())
+    };
+    for round in 1..=8 {
+        // Counted from the actual start, so that a slow machine cannot shorten a period.
+        let last = starts.borrow().last().copied();
+        sleep_until(last.map_or_else(Instant::now, |last| last + schedule.period())).await;
+        let outcomes = join_all(hosts.iter().map(|host| host.every("job", schedule, job))).await;
+        let runs = outcomes.into_iter().filter_map(Result::unwrap).count();
+        assert_eq!((runs, starts.borrow().len()), (1, round));
+    }
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_start_of_the_last_run_decides_and_not_the_expiry_of_its_mark() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.connect().await;
+    let (warnings, _collecting) = Warnings::collect();
+    let hour = s(3_600.0);
+    for (name, age, runs, warned) in
+        [("new", 0.0, false, 0), ("due", 3_100.0, true, 0), ("old", 2_000.0, false, 1)]
+    {
+        client.lock(name).scheduled(hour, s(age)).await.unwrap().finish(hour).await.unwrap();
+        assert_eq!(client.every(name, hour, succeed).await.unwrap().is_some(), runs, "{name}");
+        assert_eq!(warnings.count("job skipped"), warned, "{name}");
+    }
+    let Err(Error::Done(done)) = client.lock("old").scheduled(hour, s(0.0)).await else { panic!("not done") };
+    assert!(done.last_run.is_some_and(|ago| (s(1_900.0)..s(2_100.0)).contains(&ago)), "{done:?}");
+    cluster.end().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_resent_acquire_carries_the_current_age_of_its_run() {
+    let (_net, mut node, client) = pair().await;
+    let mut stream = node_stream(&mut node, &client).await;
+    let run = client.lock("k").scheduled(Schedule::every(s(60.0)).min_gap(s(40.0)), s(5.0));
+    sleep(s(2.0)).await;
+    let _waiting = tokio::spawn(run.clone().acquire());
+    stream.open(1).await;
+    let first = stream.acquire().await;
+    let sent = first.schedule.unwrap();
+    assert_eq!((sent.period_ms, sent.min_gap_ms, sent.elapsed_ms / 1_000), (60_000, 40_000, 7));
+
+    let busy = v1::OpError { reason: reason::QUEUE_BUSY.into(), retry_after_ms: 1_000, ..Default::default() };
+    stream.outcome(1, 1, Outcome::Error(busy)).await;
+    let again = stream.acquire().await;
+    assert_eq!((again.ticket, again.schedule.unwrap().elapsed_ms / 1_000), (first.ticket, 8));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_mark_lasts_for_the_rest_of_the_gap_and_a_full_quota_is_an_error() {
+    let (_net, mut node, client) = pair().await;
+    let mut stream = node_stream(&mut node, &client).await;
+    let every = |client: raftlock::Client| {
+        tokio::spawn(async move { client.every("k", s(60.0), async |guard| succeed(guard).await).await })
+    };
+    let ran = every(client.clone());
+    stream.open(1).await;
+    assert_eq!(stream.acquire().await.schedule.unwrap().min_gap_ms, 0);
+    stream.queued(1, 1, 1).await;
+    assert!(stream.is_quiet_for(s(7.5)).await);
+    stream.granted(1, 1, 5).await;
+    assert_eq!(stream.release().await.keep_ms / 1_000, 42);
+    stream.finished(1, 1).await;
+    assert_eq!(ran.await.unwrap().unwrap(), Some(()));
+
+    let rejected = every(client);
+    stream.acquire().await;
+    stream.error(1, 2, reason::LIMIT_REACHED).await;
+    assert!(matches!(rejected.await.unwrap(), Err(Error::LimitReached(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_invalid_schedule_is_rejected_with_the_callers_value() {
+    let (_net, _node, client) = pair().await;
+    let minute = Schedule::every(s(60.0));
+    for (lock, schedule, text) in [
+        (client.lock("k"), s(0.5).into(), "got 500ms"),
+        (client.lock("k"), std::time::Duration::MAX.into(), "366 days"),
+        (client.lock("k"), minute.min_gap(s(60.0)), "got 60s"),
+        (client.lock("k"), minute.min_gap(s(0.0)), "got 0ns"),
+        (client.lock("k").shared(), minute, "single exclusive"),
+        (client.lock_all(["a", "b"]), minute, "single exclusive"),
+    ] {
+        let error = lock.every(schedule, succeed).await.unwrap_err();
+        assert!(matches!(&error, Error::InvalidArgument(why) if why.contains(text)), "{error}");
+    }
+}
