@@ -39,6 +39,12 @@ export interface LockOptions {
   signal?: AbortSignal;
   /** Called once if the lock is revoked. The lock stays held until its current lease expires. */
   onRevoked?: (revocation: Revocation) => void;
+  /**
+   * Releases the lock without waiting for the cluster's response, so a loss that only the cluster knows of goes unreported. `close` and
+   * this client's next acquire of the same name wait for the release, up to 5 seconds. Marking work done is always awaited, and so is a
+   * release while 1,024 others are pending. Default: false.
+   */
+  backgroundRelease?: boolean;
 }
 
 /** Options for `Client.once`. */
@@ -86,7 +92,10 @@ export interface Lock {
    * after the event loop was blocked.
    */
   check(): void;
-  /** Releases the lock. Takes up to 5 seconds, or resolves immediately if the lock was lost. Never rejects, and is safe to call again. */
+  /**
+   * Releases the lock. Takes up to 5 seconds, or resolves immediately if the lock was lost or has `backgroundRelease`. Never rejects, and
+   * is safe to call again.
+   */
   release(): Promise<void>;
   /** Calls `release`. Enables `await using`. */
   [Symbol.asyncDispose](): Promise<void>;

@@ -9,6 +9,8 @@ import { refusalOf } from "./wire.js";
 
 /** A server answers a wait after so long, and keeps its place for 10 s. */
 const PART = 3000;
+/** A lease that is shorter still must not make its renewals time out before a server can respond. */
+const TTL_MIN = 1000;
 
 /** @typedef {{ until: number, signal?: AbortSignal }} Bounds */
 
@@ -17,12 +19,16 @@ export class Claim {
   token = 0n;
   /** When the request was sent that began the newest lease. */
   since = -Infinity;
+  /** The grant came with a lease shorter than the TTL, and has not been renewed yet. */
+  isProvisional = false;
   #cluster;
   #fields;
   #scheduled;
   #key;
   /** The cluster may have a grant or a place for this request id. */
   #mayExist = false;
+  /** An Unlock has been started. */
+  #isOver = false;
   /** @type {(string | undefined)[]} The foreign clusters that got an Unlock. After a change to one of them, it could hit a grant. */
   #undone = [];
 
@@ -34,7 +40,7 @@ export class Claim {
   constructor(cluster, name, { fields, scheduled }) {
     this.name = name;
     this.ttl = fields.ttlMs;
-    /** Of the newest lease. Less than the TTL if another program has renewed with less. */
+    /** Of the newest lease. Less than the TTL if it is provisional, or if another program has renewed with less. */
     this.length = this.ttl;
     this.#cluster = cluster;
     this.#fields = fields;
@@ -66,7 +72,7 @@ export class Claim {
     const { turn, leave } = this.#cluster.tries.enter();
     try {
       // In steps, because no timer is endless.
-      while (!await within(Math.min(bounds.until - now(), CALL_LIMIT), bounds.signal, turn.then(() => true))) {
+      while (turn && !await within(Math.min(bounds.until - now(), CALL_LIMIT), bounds.signal, turn.then(() => true))) {
         if (now() >= bounds.until) throw new Unavailable(`timed out waiting for earlier calls: ${this.#cluster.endpoints.report()}`);
       }
       return await this.#request(undefined, bounds);
@@ -83,8 +89,9 @@ export class Claim {
     const late = new LateAttempts();
     try {
       for (;;) {
-        const { answer, sent, cluster } = await this.#cluster.call({
-          ...bounds,
+        const { answer, sent, cluster, isBatched } = await this.#cluster.call({
+          until: bounds.until,
+          signal: bounds.signal,
           method: "Lock",
           late,
           prepare: (server) => this.#part(server, waitEnd),
@@ -93,13 +100,21 @@ export class Claim {
           onForeign: (foreign) => {
             if (!foreign.answer.success && !foreign.answer.queued) return;
             if (!this.#undone.includes(foreign.cluster)) this.#undone.push(foreign.cluster);
-            const attempt = foreign.route.server.send(foreign.route, "Unlock", this.#key);
-            this.#cluster.track(within(ATTEMPT_LIMIT, undefined, attempt.outcome).finally(attempt.cancel));
+            this.#undo(foreign.route, this.#key);
+          },
+          onOrphan: ({ route, answer: { fencingToken } }) => {
+            // Until the claim is over, and for its own token, this is only a copy of the grant that the caller has or will get.
+            if (this.#isOver && String(fencingToken) !== String(this.token)) this.#undo(route, { ...this.#key, fencingToken });
           },
         });
         if (answer.success || answer.queued || (waitEnd && !answer.done)) this.#mayExist = true;
         if (this.#undone.includes(cluster)) return undefined;
-        if (answer.success) [this.token, this.since] = [BigInt(answer.fencingToken), sent];
+        if (answer.success) {
+          this.token = BigInt(answer.fencingToken);
+          this.since = sent;
+          this.length = isBatched ? this.#leaseIn(answer) : this.ttl;
+          this.isProvisional = this.length < this.ttl;
+        }
         if (!answer.queued || sent >= (waitEnd ?? 0)) return answer;
       }
     } catch (error) {
@@ -115,9 +130,10 @@ export class Claim {
     // Without a TTL: it would be refused if the limit `ttl_ms_max` was lowered since the grant.
     const request = { resourceId: this.name, clientId: this.#key.clientId, fencingToken: String(this.token) };
     // Neither a frozen server nor the pauses may use up the lease.
-    const [limit, pauseMax] = [Math.min(ATTEMPT_LIMIT, this.length / 6), Math.min(PAUSE_MAX, this.length / 20)];
+    const length = Math.max(this.length, TTL_MIN);
+    const [limit, pauseMax] = [Math.min(ATTEMPT_LIMIT, length / 6), Math.min(PAUSE_MAX, length / 20)];
     const outcome = await this.#cluster.call({ method: "Renew", prepare: () => ({ request, limit }), until, signal, pauseMax });
-    if (outcome.answer.success) [this.since, this.length] = [outcome.sent, Math.min(this.ttl, Number(outcome.answer.remainingMs) || 0)];
+    if (outcome.answer.success) [this.since, this.length, this.isProvisional] = [outcome.sent, this.#leaseIn(outcome.answer), false];
     return outcome;
   }
 
@@ -127,7 +143,9 @@ export class Claim {
    * @param {number} [keepMs] The work is done, and the lock stays closed for so long.
    */
   async unlock(until, keepMs) {
-    const request = { ...this.#key, fencingToken: this.token ? String(this.token) : undefined, keepMs };
+    this.#isOver = true;
+    const { resourceId, clientId, requestId } = this.#key;
+    const request = { resourceId, clientId, requestId, fencingToken: this.token ? String(this.token) : undefined, keepMs };
     const limit = Math.min(ATTEMPT_LIMIT, this.ttl / 3);
     let isSure = true;
     const call = this.#cluster.call({ method: "Unlock", prepare: () => ({ request, limit }), until, onUnsure: () => (isSure = false) });
@@ -142,17 +160,34 @@ export class Claim {
   }
 
   /**
+   * Sends one Unlock to where an unwanted grant or queue position came from. If that fails, it expires.
+   * @param {import("./server.js").Route} route
+   * @param {object} request
+   */
+  #undo(route, request) {
+    const attempt = route.server.send(route, "Unlock", request);
+    this.#cluster.track(within(ATTEMPT_LIMIT, undefined, attempt.outcome).finally(attempt.cancel));
+  }
+
+  /** @param {import("./wire.js").Message} answer */
+  #leaseIn({ remainingMs }) {
+    return Math.min(this.ttl, Number(remainingMs) || 0);
+  }
+
+  /**
    * @param {import("./server.js").Server} server
    * @param {number | undefined} waitEnd
    */
   #part(server, waitEnd) {
-    const request = { ...this.#key, ...this.#fields, ...this.#scheduled?.fields() };
+    // Several times faster than a literal with more than one spread.
+    /** @type {import("./wire.js").Message} */
+    const request = Object.assign({}, this.#key, this.#fields, this.#scheduled?.fields());
     if (waitEnd === undefined) return { request };
     // Never 0: that would not end the wait of an earlier part.
-    const waitMs = Math.max(1, Math.min(server.waitMax, Math.ceil(waitEnd - now())));
-    if (now() < server.refusesPartsUntil) return { request: { ...request, waitMs }, limit: waitMs + ATTEMPT_LIMIT };
+    request.waitMs = Math.max(1, Math.min(server.waitMax, Math.ceil(waitEnd - now())));
+    if (now() < server.refusesPartsUntil) return { request, limit: request.waitMs + ATTEMPT_LIMIT };
     // The next part must come before the wait ends.
-    const answerMs = Math.min(PART, Math.floor(server.waitMax / 2));
-    return { request: { ...request, waitMs, answerMs }, limit: Math.min(waitMs, PART) + ATTEMPT_LIMIT };
+    request.answerMs = Math.min(PART, Math.floor(server.waitMax / 2));
+    return { request, limit: Math.min(request.waitMs, PART) + ATTEMPT_LIMIT };
   }
 }

@@ -6,7 +6,8 @@ import { CALL_LIMIT, Cluster } from "./cluster.js";
 import { AlreadyDone, ClientClosed, LockLost, NotAcquired } from "./errors.js";
 import { Hold } from "./hold.js";
 import { clientSettings, demand, everyTerms, knownOptions, lockName, lockTerms, onceTerms } from "./options.js";
-import { Gate, either, onAbort, within } from "./waiting.js";
+import { Releases } from "./releases.js";
+import { Gate, either, unlessAborted, within } from "./waiting.js";
 import { get, watch } from "./watch.js";
 
 /** So many acquisitions start at once. Thousands would run into their time limits together, and hold up the event loop. */
@@ -26,6 +27,7 @@ const SWEEP_INTERVAL = 1000;
 
 export class Client {
   #cluster;
+  #releases;
   #closed = new AbortController();
   #starts = new Gate(STARTS_MAX);
   /** @type {Set<Hold>} */
@@ -39,6 +41,7 @@ export class Client {
    */
   constructor(endpoints, options = {}) {
     this.#cluster = new Cluster(clientSettings(endpoints, options), () => this.#holds.size > 0);
+    this.#releases = new Releases(this.#cluster);
   }
 
   /**
@@ -47,8 +50,7 @@ export class Client {
    */
   async lock(names, options = {}) {
     const hold = await this.#cluster.track(this.#hold(lockTerms(names, options)));
-    // No work is known whose end could be awaited. So the lock is released as soon as its holder is told.
-    onAbort(hold.lock.signal, () => this.#cluster.track(hold.release()));
+    hold.releaseWhenTold();
     return hold.lock;
   }
 
@@ -191,18 +193,21 @@ export class Client {
   async #hold(terms) {
     const began = now();
     const { signal, detach } = either(this.#closed.signal, terms.signal);
-    const { turn, leave } = this.#starts.enter();
+    let place;
     let timer;
     try {
-      await Promise.race([turn, new Promise((resolve) => onAbort(signal, () => resolve(undefined)))]);
-      timer = setTimeout(leave, START_TIME);
+      const released = this.#releases.after(terms.names, signal);
+      if (released) await released;
+      place = this.#starts.enter();
+      if (place.turn) await unlessAborted(signal, place.turn);
+      timer = setTimeout(place.leave, START_TIME);
       const claims = await acquire(this.#cluster, { ...terms, signal }, began);
       if (signal.aborted) for (const claim of claims) claim.abandon();
       signal.throwIfAborted();
       return this.#keep(claims, terms);
     } finally {
       clearTimeout(timer);
-      leave();
+      place?.leave();
       detach();
     }
   }
@@ -214,7 +219,7 @@ export class Client {
   #keep(claims, terms) {
     if (this.#holds.size === 0) this.#sweeper = setInterval(() => this.#holds.forEach((held) => held.check()), SWEEP_INTERVAL);
     /** @type {Hold} */
-    const hold = new Hold(claims, terms, () => {
+    const hold = new Hold(claims, terms, this.#releases, () => {
       this.#holds.delete(hold);
       if (this.#holds.size === 0) clearInterval(this.#sweeper);
     });

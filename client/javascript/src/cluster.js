@@ -35,6 +35,7 @@ const SILENCE = unavailable("timed out waiting for a response");
  * @property {(request: object, failure: import("./wire.js").Failure) => boolean} [adapt] Whether `prepare` now avoids this rejection.
  * @property {() => void} [onUnsure] An attempt may have had an effect that the result does not show.
  * @property {(outcome: Outcome) => void} [onForeign] A server of another cluster has executed an attempt.
+ * @property {(outcome: Outcome) => void} [onOrphan] A canceled attempt has succeeded, possibly after the call returned.
  */
 
 export class Cluster {
@@ -172,7 +173,7 @@ export class Cluster {
    */
   async #attempt(call, { route, request, limit }, late) {
     const { method } = call;
-    const attempt = route.server.send(route, method, request);
+    const attempt = route.server.send(route, method, request, call.onOrphan);
     let [isOver, isAnswered] = [false, false];
     const silence = () => this.#judge({ route, sent: 0, answer: {}, failure: SILENCE });
     /** @type {(outcome: Outcome) => void} The first call ends the wait below, and the response may still come. */

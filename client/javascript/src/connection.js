@@ -1,6 +1,6 @@
 // One HTTP/2 connection. It ends itself when its server is silent, or when nobody uses it.
 // A retired connection ends after its last request: cancelling a Lock call would give up its place in the queue.
-import { connect } from "node:http2";
+import { connect, constants } from "node:http2";
 import { now } from "./clock.js";
 
 /** Silence is counted in ticks of this length, not in time: a blocked event loop must not look like a dead server. */
@@ -15,6 +15,10 @@ const MEMORY_MAX = 64;
 export class Connection {
   /** How many requests are open. */
   streams = 0;
+  /** How many Lock operations are queued for a Batch call, or in one. */
+  batchedLocks = 0;
+  /** Until then, only unary calls are sent. */
+  refusesBatchUntil = -Infinity;
   began = now();
   /** The server has spoken. */
   isGreeted = false;
@@ -115,6 +119,15 @@ export class Connection {
       this.#session.ping((error) => error ?? this.#heard());
     }
   }
+}
+
+/**
+ * Ends a request, unless it has ended.
+ * @param {import("node:http2").ClientHttp2Stream} stream
+ */
+export function cancel(stream) {
+  if (stream.pending) stream.destroy(); // `close` would still send it, once the connection is there
+  else afterRead(() => stream.resume().close(constants.NGHTTP2_CANCEL)); // with unread data it would stay open
 }
 
 /**

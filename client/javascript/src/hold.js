@@ -10,7 +10,13 @@ export class Hold {
   /** @type {import("../types.js").Revocation | undefined} */
   revocation;
   #leases;
-  #told = new AbortController();
+  /** @type {{ reason: unknown } | undefined} Set once the holder must stop. */
+  #told;
+  /** @type {AbortController | undefined} Created on first use: a signal costs as much as the rest of an acquire. */
+  #controller;
+  #releasesWhenTold = false;
+  #terms;
+  #releases;
   #onEnd;
   /** @type {Promise<LockLost | undefined> | undefined} */
   #released;
@@ -18,9 +24,13 @@ export class Hold {
   /**
    * @param {import("./claim.js").Claim[]} claims
    * @param {import("./options.js").Terms} terms
+   * @param {import("./releases.js").Releases} releases
    * @param {() => void} onEnd
    */
-  constructor(claims, { names, onRevoked }, onEnd) {
+  constructor(claims, terms, releases, onEnd) {
+    const { names, onRevoked } = terms;
+    this.#terms = terms;
+    this.#releases = releases;
     this.#onEnd = onEnd;
     this.#leases = claims.map((claim) => new Lease(claim, {
       lost: (why) => this.#end((this.loss = new LockLost(why))),
@@ -32,7 +42,24 @@ export class Hold {
     }));
     const token = claims.reduce((highest, claim) => (claim.token > highest ? claim.token : highest), 0n);
     /** @type {Lock} */
-    this.lock = new Lock(this, { names: [...names], token, signal: this.#told.signal });
+    this.lock = new Lock(this, { names: [...names], token });
+  }
+
+  get signal() {
+    this.#controller ??= new AbortController();
+    if (this.#told) this.#controller.abort(this.#told.reason);
+    return this.#controller.signal;
+  }
+
+  /** Throws the signal's reason if the holder must stop. */
+  throwIfTold() {
+    if (this.#told) this.signal.throwIfAborted();
+  }
+
+  /** For a lock without a callback whose end could be awaited. */
+  releaseWhenTold() {
+    this.#releasesWhenTold = true;
+    if (this.#told) this.release();
   }
 
   /** Whether all names are held, by the clock. */
@@ -41,18 +68,23 @@ export class Hold {
   }
 
   /**
-   * Asks the holder to stop. The lock stays held.
+   * Asks the holder to stop. The lock stays held, except after `releaseWhenTold`.
    * @param {unknown} reason
    */
   tell(reason) {
-    this.#told.abort(reason);
+    if (this.#told) return;
+    this.#told = { reason };
+    this.#controller?.abort(reason);
+    if (this.#releasesWhenTold) this.release();
   }
 
-  /** Never rejects. Returns an error if the servers say that the lock had ended before. */
+  /** Never rejects. Returns an error if the servers say that the lock had ended before, unless the release is in the background. */
   async release() {
     if (this.check()) {
       // The listeners of the signal run before anything is sent, and may call this again.
-      this.#released = Promise.resolve().then(() => this.#unlock());
+      const unlocked = Promise.resolve().then(() => this.#unlock());
+      const { names, backgroundRelease } = this.#terms;
+      this.#released = backgroundRelease ? this.#releases.addBackground(names, unlocked) : this.#releases.add(unlocked);
       this.#end(undefined);
     }
     return this.#released;
@@ -97,17 +129,29 @@ export class Hold {
 
 /** What the caller sees of a hold. */
 class Lock {
+  /** An own property, so that `{ ...lock }` has it. */
+  static #signal = {
+    enumerable: true,
+    /** @this {Lock} */
+    get() {
+      return this.#hold.signal;
+    },
+  };
   #hold;
 
   /**
    * @param {Hold} hold
-   * @param {{ names: string[], token: bigint, signal: AbortSignal }} grant
+   * @param {{ names: string[], token: bigint }} grant
    */
-  constructor(hold, { names, token, signal }) {
+  constructor(hold, { names, token }) {
     this.#hold = hold;
     this.names = names;
     this.token = token;
-    this.signal = signal;
+    Object.defineProperty(this, "signal", Lock.#signal);
+  }
+
+  get signal() {
+    return this.#hold.signal;
   }
 
   get revocation() {
@@ -116,7 +160,7 @@ class Lock {
 
   check() {
     this.#hold.check();
-    this.signal.throwIfAborted();
+    this.#hold.throwIfTold();
   }
 
   async release() {

@@ -2,6 +2,9 @@
 import { now } from "./clock.js";
 import { toRevocation } from "./wire.js";
 
+/** A provisional lease is renewed this soon, so that the lock survives the usual outage. A shorter hold needs no renewal at all. */
+const PROVISIONAL_DELAY = 100;
+
 /**
  * A lease ends a tenth earlier here than on the servers: a time service may slow this machine's clock down by 8.33 %.
  * @param {number} sent When the request was sent.
@@ -18,7 +21,9 @@ export class Lease {
   #lossTimer;
   /** @type {NodeJS.Timeout | undefined} */
   #renewalTimer;
-  #stopped = new AbortController();
+  #isStopped = false;
+  /** @type {AbortController | undefined} Created at the first renewal, which most holds never reach. */
+  #renewals;
 
   /**
    * @param {import("./claim.js").Claim} claim
@@ -34,22 +39,26 @@ export class Lease {
   /** Whether the lease runs. Tells of the loss if its timer is overdue. */
   check() {
     if (now() >= this.end) this.#lose();
-    return !this.#stopped.signal.aborted;
+    return !this.#isStopped;
   }
 
   /** After this, nothing is renewed and nothing is told. */
   stop() {
     clearTimeout(this.#lossTimer);
     clearTimeout(this.#renewalTimer);
-    this.#stopped.abort("stopped");
+    this.#isStopped = true;
+    this.#renewals?.abort("stopped");
   }
 
   #begin() {
-    const { since, length } = this.claim;
-    this.#endAt(leaseEnd(since, length));
+    const { since, length, isProvisional } = this.claim;
+    // The renewal is due before the end, and starts the timer for the loss.
+    this.end = leaseEnd(since, length);
+    clearTimeout(this.#lossTimer);
     // Rounded down, so that the renewals of many locks share their packets.
     const due = since + length / 3;
-    this.#renewalTimer = setTimeout(() => this.#renew(), Math.max(1, Math.ceil(due - (due % (length / 300)) - now())));
+    const delay = Math.min(due - (due % (length / 300) || 0) - now(), isProvisional ? PROVISIONAL_DELAY : Infinity);
+    this.#renewalTimer = setTimeout(() => this.#renew(), Math.max(1, Math.ceil(delay)));
   }
 
   /** @param {number} end */
@@ -61,8 +70,10 @@ export class Lease {
 
   async #renew() {
     if (!this.check()) return;
+    this.#endAt(this.end);
+    this.#renewals ??= new AbortController();
     // Only `stop` ends this call, at the latest when the loss is told.
-    const outcome = await this.claim.renew({ until: Infinity, signal: this.#stopped.signal }).catch(() => undefined);
+    const outcome = await this.claim.renew({ until: Infinity, signal: this.#renewals.signal }).catch(() => undefined);
     if (!outcome || !this.check()) return;
     const { answer, sent } = outcome;
     if (answer.success) {
@@ -79,7 +90,7 @@ export class Lease {
   }
 
   #lose() {
-    if (this.#stopped.signal.aborted) return;
+    if (this.#isStopped) return;
     this.stop();
     this.#holder.lost(`lock ${this.claim.name} was lost: ${this.#why}`);
   }

@@ -48,7 +48,7 @@ export class Link {
   }
 
   get isFull() {
-    return this.#pool.length >= CONNECTIONS_MAX && this.#pool.every(({ streams }) => streams >= STREAMS_MAX);
+    return this.#pool.length >= CONNECTIONS_MAX && !this.#pool.some(hasRoom);
   }
 
   /** An established connection with room. If there is none, it dials, unless a dial has just begun or failed. */
@@ -58,7 +58,7 @@ export class Link {
       if (connection.hasResponded) this.#remove(connection);
       else this.#fail(connection);
     }
-    const found = this.#pool.find(({ streams }) => streams < STREAMS_MAX);
+    const found = this.#pool.find(hasRoom);
     if (found?.hasServed) this.#replaceSpare(undefined);
     if (found || this.isFull) return found;
     const newest = this.#dials.at(-1);
@@ -128,4 +128,12 @@ export class Link {
     this.#spare?.retire();
     this.#spare = connection;
   }
+}
+
+/**
+ * Batched Lock operations count too, because each needs a stream if the server turns out not to know Batch.
+ * @param {Connection} connection
+ */
+function hasRoom({ streams, batchedLocks }) {
+  return streams < STREAMS_MAX && batchedLocks < STREAMS_MAX;
 }

@@ -8,7 +8,7 @@ import { ScheduledRun } from "./schedule.js";
 const DAY = 86_400_000;
 /** As in a request of the Rust SDK. */
 const NAMES_MAX = 64;
-const LOCK_OPTIONS = ["ttl", "wait", "metadata", "signal", "onRevoked"];
+const LOCK_OPTIONS = ["ttl", "wait", "metadata", "signal", "onRevoked", "backgroundRelease"];
 
 /** @typedef {{ name: string, host: string, port: number }} Endpoint */
 /** @typedef {ReturnType<typeof clientSettings>} Settings */
@@ -46,10 +46,12 @@ export function clientSettings(list, options) {
 export function lockTerms(given, options) {
   knownOptions(options, [...LOCK_OPTIONS, "shared", "permits", "capacity"]);
   const { ttl = 30_000, wait = Infinity, shared = false, permits, capacity, metadata = {}, signal, onRevoked } = options;
+  const { backgroundRelease = false } = options;
   const names = [given].flat().map(lockName);
   demand(names.length >= 1 && names.length <= NAMES_MAX, `expected 1 to ${NAMES_MAX} lock names, got ${names.length}`);
   demand(new Set(names).size === names.length, "duplicate lock names are not allowed");
   demand(typeof shared === "boolean", "shared must be a boolean");
+  demand(typeof backgroundRelease === "boolean", "backgroundRelease must be a boolean");
   demand(isRecord(metadata) && Object.values(metadata).every((value) => typeof value === "string"), "metadata must map keys to strings");
   demand(onRevoked === undefined || typeof onRevoked === "function", "onRevoked must be a function");
   /** @type {object} */
@@ -61,7 +63,7 @@ export function lockTerms(given, options) {
     mode = { mode: "MODE_PERMITS", permits: taken, capacity: all };
   }
   const fields = { ...mode, ttlMs: milliseconds("ttl", ttl, 1000, DAY), metadata: { ...metadata } };
-  return { names, wait: milliseconds("wait", wait, 0, Infinity), fields, signal, onRevoked };
+  return { names, wait: milliseconds("wait", wait, 0, Infinity), fields, signal, onRevoked, backgroundRelease };
 }
 
 /**
@@ -99,10 +101,10 @@ export function lockName(name) {
  * @param {string[]} known
  */
 export function knownOptions(options, known) {
-  demand(isRecord(options), `options must be an object; valid keys are ${known.join(", ")}`);
+  if (!isRecord(options)) throw new InvalidArgument(`options must be an object; valid keys are ${known.join(", ")}`);
   for (const [key, value] of Object.entries(options)) {
     if (value === undefined) continue;
-    demand(known.includes(key), `unknown option ${key}; valid options are ${known.join(", ")}`);
+    if (!known.includes(key)) throw new InvalidArgument(`unknown option ${key}; valid options are ${known.join(", ")}`);
     demand(key !== "signal" || typeof value?.aborted === "boolean", "signal must be an AbortSignal");
   }
 }

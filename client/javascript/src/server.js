@@ -1,13 +1,15 @@
 // One address of an endpoint: its connections, and single attempts on them. Nothing is repeated here.
-import { constants } from "node:http2";
 import { isIPv6 } from "node:net";
+import { Batcher } from "./batcher.js";
 import { now } from "./clock.js";
-import { Connection, afterRead } from "./connection.js";
+import { Connection, afterRead, cancel } from "./connection.js";
 import { Link } from "./link.js";
 import { Gate } from "./waiting.js";
-import { MESSAGE_MAX, PORT_HINT, parse, toFailure, unavailable } from "./wire.js";
+import { MESSAGE_MAX, PORT_HINT, fromException, parse, toFailure, unavailable } from "./wire.js";
 
-/** Renewals and releases on their way, per connection. With a round trip of 100 ms, that is enough for 25,000 locks of the default TTL. */
+export { cancel };
+
+/** Unary renewals and releases in flight, per connection. At a round trip of 100 ms, that is enough for 25,000 locks of the default TTL. */
 const LEASE_CALLS_MAX = 256;
 /** How long a refusal of `answerMs` is remembered. The server may be updated. */
 const REFUSAL_MEMORY = 60_000;
@@ -23,7 +25,16 @@ const HUNG_UP = new Error("connection closed by the server");
  * @property {import("./wire.js").Message} answer Empty after a failure.
  * @property {import("./wire.js").Failure} [failure]
  * @property {string} [cluster] The cluster that the answer named.
+ * @property {boolean} [isBatched] The answer came in a Batch call, where a grant can have a lease shorter than its TTL.
  * @property {import("node:http2").ClientHttp2Stream} [lines] The body of a Watch, which its reader must close.
+ */
+
+/**
+ * @typedef {object} Attempt
+ * @property {Promise<Outcome>} outcome
+ * @property {() => number} sent When the request left, or -Infinity.
+ * @property {() => boolean} mayHaveArrived
+ * @property {() => void} cancel
  */
 
 export class Server {
@@ -41,6 +52,8 @@ export class Server {
   #links = { leases: new Link((onChange) => this.#dial(onChange)), others: new Link((onChange) => this.#dial(onChange)) };
   /** @type {WeakMap<Connection, Gate>} */
   #leaseCalls = new WeakMap();
+  /** @type {WeakMap<Connection, Record<string, Batcher | undefined>>} By method. */
+  #batchers = new WeakMap();
   #onDial;
 
   /**
@@ -69,8 +82,20 @@ export class Server {
    * @param {Route} route
    * @param {string} method
    * @param {object} request
+   * @param {(outcome: Outcome) => void} [onOrphan] The attempt succeeded after `cancel`, because other callers kept its Batch call open.
+   * @returns {Attempt}
    */
-  send(route, method, request) {
+  send(route, method, request, onOrphan) {
+    return this.#batchers.get(route.connection)?.[method]?.send(route, request, onOrphan) ?? this.#sendUnary(route, method, request);
+  }
+
+  /**
+   * @param {Route} route
+   * @param {string} method
+   * @param {object} request
+   * @returns {Attempt}
+   */
+  #sendUnary(route, method, request) {
     const { connection } = route;
     const place = isLeaseCall(method) ? this.#leaseCalls.get(connection)?.enter() : undefined;
     /** @type {import("node:http2").ClientHttp2Stream | undefined} */
@@ -89,8 +114,7 @@ export class Server {
         stream = connection.request(this.#headers(method), JSON.stringify(request));
         return { ...empty, ...await read(stream, method) };
       } catch (error) {
-        const { reason, message } = Object(Object(error).cause ?? error);
-        return { ...empty, failure: unavailable(reason ?? message) };
+        return { ...empty, failure: fromException(error) };
       } finally {
         place?.leave();
       }
@@ -141,6 +165,11 @@ export class Server {
       this.#onDial(this, Boolean(end));
     });
     this.#leaseCalls.set(connection, new Gate(LEASE_CALLS_MAX));
+    const batcher = (/** @type {string} */ method) => new Batcher(connection, method, {
+      headers: () => this.#headers("Batch"),
+      sendUnary: (route, request) => this.#sendUnary(route, method, request),
+    });
+    this.#batchers.set(connection, { Lock: batcher("Lock"), Renew: batcher("Renew"), Unlock: batcher("Unlock") });
     return connection;
   }
 }
@@ -148,15 +177,6 @@ export class Server {
 /** @param {string} method */
 function isLeaseCall(method) {
   return method === "Renew" || method === "Unlock";
-}
-
-/**
- * Ends a request, unless it has ended.
- * @param {import("node:http2").ClientHttp2Stream} stream
- */
-export function cancel(stream) {
-  if (stream.pending) stream.destroy(); // `close` would still send it, once the connection is there
-  else afterRead(() => stream.resume().close(constants.NGHTTP2_CANCEL)); // with unread data it would stay open
 }
 
 /**

@@ -30,13 +30,32 @@ function listenTo(signal) {
 }
 
 /**
- * A signal that follows the first of `signals`, until `detach`. `AbortSignal.any` of Node 20 leaks with a signal that lives long.
- * @param {(AbortSignal | undefined)[]} signals
+ * A signal that follows whichever aborts first, until `detach`. `AbortSignal.any` of Node 20 leaks with a signal that lives long.
+ * @param {AbortSignal} first
+ * @param {AbortSignal | undefined} second
  */
-export function either(...signals) {
+export function either(first, second) {
+  if (!second) return { signal: first, detach: () => {} };
   const both = new AbortController();
-  const undo = signals.map((signal) => onAbort(signal, () => both.abort(signal?.reason)));
+  const undo = [first, second].map((signal) => onAbort(signal, () => both.abort(signal?.reason)));
   return { signal: both.signal, detach: () => undo.forEach((detach) => detach()) };
+}
+
+/**
+ * Waits for `promise`. Rejects when `signal` aborts.
+ * @param {AbortSignal} signal
+ * @param {Promise<void>} promise
+ */
+export async function unlessAborted(signal, promise) {
+  let detach = () => {};
+  try {
+    await new Promise((resolve, reject) => {
+      detach = onAbort(signal, () => reject(signal.reason));
+      promise.then(resolve, reject);
+    });
+  } finally {
+    detach();
+  }
 }
 
 /**
@@ -82,21 +101,20 @@ export class Gate {
     this.#free = places;
   }
 
-  /** `turn` resolves when a place is free. `leave` gives up the place or the wait, and may be called again. */
+  /** `turn` resolves when a place is free, and is absent if one is free now. `leave` gives up the place or the wait, and is idempotent. */
   enter() {
     let isInside = false;
-    let admit = () => {};
-    /** @type {Promise<void>} */
-    const turn = new Promise((resolve) => {
-      admit = () => {
-        this.#queue.delete(admit);
-        this.#free--;
-        isInside = true;
-        resolve();
-      };
-    });
-    if (this.#free > 0) admit();
-    else this.#queue.add(admit);
+    let wake = () => {};
+    const admit = () => {
+      this.#queue.delete(admit);
+      this.#free--;
+      isInside = true;
+      wake();
+    };
+    /** @type {Promise<void> | undefined} */
+    const turn = this.#free > 0 ? undefined : new Promise((resolve) => (wake = resolve));
+    if (turn) this.#queue.add(admit);
+    else admit();
     const leave = () => {
       this.#queue.delete(admit);
       if (!isInside) return;

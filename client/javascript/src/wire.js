@@ -48,6 +48,21 @@ export function toFailure({ code, message, details }) {
 }
 
 /**
+ * @param {Message} error A BatchError. Fields with default values may be omitted.
+ * @returns {Failure}
+ */
+export function fromBatchError({ code = "unknown", message, reason, retryAfterMs }) {
+  const retryDelay = Math.min(Number(retryAfterMs) || 0, RETRY_DELAY_MAX);
+  return { code, message: String(message || code), reason: reason || undefined, retryDelay };
+}
+
+/** @param {unknown} error From a connection or a stream. */
+export function fromException(error) {
+  const { reason, message } = Object(Object(error).cause ?? error);
+  return unavailable(reason ?? message);
+}
+
+/**
  * Whether another attempt may succeed.
  * @param {Failure} failure
  */

@@ -5,7 +5,7 @@ import { connect, createServer } from "node:net";
 import { describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { AlreadyDone, InvalidArgument, LimitReached, PermissionDenied } from "raftlock";
-import { BUSY, GRANT, HANG_UP, NEVER, TOGETHER, TOKEN, clientOf, fake, listen, refusal } from "./fake.mjs";
+import { BUSY, GRANT, HANG_UP, NEVER, NO_BATCH, TOGETHER, TOKEN, clientOf, fake, listen, refusal } from "./fake.mjs";
 
 const NO_PARTS = { code: "invalid_argument", message: "unrecognized field name 'answerMs'" };
 const state = (/** @type {number} */ queueLength, remainingMs = "9") => ({ queueLength, holders: [{ fencingToken: "1", remainingMs }] });
@@ -118,7 +118,7 @@ describe("calls", TOGETHER, () => {
   });
 
   it("holds no name while it waits for another", async (t) => {
-    const { client, calls } = await fake(t, { Lock: (_, count) => (count === 2 ? BUSY : { success: true, fencingToken: String(count) }) });
+    const { client, calls } = await fake(t, { Lock: (_, count) => (count === 2 ? BUSY : { ...GRANT, fencingToken: String(count) }) });
     assert.equal((await client.lock(["b", "a"])).token, 4n);
     const asked = calls.Lock.map((call) => `${call.waitMs ? "wait" : "try"} ${call.resourceId}`);
     assert.deepEqual(asked, ["wait a", "try b", "wait b", "try a"]);
@@ -146,7 +146,7 @@ describe("calls", TOGETHER, () => {
 
 // Not together with the others, whose timers it would hold up.
 it("gives a release its whole time after the wait for its turn", async (t) => {
-  const { client, calls } = await fake(t, { Unlock: () => sleep(1100) });
+  const { client, calls } = await fake(t, { Batch: () => NO_BATCH, Unlock: () => sleep(1100) });
   const locks = await Promise.all(Array.from({ length: 257 }, (_, index) => client.lock(String(index))));
   await Promise.all(locks.map((lock) => lock.release()));
   assert.equal(calls.Unlock.filter(({ resourceId }) => resourceId === "256").length, 1);

@@ -18,6 +18,10 @@ export const BUSY = { success: false, holder: "ann", message: "Lock not acquired
 export const NEVER = new Promise(() => {});
 /** In place of an answer: the connection breaks. */
 export const HANG_UP = {};
+/** In place of a response to a Batch: the script writes to the stream. */
+export const RAW = {};
+/** How released servers respond to a Batch. */
+export const NO_BATCH = { status: 404, body: { code: "unimplemented", message: "no such method" } };
 /** The tests of a file mostly wait, so they run together. */
 export const TOGETHER = { concurrency: true, timeout: 60_000 };
 
@@ -27,7 +31,8 @@ export const TOGETHER = { concurrency: true, timeout: 60_000 };
 /**
  * @param {Test} test
  * @param {Record<string, (request: Json, count: number) => any>} script By method; `undefined` is success. A list is the lines of a Watch.
- *   A GetLock with a fencing token counts as the method `probe`.
+ *   A GetLock with a fencing token counts as the method `probe`. The operations of a Batch count as their methods, unless `Batch`
+ *   returns an HTTP error `{ status, body }`, or `RAW` because it responds itself.
  */
 export async function fake(test, script = {}, cluster = "ours") {
   const events = new EventEmitter();
@@ -35,26 +40,64 @@ export async function fake(test, script = {}, cluster = "ours") {
     cluster,
     endpoint: "",
     /** @type {Record<string, Json[]>} The requests so far, with `at`, `headers`, `stream` and `session`. */
-    calls: { Lock: [], Renew: [], Unlock: [], GetLock: [], Watch: [], probe: [] },
+    calls: { Lock: [], Renew: [], Unlock: [], GetLock: [], Watch: [], probe: [], Batch: [] },
     /** Waits for a request. */
     async called(/** @type {string} */ method, count = 1) {
       while (state.calls[method].length < count) await once(events, method);
       return state.calls[method][count - 1];
     },
   };
+  /**
+   * @param {string} method
+   * @param {Json} request
+   */
+  async function execute(method, request) {
+    const count = state.calls[method].push(request);
+    events.emit(method);
+    const answer = await script[method]?.(request, count);
+    if (answer === HANG_UP) request.stream.session?.destroy();
+    return answer;
+  }
+
+  /** @param {Json} batch */
+  async function serveBatch(batch) {
+    const { operations, at, headers, stream, session } = batch;
+    const own = await execute("Batch", batch);
+    if (own?.status) respond(stream, own.status)?.end(JSON.stringify(own.body));
+    if (own) return;
+    await Promise.all(operations.map(async (/** @type {Json} */ operation, /** @type {number} */ index) => {
+      const [[member, request]] = Object.entries(operation);
+      const answer = await execute(member[0].toUpperCase() + member.slice(1), { ...request, at, headers, stream, session }) ?? GRANT;
+      const result = answer.code ? { error: toBatchError(answer) } : { [member]: answer };
+      respond(stream, 200)?.write(`${JSON.stringify({ results: [{ index: index || undefined, ...result }] })}\n`);
+    }));
+    respond(stream, 200)?.end();
+  }
+
+  /**
+   * Sends the headers once. Returns the stream, unless it is closed.
+   * @param {import("node:http2").ServerHttp2Stream} stream
+   * @param {number} status
+   */
+  function respond(stream, status) {
+    if (stream.destroyed || stream.closed) return undefined;
+    if (!stream.headersSent) stream.respond({ ":status": status, "raftlock-cluster-id": state.cluster || undefined });
+    return stream;
+  }
+
   const server = createServer().on("stream", (stream, headers) => {
     let body = "";
-    stream.on("error", () => {}).on("data", (part) => (body += part)).on("end", async () => {
+    stream.setEncoding("utf8").on("error", () => {}).on("data", (part) => (body += part)).on("end", async () => {
       if (!body) return;
       const request = { ...JSON.parse(body), at: performance.now(), headers, stream, session: stream.session };
       const named = String(headers[":path"]).split("/")[2];
       const method = named === "GetLock" && request.fencingToken ? "probe" : named;
-      const count = state.calls[method].push(request);
-      events.emit(method);
-      const answer = await script[method]?.(request, count) ?? GRANT;
-      if (answer === HANG_UP) stream.session?.destroy();
-      if (stream.destroyed || stream.closed) return;
-      stream.respond({ ":status": answer.code ? 400 : 200, "raftlock-cluster-id": state.cluster || undefined });
+      if (method === "Batch") {
+        await serveBatch(request);
+        return;
+      }
+      const answer = await execute(method, request) ?? GRANT;
+      if (!respond(stream, answer.code ? 400 : 200)) return;
       if (Array.isArray(answer)) for await (const line of answer) stream.write(`${JSON.stringify(line)}\n`);
       else stream.end(JSON.stringify(answer));
     });
@@ -63,6 +106,12 @@ export async function fake(test, script = {}, cluster = "ours") {
   const client = new Client(state.endpoint);
   test.after(() => client.close());
   return Object.assign(state, { client });
+}
+
+/** @param {Json} error As in a unary response. */
+function toBatchError({ code, message, details = [] }) {
+  const { reason, retryDelay } = Object.assign({}, ...details.map((/** @type {Json} */ detail) => detail.debug));
+  return { code, message, reason, retryAfterMs: retryDelay && String(parseFloat(retryDelay) * 1000) };
 }
 
 /**
