@@ -40,6 +40,7 @@ func (c *Client) acquire(ctx context.Context, t terms) ([]*lease, error) {
 	c.cluster.awaitAddress(ctx)
 	ctx, cancel := withPatience(ctx, max(q.deadline-now()+attemptLimit, patience))
 	defer cancel()
+	c.releases.await(ctx, t.names)
 	first := slices.Min(t.names) // callers with the same names meet in one queue
 	for round := time.Duration(1); ; round++ {
 		leases, err := q.takeAll(ctx, first)
@@ -171,7 +172,7 @@ func (q acquisition) request(ctx context.Context, name string, waits bool) (*lea
 	case err != nil:
 	case a.Success:
 		l.token = a.Token
-		l.countFrom(a.sent, l.ttl)
+		l.countGrant(a)
 		return l, nil
 	case a.Done:
 		err = &BusyError{Name: name, Holder: a.Holder, kind: ErrDone, sinceLastRun: time.Duration(a.LastRunMs) * time.Millisecond}
@@ -180,6 +181,7 @@ func (q acquisition) request(ctx context.Context, name string, waits bool) (*lea
 		err = &BusyError{Name: name, Holder: a.Holder, kind: ErrNotAcquired}
 	}
 	if mayBeKnown {
+		e.isGivenUp.Store(true)
 		q.cleanUp(func(ctx context.Context) { q.unlock(ctx, l, 0) })
 	}
 	return nil, err

@@ -27,10 +27,11 @@ const Version = "0.1.1"
 
 // Client is a client for one RaftLock cluster. It is safe for concurrent use. Create one with [New].
 type Client struct {
-	owner   string
-	cluster *cluster
-	taking  atomic.Int64  // names that are asked or waited for
-	tries   chan struct{} // a slot for each request without a wait
+	owner    string
+	cluster  *cluster
+	taking   atomic.Int64  // names that are asked or waited for
+	tries    chan struct{} // a slot for each request without a wait
+	releases asyncReleases
 
 	mu    sync.Mutex      // orders enter and Close
 	open  context.Context // ends when Close is called
@@ -65,7 +66,8 @@ func New(config Config) (*Client, error) {
 // are released immediately. Locks held by [Client.Do], [Client.Once], [Client.Every] and [Client.Lead] are renewed
 // until their work returns.
 //
-// Close waits up to 5 seconds for the releases. It is safe to call more than once, and always returns nil.
+// Close waits up to 5 seconds for the releases, including those of [AsyncRelease]. It is safe to call more than once,
+// and always returns nil.
 func (c *Client) Close() error {
 	c.mu.Lock()
 	c.close()
@@ -110,6 +112,9 @@ func sleep(ctx context.Context, pause time.Duration) bool {
 
 // together runs task for 0 to count-1 at the same time, and waits for all.
 func together(count int, task func(int) error) []error {
+	if count == 1 {
+		return []error{task(0)}
+	}
 	errs := make([]error, count)
 	var tasks sync.WaitGroup
 	tasks.Add(count)

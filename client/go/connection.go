@@ -30,6 +30,8 @@ type connection struct {
 	// gate lets one request at a time look for a socket. Otherwise net/http dials once for each request of a burst.
 	gate         chan struct{}
 	slots        map[string]chan struct{} // by method, so that releases cannot starve renewals
+	batchers     map[string]*batcher      // by method
+	noBatchUntil atomic.Int64             // the server has rejected Batch
 	life         context.Context          // its end closes the sockets
 	close        context.CancelFunc
 	began        time.Duration // when the first dial started
@@ -59,6 +61,7 @@ func (c *cluster) newConnection(s *server, l *link) *connection {
 		began:  now(),
 	}
 	conn.life, conn.close = context.WithCancel(c.connected)
+	conn.batchers = c.newBatchers(conn)
 	conn.pending = map[*request]struct{}{}
 	conn.trusted, conn.distrust = context.WithCancel(context.Background())
 	var dialing sync.Mutex

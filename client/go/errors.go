@@ -79,6 +79,9 @@ func (e *ServerError) Unwrap() error {
 
 // refusal is what a server said with err. It is empty if err is not from a server.
 func refusal(err error) ServerError {
+	if err == nil {
+		return ServerError{} // without the allocation below
+	}
 	var refused *ServerError
 	if errors.As(err, &refused) {
 		return *refused

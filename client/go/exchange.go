@@ -2,6 +2,7 @@ package raftlock
 
 import (
 	"context"
+	"sync/atomic"
 	"time"
 )
 
@@ -19,6 +20,8 @@ type exchange struct {
 	search context.Context // ends at a decisive response
 	found  context.CancelFunc
 	first  chan answer // that response
+
+	isGivenUp atomic.Bool // the Lock request has failed, so a grant that still arrives must be released
 }
 
 // newExchange begins an exchange, which the caller must close.
@@ -52,8 +55,7 @@ func (e *exchange) ask(conn *connection, limit time.Duration, r request) (answer
 	timer := time.NewTimer(limit)
 	defer timer.Stop()
 	distrusted := conn.trust().Done()
-	slots := conn.slots[e.method]
-	if slots != nil {
+	if slots := conn.slots[e.method]; slots != nil && !tryFill(slots) {
 		select {
 		case slots <- struct{}{}:
 		case <-timer.C:
@@ -65,32 +67,41 @@ func (e *exchange) ask(conn *connection, limit time.Duration, r request) (answer
 		}
 		timer.Reset(limit) // otherwise, in a burst, each request would be retried just after it was sent
 	}
-	var a answer
-	outcome := make(chan error, 1)
-	conn.use()
-	go func() {
-		defer conn.leave()
-		var err error
-		a, err = e.call(e.open, conn, limit+lateLimit, e.method, r)
-		if slots != nil {
-			<-slots
-		}
-		outcome <- err
-		// A late refusal decides nothing: the next attempt may have been granted.
-		if err == nil && (a.Success || e.method == "Renew") {
-			select {
-			case e.first <- a:
-				e.found()
-			default:
-			}
-		}
-	}()
+	op := e.start(conn, limit+lateLimit, r)
 	select {
-	case err := <-outcome:
-		return a, err
+	case <-op.done:
+		return op.answer, op.err
 	case <-distrusted:
 	case <-timer.C:
 	case <-e.search.Done():
 	}
+	go e.awaitLate(op)
 	return answer{}, errSilent
+}
+
+func tryFill(slots chan<- struct{}) bool {
+	select {
+	case slots <- struct{}{}:
+		return true
+	default:
+		return false
+	}
+}
+
+// awaitLate keeps an attempt open until the exchange is closed.
+func (e *exchange) awaitLate(op *operation) {
+	select {
+	case <-op.done:
+	case <-e.open.Done():
+		op.withdraw()
+		return
+	}
+	// A late refusal decides nothing: the next attempt may have been granted.
+	if op.err == nil && (op.answer.Success || e.method == "Renew") {
+		select {
+		case e.first <- op.answer:
+			e.found()
+		default:
+		}
+	}
 }

@@ -42,41 +42,48 @@ type fake struct {
 }
 
 // script has the answers to some methods. The others succeed. A GetLock with a fencing token counts as the method "probe".
+// Each operation of a Batch counts as a call of its method, unless the script answers "Batch" itself.
 type script map[string]func(call) string
 
 type call struct {
 	request
-	number int32 // among the calls of its method, from 1
-	at     time.Time
-	http   *http.Request
-	writer http.ResponseWriter
+	Operations []map[string]request // of a Batch
+	respond    func(method string, c call) string
+	number     int32 // among the calls of its method, from 1
+	at         time.Time
+	http       *http.Request
+	writer     http.ResponseWriter
 }
 
 func serve(t *testing.T, answers script) *fake { return serveTLS(t, answers, nil) }
 
 func serveTLS(t *testing.T, answers script, config *tls.Config) *fake {
 	f, counts := &fake{seen: map[string]chan call{}}, map[string]*atomic.Int32{}
-	for _, method := range []string{"Lock", "Renew", "Unlock", "GetLock", "Watch", "probe"} {
+	for _, method := range []string{"Lock", "Renew", "Unlock", "GetLock", "Watch", "probe", "Batch"} {
 		f.seen[method], counts[method] = make(chan call, 100), new(atomic.Int32)
 	}
-	f.Server = httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		method := path.Base(r.URL.Path)
-		c := call{at: time.Now(), http: r, writer: w}
-		json.NewDecoder(r.Body).Decode(&c.request)
-		if method == "GetLock" && c.Token != 0 {
-			method = "probe"
-		}
-		c.number = counts[method].Add(1)
+	respond := func(method string, c call) string {
+		c.at, c.number = time.Now(), counts[method].Add(1)
 		select {
 		case f.seen[method] <- c:
 		default:
 		}
-		w.Header().Set("Raftlock-Cluster-Id", "ours")
+		c.writer.Header().Set("Raftlock-Cluster-Id", "ours")
 		if answer := answers[method]; answer != nil {
-			io.WriteString(w, answer(c))
-		} else {
-			io.WriteString(w, granted)
+			return answer(c)
+		} else if method == "Batch" {
+			return c.split()
 		}
+		return granted
+	}
+	f.Server = httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		method := path.Base(r.URL.Path)
+		c := call{http: r, writer: w, respond: respond}
+		json.NewDecoder(r.Body).Decode(&c)
+		if method == "GetLock" && c.Token != 0 {
+			method = "probe"
+		}
+		io.WriteString(w, respond(method, c))
 	}))
 	f.Config.ErrorLog = log.New(io.Discard, "", 0)
 	f.Config.ConnState = func(_ net.Conn, state http.ConnState) {
@@ -97,6 +104,44 @@ func serveTLS(t *testing.T, answers script, config *tls.Config) *fake {
 	}
 	t.Cleanup(func() { f.CloseClientConnections(); f.Close() })
 	return f
+}
+
+// split answers a Batch as a server does, with a line for each operation as soon as the script has answered it.
+func (c call) split() string {
+	type result struct{ cluster, line string } // without a line, the script has dropped the call
+	results := make(chan result, len(c.Operations))
+	for index, operation := range c.Operations {
+		for kind, r := range operation {
+			go func() {
+				var outcome result
+				defer func() { recover(); results <- outcome }()
+				w := httptest.NewRecorder()
+				text := c.respond(strings.ToUpper(kind[:1])+kind[1:], call{request: r, http: c.http, writer: w})
+				if w.Code != http.StatusOK {
+					var failure wireError
+					json.Unmarshal([]byte(text), &failure)
+					e := refusal(failure.asError())
+					kind = "error"
+					text = fmt.Sprintf(`{"code":%q,"message":%q,"reason":%q,"retryAfterMs":"%d"}`, e.Code, e.Message, e.Reason, e.retryDelay.Milliseconds())
+				}
+				outcome = result{w.Header().Get("Raftlock-Cluster-Id"), fmt.Sprintf(`{"results":[{"index":%d,%q:%s}]}`+"\n", index, kind, text)}
+			}()
+		}
+	}
+	for range c.Operations {
+		outcome := <-results
+		if outcome.line == "" {
+			drop(c)
+		}
+		c.writer.Header().Set("Raftlock-Cluster-Id", outcome.cluster)
+		c.flush(outcome.line)
+	}
+	return ""
+}
+
+func (c call) flush(text string) {
+	io.WriteString(c.writer, text)
+	c.writer.(http.Flusher).Flush()
 }
 
 // inTurn gives one answer after the other, and repeats the last.

@@ -15,21 +15,22 @@ const clockInterval = time.Second
 // Lock is a held lock. Its lease is renewed in the background until the lock is released or lost. A Lock is safe for
 // concurrent use.
 type Lock struct {
-	client       *Client
-	ctx          context.Context // the holder's
-	tell         context.CancelCauseFunc
-	stopRenewals context.CancelFunc
-	revoked      chan struct{}
-	release      sync.Once
-	released     error // the outcome of that
+	client   *Client
+	ctx      context.Context // the holder's
+	tell     context.CancelCauseFunc
+	isAsync  bool // see AsyncRelease
+	revoked  chan struct{}
+	release  sync.Once
+	released error // the outcome of that
 
-	mu          sync.Mutex // never held during a call, so that the loss is never late
-	leases      []*lease
-	timer       *time.Timer
-	ignoreClose func() bool
-	ended       bool
-	loss        error
-	revocation  Revocation
+	mu           sync.Mutex // never held during a call, so that the loss is never late
+	leases       []*lease
+	timer        *time.Timer
+	stopRenewals context.CancelFunc // nil until the first renewal, which most locks never need
+	ignoreClose  func() bool
+	ended        bool
+	loss         error
+	revocation   Revocation
 }
 
 // Revocation describes who revoked a lock and why. Reason may be empty.
@@ -72,16 +73,12 @@ func (c *Client) hold(ctx, parent context.Context, t terms, atClose func(*Lock))
 	}
 	c.users.Add(1) // until the loss, or the end of the release
 	c.cluster.held.Add(1)
-	renewing, stop := context.WithCancel(context.Background())
-	l := &Lock{client: c, leases: leases, stopRenewals: stop, revoked: make(chan struct{})}
+	l := &Lock{client: c, leases: leases, isAsync: t.asyncRelease, revoked: make(chan struct{})}
 	l.ctx, l.tell = context.WithCancelCause(parent)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.timer = time.AfterFunc(l.untilCheck(), l.onTimer)
 	l.ignoreClose = context.AfterFunc(c.open, func() { atClose(l) })
-	for _, one := range leases {
-		go l.keep(renewing, one)
-	}
 	return l, nil
 }
 
@@ -116,7 +113,7 @@ func (l *Lock) Revocation() Revocation {
 // Release cancels the lock's context and then releases the lock. Subsequent calls return the result of the first.
 //
 // If the lock was already lost, Release returns [ErrLost] immediately. Otherwise it blocks for up to 5 seconds. If it
-// returns [ErrUnavailable], the lock becomes free when its lease expires.
+// returns [ErrUnavailable], the lock becomes free when its lease expires. To avoid blocking, see [AsyncRelease].
 func (l *Lock) Release() error {
 	l.release.Do(func() { l.released = l.unlock(0, patience) })
 	return l.released
@@ -142,8 +139,16 @@ func (l *Lock) unlock(keep, limit time.Duration) error {
 	if loss != nil {
 		return loss
 	}
+	send := func() error { return l.sendUnlock(keep, min(limit, end-now())) }
+	if l.isAsync && keep == 0 && l.client.releases.start(l.leases, send) {
+		return nil
+	}
+	return send()
+}
+
+func (l *Lock) sendUnlock(keep, limit time.Duration) error {
 	defer l.client.users.Done()
-	ctx, cancel := withPatience(context.Background(), min(limit, end-now()))
+	ctx, cancel := withPatience(context.Background(), limit)
 	defer cancel()
 	err := l.client.unlockAll(ctx, l.leases, keep)
 	if keep > 0 && isFinal(err) { // a refused finish leaves the lock held
@@ -154,7 +159,7 @@ func (l *Lock) unlock(keep, limit time.Duration) error {
 
 // keep renews one lease. Nobody else changes its times.
 func (l *Lock) keep(ctx context.Context, one *lease) {
-	for sleep(ctx, one.due()-now()) && l.lost() == nil {
+	for sleep(ctx, one.renewAt()-now()) && l.lost() == nil {
 		a, answered := l.client.renew(ctx, one)
 		if !answered || !l.renewed(one, a) {
 			return
@@ -189,6 +194,9 @@ func (l *Lock) renewed(one *lease, a answer) bool {
 func (l *Lock) onTimer() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	if l.isHeld() && now() >= l.firstRenewal() {
+		l.startRenewals()
+	}
 	l.setTimer()
 }
 
@@ -202,6 +210,25 @@ func (l *Lock) lost() error {
 
 // The methods below need the mutex.
 
+// firstRenewal returns when to start the renewals, which is never if they have started.
+func (l *Lock) firstRenewal() time.Duration {
+	first := endless
+	if l.stopRenewals == nil {
+		for _, one := range l.leases {
+			first = min(first, one.renewAt())
+		}
+	}
+	return first
+}
+
+func (l *Lock) startRenewals() {
+	ctx, stop := context.WithCancel(context.Background())
+	l.stopRenewals = stop
+	for _, one := range l.leases {
+		go l.keep(ctx, one)
+	}
+}
+
 func (l *Lock) setTimer() {
 	if l.isHeld() {
 		l.timer.Reset(l.untilCheck())
@@ -211,7 +238,7 @@ func (l *Lock) setTimer() {
 // untilCheck lets all locks wake at the same moments, which is cheaper.
 func (l *Lock) untilCheck() time.Duration {
 	at := now()
-	return min(firstEnd(l.leases)-at, clockInterval-at%clockInterval)
+	return min(firstEnd(l.leases)-at, l.firstRenewal()-at, clockInterval-at%clockInterval)
 }
 
 // isHeld ends the lock if a lease is over.
@@ -240,7 +267,9 @@ func (l *Lock) lose(one *lease, why string) {
 func (l *Lock) end(cause error) {
 	l.ended = true
 	l.tell(cause)
-	l.stopRenewals()
+	if l.stopRenewals != nil {
+		l.stopRenewals()
+	}
 	l.timer.Stop()
 	l.ignoreClose()
 	l.client.cluster.held.Add(-1)

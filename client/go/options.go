@@ -51,6 +51,7 @@ type terms struct {
 	names             []string
 	ttl, wait         time.Duration
 	shared, counted   bool
+	asyncRelease      bool
 	permits, capacity int
 	metadata          map[string]string
 	minGap            *time.Duration

@@ -35,8 +35,7 @@ func (c *cluster) measured(sample time.Duration) {
 }
 
 // expect monitors conn until the returned function is called with the outcome of r.
-func (c *cluster) expect(conn *connection, r *request) (done func(served bool)) {
-	sent := now()
+func (c *cluster) expect(conn *connection, r *request, sent time.Duration) (done func(served bool)) {
 	conn.guard.Lock()
 	defer conn.guard.Unlock()
 	if len(conn.pending) == 0 {

@@ -33,6 +33,8 @@ type request struct {
 	Capacity int               `json:"capacity,omitempty"`
 	Metadata map[string]string `json:"metadata,omitempty"`
 	Schedule *schedule         `json:"schedule,omitempty"`
+
+	ImmediateGrant bool `json:"immediateGrant,omitempty"` // only in a Batch: older servers reject the field
 }
 
 type schedule struct {
@@ -50,7 +52,8 @@ type answer struct {
 	RemainingMs              int64  `json:"remainingMs,string"`
 	LastRunMs                int64  `json:"lastRunMs,string"`
 
-	sent time.Duration // before its request left
+	sent             time.Duration // before its request left
+	mayBeProvisional bool          // the request had immediateGrant, so the lease may be shorter than the TTL
 }
 
 func (a answer) remaining() time.Duration { return time.Duration(a.RemainingMs) * time.Millisecond }
@@ -73,7 +76,7 @@ func (w *wireError) asError() error {
 	return refused
 }
 
-// call makes one attempt of Lock, Renew or Unlock, and cancels it after limit.
+// call makes one unary attempt of Lock, Renew or Unlock, and cancels it after limit.
 func (c *cluster) call(ctx context.Context, conn *connection, limit time.Duration, method string, r request) (answer, error) {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
@@ -87,7 +90,7 @@ func (c *cluster) call(ctx context.Context, conn *connection, limit time.Duratio
 
 // post sends a request, and has conn probed if the server stays silent.
 func (c *cluster) post(ctx context.Context, conn *connection, method string, r request) (io.ReadCloser, error) {
-	done := c.expect(conn, &r)
+	done := c.expect(conn, &r, now())
 	body, err := c.send(ctx, conn, method, r)
 	done(err == nil)
 	return body, err
@@ -95,16 +98,22 @@ func (c *cluster) post(ctx context.Context, conn *connection, method string, r r
 
 // send returns the body of a good answer from the client's own cluster.
 func (c *cluster) send(ctx context.Context, conn *connection, method string, r request) (io.ReadCloser, error) {
+	content, _ := json.Marshal(r) // texts and numbers cannot fail
+	body, _, err := c.sendJSON(ctx, conn, method, content)
+	return body, err
+}
+
+// sendJSON is like send. It also returns the HTTP status, or 0 if there is no response or it is from another cluster.
+func (c *cluster) sendJSON(ctx context.Context, conn *connection, method string, content []byte) (_ io.ReadCloser, status int, _ error) {
 	s := conn.server
 	// The address and not the name: servers refuse host names that they do not know.
 	link := url.URL{Scheme: "http", Host: s.address.String(), Path: "/raftlock.v1.RaftLock/" + method}
 	if c.tls != nil {
 		link.Scheme = "https"
 	}
-	content, _ := json.Marshal(r) // texts and numbers cannot fail
 	message, err := http.NewRequest(http.MethodPost, link.String(), bytes.NewReader(content))
 	if err != nil {
-		return nil, unsentError{err}
+		return nil, 0, unsentError{err}
 	}
 	message.Header.Set("Content-Type", "application/json")
 	message.Header.Set("User-Agent", "raftlock-go/"+Version)
@@ -113,23 +122,23 @@ func (c *cluster) send(ctx context.Context, conn *connection, method string, r r
 	}
 	response, err := conn.roundTrip(ctx, message)
 	if err != nil {
-		return nil, err
+		return nil, 0, err
 	}
 	if id := response.Header.Get("Raftlock-Cluster-Id"); id != "" {
 		if !c.admit(s, id) {
 			response.Body.Close()
-			return nil, fmt.Errorf("%w, %s", errForeign, id)
+			return nil, 0, fmt.Errorf("%w, %s", errForeign, id)
 		}
 		conn.hasResponded.Store(true)
 		if response.StatusCode == http.StatusOK {
-			return response.Body, nil
+			return response.Body, response.StatusCode, nil
 		}
 	}
 	var refused wireError
 	if decode(response.Body, &refused) != nil || refused.Code == "" || response.StatusCode == http.StatusOK {
-		return nil, fmt.Errorf("%w (HTTP %d): check that this is the client port (50051 by default) and that any proxy has a healthy backend", errNotRaftLock, response.StatusCode)
+		return nil, response.StatusCode, fmt.Errorf("%w (HTTP %d): check that this is the client port (50051 by default) and that any proxy has a healthy backend", errNotRaftLock, response.StatusCode)
 	}
-	return nil, refused.asError()
+	return nil, response.StatusCode, refused.asError()
 }
 
 // decode reads a body to its end, and closes it.

@@ -1,0 +1,240 @@
+package raftlock
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"runtime"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+)
+
+const (
+	batchOperationsMax = 256      // the servers' limit
+	batchBytesMax      = 60 << 10 // servers accept 64 KiB
+	// Operations are queued only while freshMax calls are fresh: younger than freshLimit, and without a result. So a lone
+	// operation leaves immediately, and a call that waits for a lock delays no other by more than freshLimit.
+	freshMax     = 2
+	freshLimit   = 2 * time.Millisecond
+	noBatchPause = time.Minute // then a server without Batch may have been upgraded
+)
+
+// batcher packs the operations of one method on one connection into Batch calls. Methods never share a call, so that a
+// buffering proxy cannot hold a renewal or a release behind a wait.
+type batcher struct {
+	cluster *cluster
+	conn    *connection
+	method  string
+	prefix  string // of each operation's JSON
+
+	mu           sync.Mutex
+	queue        []*operation
+	freshUntil   [freshMax]time.Duration
+	isCollecting bool // a goroutine is about to take the queue
+	isTimerSet   bool
+}
+
+// batchLine is a line of the response. Fields with default values may be missing.
+type batchLine struct {
+	Results []batchResult `json:"results"`
+	Error   *wireError    `json:"error"`
+}
+
+type batchResult struct {
+	Index  uint32  `json:"index"`
+	Lock   *answer `json:"lock"`
+	Unlock *answer `json:"unlock"`
+	Renew  *answer `json:"renew"`
+	Error  *struct {
+		Code, Message, Reason string
+		RetryAfterMs          uint64 `json:"retryAfterMs,string"`
+	} `json:"error"`
+}
+
+func (c *cluster) newBatchers(conn *connection) map[string]*batcher {
+	all := map[string]*batcher{}
+	for _, method := range []string{"Lock", "Renew", "Unlock"} {
+		all[method] = &batcher{cluster: c, conn: conn, method: method, prefix: `{"` + strings.ToLower(method) + `":`}
+	}
+	return all
+}
+
+func (b *batcher) submit(op *operation) {
+	r := op.request
+	r.ImmediateGrant = r.WaitMs > 0
+	op.encoded, _ = json.Marshal(&r) // texts and numbers cannot fail
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.queue = append(b.queue, op)
+	b.dispatch()
+}
+
+// dispatch starts a call for the queue, now or when a call stops being fresh. It needs the mutex.
+func (b *batcher) dispatch() {
+	if len(b.queue) == 0 || b.isCollecting {
+		return
+	}
+	oldest := slices.Min(b.freshUntil[:])
+	if oldest != 0 && b.isTimerSet {
+		return
+	}
+	at := now()
+	if at >= oldest {
+		place := slices.Index(b.freshUntil[:], oldest)
+		b.freshUntil[place], b.isCollecting = at+freshLimit, true
+		go b.collect(place, at+freshLimit)
+		return
+	}
+	b.isTimerSet = true
+	time.AfterFunc(oldest-at, func() {
+		b.mu.Lock()
+		defer b.mu.Unlock()
+		b.isTimerSet = false
+		b.dispatch()
+	})
+}
+
+// collect sends the whole queue, as the call that is fresh until the given time.
+func (b *batcher) collect(place int, until time.Duration) {
+	runtime.Gosched() // callers that one response has woken together get to share the next call
+	b.mu.Lock()
+	ops := b.queue
+	b.queue, b.isCollecting = nil, false
+	b.mu.Unlock()
+	responded := sync.OnceFunc(func() {
+		b.mu.Lock()
+		defer b.mu.Unlock()
+		if b.freshUntil[place] == until {
+			b.freshUntil[place] = 0
+			b.dispatch()
+		}
+	})
+	for count := b.thatFit(ops); count < len(ops); count = b.thatFit(ops) {
+		go b.send(ops[:count:count], responded)
+		ops = ops[count:]
+	}
+	b.send(ops, responded)
+}
+
+// thatFit returns how many of ops go into one call, which is at least one.
+func (b *batcher) thatFit(ops []*operation) int {
+	size := len(`{"operations":[]}`)
+	for i, op := range ops {
+		if size += len(b.prefix) + len(op.encoded) + len("},"); i == batchOperationsMax || i > 0 && size > batchBytesMax {
+			return i
+		}
+	}
+	return len(ops)
+}
+
+// send makes one call, and settles all of ops or resends them as unary calls.
+func (b *batcher) send(ops []*operation, responded func()) {
+	f, ops := newFlight(ops)
+	defer f.cancel()
+	if len(ops) == 0 {
+		responded()
+		return
+	}
+	body, status, err := b.cluster.sendJSON(f.ctx, b.conn, "Batch", b.encode(ops))
+	responded() // the headers arrive with the first results
+	if err == nil {
+		err = b.receive(f, body, ops)
+		body.Close()
+	}
+	isMissing := lacksBatch(status, err)
+	if isMissing {
+		b.conn.noBatchUntil.Store(int64(now() + noBatchPause))
+	}
+	// One operation that cannot be parsed fails the whole call, before anything is executed. It must not fail its neighbors.
+	resends := isMissing || status == http.StatusRequestEntityTooLarge || refusal(err).Code == "invalid_argument"
+	for _, op := range ops {
+		switch {
+		case op == nil:
+		case resends:
+			go op.sendUnary()
+		default:
+			op.settle(answer{}, err)
+		}
+	}
+}
+
+func (b *batcher) encode(ops []*operation) []byte {
+	content := make([]byte, 0, min(batchBytesMax, 32+len(ops)*(len(ops[0].encoded)+32)))
+	content = append(content, `{"operations":[`...)
+	for _, op := range ops {
+		content = append(append(append(content, b.prefix...), op.encoded...), "},"...)
+	}
+	return append(content[:len(content)-1], "]}"...)
+}
+
+// lacksBatch recognizes an older server, and a proxy that allows only the paths that it knows.
+func lacksBatch(status int, err error) bool {
+	code := refusal(err).Code
+	isBlocked := code == "" && (status == http.StatusForbidden || status == http.StatusMethodNotAllowed)
+	return isBlocked || status == http.StatusNotFound || code == "unimplemented"
+}
+
+// receive settles operations as their results arrive, and replaces them with nil. It returns the error for the others.
+// Their outcome is unknown, so that error is never a [ServerError].
+func (b *batcher) receive(f *flight, body io.Reader, ops []*operation) error {
+	unanswered := len(ops)
+	lines := bufio.NewScanner(body)
+	lines.Buffer(make([]byte, 256*len(ops)), answerBytesMax)
+	// A complete response is read to its end, because closing it earlier would reset the stream.
+	for (unanswered == 0 || f.wanted.Load() > 0) && lines.Scan() {
+		var line batchLine
+		if err := json.Unmarshal(lines.Bytes(), &line); err != nil {
+			return err
+		}
+		for _, result := range line.Results {
+			if result.Index >= uint32(len(ops)) || ops[result.Index] == nil || !b.deliver(ops[result.Index], result) {
+				return fmt.Errorf("%w: unexpected result for operation %d of a batch", errNotRaftLock, result.Index)
+			}
+			ops[result.Index] = nil
+			unanswered--
+		}
+		if line.Error != nil {
+			return fmt.Errorf("batch interrupted: %s: %s", line.Error.Code, line.Error.Message)
+		}
+	}
+	if f.ctx.Err() != nil {
+		return errSilent
+	}
+	return cmp.Or(lines.Err(), io.ErrUnexpectedEOF)
+}
+
+// deliver reports whether result fits op.
+func (b *batcher) deliver(op *operation, result batchResult) bool {
+	if e := result.Error; e != nil {
+		delay := time.Duration(min(e.RetryAfterMs, uint64(retryDelayMax.Milliseconds()))) * time.Millisecond
+		op.settle(answer{}, &ServerError{Code: e.Code, Reason: e.Reason, Message: e.Message, retryDelay: delay})
+		return true
+	}
+	a := result.Lock
+	switch b.method {
+	case "Renew":
+		a = result.Renew
+	case "Unlock":
+		a = result.Unlock
+	}
+	if a == nil {
+		return false
+	}
+	a.mayBeProvisional = op.WaitMs > 0
+	if !op.settle(*a, nil) && a.Success && op.exchange.isGivenUp.Load() {
+		// The caller has sent an Unlock of its own, but that one may have failed.
+		release := request{Name: op.Name, Owner: op.Owner, ID: op.ID, Token: a.Token}
+		b.conn.use()
+		go func() {
+			defer b.conn.leave()
+			b.cluster.call(context.Background(), b.conn, attemptLimit, "Unlock", release)
+		}()
+	}
+	return true
+}

@@ -1,0 +1,119 @@
+package raftlock
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+// operation is one attempt of Lock, Renew or Unlock on one connection. It travels in a Batch call if it can, and
+// otherwise in a unary call. Until it is settled, it uses the connection, is monitored, and fills a slot if its method
+// has any.
+type operation struct {
+	request
+	exchange *exchange
+	conn     *connection
+	sent     time.Duration // before it was queued, so that a lease is never counted from too late
+	limit    time.Duration // how long its call may stay open
+	encoded  []byte        // its JSON in a Batch
+	served   func(bool)
+
+	done   chan struct{} // closed when answer and err are set
+	answer answer
+	err    error
+
+	mu        sync.Mutex
+	isSettled bool
+	flight    *flight // nil while it is queued
+}
+
+// flight is an HTTP call. It is canceled when the last operation that waits for it is withdrawn.
+type flight struct {
+	ctx    context.Context
+	cancel context.CancelFunc
+	wanted atomic.Int32 // operations that are not settled
+}
+
+// start sends r. If conn has slots for the method, the caller must have filled one.
+func (e *exchange) start(conn *connection, limit time.Duration, r request) *operation {
+	op := &operation{request: r, exchange: e, conn: conn, sent: now(), limit: limit, done: make(chan struct{})}
+	conn.use()
+	op.served = e.expect(conn, &op.request, op.sent)
+	// Only a long poll may share a call: a withdrawn operation stays open on the server for as long as its neighbors do.
+	if (r.WaitMs == 0 || r.AnswerMs > 0) && int64(op.sent) >= conn.noBatchUntil.Load() {
+		conn.batchers[e.method].submit(op)
+	} else {
+		go op.sendUnary()
+	}
+	return op
+}
+
+func (op *operation) sendUnary() {
+	f, aboard := newFlight([]*operation{op})
+	defer f.cancel()
+	if len(aboard) == 0 {
+		return
+	}
+	var a answer
+	body, err := op.exchange.send(f.ctx, op.conn, op.exchange.method, op.request)
+	if err == nil {
+		err = decode(body, &a)
+	}
+	op.settle(a, err)
+}
+
+// newFlight returns a call for those of ops that are not withdrawn yet. The caller must cancel it.
+func newFlight(ops []*operation) (_ *flight, aboard []*operation) {
+	var limit time.Duration
+	for _, op := range ops {
+		limit = max(limit, op.limit)
+	}
+	f := new(flight)
+	f.ctx, f.cancel = context.WithTimeout(context.Background(), limit)
+	f.wanted.Store(int32(len(ops))) // in advance, so that an early withdrawal does not cancel the call for the others
+	aboard = ops[:0]
+	for _, op := range ops {
+		op.mu.Lock()
+		if op.isSettled {
+			f.wanted.Add(-1)
+		} else {
+			op.flight, aboard = f, append(aboard, op)
+		}
+		op.mu.Unlock()
+	}
+	if f.wanted.Load() == 0 {
+		return f, nil
+	}
+	return f, aboard
+}
+
+// settle sets the outcome, and reports whether it is the first.
+func (op *operation) settle(a answer, err error) bool {
+	op.mu.Lock()
+	defer op.mu.Unlock()
+	if op.isSettled {
+		return false
+	}
+	op.isSettled = true
+	if op.flight != nil {
+		op.flight.wanted.Add(-1)
+	}
+	op.served(err == nil)
+	if op.exchange.method != "Lock" {
+		<-op.conn.slots[op.exchange.method]
+	}
+	op.conn.leave()
+	a.sent = op.sent
+	op.answer, op.err = a, err
+	close(op.done)
+	return true
+}
+
+// withdraw says that nobody wants the outcome. In a Batch, the server may still execute the operation.
+func (op *operation) withdraw() {
+	// Once the operation is settled, its flight does not change.
+	if op.settle(answer{}, errSilent) && op.flight != nil && op.flight.wanted.Load() == 0 {
+		op.flight.cancel()
+	}
+}
