@@ -7,11 +7,12 @@ import contextlib
 import functools
 import itertools
 import sys
+import time
 import weakref
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar
 
 from . import _raftlock
-from ._base import ClientBase, GuardBase, LockBase, ends_block, log_lost_term
+from ._base import ClientBase, GuardBase, LockBase, ends_block, log_lost_term, log_skipped_run
 from ._types import AlreadyDone, LockInfo, LockLost, LockSummary, NotAcquired, Revocation, Unavailable
 
 if TYPE_CHECKING:
@@ -128,6 +129,39 @@ class AsyncClient(ClientBase["AsyncLock"]):
             # It may also be a lock that `work` asked for.
             if guard is not None:
                 raise
+            return False
+        return True
+
+    async def every(
+        self,
+        name: str,
+        work: Callable[[AsyncGuard], object],
+        *,
+        period: Seconds,
+        min_gap: Seconds | None = None,
+        wait: Seconds | None = None,
+        ttl: Seconds | None = None,
+    ) -> bool:
+        """
+        Run `work` under the lock if a periodic job is due, and return whether it ran here. Call this from your timer on every host, and
+        the job runs on one of them in each `period` (1 s to 366 days). This method does not start a timer.
+
+        The job is due unless a successful run started less than `min_gap` before this call. `min_gap` must be less than the period, and
+        defaults to five sixths of it. Skipping logs a warning if the last run started more than half a period ago. Waiting, failures and
+        errors are the same as for `once`.
+        """
+        started, schedule = time.monotonic(), (period, min_gap)
+        guard = None
+        try:
+            async with self.lock(name, wait=wait, ttl=ttl)._with_options(schedule=schedule) as guard:
+                await _finished(work(guard))
+                keep = _raftlock.keep_of_run(schedule, time.monotonic() - started)
+                await result(guard._native.finish_within_lease(keep))
+        except AlreadyDone as done:
+            # It may also be a lock that `work` asked for.
+            if guard is not None:
+                raise
+            log_skipped_run(done, period)
             return False
         return True
 
@@ -256,11 +290,14 @@ class AsyncLock(LockBase["AsyncGuard"]):
         """
         Run a leader election: acquire the lock, run `work` as the leader, and return its result. If the lock is lost, `work` is
         canceled before another client can become leader, and is started again once the lock is reacquired.
+
+        While a quota, the lock table, the lock's queue or the leader's disk is full, retry about once a second, up to the lock's `wait`.
         """
+        candidate = self._with_options(candidate=True)
         while True:
             guard = None
             try:
-                async with self as guard:
+                async with candidate as guard:
                     output: T = await _finished(work(guard))
                     guard.check()
                     await guard._end_quietly()

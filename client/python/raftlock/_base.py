@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import sys
 import threading
@@ -10,13 +11,13 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from . import _raftlock
-from ._types import InvalidArgument, Revocation
+from ._types import AlreadyDone, InvalidArgument, Revocation
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
     from datetime import timedelta
     from types import FrameType, TracebackType
-    from typing import Never, TypeAlias
+    from typing import Never, Self, TypeAlias
 
     Seconds: TypeAlias = float | timedelta
 
@@ -268,6 +269,12 @@ class LockBase(Generic[GuardT]):
     def _ask(self, wait: Seconds | None) -> _raftlock.Call[_raftlock.Guard]:
         return self._client._native.acquire(self._names, wait=wait, **self._options)
 
+    def _with_options(self, **options: object) -> Self:
+        """This lock with further options of the native `acquire`. Both objects know the same holders, so re-entry is still detected."""
+        lock = copy.copy(self)
+        lock._options = {**self._options, **options}
+        return lock
+
     def _check_not_held(self, caller: object, frame: FrameType | None) -> None:
         """Who holds an exclusive lock and waits for it waits for himself. He is `caller`, or in a block that `frame` is in."""
         if self._options["shared"] or self._options["permits"] is not None:
@@ -351,6 +358,16 @@ acquired: set[GuardBase] = set()
 
 #: Clients to close when Python ends.
 clients: weakref.WeakSet[ClientBase[Any]] = weakref.WeakSet()
+
+
+def log_skipped_run(done: AlreadyDone, period: Seconds) -> None:
+    """Hosts that start together skip each other's runs all the time. An older run may mean that a period is missed."""
+    seconds = period.total_seconds() if hasattr(period, "total_seconds") else period
+    if done.last_run is not None and done.last_run > seconds / 2:
+        import logging
+
+        text = "%s: job skipped, although its last run, by %s, started %.1f s ago, which is over half a period"
+        logging.getLogger("raftlock").warning(text, done.name, done.owner, done.last_run)
 
 
 def log_lost_term(lock: object, error: Exception) -> None:

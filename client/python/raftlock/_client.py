@@ -13,7 +13,7 @@ import time
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar
 
 from . import _raftlock
-from ._base import ClientBase, GuardBase, LockBase, clients, ends_block, log_lost_term
+from ._base import ClientBase, GuardBase, LockBase, clients, ends_block, log_lost_term, log_skipped_run
 from ._types import AlreadyDone, ClientClosed, LockInfo, LockLost, LockSummary, NotAcquired, Unavailable
 
 if TYPE_CHECKING:
@@ -111,6 +111,39 @@ class Client(ClientBase["Lock"]):
             # It may also be a lock that `work` asked for.
             if guard is not None:
                 raise
+            return False
+        return True
+
+    def every(
+        self,
+        name: str,
+        work: Callable[[Guard], object],
+        *,
+        period: Seconds,
+        min_gap: Seconds | None = None,
+        wait: Seconds | None = None,
+        ttl: Seconds | None = None,
+    ) -> bool:
+        """
+        Run `work` under the lock if a periodic job is due, and return whether it ran here. Call this from your timer on every host, and
+        the job runs on one of them in each `period` (1 s to 366 days). This method does not start a timer.
+
+        The job is due unless a successful run started less than `min_gap` before this call. `min_gap` must be less than the period, and
+        defaults to five sixths of it. Skipping logs a warning if the last run started more than half a period ago. Waiting, failures and
+        errors are the same as for `once`.
+        """
+        started, schedule = time.monotonic(), (period, min_gap)
+        guard = None
+        try:
+            with self.lock(name, wait=wait, ttl=ttl)._with_options(schedule=schedule) as guard:
+                _check_ended(work(guard))
+                keep = _raftlock.keep_of_run(schedule, time.monotonic() - started)
+                result(guard._native.finish_within_lease(keep))
+        except AlreadyDone as done:
+            # It may also be a lock that `work` asked for.
+            if guard is not None:
+                raise
+            log_skipped_run(done, period)
             return False
         return True
 
@@ -227,11 +260,14 @@ class Lock(LockBase["Guard"]):
 
         Threads cannot be interrupted, so `work` must call `guard.check()`, which raises `LockLost`, before each step. Send the fencing
         token, `guard.token`, with the leader's writes.
+
+        While a quota, the lock table, the lock's queue or the leader's disk is full, retry about once a second, up to the lock's `wait`.
         """
+        candidate = self._with_options(candidate=True)
         while True:
             guard = None
             try:
-                with self as guard:
+                with candidate as guard:
                     output = _check_ended(work(guard))
                     guard.check()
                     guard._end_quietly()

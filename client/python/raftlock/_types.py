@@ -30,6 +30,8 @@ class AlreadyDone(RaftLockError):
     #: The remaining retention period, in seconds.
     remaining: float
     metadata: dict[str, str]
+    #: For a periodic job: how many seconds before this run the last run started. Otherwise, or if unknown, `None`.
+    last_run: float | None
 
 
 class LockLost(RaftLockError):

@@ -24,7 +24,13 @@ type Running = Pin<Box<dyn Future<Output = Result<ToPython, raftlock::Error>> + 
 
 /// A call that was made and has no result yet. Dropping it cancels the request.
 #[pyclass(frozen, module = "raftlock._raftlock")]
-pub struct Call(OfProcess<Mutex<Option<Running>>>);
+pub struct Call {
+    running: OfProcess<Mutex<Option<Running>>>,
+    warning: Option<PendingWarning>,
+}
+
+/// What a call wants to log. It is logged after the poll, because a handler is Python code, which may block or raise.
+pub type PendingWarning = Arc<Mutex<Option<String>>>;
 
 impl Call {
     /// `to_python` converts the answer.
@@ -37,7 +43,12 @@ impl Call {
             let to_python: ToPython = Box::new(move |py| to_python(py, answer));
             Ok(to_python)
         });
-        Call(OfProcess::new(Mutex::new(Some(running))))
+        Call { running: OfProcess::new(Mutex::new(Some(running))), warning: None }
+    }
+
+    /// Logs what the call leaves in `warning` to Python's `raftlock` logger.
+    pub fn logging(self, warning: PendingWarning) -> Call {
+        Call { warning: Some(warning), ..self }
     }
 }
 
@@ -45,15 +56,19 @@ impl Call {
 impl Call {
     /// Returns `(result,)` if there is one, else `None`. Then `doorbell` rings with `number` when it is time to ask again.
     fn poll(&self, py: Python<'_>, doorbell: &Doorbell, number: u64) -> PyResult<Option<(Py<PyAny>,)>> {
-        let mut place = self.0.get().map(lock);
+        let mut place = self.running.get().map(lock);
         let Some(running) = place.as_deref_mut().and_then(Option::as_mut) else {
             return Err(PyRuntimeError::new_err("this call has finished or belongs to the parent process"));
         };
         let waker = doorbell.waker(number);
-        let Poll::Ready(answer) = running.as_mut().poll(&mut Context::from_waker(&waker)) else {
-            return Ok(None);
-        };
+        let polled = running.as_mut().poll(&mut Context::from_waker(&waker));
         drop(place);
+        if let Some(text) = self.warning.as_ref().and_then(|warning| lock(warning).take()) {
+            py.import("logging")?
+                .call_method1("getLogger", ("raftlock",))?
+                .call_method1("warning", ("%s", text))?;
+        }
+        let Poll::Ready(answer) = polled else { return Ok(None) };
         self.cancel();
         let to_python = answer.map_err(|error| convert::error(py, &error))?;
         Ok(Some((to_python(py)?,)))
@@ -61,7 +76,7 @@ impl Call {
 
     /// Takes the request back, if it has no result yet.
     fn cancel(&self) {
-        let running = self.0.get().and_then(|place| lock(place).take());
+        let running = self.running.get().and_then(|place| lock(place).take());
         drop(running);
     }
 }

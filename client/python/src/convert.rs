@@ -5,7 +5,7 @@ use std::time::Duration;
 use pyo3::exceptions::{PyOSError, PyTypeError};
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
-use raftlock::{Error, Holder, LockInfo, LockSummary, LostReason, Mode, Revocation, Waiter};
+use raftlock::{Error, Holder, LockInfo, LockSummary, LostReason, Mode, Revocation, Schedule, Waiter};
 
 /// A time from Python: seconds or a `timedelta`. `what` names it in errors.
 pub fn duration(value: &Bound<'_, PyAny>, what: &str) -> PyResult<Duration> {
@@ -21,6 +21,14 @@ pub fn duration(value: &Bound<'_, PyAny>, what: &str) -> PyResult<Duration> {
         let text = format!("{what} must be a finite, non-negative number of seconds, got {seconds}");
         error(value.py(), &Error::InvalidArgument(text))
     })
+}
+
+/// A period and an optional minimum gap.
+pub type ScheduleArguments<'py> = (Bound<'py, PyAny>, Option<Bound<'py, PyAny>>);
+
+pub fn schedule((period, min_gap): ScheduleArguments<'_>) -> PyResult<Schedule> {
+    let schedule = Schedule::every(duration(&period, "period")?);
+    min_gap.map_or(Ok(schedule), |gap| Ok(schedule.min_gap(duration(&gap, "min_gap")?)))
 }
 
 fn class<'py>(py: Python<'py>, name: &str) -> PyResult<Bound<'py, PyAny>> {
@@ -64,6 +72,7 @@ fn raised(py: Python<'_>, error: &Error) -> PyResult<PyErr> {
         raised.setattr("owner", &done.owner)?;
         raised.setattr("remaining", done.remaining.as_secs_f64())?;
         raised.setattr("metadata", &done.metadata)?;
+        raised.setattr("last_run", done.last_run.map(|ago| ago.as_secs_f64()))?;
     }
     Ok(PyErr::from_value(raised))
 }

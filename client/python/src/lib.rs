@@ -12,9 +12,10 @@ use pyo3::prelude::*;
 use raftlock::ClientBuilder;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use call::{Call, lock};
-use convert::duration;
+use call::{Call, PendingWarning, lock};
+use convert::{ScheduleArguments, duration};
 use guard::Guard;
 use process::OfProcess;
 
@@ -83,7 +84,7 @@ impl Client {
         lock(&self.started).as_ref().is_some_and(|client| client.get().is_some())
     }
 
-    #[pyo3(signature = (names, *, wait, ttl, lock_delay, metadata, shared, permits, auto_renew))]
+    #[pyo3(signature = (names, *, wait, ttl, lock_delay, metadata, shared, permits, auto_renew, schedule=None, candidate=false))]
     #[allow(clippy::too_many_arguments, reason = "Python's keyword arguments")]
     fn acquire(
         &self,
@@ -96,7 +97,10 @@ impl Client {
         shared: bool,
         permits: Option<(u32, u32)>,
         auto_renew: bool,
+        schedule: Option<ScheduleArguments<'_>>,
+        candidate: bool,
     ) -> PyResult<Call> {
+        let candidate = candidate.then(|| names.join(", "));
         let mut acquiring = self.started(py)?.lock_all(names).auto_renew(auto_renew);
         if let Some(wait) = wait {
             acquiring = acquiring.wait(duration(&wait, "wait")?);
@@ -115,7 +119,17 @@ impl Client {
             None if shared => acquiring.shared(),
             None => acquiring,
         };
-        Ok(Call::new(async { acquiring.await }, |py, guard| Ok(Py::new(py, Guard::new(guard))?.into_any())))
+        if let Some(schedule) = schedule {
+            acquiring = acquiring.scheduled(convert::schedule(schedule)?, Duration::ZERO);
+        }
+        let to_python = |py: Python<'_>, guard| Ok(Py::new(py, Guard::new(guard))?.into_any());
+        let Some(name) = candidate else { return Ok(Call::new(async { acquiring.await }, to_python)) };
+        let warning = PendingWarning::default();
+        let reported = warning.clone();
+        let report = move |error: &raftlock::Error| {
+            *lock(&reported) = Some(format!("{name}: cannot join the election yet, retrying: {error}"));
+        };
+        Ok(Call::new(acquiring.campaign(report), to_python).logging(warning))
     }
 
     fn get(&self, py: Python<'_>, name: String) -> PyResult<Call> {
@@ -176,6 +190,12 @@ fn check_keep(py: Python<'_>, keep: Bound<'_, PyAny>) -> PyResult<()> {
     raftlock::check_keep(duration(&keep, "keep")?).map_err(|error| convert::error(py, &error))
 }
 
+/// The retention period, in seconds, of a periodic job's done mark, `elapsed` after the run started.
+#[pyfunction]
+fn keep_of_run(schedule: ScheduleArguments<'_>, elapsed: Bound<'_, PyAny>) -> PyResult<f64> {
+    Ok(convert::schedule(schedule)?.keep(duration(&elapsed, "elapsed")?).as_secs_f64())
+}
+
 #[pymodule]
 mod _raftlock {
     #[pymodule_export]
@@ -183,7 +203,7 @@ mod _raftlock {
     #[pymodule_export]
     use super::guard::Guard;
     #[pymodule_export]
-    use super::{Client, Watch, check_keep};
+    use super::{Client, Watch, check_keep, keep_of_run};
     use pyo3::prelude::*;
 
     #[pymodule_init]

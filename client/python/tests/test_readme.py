@@ -20,6 +20,7 @@ def test_the_code_of_the_readme(client: raftlock.Client) -> None:
         "charge": lambda payment, token: done.append(payment),
         "charge_async": charge_async,
         "send_report": lambda: done.append("report"),
+        "sync": lambda: done.append("sync"),
         "jobs": lambda: "job" not in done,
         "run_next_job": lambda token: done.append("job"),
     }
@@ -27,4 +28,4 @@ def test_the_code_of_the_readme(client: raftlock.Client) -> None:
     blocks = re.findall(r"```python\n(.*?)```", readme, re.DOTALL)
     code = "\n".join(blocks).replace("127.0.0.1:50051", ",".join(client._settings["endpoints"]))
     exec(compile(code, "README.md", "exec"), names)  # noqa: S102
-    assert done == [42, "report", "job"] and names["ran_here"]
+    assert done == [42, "report", "sync", "job"] and names["ran_here"]
