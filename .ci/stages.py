@@ -57,7 +57,7 @@ STAGES = (
     Stage("packages", 60, "deploy/release deploy/debian/* deploy/systemd/*", "image"),
     Stage("measured", 480, "server/src/leader/* server/src/proposer/* server/src/cluster/members/*", "sim"),
     Stage("bench", 180, "benches/*.rs benches/Cargo.toml", "sim"),
-    Stage("peers", 90, "benches/peers/*"),
+    Stage("peers", 15, "benches/compar* benches/drivers/* benches/results*"),
     Stage("release", 480, "Cargo.toml .cargo/*"),
     Stage("machines", 480, f"deploy/cross server/src/system/* client/src/steady.rs {DEPENDENCIES}"),
     Stage("static", 600, "deploy/cross deploy/release"),

@@ -1,0 +1,324 @@
+"""Starts RaftLock and each peer on loopback. Every system fsyncs a change before it responds."""
+
+import contextlib
+import http.client
+import json
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Self
+
+from . import builds
+from .processes import HOST, WORK, Failure, free_ports, kill, output, wait_for
+
+PROBE_SECS_MAX = 3
+
+
+class Cluster:
+    """Servers that run within a `with` block, in a temporary directory."""
+
+    #: The name of its protocol in drivers/peers.
+    protocol = ""
+    #: Seconds of load that its JIT compiler needs. Such a cluster is started once, and paused between its turns.
+    warm_secs = 0.0
+
+    def __init__(self, wrapper: Sequence[str] = ()) -> None:
+        self.wrapper = wrapper
+        self.processes: list[subprocess.Popen[str]] = []
+        self.ports: list[int] = []
+
+    def __enter__(self) -> Self:
+        WORK.mkdir(parents=True, exist_ok=True)
+        self.directory = Path(tempfile.mkdtemp(prefix="data-", dir=WORK))
+        try:
+            self.start()
+        except Failure as failure:
+            log = self.directory / "log"
+            tail = log.read_text(errors="replace")[-500:] if log.exists() else ""
+            self.__exit__()
+            raise Failure(f"{failure} {tail}") from None
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for process in self.processes:
+            kill(process)
+        shutil.rmtree(self.directory, ignore_errors=True)
+
+    def start(self) -> None:
+        """Returns when the cluster accepts writes."""
+        raise NotImplementedError
+
+    def version(self) -> str:
+        return ""
+
+    def targets(self) -> list[int]:
+        """The ports that get the load."""
+        return self.ports
+
+    def connections(self, workload: str, callers: int) -> int:
+        return len(self.targets())
+
+    def spawn(self, *command: object, **options: Any) -> None:
+        with (self.directory / "log").open("a") as log:
+            words = [*self.wrapper, *map(str, command)]
+            process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=self.directory, text=True, **options)
+        self.processes.append(process)
+
+    def pids(self) -> list[int]:
+        return [process.pid for process in self.processes]
+
+    def send_signal(self, number: int) -> None:
+        for process in self.processes:
+            process.send_signal(number)
+
+
+class RaftLock(Cluster):
+    def __init__(self, program: Path) -> None:
+        super().__init__()
+        self.program = program
+
+    def start(self) -> None:
+        self.ports, peers = free_ports(3), [f"{HOST}:{port}" for port in free_ports(3)]
+        for number, (port, peer) in enumerate(zip(self.ports, peers, strict=True)):
+            addresses = [f"--listen={HOST}:{port}", f"--peer-listen={peer}", f"--http-listen={HOST}:0", f"--seeds={','.join(peers)}"]
+            names = [f"--node-name=n{number}", f"--data-dir=n{number}"]
+            self.spawn(self.program, "serve", *names, *addresses, "--bootstrap-expect=3", "--ballast=0")
+        wait_for("RaftLock to be ready", lambda: all(self.status(port).get("ready") for port in self.ports))
+
+    def status(self, port: int) -> Any:
+        with contextlib.closing(http.client.HTTPConnection(HOST, port, timeout=PROBE_SECS_MAX)) as connection:
+            return call(connection, "Admin/Status", {})
+
+    def leader(self) -> int:
+        def probe() -> int | None:
+            return next((port for port in self.ports if self.status(port)["node"]["role"] == "leader"), None)
+
+        return wait_for("a RaftLock leader", probe)
+
+    def follower(self) -> int:
+        return min(set(self.ports) - {self.leader()})
+
+
+class Floor(Cluster):
+    protocol = "floor"
+
+    def start(self) -> None:
+        leader, *followers = free_ports(3)
+        for port in followers:
+            self.spawn(builds.floor_server(), f"{port}.db", port)
+        self.spawn(builds.floor_server(), "leader.db", leader, *followers)
+        self.ports = [leader]
+        wait_for("the floor", lambda: ask(leader, bytes(32)))
+
+
+class Etcd(Cluster):
+    protocol = "etcd"
+
+    def start(self) -> None:
+        self.ports, self.http_ports, peers = free_ports(3), free_ports(3), [f"http://{HOST}:{port}" for port in free_ports(3)]
+        members = ",".join(f"n{number}={peer}" for number, peer in enumerate(peers))
+        # With a separate port for HTTP, gRPC needs no multiplexer in front of it. Older versions can only move their metrics.
+        is_recent = [int(part) for part in self.version().split(".")] >= [3, 5, 8]
+        http_flag = "--listen-client-http-urls" if is_recent else "--listen-metrics-urls"
+        for number, peer in enumerate(peers):
+            url = f"http://{HOST}:{self.ports[number]}"
+            flags = [f"--name=n{number}", f"--data-dir=n{number}", f"--listen-client-urls={url}", f"--advertise-client-urls={url}"]
+            flags += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}", f"--initial-cluster={members}"]
+            self.spawn("etcd", *flags, f"{http_flag}=http://{HOST}:{self.http_ports[number]}", "--logger=zap", "--log-level=error")
+        self.targets()
+
+    def version(self) -> str:
+        return version_in(output("etcd", "--version"))
+
+    def targets(self) -> list[int]:
+        def leads(http_port: int) -> bool:
+            return b"\netcd_server_is_leader 1" in ask(http_port, b"GET /metrics HTTP/1.0\r\n\r\n", until=b"\netcd_server_is_learner ")
+
+        servers = list(zip(self.ports, self.http_ports, strict=True))
+        return wait_for("an etcd leader", lambda: [port for port, http_port in servers if leads(http_port)])
+
+
+class ZooKeeper(Cluster):
+    protocol = "zookeeper"
+    warm_secs = 40
+    #: The fastest settings that we found for two cores. None affects durability.
+    TUNING = (
+        "commitProcessor.maxCommitBatchSize=1000",
+        "commitProcessor.numWorkerThreads=0",
+        "nio.numWorkerThreads=0",
+        "digest.enabled=false",
+    )
+
+    def start(self) -> None:
+        self.ports = free_ports(3)
+        members = {f"server.{number}": "{}:{}:{}".format(HOST, *free_ports(2)) for number in (1, 2, 3)}
+        java = ["java", "-Xms1g", "-Xmx1g", "-XX:+UseParallelGC", *(f"-Dzookeeper.{setting}" for setting in self.TUNING)]
+        classpath = os.environ.get("ZOOKEEPER_CLASSPATH", "/usr/share/java/zookeeper.jar")
+        if not classpath.endswith("*") and not Path(classpath.split(":")[0]).exists():
+            raise Failure(f"ZooKeeper is not in {classpath}")
+        for number, port in enumerate(self.ports, 1):
+            data = self.directory / f"n{number}"
+            data.mkdir()
+            (data / "myid").write_text(str(number))
+            settings = {
+                "dataDir": data,
+                "clientPort": port,
+                "clientPortAddress": HOST,
+                "maxClientCnxns": 0,
+                # An hour, so that a pause causes no election.
+                "tickTime": 2000,
+                "initLimit": 1800,
+                "syncLimit": 1800,
+                "admin.enableServer": "false",
+                "4lw.commands.whitelist": "srvr",
+                "metricsProvider.className": "org.apache.zookeeper.metrics.impl.NullMetricsProvider",
+            }
+            (data / "zoo.cfg").write_text("".join(f"{key}={value}\n" for key, value in (settings | members).items()))
+            self.spawn(*java, "-cp", classpath, "org.apache.zookeeper.server.quorum.QuorumPeerMain", data / "zoo.cfg")
+        wait_for("all ZooKeeper servers", lambda: all("Mode: " in self.status(port) for port in self.ports))
+
+    def status(self, port: int) -> str:
+        return ask(port, b"srvr", until=b"Node count").decode()
+
+    def version(self) -> str:
+        return version_in(self.status(self.ports[0]))
+
+    def targets(self) -> list[int]:
+        return wait_for("a ZooKeeper leader", lambda: [port for port in self.ports if "Mode: leader" in self.status(port)])
+
+    def connections(self, workload: str, callers: int) -> int:
+        return callers if workload == "hot" else 1
+
+
+class Redis(Cluster):
+    """One server, without replication."""
+
+    protocol = "redis"
+
+    def start(self) -> None:
+        self.add_server()
+
+    def add_server(self, *flags: object) -> None:
+        (port,) = free_ports(1)
+        (self.directory / str(port)).mkdir()
+        durability = ["--save", "", "--appendonly", "yes", "--appendfsync", "always"]
+        self.spawn("redis-server", "--bind", HOST, "--port", port, "--dir", port, *durability, "--repl-diskless-sync-delay", 0, *flags)
+        self.ports.append(port)
+        wait_for("Redis", lambda: ask(port, b"PING\r\n") == b"+PONG\r\n")
+
+    def version(self) -> str:
+        return version_in(output("redis-server", "--version"))
+
+
+class Redlock(Redis):
+    protocol = "redlock"
+
+    def start(self) -> None:
+        for _ in range(3):
+            self.add_server()
+
+
+class WaitAof(Redis):
+    protocol = "waitaof"
+
+    def start(self) -> None:
+        self.add_server()
+        for _ in range(2):
+            self.add_server("--replicaof", HOST, self.ports[0])
+        synced = b"*2\r\n:1\r\n:2\r\n"
+        wait_for("both Redis replicas", lambda: ask(self.ports[0], b"SET a b\r\nWAITAOF 1 2 200\r\n", until=b"*2").endswith(synced))
+
+    def targets(self) -> list[int]:
+        return self.ports[:1]
+
+
+class PostgreSQL(Cluster):
+    protocol = "postgresql"
+    #: More callers share connections, as they would through a pool.
+    CONNECTIONS_MAX = 64
+
+    def start(self) -> None:
+        # PostgreSQL refuses to run as root.
+        user = "postgres" if os.geteuid() == 0 else None
+        if user:
+            shutil.chown(self.directory, user)
+        primary, standby = free_ports(2)
+        self.ports = [primary]
+        output(
+            self.program("initdb"), "--no-sync", "--auth=trust", "--username=postgres", "--locale=C", "n0", cwd=self.directory, user=user
+        )
+        with (self.directory / "n0/postgresql.conf").open("a") as settings:
+            settings.write(f"listen_addresses='{HOST}'\nunix_socket_directories=''\nshared_buffers=256MB\n")
+        self.spawn(self.program("postgres"), "-D", "n0", "-p", primary, "-c", "synchronous_standby_names=*", user=user)
+        wait_for("PostgreSQL", lambda: self.answers("SELECT 1", "1"))
+        backup = ["--pgdata=n1", "--write-recovery-conf", "--no-sync", "--checkpoint=fast"]
+        output(self.program("pg_basebackup"), *self.address(), *backup, cwd=self.directory, user=user)
+        self.spawn(self.program("postgres"), "-D", "n1", "-p", standby, user=user)
+        wait_for("the standby", lambda: self.answers("SELECT sync_state FROM pg_stat_replication", "sync"))
+        # Sparse pages keep updates on the same page, and callers off each other's pages.
+        self.sql(
+            "CREATE TABLE locks(name text PRIMARY KEY, owner text, token bigint DEFAULT 0, until timestamptz) WITH (fillfactor=10);"
+            "INSERT INTO locks(name) SELECT 'lock' || to_char(n, 'FM0000') FROM generate_series(0, 1023) n; ANALYZE locks; CHECKPOINT"
+        )
+
+    def __exit__(self, *_: object) -> None:
+        # An immediate shutdown frees the shared memory, which SIGKILL would leak.
+        self.send_signal(signal.SIGQUIT)
+        for process in self.processes:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(PROBE_SECS_MAX)
+        super().__exit__()
+
+    def version(self) -> str:
+        return version_in(output(self.program("postgres"), "--version"))
+
+    def connections(self, workload: str, callers: int) -> int:
+        return min(callers, self.CONNECTIONS_MAX)
+
+    def program(self, name: str) -> Path:
+        """Debian does not put the server's programs in PATH."""
+        initdb = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
+        if not initdb:
+            raise Failure("PostgreSQL's initdb is not in PATH")
+        return Path(initdb).resolve().with_name(name)
+
+    def address(self) -> list[str]:
+        return [f"--host={HOST}", f"--port={self.ports[0]}", "--username=postgres"]
+
+    def sql(self, statements: str) -> str:
+        return output(self.program("psql"), *self.address(), "-XqAtc", statements, timeout=60).strip()
+
+    def answers(self, query: str, expected: str) -> bool:
+        with contextlib.suppress(Failure):
+            return self.sql(query) == expected
+        return False
+
+
+def call(connection: http.client.HTTPConnection, method: str, request: dict[str, object]) -> Any:
+    """A JSON call to RaftLock. Returns the response, or the error's body."""
+    # As bytes, the body is sent in one segment with the headers.
+    connection.request("POST", f"/raftlock.v1.{method}", json.dumps(request).encode(), {"content-type": "application/json"})
+    return json.load(connection.getresponse())
+
+
+def ask(port: int, request: bytes, until: bytes = b"") -> bytes:
+    with socket.create_connection((HOST, port), timeout=PROBE_SECS_MAX) as server:
+        server.sendall(request)
+        response = server.recv(65536)
+        while until not in response and (more := server.recv(65536)):
+            response += more
+        return response
+
+
+def version_in(text: str) -> str:
+    found = re.search(r"\d+(\.\d+)+", text)
+    return found[0] if found else ""

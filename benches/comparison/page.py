@@ -1,0 +1,102 @@
+"""The comparison in RESULTS.md, which `benches/results` writes."""
+
+from collections.abc import Iterable, Sequence
+
+from .record import Medians
+from .systems import HOT, PAIRS, RENEW
+
+TITLES = {
+    "rust": "**RaftLock, Rust**",
+    "python-asyncio": "**RaftLock, Python with asyncio**",
+    "python-threads": "**RaftLock, Python with threads**",
+    "go": "**RaftLock, Go**",
+    "go-follower": "**RaftLock, Go, through a follower**",
+    "java": "**RaftLock, Java**",
+    "javascript": "**RaftLock, JavaScript**",
+    "redlock": "Redlock",
+    "waitaof": "Redis with `WAITAOF`",
+    "zookeeper": "ZooKeeper",
+    "postgresql": "PostgreSQL",
+    "etcd": "etcd",
+    "floor": "Floor",
+}
+#: Each peer's setup, and what it guarantees.
+PEERS = {
+    "redlock": (
+        "Three independent servers with `appendfsync always`. `SET NX` and `DELEX` on all three",
+        "On disk on a majority. No consensus, fencing token or queue. A jump of a server's wall clock can expire a lock early",
+    ),
+    "waitaof": (
+        "A primary and two replicas with `appendfsync always`. `SET NX` and `DELEX`, with one `WAITAOF 1 1` per pipeline",
+        "On disk on two servers. A failover can promote the replica that lacks the lock. No fencing token or queue",
+    ),
+    "zookeeper": (
+        "Three servers. One ephemeral znode per lock, all in one session; the standard lock recipe for hand-overs",
+        "Consensus, automatic failover, fencing token, FIFO queue",
+    ),
+    "postgresql": (
+        "A primary and a synchronous standby, with up to 64 connections. One row per lock; an advisory lock as the queue",
+        "On disk on both servers, with a fencing token. Failover needs another tool, and writes block while the standby is down",
+    ),
+    "etcd": (
+        "Three servers. One transaction and one delete; the lock service for hand-overs",
+        "Consensus, automatic failover, fencing token, FIFO queue",
+    ),
+    "floor": (
+        "Three minimal C processes, with one SQLite commit per batch",
+        "Not a lock service. It shows what a durable quorum costs on this machine",
+    ),
+}
+WITHOUT_QUEUE = ("redlock", "waitaof")
+COLUMNS = PAIRS[::-1]
+
+
+def section(results: Medians) -> str:
+    if not results.comparison:
+        return "Not measured. Run `benches/compare` to add the comparison."
+    versions, rounds, seconds = results.comparison["versions"], len(results.comparison["rounds"]), results.comparison["secs"]
+    callers = [cell.split(":")[1] for cell in COLUMNS]
+    cpu = [[title, *(figure(results, name, cell, "server_us_per_pair") for cell in COLUMNS)] for name, title in TITLES.items()]
+    setups = [["RaftLock", "Three servers", "Consensus, automatic failover, fencing token, FIFO queue"]]
+    setups += [[f"{TITLES[name]} ({versions[name]})" if name in versions else TITLES[name], *texts] for name, texts in PEERS.items()]
+    cores = results.get("go", RENEW)
+    renewals = (
+        "" if cores is None else f"\n\nA Go client that holds 10,000 locks with a 30 s TTL costs the servers {cores:.0%} of one core."
+    )
+    return f"""\
+Pairs per second, by the number of concurrent callers, each with its own lock. The last column is hand-overs per second of one lock with 64 waiters.
+
+{throughput(results, TITLES)}
+
+CPU time per pair in µs, summed over all servers:
+
+{table(["System", *callers], cpu)}{renewals}
+
+{table(["System", "Setup", "Guarantee for a granted lock"], setups)}
+
+The systems take turns in {rounds} rounds of about {seconds:g} s per cell. Clients connect to the leader unless noted.
+JIT compilers warm up first, for less than a minute each, so the results for ZooKeeper and Java are lower bounds.
+RaftLock is measured through its real clients. The other systems get a minimal load generator in C, which leaves more CPU time to their servers."""
+
+
+def throughput(results: Medians, systems: Iterable[str]) -> str:
+    def hand_overs(name: str) -> str:
+        return "no queue" if name in WITHOUT_QUEUE else figure(results, name, HOT)
+
+    rows = [[TITLES.get(name, name), *(figure(results, name, cell) for cell in COLUMNS), hand_overs(name)] for name in systems]
+    return table(["System", *(cell.split(":")[1] for cell in COLUMNS), "Hand-overs"], rows)
+
+
+def figure(results: Medians, system: str, cell: str, name: str = "value") -> str:
+    median, failed = results.get(system, cell, name), results.failed(system, cell)
+    if median is None:
+        return "missing" if failed else "-"
+    return f"{grouped(median)} ({failed})" if failed else grouped(median)
+
+
+def grouped(value: float) -> str:
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+
+
+def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    return "\n".join([f"| {' | '.join(header)} |", "|---" * len(header) + "|", *(f"| {' | '.join(row)} |" for row in rows)])

@@ -1,0 +1,94 @@
+"""Measures the systems in turn. A failure becomes a row with an error, and the other measurements continue."""
+
+import contextlib
+import http.client
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+
+from .loads import Figures
+from .processes import Failure
+from .record import Comparison, Row, occasion
+from .systems import THROUGHPUT, System
+
+#: What a missing program, a dead server or a garbled response raises.
+ERRORS = (Failure, OSError, ValueError, LookupError, subprocess.SubprocessError, http.client.HTTPException)
+#: The share of the warm-up for each kind of load, so that the code for all of them is compiled.
+WARM_UP = (("pairs", 256, 0.3), ("pairs", 8, 0.1), ("hot", 64, 0.15), ("pairs", 1, 0.1), ("pairs", 64, 0.25))
+
+
+def run(systems: list[System], rounds: int, seconds: float, warm_factor: float) -> Comparison:
+    began = occasion()
+    with contextlib.ExitStack() as stack:
+        for system in systems:
+            stack.enter_context(system.kept)
+        # A second attempt, so that one election during the warm-up does not cost a whole row.
+        broken = {system.name: error for system in systems if (error := prepare(system, warm_factor) and prepare(system, warm_factor))}
+        measured = []
+        for number in range(rounds):
+            log(f"round {number + 1} of {rounds}")
+            # Alternating directions cancel a steady drift in the machine's speed.
+            order = systems[:: -1 if number % 2 else 1]
+            rows = [failed(system, cell, broken[system.name]) for system in order if system.name in broken for cell in system.cells]
+            working = [system for system in order if system.name not in broken]
+            for step in (throughput, other_cells):
+                rows += [row for system in working for row in step(system, seconds)]
+            measured.append(rows)
+    return {**began, "secs": seconds, "versions": {system.name: system.version for system in systems if system.version}, "rounds": measured}
+
+
+def prepare(system: System, warm_factor: float) -> str | None:
+    """Builds and warms up a system. Returns the error, if any."""
+    try:
+        system.build()
+        if system.warm_secs and warm_factor and any(cell in THROUGHPUT for cell in system.cells):
+            log(f"warming up {system.name}")
+            with system.turn() as load:
+                for workload, callers, share in WARM_UP:
+                    load(workload, callers, system.warm_secs * warm_factor * share)
+    except ERRORS as error:
+        return describe(error)
+    return None
+
+
+def throughput(system: System, seconds: float) -> Iterator[Row]:
+    cells = [cell for cell in system.cells if cell in THROUGHPUT]
+    if not cells:
+        return
+    with contextlib.ExitStack() as stack:
+        try:
+            load = stack.enter_context(system.turn())
+        except ERRORS as error:
+            yield from (failed(system, cell, describe(error)) for cell in cells)
+            return
+        for cell in cells:
+            workload, callers = cell.split(":")
+            yield attempt(system, cell, partial(load, workload, int(callers), seconds))
+
+
+def other_cells(system: System, seconds: float) -> Iterator[Row]:
+    return (attempt(system, cell, partial(system.measure_alone, cell, seconds)) for cell in system.cells if cell not in THROUGHPUT)
+
+
+def attempt(system: System, cell: str, measure: Callable[[], Figures]) -> Row:
+    try:
+        figures = measure()
+    except ERRORS as error:
+        return failed(system, cell, describe(error))
+    log(f"{system.name} {cell}: {figures['value']:,.2f}")
+    return {"system": system.name, "cell": cell, "figures": {name: round(value, 4) for name, value in figures.items()}}
+
+
+def failed(system: System, cell: str, error: str) -> Row:
+    log(f"{system.name} {cell}: MISSING: {error}")
+    return {"system": system.name, "cell": cell, "error": error}
+
+
+def describe(error: Exception) -> str:
+    return " ".join((str(error) if isinstance(error, Failure | OSError) else repr(error)).split())
+
+
+def log(message: str) -> None:
+    print(time.strftime("%T"), message, file=sys.stderr, flush=True)

@@ -1,0 +1,178 @@
+"""The rows of the comparison, which are systems, and its columns, which are cells."""
+
+import contextlib
+import os
+import signal
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+
+from . import builds, clusters, loads
+from .builds import Command, Version
+from .loads import Driver, Figures
+from .processes import Failure
+
+#: `WORKLOAD:CALLERS`. The heaviest is first, so that a new cluster's log has its steady size before the cells that depend on latency.
+PAIRS = ("pairs:256", "pairs:64", "pairs:8", "pairs:1")
+HOT = "hot:64"
+THROUGHPUT = (*PAIRS, HOT)
+#: Server cores for 1,000 renewals per second; bytes per lock; seconds to restart.
+RENEW, MEMORY, RESTART = "renew", "memory", "restart"
+CELLS = (*THROUGHPUT, RENEW, MEMORY, RESTART)
+
+#: How to build each client's load generator, and the seconds of load that its JIT compiler needs.
+JSON_CLIENTS: dict[str, tuple[Callable[[Version], Command], float]] = {
+    "go": (builds.go, 0),
+    "java": (builds.java, 20),
+    "javascript": (builds.javascript, 4),
+}
+
+#: Runs a workload with a number of callers for some seconds.
+Load = Callable[[str, int, float], Figures]
+
+
+class System:
+    """One row. Nothing of it uses CPU time outside its turns."""
+
+    warm_secs = 0.0
+
+    def __init__(self, name: str, cells: Sequence[str]) -> None:
+        self.name, self.cells, self.version = name, list(cells), ""
+        #: The processes that outlive a turn, to keep their compiled code.
+        self.kept = contextlib.ExitStack()
+
+    def build(self) -> None:
+        """Compiles what the system needs, before anything is measured."""
+
+    def turn(self) -> contextlib.AbstractContextManager[Load]:
+        """Starts or resumes the servers."""
+        raise NotImplementedError
+
+    def measure_alone(self, cell: str, seconds: float) -> Figures:
+        """Measures a cell that is not in THROUGHPUT, on a cluster of its own."""
+        raise NotImplementedError
+
+
+class Peer(System):
+    def __init__(self, kind: type[clusters.Cluster], cells: Sequence[str]) -> None:
+        super().__init__(kind.protocol, cells)
+        self.kind, self.warm_secs = kind, kind.warm_secs
+        self.paused: clusters.Cluster | None = None
+
+    def build(self) -> None:
+        builds.peer_load()
+
+    @contextlib.contextmanager
+    def turn(self) -> Iterator[Load]:
+        with contextlib.ExitStack() as stack:
+            if self.warm_secs:
+                cluster = self.paused = self.paused or self.kept.enter_context(self.kind())
+                cluster.send_signal(signal.SIGCONT)
+                stack.callback(cluster.send_signal, signal.SIGSTOP)
+            else:
+                cluster = stack.enter_context(self.kind())
+            self.version = cluster.version()
+            # Otherwise the first fsyncs would wait for the files that the setup wrote.
+            os.sync()
+            yield partial(loads.on_peer, cluster)
+
+
+class RustClient(System):
+    def __init__(self, name: str, server: Version) -> None:
+        super().__init__(name, [*THROUGHPUT, MEMORY, RESTART])
+        self.program = server.program
+
+    @contextlib.contextmanager
+    def turn(self) -> Iterator[Load]:
+        with clusters.RaftLock(self.program) as cluster:
+            os.sync()
+            yield partial(loads.through_rust, cluster)
+
+    def measure_alone(self, cell: str, seconds: float) -> Figures:
+        if cell == MEMORY:
+            return {"value": loads.with_many_locks(self.program, "held", "rss_bytes_per_lock")}
+        return {"value": loads.with_many_locks(self.program, "restart", "p50_us") / 1e6}
+
+
+class OtherClient(System):
+    """A client in another language. Its process is kept, and each turn has a new cluster."""
+
+    def __init__(self, name: str, cells: Sequence[str], server: Version, command: Callable[[], Command], warm_secs: float = 0) -> None:
+        super().__init__(name, cells)
+        self.program, self.command, self.warm_secs = server.program, command, warm_secs
+        self.driver: Driver | None = None
+
+    def build(self) -> None:
+        self.command()
+
+    def server(self, cluster: clusters.RaftLock) -> int:
+        return cluster.leader()
+
+    @contextlib.contextmanager
+    def turn(self) -> Iterator[Load]:
+        with clusters.RaftLock(self.program) as cluster:
+            os.sync()
+            yield partial(self.load, cluster)
+
+    def load(self, cluster: clusters.RaftLock, workload: str, callers: int, seconds: float) -> Figures:
+        if not self.driver or self.driver.has_exited():
+            self.driver = self.kept.enter_context(Driver(self.command()))
+        leader = cluster.leader()
+        figures = loads.through_client(self.driver, cluster, self.server(cluster), workload, callers, seconds)
+        if cluster.leader() != leader:
+            raise Failure("the leader changed during the run")
+        return figures
+
+    def measure_alone(self, cell: str, seconds: float) -> Figures:
+        with clusters.RaftLock(self.program) as cluster:
+            # Twice as long, because a client may send its renewals in bursts.
+            figures = loads.hold(self.command(), cluster, self.server(cluster), 2 * seconds)
+        if lost := loads.RENEWED_LOCKS - figures["count"]:
+            raise Failure(f"{lost:.0f} locks were lost")
+        # A run that falls between two bursts would look cheap.
+        if figures["renewals_per_s"] < 0.8 * loads.RENEWALS_PER_SEC:
+            raise Failure(f"only {figures['renewals_per_s']:.0f} renewals per second were committed; try a longer --secs")
+        return figures
+
+
+class FollowerClient(OtherClient):
+    def server(self, cluster: clusters.RaftLock) -> int:
+        return cluster.follower()
+
+
+def catalog(current: Version, released: Version | None, renewers: Sequence[str]) -> list[System]:
+    """All systems, with those that the targets compare next to each other, because the machine's speed drifts."""
+    systems: list[System] = [
+        Peer(clusters.Floor, PAIRS),
+        Peer(clusters.Redlock, PAIRS),
+        Peer(clusters.WaitAof, PAIRS),
+        RustClient("rust", current),
+        *([RustClient("released-rust", released)] if released else []),
+        Peer(clusters.ZooKeeper, THROUGHPUT),
+    ]
+    for name, (build, warm_secs) in JSON_CLIENTS.items():
+        renew = [RENEW] if name in renewers else []
+        systems.append(OtherClient(name, [*THROUGHPUT, *renew], current, partial(build, current), warm_secs))
+        if released:
+            systems.append(OtherClient(f"released-{name}", [*THROUGHPUT, *renew], released, partial(build, released), warm_secs))
+            systems.append(OtherClient(f"released-{name}-current-server", renew, current, partial(build, released)))
+    return [
+        *systems,
+        FollowerClient("go-follower", THROUGHPUT, current, partial(builds.go, current)),
+        OtherClient("python-threads", THROUGHPUT, current, lambda: [*builds.python(current), "threads"]),
+        OtherClient("python-asyncio", THROUGHPUT, current, lambda: [*builds.python(current), "asyncio"]),
+        Peer(clusters.PostgreSQL, THROUGHPUT),
+        Peer(clusters.Etcd, THROUGHPUT),
+    ]
+
+
+def names() -> list[str]:
+    placeholder = Version("", Path(), Path())
+    return [system.name for system in catalog(placeholder, placeholder, [])]
+
+
+def select(systems: list[System], names: Sequence[str], cells: Sequence[str]) -> list[System]:
+    """An empty selection means all."""
+    for system in systems:
+        system.cells = [cell for cell in system.cells if not cells or cell in cells]
+    return [system for system in systems if system.cells and (not names or system.name in names)]

@@ -1,0 +1,7 @@
+module load
+
+go 1.24
+
+require raftlock v0.1.1
+
+replace raftlock => ../../../client/go

@@ -1,0 +1,108 @@
+// Redis locks in three forms: on one server, on a primary with WAITAOF, and Redlock. None has a queue, so none supports `hot`.
+#include "load.h"
+
+#include <inttypes.h>
+#include <unistd.h>
+
+// A pending request's tag has its step in the low bits, and its pair above them.
+enum { ACQUIRE, RELEASE, WAIT, WAITAOF, STEP_BITS = 2 };
+enum { REDLOCK_SERVERS = 3, REDLOCK_QUORUM = 2 };
+
+static void command(Connection *to, int count, const char **words) {
+    put_text(to, "*%d\r\n", count);
+    for (int i = 0; i < count; i++) put_text(to, "$%zu\r\n%s\r\n", strlen(words[i]), words[i]);
+}
+
+static uint64_t tag_of(const Caller *caller) { return caller->pair << STEP_BITS | caller->step; }
+
+static void request(Caller *caller, int step, int servers) {
+    // Redlock's slowest server may still have the previous run's keys, so each run has its own.
+    static int pid;
+    if (!pid) pid = getpid();
+    if (!caller->key[0]) sprintf(caller->key, "%s-%d", caller->name, pid);
+    char owner[24];
+    sprintf(owner, "%" PRIu64, caller->pair);
+    caller->step = step;
+    caller->votes = 0;
+    for (Connection *to = connections; to < connections + servers; to++) {
+        // DELEX, new in Redis 8.4, compares and deletes without a script.
+        if (step == ACQUIRE) command(to, 6, (const char *[]){"SET", caller->key, owner, "NX", "EX", "30"});
+        else command(to, 4, (const char *[]){"DELEX", caller->key, "IFEQ", owner});
+        expect(to, caller, tag_of(caller));
+    }
+}
+
+static void step_done(Caller *caller) {
+    if (caller->step == ACQUIRE) acquired(caller);
+    else released(caller);
+}
+
+// The length of a one-line response. No lock is contended, so anything but success is a failure.
+static int success_length(char *data, int length) {
+    char *end = memchr(data, '\n', length);
+    if (!end) return 0;
+    if (data[0] != '+' && (data[0] != ':' || data[1] == '0')) fail("Redis responded with %.*s", (int)(end - data), data);
+    return end + 1 - data;
+}
+
+// One server.
+
+static void acquire(Caller *caller) { request(caller, ACQUIRE, 1); }
+
+static void release(Caller *caller) { request(caller, RELEASE, 1); }
+
+static int parse(Connection *from, char *data, int length) {
+    int used = success_length(data, length);
+    if (used) step_done(answered(from).caller);
+    return used;
+}
+
+const Protocol redis_protocol = {.name = "redis", .acquire = acquire, .release = release, .parse = parse};
+
+// WAITAOF: one for all commands of a write. They count when the primary and one replica have fsynced them.
+
+static void waitaof_before_send(Connection *to) {
+    if (!to->out_length) return;
+    // A replica reports an fsync only when it is asked again, or once a second. WAIT returns when it has the data, and WAITAOF asks again.
+    command(to, 3, (const char *[]){"WAIT", "1", "0"});
+    expect(to, NULL, WAIT);
+    command(to, 4, (const char *[]){"WAITAOF", "1", "1", "0"});
+    expect(to, NULL, WAITAOF);
+}
+
+static int waitaof_parse(Connection *from, char *data, int length) {
+    static Caller *unsynced[CALLERS_MAX];
+    static int unsynced_count;
+    if (data[0] != '*') {
+        int used = success_length(data, length);
+        Caller *caller = used ? answered(from).caller : NULL;
+        if (caller) unsynced[unsynced_count++] = caller;
+        return used;
+    }
+    // The numbers of primaries and of replicas that have fsynced.
+    const int used = sizeof "*2\r\n:1\r\n:1\r\n" - 1;
+    if (length < used) return 0;
+    if (answered(from).tag != WAITAOF || data[5] == '0' || data[9] == '0') fail("WAITAOF responded with %.*s", used, data);
+    for (int i = 0; i < unsynced_count; i++) step_done(unsynced[i]);
+    unsynced_count = 0;
+    return used;
+}
+
+const Protocol waitaof_protocol = {
+    .name = "waitaof", .acquire = acquire, .release = release, .parse = waitaof_parse, .before_send = waitaof_before_send};
+
+// Redlock: asks all servers concurrently, and continues when a majority has responded.
+
+static void redlock_acquire(Caller *caller) { request(caller, ACQUIRE, REDLOCK_SERVERS); }
+
+static void redlock_release(Caller *caller) { request(caller, RELEASE, REDLOCK_SERVERS); }
+
+static int redlock_parse(Connection *from, char *data, int length) {
+    int used = success_length(data, length);
+    if (!used) return 0;
+    Pending pending = answered(from);
+    if (pending.tag == tag_of(pending.caller) && ++pending.caller->votes == REDLOCK_QUORUM) step_done(pending.caller);
+    return used;
+}
+
+const Protocol redlock_protocol = {.name = "redlock", .acquire = redlock_acquire, .release = redlock_release, .parse = redlock_parse};
