@@ -18,10 +18,11 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::{Status, Streaming};
 
 use crate::api::relay::RelayLink;
-use crate::auth::Requester;
+use crate::auth::{AccessRefused, Place, Requester};
 use crate::leader::LocalLeader;
 use crate::leader::status;
 use crate::peers::identity::ClusterId;
+use crate::raft::{Machine, RaftHandle};
 use crate::responses::event_queue::{Ending, EventQueue, UnreadBytes};
 use crate::responses::streams::StreamId;
 use crate::system::mutex::lock;
@@ -29,6 +30,12 @@ use crate::system::mutex::lock;
 /// How long there may be no route to a leader before this node tells its clients to look for one elsewhere. Longer than an
 /// election with default timeouts, or each election would make all clients of all nodes reconnect.
 const LEADERLESS_LIMIT: Duration = Duration::from_secs(1);
+
+/// How long this node may take to apply what the leader has acknowledged.
+const CATCH_UP_LIMIT: Duration = Duration::from_secs(2);
+
+/// The same on a session stream, including the ReadIndex. Renewals wait behind it, so this is half of the shortest TTL.
+const STREAM_CATCH_UP_LIMIT: Duration = Duration::from_millis(500);
 
 /// Where calls and streams go at the moment.
 #[derive(Clone)]
@@ -132,6 +139,22 @@ impl Edge {
         route.borrow().clone()
     }
 
+    /// This node's lock table, once it has everything that was acknowledged before this call. Cancel safe.
+    pub async fn caught_up(&self, raft: Option<&RaftHandle>) -> Result<Machine, Status> {
+        let machine = raft.ok_or_else(|| NoRouteReason::Starting.status())?.machine().clone();
+        let index = match self.route() {
+            Route::Here(leader) => leader.read_index().await?,
+            Route::There(relay) => relay.read_index().await?,
+            Route::Nowhere(why) => return Err(why.status()),
+        };
+        let mut applied = machine.applied();
+        let caught_up = applied.wait_for(|applied| applied.is_some_and(|id| id.index >= index));
+        if tokio::time::timeout(CATCH_UP_LIMIT, caught_up).await.is_err() {
+            return Err(status::not_serving("too far behind the leader"));
+        }
+        Ok(machine)
+    }
+
     /// Changes the route of all streams, unless the node is stopping.
     pub fn set_route(&self, route: Route) {
         self.route.send_if_modified(|now| {
@@ -216,22 +239,26 @@ impl Edge {
         self: Arc<Self>,
         incoming: Streaming<SessionRequest>,
         requester: Requester,
+        raft: Option<RaftHandle>,
         forwards: bool,
     ) -> Result<impl Stream<Item = Result<SessionResponse, Status>> + Send + use<>, Status> {
         let queue = EventQueue::within(&self.unread);
         let admitted = lock(&self.streams).admit(&queue, STREAMS_MAX);
         let number = admitted.ok_or_else(|| status::too_many_streams(STREAMS_MAX))?;
-        let responses = stream::unfold(Some(queue.clone()), |queue| async move {
-            let queue = queue?;
+        let responses = stream::unfold(Some((queue.clone(), requester.clone())), |state| async move {
+            let (queue, requester) = state?;
             match queue.next().await {
-                Ok(message) => Some((Ok(message), Some(queue))),
+                Ok(mut message) => {
+                    requester.redact_events(&mut message);
+                    Some((Ok(message), Some((queue, requester))))
+                }
                 Err(Ending::Done) => None,
                 Err(Ending::SlowConsumer) => Some((Err(status::slow_consumer()), None)),
                 Err(Ending::Failed(status)) => Some((Err(status), None)),
             }
         });
         tokio::spawn(async move {
-            let ending = self.take_requests(incoming, &requester, &queue, forwards).await;
+            let ending = self.take_requests(incoming, &requester, raft.as_ref(), &queue, forwards).await;
             queue.end(ending);
             lock(&self.streams).queues.remove(&number);
         });
@@ -243,6 +270,7 @@ impl Edge {
         &self,
         mut incoming: Streaming<SessionRequest>,
         requester: &Requester,
+        raft: Option<&RaftHandle>,
         queue: &Arc<EventQueue>,
         forwards: bool,
     ) -> Ending {
@@ -268,7 +296,7 @@ impl Edge {
                 }
                 refused = &mut expelled => break Ending::Failed(status::access_refused(&refused)),
                 message = incoming.message() => match message {
-                    Ok(Some(mut message)) => match requester.admit_all(&mut message, &mut place) {
+                    Ok(Some(mut message)) => match self.admit_all(requester, raft, &mut message, &mut place).await {
                         Ok(answers) => {
                             answers.into_iter().for_each(|answer| queue.push(answer));
                             current.send(message).await;
@@ -282,6 +310,24 @@ impl Edge {
         };
         current.finish();
         ending
+    }
+
+    /// Removes the operations that the requester may not do, and returns the responses to them.
+    async fn admit_all(
+        &self,
+        requester: &Requester,
+        raft: Option<&RaftHandle>,
+        message: &mut SessionRequest,
+        place: &mut Option<Place>,
+    ) -> Result<Vec<Event>, AccessRefused> {
+        let access = requester.access()?;
+        let needs_table = message.ops.iter().flat_map(|op| &op.op).any(|op| access.needs_table(op));
+        let Some(raft) = raft.filter(|_| needs_table) else {
+            return Ok(access.admit_all(message, place, None));
+        };
+        // An outdated table is safe: a ticket is executed only once, and a denied one is cancelled.
+        let _ = tokio::time::timeout(STREAM_CATCH_UP_LIMIT, Box::pin(self.caught_up(Some(raft)))).await;
+        Ok(raft.machine().read(|table| access.admit_all(message, place, Some(table))).await)
     }
 }
 

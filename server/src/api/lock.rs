@@ -16,12 +16,14 @@ use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{history, wait, watch};
+use super::wait::{self, Forwarding, WaitingCall};
+use super::{history, watch};
 use crate::api::edge::{Edge, Route};
 use crate::api::relay::{CallKind, ENVELOPE_METADATA};
-use crate::auth::{AccessRefused, Guarded, Requester};
+use crate::auth::{Access, AccessRefused, Admitted, Guarded, Redact, Requester};
 use crate::leader::{AWAY_MAX, LocalLeader, status};
 use crate::raft::RaftHandle;
+use crate::responses::convert;
 
 /// The public service on any node.
 #[derive(Clone)]
@@ -41,16 +43,40 @@ pub(super) async fn execute<Q: Guarded, A>(
     here: impl AsyncFnOnce(&LocalLeader, Q, Option<Duration>) -> Result<A, Status>,
     there: impl AsyncFnOnce(Channel, Request<Q>) -> Result<Response<A>, Status>,
 ) -> Result<Response<A>, Status> {
-    let limit = deadline(request.metadata());
-    let no_forward = request.metadata().contains_key(NO_FORWARD_KEY);
-    admitted(edge, request, async |request| match edge.route() {
-        Route::Here(leader) => here(&leader, request, limit).await,
-        Route::There(relay) if no_forward => Err(status::not_leader(Some(&relay.leader))),
+    let options = CallOptions::of(request.metadata());
+    admitted(edge, request, async |request| route(edge, kind, options, request, here, there).await).await
+}
+
+/// What the metadata of a call says.
+#[derive(Clone, Copy)]
+struct CallOptions {
+    /// The rest of the caller's deadline.
+    limit: Option<Duration>,
+    no_forward: bool,
+}
+
+impl CallOptions {
+    fn of(metadata: &MetadataMap) -> CallOptions {
+        CallOptions { limit: deadline(metadata), no_forward: metadata.contains_key(NO_FORWARD_KEY) }
+    }
+}
+
+/// [`execute`], for a call that is admitted already.
+async fn route<Q, A>(
+    edge: &Edge,
+    kind: CallKind,
+    options: CallOptions,
+    request: Q,
+    here: impl AsyncFnOnce(&LocalLeader, Q, Option<Duration>) -> Result<A, Status>,
+    there: impl AsyncFnOnce(Channel, Request<Q>) -> Result<Response<A>, Status>,
+) -> Result<A, Status> {
+    match edge.route() {
+        Route::Here(leader) => here(&leader, request, options.limit).await,
+        Route::There(relay) if options.no_forward => Err(status::not_leader(Some(&relay.leader))),
         // Boxed, because this future is large: each call at the leader would copy it several times.
-        Route::There(relay) => Box::pin(relay.call(kind, request, limit, there)).await,
+        Route::There(relay) => Box::pin(relay.call(kind, request, options.limit, there)).await,
         Route::Nowhere(why) => Err(why.status()),
-    })
-    .await
+    }
 }
 
 /// Checks the rights, then has `answer` answer the call.
@@ -62,16 +88,103 @@ async fn admitted<Q: Guarded, A>(
     let requester = requester(&request)?;
     let mut request = request.into_inner();
     let answer = async {
-        requester.admit(&mut request).map_err(|refused| status::access_refused(&refused))?;
+        requester.admit(&mut request).map_err(denied)?;
         answer(request).await
     };
+    while_known(edge, &requester, answer).await
+}
+
+/// Responds with `answer`, unless the requester's credentials are removed first.
+async fn while_known<A>(
+    edge: &Edge,
+    requester: &Requester,
+    answer: impl Future<Output = Result<A, Status>>,
+) -> Result<Response<A>, Status> {
     let answer = tokio::select! {
         biased;
         answer = answer => answer,
         // The call may have waited for long. What it would get is given back.
-        refused = requester.expelled() => Err(status::access_refused(&refused)),
+        refused = requester.expelled() => Err(denied(refused)),
     };
     with_cluster_id(edge, answer.map(Response::new))
+}
+
+fn denied(refused: AccessRefused) -> Status {
+    status::access_refused(&refused)
+}
+
+/// The calls that a holder may make without a permission.
+impl LockService {
+    /// Admits a call, if need be as a holder's.
+    async fn admit(
+        &self,
+        requester: &Requester,
+        request: &mut impl Guarded,
+    ) -> Result<(Access, Admitted), Status> {
+        let access = requester.access().map_err(denied)?;
+        let admitted = match access.needs_table(request) {
+            false => access.admit(request, None),
+            true => {
+                let machine = Box::pin(self.edge.caught_up(self.raft.get())).await?;
+                machine.read(|table| access.admit(request, Some(table))).await
+            }
+        };
+        Ok((access, admitted.map_err(denied)?))
+    }
+
+    /// Like [`while_known`], for a response that can name another holder of the lock `name`.
+    async fn respond<A: Redact>(
+        &self,
+        requester: &Requester,
+        name: &str,
+        answer: impl Future<Output = Result<A, Status>>,
+    ) -> Result<Response<A>, Status> {
+        let mut response = while_known(&self.edge, requester, answer).await?;
+        requester.redact(name, response.get_mut());
+        Ok(response)
+    }
+
+    async fn try_lock(
+        &self,
+        request: v1::LockRequest,
+        options: CallOptions,
+    ) -> Result<v1::LockResponse, Status> {
+        let here =
+            async |leader: &LocalLeader, request, limit| leader.lock(request, limit, Duration::ZERO).await;
+        let there = async |leader, request| RaftLockClient::new(leader).lock(request).await;
+        route(&self.edge, CallKind::Write, options, request, here, there).await
+    }
+
+    async fn release(
+        &self,
+        request: v1::UnlockRequest,
+        options: CallOptions,
+    ) -> Result<v1::UnlockResponse, Status> {
+        let there = async |leader, request| RaftLockClient::new(leader).unlock(request).await;
+        route(&self.edge, CallKind::Write, options, request, LocalLeader::unlock, there).await
+    }
+
+    /// Serves the retry of a granted `Lock` whose principal has lost the permission. If the hold ends just before the retry is applied,
+    /// the table makes a new grant, which is given back.
+    async fn retry_as_holder(
+        &self,
+        request: v1::LockRequest,
+        denial: AccessRefused,
+        options: CallOptions,
+    ) -> Result<v1::LockResponse, Status> {
+        let (resource_id, client_id) = (request.resource_id.clone(), request.client_id.clone());
+        let answer = self.try_lock(v1::LockRequest { wait_ms: 0, answer_ms: 0, ..request }, options).await?;
+        if answer.message == convert::ALREADY_HELD {
+            return Ok(answer);
+        }
+        if answer.success {
+            let fencing_token = answer.fencing_token;
+            let unlock = v1::UnlockRequest { resource_id, client_id, fencing_token, ..Default::default() };
+            // If this fails, the lease expires.
+            let _ = self.release(unlock, options).await;
+        }
+        Err(denied(denial))
+    }
 }
 
 /// Who makes the request. Each port says so for all of its requests.
@@ -82,48 +195,56 @@ pub(super) fn requester<Q>(request: &Request<Q>) -> Result<Requester, Status> {
 
 #[tonic::async_trait]
 impl RaftLock for LockService {
-    async fn lock(
-        &self,
-        mut request: Request<v1::LockRequest>,
-    ) -> Result<Response<v1::LockResponse>, Status> {
-        let metadata = request.metadata();
-        if request.get_ref().wait_ms > 0 && !metadata.contains_key(NO_FORWARD_KEY) {
-            let limit = deadline(metadata);
-            // A repeat goes on without a place: it must find its first request.
-            let place = match requester(&request)?.waiting_place() {
-                Ok(place) => place,
-                Err(refused @ AccessRefused::TooMany(_)) => {
-                    request.get_mut().unless_repeated = Some(refused.op_error());
-                    None
+    async fn lock(&self, request: Request<v1::LockRequest>) -> Result<Response<v1::LockResponse>, Status> {
+        let (requester, options) = (requester(&request)?, CallOptions::of(request.metadata()));
+        let forwarding = match (options.no_forward, request.metadata().contains_key(ENVELOPE_METADATA)) {
+            (false, _) => Forwarding::Allowed,
+            // From a follower: the client may return through another server.
+            (true, true) => Forwarding::Forbidden { away: AWAY_MAX },
+            (true, false) => Forwarding::Forbidden { away: Duration::ZERO },
+        };
+        let request = request.into_inner();
+        let name = request.resource_id.clone();
+        let machine = self.raft.get().filter(|_| request.wait_ms > 0).map(|raft| raft.machine().clone());
+        let mut call = WaitingCall { request, machine };
+        let answer = async {
+            match self.admit(&requester, &mut call).await? {
+                (_, Admitted::AsHolder(denial)) => {
+                    Box::pin(self.retry_as_holder(call.request, denial, options)).await
                 }
-                Err(refused) => return Err(status::access_refused(&refused)),
-            };
-            let machine = self.raft.get().map(|raft| raft.machine().clone());
-            let call = request.map(|request| wait::WaitingCall { request, machine });
-            let answer =
-                admitted(&self.edge, call, async |call| Box::pin(wait::lock(&self.edge, call, limit)).await)
-                    .await;
-            drop(place);
-            return answer;
-        }
-        let may_return = request.get_ref().wait_ms > 0 && metadata.contains_key(ENVELOPE_METADATA);
-        let away = if may_return { AWAY_MAX } else { Duration::ZERO };
-        let here = async |leader: &LocalLeader, request, limit| leader.lock(request, limit, away).await;
-        let there = async |leader, request| RaftLockClient::new(leader).lock(request).await;
-        execute(&self.edge, CallKind::Write, request, here, there).await
+                (access, _) if call.request.wait_ms > 0 => {
+                    Box::pin(wait::lock(&self.edge, &access, call, options.limit, forwarding)).await
+                }
+                _ => self.try_lock(call.request, options).await,
+            }
+        };
+        self.respond(&requester, &name, answer).await
     }
 
     async fn unlock(
         &self,
         request: Request<v1::UnlockRequest>,
     ) -> Result<Response<v1::UnlockResponse>, Status> {
-        let there = async |leader, request| RaftLockClient::new(leader).unlock(request).await;
-        execute(&self.edge, CallKind::Write, request, LocalLeader::unlock, there).await
+        let (requester, options) = (requester(&request)?, CallOptions::of(request.metadata()));
+        let mut request = request.into_inner();
+        let name = request.resource_id.clone();
+        let answer = async {
+            self.admit(&requester, &mut request).await?;
+            self.release(request, options).await
+        };
+        self.respond(&requester, &name, answer).await
     }
 
     async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::RenewResponse>, Status> {
-        let there = async |leader, request| RaftLockClient::new(leader).renew(request).await;
-        execute(&self.edge, CallKind::Write, request, LocalLeader::renew, there).await
+        let (requester, options) = (requester(&request)?, CallOptions::of(request.metadata()));
+        let mut request = request.into_inner();
+        let name = request.resource_id.clone();
+        let answer = async {
+            self.admit(&requester, &mut request).await?;
+            let there = async |leader, request| RaftLockClient::new(leader).renew(request).await;
+            route(&self.edge, CallKind::Write, options, request, LocalLeader::renew, there).await
+        };
+        self.respond(&requester, &name, answer).await
     }
 
     async fn revoke(
@@ -177,12 +298,13 @@ impl RaftLock for LockService {
         &self,
         request: Request<Streaming<SessionRequest>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
-        with_cluster_id(&self.edge, open_session(&self.edge, request))
+        with_cluster_id(&self.edge, open_session(&self.edge, self.raft.get().cloned(), request))
     }
 }
 
 fn open_session(
     edge: &Arc<Edge>,
+    raft: Option<RaftHandle>,
     request: Request<Streaming<SessionRequest>>,
 ) -> Result<Response<Responses<SessionResponse>>, Status> {
     let (requester, forwards) = (requester(&request)?, !request.metadata().contains_key(NO_FORWARD_KEY));
@@ -192,7 +314,8 @@ fn open_session(
         Route::There(relay) => return Err(status::not_leader(Some(&relay.leader))),
         Route::Nowhere(why) => return Err(why.status()),
     };
-    let responses: Responses<_> = Box::pin(edge.clone().stream(request.into_inner(), requester, forwards)?);
+    let responses: Responses<_> =
+        Box::pin(edge.clone().stream(request.into_inner(), requester, raft, forwards)?);
     let mut opened = Response::new(responses);
     if let Some(leader) = leader {
         opened.metadata_mut().insert(LEADER_KEY, leader);

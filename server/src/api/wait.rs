@@ -5,9 +5,10 @@
 //!
 //! A client that cannot tell a long wait from a frozen server waits in parts: each call has `answer_ms`, and the next one finds its place.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
-use lock_table::{CallId, LockTable, RULES_OF_WAITS, Ttl};
+use lock_table::{Command, LockTable, RULES_OF_WAITS};
 use raftlock_proto::reason;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{LockRequest, LockResponse, OpError};
@@ -17,7 +18,7 @@ use tonic_types::StatusExt;
 
 use crate::api::edge::{Edge, NoRouteReason, Route};
 use crate::api::relay::CallKind;
-use crate::auth::{AccessRefused, Guarded, Principal};
+use crate::auth::{Access, AccessRefused, Guarded, LockScope, Operation, Principal};
 use crate::leader::{OUTCOME_WAIT, status};
 use crate::raft::Machine;
 use crate::responses::convert;
@@ -48,30 +49,115 @@ impl WaitingCall {
 }
 
 impl Guarded for WaitingCall {
-    fn admit(&mut self, principal: &Principal) -> Result<(), AccessRefused> {
-        self.request.admit(principal)
+    fn operation(&self) -> Operation {
+        self.request.operation()
     }
 
-    /// Only the first part counts for `rate`. Else a team's waiters would use it up.
+    fn scope(&self) -> LockScope<'_> {
+        self.request.scope()
+    }
+
+    fn bind(&mut self, principal: &Principal) -> Result<(), AccessRefused> {
+        self.request.bind(principal)
+    }
+
+    fn command(&self) -> Option<Command> {
+        self.request.command()
+    }
+
     fn unless_repeated(&mut self) -> Option<&mut Option<OpError>> {
-        let command = || convert::lock_command(self.request.clone(), Ttl::new(0), CallId::NONE);
-        let is_later = self.is_part_and(|table| command().is_ok_and(|command| table.is_repeat(&command)));
-        self.request.unless_repeated().filter(|_| !is_later)
+        self.request.unless_repeated()
+    }
+
+    fn is_continuation(&self) -> bool {
+        self.is_part_and(|table| self.command().is_some_and(|command| table.is_repeat(&command)))
     }
 }
 
-/// Waits for a lock at the leader, and at those that follow it. `limit` is the rest of the caller's deadline.
+/// Whether a call may go to another server.
+#[derive(Clone, Copy)]
+pub enum Forwarding {
+    Allowed,
+    /// `away` is how long the request keeps its place if the call is cancelled.
+    Forbidden {
+        away: Duration,
+    },
+}
+
+/// Serves a call with a wait. `limit` is the rest of the caller's deadline.
+///
+/// Only a call that does wait counts toward `streams`. So under that quota, a call first tries without waiting if its lock seems
+/// available, or if there is no place for it. That also serves every retry of a granted request.
 ///
 /// Cancel safe: dropped, the call gives up its place.
-pub async fn lock(edge: &Edge, call: WaitingCall, limit: Option<Duration>) -> Result<LockResponse, Status> {
+pub async fn lock(
+    edge: &Edge,
+    access: &Access,
+    call: WaitingCall,
+    mut limit: Option<Duration>,
+    forwarding: Forwarding,
+) -> Result<LockResponse, Status> {
     // Under older rules, the leader may not know the field, and nobody can give up a repeated wait. Clients look for its name in JSON.
-    if call.is_part_and(|table| table.settings().is_some() && table.rules() < RULES_OF_WAITS) {
+    if matches!(forwarding, Forwarding::Allowed)
+        && call.is_part_and(|table| table.settings().is_some() && table.rules() < RULES_OF_WAITS)
+    {
         return Err(status::invalid(
             // Frozen: released Go, JavaScript and Java clients look for `answerMs` in this message.
             "answer_ms: long polling requires state machine version 2 (`rules` in `raftlock status`); retry without answerMs",
         ));
     }
-    let (answer_ms, mut request) = (call.request.answer_ms, call.request);
+    let WaitingCall { mut request, machine } = call;
+    let id = (&request.client_id, &request.resource_id, &request.request_id);
+    let id = (access.limits_streams() && !request.request_id.is_empty())
+        .then(|| BuildHasherDefault::<DefaultHasher>::default().hash_one(id));
+    let seems_available = access.limits_streams()
+        && machine.zip(request.command()).is_some_and(|(machine, command)| {
+            !machine.read_unsynchronized(|table| table.would_wait(&command))
+        });
+    let place = match (!seems_available).then(|| access.place(Operation::Lock, id)) {
+        Some(Ok(place)) => place,
+        None | Some(Err(_)) => {
+            let began = Instant::now();
+            let tried = send(edge, LockRequest { wait_ms: 0, ..request.clone() }, limit, forwarding).await?;
+            if tried.success || tried.done || tried.holder.is_empty() {
+                return Ok(tried);
+            }
+            limit = limit.map(|limit| limit.saturating_sub(began.elapsed()));
+            request.wait_ms = (request.wait_ms - began.elapsed().as_millis() as i64).max(1);
+            let place = access.place(Operation::Lock, id).inspect_err(|refused| access.note(refused));
+            place.map_err(|refused| status::access_refused(&refused))?
+        }
+    };
+    let answer = send(edge, request, limit, forwarding).await?;
+    if let Some(place) = place.filter(|_| answer.queued) {
+        place.reserve_for_next_poll();
+    }
+    Ok(answer)
+}
+
+async fn send(
+    edge: &Edge,
+    request: LockRequest,
+    limit: Option<Duration>,
+    forwarding: Forwarding,
+) -> Result<LockResponse, Status> {
+    let Forwarding::Forbidden { away } = forwarding else {
+        return follow_leaders(edge, request, limit).await;
+    };
+    match edge.route() {
+        Route::Here(leader) => leader.lock(request, limit, away).await,
+        Route::There(relay) => Err(status::not_leader(Some(&relay.leader))),
+        Route::Nowhere(why) => Err(why.status()),
+    }
+}
+
+/// Waits for a lock at the leader, and at those that follow it.
+async fn follow_leaders(
+    edge: &Edge,
+    mut request: LockRequest,
+    limit: Option<Duration>,
+) -> Result<LockResponse, Status> {
+    let answer_ms = request.answer_ms;
     // The leader refuses a longer wait. Here it would become a timeout that tonic panics over.
     let wait = Duration::from_millis(request.wait_ms.clamp(0, convert::WAIT_MS_CEILING) as u64);
     let began = Instant::now();
@@ -103,7 +189,9 @@ pub async fn lock(edge: &Edge, call: WaitingCall, limit: Option<Duration>) -> Re
             answer => return answer,
         }
         // Never 0, which would ask whether the lock is free now, and leave the place to nobody.
-        request.wait_ms = wait.saturating_sub(began.elapsed()).as_millis().max(1) as i64;
+        if !wait.is_zero() {
+            request.wait_ms = wait.saturating_sub(began.elapsed()).as_millis().max(1) as i64;
+        }
         if let Some(schedule) = &mut request.schedule {
             schedule.elapsed_ms = elapsed_ms.saturating_add(began.elapsed().as_millis() as u64);
         }

@@ -15,8 +15,8 @@ use raftlock_proto::v1::watch_request::What;
 use raftlock_proto::v1::{GetLockResponse, WatchRequest, WatchResponse};
 use tonic::Status;
 
-use crate::api::edge::{Edge, NoRouteReason, Route};
-use crate::auth::{Place, Requester};
+use crate::api::edge::{Edge, NoRouteReason};
+use crate::auth::{AccessRefused, Operation, Place, Requester};
 use crate::leader::status;
 use crate::raft::{ChangesMissed, Machine, RaftHandle, WatchedLocks, Watcher};
 use crate::responses::convert::{self, ANSWER_BYTES_MAX};
@@ -29,9 +29,6 @@ const HOLDERS_MAX: usize = 16;
 
 /// How often a message is sent if nothing changes: so a client notices a server that is frozen.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
-
-/// How long this node may take to apply what the leader has acknowledged.
-const CATCH_UP_LIMIT: Duration = Duration::from_secs(2);
 
 /// One client's watch. Removes itself when it is dropped.
 struct LockWatch {
@@ -61,20 +58,12 @@ pub async fn watch(
     requester: Requester,
     mut request: WatchRequest,
 ) -> Result<impl Stream<Item = Result<WatchResponse, Status>> + Send + use<>, Status> {
-    requester.admit(&mut request).map_err(|refused| status::access_refused(&refused))?;
+    let access = requester.access().map_err(|refused| status::access_refused(&refused))?;
+    access.admit(&mut request, None).map_err(|refused| status::access_refused(&refused))?;
     let locks = watched_locks(&request)?;
-    let place = requester.waiting_place().map_err(|refused| status::too_many_watches_of(&refused))?;
-    let machine = raft.ok_or_else(|| NoRouteReason::Starting.status())?.machine().clone();
-    let index = match edge.route() {
-        Route::Here(leader) => leader.read_index().await?,
-        Route::There(relay) => relay.read_index().await?,
-        Route::Nowhere(why) => return Err(why.status()),
-    };
-    let mut applied = machine.applied();
-    let caught_up = applied.wait_for(|applied| applied.is_some_and(|id| id.index >= index));
-    if tokio::time::timeout(CATCH_UP_LIMIT, caught_up).await.is_err() {
-        return Err(status::not_serving("too far behind the leader"));
-    }
+    let place = access.place(Operation::Watch, None).inspect_err(|refused| access.note(refused));
+    let place = place.map_err(|refused| status::too_many_watches_of(&refused))?;
+    let machine = edge.caught_up(raft).await?;
     let watcher = machine.watch(&locks).ok_or_else(status::too_many_watches)?;
     let ended = ended(edge.clone(), requester, request).boxed();
     let watch = LockWatch { machine, locks, watcher, listing: Listing::After(None), ended, _place: place };
@@ -100,7 +89,10 @@ fn watched_locks(request: &WatchRequest) -> Result<WatchedLocks, Status> {
 /// Waits until the client loses its right, this node its leader, or until the node stops.
 async fn ended(edge: Arc<Edge>, requester: Requester, request: WatchRequest) -> Status {
     tokio::select! {
-        refused = requester.refused(request) => status::access_refused(&refused),
+        refused = requester.refused(request) => match refused {
+            AccessRefused::Unknown(_) => status::credentials_removed(),
+            refused => status::access_refused(&refused),
+        },
         () = edge.leaderless() => status::no_leader(),
         () = edge.stopping() => NoRouteReason::Stopping.status(),
     }

@@ -43,8 +43,8 @@ pub struct RightsFile {
     by_certificate: HashMap<String, Arc<Principal>>,
     by_token: HashMap<Sha256, Arc<Principal>>,
     by_name: BTreeMap<String, Arc<Principal>>,
-    /// Whether any principal may only have so much in the lock table.
-    pub has_quotas: bool,
+    /// Whether any principal has a quota or a rate limit.
+    pub has_limits: bool,
     /// Clients that the file does not name.
     anonymous: Option<Arc<Principal>>,
 }
@@ -77,7 +77,7 @@ impl RightsFile {
             by_certificate: HashMap::new(),
             by_token: HashMap::new(),
             by_name: BTreeMap::new(),
-            has_quotas: false,
+            has_limits: false,
             anonymous: Some(Arc::new(Principal::anonymous(all, Vec::new()))),
         }
     }
@@ -111,7 +111,7 @@ impl RightsFile {
             by_certificate: HashMap::new(),
             by_token: HashMap::new(),
             by_name: BTreeMap::new(),
-            has_quotas: false,
+            has_limits: false,
             anonymous: anonymous.map(|table| Arc::new(Principal::anonymous(table, names))),
         };
         for (PrincipalName(name), mut table) in tables {
@@ -132,8 +132,8 @@ impl RightsFile {
                 }
             }
         }
-        let has_quotas = file.principals().any(|principal| principal.table().has_quota());
-        file.has_quotas = has_quotas;
+        let has_limits = file.principals().any(|principal| principal.table().has_limits());
+        file.has_limits = has_limits;
         Ok(file)
     }
 

@@ -5,15 +5,21 @@
 //! table         one principal as the file describes it
 //! principal     what one principal may do, and the owners and sessions that belong to it
 //! stream_quota  the streams, watches and waiting calls that each principal has on this server
-//! requests      the rights that each request needs
-//! requester     who makes a request, and whether it is allowed
+//! policy        the table of what each operation needs and counts toward
+//! requests      the operation, lock names and owners of each request
+//! access        enforces that table
+//! redact        hides other holders from a principal without `read`
+//! requester     who makes a request
 //! ```
 //!
 //! The server to which a client connects checks its rights. The leader trusts the other servers, whose certificates control the cluster
 //! anyway. So the lock table knows nothing of rights.
 
+mod access;
 mod file;
+mod policy;
 mod principal;
+mod redact;
 mod requester;
 mod requests;
 mod stream_quota;
@@ -28,10 +34,13 @@ use std::time::Duration;
 use raftlock_proto::{reason, v1};
 use tokio::sync::watch;
 
+pub use access::{Access, Admitted};
 pub use file::{PrincipalUsage, RightsFile, RightsUsage, TOKEN_PREFIX, new_token};
+pub use policy::{Operation, Quota};
 pub use principal::Principal;
+pub use redact::Redact;
 pub use requester::Requester;
-pub use requests::Guarded;
+pub use requests::{Guarded, LockScope};
 pub use stream_quota::Place;
 
 use crate::config::{Config, ConfigError};
@@ -128,10 +137,10 @@ impl Rights {
         self.current.borrow().clone()
     }
 
-    /// The same, if it limits what anybody may have in the lock table.
-    pub fn with_quotas(&self) -> Option<Arc<RightsFile>> {
+    /// The same, if any principal has a quota or a rate limit.
+    pub fn with_limits(&self) -> Option<Arc<RightsFile>> {
         let file = self.current.borrow();
-        file.has_quotas.then(|| file.clone())
+        file.has_limits.then(|| file.clone())
     }
 
     /// The file that is in use, if there is one.
@@ -186,5 +195,26 @@ impl Rights {
             self.is_file_wrong.store(error.is_some(), Ordering::Relaxed);
             last_error = error;
         }
+    }
+}
+
+#[cfg(test)]
+impl Rights {
+    /// As if a server without TLS had read this ACL file.
+    pub fn of(text: &str) -> Arc<Rights> {
+        Arc::new(Rights {
+            path: Some(PathBuf::new()),
+            cluster_name: String::new(),
+            needs_certificate: false,
+            current: watch::Sender::new(Arc::new(RightsFile::parse(text, "test").expect("a valid ACL file"))),
+            is_file_wrong: AtomicBool::new(false),
+            strangers: LogThrottle::default(),
+            places: Places::default(),
+        })
+    }
+
+    /// As if the ACL file had changed.
+    pub fn replace(&self, text: &str) {
+        self.current.send_replace(Rights::of(text).current());
     }
 }

@@ -2,8 +2,8 @@
 
 use std::fmt;
 use std::num::NonZeroU32;
+use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +12,6 @@ use tokio::time::Instant;
 
 use super::AccessRefused;
 use super::table::{ANONYMOUS, NamePattern, PrincipalTable, sha256};
-use crate::responses::in_flight::UnderWay;
 use crate::system::log_throttle::LogThrottle;
 use crate::system::mutex::lock;
 
@@ -41,8 +40,6 @@ pub struct Principal {
     pub calls: AtomicU64,
     pub refused: AtomicU64,
     pub refusals: LogThrottle,
-    /// What its requests that are under way may add to the lock table, if it has a quota.
-    pub under_way: Arc<UnderWay>,
 }
 
 impl Principal {
@@ -58,8 +55,7 @@ impl Principal {
     fn new(name: String, others: Option<Vec<String>>, table: PrincipalTable) -> Principal {
         let bucket = Mutex::new(TokenBucket::full(table.rate));
         let (calls, refused) = (AtomicU64::new(0), AtomicU64::new(0));
-        let (refusals, under_way) = (LogThrottle::default(), Arc::default());
-        Principal { name, others, table, bucket, calls, refused, refusals, under_way }
+        Principal { name, others, table, bucket, calls, refused, refusals: LogThrottle::default() }
     }
 
     pub fn name(&self) -> &str {

@@ -3,18 +3,15 @@
 use std::future::pending;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use raftlock_proto::v1::session_event::Event;
-use raftlock_proto::v1::session_op::Op;
-use raftlock_proto::v1::{Cancel, SessionRequest};
+use raftlock_proto::v1::SessionResponse;
 
+use super::access::Access;
 use super::file::Identified;
-use super::principal::Principal;
+use super::redact::{self, Redact};
 use super::table::{Sha256, sha256};
-use super::{AUDIT, AccessRefused, Guarded, Place, Rights};
+use super::{AUDIT, AccessRefused, Guarded, Rights};
 use crate::net::RemoteEnd;
-use crate::responses::convert::{session_error, ticket_error};
 
 /// Who makes a request.
 #[derive(Clone)]
@@ -58,53 +55,39 @@ impl Requester {
         Ok(Requester::Client(Arc::new(client)))
     }
 
-    /// Checks whether the requester may do this, and makes the owners and secrets in it its own.
-    pub fn admit(&self, request: &mut impl Guarded) -> Result<(), AccessRefused> {
-        match self {
-            Requester::Trusted => Ok(()),
-            Requester::Client(client) => client.admit(&client.owner()?, request),
-        }
-    }
-
-    /// Removes the operations that the requester may not do, and returns the answers to them. `place` is that of the stream, which has one
-    /// from its first session on.
+    /// What the requester may do under the current ACL file.
     ///
     /// # Errors
     /// Nobody has the requester's credentials any more.
-    pub fn admit_all(
-        &self,
-        message: &mut SessionRequest,
-        place: &mut Option<Place>,
-    ) -> Result<Vec<Event>, AccessRefused> {
-        let Requester::Client(client) = self else { return Ok(Vec::new()) };
-        let (owner, mut answers) = (client.owner()?, Vec::new());
-        message.ops.retain_mut(|op| {
-            let Some(op) = &mut op.op else { return false };
-            let Err(refused) = client.admit(&owner, op) else {
-                client.count_stream(&owner, op, place);
-                return true;
-            };
-            answers.extend(answer(op, &refused));
-            // It may repeat a request from before the right was taken away. With this answer its client forgets the lock, and would renew
-            // it with the rest of the session. So the request ends in the cluster too.
-            let Op::Acquire(acquire) = op else { return false };
-            *op =
-                Op::Cancel(Cancel { session: acquire.session, ticket: acquire.ticket, acked: acquire.acked });
-            true
-        });
-        Ok(answers)
+    pub fn access(&self) -> Result<Access, AccessRefused> {
+        let Requester::Client(client) = self else { return Ok(Access::UNRESTRICTED) };
+        Ok(match client.owner()? {
+            Identified::Server => Access::UNRESTRICTED,
+            Identified::Principal(principal) => {
+                Access::of(client.rights.clone(), principal, client.remote.address)
+            }
+        })
     }
 
-    /// A place for a watch, or for a call that waits. `None` if nobody is counted here.
-    ///
-    /// # Errors
-    /// The requester has as many as it may.
-    pub fn waiting_place(&self) -> Result<Option<Place>, AccessRefused> {
-        let Requester::Client(client) = self else { return Ok(None) };
-        let Identified::Principal(principal) = client.owner()? else { return Ok(None) };
-        let refused = client.rights.check_places(&principal);
-        refused.inspect_err(|refused| client.note(&principal, refused))?;
-        Ok(Some(client.rights.place(&principal)))
+    /// [`Access::admit`], for a request that concerns no holder.
+    pub fn admit(&self, request: &mut impl Guarded) -> Result<(), AccessRefused> {
+        self.access()?.admit(request, None).map(drop)
+    }
+
+    /// Removes other holders from a response about a lock that the requester may not read now.
+    pub fn redact(&self, name: &str, response: &mut impl Redact) {
+        response.redact(|| self.may_read(Some(name)));
+    }
+
+    /// The same for the events of a session stream.
+    pub fn redact_events(&self, response: &mut SessionResponse) {
+        if let Requester::Client(_) = self {
+            redact::events(response, |name| self.may_read(name));
+        }
+    }
+
+    fn may_read(&self, name: Option<&str>) -> bool {
+        self.access().is_ok_and(|access| access.may_read(name))
     }
 
     /// Begins the line of the audit log for a change of the cluster. `None` if nobody is checked here.
@@ -163,17 +146,6 @@ impl Drop for AuditLine {
     }
 }
 
-fn answer(op: &Op, refused: &AccessRefused) -> Option<Event> {
-    match op {
-        Op::Open(open) => Some(session_error(open.key, 0, refused.op_error())),
-        Op::Resume(resume) => Some(session_error(resume.key, resume.session, refused.op_error())),
-        Op::Acquire(acquire) => Some(ticket_error(acquire.session, acquire.ticket, refused.op_error())),
-        Op::Annotate(annotate) => Some(ticket_error(annotate.session, annotate.ticket, refused.op_error())),
-        // They need no right.
-        Op::Renew(_) | Op::Cancel(_) | Op::Release(_) | Op::Close(_) => None,
-    }
-}
-
 impl ClientCredentials {
     /// Whom the credentials belong to, by the current file.
     fn owner(&self) -> Result<Identified, AccessRefused> {
@@ -204,50 +176,5 @@ impl ClientCredentials {
             }
             AccessRefused::Unknown(problem)
         })
-    }
-
-    /// Counts and logs a refusal.
-    fn note(&self, principal: &Principal, refused: &AccessRefused) {
-        principal.refused.fetch_add(1, Ordering::Relaxed);
-        if let Some(left_out) = principal.refusals.pass() {
-            let address = self.remote.address.map(tracing::field::display);
-            // Frozen: log pipelines match the released wording of a denial.
-            let problem =
-                refused.to_string().replacen(" does not have permission to ", " has no right to ", 1);
-            tracing::warn!(target: AUDIT, address, left_out, %problem, "refused");
-        }
-    }
-
-    fn admit(&self, owner: &Identified, request: &mut impl Guarded) -> Result<(), AccessRefused> {
-        if let Identified::Principal(principal) = owner {
-            principal.calls.fetch_add(1, Ordering::Relaxed);
-            let note = |refused: &AccessRefused| self.note(principal, refused);
-            request.admit(principal).inspect_err(note)?;
-            if let Some(refusal) = request.unless_repeated()
-                && let Err(refused) = principal.check_rate().inspect_err(note)
-            {
-                *refusal = Some(refused.op_error());
-            }
-        }
-        Ok(())
-    }
-
-    /// Gives a stream its place when it gets a session. One that has lost its stream finds its locks again, whatever the limit.
-    fn count_stream(&self, owner: &Identified, op: &mut Op, place: &mut Option<Place>) {
-        let (Identified::Principal(principal), None) = (owner, &place) else { return };
-        let refused = match op {
-            Op::Open(_) => self.rights.check_places(principal).err(),
-            Op::Resume(_) => None,
-            _ => return,
-        };
-        match refused {
-            None => *place = Some(self.rights.place(principal)),
-            Some(refused) => {
-                self.note(principal, &refused);
-                if let Some(refusal) = op.unless_repeated() {
-                    refusal.get_or_insert(refused.op_error());
-                }
-            }
-        }
     }
 }

@@ -1,52 +1,78 @@
-//! The rights that each request needs. This is the whole table: a request without a row here does not compile.
-//!
-//! | request | right |
-//! |---|---|
-//! | `Lock`, `Acquire` | `lock` on each name, or `share` for a shared lock; `rate`, unless it is a repeat |
-//! | `OpenSession` | `lock` or `share` on any name; `rate` and `streams`, unless it is a repeat |
-//! | `Unlock`, `Renew` | `read` on the name, because the answer names the holder. They only reach what belongs to the principal |
-//! | `Revoke` | `force` on the name |
-//! | everything else in a session | none: it only reaches what belongs to the principal |
-//! | `GetLock`, `ListLocks`, `Watch`, `History` | `read` on the name, or on all names with the prefix |
-//! | `Status`, `Teams` | `observe` |
-//! | `ChangeMembers` | `operate` |
-//!
-//! Health checks need no credentials, and gRPC reflection needs no right. Both show nothing of the locks.
+//! Describes each request to the checks: its row in `policy.rs`, its lock names, and its owners and secrets. A request without a
+//! description cannot be served.
+
+use std::slice::from_ref;
 
 use bytes::Bytes;
+use lock_table::{CallId, Command, RULES_OLDEST, Ttl};
 use raftlock_proto::v1::session_op::Op;
 use raftlock_proto::v1::watch_request::What;
 use raftlock_proto::v1::{self, Mode, OpError};
 
 use super::AccessRefused;
-use super::principal::{LockRight, Principal, is_bound};
+use super::policy::Operation;
+use super::principal::{Principal, is_bound};
+use crate::responses::convert;
 
-/// A request of a client.
-pub trait Guarded {
-    /// Checks the rights of the principal that makes this request. Then changes owners and secrets in it, so that they belong to the
-    /// principal.
-    fn admit(&mut self, principal: &Principal) -> Result<(), AccessRefused>;
+/// The locks that a request concerns.
+#[derive(Clone, Copy)]
+pub enum LockScope<'a> {
+    /// These locks, and the mode in which the request acquires them, if it does.
+    Names(&'a [String], Mode),
+    Prefix(&'a str),
+}
 
-    /// Of a request that counts for `rate`: where to write the refusal of one that comes too fast. Only the leader can tell whether it is a
-    /// repeat, which must find its first request: its client may have the lock already, and forgets it with a refusal.
-    fn unless_repeated(&mut self) -> Option<&mut Option<OpError>> {
-        None
+impl LockScope<'_> {
+    const NONE: LockScope<'static> = LockScope::Names(&[], Mode::Exclusive);
+
+    fn name(name: &String) -> LockScope<'_> {
+        LockScope::Names(from_ref(name), Mode::Exclusive)
     }
 }
 
-/// The right to take a lock, and its name.
-fn needed(mode: Mode) -> (LockRight, &'static str) {
-    match mode {
-        Mode::Shared => (LockRight::Share, "share"),
-        Mode::Exclusive | Mode::Permits => (LockRight::Lock, "lock"),
+/// A request of a client.
+pub trait Guarded {
+    fn operation(&self) -> Operation;
+
+    fn scope(&self) -> LockScope<'_>;
+
+    /// Changes the owners and secrets in the request, so that they belong to the principal.
+    fn bind(&mut self, _: &Principal) -> Result<(), AccessRefused> {
+        Ok(())
+    }
+
+    /// The request as a command, to look it up in the lock table. Needed if its row exempts holders.
+    fn command(&self) -> Option<Command> {
+        None
+    }
+
+    /// Where to write a rejection by `rate` or `streams`, if the request may be a retry. Only the leader can tell, and a retry must find
+    /// its first attempt: its client may have the lock already, and forgets it with a rejection.
+    fn unless_repeated(&mut self) -> Option<&mut Option<OpError>> {
+        None
+    }
+
+    /// Whether this is a later poll of a long poll, which has counted toward `rate` already.
+    fn is_continuation(&self) -> bool {
+        false
     }
 }
 
 impl Guarded for v1::LockRequest {
-    fn admit(&mut self, principal: &Principal) -> Result<(), AccessRefused> {
-        let (right, what) = needed(self.mode());
-        principal.check_name(right, what, &self.resource_id)?;
+    fn operation(&self) -> Operation {
+        Operation::Lock
+    }
+
+    fn scope(&self) -> LockScope<'_> {
+        LockScope::Names(from_ref(&self.resource_id), self.mode())
+    }
+
+    fn bind(&mut self, principal: &Principal) -> Result<(), AccessRefused> {
         principal.bind_owner(&mut self.client_id)
+    }
+
+    fn command(&self) -> Option<Command> {
+        convert::lock_command(self.clone(), Ttl::new(0), CallId::NONE).ok()
     }
 
     fn unless_repeated(&mut self) -> Option<&mut Option<OpError>> {
@@ -54,82 +80,93 @@ impl Guarded for v1::LockRequest {
     }
 }
 
-impl Guarded for v1::UnlockRequest {
-    fn admit(&mut self, principal: &Principal) -> Result<(), AccessRefused> {
-        principal.check_name(LockRight::Read, "unlock", &self.resource_id)?;
-        principal.bind_owner(&mut self.client_id)
-    }
-}
+/// Unary calls with an owner and one lock name.
+macro_rules! with_owner {
+    ($($request:ident: $operation:ident, $command:expr;)+) => {$(
+        impl Guarded for v1::$request {
+            fn operation(&self) -> Operation {
+                Operation::$operation
+            }
 
-impl Guarded for v1::RenewRequest {
-    fn admit(&mut self, principal: &Principal) -> Result<(), AccessRefused> {
-        principal.check_name(LockRight::Read, "renew", &self.resource_id)?;
-        principal.bind_owner(&mut self.client_id)
-    }
-}
+            fn scope(&self) -> LockScope<'_> {
+                LockScope::name(&self.resource_id)
+            }
 
-impl Guarded for v1::RevokeRequest {
-    fn admit(&mut self, principal: &Principal) -> Result<(), AccessRefused> {
-        principal.check_force(&self.resource_id)?;
-        principal.bind_owner(&mut self.client_id)
-    }
-}
+            fn bind(&mut self, principal: &Principal) -> Result<(), AccessRefused> {
+                principal.bind_owner(&mut self.client_id)
+            }
 
-impl Guarded for v1::GetLockRequest {
-    fn admit(&mut self, principal: &Principal) -> Result<(), AccessRefused> {
-        principal.check_name(LockRight::Read, "read", &self.resource_id)
-    }
-}
-
-impl Guarded for v1::ListLocksRequest {
-    fn admit(&mut self, principal: &Principal) -> Result<(), AccessRefused> {
-        principal.check_prefix(&self.prefix)
-    }
-}
-
-impl Guarded for v1::WatchRequest {
-    fn admit(&mut self, principal: &Principal) -> Result<(), AccessRefused> {
-        match &self.what {
-            Some(What::ResourceId(name)) => principal.check_name(LockRight::Read, "watch", name),
-            Some(What::Prefix(prefix)) => principal.check_prefix(prefix),
-            None => principal.check_prefix(""),
+            fn command(&self) -> Option<Command> {
+                Some(self.clone()).map($command)?.ok()
+            }
         }
-    }
+    )+};
 }
 
-impl Guarded for v1::HistoryRequest {
-    fn admit(&mut self, principal: &Principal) -> Result<(), AccessRefused> {
-        match &*self.resource_id {
-            "" => principal.check_prefix(&self.prefix),
-            name => principal.check_name(LockRight::Read, "read", name),
+with_owner! {
+    UnlockRequest: Unlock, convert::unlock_command;
+    RenewRequest: Renew, |request| convert::renew_command(request, RULES_OLDEST);
+    RevokeRequest: Revoke, convert::revoke_command;
+}
+
+/// Calls without an owner.
+macro_rules! without_owner {
+    ($($request:ident: $operation:ident, |$it:pat_param| $scope:expr;)+) => {$(
+        impl Guarded for v1::$request {
+            fn operation(&self) -> Operation {
+                Operation::$operation
+            }
+
+            fn scope(&self) -> LockScope<'_> {
+                let $it = self;
+                $scope
+            }
         }
-    }
+    )+};
 }
 
-impl Guarded for v1::TeamsRequest {
-    fn admit(&mut self, principal: &Principal) -> Result<(), AccessRefused> {
-        principal.check_observe()
-    }
-}
-
-impl Guarded for v1::StatusRequest {
-    fn admit(&mut self, principal: &Principal) -> Result<(), AccessRefused> {
-        principal.check_observe()
-    }
-}
-
-impl Guarded for v1::ChangeMembersRequest {
-    fn admit(&mut self, principal: &Principal) -> Result<(), AccessRefused> {
-        principal.check_operate()
-    }
+without_owner! {
+    GetLockRequest: GetLock, |get| LockScope::name(&get.resource_id);
+    ListLocksRequest: ListLocks, |list| LockScope::Prefix(&list.prefix);
+    WatchRequest: Watch, |watch| match &watch.what {
+        Some(What::ResourceId(name)) => LockScope::name(name),
+        Some(What::Prefix(prefix)) => LockScope::Prefix(prefix),
+        None => LockScope::Prefix(""),
+    };
+    HistoryRequest: History, |history| match history.resource_id.is_empty() {
+        true => LockScope::Prefix(&history.prefix),
+        false => LockScope::name(&history.resource_id),
+    };
+    StatusRequest: Status, |_| LockScope::NONE;
+    TeamsRequest: Teams, |_| LockScope::NONE;
+    ChangeMembersRequest: ChangeMembers, |_| LockScope::NONE;
 }
 
 /// An operation of a session stream. The session itself must be attached to the stream, which needs its secret.
 impl Guarded for Op {
-    fn admit(&mut self, principal: &Principal) -> Result<(), AccessRefused> {
+    fn operation(&self) -> Operation {
+        match self {
+            Op::Open(_) => Operation::OpenSession,
+            Op::Resume(_) => Operation::ResumeSession,
+            Op::Acquire(_) => Operation::Acquire,
+            Op::Annotate(_) => Operation::Annotate,
+            Op::Renew(_) => Operation::RenewSessions,
+            Op::Cancel(_) => Operation::Cancel,
+            Op::Release(_) => Operation::Release,
+            Op::Close(_) => Operation::CloseSession,
+        }
+    }
+
+    fn scope(&self) -> LockScope<'_> {
+        match self {
+            Op::Acquire(acquire) => LockScope::Names(&acquire.names, acquire.mode()),
+            _ => LockScope::NONE,
+        }
+    }
+
+    fn bind(&mut self, principal: &Principal) -> Result<(), AccessRefused> {
         match self {
             Op::Open(open) => {
-                principal.check_session()?;
                 open.secret = principal.bind_secret(&open.secret)?;
                 principal.bind_owner(&mut open.owner)
             }
@@ -139,12 +176,15 @@ impl Guarded for Op {
                 resume.secret_before_rights = if is_bound(&before) { Bytes::new() } else { before };
                 Ok(())
             }
-            Op::Acquire(acquire) => {
-                let (right, what) = needed(acquire.mode());
-                acquire.names.iter().try_for_each(|name| principal.check_name(right, what, name))
-            }
-            Op::Annotate(_) => principal.check_rate(),
-            Op::Renew(_) | Op::Cancel(_) | Op::Release(_) | Op::Close(_) => Ok(()),
+            _ => Ok(()),
+        }
+    }
+
+    fn command(&self) -> Option<Command> {
+        match self {
+            Op::Open(open) => convert::open_command(open).ok(),
+            Op::Acquire(acquire) => convert::acquire_command(acquire.clone()).ok(),
+            _ => None,
         }
     }
 

@@ -1,31 +1,105 @@
 //! The `streams` quota: counts the session streams, watches and waiting calls of each principal on this server.
 //!
-//! They are counted by name, so that a new rights file changes nothing of the count.
+//! They are counted by name, so that a new rights file changes nothing of the count. The retries and polls of one waiting request share
+//! a place, which stays reserved between two polls.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use super::principal::Principal;
 use super::{AccessRefused, Rights};
 use crate::system::mutex::lock;
 
+/// Most open calls that share a place. A client leaves an attempt open while it retries; each further call needs a place of its own.
+const SHARERS_MAX: u32 = 4;
+
+/// How long a place stays reserved for the next poll, which a client sends immediately.
+const BETWEEN_POLLS: Duration = Duration::from_secs(2);
+
 #[derive(Default)]
-pub struct Places(Mutex<HashMap<String, u32>>);
+pub struct Places(Mutex<HashMap<String, TakenPlaces>>);
+
+/// The places of one principal.
+#[derive(Default)]
+struct TakenPlaces {
+    unshared: u32,
+    /// By the hash of the waiting request.
+    shared: HashMap<u64, SharedPlace>,
+    /// When reservations end, in that order.
+    reservations: VecDeque<(Instant, u64)>,
+}
+
+#[derive(Default)]
+struct SharedPlace {
+    calls: u32,
+    reserved_until: Option<Instant>,
+}
+
+impl TakenPlaces {
+    fn count(&mut self) -> u32 {
+        while let Some((_, request)) = self.reservations.pop_front_if(|(end, _)| *end <= Instant::now()) {
+            self.free_if_unused(request);
+        }
+        self.unshared + self.shared.len() as u32
+    }
+
+    fn free_if_unused(&mut self, request: u64) {
+        let is_unused = |place: &SharedPlace| {
+            place.calls == 0 && place.reserved_until.is_none_or(|end| end <= Instant::now())
+        };
+        if self.shared.get(&request).is_some_and(is_unused) {
+            self.shared.remove(&request);
+        }
+    }
+}
 
 /// One of them. Dropped when the stream, watch or call ends.
 pub struct Place {
     rights: Arc<Rights>,
     name: String,
+    request: Option<u64>,
+    /// It may have exceeded the quota.
+    is_unchecked: bool,
+    is_reserved: bool,
+}
+
+impl Place {
+    /// Ends a poll whose request still waits.
+    pub fn reserve_for_next_poll(mut self) {
+        self.is_reserved = true;
+    }
+
+    /// Fails while the place exceeds the quota. Once it has fit, it is as good as any other.
+    pub(super) fn check(&mut self, principal: &Principal) -> Result<(), AccessRefused> {
+        if self.is_unchecked {
+            check_room(principal, self.rights.places_of(&self.name).saturating_sub(1))?;
+            self.is_unchecked = false;
+        }
+        Ok(())
+    }
 }
 
 impl Drop for Place {
     fn drop(&mut self) {
         let mut places = lock(&self.rights.places.0);
-        if let Some(count) = places.get_mut(&self.name) {
-            *count -= 1;
-            if *count == 0 {
-                places.remove(&self.name);
+        let Some(taken) = places.get_mut(&self.name) else { return };
+        match self.request.and_then(|request| Some((request, taken.shared.get_mut(&request)?))) {
+            None => taken.unshared -= 1,
+            Some((request, shared)) => {
+                shared.calls -= 1;
+                if self.is_reserved {
+                    let end = Instant::now() + BETWEEN_POLLS;
+                    shared.reserved_until = Some(end);
+                    taken.reservations.push_back((end, request));
+                }
+                taken.free_if_unused(request);
             }
+        }
+        if taken.count() == 0 {
+            places.remove(&self.name);
         }
     }
 }
@@ -33,24 +107,84 @@ impl Drop for Place {
 impl Rights {
     /// How many the principal has.
     pub fn places_of(&self, principal: &str) -> u32 {
-        lock(&self.places.0).get(principal).copied().unwrap_or_default()
+        lock(&self.places.0).get_mut(principal).map_or(0, TakenPlaces::count)
     }
 
-    /// Counts one more, whatever the limit: a client that has lost its stream must find its locks again.
-    pub(super) fn place(self: &Arc<Self>, principal: &Principal) -> Place {
+    /// Counts one more, whatever the quota.
+    pub(super) fn place_regardless(self: &Arc<Self>, principal: &Principal) -> Place {
         let name = principal.name().to_owned();
-        *lock(&self.places.0).entry(name.clone()).or_default() += 1;
-        Place { rights: self.clone(), name }
+        let mut places = lock(&self.places.0);
+        let taken = places.entry(name.clone()).or_default();
+        let is_unchecked = check_room(principal, taken.count()).is_err();
+        taken.unshared += 1;
+        Place { rights: self.clone(), name, request: None, is_unchecked, is_reserved: false }
     }
 
-    /// Refuses one more if the principal has as many as it may.
-    pub(super) fn check_places(&self, principal: &Principal) -> Result<(), AccessRefused> {
-        let Some(most) = principal.table().streams else { return Ok(()) };
-        match self.places_of(principal.name()) >= most.get() {
-            false => Ok(()),
-            true => Err(AccessRefused::TooMany(format!(
-                "{principal} has reached its limit of {most} streams, watches and waiting calls on this server"
-            ))),
+    /// Joins the place of `request`, or takes a new one if the quota allows.
+    pub(super) fn place(
+        self: &Arc<Self>,
+        principal: &Principal,
+        request: Option<u64>,
+    ) -> Result<Place, AccessRefused> {
+        let name = principal.name().to_owned();
+        let mut places = lock(&self.places.0);
+        let taken = places.entry(name.clone()).or_default();
+        let count = taken.count();
+        let request = request
+            .filter(|request| taken.shared.get(request).is_none_or(|shared| shared.calls < SHARERS_MAX));
+        if !request.is_some_and(|request| taken.shared.contains_key(&request)) {
+            check_room(principal, count)?;
         }
+        match request {
+            None => taken.unshared += 1,
+            Some(request) => {
+                let shared = taken.shared.entry(request).or_default();
+                *shared = SharedPlace { calls: shared.calls + 1, reserved_until: None };
+            }
+        }
+        Ok(Place { rights: self.clone(), name, request, is_unchecked: false, is_reserved: false })
+    }
+}
+
+/// Checks that there is room for one more beside `count`.
+fn check_room(principal: &Principal, count: u32) -> Result<(), AccessRefused> {
+    match principal.table().streams {
+        Some(most) if count >= most.get() => Err(AccessRefused::TooMany(format!(
+            "{principal} has reached its limit of {most} streams, watches and waiting calls on this server"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with_one_place() -> (Arc<Rights>, Arc<Principal>) {
+        let rights = Rights::of("[a]\nstreams = 1");
+        let principal = rights.current().principal_of("a/").expect("it is in the file").clone();
+        (rights, principal)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_waiter_keeps_its_place_between_polls_and_its_retries_are_bounded() {
+        let (rights, a) = with_one_place();
+        let retries: Vec<_> = (0..50).filter_map(|_| rights.place(&a, Some(1)).ok()).collect();
+        assert_eq!(retries.len(), SHARERS_MAX as usize);
+        retries.into_iter().for_each(Place::reserve_for_next_poll);
+        assert!(rights.place(&a, Some(2)).is_err());
+        drop(rights.place(&a, Some(1)).expect("the last poll"));
+        rights.place(&a, Some(2)).expect("the wait is over").reserve_for_next_poll();
+        tokio::time::advance(BETWEEN_POLLS).await;
+        assert_eq!(rights.places_of("a"), 0, "its client has left");
+    }
+
+    #[tokio::test]
+    async fn a_resume_beyond_the_quota_earns_no_new_session() {
+        let (rights, a) = with_one_place();
+        let (first, mut resumed) = (rights.place(&a, None), rights.place_regardless(&a));
+        assert!(resumed.check(&a).is_err());
+        drop(first);
+        assert_eq!(resumed.check(&a), Ok(()));
     }
 }

@@ -55,12 +55,12 @@ pub struct PrincipalTable {
 impl PrincipalTable {
     /// Whether servers before these limits refuse it.
     pub fn has_newer_keys(&self) -> bool {
-        self.has_quota() || self.streams.is_some()
+        self.locks.is_some() || self.memory.is_some() || self.streams.is_some()
     }
 
-    /// Whether it limits what the principal may have in the lock table.
-    pub fn has_quota(&self) -> bool {
-        self.locks.is_some() || self.memory.is_some()
+    /// Whether it has a quota or a rate limit.
+    pub fn has_limits(&self) -> bool {
+        self.has_newer_keys() || self.rate.is_some()
     }
 }
 

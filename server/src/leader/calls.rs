@@ -70,7 +70,7 @@ impl LocalLeader {
         let part = (request.answer_ms > 0).then(|| Duration::from_millis(request.answer_ms as u64));
         loop {
             let command = convert::lock_command(request.clone(), self.default_ttl, call);
-            let command = command.map_err(status::rejected)?;
+            let mut command = command.map_err(status::rejected)?;
             let Command::UnaryLock { owner, name, request_id, .. } = &command else {
                 unreachable!("it was made just now")
             };
@@ -79,19 +79,26 @@ impl LocalLeader {
             let (queued, place) = (request.wait_ms > 0).then(oneshot::channel).unzip();
             let origin = Origin::Call(Caller { answer, queued });
             let has_waited = abandon.has_proposed();
-            let taken = match has_waited {
-                false => {
-                    if let Some(refusal) = request.unless_repeated.take()
-                        && !self.is_repeat(&command)
-                    {
-                        return Err(status::limited(refusal));
-                    }
-                    if !self.has_room_for(&command) {
-                        return Err(status::disk_low());
-                    }
-                    let origin = self.within_quota(&command, origin).map_err(status::limited)?;
-                    self.proposer.submit(command, origin)
+            if let Some(refusal) = request.unless_repeated.take()
+                && !self.is_repeat(&command)
+            {
+                return Err(status::limited(refusal));
+            }
+            if !has_waited && !self.has_room_for(&command) {
+                return Err(status::disk_low());
+            }
+            // Also after a wait: if the table has ended that, the command is a new request.
+            let origin = match self.within_quota(&mut command, origin) {
+                Ok(origin) => origin,
+                Err(over) => {
+                    return match self.blocked_anyway(&[&command]).await.pop().flatten() {
+                        Some(contention) => Ok(convert::not_acquired("Lock not acquired", Some(&contention))),
+                        None => Err(status::limited(self.reject(over))),
+                    };
                 }
+            };
+            let taken = match has_waited {
+                false => self.proposer.submit(command, origin),
                 true => self.proposer.follow_up(command, origin),
             };
             taken.map_err(|why| self.not_taken(why))?;
@@ -324,9 +331,11 @@ impl LocalLeader {
         read.map_err(|error| status::read_failed(&error, leadership.borrow().leader.as_ref()))
     }
 
-    async fn propose(&self, command: Command, limit: Option<Duration>) -> Result<CallAnswer, Status> {
+    async fn propose(&self, mut command: Command, limit: Option<Duration>) -> Result<CallAnswer, Status> {
         let (answer, outcome) = oneshot::channel();
         let origin = Origin::Call(Caller { answer, queued: None });
+        let origin =
+            self.within_quota(&mut command, origin).map_err(|over| status::limited(self.reject(over)))?;
         self.proposer.submit(command, origin).map_err(|why| self.not_taken(why))?;
         let settled = tokio::time::timeout(limit.unwrap_or(OUTCOME_WAIT), self.settled(outcome)).await;
         settled.unwrap_or_else(|_| Err(status::outcome_unknown()))

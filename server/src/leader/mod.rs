@@ -1,5 +1,6 @@
 //! What the leader does for clients, whether a request came to its own port or through a follower. Session streams are here,
-//! unary calls in `calls.rs`, their cancellation in `abandon.rs`, quotas in `quota.rs`, errors as gRPC statuses in `status.rs`.
+//! unary calls in `calls.rs`, their cancellation in `abandon.rs`, quotas in `quota.rs` and `ledger.rs`,
+//! errors as gRPC statuses in `status.rs`.
 //!
 //! The operations of a stream are handled in order: each one is checked, and submitted to the proposer. A resume is a read: it
 //! waits for a ReadIndex, and attaches the session under the table's lock, so that the client misses no event between the answer
@@ -7,13 +8,16 @@
 
 mod abandon;
 mod calls;
+mod ledger;
+#[cfg(test)]
+mod properties;
 pub mod quota;
 pub mod status;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use lock_table::{Command, LockTable, RenewalNumber, Secret, SessionId, Ttl};
+use lock_table::{Command, LockTable, Outcome, RenewalNumber, Secret, SessionId, Ttl};
 use raftlock_proto::reason;
 use raftlock_proto::v1::session_lost::Reason;
 use raftlock_proto::v1::session_op::Op;
@@ -30,6 +34,8 @@ use crate::responses::resumed_session::ResumedSession;
 use crate::responses::streams::{Origin, StreamId, Streams};
 pub use abandon::{AWAY_MAX, OpenWaits};
 pub use calls::OUTCOME_WAIT;
+pub use ledger::Ledgers;
+use ledger::OverQuota;
 
 /// Handles client requests while this node leads.
 pub struct LocalLeader {
@@ -42,14 +48,10 @@ pub struct LocalLeader {
     /// `None`: everybody may do everything.
     pub rights: Option<Arc<Rights>>,
     pub waits: OpenWaits,
+    pub ledgers: Ledgers,
 }
 
 impl LocalLeader {
-    /// Whether the table knows what this command asks for.
-    fn is_repeat(&self, command: &Command) -> bool {
-        self.raft.machine().read_unsynchronized(|table| table.is_repeat(command))
-    }
-
     /// Whether the disk has room for this command. Renewals and releases, for example, are served on a low disk too. So is a repeat: its
     /// client may have the lock already, and forgets it when it is refused.
     fn has_room_for(&self, command: &Command) -> bool {
@@ -92,13 +94,36 @@ impl LocalLeader {
         }
         // One ReadIndex serves all resumes of the message.
         let readable = last_resumes.is_empty() || self.raft.read_point().await.is_ok();
+        let mut intake = Intake { leader: self, over_quota: Vec::new() };
         for (at, op) in message.ops.into_iter().enumerate() {
             if let Some(op) = op.op
-                && let Some((resume, secret)) = take_op(&mut &*self, stream, op)
+                && let Some((resume, secret)) = take_op(&mut intake, stream, op)
                 && last_resumes[&resume.session] == at
             {
                 self.resume(stream, &resume, &secret, readable).await;
             }
+        }
+        if !intake.over_quota.is_empty() {
+            self.answer_over_quota(stream, intake.over_quota).await;
+        }
+    }
+
+    async fn answer_over_quota(&self, stream: StreamId, acquires: Vec<(Command, OverQuota)>) {
+        let commands: Vec<&Command> = acquires.iter().map(|(command, _)| command).collect();
+        let blocked = self.blocked_anyway(&commands).await;
+        for ((command, over), contention) in acquires.into_iter().zip(blocked) {
+            let Command::Acquire { session, ticket, .. } = command else { continue };
+            let event = match contention {
+                // A retry was admitted meanwhile, and gets the response.
+                _ if self.is_repeat(&command) => continue,
+                Some(contention) => convert::ticket_outcome(
+                    session,
+                    ticket.get(),
+                    Outcome::Refused { session, ticket, contention },
+                ),
+                None => convert::ticket_error(session.get(), ticket.get(), self.reject(over)),
+            };
+            self.streams.push(stream, event);
         }
     }
 
@@ -127,26 +152,39 @@ pub trait Leader {
     fn renew(&mut self, sessions: Vec<SessionId>, number: RenewalNumber, ttl: Option<Ttl>);
 }
 
-impl Leader for &LocalLeader {
+/// The real leader, while it handles one message.
+struct Intake<'a> {
+    leader: &'a LocalLeader,
+    /// Acquires that get their response after the rest of the message, because that may take a ReadIndex.
+    over_quota: Vec<(Command, OverQuota)>,
+}
+
+impl Leader for Intake<'_> {
     fn streams(&self) -> &Streams {
-        &self.streams
+        &self.leader.streams
     }
 
-    fn submit(&mut self, command: Command, origin: Origin) -> Result<(), OpError> {
-        if !self.has_room_for(&command) {
+    fn submit(&mut self, mut command: Command, origin: Origin) -> Result<(), OpError> {
+        if !self.leader.has_room_for(&command) {
             // No retry delay: waiting does not free a disk, so the caller should see the error.
             return Err(convert::error(reason::DISK_LOW, status::DISK_LOW.to_owned()));
         }
-        let origin = self.within_quota(&command, origin)?;
-        self.proposer.submit(command, origin).map_err(not_taken_error)
+        match self.leader.within_quota(&mut command, origin) {
+            Ok(origin) => self.leader.proposer.submit(command, origin).map_err(not_taken_error),
+            Err(over) if matches!(command, Command::Acquire { .. }) => {
+                self.over_quota.push((command, over));
+                Ok(())
+            }
+            Err(over) => Err(self.leader.reject(over)),
+        }
     }
 
     fn is_repeat(&self, command: &Command) -> bool {
-        LocalLeader::is_repeat(self, command)
+        self.leader.is_repeat(command)
     }
 
     fn renew(&mut self, sessions: Vec<SessionId>, number: RenewalNumber, ttl: Option<Ttl>) {
-        self.proposer.renew(sessions, number, ttl);
+        self.leader.proposer.renew(sessions, number, ttl);
     }
 }
 

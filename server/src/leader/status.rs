@@ -99,6 +99,12 @@ pub fn access_refused(refused: &AccessRefused) -> Status {
     with_reason(code, refused.reason(), refused.to_string(), refused.retry_after())
 }
 
+/// Ends a watch whose credentials were removed from the ACL file. After a rotation the client has new ones, and every client, including
+/// released ones, reconnects after `UNAVAILABLE`. A client without new credentials is then rejected.
+pub fn credentials_removed() -> Status {
+    not_serving("the credentials of this watch were removed from the ACL file; reconnect with current ones")
+}
+
 /// A new lock is refused because of a limit of the rights file.
 pub fn limited(refusal: OpError) -> Status {
     let retry = (refusal.retry_after_ms > 0).then(|| Duration::from_millis(refusal.retry_after_ms));

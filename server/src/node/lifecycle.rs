@@ -129,6 +129,7 @@ impl NodeTask {
             members,
             rights: admin.rights.clone(),
             waits: OpenWaits::default(),
+            ledgers: Default::default(),
         };
         self.take_part(Arc::new(local), &links, &plan.seeds, is_founder).await
     }

@@ -486,9 +486,9 @@ async fn whoever_asks_too_fast_keeps_its_locks_and_delays_nobody() {
     guard.release().await.expect("releases are free");
 }
 
-/// A client repeats what it asked for after a lost answer. If it were refused, it would forget the lock, and keep it with its session.
+/// A client repeats what it asked for after a lost answer. If it were refused, it would forget a lock that it holds.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_repeat_finds_its_lock_however_fast_it_comes_and_ends_it_if_the_right_is_gone() {
+async fn a_holder_can_retry_renew_and_release_whatever_its_rate_and_permissions() {
     let oncall = "[billing]\nread = [\"*\"]\n";
     let (nodes, file) = start(&format!("{oncall}[slow]\nlock = [\"*\"]\nrate = 1\n")).await;
     certify(&nodes, "slow");
@@ -513,23 +513,29 @@ async fn a_repeat_finds_its_lock_however_fast_it_comes_and_ends_it_if_the_right_
         let granted = eventually("its turn again", async || slow.lock(&unary, "w").await.ok()).await;
         let again = slow.lock(&unary, "w").await.expect("a repeat");
         assert_eq!((again.success, again.fencing_token), (true, granted.fencing_token));
-        clients.push((slow, session, name));
+        clients.push((slow, session, name, token, granted.fencing_token));
     }
 
     file.write(&format!("{oncall}[slow]\nlock = [\"z\"]\n"));
     let mut billing = RawClient::new(&nodes, 0, "billing").await;
-    for (at, (mut slow, session, name)) in clients.into_iter().enumerate() {
+    for (at, (mut slow, session, name, token, unary_token)) in clients.into_iter().enumerate() {
         eventually("the new file counts", async || {
             nodes.log(at).contains("a new rights file is in use").then_some(())
         })
         .await;
-        assert_eq!(slow.acquire(session, 1, &[&name]).await, Err("PERMISSION_DENIED".to_owned()));
-        eventually("nobody holds what its client has forgotten", async || {
-            let request = v1::GetLockRequest { resource_id: name.clone(), ..Default::default() };
-            let seen = billing.locks.get_lock(request).await.ok()?.into_inner();
-            seen.holders.is_empty().then_some(())
-        })
-        .await;
+        assert_eq!(slow.acquire(session, 1, &[&name]).await, Ok(token), "a retry");
+        assert_eq!(slow.acquire(session, 999, &[&name]).await, Err("PERMISSION_DENIED".to_owned()));
+
+        let resource_id = format!("c{at}");
+        assert_eq!(slow.lock(&resource_id, "w").await.expect("a retry").fencing_token, unary_token);
+        denied(slow.lock(&resource_id, "other").await);
+        let (unlock, renew) = unlock_and_renew(&resource_id, "w", unary_token);
+        assert!(slow.locks.renew(renew.clone()).await.expect("its own").into_inner().success);
+        assert!(slow.locks.unlock(unlock).await.expect("its own").into_inner().success);
+        denied(slow.locks.renew(renew).await);
+        denied(slow.lock(&resource_id, "w").await);
+        let seen = billing.locks.get_lock(v1::GetLockRequest { resource_id, ..Default::default() }).await;
+        assert_eq!(seen.expect("it may read").into_inner().holders, []);
     }
 }
 

@@ -1,19 +1,23 @@
 //! What each team has in the table. The team of an owner is its part before the first `/`, or nothing: servers with a rights file put the
 //! name of the principal there.
 //!
-//! Derived from the sessions and requests. No decision of the table depends on it.
+//! Derived from the sessions and requests. No decision of the table depends on the counts. The reads here let a server enforce quotas and
+//! permissions before it proposes a command.
 
 use std::collections::BTreeMap;
+use std::ops::{Add, Sub};
 
 use slab::Slab;
 
 use super::LockTable;
 use super::memory::{request_bytes, stream_bytes, unary_bytes};
+use super::revoke::RevokedIndex;
 use super::unary::UnaryKey;
 use crate::command::Command;
-use crate::outcome::ContentionKind;
+use crate::finished_ids::IdHash;
+use crate::outcome::{Contention, ContentionKind};
 use crate::session::{Request, Session, TeamId};
-use crate::types::{LockMode, Name, Owner};
+use crate::types::{INLINE_BYTES, LockMode, Metadata, Name, Owner, SessionId};
 
 /// What a team has in the table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,6 +41,33 @@ pub struct Growth {
     pub bytes: u64,
 }
 
+impl Growth {
+    /// The larger of each field.
+    pub fn max(self, other: Growth) -> Growth {
+        Growth { locks: self.locks.max(other.locks), bytes: self.bytes.max(other.bytes) }
+    }
+}
+
+impl Add for Growth {
+    type Output = Growth;
+
+    fn add(self, other: Growth) -> Growth {
+        Growth { locks: self.locks + other.locks, bytes: self.bytes + other.bytes }
+    }
+}
+
+/// Saturates: what shrinks does not grow.
+impl Sub for Growth {
+    type Output = Growth;
+
+    fn sub(self, other: Growth) -> Growth {
+        Growth {
+            locks: self.locks.saturating_sub(other.locks),
+            bytes: self.bytes.saturating_sub(other.bytes),
+        }
+    }
+}
+
 /// A team is there as long as it has a session or a request.
 #[derive(Debug, Default)]
 pub(crate) struct Teams {
@@ -44,6 +75,8 @@ pub(crate) struct Teams {
     counts: Slab<TeamCounts>,
     /// Lock names of all teams together.
     locks: u64,
+    /// See `revoke.rs`.
+    pub(super) revoked: RevokedIndex,
 }
 
 fn team_name(owner: &Owner) -> &str {
@@ -149,41 +182,122 @@ impl LockTable {
         })
     }
 
-    /// What a command would add to the table if it was applied now, and for whom. `None` if it adds nothing: it repeats a request that
-    /// the table knows, gets no lock and does not wait, or is of another kind.
-    pub fn growth<'a>(&'a self, command: &'a Command) -> Option<(&'a Owner, Growth)> {
+    /// Whether a session exists.
+    pub fn has_session(&self, session: SessionId) -> bool {
+        self.sessions.get(session).is_some()
+    }
+
+    /// The owner for whom a command acquires or releases something.
+    pub fn owner_of<'a>(&'a self, command: &'a Command) -> Option<&'a Owner> {
         match command {
-            Command::Open { secret, owner, .. } => {
-                let is_new = !self.secrets.contains_key(secret);
-                is_new.then(|| (owner, Growth { locks: 0, bytes: stream_bytes(owner) }))
-            }
-            Command::Acquire { session, ticket, names, mode, wait, metadata, .. } => {
-                let is_new =
-                    self.is_new(*session, *ticket) && self.would_enter(names, *mode, !wait.is_none());
-                let growth = Growth { locks: names.len() as u64, bytes: request_bytes(names, metadata) };
-                is_new.then_some((&self.sessions.get(*session)?.owner, growth))
-            }
-            Command::Annotate { session, ticket, metadata, .. } => {
-                let request = self.request(self.live.get(*session, *ticket)?);
-                let more = metadata.memory_bytes().checked_sub(request.metadata.memory_bytes())?;
-                let growth = Growth { locks: 0, bytes: more };
-                (more > 0).then_some((&self.sessions.get(*session)?.owner, growth))
-            }
-            Command::UnaryLock { owner, name, request_id, wait_ms, mode, metadata, .. } => {
-                let key =
-                    UnaryKey { name: name.clone(), owner: owner.clone(), request_id: request_id.clone() };
-                let names = std::slice::from_ref(name);
-                let is_new = self.unary.get(&key).is_none() && self.would_enter(names, *mode, *wait_ms > 0);
-                is_new.then(|| (owner, Growth { locks: 1, bytes: unary_bytes(owner, name, metadata) }))
-            }
+            Command::Open { owner, .. }
+            | Command::UnaryLock { owner, .. }
+            | Command::UnaryUnlock { owner, .. } => Some(owner),
+            Command::Acquire { session, .. }
+            | Command::Annotate { session, .. }
+            | Command::Cancel { session, .. }
+            | Command::Release { session, .. } => Some(&self.sessions.get(*session)?.owner),
             _ => None,
         }
     }
 
-    /// Whether a new request would get its locks or a place in their queues.
-    fn would_enter(&self, names: &[Name], mode: LockMode, waits: bool) -> bool {
-        let obstacle = self.obstacle(names, mode, None);
-        obstacle.is_none_or(|obstacle| waits && obstacle.kind != ContentionKind::Done)
+    /// An upper bound on the record that a command can create or replace, whatever is applied before it. `None` if there is no such
+    /// record, as for a ticket that was executed already.
+    pub fn requested(&self, command: &Command) -> Option<Growth> {
+        match command {
+            Command::Acquire { session, ticket, .. } if !self.is_new(*session, *ticket) => None,
+            Command::Acquire { metadata, .. }
+            | Command::Annotate { metadata, .. }
+            | Command::UnaryLock { metadata, .. } => record_size(command, metadata),
+            _ => record_size(command, &Metadata::default()),
+        }
+    }
+
+    /// The record that a command would replace now, by the same measure, and its metadata.
+    pub fn stored(&self, command: &Command) -> Option<(Growth, Metadata)> {
+        let metadata = match command {
+            Command::Open { secret, .. } if self.secrets.contains_key(secret) => Metadata::default(),
+            Command::Annotate { session, ticket, .. } => {
+                self.request(self.live.get(*session, *ticket)?).metadata.clone()
+            }
+            Command::UnaryLock { .. } => {
+                self.unary_request(self.unary.get(&unary_key(command)?)?).1.metadata.clone()
+            }
+            _ => return None,
+        };
+        Some((record_size(command, &metadata)?, metadata))
+    }
+
+    /// For a run of a periodic job: the name, owner and size of the done mark that it would replace if it is due.
+    pub fn mark_to_succeed<'a>(&'a self, command: &'a Command) -> Option<(&'a Name, &'a Owner, Growth)> {
+        let name = LockWish::of(command).filter(|wish| wish.is_periodic)?.names.first()?;
+        let mark = self.request(self.locks.get(name).filter(|lock| self.is_done(lock))?.first_holder()?);
+        let session = self.sessions.get(mark.session)?;
+        Some((name, &session.owner, Growth { locks: 1, bytes: session.memory_bytes() + mark.memory_bytes() }))
+    }
+
+    /// Whether a command has a ticket that the table has not seen, or finishes a request id that the table does not know. The table
+    /// remembers both for a while, even if no lock is involved.
+    pub fn adds_receipt(&self, command: &Command) -> bool {
+        match command {
+            Command::Acquire { session, ticket, .. } | Command::Cancel { session, ticket, .. } => {
+                self.is_new(*session, *ticket)
+            }
+            Command::UnaryUnlock { request_id: Some(_), .. } => {
+                unary_key(command).is_some_and(|key| !self.knows_request(&key))
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether a command only concerns what its owner was granted already: it renews or releases that, or retries the request.
+    pub fn is_granted(&self, command: &Command) -> bool {
+        // Several holds of one owner are an error, which the owner should see.
+        let holds = |key: &UnaryKey, token| !matches!(self.unary_held(key, token), Ok(None));
+        match (command, unary_key(command)) {
+            (Command::Open { secret, .. }, _) => self.secrets.contains_key(secret),
+            (Command::Acquire { session, ticket, .. }, _) => {
+                self.live.get(*session, *ticket).is_some_and(|sequence| !self.request(sequence).is_queued())
+            }
+            (Command::UnaryLock { mode, .. }, Some(key)) => {
+                self.unary.held.get(&key).is_some_and(|session| {
+                    let (sequence, request) = self.unary_request(*session);
+                    request.mode == *mode && self.revocations.get(sequence).is_none()
+                })
+            }
+            (Command::UnaryRenew { token, .. }, Some(key)) => holds(&key, *token),
+            (Command::UnaryUnlock { token, .. }, Some(key)) => {
+                holds(&key, *token)
+                    || self.knows_request(&key)
+                    || token.is_some_and(|token| self.is_done_by(&key, token))
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether a `Lock` call would have to wait now.
+    pub fn would_wait(&self, command: &Command) -> bool {
+        let (Some(wish), Some(key)) = (LockWish::of(command), unary_key(command)) else { return false };
+        let obstacle = self.obstacle(wish.names, wish.mode, None);
+        !self.unary.held.contains_key(&key) && obstacle.is_some_and(|it| it.kind != ContentionKind::Done)
+    }
+
+    /// What blocks a new request that would get neither its locks nor a place in their queues. Only between batches.
+    pub fn refusal(&self, command: &Command) -> Option<Contention> {
+        let wish = LockWish::of(command).filter(|_| !self.is_repeat(command))?;
+        let obstacle = self.obstacle(wish.names, wish.mode, None)?;
+        let is_refused = match obstacle.kind {
+            // Only a batch has the clock that decides whether a job is due.
+            ContentionKind::Done => !wish.is_periodic,
+            ContentionKind::Held | ContentionKind::QueuedBehind => !wish.waits,
+        };
+        is_refused.then(|| self.contention(&obstacle, None))
+    }
+
+    /// Whether a unary request holds its lock, waits for it, or has a finished id.
+    fn knows_request(&self, key: &UnaryKey) -> bool {
+        let is_finished = |id| self.finished_ids.contains(IdHash::of(&key.owner, &key.name, id));
+        self.unary.get(key).is_some() || key.request_id.as_ref().is_some_and(is_finished)
     }
 
     /// Compares the counts with the records.
@@ -208,10 +322,62 @@ impl LockTable {
     }
 }
 
+/// What a command that acquires locks asks for.
+struct LockWish<'a> {
+    names: &'a [Name],
+    mode: LockMode,
+    waits: bool,
+    is_periodic: bool,
+}
+
+impl LockWish<'_> {
+    fn of(command: &Command) -> Option<LockWish<'_>> {
+        match command {
+            Command::Acquire { names, mode, wait, schedule, .. } => {
+                Some(LockWish { names, mode: *mode, waits: !wait.is_none(), is_periodic: schedule.is_some() })
+            }
+            Command::UnaryLock { name, mode, wait_ms, schedule, .. } => {
+                let names = std::slice::from_ref(name);
+                Some(LockWish { names, mode: *mode, waits: *wait_ms > 0, is_periodic: schedule.is_some() })
+            }
+            _ => None,
+        }
+    }
+}
+
+fn unary_key(command: &Command) -> Option<UnaryKey> {
+    let (owner, name, request_id) = match command {
+        Command::UnaryLock { owner, name, request_id, .. }
+        | Command::UnaryUnlock { owner, name, request_id, .. } => (owner, name, request_id.clone()),
+        Command::UnaryRenew { owner, name, .. } => (owner, name, None),
+        _ => return None,
+    };
+    Some(UnaryKey { name: name.clone(), owner: owner.clone(), request_id })
+}
+
+/// The size of a command's record, if that had this metadata.
+fn record_size(command: &Command, metadata: &Metadata) -> Option<Growth> {
+    /// What `memory.rs` adds to the length of a text that is not stored inline.
+    const TEXT_OVERHEAD_BYTES: u64 = 32;
+    match command {
+        Command::Open { owner, .. } => Some(Growth { locks: 0, bytes: stream_bytes(owner) }),
+        Command::Acquire { names, .. } => {
+            Some(Growth { locks: names.len() as u64, bytes: request_bytes(names, metadata) })
+        }
+        Command::Annotate { .. } => Some(Growth { locks: 0, bytes: metadata.memory_bytes() }),
+        Command::UnaryLock { owner, name, request_id, .. } => {
+            let id = request_id.as_ref().map(|id| id.as_bytes().len()).filter(|len| *len > INLINE_BYTES);
+            let id_bytes = id.map_or(0, |len| len as u64 + TEXT_OVERHEAD_BYTES);
+            Some(Growth { locks: 1, bytes: unary_bytes(owner, name, metadata) + id_bytes })
+        }
+        _ => None,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Batch, CallId, Limits, Metadata, RequestId, Settings, Token, Ttl, WaitedForPlace};
+    use crate::{Batch, CallId, Limits, RequestId, Settings, Token, Ttl, WaitedForPlace};
 
     fn name(text: &str) -> Name {
         Name::new(text).expect("a good name")
@@ -249,11 +415,12 @@ mod tests {
         for (command, growth) in [
             (lock("a/2", "new", 0), 1),
             (lock("a/2", "k", 1_000), 1),
-            (lock("a/2", "k", 0), 0), // refused, because it is held
+            (lock("a/a request id that is too long to be inline", "new", 0), 1),
             (lock("a/1", "k", 0), 0), // a repeat
         ] {
             let after = table(has.iter().chain([&command]).cloned());
-            let said = before.growth(&command).map(|(_, growth)| growth).unwrap_or_default();
+            let stored = before.stored(&command).map(|(size, _)| size).unwrap_or_default();
+            let said = before.requested(&command).unwrap_or_default() - stored;
             let (was, is) = (before.team("a"), after.team("a"));
             assert_eq!((said.locks, said.bytes), (is.locks - was.locks, is.bytes - was.bytes), "{command:?}");
             assert_eq!(said.locks, growth, "{command:?}");

@@ -1,0 +1,147 @@
+//! Quotas, pending revocations and auth token rotation on a real server. The rules themselves are tested in
+//! `server/src/leader/properties.rs`.
+
+#![cfg(target_os = "linux")]
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
+use raftlock::environment::{ClientEnvironment, ConnectTarget};
+use raftlock::{Client, ServerChannel};
+use raftlock_proto::v1::raft_lock_client::RaftLockClient;
+use raftlock_proto::{NO_FORWARD_KEY, v1};
+use raftlock_tests::cluster::{eventually, within};
+use tempfile::TempDir;
+use tokio::net::{TcpListener, TcpStream};
+use tonic::{Code, Request};
+
+use crate::cli_support::{Running, Server, finish, raftlock};
+
+fn with_acl(text: &str) -> (Server, TempDir) {
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("auth.toml");
+    std::fs::write(&path, text).expect("written");
+    let server = Server::with(|serve| {
+        serve.arg("--auth").arg(&path);
+    });
+    (server, directory)
+}
+
+async fn connect(server: &Server) -> RaftLockClient<ServerChannel> {
+    let target = ConnectTarget::named(&server.address);
+    let connection = (ClientEnvironment::production().dial)(target.clone()).await.expect("it listens");
+    let channel = raftlock::channel(connection, &target, None, Duration::from_secs(10)).await;
+    RaftLockClient::new(channel.expect("it serves"))
+}
+
+fn lock(name: &str, owner: &str, wait_ms: i64) -> v1::LockRequest {
+    let (resource_id, client_id, request_id) = (name.to_owned(), owner.to_owned(), owner.to_owned());
+    v1::LockRequest { resource_id, client_id, request_id, wait_ms, ttl_seconds: 600, ..Default::default() }
+}
+
+#[tokio::test]
+async fn streams_counts_exactly_the_calls_that_wait() {
+    let (server, _acl) = with_acl("[anonymous]\nlock = [\"*\"]\nobserve = true\nstreams = 1\n");
+    let client = connect(&server).await;
+    let call = async |request: Request<v1::LockRequest>| {
+        client.clone().lock(request).await.map(|answer| answer.into_inner()).map_err(|status| status.code())
+    };
+    let free = join_all((0..60).map(|n| call(Request::new(lock(&format!("k{n}"), "holder", 60_000))))).await;
+    assert!(free.iter().all(|answer| answer.as_ref().is_ok_and(|it| it.success)), "{free:?}");
+
+    let waits = async {
+        let poll = v1::LockRequest { answer_ms: 1, ..lock("k0", "waiter", 60_000) };
+        assert!(call(Request::new(poll)).await.expect("there is a place").queued);
+        call(Request::new(lock("k0", "waiter", 60_000))).await
+    };
+    let others = async {
+        eventually("it waits", async || {
+            let request = v1::GetLockRequest { resource_id: "k0".into(), ..Default::default() };
+            (client.clone().get_lock(request).await.ok()?.into_inner().queue_length == 1).then_some(())
+        })
+        .await;
+        let mut direct = Request::new(lock("k0", "other", 60_000));
+        direct.metadata_mut().insert(NO_FORWARD_KEY, "1".parse().expect("ASCII"));
+        assert_eq!(call(direct).await, Err(Code::ResourceExhausted));
+        assert!(call(Request::new(lock("k1", "holder", 60_000))).await.expect("a retry").success);
+        server.run(["unlock", "k0", "--id", "holder"]).exits(0);
+    };
+    let (granted, ()) =
+        within(Duration::from_secs(30), "both finish", async { tokio::join!(waits, others) }).await;
+    assert!(granted.expect("it has kept its place").success);
+}
+
+#[tokio::test]
+async fn at_its_quota_a_session_still_learns_that_a_lock_is_busy_or_done() {
+    let (server, _acl) = with_acl("[anonymous]\nlock = [\"*\"]\nobserve = true\nlocks = 1\n");
+    server.run(["lock", "k"]).exits(0);
+    server.run(["run", "k", "--wait", "0s", "--", "true"]).exits(75);
+    server.run(["unlock", "k", "--keep", "1h"]).exits(0);
+    server.run(["once", "k", "--keep", "1h", "--", "false"]).exits(0);
+}
+
+#[tokio::test]
+async fn a_watch_survives_the_rotation_of_its_auth_token() {
+    let (old, new) =
+        (finish(raftlock(["token", "app"])).exits(0), finish(raftlock(["token", "app"])).exits(0));
+    let acl = |entry: &str| format!("{entry}\nlock = [\"*\"]\n[anonymous]\nlock = [\"*\"]\nobserve = true\n");
+    let (server, directory) = with_acl(&acl(&old.stderr));
+    let replace = |name: &str, text: &str| {
+        std::fs::write(directory.path().join("next"), text).expect("written");
+        std::fs::rename(directory.path().join("next"), directory.path().join(name)).expect("replaced");
+    };
+    replace("token", &old.stdout);
+    let builder = Client::builder().endpoints(&*server.address);
+    let client = builder.clone().auth_token_file(directory.path().join("token")).connect().await;
+    let client = client.expect("its auth token is valid");
+    let mut watch = client.watch("k");
+    assert!(watch.next().await.expect("the first state").is_free());
+
+    replace("token", &new.stdout);
+    replace("auth.toml", &acl(&new.stderr));
+    eventually("the new file is in use", async || {
+        builder.clone().auth_token(new.stdout.trim()).connect().await.ok()
+    })
+    .await;
+    server.run(["lock", "k"]).exits(0);
+    let next = within(Duration::from_secs(20), "the watch reconnects", watch.next()).await;
+    assert!(!next.expect("it has the new auth token").is_free());
+}
+
+/// Forwards connections to the server, and counts them.
+async fn counting_proxy(server: &Server) -> (String, Arc<AtomicUsize>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let (address, count) = (listener.local_addr().expect("bound").to_string(), Arc::new(AtomicUsize::new(0)));
+    let (to, counted) = (server.address.clone(), count.clone());
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            counted.fetch_add(1, Ordering::Relaxed);
+            let Ok(mut server) = TcpStream::connect(&to).await else { return };
+            let _ = (client.set_nodelay(true), server.set_nodelay(true));
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
+        }
+    });
+    (address, count)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_bulk_revocation_says_why_it_waits_and_blocks_no_other_holder() {
+    let server = Server::start();
+    let client = connect(&server).await;
+    let take =
+        async |n: usize| client.clone().lock(lock(&format!("r{n}"), "dead", 0)).await.expect("it is free");
+    stream::iter(0..4_097).map(take).buffer_unordered(200).count().await;
+    server.run(["lock", "deploy", "--id", "other", "--ttl=1h"]).exits(0);
+
+    let (proxy, connections) = counting_proxy(&server).await;
+    let mut bulk = Running::start(raftlock(["revoke", "--holder", "dead", "--yes", "--endpoints", &proxy]));
+    bulk.line(|line| line.ends_with("waiting for revoked leases to expire").then_some(()));
+    let connections = connections.load(Ordering::Relaxed);
+    assert!(connections < 400, "{connections} connections for 4,096 locks");
+    server.run(["revoke", "deploy"]).exits(0);
+    server.run(["unlock", "r0", "--id", "dead"]).exits(0);
+    assert!(bulk.wait().success());
+}

@@ -1,0 +1,207 @@
+//! Enforces the permission, `rate` and `streams` of `policy.rs` on the server that has the client's connection.
+//!
+//! This server looks up a holder's exemption in its own lock table. It cannot leave that to the leader: version 0.1.0 ignores
+//! `unless_repeated`, and would grant the lock.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use lock_table::LockTable;
+use raftlock_proto::v1::session_event::Event;
+use raftlock_proto::v1::session_op::Op;
+use raftlock_proto::v1::{Cancel, Mode, SessionRequest};
+
+use super::policy::{Operation, Permission, Quota};
+use super::principal::{LockRight, Principal};
+use super::requests::{Guarded, LockScope};
+use super::stream_quota::Place;
+use super::{AUDIT, AccessRefused, Rights};
+use crate::responses::convert::{session_error, ticket_error};
+
+/// What a requester may do under one version of the ACL file. `None`: everything.
+pub struct Access(Option<KnownClient>);
+
+struct KnownClient {
+    rights: Arc<Rights>,
+    principal: Arc<Principal>,
+    address: Option<IpAddr>,
+}
+
+/// Why a request is served.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Admitted {
+    Permitted,
+    /// It concerns what the principal was already granted. Otherwise it would have got this denial.
+    AsHolder(AccessRefused),
+}
+
+impl Access {
+    pub(super) const UNRESTRICTED: Access = Access(None);
+
+    pub(super) fn of(rights: Arc<Rights>, principal: Arc<Principal>, address: Option<IpAddr>) -> Access {
+        Access(Some(KnownClient { rights, principal, address }))
+    }
+
+    /// Whether only the lock table can admit the request: the permission is missing, but a holder does not need it.
+    pub fn needs_table(&self, request: &impl Guarded) -> bool {
+        self.0.as_ref().is_some_and(|client| {
+            request.operation().policy().exempts_holder
+                && check_permission(&client.principal, request).is_err()
+        })
+    }
+
+    /// Checks the permission and `rate`, and makes the owners and secrets in the request the principal's own. Without `table`, nobody
+    /// counts as a holder.
+    pub fn admit(
+        &self,
+        request: &mut impl Guarded,
+        table: Option<&LockTable>,
+    ) -> Result<Admitted, AccessRefused> {
+        let Some(KnownClient { principal, .. }) = &self.0 else { return Ok(Admitted::Permitted) };
+        principal.calls.fetch_add(1, Ordering::Relaxed);
+        let note = |refused: &AccessRefused| self.note(refused);
+        let policy = request.operation().policy();
+        if let Err(denial) = check_permission(principal, request) {
+            let is_holder = table.filter(|_| policy.exempts_holder).is_some_and(|table| {
+                request.bind(principal).is_ok() && request.command().is_some_and(|it| table.is_granted(&it))
+            });
+            return if is_holder { Ok(Admitted::AsHolder(denial)) } else { Err(denial).inspect_err(note) };
+        }
+        request.bind(principal).inspect_err(note)?;
+        if policy.counts_toward(Quota::Rate)
+            && !request.is_continuation()
+            && let Err(refused) = principal.check_rate().inspect_err(note)
+        {
+            let Some(deferred) = request.unless_repeated() else { return Err(refused) };
+            *deferred = Some(refused.op_error());
+        }
+        Ok(Admitted::Permitted)
+    }
+
+    /// Removes the operations that the requester may not do, and returns the responses to them. `place` is that of the stream, which has
+    /// one from its first session on.
+    pub fn admit_all(
+        &self,
+        message: &mut SessionRequest,
+        place: &mut Option<Place>,
+        table: Option<&LockTable>,
+    ) -> Vec<Event> {
+        let mut answers = Vec::new();
+        let Some(client) = &self.0 else { return answers };
+        message.ops.retain_mut(|op| {
+            let Some(op) = &mut op.op else { return false };
+            let Err(refused) = self.admit(op, table) else {
+                self.count_stream(client, op, place);
+                return true;
+            };
+            answers.extend(answer(op, &refused));
+            // It may be the retry of a request that still waits, or is in flight. With this response its client forgets the lock, and
+            // would renew it with the rest of the session. So the request ends in the cluster too.
+            let Op::Acquire(acquire) = op else { return false };
+            *op =
+                Op::Cancel(Cancel { session: acquire.session, ticket: acquire.ticket, acked: acquire.acked });
+            true
+        });
+        answers
+    }
+
+    /// Whether the principal has a `streams` quota.
+    pub fn limits_streams(&self) -> bool {
+        self.0.as_ref().is_some_and(|client| client.principal.table().streams.is_some())
+    }
+
+    /// A place for a watch, or for a call that waits. Calls with the same `request` share one. `None` if nothing is counted.
+    ///
+    /// # Errors
+    /// The principal has reached its `streams` quota. The caller [notes](Self::note) that if it rejects the request.
+    pub fn place(&self, operation: Operation, request: Option<u64>) -> Result<Option<Place>, AccessRefused> {
+        let client = self.0.as_ref().filter(|_| operation.policy().counts_toward(Quota::Streams));
+        client.map(|client| client.rights.place(&client.principal, request)).transpose()
+    }
+
+    /// Whether the principal may see who holds the lock, or with `None` every lock.
+    pub fn may_read(&self, name: Option<&str>) -> bool {
+        self.0.as_ref().is_none_or(|KnownClient { principal, .. }| match name {
+            Some(name) => principal.check_name(LockRight::Read, "read", name).is_ok(),
+            None => principal.check_prefix("").is_ok(),
+        })
+    }
+
+    /// Counts and logs a rejection.
+    pub fn note(&self, refused: &AccessRefused) {
+        let Some(KnownClient { principal, address, .. }) = &self.0 else { return };
+        principal.refused.fetch_add(1, Ordering::Relaxed);
+        if let Some(left_out) = principal.refusals.pass() {
+            let address = address.map(tracing::field::display);
+            // Frozen: log pipelines match the released wording of a denial.
+            let problem =
+                refused.to_string().replacen(" does not have permission to ", " has no right to ", 1);
+            tracing::warn!(target: AUDIT, address, left_out, %problem, "refused");
+        }
+    }
+
+    /// Gives a stream its place when it gets a session. A client that has lost its stream must find its locks again, so a resume may
+    /// exceed the quota. Such a stream gets no new session until there is room for it.
+    fn count_stream(&self, client: &KnownClient, op: &mut Op, place: &mut Option<Place>) {
+        if !op.operation().policy().counts_toward(Quota::Streams) {
+            return;
+        }
+        let KnownClient { rights, principal, .. } = client;
+        let counted = match (place.as_mut(), &*op) {
+            (Some(_), Op::Resume(_)) => Ok(()),
+            (Some(place), _) => place.check(principal),
+            (None, Op::Resume(_)) => {
+                *place = Some(rights.place_regardless(principal));
+                Ok(())
+            }
+            (None, _) => rights.place(principal, None).map(|new| *place = Some(new)),
+        };
+        if let Err(refused) = counted.inspect_err(|refused| self.note(refused))
+            && let Some(deferred) = op.unless_repeated()
+        {
+            deferred.get_or_insert(refused.op_error());
+        }
+    }
+}
+
+fn check_permission(principal: &Principal, request: &impl Guarded) -> Result<(), AccessRefused> {
+    let operation = request.operation();
+    let verb = match operation {
+        Operation::Unlock => "unlock",
+        Operation::Renew => "renew",
+        Operation::Watch => "watch",
+        _ => "read",
+    };
+    let for_each = |names: &[String], right, verb| {
+        names.iter().try_for_each(|name| principal.check_name(right, verb, name))
+    };
+    match (operation.policy().permission, request.scope()) {
+        (Permission::Nothing, _) => Ok(()),
+        (Permission::AnyLock, _) => principal.check_session(),
+        (Permission::Observe, _) => principal.check_observe(),
+        (Permission::Operate, _) => principal.check_operate(),
+        (Permission::Read, LockScope::Prefix(prefix)) => principal.check_prefix(prefix),
+        (_, LockScope::Prefix(_)) => unreachable!("only reads have a prefix"),
+        (Permission::Acquire, LockScope::Names(names, Mode::Shared)) => {
+            for_each(names, LockRight::Share, "share")
+        }
+        (Permission::Acquire, LockScope::Names(names, _)) => for_each(names, LockRight::Lock, "lock"),
+        (Permission::Share, LockScope::Names(names, _)) => for_each(names, LockRight::Share, verb),
+        (Permission::Read, LockScope::Names(names, _)) => for_each(names, LockRight::Read, verb),
+        (Permission::Force, LockScope::Names(names, _)) => {
+            names.iter().try_for_each(|name| principal.check_force(name))
+        }
+    }
+}
+
+fn answer(op: &Op, refused: &AccessRefused) -> Option<Event> {
+    match op {
+        Op::Open(open) => Some(session_error(open.key, 0, refused.op_error())),
+        Op::Resume(resume) => Some(session_error(resume.key, resume.session, refused.op_error())),
+        Op::Acquire(acquire) => Some(ticket_error(acquire.session, acquire.ticket, refused.op_error())),
+        Op::Annotate(annotate) => Some(ticket_error(annotate.session, annotate.ticket, refused.op_error())),
+        // They need no permission.
+        Op::Renew(_) | Op::Cancel(_) | Op::Release(_) | Op::Close(_) => None,
+    }
+}

@@ -1,0 +1,60 @@
+//! Removes other holders from the responses to a principal without `read`. Such a principal may have been admitted as a holder, or may
+//! have lost the permission while it waited.
+
+use raftlock_proto::v1::session_event::Event;
+use raftlock_proto::v1::ticket_outcome::Outcome;
+use raftlock_proto::v1::{self, SessionResponse, TicketOutcome};
+
+/// A unary response that can name another holder.
+pub trait Redact {
+    /// Removes that holder, unless `may_read` returns true.
+    fn redact(&mut self, may_read: impl FnOnce() -> bool);
+}
+
+/// The details follow the first colon.
+fn without_details(message: &mut String) {
+    message.truncate(message.find(':').unwrap_or(message.len()));
+}
+
+impl Redact for v1::LockResponse {
+    fn redact(&mut self, may_read: impl FnOnce() -> bool) {
+        if !self.success && !self.holder.is_empty() && !may_read() {
+            without_details(&mut self.message);
+            let message = std::mem::take(&mut self.message);
+            *self = v1::LockResponse { message, done: self.done, ..Default::default() };
+        }
+    }
+}
+
+impl Redact for v1::UnlockResponse {
+    fn redact(&mut self, may_read: impl FnOnce() -> bool) {
+        if !self.success && !may_read() {
+            without_details(&mut self.message);
+        }
+    }
+}
+
+impl Redact for v1::RenewResponse {
+    fn redact(&mut self, may_read: impl FnOnce() -> bool) {
+        if !self.success && self.revoked_by.is_empty() && !may_read() {
+            without_details(&mut self.message);
+        }
+    }
+}
+
+/// The same for the events of a session stream. `may_read` gets `None` if an event does not say which lock it is about.
+pub fn events(response: &mut SessionResponse, may_read: impl Fn(Option<&str>) -> bool) {
+    for event in &mut response.events {
+        let Some(Event::Outcome(TicketOutcome { outcome: Some(outcome), .. })) = &mut event.event else {
+            continue;
+        };
+        match outcome {
+            Outcome::Refused(why) | Outcome::WaitEnded(why) if !may_read(Some(&why.name)) => {
+                let name = std::mem::take(&mut why.name);
+                *why = v1::Contention { kind: why.kind, name, place: why.place, ..Default::default() };
+            }
+            Outcome::NotHolder(holder) if !may_read(None) => *holder = v1::NotHolder::default(),
+            _ => {}
+        }
+    }
+}

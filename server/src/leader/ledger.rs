@@ -1,0 +1,353 @@
+//! Enforces the `locks` and `memory` quotas of `auth/policy.rs`, from the lock table and from what that does not attribute to a principal:
+//! commands in flight, unacknowledged tickets, and request ids that an `Unlock` finishes without a lock.
+//!
+//! - A command in flight reserves the whole record that it could create, even if it is a retry or its lock is busy: the table may have
+//!   changed by the time the command is applied.
+//! - A command that adds nothing to a stored or reserved record is never rejected.
+//! - Nothing here is replicated. A new leader counts tickets and request ids from zero.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::num::NonZeroU64;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use lock_table::{Command, Growth, LockTable, Name, Owner, RequestId, Secret, SessionId, TeamCounts, Ticket};
+use tokio::time::Instant;
+
+use crate::auth::{Operation, Principal, Quota, RightsFile};
+use crate::responses::in_flight::UnderWay;
+use crate::responses::streams::Origin;
+use crate::system::mutex::lock;
+use crate::system::size::brief_bytes;
+
+/// The lock table's estimate for a finished ticket or request id.
+const RECEIPT_BYTES: u64 = 64;
+
+/// How long the lock table keeps a finished request id.
+const ID_KEPT: Duration = Duration::from_secs(60);
+
+/// Most request ids that one principal may finish without a lock in that time: 1% of what the table keeps for everybody.
+const STRAY_IDS_MAX: usize = 10_000;
+
+/// Most commands in flight, and most sessions, that are looked at before a rejection, while the table is locked. Beyond that, a retry
+/// in flight counts twice.
+const RECOUNTED_MAX: usize = 256;
+
+/// How often the tickets of sessions that have ended are forgotten.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What belongs to a principal in the lock table.
+pub fn usage(table: &LockTable, file: &RightsFile, principal: &Principal) -> TeamCounts {
+    match principal.is_anonymous() {
+        true => table.all_but(file.named()),
+        false => table.team(principal.name()),
+    }
+}
+
+/// A rejection.
+pub struct OverQuota {
+    pub principal: Arc<Principal>,
+    pub problem: String,
+}
+
+/// By principal name, so that a new ACL file loses no count. Locked after the table.
+#[derive(Default)]
+pub struct Ledgers(Mutex<BTreeMap<String, Ledger>>);
+
+impl Ledgers {
+    /// Rejects a command that would take its principal past a quota. Otherwise counts it until `origin` has its outcome. A retry of a
+    /// `Lock` whose new metadata does not fit keeps the old metadata instead.
+    pub fn admit(
+        &self,
+        table: &LockTable,
+        file: &RightsFile,
+        command: &mut Command,
+        origin: Origin,
+    ) -> Result<Origin, OverQuota> {
+        let Some(principal) = limited_principal(table, file, command) else { return Ok(origin) };
+        let mut ledgers = lock(&self.0);
+        let ledger = ledgers.entry(principal.name().to_owned()).or_default();
+        ledger.tidy(table);
+        if let Some(problem) = ledger.check(&Account { table, file, principal }, command) {
+            let earlier = ledger.in_flight(command).map(|earlier| &earlier.command);
+            let known = match earlier {
+                Some(Command::UnaryLock { metadata, .. }) => Some(metadata.clone()),
+                _ => table.stored(command).map(|(_, metadata)| metadata),
+            };
+            match (&mut *command, known) {
+                (Command::UnaryLock { metadata, .. }, Some(known)) => *metadata = known,
+                _ => return Err(OverQuota { principal: principal.clone(), problem }),
+            }
+        }
+        ledger.note_receipts(table, principal, command);
+        Ok(ledger.reserve(table, command, origin))
+    }
+
+    /// Whether the command repeats a request that the table knows, or that is in flight.
+    pub fn is_repeat(&self, table: &LockTable, file: Option<&RightsFile>, command: &Command) -> bool {
+        let is_in_flight = |principal: &Arc<Principal>| {
+            lock(&self.0).get(principal.name()).is_some_and(|ledger| ledger.in_flight(command).is_some())
+        };
+        table.is_repeat(command)
+            || file.and_then(|file| limited_principal(table, file, command)).is_some_and(is_in_flight)
+    }
+}
+
+/// The row of a command that concerns a ledger.
+pub fn operation(command: &Command) -> Option<Operation> {
+    match command {
+        Command::Open { .. } => Some(Operation::OpenSession),
+        Command::Acquire { .. } => Some(Operation::Acquire),
+        Command::Annotate { .. } => Some(Operation::Annotate),
+        Command::Cancel { .. } => Some(Operation::Cancel),
+        Command::Release { .. } => Some(Operation::Release),
+        Command::UnaryLock { .. } => Some(Operation::Lock),
+        Command::UnaryUnlock { .. } => Some(Operation::Unlock),
+        _ => None,
+    }
+}
+
+fn limited_principal<'a>(
+    table: &LockTable,
+    file: &'a RightsFile,
+    command: &Command,
+) -> Option<&'a Arc<Principal>> {
+    file.principal_of(table.owner_of(command)?.as_str()).filter(|principal| principal.table().has_limits())
+}
+
+/// The session, the ticket and the acknowledged ticket of a command.
+fn tickets_of(command: &Command) -> Option<(SessionId, Ticket, Ticket)> {
+    match command {
+        Command::Acquire { session, ticket, acked, .. }
+        | Command::Annotate { session, ticket, acked, .. }
+        | Command::Cancel { session, ticket, acked }
+        | Command::Release { session, ticket, acked, .. } => Some((*session, *ticket, *acked)),
+        _ => None,
+    }
+}
+
+/// Identifies a record of the table, across retries.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum RecordKey {
+    Session(Secret),
+    Ticket(SessionId, Ticket),
+    Annotation(SessionId, Ticket),
+    Unary(Owner, Name, Option<RequestId>),
+}
+
+impl RecordKey {
+    fn of(command: &Command) -> Option<RecordKey> {
+        match command {
+            Command::Open { secret, .. } => Some(RecordKey::Session(*secret)),
+            Command::Acquire { session, ticket, .. } | Command::Cancel { session, ticket, .. } => {
+                Some(RecordKey::Ticket(*session, *ticket))
+            }
+            Command::Annotate { session, ticket, .. } => Some(RecordKey::Annotation(*session, *ticket)),
+            Command::UnaryLock { owner, name, request_id, .. }
+            | Command::UnaryUnlock { owner, name, request_id, .. } => {
+                Some(RecordKey::Unary(owner.clone(), name.clone(), request_id.clone()))
+            }
+            _ => None,
+        }
+    }
+}
+
+/// The attempts of one request that are proposed and not applied.
+struct Attempts {
+    /// The latest one.
+    command: Command,
+    /// Of the largest one.
+    size: Growth,
+    /// Lives as long as one of them is in flight.
+    reserved: Weak<UnderWay>,
+}
+
+impl Attempts {
+    fn are_in_flight(&self) -> bool {
+        self.reserved.strong_count() > 0
+    }
+}
+
+/// A principal, and where to look up what it has.
+struct Account<'a> {
+    table: &'a LockTable,
+    file: &'a RightsFile,
+    principal: &'a Principal,
+}
+
+#[derive(Default)]
+struct Ledger {
+    /// The sum of all attempts in flight.
+    reserved: Arc<UnderWay>,
+    requests: BTreeMap<RecordKey, Attempts>,
+    /// Commands until `requests` is swept: so many that sweeping takes constant time on average.
+    sweep_in: usize,
+    /// Tickets that their clients have not acknowledged. The table keeps a record of each when it ends.
+    tickets: BTreeMap<SessionId, BTreeSet<Ticket>>,
+    ticket_count: usize,
+    tickets_swept: Option<Instant>,
+    /// When each request id was finished without a lock.
+    stray_ids: VecDeque<Instant>,
+}
+
+impl Ledger {
+    fn in_flight(&self, command: &Command) -> Option<&Attempts> {
+        self.requests.get(&RecordKey::of(command)?).filter(|attempts| attempts.are_in_flight())
+    }
+
+    /// The size of the command's record, or of an earlier attempt in flight if that is larger.
+    fn size(&self, table: &LockTable, command: &Command) -> Option<Growth> {
+        let earlier = self.in_flight(command).map(|earlier| earlier.size);
+        Some(table.requested(command)?.max(earlier.unwrap_or_default()))
+    }
+
+    fn adds_receipt(&self, table: &LockTable, command: &Command) -> bool {
+        table.adds_receipt(command) && self.in_flight(command).is_none()
+    }
+
+    /// Why the command is rejected, if it is.
+    fn check(&mut self, account: &Account<'_>, command: &Command) -> Option<String> {
+        let Account { table, file, principal } = *account;
+        let earlier = self.in_flight(command).map(|earlier| earlier.size).unwrap_or_default();
+        let record = self.size(table, command).unwrap_or_default() - stored(table, command).max(earlier);
+        let adds_receipt = self.adds_receipt(table, command);
+        let receipt = Growth { locks: 0, bytes: if adds_receipt { RECEIPT_BYTES } else { 0 } };
+        let (policy, growth) = (operation(command)?.policy(), record + receipt);
+        let growth = Growth {
+            locks: if policy.counts_toward(Quota::Locks) { growth.locks } else { 0 },
+            bytes: if policy.counts_toward(Quota::Memory) { growth.bytes } else { 0 },
+        };
+        if growth == Growth::default() {
+            return None;
+        }
+        if adds_receipt
+            && matches!(command, Command::UnaryUnlock { .. })
+            && self.stray_ids.len() >= STRAY_IDS_MAX
+        {
+            return Some(format!(
+                "{principal} has reached its limit of {STRAY_IDS_MAX} Unlock calls per minute for unknown request IDs"
+            ));
+        }
+        let counts = usage(table, file, principal);
+        let has = |ledger: &Ledger| Growth {
+            locks: counts.locks,
+            bytes: counts.bytes + ledger.receipt_bytes(command),
+        };
+        let (in_flight, _) = self.reserved.reserve(Growth::default());
+        let problem = over(principal, has(self), in_flight + growth, growth)?;
+        if self.tickets.len() <= RECOUNTED_MAX {
+            self.sweep_tickets(table);
+        }
+        match self.requests.len() <= RECOUNTED_MAX {
+            true => over(principal, has(self), self.recount(account, command) + receipt, growth),
+            false => Some(problem),
+        }
+    }
+
+    /// What the command and those in flight can add, without the records that they would only replace.
+    fn recount(&self, account: &Account<'_>, command: &Command) -> Growth {
+        let Account { table, file, principal } = *account;
+        let own = RecordKey::of(command);
+        let others =
+            self.requests.iter().filter(|(key, it)| it.are_in_flight() && Some(*key) != own.as_ref());
+        let this = (command, self.size(table, command).unwrap_or_default());
+        let mut replaced = BTreeSet::new();
+        let mut sum = Growth::default();
+        for (command, size) in others.map(|(_, it)| (&it.command, it.size)).chain([this]) {
+            // The next run of a periodic job gets its lock only in place of the last run's done mark.
+            let mark = table.mark_to_succeed(command).filter(|(name, owner, _)| {
+                file.principal_of(owner.as_str()).is_some_and(|of| of.name() == principal.name())
+                    && replaced.insert(*name)
+            });
+            sum = sum + (size - mark.map_or_else(|| stored(table, command), |(.., mark)| mark));
+        }
+        sum
+    }
+
+    /// Without the tickets that the command acknowledges: otherwise a principal at its quota could never acknowledge them.
+    fn receipt_bytes(&self, command: &Command) -> u64 {
+        let acknowledged = tickets_of(command)
+            .and_then(|(session, _, acked)| Some(self.tickets.get(&session)?.range(..acked).count()));
+        (self.ticket_count - acknowledged.unwrap_or(0) + self.stray_ids.len()) as u64 * RECEIPT_BYTES
+    }
+
+    fn note_receipts(&mut self, table: &LockTable, principal: &Principal, command: &Command) {
+        let is_new = self.adds_receipt(table, command);
+        match tickets_of(command) {
+            None => self.stray_ids.extend(is_new.then(Instant::now)),
+            Some(_) if principal.table().memory.is_none() => {}
+            Some((session, ticket, acked)) => {
+                let tickets = self.tickets.entry(session).or_default();
+                self.ticket_count -= tickets.len();
+                tickets.extend(is_new.then_some(ticket));
+                while tickets.first().is_some_and(|first| *first < acked) {
+                    tickets.pop_first();
+                }
+                self.ticket_count += tickets.len();
+            }
+        }
+    }
+
+    fn reserve(&mut self, table: &LockTable, command: &Command, origin: Origin) -> Origin {
+        let (Some(size), Some(key)) = (self.size(table, command), RecordKey::of(command)) else {
+            return origin;
+        };
+        let own = self.requests.get(&key).and_then(|earlier| earlier.reserved.upgrade()).unwrap_or_default();
+        self.requests
+            .insert(key, Attempts { command: command.clone(), size, reserved: Arc::downgrade(&own) });
+        let origin = Origin::Limited(Box::new(origin), own.reserve(size).1);
+        Origin::Limited(Box::new(origin), self.reserved.reserve(size).1)
+    }
+
+    /// Forgets what is over.
+    fn tidy(&mut self, table: &LockTable) {
+        while self.stray_ids.pop_front_if(|finished| finished.elapsed() >= ID_KEPT).is_some() {}
+        if self.sweep_in == 0 {
+            self.requests.retain(|_, attempts| attempts.are_in_flight());
+            self.sweep_in = self.requests.len() / 4 + 16;
+        }
+        self.sweep_in -= 1;
+        if self.tickets_swept.is_none_or(|swept| swept.elapsed() >= SWEEP_INTERVAL) {
+            self.sweep_tickets(table);
+        }
+    }
+
+    fn sweep_tickets(&mut self, table: &LockTable) {
+        self.tickets.retain(|session, tickets| !tickets.is_empty() && table.has_session(*session));
+        self.ticket_count = self.tickets.values().map(BTreeSet::len).sum();
+        self.tickets_swept = Some(Instant::now());
+    }
+}
+
+fn stored(table: &LockTable, command: &Command) -> Growth {
+    table.stored(command).map(|(size, _)| size).unwrap_or_default()
+}
+
+/// Why a principal gets no more. `more` is what all its commands in flight may add, including the `growth` of this one.
+fn over(principal: &Principal, has: Growth, more: Growth, growth: Growth) -> Option<String> {
+    let table = principal.table();
+    if let Some(most) = table.locks.map(NonZeroU64::get)
+        && growth.locks > 0
+        && has.locks + more.locks > most
+    {
+        return Some(match has.locks {
+            locks if locks >= most => {
+                format!("{principal} has reached its lock quota: {locks} in use, limit {most}")
+            }
+            locks => {
+                format!(
+                    "the request would exceed the lock quota of {principal}: {locks} in use, limit {most}"
+                )
+            }
+        });
+    }
+    let most = table.memory.map(|memory| memory.0)?;
+    let in_words = || {
+        format!(
+            "{principal} has reached its memory quota in the lock table: {} in use, limit {}",
+            brief_bytes(has.bytes),
+            brief_bytes(most)
+        )
+    };
+    (has.bytes + more.bytes > most).then(in_words)
+}
