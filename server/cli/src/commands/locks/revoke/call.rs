@@ -1,31 +1,72 @@
 //! The `Revoke` call. A retry after a lost response finds the grant already gone, which counts as success.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
+use raftlock::ServerChannel;
+use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{RevokeRequest, RevokeResponse};
+use tokio::time::timeout;
+use tonic::Request;
 
 use crate::args::target::Target;
+use crate::output::failure::Failure;
 use crate::rpc::calls::{self, Attempt, NoAnswer};
+
+/// How long the open connection may take to respond before all endpoints are tried.
+const REUSE_LIMIT: Duration = Duration::from_secs(2);
 
 /// Revokes the hold of a token. `holder` is who had it just before, or empty if that is not known.
 pub async fn ask(request: RevokeRequest, holder: &str, target: &Target) -> Result<RevokeResponse, NoAnswer> {
-    let is_repeat = Cell::new(false);
-    let answered = calls::repeatable(target, Duration::ZERO, async |mut attempt: Attempt| {
-        is_repeat.set(attempt.is_repeat);
-        let request = attempt.request(request.clone());
-        attempt.client.revoke(request).await
-    });
-    let answer = answered.await?;
-    if answer.success || !is_repeat.get() {
-        return Ok(answer);
+    Revoker::new(target).ask(request, holder).await
+}
+
+/// Makes any number of calls on the connection that responded last.
+pub struct Revoker<'a> {
+    target: &'a Target,
+    connection: RefCell<Option<RaftLockClient<ServerChannel>>>,
+}
+
+impl Revoker<'_> {
+    pub fn new(target: &Target) -> Revoker<'_> {
+        Revoker { target, connection: RefCell::new(None) }
     }
-    // An earlier try has ended the hold, or its lease is over.
-    Ok(RevokeResponse {
-        success: true,
-        // Frozen: `message` is part of the --json output.
-        message: "Lock revoked".to_owned(),
-        ends_in_ms: 0,
-        holder: holder.to_owned(),
-    })
+
+    /// As [`ask`].
+    pub async fn ask(&self, request: RevokeRequest, holder: &str) -> Result<RevokeResponse, NoAnswer> {
+        let open = self.connection.borrow().clone();
+        let is_repeat = Cell::new(open.is_some());
+        if let Some(mut client) = open {
+            let mut attempt = Request::new(request.clone());
+            attempt.set_timeout(REUSE_LIMIT);
+            match timeout(REUSE_LIMIT, client.revoke(attempt)).await {
+                Ok(Ok(answer)) => return Ok(answer.into_inner()),
+                Ok(Err(status)) if !matches!(calls::failed(status.clone()), Failure::NoLeader(_)) => {
+                    return Err(NoAnswer::Refused(status));
+                }
+                Ok(Err(_)) | Err(_) => drop(self.connection.take()),
+            }
+        }
+        let answered = calls::repeatable(self.target, Duration::ZERO, async |mut attempt: Attempt| {
+            is_repeat.set(is_repeat.get() || attempt.is_repeat);
+            let request = attempt.request(request.clone());
+            let answer = attempt.client.revoke(request).await;
+            if answer.as_ref().err().is_none_or(|status| status.code() == tonic::Code::ResourceExhausted) {
+                self.connection.replace(Some(attempt.client));
+            }
+            answer
+        });
+        let answer = answered.await?;
+        if answer.success || !is_repeat.get() {
+            return Ok(answer);
+        }
+        // An earlier try has ended the hold, or its lease is over.
+        Ok(RevokeResponse {
+            success: true,
+            // Frozen: `message` is part of the --json output.
+            message: "Lock revoked".to_owned(),
+            ends_in_ms: 0,
+            holder: holder.to_owned(),
+        })
+    }
 }

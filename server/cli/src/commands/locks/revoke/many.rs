@@ -1,7 +1,7 @@
 //! Bulk revocation. Each grant is identified by its fencing token, so a client that acquires a lock in the meantime is unaffected.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::sync::Once;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
@@ -10,7 +10,7 @@ use raftlock_proto::v1::{ListLocksRequest, RevokeRequest};
 use serde_json::json;
 use tonic_types::StatusExt;
 
-use super::call;
+use super::call::Revoker;
 use crate::args::target::Target;
 use crate::commands::locks::{get, list};
 use crate::output::failure::Failure;
@@ -20,7 +20,7 @@ use crate::rpc::calls::NoAnswer;
 /// How many are revoked at a time.
 const AT_A_TIME: usize = 64;
 
-/// The cluster takes so many revocations whose holds have not ended. Then the next ones wait.
+/// The cluster limits the revocations whose holds have not ended, for each holder. The rest of its holds are retried after this pause.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Which holds to end.
@@ -64,18 +64,7 @@ pub async fn execute(chosen: &Chosen, order: Order, target: &Target) -> Result<(
             first.owner
         )));
     }
-    let order = &order;
-    let mut answers = stream::iter(holds).map(|hold| revoke(hold, order, target)).buffer_unordered(AT_A_TIME);
-    let (mut revoked, mut gone, mut longest) = (0, 0, 0);
-    while let Some(answer) = answers.next().await {
-        match answer? {
-            Some(ends_in_ms) => (revoked, longest) = (revoked + 1, longest.max(ends_in_ms)),
-            None => gone += 1,
-        }
-        if (revoked + gone) % 1_000 == 0 {
-            print::aside(format_args!("revoked {} so far", revoked + gone));
-        }
-    }
+    let RevokeCounts { revoked, gone, longest } = revoke_all(holds, &order, target).await?;
     if order.json {
         return print::json(
             &json!({ "revoked": revoked, "already_free": gone, "holders": holders, "ends_in_ms": longest }),
@@ -132,32 +121,86 @@ async fn find(chosen: &Chosen, target: &Target) -> Result<Vec<HoldToRevoke>, Fai
     Ok(holds)
 }
 
-/// Returns after how many milliseconds the hold ends. `None` if it was over.
-async fn revoke(hold: HoldToRevoke, order: &Order, target: &Target) -> Result<Option<i64>, Failure> {
-    let request = RevokeRequest {
-        resource_id: hold.name,
-        fencing_token: hold.token,
-        at_once: order.at_once,
-        client_id: target.person(),
-        reason: order.reason.clone(),
-    };
-    loop {
-        match call::ask(request.clone(), &hold.owner, target).await {
-            Ok(answer) => return Ok(answer.success.then_some(answer.ends_in_ms)),
-            Err(NoAnswer::Refused(status))
-                if status
-                    .get_details_error_info()
-                    .is_some_and(|info| info.reason == reason::LIMIT_REACHED) =>
-            {
-                static REPORTED: Once = Once::new();
-                REPORTED.call_once(|| {
-                    print::aside(format_args!("{}; waiting for revoked leases to expire", status.message()))
-                });
-                tokio::time::sleep(PAUSE).await;
+#[derive(Default)]
+struct RevokeCounts {
+    revoked: usize,
+    /// Holds that were over already.
+    gone: usize,
+    /// After how many milliseconds the last hold ends.
+    longest: i64,
+}
+
+/// Works in rounds, so that a holder at the cluster's limit delays no other holder.
+async fn revoke_all(
+    mut holds: Vec<HoldToRevoke>,
+    order: &Order,
+    target: &Target,
+) -> Result<RevokeCounts, Failure> {
+    let (revoker, mut counts, mut has_explained) = (Revoker::new(target), RevokeCounts::default(), false);
+    // The first call opens the connection for the others.
+    let mut round = holds.split_off(holds.len() - 1);
+    while !round.is_empty() {
+        let at_limit = RefCell::new(BTreeSet::new());
+        let attempt = async |hold: HoldToRevoke| {
+            if at_limit.borrow().contains(principal(&hold.owner)) {
+                return (hold, None);
             }
-            Err(why) => {
-                return Err(why.into_failure("some locks may have been revoked; run the command again"));
+            let request = RevokeRequest {
+                resource_id: hold.name.clone(),
+                fencing_token: hold.token,
+                at_once: order.at_once,
+                client_id: target.person(),
+                reason: order.reason.clone(),
+            };
+            let answer = revoker.ask(request, &hold.owner).await;
+            (hold, Some(answer))
+        };
+        let mut answers = stream::iter(round).map(&attempt).buffer_unordered(AT_A_TIME);
+        while let Some((hold, answer)) = answers.next().await {
+            match answer {
+                Some(Ok(answer)) => counts.add(answer.success.then_some(answer.ends_in_ms)),
+                Some(Err(NoAnswer::Refused(status)))
+                    if status
+                        .get_details_error_info()
+                        .is_some_and(|info| info.reason == reason::LIMIT_REACHED) =>
+                {
+                    if !std::mem::replace(&mut has_explained, true) {
+                        print::aside(format_args!(
+                            "{}; waiting for revoked leases to expire",
+                            status.message()
+                        ));
+                    }
+                    at_limit.borrow_mut().insert(principal(&hold.owner).to_owned());
+                    holds.push(hold);
+                }
+                Some(Err(why)) => {
+                    return Err(why.into_failure("some locks may have been revoked; run the command again"));
+                }
+                None => holds.push(hold),
             }
+        }
+        if !at_limit.borrow().is_empty() {
+            tokio::time::sleep(PAUSE).await;
+        }
+        round = std::mem::take(&mut holds);
+    }
+    Ok(counts)
+}
+
+/// To whom the cluster's limit applies.
+fn principal(owner: &str) -> &str {
+    owner.split_once('/').map_or(owner, |(principal, _)| principal)
+}
+
+impl RevokeCounts {
+    /// Counts a hold that ends after so many milliseconds, or with `None` was over.
+    fn add(&mut self, ends_in_ms: Option<i64>) {
+        match ends_in_ms {
+            Some(ms) => (self.revoked, self.longest) = (self.revoked + 1, self.longest.max(ms)),
+            None => self.gone += 1,
+        }
+        if (self.revoked + self.gone).is_multiple_of(1_000) {
+            print::aside(format_args!("revoked {} so far", self.revoked + self.gone));
         }
     }
 }
