@@ -81,6 +81,12 @@ groups:
         labels: {severity: critical}
         annotations: {summary: "The disk on {{ $labels.instance }} is nearly full"}
 
+      - alert: RaftLockHistoryNotWritten
+        expr: increase(raftlock_history_write_failures_total[3m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} cannot write its lock history"}
+
       - alert: RaftLockTableNearlyFull
         expr: raftlock_table_bytes / (raftlock_table_bytes_max > 0) > 0.8
         for: 5m

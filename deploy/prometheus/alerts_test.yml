@@ -195,6 +195,9 @@ tests:
       - {series: 'raftlock_failed{job="a", instance="n2"}', values: "0x20"}
       - {series: 'raftlock_disk_low{job="a", instance="n1"}', values: "1x20"}
       - {series: 'raftlock_disk_low{job="a", instance="n2"}', values: "0x20"}
+      # Fails all the time, and fails once.
+      - {series: 'raftlock_history_write_failures_total{job="a", instance="n1"}', values: "0+60x20"}
+      - {series: 'raftlock_history_write_failures_total{job="a", instance="n2"}', values: "0x7 1x12"}
       # 100 flushes a minute: 50 ms each, and 1 ms each.
       - {series: 'raftlock_log_flush_seconds_sum{job="a", instance="n1"}', values: "0+5x20"}
       - {series: 'raftlock_log_flush_seconds_count{job="a", instance="n1"}', values: "0+100x20"}
@@ -226,6 +229,11 @@ tests:
         exp_alerts:
           - exp_labels: {job: a, instance: n1, severity: critical}
             exp_annotations: {summary: "The disk on n1 is nearly full"}
+      - eval_time: 10m
+        alertname: RaftLockHistoryNotWritten
+        exp_alerts:
+          - exp_labels: {job: a, instance: n1, severity: warning}
+            exp_annotations: {summary: "n1 cannot write its lock history"}
       - eval_time: 10m
         alertname: RaftLockSlowDisk
         exp_alerts:

@@ -58,7 +58,8 @@ pub struct Schedule {
     /// The interval at which the job is scheduled, in milliseconds, from 1 second to 366 days.
     #[prost(uint64, tag = "1")]
     pub period_ms: u64,
-    /// The job is due if the last run started at least this many milliseconds before this run. The default and maximum is five sixths of the period.
+    /// The job is due if the last run started at least this many milliseconds before this run. Must be less than the period.
+    /// If 0, defaults to five sixths of the period.
     #[prost(uint64, tag = "2")]
     pub min_gap_ms: u64,
     /// Milliseconds since this run started, including time spent on retries. Compute it again for each attempt.
@@ -478,11 +479,19 @@ pub struct HistoryResponse {
     /// The number of short holds that the server did not record because of load.
     #[prost(uint64, tag = "5")]
     pub left_out: u64,
-    /// The 100 most recent periods since `reaches_back_ms` in which this server may have missed holds, because it was down or caught up from a snapshot.
+    /// The 100 most recent periods since `reaches_back_ms` in which this server may have missed the end of a hold, or does not know its time:
+    /// for example, because the server caught up from a snapshot, could not write its history, or followed a leader of an older version.
     #[prost(message, repeated, tag = "6")]
     pub gaps: ::prost::alloc::vec::Vec<TimeSpan>,
+    /// Whether the search stopped at its time limit of 1 second, so that any matching hold may be missing. `gaps` then covers the whole
+    /// history. Narrow the search by lock name or time.
+    #[prost(bool, tag = "7")]
+    pub timed_out: bool,
+    /// Whether the server failed to read its history file. `only_lost` is then set too.
+    #[prost(bool, tag = "8")]
+    pub unreadable: bool,
 }
-/// A time interval, measured by the responding server's clock.
+/// A time interval.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TimeSpan {
     /// The start, as Unix time in milliseconds.
@@ -504,7 +513,7 @@ pub struct PastHold {
     /// The fencing token of the grant.
     #[prost(uint64, tag = "3")]
     pub fencing_token: u64,
-    /// When the lock was held, by the responding server's clock.
+    /// When the lock was held, by the leader's clock.
     #[prost(message, optional, tag = "4")]
     pub held: ::core::option::Option<TimeSpan>,
     /// How long the owner waited for the lock, in milliseconds.
@@ -519,6 +528,18 @@ pub struct PastHold {
     /// If the lock was revoked: the reason given, which may be empty.
     #[prost(string, tag = "8")]
     pub revoked_reason: ::prost::alloc::string::String,
+    /// Whether the hold may have begun earlier than `held` says. The server knows the grant only from a snapshot, or from a leader of an
+    /// older version, which does not record times.
+    #[prost(bool, tag = "9")]
+    pub start_estimated: bool,
+    /// Whether the hold may have ended earlier than `held` says. The leader ran an older version, so the time is when the responding server
+    /// learned of the end.
+    #[prost(bool, tag = "10")]
+    pub end_estimated: bool,
+    /// Whether this entry records the revocation of a done mark rather than a hold. It has the owner and fencing token of the hold that set
+    /// the mark, and `held` starts and ends at the revocation.
+    #[prost(bool, tag = "11")]
+    pub done_mark: bool,
 }
 /// Nested message and enum types in `PastHold`.
 pub mod past_hold {
@@ -1889,7 +1910,7 @@ pub mod raft_lock_client {
             self.inner.unary(req, path, codec).await
         }
         /// Returns past holders of locks and how each hold ended. Each server reports only what it has observed itself. For a complete history,
-        /// query every server and deduplicate the results by fencing token.
+        /// query every server and deduplicate the results by lock name, fencing token and `end`.
         ///
         /// Read-only, so always safe to retry.
         ///
@@ -2060,7 +2081,7 @@ pub mod raft_lock_server {
             tonic::Status,
         >;
         /// Returns past holders of locks and how each hold ended. Each server reports only what it has observed itself. For a complete history,
-        /// query every server and deduplicate the results by fencing token.
+        /// query every server and deduplicate the results by lock name, fencing token and `end`.
         ///
         /// Read-only, so always safe to retry.
         ///

@@ -6,6 +6,7 @@ use tonic::Status;
 use crate::api::edge::NoRouteReason;
 use crate::leader::status;
 use crate::raft::RaftHandle;
+use crate::raft::history::HistorySource;
 use crate::responses::convert::{self, ANSWER_BYTES_MAX};
 use crate::store::{self, HoldFilter};
 
@@ -23,7 +24,9 @@ pub async fn answer(raft: Option<&RaftHandle>, request: HistoryRequest) -> Resul
         "" => None,
         name => Some(convert::name(name).map_err(status::rejected)?.to_string()),
     };
-    let past = raft.ok_or_else(|| NoRouteReason::Starting.status())?.machine().past().clone();
+    let machine = raft.ok_or_else(|| NoRouteReason::Starting.status())?.machine();
+    let (past, applied) = (machine.past(), machine.applied().borrow().map_or(0, |id| id.index));
+    let lag = past.lag(applied);
     let until_ms = if request.until_ms == 0 { i64::MAX } else { request.until_ms };
     let filter = HoldFilter {
         name,
@@ -33,8 +36,8 @@ pub async fn answer(raft: Option<&RaftHandle>, request: HistoryRequest) -> Resul
         until_ms,
         most: most as usize + 1,
     };
-    let (found, only_lost) =
-        if request.only_lost { (past.lost(&filter), true) } else { past.read(filter).await };
+    let (found, source) =
+        if request.only_lost { (past.lost(&filter), HistorySource::Memory) } else { past.read(filter).await };
     let wanted = found.holds.len().min(most as usize);
     let holds = found.holds.iter().take(wanted).cloned().map(past_hold);
     let holds = convert::that_fit(holds, ANSWER_BYTES_MAX);
@@ -43,14 +46,16 @@ pub async fn answer(raft: Option<&RaftHandle>, request: HistoryRequest) -> Resul
         more: holds.len() < found.holds.len(),
         holds,
         reaches_back_ms: found.reaches_back_ms,
-        only_lost,
+        only_lost: source != HistorySource::File,
+        unreadable: source == HistorySource::MemoryAfterError,
+        timed_out: found.is_cut_short,
         left_out: past.left_out(),
-        gaps: found.gaps.into_iter().map(span).collect(),
+        gaps: found.gaps.into_iter().chain(lag).map(span).collect(),
     })
 }
 
 fn past_hold(hold: store::PastHold) -> PastHold {
-    let store::PastHold { name, owner, token, from_ms, to_ms, waited_ms, end, by, reason } = hold;
+    let store::PastHold { name, owner, token, from_ms, to_ms, waited_ms, end, by, reason, flags } = hold;
     PastHold {
         resource_id: name,
         owner,
@@ -60,5 +65,8 @@ fn past_hold(hold: store::PastHold) -> PastHold {
         end,
         revoked_by: by.unwrap_or_default(),
         revoked_reason: reason.unwrap_or_default(),
+        start_estimated: flags.start_estimated,
+        end_estimated: flags.end_estimated,
+        done_mark: flags.done_mark,
     }
 }

@@ -118,6 +118,7 @@ impl HttpPages {
             batch_times: self.admin.proposer.batch_times(),
             flush_times: self.flush_times.clone(),
             activity: self.admin.raft.get().map(|raft| raft.machine().activity()).unwrap_or_default(),
+            history_failures: self.admin.raft.get().map_or(0, |raft| raft.machine().past().write_failures()),
             calls: self.calls.clone(),
             handshakes: self.admin.tls.iter().flat_map(|tls| tls.handshakes()).collect(),
             streams: self.admin.edge.stream_count(),

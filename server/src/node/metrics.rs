@@ -29,6 +29,8 @@ pub struct Observed {
     pub calls: Arc<CallCounts>,
     /// Port, result, and how many TLS handshakes had it.
     pub handshakes: Vec<(&'static str, &'static str, u64)>,
+    /// Failed attempts to open or write `history.db`.
+    pub history_failures: u64,
     /// Session streams.
     pub streams: usize,
     /// For each port: its name, the open connections, and how many were refused.
@@ -353,6 +355,10 @@ pub fn page(observed: &Observed) -> String {
     let help = "1 if changed files are invalid and the previous version is still in use, otherwise 0. Label \
          `file`: `tls` (the certificate directory) or `auth` (the ACL file).";
     page.family("gauge", "raftlock_reload_failed", help, wrong);
+    let help = "Failed attempts to write the lock history (`--history`). The server retries every second, and \
+         the history has a gap until it succeeds.";
+    let failures = [(vec![], observed.history_failures as f64)];
+    page.family("counter", "raftlock_history_write_failures_total", help, failures);
     let rights = observed.rights.as_ref();
     let hash = rights.map_or("none", |rights| &*rights.hash);
     let help = "Always 1. Label `hash`: the hash of the ACL file in use, or `none` without one.";

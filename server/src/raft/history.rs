@@ -1,29 +1,67 @@
 //! Lock history: the past holds that this server has applied.
 //!
 //! The last that were lost or revoked are in memory, and all are in a file if the node has one. No decision depends on either.
+//!
+//! Times come from the leader's wall clock in each batch, so they do not depend on when this server applies the batch. Whatever is not
+//! recorded, or is recorded without such a time, extends a gap that begins at the last batch that was fully recorded.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use lock_table::{ClusterTime, EndedHold, HoldEnd};
+use lock_table::{ClusterTime, EndCause, EndedHold, Event, HoldEnd, Output, Token};
 use raftlock_proto::v1::past_hold::End;
 use tokio::sync::Semaphore;
 
-use crate::store::{HistoryFile, HoldFilter, PastHold, PastHolds};
+use crate::store::{HistoryFile, HoldFilter, HoldFlags, PastHold, PastHolds};
 use crate::system::clock::Clock;
 use crate::system::mutex::lock;
 
 /// How many lost and revoked holds are kept in memory.
 const LOST_MAX: usize = 1_000;
 
-/// Most questions that read the file at a time: each may look at all of it, and takes a processor meanwhile. The others wait.
+/// How many gaps are kept in memory.
+const GAPS_MAX: usize = 100;
+
+/// Most searches that read the file at a time: each takes a processor. The others wait.
 const READERS_MAX: usize = 1;
+
+/// How long a search may take, including the wait for its turn. The command line waits twice as long for a response.
+const SEARCH_LIMIT: Duration = Duration::from_secs(1);
 
 /// Cluster time stands still in an outage, and people read clocks. So many outages are remembered.
 const PACES_MAX: usize = 1_000;
 
 /// A difference between cluster time and the wall clock that people do not mind.
-const PACE_MS: i64 = 500;
+const PACE_MS: u64 = 250;
+
+/// A server that is behind, and whose last batch is older than this, says that it lacks the time since.
+const LAG_MS: i64 = 2_000;
+
+/// What the history needs to know about an applied batch.
+#[derive(Debug)]
+pub struct AppliedBatch {
+    /// The leader's Unix time, or 0 if a released leader wrote the batch.
+    pub wall_ms: u64,
+    pub now: ClusterTime,
+    /// The last fencing token before and after the batch.
+    pub tokens: (u64, u64),
+    pub ended: Vec<EndedHold>,
+    /// See [`revoked_marks`].
+    pub revoked_marks: Vec<Token>,
+    /// Whether to record its holds. Otherwise they may have been recorded before a restart, or ended at an unknown time.
+    pub is_recorded: bool,
+}
+
+/// Where a result comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HistorySource {
+    File,
+    /// Only lost and revoked holds are known.
+    Memory,
+    /// The same, because the file cannot be read.
+    MemoryAfterError,
+}
 
 /// The holds that have ended.
 #[derive(Debug)]
@@ -39,20 +77,74 @@ struct PastState {
     lost: VecDeque<PastHold>,
     /// When this node began to note them.
     since_ms: i64,
-    /// When it applied the last entry.
-    seen_ms: i64,
-    /// Since when the disk has no room for more.
-    paused_ms: Option<i64>,
-    /// From each of these cluster times on, how far the wall clock is ahead.
-    paces: VecDeque<(u64, i64)>,
+    /// The time of the last batch that was fully recorded.
+    seen_ms: Option<i64>,
+    /// The time of the last batch that was applied again after a restart.
+    replayed_ms: i64,
+    gaps: VecDeque<(i64, i64)>,
+    /// The highest log index that a leader has reported as committed.
+    committed: u64,
+    /// The disk has no room for more.
+    is_paused: bool,
+    /// Ordered by token. Cluster time would be ambiguous, because it stands still in an outage and in an idle cluster.
+    paces: VecDeque<ClockPace>,
+    /// The last fencing token that `paces` covers.
+    last_token: u64,
+    /// No batch was applied since the table was restored from a snapshot.
+    is_after_snapshot: bool,
+}
+
+/// How far the wall clock was ahead of cluster time for the grants from `first_token` on.
+#[derive(Clone, Copy, Debug)]
+struct ClockPace {
+    first_token: u64,
+    ahead_ms: i64,
+    is_estimated: bool,
 }
 
 impl PastState {
-    /// The wall clock at a cluster time.
-    fn unix_ms(&self, at: u64) -> i64 {
-        let later = self.paces.partition_point(|(from, _)| *from <= at);
-        let pace = self.paces.get(later.saturating_sub(1)).map_or(0, |(_, ahead)| *ahead);
-        at.cast_signed().saturating_add(pace)
+    fn note_pace(&mut self, batch: &AppliedBatch, at_ms: i64) {
+        let ahead_ms = at_ms.saturating_sub(batch.now.get().cast_signed());
+        let (before, after) = batch.tokens;
+        // Grants that came with a snapshot. There may have been an outage since.
+        if before > self.last_token {
+            self.push_pace(ClockPace { first_token: self.last_token + 1, ahead_ms, is_estimated: true });
+        }
+        if after > before {
+            self.push_pace(ClockPace { first_token: before + 1, ahead_ms, is_estimated: batch.wall_ms == 0 });
+        }
+        self.last_token = after;
+    }
+
+    fn push_pace(&mut self, pace: ClockPace) {
+        let is_same = |last: &ClockPace| {
+            last.is_estimated == pace.is_estimated && last.ahead_ms.abs_diff(pace.ahead_ms) <= PACE_MS
+        };
+        if !self.paces.back().is_some_and(is_same) {
+            self.paces.push_back(pace);
+        }
+        if self.paces.len() > PACES_MAX {
+            self.paces.pop_front();
+        }
+    }
+
+    /// The Unix time of a grant that was made at a cluster time, and whether that is only an estimate.
+    fn granted_ms(&self, token: Token, at: u64) -> (i64, bool) {
+        let later = self.paces.partition_point(|pace| pace.first_token <= token.get());
+        let Some(pace) = self.paces.get(later.saturating_sub(1)) else { return (i64::MAX, true) };
+        (at.cast_signed().saturating_add(pace.ahead_ms), pace.is_estimated || later == 0)
+    }
+
+    fn add_gap(&mut self, to_ms: i64) {
+        let from_ms = self.seen_ms.unwrap_or(self.since_ms);
+        match self.gaps.back_mut() {
+            Some(last) if last.0 == from_ms => last.1 = last.1.max(to_ms),
+            _ if from_ms < to_ms => self.gaps.push_back((from_ms, to_ms)),
+            _ => {}
+        }
+        if self.gaps.len() > GAPS_MAX {
+            self.gaps.pop_front();
+        }
     }
 }
 
@@ -68,53 +160,73 @@ impl Past {
         self.file.is_some()
     }
 
-    /// Notes what an entry of the log has ended. `now` is its cluster time.
-    pub fn note(&self, now: ClusterTime, ended: Vec<EndedHold>) {
-        let unix_ms = self.clock.unix_ms();
+    /// Notes a batch. Called for every batch, in log order.
+    pub fn note(&self, batch: &AppliedBatch) {
+        let wall_ms = i64::try_from(batch.wall_ms).ok().filter(|wall_ms| *wall_ms > 0);
+        let at_ms = wall_ms.unwrap_or_else(|| self.clock.unix_ms());
         let mut state = lock(&self.state);
-        state.seen_ms = unix_ms;
-        let ahead = unix_ms - now.get().cast_signed();
-        if state.paces.back().is_none_or(|(_, before)| (ahead - before).abs() > PACE_MS) {
-            state.paces.push_back((now.get(), ahead));
-            if state.paces.len() > PACES_MAX {
-                state.paces.pop_front();
-            }
+        state.note_pace(batch, at_ms);
+        if std::mem::take(&mut state.is_after_snapshot) {
+            let until_ms = at_ms.min(state.since_ms);
+            self.add_gap(&mut state, until_ms);
         }
-        if ended.is_empty() {
+        if !batch.is_recorded || wall_ms.is_none() || batch.ended.len() >= EndedHold::NOTED_MAX {
+            self.add_gap(&mut state, at_ms);
+        }
+        if !batch.is_recorded {
+            state.replayed_ms = wall_ms.unwrap_or(state.replayed_ms);
             return;
         }
-        let holds = ended.into_iter().map(|hold| past_hold(hold, &state, now, unix_ms));
-        let holds: Vec<PastHold> = holds.collect();
+        state.seen_ms = wall_ms.or(state.seen_ms);
+        let holds: Vec<PastHold> =
+            batch.ended.iter().map(|hold| past_hold(hold, batch, &state, at_ms)).collect();
         let is_lost = |hold: &&PastHold| ![End::Released as i32, End::Done as i32].contains(&hold.end);
-        let lost: Vec<PastHold> = holds.iter().filter(is_lost).cloned().collect();
-        state.lost.extend(lost);
+        state.lost.extend(holds.iter().filter(is_lost).cloned());
         let too_many = state.lost.len().saturating_sub(LOST_MAX);
         state.lost.drain(..too_many);
-        let has_room = state.paused_ms.is_none();
+        let is_paused = state.is_paused;
         drop(state);
-        if let Some(file) = self.file.as_ref().filter(|_| has_room) {
-            file.add(holds);
+        match &self.file {
+            Some(file) if is_paused => file.add_gap(at_ms),
+            Some(file) => file.add(wall_ms, holds),
+            None => {}
         }
     }
 
-    /// The table was replaced by a snapshot of another node: what ended since the last entry is not known.
+    /// The table was replaced by a snapshot of unknown age: what ended since the last batch is not known.
     pub fn skipped(&self) {
-        let (now, state) = (self.clock.unix_ms(), lock(&self.state));
-        if let Some(file) = &self.file
-            && state.seen_ms > 0
-        {
-            file.add_gap(state.seen_ms, now);
+        self.add_gap(&mut lock(&self.state), self.clock.unix_ms());
+    }
+
+    /// The table was restored at startup from a snapshot that is older than the next batch.
+    pub fn restored(&self) {
+        lock(&self.state).is_after_snapshot = true;
+    }
+
+    fn add_gap(&self, state: &mut PastState, to_ms: i64) {
+        state.add_gap(to_ms);
+        if let Some(file) = &self.file {
+            file.add_gap(to_ms);
         }
+    }
+
+    /// A leader says up to where the log is committed.
+    pub fn heard_of_commit(&self, index: u64) {
+        let mut state = lock(&self.state);
+        state.committed = state.committed.max(index);
+    }
+
+    /// The period that this server still has to catch up on, given the index of the last entry that it applied.
+    pub fn lag(&self, applied: u64) -> Option<(i64, i64)> {
+        let (now_ms, state) = (self.clock.unix_ms(), lock(&self.state));
+        // It may have been down for long.
+        let seen_ms = state.seen_ms.unwrap_or(state.replayed_ms);
+        (applied < state.committed && now_ms.saturating_sub(seen_ms) > LAG_MS).then_some((seen_ms, now_ms))
     }
 
     /// Whether the disk has too little room for a longer history.
     pub fn pause(&self, is_paused: bool) {
-        let (now, mut state) = (self.clock.unix_ms(), lock(&self.state));
-        if is_paused {
-            state.paused_ms.get_or_insert(now);
-        } else if let (Some(since), Some(file)) = (state.paused_ms.take(), &self.file) {
-            file.add_gap(since, now);
-        }
+        lock(&self.state).is_paused = is_paused;
     }
 
     /// Writes what is queued, and ends the file's thread.
@@ -130,27 +242,39 @@ impl Past {
         self.file.as_ref().map_or(0, HistoryFile::left_out)
     }
 
-    /// Reads holds: from the file, if there is one that can be read. Also returns whether only the last lost and revoked holds are known. Cancel
-    /// safe: the file is read no further.
-    pub async fn read(self: &Arc<Self>, filter: HoldFilter) -> (PastHolds, bool) {
-        if self.file.is_some() {
-            let turn = self.readers.clone().acquire_owned().await;
-            let (past, asked, awaited) = (self.clone(), filter.clone(), Arc::new(()));
-            let waits = Arc::downgrade(&awaited);
-            let read = move || {
-                // Until the file is closed again, also if the caller has left.
-                let _turn = turn;
-                let now = past.clock.unix_ms();
-                past.file.as_ref().map(|file| file.read(&asked, now, move || waits.strong_count() > 0))
-            };
-            match tokio::task::spawn_blocking(read).await {
-                Ok(Some(Ok(found))) => return (found, false),
-                Ok(Some(Err(error))) => tracing::warn!(error, "failed to read the lock history"),
-                Ok(None) | Err(_) => {}
-            }
-            drop(awaited);
+    /// How often the file could not be opened or written.
+    pub fn write_failures(&self) -> u64 {
+        self.file.as_ref().map_or(0, HistoryFile::failures)
+    }
+
+    /// Reads holds: from the file, if there is one that can be read. Cancel safe: the file is read no further.
+    pub async fn read(self: &Arc<Self>, filter: HoldFilter) -> (PastHolds, HistorySource) {
+        if self.file.is_none() {
+            return (self.lost(&filter), HistorySource::Memory);
         }
-        (self.lost(&filter), true)
+        let (clock, awaited) = (self.clock.clone(), Arc::new(()));
+        let (deadline, waits) = (clock.monotonic() + SEARCH_LIMIT, Arc::downgrade(&awaited));
+        let may_go_on = move || waits.strong_count() > 0 && clock.monotonic() < deadline;
+        let turn = self.readers.clone().acquire_owned().await;
+        let (past, asked) = (self.clone(), filter.clone());
+        let read = move || {
+            // Until the file is closed again, also if the caller has left.
+            let _turn = turn;
+            past.file.as_ref().map(|file| file.read(&asked, past.clock.unix_ms(), may_go_on))
+        };
+        match tokio::task::spawn_blocking(read).await {
+            Ok(Some(Ok(mut found))) => {
+                // For released clients, which know only of gaps.
+                if found.is_cut_short {
+                    found.gaps = vec![(found.reaches_back_ms, self.clock.unix_ms())];
+                }
+                return (found, HistorySource::File);
+            }
+            Ok(Some(Err(error))) => tracing::warn!(error, "failed to read the lock history"),
+            Ok(None) | Err(_) => {}
+        }
+        drop(awaited);
+        (self.lost(&filter), HistorySource::MemoryAfterError)
     }
 
     /// The last holds that were lost or revoked, from memory.
@@ -159,11 +283,28 @@ impl Past {
         let holds = state.lost.iter().rev().filter(|hold| filter.wants(hold)).take(filter.most).cloned();
         let first = state.lost.front().filter(|_| state.lost.len() >= LOST_MAX);
         let reaches_back_ms = first.map_or(state.since_ms, |hold| hold.to_ms);
-        PastHolds { holds: holds.collect(), reaches_back_ms, gaps: Vec::new() }
+        let gaps = state.gaps.iter().copied().filter(|(_, to_ms)| *to_ms >= reaches_back_ms).collect();
+        PastHolds { holds: holds.collect(), reaches_back_ms, gaps, is_cut_short: false }
     }
 }
 
-fn past_hold(hold: EndedHold, state: &PastState, now: ClusterTime, unix_ms: i64) -> PastHold {
+/// The fencing tokens of the done marks that a batch revoked. A mark has the token of the hold that set it.
+pub fn revoked_marks(outputs: &[Output]) -> Vec<Token> {
+    let mut last_revoked = None;
+    let marks = outputs.iter().filter_map(|output| match output {
+        Output::Event(Event::Revoked(hold)) => {
+            last_revoked = Some(hold);
+            None
+        }
+        Output::Event(Event::SessionEnded { session, cause: EndCause::Reopened }) => {
+            last_revoked.filter(|hold| hold.session == *session).map(|hold| hold.token)
+        }
+        _ => None,
+    });
+    marks.collect()
+}
+
+fn past_hold(hold: &EndedHold, batch: &AppliedBatch, state: &PastState, at_ms: i64) -> PastHold {
     let EndedHold { name, owner, token, held_ms, waited_ms, how } = hold;
     let (end, revocation) = match how {
         HoldEnd::Released => (End::Released, None),
@@ -172,16 +313,26 @@ fn past_hold(hold: EndedHold, state: &PastState, now: ClusterTime, unix_ms: i64)
         HoldEnd::Unconfirmed => (End::Unheard, None),
         HoldEnd::Revoked(revocation) => (End::Revoked, Some(revocation)),
     };
+    let done_mark = revocation.is_some() && batch.revoked_marks.contains(token);
+    let end_estimated = batch.wall_ms == 0;
+    // The end time is part of a row's key, so a mark's row must not have the same one as the hold that set the mark.
+    let to_ms = at_ms.saturating_add((done_mark && *held_ms == 0).into());
+    let (from_ms, start_estimated) = match done_mark {
+        // Nobody held the lock while the mark was there.
+        true => (to_ms, end_estimated),
+        false => state.granted_ms(*token, batch.now.get().saturating_sub(*held_ms)),
+    };
     PastHold {
         name: name.to_string(),
         owner: owner.to_string(),
         token: token.get(),
-        from_ms: state.unix_ms(now.get().saturating_sub(held_ms)).min(unix_ms),
-        to_ms: unix_ms,
+        from_ms: from_ms.min(to_ms),
+        to_ms,
         waited_ms: waited_ms.cast_signed(),
         end: end.into(),
-        by: revocation.as_ref().map(|revocation| revocation.by.to_string()),
-        reason: revocation.and_then(|revocation| revocation.reason).map(|reason| reason.to_string()),
+        by: revocation.map(|revocation| revocation.by.to_string()),
+        reason: revocation.and_then(|revocation| revocation.reason.as_ref()).map(|reason| reason.to_string()),
+        flags: HoldFlags { start_estimated, end_estimated, done_mark },
     }
 }
 
@@ -194,9 +345,8 @@ pub fn in_memory() -> Arc<Past> {
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicI64, Ordering};
-    use std::time::Duration;
 
-    use lock_table::{Name, Owner, Token};
+    use lock_table::{Name, Owner};
 
     use super::*;
 
@@ -217,36 +367,82 @@ mod tests {
         }
     }
 
-    fn ended(held_ms: u64, how: HoldEnd) -> EndedHold {
+    fn expired(token: u64, held_ms: u64) -> EndedHold {
         let (name, owner) = (Name::new("a").expect("good"), Owner::new("ann").expect("good"));
-        EndedHold { name, owner, token: Token::new(7), held_ms, waited_ms: 0, how }
+        EndedHold { name, owner, token: Token::new(token), held_ms, waited_ms: 0, how: HoldEnd::Expired }
     }
 
-    #[tokio::test]
-    async fn a_hold_began_when_the_clock_said_so_also_before_an_outage() {
+    fn batch(wall_ms: u64, cluster_ms: u64, tokens: (u64, u64), ended: Vec<EndedHold>) -> AppliedBatch {
+        let now = ClusterTime::new(cluster_ms);
+        AppliedBatch { wall_ms, now, tokens, ended, revoked_marks: Vec::new(), is_recorded: true }
+    }
+
+    /// A server that started at 1,000,000 and applies everything at 9,000,000.
+    fn late_server() -> Past {
         let clock = Arc::new(Hands(AtomicI64::new(1_000_000)));
-        let past = Arc::new(Past::new(clock.clone(), None));
-        let at = |unix_ms, cluster_ms, ended| {
-            clock.0.store(unix_ms, Ordering::Relaxed);
-            past.note(ClusterTime::new(cluster_ms), ended);
-        };
-        at(1_000_000, 10_000, Vec::new());
-        at(1_005_000, 15_000, Vec::new());
-        // Nobody led for ten minutes, and cluster time stood still.
-        at(1_606_000, 16_000, vec![ended(5_000, HoldEnd::Expired), ended(1_000, HoldEnd::Released)]);
-        let all = HoldFilter { until_ms: i64::MAX, most: 10, ..Default::default() };
-        let found = past.read(all).await.0;
-        let times: Vec<_> = found.holds.iter().map(|hold| (hold.from_ms, hold.to_ms)).collect();
-        assert_eq!(times, [(1_001_000, 1_606_000)], "only what was lost, from the time by the clock");
-        assert_eq!(found.reaches_back_ms, 1_000_000);
+        let past = Past::new(clock.clone(), None);
+        clock.0.store(9_000_000, Ordering::Relaxed);
+        past
     }
 
-    #[tokio::test]
-    async fn so_many_that_were_lost_are_remembered() {
-        let past = Arc::new(Past::new(Arc::new(Hands(AtomicI64::new(5))), None));
-        past.note(ClusterTime::new(0), vec![ended(0, HoldEnd::Expired); LOST_MAX + 5]);
-        let all = HoldFilter { until_ms: i64::MAX, most: usize::MAX, ..Default::default() };
-        let found = past.read(all).await.0;
-        assert_eq!(found.holds.len(), LOST_MAX);
+    fn all(past: &Past) -> PastHolds {
+        past.lost(&HoldFilter { until_ms: i64::MAX, most: usize::MAX, ..Default::default() })
+    }
+
+    fn times(past: &Past) -> Vec<(i64, bool, i64, bool)> {
+        let times = |hold: &PastHold| {
+            (hold.from_ms, hold.flags.start_estimated, hold.to_ms, hold.flags.end_estimated)
+        };
+        all(past).holds.iter().rev().map(times).collect()
+    }
+
+    #[test]
+    fn times_are_the_leaders_also_across_an_outage() {
+        let past = late_server();
+        past.note(&batch(1_001_000, 10_000, (0, 1), Vec::new()));
+        // Nobody led for ten minutes, and cluster time stood still.
+        past.note(&batch(1_601_000, 10_000, (1, 2), Vec::new()));
+        let released = EndedHold { how: HoldEnd::Released, ..expired(2, 5_000) };
+        past.note(&batch(1_606_000, 15_000, (2, 2), vec![expired(1, 5_000), expired(2, 5_000), released]));
+        assert_eq!(
+            times(&past),
+            [(1_001_000, false, 1_606_000, false), (1_601_000, false, 1_606_000, false)]
+        );
+        assert_eq!((all(&past).reaches_back_ms, all(&past).gaps), (1_000_000, vec![]));
+    }
+
+    #[test]
+    fn a_snapshot_leaves_a_gap_and_estimated_starts() {
+        let past = late_server();
+        past.note(&batch(1_001_000, 10_000, (0, 1), Vec::new()));
+        past.skipped();
+        past.note(&batch(9_000_000, 20_000, (5, 5), vec![expired(1, 10_000), expired(5, 1_000)]));
+        assert_eq!(times(&past), [(1_001_000, false, 9_000_000, false), (8_999_000, true, 9_000_000, false)]);
+        assert_eq!(all(&past).gaps, [(1_001_000, 9_000_000)]);
+    }
+
+    #[test]
+    fn a_released_leaders_batches_have_estimated_times_within_a_gap() {
+        let past = late_server();
+        past.note(&batch(1_001_000, 10_000, (0, 1), Vec::new()));
+        past.note(&batch(0, 11_000, (1, 2), vec![expired(1, 1_000)]));
+        past.note(&batch(9_001_000, 12_000, (2, 2), vec![expired(2, 1_000)]));
+        assert_eq!(times(&past), [(1_001_000, false, 9_000_000, true), (9_000_000, true, 9_001_000, false)]);
+        assert_eq!(all(&past).gaps, [(1_001_000, 9_000_000)]);
+    }
+
+    #[test]
+    fn a_server_that_is_still_catching_up_says_so() {
+        let past = late_server();
+        past.note(&batch(1_001_000, 10_000, (0, 1), Vec::new()));
+        past.heard_of_commit(8);
+        assert_eq!((past.lag(7), past.lag(8)), (Some((1_001_000, 9_000_000)), None));
+    }
+
+    #[test]
+    fn so_many_that_were_lost_are_remembered() {
+        let past = late_server();
+        past.note(&batch(1_001_000, 0, (0, 1), vec![expired(1, 0); LOST_MAX + 5]));
+        assert_eq!(all(&past).holds.len(), LOST_MAX);
     }
 }

@@ -1,10 +1,7 @@
 //! `history.db`: the holds that have ended, for people who ask who had a lock. No decision depends on it.
 //!
-//! The newest part of the file is a table of its own. When it is large enough, the next one begins, and when all are too large together,
-//! the oldest one is dropped. So nothing looks for old rows.
-//!
-//! A thread writes it, a second at a time. A file that is damaged is put aside, and a new one begins. While the file cannot be written, the
-//! thread tries again and again, and then notes the gap. The node goes on in both cases.
+//! A thread writes it, a second at a time (`history_writer.rs`). A file that is damaged is put aside, and a new one begins. While the file
+//! cannot be written, the thread tries again and again, and then notes the gap. The node goes on in both cases.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,18 +9,11 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use rusqlite::{Connection, OptionalExtension, params};
-
+use super::history_writer::{FILE, GAPS_MAX, HistoryUpdate, HistoryWriter};
 use super::past_holds::{HoldFilter, PastHold, PastHolds, read};
 use crate::system::log_throttle::LogThrottle;
 use crate::system::mutex::lock;
 use crate::system::threads::give_way;
-
-/// The name of the file in the data folder.
-const FILE: &str = "history.db";
-
-/// How many tables a full file has: so much of it is dropped at a time.
-const PARTS: u64 = 16;
 
 /// Most holds that wait to be written: some seconds of the load that the thread can write.
 const QUEUED_MAX: usize = 65_536;
@@ -37,14 +27,11 @@ const SHORT_MS: i64 = 1_000;
 /// How often the queue is written. Longer than most bursts.
 const WRITE_EVERY: Duration = Duration::from_secs(1);
 
-/// How often the file notes that the node still sees all holds, if there is nothing to write.
-const SEEN_EVERY: u32 = 10;
+/// After so many turns, the thread checks that the file still exists.
+const CHECK_EVERY: u32 = 10;
 
 /// How often the log says that the file cannot be written.
 const SAY_EVERY: Duration = Duration::from_secs(60);
-
-/// How many gaps are kept.
-const GAPS_MAX: u32 = 100;
 
 /// The file, and the thread that writes it. Dropped, the thread writes what is queued, and ends.
 #[derive(Debug)]
@@ -59,23 +46,23 @@ struct Queue {
     state: Mutex<Queued>,
     /// Wakes the thread early.
     wake: Condvar,
-    /// Wakes those who wait for it.
-    written: Condvar,
     /// Holds that were not written.
     left_out: AtomicU64,
+    /// Failed attempts to open or write the file.
+    failures: AtomicU64,
 }
 
 #[derive(Debug, Default)]
 struct Queued {
-    holds: Vec<PastHold>,
+    next: HistoryUpdate,
+    /// What the thread is writing now.
+    writing: Arc<HistoryUpdate>,
     short: usize,
-    /// The node has not seen what happened between these times.
-    gaps: Vec<(i64, i64)>,
     is_over: bool,
-    /// Somebody reads, and wants what is queued too.
+    /// Somebody has read holds that a crash could still lose.
     is_asked: bool,
-    /// How often the thread has written.
-    writes: u64,
+    /// The thread has made its first attempt to open the file.
+    has_started: bool,
 }
 
 impl HistoryFile {
@@ -84,7 +71,7 @@ impl HistoryFile {
         let path = folder.join(FILE);
         let queue = Arc::<Queue>::default();
         let (file, jobs) = (path.clone(), queue.clone());
-        let write = move || HistoryWriter::run(&file, bytes_max, &jobs, now_ms);
+        let write = move || jobs.run(&file, bytes_max, now_ms);
         let thread = std::thread::Builder::new().name("history".to_owned()).spawn(write);
         let thread = thread.inspect_err(
             |error| tracing::warn!(%error, "lock history is disabled: failed to start its thread"),
@@ -92,28 +79,32 @@ impl HistoryFile {
         HistoryFile { path, queue, thread: Mutex::new(thread.ok()) }
     }
 
-    /// Queues holds. Never waits: under load it leaves out short ones.
-    pub fn add(&self, holds: impl IntoIterator<Item = PastHold>) {
+    /// Queues the holds that a log entry ended, with the time of the entry if it is known. Never waits: under load it leaves out short ones.
+    pub fn add(&self, at_ms: Option<i64>, holds: impl IntoIterator<Item = PastHold>) {
         let mut queued = lock(&self.queue.state);
+        queued.next.seen_ms = at_ms.or(queued.next.seen_ms);
         let mut left_out = 0;
         for hold in holds {
             let is_short = hold.by.is_none() && hold.to_ms - hold.from_ms < SHORT_MS;
-            if queued.holds.len() >= QUEUED_MAX || (is_short && queued.short >= SHORT_PER_WRITE_MAX) {
+            if queued.next.holds.len() >= QUEUED_MAX || (is_short && queued.short >= SHORT_PER_WRITE_MAX) {
                 left_out += 1;
                 continue;
             }
             queued.short += usize::from(is_short);
-            queued.holds.push(hold);
+            queued.next.holds.push(hold);
         }
         drop(queued);
         self.queue.left_out.fetch_add(left_out, Ordering::Relaxed);
     }
 
-    /// The node has not seen what happened between these times.
-    pub fn add_gap(&self, from_ms: i64, to_ms: i64) {
+    /// Holds may be missing between the last entry that was added with a time and `to_ms`. After a restart, the file knows that entry.
+    pub fn add_gap(&self, to_ms: i64) {
         let mut queued = lock(&self.queue.state);
-        if queued.gaps.len() < GAPS_MAX as usize {
-            queued.gaps.push((from_ms, to_ms));
+        let HistoryUpdate { gaps, seen_ms, .. } = &mut queued.next;
+        let is_full = gaps.len() >= GAPS_MAX as usize;
+        match gaps.last_mut() {
+            Some(last) if is_full || last.0 == *seen_ms => last.1 = last.1.max(to_ms),
+            _ => gaps.push((*seen_ms, to_ms)),
         }
     }
 
@@ -131,7 +122,12 @@ impl HistoryFile {
         self.queue.left_out.load(Ordering::Relaxed)
     }
 
-    /// Reads holds. Blocks on the disk, for as long as it takes to look at all names that are asked for, or until nobody waits any more.
+    /// How often the file could not be opened or written since the start.
+    pub fn failures(&self) -> u64 {
+        self.queue.failures.load(Ordering::Relaxed)
+    }
+
+    /// Reads holds, including those that are not written yet. Blocks on the disk. The search stops early once `may_go_on` is false.
     ///
     /// # Errors
     /// The file cannot be read now.
@@ -139,19 +135,28 @@ impl HistoryFile {
         &self,
         filter: &HoldFilter,
         now_ms: i64,
-        is_awaited: impl FnMut() -> bool + Send + 'static,
+        may_go_on: impl FnMut() -> bool + Send + 'static,
     ) -> Result<PastHolds, String> {
+        let newest = |update: &HistoryUpdate| -> Vec<PastHold> {
+            update.holds.iter().rev().filter(|hold| filter.wants(hold)).take(filter.most).cloned().collect()
+        };
+        // The queue comes first, so that a hold cannot move to the file unnoticed.
         let mut queued = lock(&self.queue.state);
-        if !queued.holds.is_empty() {
-            queued.is_asked = true;
-            self.queue.wake.notify_all();
-            let before = queued.writes;
-            let waited =
-                self.queue.written.wait_timeout_while(queued, WRITE_EVERY, |queued| queued.writes == before);
-            queued = waited.map_or_else(|poisoned| poisoned.into_inner().0, |(queued, _)| queued);
-        }
+        let (mut holds, mut gaps) = (newest(&queued.next), queued.next.gaps.clone());
+        let (writing, has_started) = (queued.writing.clone(), queued.has_started);
+        queued.is_asked |= !holds.is_empty();
         drop(queued);
-        read(&self.path, filter, now_ms, is_awaited).map_err(|error| error.to_string())
+        self.queue.wake.notify_all();
+        holds.extend(newest(&writing));
+        gaps.extend(&writing.gaps);
+        let mut found = match read(&self.path, filter, &gaps, may_go_on) {
+            Ok(found) => found,
+            // The thread may still have to create the file.
+            Err(_) if !has_started => PastHolds { reaches_back_ms: now_ms, ..Default::default() },
+            Err(error) => return Err(error.to_string()),
+        };
+        found.merge(holds, filter.most);
+        Ok(found)
     }
 }
 
@@ -162,195 +167,72 @@ impl Drop for HistoryFile {
     }
 }
 
-/// The thread's side.
-struct HistoryWriter {
-    db: Connection,
-    bytes_max: u64,
-    /// The number of the newest table, and about how many bytes it has.
-    part: i64,
-    part_bytes: u64,
-}
-
-impl HistoryWriter {
-    fn run(path: &Path, bytes_max: u64, queue: &Queue, now_ms: impl Fn() -> i64) {
+impl Queue {
+    /// The thread.
+    fn run(&self, path: &Path, bytes_max: u64, now_ms: impl Fn() -> i64) {
         // Each second there is some work at once, and nobody waits for it.
         give_way(19);
-        let (mut writer, mut turns, failures) = (None, 0, LogThrottle::new(SAY_EVERY));
+        let (mut writer, mut turns, warnings) = (None, 0, LogThrottle::new(SAY_EVERY));
+        let report = |error: rusqlite::Error| {
+            self.failures.fetch_add(1, Ordering::Relaxed);
+            if warnings.pass().is_some() {
+                tracing::warn!(%error, file = FILE, "failed to write the lock history: it will have a gap");
+            }
+        };
+        let mut written_ms = None;
         loop {
-            if writer.is_none() || turns % SEEN_EVERY == 0 {
+            if writer.is_none() || turns % CHECK_EVERY == 0 {
                 // Somebody may have deleted it.
                 writer = writer.filter(|_| path.exists());
                 writer = writer.or_else(|| {
-                    let opened = HistoryWriter::open_or_replace(path, bytes_max, &now_ms);
-                    opened.map_err(|error| report(&failures, &error)).ok()
+                    HistoryWriter::open_or_replace(path, bytes_max, &now_ms).map_err(&report).ok()
                 });
             }
-            let (holds, gaps, is_over) = {
-                let queued = lock(&queue.state);
-                let waited = queue
-                    .wake
-                    .wait_timeout_while(queued, WRITE_EVERY, |queued| !queued.is_over && !queued.is_asked);
-                let mut queued = waited.map_or_else(|poisoned| poisoned.into_inner().0, |(queued, _)| queued);
-                (queued.short, queued.is_asked) = (0, false);
-                (std::mem::take(&mut queued.holds), std::mem::take(&mut queued.gaps), queued.is_over)
-            };
+            let (update, is_over) = self.take();
             turns += 1;
-            let is_due = !holds.is_empty() || !gaps.is_empty() || is_over || turns % SEEN_EVERY == 0;
-            // While there is no writer, holds are forgotten. The next one notes the gap.
+            let is_due = !update.holds.is_empty() || !update.gaps.is_empty() || update.seen_ms != written_ms;
             if is_due
                 && let Some(open) = &mut writer
-                && let Err(error) = open.write(&holds, &gaps, now_ms())
+                && let Err(error) = open.write(&update, now_ms())
             {
-                report(&failures, &error);
+                report(error);
                 writer = None;
             }
-            lock(&queue.state).writes += 1;
-            queue.written.notify_all();
+            let mut queued = lock(&self.state);
+            queued.writing = Arc::default();
+            if writer.is_some() {
+                written_ms = update.seen_ms;
+            } else {
+                // The update is dropped. The next one reports a gap in its place.
+                let until_ms = update.gaps.iter().map(|(_, to_ms)| *to_ms).chain(update.seen_ms).max();
+                queued.next.gaps.extend(until_ms.map(|until_ms| (None, until_ms)));
+            }
             if is_over {
                 return;
             }
         }
     }
 
-    /// Opens the file. Puts a damaged one aside, in place of an earlier damaged one.
-    fn open_or_replace(
-        path: &Path,
-        bytes_max: u64,
-        now_ms: &impl Fn() -> i64,
-    ) -> rusqlite::Result<HistoryWriter> {
-        let opened = HistoryWriter::open(path, bytes_max, now_ms());
-        let Some(error) = opened.as_ref().err().filter(|error| is_damage(error)) else { return opened };
-        tracing::warn!(%error, file = FILE, "the lock history is corrupt: renamed it to {FILE}.damaged and started a new one");
-        let _ = std::fs::rename(path, format!("{}.damaged", path.display()));
-        for ending in ["-wal", "-shm"] {
-            let _ = std::fs::remove_file(format!("{}{ending}", path.display()));
-        }
-        HistoryWriter::open(path, bytes_max, now_ms())
-    }
-
-    fn open(path: &Path, bytes_max: u64, now_ms: i64) -> rusqlite::Result<HistoryWriter> {
-        let db = Connection::open(path)?;
-        db.busy_timeout(WRITE_EVERY)?;
-        // A sync for each commit would delay the log, which is on the same disk. A power failure may cost the last seconds.
-        db.execute_batch(
-            "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; PRAGMA journal_size_limit=4194304;",
-        )?;
-        let health: String = db.query_row("PRAGMA quick_check(1)", [], |row| row.get(0))?;
-        if health != "ok" {
-            return Err(rusqlite::Error::InvalidParameterName(health));
-        }
-        db.execute_batch(
-            "CREATE TABLE IF NOT EXISTS part(number INTEGER PRIMARY KEY, bytes INTEGER NOT NULL, begins INTEGER NOT NULL);
-             CREATE TABLE IF NOT EXISTS gap(begins INTEGER NOT NULL, ends INTEGER NOT NULL);
-             CREATE TABLE IF NOT EXISTS seen(only INTEGER PRIMARY KEY CHECK (only = 1), at INTEGER NOT NULL);",
-        )?;
-        let seen: Option<i64> = db.query_row("SELECT at FROM seen", [], |row| row.get(0)).optional()?;
-        if let Some(seen) = seen {
-            db.execute("INSERT INTO gap VALUES (?1, ?2)", params![seen, now_ms.max(seen)])?;
-        }
-        let newest = db.query_row("SELECT number, bytes FROM part ORDER BY number DESC LIMIT 1", [], |row| {
-            Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?.cast_unsigned()))
-        });
-        let mut writer = HistoryWriter { db, bytes_max, part: 0, part_bytes: 0 };
-        match newest.optional()? {
-            Some((part, bytes)) => (writer.part, writer.part_bytes) = (part, bytes),
-            None => writer.begin_part(now_ms)?,
-        }
-        Ok(writer)
-    }
-
-    fn begin_part(&mut self, now_ms: i64) -> rusqlite::Result<()> {
-        (self.part, self.part_bytes) = (self.part + 1, 0);
-        self.db.execute_batch(&format!(
-            "CREATE TABLE hold{}(name TEXT, to_ms INTEGER, token INTEGER, from_ms INTEGER, waited_ms INTEGER, owner TEXT, how INTEGER,
-                                 by_whom TEXT, reason TEXT, PRIMARY KEY (name, to_ms, token)) WITHOUT ROWID;",
-            self.part
-        ))?;
-        self.db.execute("INSERT INTO part VALUES (?1, 0, ?2)", params![self.part, now_ms]).map(drop)
-    }
-
-    fn write(&mut self, holds: &[PastHold], gaps: &[(i64, i64)], now_ms: i64) -> rusqlite::Result<()> {
-        self.db.execute_batch("BEGIN IMMEDIATE")?;
-        {
-            let insert = format!(
-                "INSERT OR REPLACE INTO hold{} VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)",
-                self.part
-            );
-            let mut insert = self.db.prepare_cached(&insert)?;
-            for hold in holds {
-                let PastHold { name, owner, token, from_ms, to_ms, waited_ms, end, by, reason } = hold;
-                insert.execute(params![
-                    name,
-                    to_ms,
-                    token.cast_signed(),
-                    from_ms,
-                    waited_ms,
-                    owner,
-                    end,
-                    by,
-                    reason
-                ])?;
-                let texts = [Some(name), Some(owner), by.as_ref(), reason.as_ref()];
-                self.part_bytes +=
-                    ROW_BYTES + texts.into_iter().flatten().map(|text| text.len() as u64).sum::<u64>();
-            }
-        }
-        for (from_ms, to_ms) in gaps {
-            self.db.execute("INSERT INTO gap VALUES (?1, ?2)", params![from_ms, to_ms])?;
-        }
-        self.db.execute("DELETE FROM gap WHERE rowid <= (SELECT max(rowid) FROM gap) - ?1", [GAPS_MAX])?;
-        self.db.execute("INSERT OR REPLACE INTO seen VALUES (1, ?1)", [now_ms])?;
-        self.db.execute(
-            "UPDATE part SET bytes = ?1 WHERE number = ?2",
-            params![self.part_bytes.cast_signed(), self.part],
-        )?;
-        if self.part_bytes > self.bytes_max / PARTS {
-            self.begin_part(now_ms)?;
-            self.drop_oldest()?;
-        }
-        self.db.execute_batch("COMMIT")
-    }
-
-    /// Drops the oldest tables until there is room for another one. Their pages are used again.
-    fn drop_oldest(&self) -> rusqlite::Result<()> {
-        loop {
-            let (oldest, bytes): (i64, i64) =
-                self.db.query_row("SELECT min(number), sum(bytes) FROM part", [], |row| {
-                    Ok((row.get(0)?, row.get(1)?))
-                })?;
-            if bytes.cast_unsigned() <= self.bytes_max / PARTS * (PARTS - 1) || oldest == self.part {
-                return Ok(());
-            }
-            self.db.execute_batch(&format!(
-                "DROP TABLE hold{oldest}; DELETE FROM part WHERE number = {oldest};"
-            ))?;
-        }
-    }
-}
-
-/// What a row takes beside its texts: numbers, and a third of a page that is empty, because names come in any order.
-const ROW_BYTES: u64 = 60;
-
-/// Whether a file will never be right again. Others are in use, or the disk is full, for example.
-fn is_damage(error: &rusqlite::Error) -> bool {
-    use rusqlite::ErrorCode::{DatabaseCorrupt, NotADatabase, Unknown};
-    match error {
-        rusqlite::Error::SqliteFailure(failure, _) => {
-            [DatabaseCorrupt, NotADatabase, Unknown].contains(&failure.code)
-        }
-        _ => true,
-    }
-}
-
-fn report(failures: &LogThrottle, error: &rusqlite::Error) {
-    if failures.pass().is_some() {
-        tracing::warn!(%error, file = FILE, "failed to write the lock history: it will have a gap");
+    /// Waits until the next write is due. Also returns whether it is the last one.
+    fn take(&self) -> (Arc<HistoryUpdate>, bool) {
+        let mut queued = lock(&self.state);
+        queued.has_started = true;
+        let waited =
+            self.wake.wait_timeout_while(queued, WRITE_EVERY, |queued| !queued.is_over && !queued.is_asked);
+        let mut queued = waited.map_or_else(|poisoned| poisoned.into_inner().0, |(queued, _)| queued);
+        (queued.short, queued.is_asked) = (0, false);
+        let next = HistoryUpdate { seen_ms: queued.next.seen_ms, ..Default::default() };
+        queued.writing = Arc::new(std::mem::replace(&mut queued.next, next));
+        (queued.writing.clone(), queued.is_over)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use rusqlite::Connection;
+
     use super::*;
+    use crate::store::HoldFlags;
 
     fn hold(name: &str, at: i64) -> PastHold {
         PastHold {
@@ -363,11 +245,16 @@ mod tests {
             end: 1,
             by: None,
             reason: None,
+            flags: HoldFlags::default(),
         }
     }
 
+    fn update(holds: &[PastHold], seen_ms: i64) -> HistoryUpdate {
+        HistoryUpdate { holds: holds.to_vec(), gaps: Vec::new(), seen_ms: Some(seen_ms) }
+    }
+
     fn read_now(path: &Path, filter: &HoldFilter) -> rusqlite::Result<PastHolds> {
-        read(path, filter, 0, || true)
+        read(path, filter, &[], || true)
     }
 
     fn all(most: usize) -> HoldFilter {
@@ -384,16 +271,16 @@ mod tests {
             let holds: Vec<_> = (0..1_000)
                 .map(|n| hold(&format!("payment:{}", n * 7919 % 1_000), second * 1_000 + n))
                 .collect();
-            writer.write(&holds, &[], second * 1_000).expect("room");
+            writer.write(&update(&holds, second * 1_000), second * 1_000).expect("room");
         }
         let found = read_now(&path, &all(1_000_000)).expect("readable");
-        assert!(found.holds.len() > 5_000 && found.holds.len() < 30_000, "{}", found.holds.len());
+        assert!(found.holds.len() > 4_000 && found.holds.len() < 30_000, "{}", found.holds.len());
         assert_eq!(found.holds.first().map(|hold| hold.to_ms), Some(60_999));
         assert!(found.reaches_back_ms > 30_000, "the oldest are gone: {}", found.reaches_back_ms);
         assert!(found.holds.iter().all(|hold| hold.to_ms >= found.reaches_back_ms));
         let size = std::fs::metadata(&path).expect("there").len();
         assert!(size <= bytes_max * 5 / 4, "{size}");
-        assert!(size / found.holds.len() as u64 <= 150, "{size} bytes for {} holds", found.holds.len());
+        assert!(size / found.holds.len() as u64 <= 200, "{size} bytes for {} holds", found.holds.len());
     }
 
     #[test]
@@ -404,11 +291,12 @@ mod tests {
         let revoked = PastHold {
             by: Some("ops".to_owned()),
             reason: Some("it's stuck".to_owned()),
+            flags: HoldFlags { start_estimated: true, end_estimated: false, done_mark: true },
             ..hold("b'%", 30_000)
         };
-        writer
-            .write(&[hold("a", 10_000), hold("b", 20_000), revoked.clone()], &[(1, 2)], 40_000)
-            .expect("room");
+        let holds = [hold("a", 10_000), hold("b", 20_000), revoked.clone()];
+        let first = HistoryUpdate { gaps: vec![(Some(1), 2)], ..update(&holds, 40_000) };
+        writer.write(&first, 40_000).expect("room");
         let times = |filter: HoldFilter| -> Vec<i64> {
             let found = read_now(&path, &filter).expect("readable");
             let expected: Vec<_> = found.holds.iter().filter(|hold| filter.wants(hold)).collect();
@@ -429,10 +317,75 @@ mod tests {
         assert_eq!(read_now(&path, &all(1)).expect("readable").holds, [revoked]);
         assert_eq!(read_now(&path, &all(1)).expect("readable").gaps, [(1, 2)]);
 
-        // A restart: what happened since the last write was not seen.
+        // After a restart, only entries later than the last recorded one make a gap.
         drop(writer);
-        drop(HistoryWriter::open(&path, 1 << 20, 70_000).expect("the same file"));
-        assert_eq!(read_now(&path, &all(1)).expect("readable").gaps, [(1, 2), (40_000, 70_000)]);
+        let file = HistoryFile::open(folder.path(), 1 << 20, || 70_000);
+        let gaps = || file.read(&all(1), 70_000, || true).expect("readable").gaps;
+        file.add_gap(40_000);
+        assert_eq!(gaps(), [(1, 2)]);
+        file.add_gap(45_000);
+        assert_eq!(gaps(), [(1, 2), (40_000, 45_000)]);
+        file.close();
+        assert_eq!(gaps(), [(1, 2), (40_000, 45_000)]);
+    }
+
+    #[test]
+    fn a_search_takes_little_work_or_says_that_it_stopped() {
+        let folder = tempfile::tempdir().expect("a new folder");
+        let path = folder.path().join(FILE);
+        let mut writer = HistoryWriter::open(&path, 32 << 20, 0).expect("a new file");
+        for round in 0..10 {
+            let times = (round * 5_000..(round + 1) * 5_000).map(|n| n * 1_000);
+            let holds: Vec<_> = times.map(|at| hold(&format!("job:{}", at * 7919 % 1_009), at)).collect();
+            let now_ms = (round + 1) * 5_000_000;
+            writer.write(&update(&holds, now_ms), now_ms).expect("room");
+        }
+        let long = PastHold { from_ms: 0, ..hold("long", 50_000_000) };
+        writer.write(&update(&[long], 50_000_000), 50_000_000).expect("room");
+        // A scan of all rows takes more than 20 of these turns.
+        let search = |filter: HoldFilter| {
+            let mut turns = 0..3;
+            let found = read(&path, &filter, &[], move || turns.next().is_some()).expect("readable");
+            (found.holds.iter().map(|hold| hold.to_ms / 1_000).collect::<Vec<_>>(), found.is_cut_short)
+        };
+        assert_eq!(search(all(2)), (vec![50_000, 49_999], false));
+        let recent = HoldFilter { since_ms: 49_999_000, ..all(100) };
+        assert_eq!(search(recent.clone()), (vec![50_000, 49_999], false));
+        assert_eq!(search(HoldFilter { holder: "nobody".to_owned(), ..recent }), (vec![], false));
+        assert_eq!(search(HoldFilter { prefix: "lo".to_owned(), ..all(100) }), (vec![50_000], false));
+        let at = HoldFilter { since_ms: 100_500, until_ms: 100_500, ..all(100) };
+        assert_eq!(search(at), (vec![50_000, 105, 104, 103, 102, 101], false));
+        assert_eq!(search(HoldFilter { holder: "nobody".to_owned(), ..all(100) }), (vec![], true));
+    }
+
+    #[test]
+    fn released_servers_and_this_one_share_a_file() {
+        let folder = tempfile::tempdir().expect("a new folder");
+        let path = folder.path().join(FILE);
+        // The statements of 31d5096.
+        let released = Connection::open(&path).expect("a new file");
+        let schema = "PRAGMA journal_mode=WAL;
+            CREATE TABLE part(number INTEGER PRIMARY KEY, bytes INTEGER NOT NULL, begins INTEGER NOT NULL);
+            CREATE TABLE gap(begins INTEGER NOT NULL, ends INTEGER NOT NULL);
+            CREATE TABLE seen(only INTEGER PRIMARY KEY CHECK (only = 1), at INTEGER NOT NULL);
+            CREATE TABLE hold1(name TEXT, to_ms INTEGER, token INTEGER, from_ms INTEGER, waited_ms INTEGER, owner TEXT, how INTEGER,
+                               by_whom TEXT, reason TEXT, PRIMARY KEY (name, to_ms, token)) WITHOUT ROWID;
+            INSERT INTO part VALUES (1, 0, 0)";
+        released.execute_batch(schema).expect("room");
+        let insert = |part: i64, at: i64| {
+            let row = format!(
+                "INSERT OR REPLACE INTO hold{part} VALUES ('a', ?1, ?1, ?1 - 5000, 0, 'team/' || ?1, 1, NULL, NULL)"
+            );
+            released.execute(&row, [at]).expect("the same columns");
+        };
+        insert(1, 10_000);
+        assert_eq!(read_now(&path, &all(10)).expect("readable").holds, [hold("a", 10_000)]);
+
+        let mut writer = HistoryWriter::open(&path, 1 << 20, 15_000).expect("the same file");
+        writer.write(&update(&[hold("a", 20_000)], 20_000), 20_000).expect("room");
+        insert(2, 30_000);
+        let holds = read_now(&path, &HoldFilter { since_ms: 10_000, ..all(10) }).expect("readable").holds;
+        assert_eq!(holds, [30_000, 20_000, 10_000].map(|at| hold("a", at)));
     }
 
     #[test]
@@ -440,37 +393,30 @@ mod tests {
         let folder = tempfile::tempdir().expect("a new folder");
         let path = folder.path().join(FILE);
         let mut writer = HistoryWriter::open(&path, 1 << 20, 1_000).expect("a new file");
-        writer.write(&[hold("before", 9_000)], &[], 10_000).expect("room");
+        writer.write(&update(&[hold("before", 9_000)], 10_000), 10_000).expect("room");
         drop(writer);
         let other = Connection::open(&path).expect("it is there");
         other.execute_batch("BEGIN IMMEDIATE").expect("nobody writes");
         let file = HistoryFile::open(folder.path(), 1 << 20, || 100_000);
-        // Longer than the thread waits for the file.
-        std::thread::sleep(2 * WRITE_EVERY);
+        file.add(Some(50_000), [hold("dropped", 50_000)]);
+        raftlock_testing::wait::until("two attempts have failed", || file.failures() >= 2);
         other.execute_batch("ROLLBACK").expect("it is ours");
-        let find = |name: &str| {
-            let one = HoldFilter { name: Some(name.to_owned()), ..all(10) };
-            file.read(&one, 100_000, || true)
-        };
-        raftlock_testing::wait::until("it is written again", || {
-            file.add([hold("after", 90_000)]);
-            find("after").is_ok_and(|found| !found.holds.is_empty())
-        });
-        let found = find("before").expect("readable");
-        assert_eq!((found.holds, found.gaps), (vec![hold("before", 9_000)], vec![(10_000, 100_000)]));
+        let written = || read_now(&path, &all(10)).expect("readable");
+        raftlock_testing::wait::until("it is written again", || !written().gaps.is_empty());
+        assert_eq!((written().holds, written().gaps), (vec![hold("before", 9_000)], vec![(10_000, 50_000)]));
     }
 
     #[test]
     fn a_damaged_file_is_replaced_and_short_holds_are_left_out_first() {
         let folder = tempfile::tempdir().expect("a new folder");
         std::fs::write(folder.path().join(FILE), [7; 10_000]).expect("room");
-        let file = HistoryFile::open(folder.path(), 1 << 20, || 100_000);
+        let file = HistoryFile::open(folder.path(), 4 << 20, || 100_000);
         let short = |at| PastHold { from_ms: at - 1, ..hold("short", at) };
-        file.add((0..SHORT_PER_WRITE_MAX as i64 * 2).map(short));
-        file.add([hold("long", 90_000)]);
+        file.add(None, (0..SHORT_PER_WRITE_MAX as i64 * 2).map(short));
+        file.add(None, [hold("long", 90_000)]);
         assert!(file.left_out() >= 1);
         let wanted = HoldFilter { name: Some("long".to_owned()), ..all(10) };
-        let found = || file.read(&wanted, 100_000, || true).map(|found| found.holds).unwrap_or_default();
+        let found = || read_now(&file.path, &wanted).map(|found| found.holds).unwrap_or_default();
         raftlock_testing::wait::until("it is written", || !found().is_empty());
         assert_eq!(found(), [hold("long", 90_000)]);
     }

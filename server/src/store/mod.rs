@@ -34,6 +34,7 @@ mod connect;
 mod data_dir;
 mod error;
 mod history;
+mod history_writer;
 mod log;
 mod log_file;
 mod options;
@@ -50,7 +51,7 @@ mod writer;
 pub use error::StoreError;
 pub(crate) use history::HistoryFile;
 pub use options::{CACHE_BYTES, StoreOptions, WriterMode};
-pub(crate) use past_holds::{HoldFilter, PastHold, PastHolds};
+pub(crate) use past_holds::{HoldFilter, HoldFlags, PastHold, PastHolds};
 pub use space::{DiskSpace, FreeSpace, Space, SpaceGauge, Watermarks};
 pub use valve::Valve;
 

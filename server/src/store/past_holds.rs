@@ -1,14 +1,15 @@
-//! Reads the holds that `history.rs` has written, by another connection to the same file.
+//! Reads the holds that `history_writer.rs` has written, by another connection to the same file.
 
+use std::cmp::Reverse;
 use std::path::Path;
 use std::time::Duration;
 
-use rusqlite::{Connection, OptionalExtension, Row, ToSql};
+use rusqlite::{Connection, ErrorCode, OptionalExtension, Row, named_params};
 
-/// A file that has noted nothing for so long is not being written.
-const SILENT_MS: i64 = 30_000;
+/// The longest [`HoldClass::Short`] hold. It is part of the indexes in existing files, so it must not change.
+const SHORT_HOLD_MS: i64 = 10_000;
 
-/// After so many steps of SQLite, a query looks whether somebody still waits for it: some tens of microseconds.
+/// After so many steps of SQLite, a query checks whether it may go on: some tens of microseconds.
 const STEPS_UNASKED: i32 = 10_000;
 
 /// A hold that is over. Times are in Unix time, in milliseconds.
@@ -25,6 +26,51 @@ pub struct PastHold {
     /// Of a hold that was revoked: by whom, and why.
     pub by: Option<String>,
     pub reason: Option<String>,
+    pub flags: HoldFlags,
+}
+
+/// What is unusual about a [`PastHold`]. `PastHold` in `raftlock.proto` describes each flag.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HoldFlags {
+    pub start_estimated: bool,
+    pub end_estimated: bool,
+    pub done_mark: bool,
+}
+
+impl HoldFlags {
+    pub(super) fn bits(self) -> u8 {
+        u8::from(self.start_estimated) | (u8::from(self.end_estimated) << 1) | (u8::from(self.done_mark) << 2)
+    }
+
+    fn from_bits(bits: u8) -> HoldFlags {
+        HoldFlags { start_estimated: bits & 1 != 0, end_estimated: bits & 2 != 0, done_mark: bits & 4 != 0 }
+    }
+}
+
+/// Each class has its own index by end time. A short hold that was held at some time ended soon after it, so a search for that time
+/// reads only a small range of the short holds.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum HoldClass {
+    Short,
+    Long,
+}
+
+impl HoldClass {
+    pub const ALL: [HoldClass; 2] = [HoldClass::Short, HoldClass::Long];
+
+    pub fn index(self, part: i64) -> String {
+        match self {
+            HoldClass::Short => format!("short{part}"),
+            HoldClass::Long => format!("long{part}"),
+        }
+    }
+
+    pub fn condition(self) -> String {
+        match self {
+            HoldClass::Short => format!("to_ms - from_ms <= {SHORT_HOLD_MS}"),
+            HoldClass::Long => format!("to_ms - from_ms > {SHORT_HOLD_MS}"),
+        }
+    }
 }
 
 /// Which holds to read.
@@ -59,62 +105,160 @@ pub struct PastHolds {
     /// Since when all are there, but for the gaps and those that were left out.
     pub reaches_back_ms: i64,
     pub gaps: Vec<(i64, i64)>,
+    /// The search was stopped, so any matching hold may be missing.
+    pub is_cut_short: bool,
 }
 
-/// Reads them, as long as `is_awaited`.
+impl PastHolds {
+    /// Adds holds, and keeps the `most` that ended last.
+    pub(super) fn merge(&mut self, holds: Vec<PastHold>, most: usize) {
+        self.holds.extend(holds);
+        self.holds.sort_by(|a, b| (b.to_ms, b.token, &b.name).cmp(&(a.to_ms, a.token, &a.name)));
+        self.holds.dedup();
+        self.holds.truncate(most);
+    }
+}
+
+/// One `hold` table.
+struct HistoryPart {
+    number: i64,
+    begins_ms: i64,
+    /// When the next part began.
+    ends_ms: Option<i64>,
+}
+
+/// Reads holds, as long as `may_go_on`. `queued_gaps` are not in the file yet.
 pub(super) fn read(
     path: &Path,
     filter: &HoldFilter,
-    now_ms: i64,
-    mut is_awaited: impl FnMut() -> bool + Send + 'static,
+    queued_gaps: &[(Option<i64>, i64)],
+    mut may_go_on: impl FnMut() -> bool + Send + 'static,
 ) -> rusqlite::Result<PastHolds> {
     let mut db = Connection::open_with_flags(path, rusqlite::OpenFlags::SQLITE_OPEN_READ_ONLY)?;
-    db.busy_timeout(Duration::from_secs(1))?;
-    db.progress_handler(STEPS_UNASKED, Some(move || !is_awaited()))?;
-    db.execute_batch("BEGIN")?;
-    let mut parts = db.prepare("SELECT number, begins FROM part ORDER BY number DESC")?;
-    let parts: Vec<(i64, i64)> =
-        parts.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?.collect::<rusqlite::Result<_>>()?;
-    let mut found =
-        PastHolds { reaches_back_ms: parts.last().map_or(0, |(_, begins)| *begins), ..Default::default() };
-    let mut gaps = db.prepare("SELECT begins, ends FROM gap WHERE ends >= ?1 ORDER BY begins")?;
-    found.gaps = gaps
-        .query_map([found.reaches_back_ms], |row| Ok((row.get(0)?, row.get(1)?)))?
+    db.busy_timeout(Duration::from_millis(500))?;
+    // Sorting must not need a temporary file either.
+    db.execute_batch("PRAGMA temp_store=MEMORY; BEGIN")?;
+    let mut parts: Vec<HistoryPart> = db
+        .prepare("SELECT number, begins, lead(begins) OVER (ORDER BY number) FROM part ORDER BY number")?
+        .query_map([], |row| {
+            Ok(HistoryPart { number: row.get(0)?, begins_ms: row.get(1)?, ends_ms: row.get(2)? })
+        })?
         .collect::<rusqlite::Result<_>>()?;
-    let seen: Option<i64> = db.query_row("SELECT at FROM seen", [], |row| row.get(0)).optional()?;
-    found.gaps.extend(seen.filter(|seen| now_ms - seen > SILENT_MS).map(|seen| (seen, now_ms)));
+    let reaches_back_ms = parts.first().map_or(0, |part| part.begins_ms);
+    let mut found = PastHolds { reaches_back_ms, gaps: gaps(&db, queued_gaps)?, ..Default::default() };
+    found.gaps.retain(|(from_ms, to_ms)| from_ms < to_ms && *to_ms >= reaches_back_ms);
+    // The likeliest parts come first, in case the search is stopped. Most holds that were held at some moment ended soon after it.
+    if filter.since_ms != filter.until_ms {
+        parts.reverse();
+    }
+    db.progress_handler(STEPS_UNASKED, Some(move || !may_go_on()))?;
+    match parts.iter().try_for_each(|part| search(&db, part, filter, &mut found)) {
+        Err(error) if error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted) => {
+            found.is_cut_short = true
+        }
+        result => result?,
+    }
+    Ok(found)
+}
+
+fn gaps(db: &Connection, queued: &[(Option<i64>, i64)]) -> rusqlite::Result<Vec<(i64, i64)>> {
+    let mut gaps: Vec<(i64, i64)> = db
+        .prepare("SELECT begins, ends FROM gap")?
+        .query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?
+        .collect::<rusqlite::Result<_>>()?;
+    let seen_ms: Option<i64> = db.query_row("SELECT at FROM seen", [], |row| row.get(0)).optional()?;
+    gaps.extend(queued.iter().filter_map(|(from_ms, to_ms)| Some((from_ms.or(seen_ms)?, *to_ms))));
+    gaps.sort_by_key(|(from_ms, to_ms)| (*from_ms, Reverse(*to_ms)));
+    gaps.dedup_by_key(|(from_ms, _)| *from_ms);
+    Ok(gaps)
+}
+
+/// Adds the matching holds of one part.
+fn search(
+    db: &Connection,
+    part: &HistoryPart,
+    filter: &HoldFilter,
+    found: &mut PastHolds,
+) -> rusqlite::Result<()> {
+    // With enough holds, only later ones are of interest.
+    let oldest = found.holds.last().filter(|_| found.holds.len() >= filter.most);
+    let since_ms = oldest.map_or(filter.since_ms, |hold| hold.to_ms);
+    let has_indexes = has_object(db, &HoldClass::Short.index(part.number))?;
+    // A released server wrote this part. It took the times of the part and of its holds from one clock.
+    if !has_indexes && part.ends_ms.is_some_and(|ends_ms| ends_ms < since_ms) {
+        return Ok(());
+    }
+    // If all of a part is in range, the primary key finds rare names at once, and a scan finds rare holders faster than an index does.
+    let is_selective = !filter.prefix.is_empty() || !filter.holder.is_empty();
+    let is_in_range = since_ms <= part.begins_ms && filter.until_ms == i64::MAX;
+    let by_time = has_indexes && filter.name.is_none() && !(is_selective && is_in_range);
+    let classes = if by_time { HoldClass::ALL.map(Some).to_vec() } else { vec![None] };
+    for class in classes {
+        let mut holds = Vec::new();
+        let result = select(db, part.number, class, &HoldFilter { since_ms, ..filter.clone() }, &mut holds);
+        found.merge(holds, filter.most);
+        result?;
+    }
+    Ok(())
+}
+
+/// Reads the newest matching holds of one class by its index, or of all classes by the primary key.
+fn select(
+    db: &Connection,
+    part: i64,
+    class: Option<HoldClass>,
+    filter: &HoldFilter,
+    holds: &mut Vec<PastHold>,
+) -> rusqlite::Result<()> {
     // One name is found by the key, and so are names with the same beginning.
     let from = filter.name.as_deref().unwrap_or(&filter.prefix);
     let below = if filter.name.is_some() { None } else { after_all_with(from) };
     let names = match (&filter.name, &below) {
-        (Some(_), _) => "name = :name",
+        (Some(_), _) => "name = :name AND :below IS NULL",
         (None, Some(_)) => "name >= :name AND name < :below",
-        (None, None) => "substr(name, 1, length(:name)) = :name",
+        (None, None) => "substr(name, 1, length(:name)) = :name AND :below IS NULL",
     };
-    for (part, _) in parts {
-        let left = filter.most - found.holds.len();
-        if left == 0 {
-            break;
-        }
-        let mut rows = db.prepare(&format!(
-            "SELECT name, to_ms, token, from_ms, waited_ms, owner, how, by_whom, reason FROM hold{part}
-             WHERE {names} AND to_ms >= :since AND from_ms <= :until AND substr(owner, 1, length(:holder)) = :holder
-             ORDER BY to_ms DESC, token DESC LIMIT :left"
-        ))?;
-        let left = i64::try_from(left).unwrap_or(i64::MAX);
-        let mut arguments: Vec<(&str, &dyn ToSql)> = vec![
-            (":name", &from),
-            (":since", &filter.since_ms),
-            (":until", &filter.until_ms),
-            (":holder", &filter.holder),
-            (":left", &left),
-        ];
-        arguments.extend(below.as_ref().map(|below| (":below", below as &dyn ToSql)));
-        for hold in rows.query_map(&*arguments, hold_of)? {
-            found.holds.push(hold?);
-        }
+    let source = match class {
+        // With the join, a row is looked up only if its index entry matches.
+        Some(class) => format!(
+            "AS entry INDEXED BY {} CROSS JOIN hold{part} AS stored USING (name, to_ms, token, from_ms) WHERE {} AND",
+            class.index(part),
+            class.condition()
+        ),
+        None => "AS stored WHERE".to_owned(),
+    };
+    let flags = match has_object(db, "flag")? {
+        true => format!(
+            "(SELECT bits FROM flag WHERE part = {part} AND token = hold.token AND to_ms = hold.to_ms)"
+        ),
+        false => "NULL".to_owned(),
+    };
+    let last_ms = if class == Some(HoldClass::Short) {
+        filter.until_ms.saturating_add(SHORT_HOLD_MS)
+    } else {
+        i64::MAX
+    };
+    let mut rows = db.prepare(&format!(
+        "SELECT *, {flags} FROM (
+           SELECT name, to_ms, token, from_ms, stored.waited_ms, stored.owner, stored.how, stored.by_whom, stored.reason
+           FROM hold{part} {source} {names}
+           AND to_ms BETWEEN :since AND :last AND from_ms <= :until AND substr(stored.owner, 1, length(:holder)) = :holder
+           ORDER BY to_ms DESC, token DESC LIMIT :most
+         ) AS hold"
+    ))?;
+    let arguments = named_params! {
+        ":name": from, ":below": below, ":since": filter.since_ms, ":last": last_ms, ":until": filter.until_ms,
+        ":holder": filter.holder, ":most": i64::try_from(filter.most).unwrap_or(i64::MAX),
+    };
+    for hold in rows.query_map(arguments, hold_of)? {
+        holds.push(hold?);
     }
-    Ok(found)
+    Ok(())
+}
+
+/// Whether the file has a table or index with this name.
+pub(super) fn has_object(db: &Connection, name: &str) -> rusqlite::Result<bool> {
+    db.prepare_cached("SELECT 1 FROM sqlite_master WHERE name = ?1")?.exists([name])
 }
 
 /// The first text after all that begin with `prefix`. `None` if there is none that is valid UTF-8.
@@ -135,5 +279,6 @@ fn hold_of(row: &Row<'_>) -> rusqlite::Result<PastHold> {
         end: row.get(6)?,
         by: row.get(7)?,
         reason: row.get(8)?,
+        flags: HoldFlags::from_bits(row.get::<_, Option<u8>>(9)?.unwrap_or_default()),
     })
 }

@@ -289,7 +289,7 @@ fn whoever_asks_is_told_when_nobody_gets_a_lock() {
 }
 
 #[test]
-fn a_history_survives_a_restart_and_says_what_it_has_not_seen() {
+fn a_history_survives_a_restart_without_a_gap() {
     let data = tempfile::tempdir().expect("a folder");
     let start = || {
         let mut command = crate::cli_support::serve(data.path());
@@ -319,7 +319,7 @@ fn a_history_survives_a_restart_and_says_what_it_has_not_seen() {
     run(&second, &["run", "backup", "--id", "host2", "--", "true"]).exits(0);
     until("both are written", || run(&second, &["history", "backup"]).stdout.contains("host2"));
     let history = run(&second, &["history", "backup"]).exits(0).stdout;
-    assert!(history.contains("host1") && history.contains("None of these servers has history"), "{history}");
+    assert!(history.contains("host1") && !history.contains("None of these servers has history"), "{history}");
     let earlier = run(&second, &["history", "backup", "--at", "2020-01-01 00:00"]).exits(0).stdout;
     assert!(earlier.starts_with("Unknown: "), "{earlier}");
 }

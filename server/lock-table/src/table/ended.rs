@@ -8,10 +8,6 @@ use super::LockTable;
 use crate::session::Request;
 use crate::types::{Name, Owner, RevocationCause, Sequence, Token};
 
-/// Most holds that are noted between two calls of [`LockTable::take_ended`]: as many as a batch may have commands. The end of a session
-/// may be the end of a million holds.
-const ENDED_MAX: usize = 65_536;
-
 /// A hold that is over.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "fields named after their types")]
@@ -25,6 +21,12 @@ pub struct EndedHold {
     /// How long its owner had waited for it, if that is known.
     pub waited_ms: u64,
     pub how: HoldEnd,
+}
+
+impl EndedHold {
+    /// Most holds that are noted between two calls of [`LockTable::take_ended`]: as many as a batch may have commands. The end of a
+    /// session may be the end of a million holds.
+    pub const NOTED_MAX: usize = 65_536;
 }
 
 /// How a hold ended.
@@ -84,7 +86,7 @@ impl LockTable {
         if !is_wanted {
             return;
         }
-        for name in request.names.as_slice().iter().take(ENDED_MAX - ended.holds.len()) {
+        for name in request.names.as_slice().iter().take(EndedHold::NOTED_MAX - ended.holds.len()) {
             ended.holds.push(EndedHold {
                 name: name.clone(),
                 owner: owner.clone(),

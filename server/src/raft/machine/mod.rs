@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use crate::auth::AUDIT;
 use crate::raft::activity::LockActivity;
-use crate::raft::history::Past;
+use crate::raft::history::{AppliedBatch, Past, revoked_marks};
 use crate::raft::snapshot::{self, SnapshotRef, Transfers};
 use crate::raft::state_hash::{MARK_EVERY, Marks};
 use crate::raft::types::{LogId, Payload, Snapshot, SnapshotMeta, StoredMembership};
@@ -187,6 +187,7 @@ impl Machine {
 
     /// A leader says up to where the log is committed.
     pub(super) fn heard_of_commit(&self, index: u64) {
+        self.0.past.heard_of_commit(index);
         // Only the first one counts.
         self.0.committed_before.get_or_init(|| index);
     }
@@ -306,7 +307,9 @@ impl Machine {
             io::Error::other(format!("log entry {id} is no batch of the lock table: {error}"))
         })?;
         self.check_rules(batch.rules)?;
-        let stamp = batch.stamp;
+        let (stamp, wall_ms) = (batch.stamp, batch.wall_ms);
+        // The history also takes entries that this node catches up on, if they say when they were written.
+        let is_recorded = self.is_news(id.index) || (wall_ms > 0 && id.index > self.0.logged_before);
         let awaited = self.0.streams.expects(stamp);
         let (budget, mut yields) = if awaited { (STEP_BUDGET, false) } else { (STEP_BUDGET_UNAWAITED, true) };
         // Each command has one outcome; events are few.
@@ -319,7 +322,7 @@ impl Machine {
             begun.map_err(|error| io::Error::other(format!("log entry {id}: {error}")))?;
             token_before
         };
-        let (now, ended) = loop {
+        let applied = loop {
             {
                 let mut state = self.lock();
                 if state.table.step(budget, &mut outputs) {
@@ -332,19 +335,20 @@ impl Machine {
                     if awaited && token_before > 0 {
                         self.0.activity.add(state.table.last_token().get() - token_before, &outputs);
                     }
+                    let revoked_marks = revoked_marks(&outputs);
                     // Under the table's lock, so that no reader sees effects before the streams have the outputs.
                     self.0.streams.deliver(stamp, outputs);
                     state.applied = Some(id);
                     self.0.watches.changed(&state.table.take_changes());
-                    break (state.table.now(), state.table.take_ended());
+                    let tokens = (token_before, state.table.last_token().get());
+                    let (now, ended) = (state.table.now(), state.table.take_ended());
+                    break AppliedBatch { wall_ms, now, tokens, ended, revoked_marks, is_recorded };
                 }
             }
             tokio::task::yield_now().await;
             yields = yields && yield_thread(YIELD_LIMIT);
         };
-        if self.is_news(id.index) {
-            self.0.past.note(now, ended);
-        }
+        self.0.past.note(&applied);
         #[cfg(debug_assertions)]
         self.check(id);
         Ok(())
@@ -457,7 +461,12 @@ impl RaftStateMachine<Types> for Machine {
         state.table = table;
         state.table.note_changes(self.0.watches.replaced());
         state.table.note_ended(self.0.past.wants_all());
-        self.0.past.skipped();
+        match meta.last_log_id {
+            Some(last) if state.applied.is_none() && last.index < self.0.logged_before => {
+                self.0.past.restored()
+            }
+            _ => self.0.past.skipped(),
+        }
         state.applied = meta.last_log_id;
         state.membership = meta.last_membership.clone();
         state.bytes_since_snapshot = 0;

@@ -29,8 +29,12 @@ pub async fn of_lock(name: String, target: &Target) -> Result<Value, Failure> {
     }
     let request = HistoryRequest { resource_id: name, most: OF_LOCK_MAX as u32, ..Default::default() };
     let answers = calls::some_answers(history::ask_each(&request, target).await)?;
+    let holds = history::merged(&answers, OF_LOCK_MAX);
+    let answers = history::most_complete(answers);
+    let unreadable = answers.iter().all(|answer| answer.unreadable);
     Ok(json!({
-        "holds": history::merged(&answers, OF_LOCK_MAX).iter().rev().map(row).collect::<Value>(),
+        "message": unreadable.then_some("The servers failed to read their history files. See their logs."),
+        "holds": holds.iter().rev().map(row).collect::<Value>(),
         "only_lost": answers.iter().all(|answer| answer.only_lost),
         "has_gaps": answers.iter().all(|answer| answer.left_out > 0) || !history::unseen(&answers, 0, 0).is_empty(),
     }))
@@ -51,7 +55,7 @@ fn lost_among(answers: &[HistoryResponse], since_ms: i64) -> Value {
     holds.retain(is_lost);
     let searched_since = |answer: &HistoryResponse| match answer.holds.last() {
         Some(oldest) if answer.more => history::span(oldest).to_ms,
-        _ => answer.reaches_back_ms,
+        _ => answer.gaps.iter().map(|gap| gap.to_ms).fold(answer.reaches_back_ms, i64::max),
     };
     json!({
         "holds": holds.iter().rev().take(LOST_MAX).map(row).collect::<Value>(),
@@ -62,7 +66,7 @@ fn lost_among(answers: &[HistoryResponse], since_ms: i64) -> Value {
 }
 
 fn is_lost(hold: &PastHold) -> bool {
-    matches!(hold.end(), End::Expired | End::Unheard | End::Revoked)
+    !hold.done_mark && matches!(hold.end(), End::Expired | End::Unheard | End::Revoked)
 }
 
 fn row(hold: &PastHold) -> Value {
@@ -105,5 +109,7 @@ mod tests {
         let both = [busy, young];
         assert_eq!(lost_among(&both[..1], 10)["only_since_ms"], 40);
         assert_eq!(lost_among(&both, 10)["only_since_ms"], 30);
+        let late = HistoryResponse { gaps: vec![TimeSpan { from_ms: 15, to_ms: 20 }], ..server(&[]) };
+        assert_eq!(lost_among(&[late], 10)["only_since_ms"], 20);
     }
 }

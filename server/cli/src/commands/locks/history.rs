@@ -1,6 +1,6 @@
 //! `raftlock history`: past and current holders of locks.
 //!
-//! Each server has seen a part: it was down, or has left out short holds. So all are asked, and the same hold is told by its token.
+//! Each server has seen a part: it was down, or has left out short holds. So all are asked, and their results are merged.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
@@ -83,8 +83,15 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let asked = ask_each(&request, target).await;
     let missing: Vec<String> =
         asked.iter().filter(|(_, answer)| answer.is_err()).map(|(name, _)| name.clone()).collect();
+    let is_unreadable =
+        |answer: &Result<HistoryResponse, Failure>| answer.as_ref().is_ok_and(|answer| answer.unreadable);
+    let damaged: Vec<String> =
+        asked.iter().filter(|(_, answer)| is_unreadable(answer)).map(|(name, _)| name.clone()).collect();
     let answers = calls::some_answers(asked)?;
     let mut holds = merged(&answers, args.limit as usize);
+    let answers = most_complete(answers);
+    let timed_out = answers.iter().all(|answer| answer.timed_out);
+    let unreadable = answers.iter().all(|answer| answer.unreadable);
     // Who has it now, as far as there is room. Of one lock, that is the most important.
     let room = args.limit as usize - if args.resource.is_some() { 0 } else { holds.len() };
     // Past grants need no leader, and matter most during an outage.
@@ -106,13 +113,19 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         let unseen: Vec<Value> = unseen.iter().map(|span| json::as_json("TimeSpan", span)).collect();
         print::json(&json!({
             "holds": holds, "reaches_back_ms": since, "only_lost": only_lost, "left_out": left_out, "unseen": unseen,
-            "current_unknown": current_unknown,
+            "current_unknown": current_unknown, "timed_out": timed_out, "unreadable": unreadable,
         }))?;
         return outcome;
     }
     match holds.is_empty() {
         true if request.until_ms != 0 && request.until_ms < since => {
             print::line("Unknown: these servers' history does not go back that far")?
+        }
+        true if unreadable || timed_out => {
+            print::line("Unknown: the history could not be searched completely")?
+        }
+        true if unseen.iter().any(|span| args.at.is_some_and(|at| span.from_ms <= at)) => {
+            print::line("Unknown: these servers' history has a gap at that time")?
         }
         true if current_unknown => print::line("No matching past grants in these servers' history")?,
         true => print::line("No matching grants in these servers' history")?,
@@ -132,9 +145,25 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
     print::line("")?;
     if current_unknown {
-        print::line("Current grants are not shown because the cluster has no leader.")?;
+        print::line(
+            "Current grants are not shown, and recent ones may be missing, because there is no leader.",
+        )?;
     }
-    if only_lost {
+    if holds.iter().any(|hold| hold.start_estimated || hold.end_estimated) {
+        print::line("~ marks an estimate: the real time may be earlier.")?;
+    }
+    if timed_out {
+        print::line(
+            "The search timed out, so grants may be missing. Narrow it with NAME, --prefix, --since or --at.",
+        )?;
+    }
+    if !damaged.is_empty() {
+        let servers = damaged.join(", ");
+        print::line(format_args!("Failed to read the history file on {servers}. See the server log."))?;
+    }
+    if unreadable {
+        print::line("Only recently lost and revoked grants are shown.")?;
+    } else if only_lost {
         print::line(
             "Only lost and revoked grants are recorded. To record all grants, use `raftlock serve --history 256MiB`.",
         )?;
@@ -145,7 +174,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             "{left_out} grants were not recorded because of high load, most of them shorter than a second."
         ))?;
     }
-    for span in &unseen {
+    for span in unseen.iter().filter(|_| !timed_out) {
         print::line(format_args!(
             "None of these servers has history from {} to {}.",
             utc(span.from_ms),
@@ -172,25 +201,39 @@ pub fn span(hold: &PastHold) -> TimeSpan {
 
 /// The newest holds of all answers, the oldest of them first.
 pub fn merged(answers: &[HistoryResponse], most: usize) -> Vec<PastHold> {
-    let mut all: BTreeMap<(u64, &str), &PastHold> = BTreeMap::new();
+    // A server that takes times from its own clock can only be late.
+    let doubt = |hold: &PastHold| (span(hold).to_ms, hold.end_estimated, hold.start_estimated);
+    let mut all: BTreeMap<(u64, &str, i32), &PastHold> = BTreeMap::new();
     for hold in answers.iter().flat_map(|answer| &answer.holds) {
-        all.entry((hold.fencing_token, &hold.resource_id)).or_insert(hold);
+        // The revocation of a done mark has the same token as the hold that set the mark.
+        let best = all.entry((hold.fencing_token, &hold.resource_id, hold.end)).or_insert(hold);
+        if doubt(hold) < doubt(best) {
+            *best = hold;
+        }
     }
     let mut holds: Vec<PastHold> = all.into_values().cloned().collect();
     holds.sort_by_key(|hold| (span(hold).to_ms, hold.fencing_token));
     holds.split_off(holds.len().saturating_sub(most))
 }
 
-/// Times that none of the servers has seen, within those that were asked for.
+/// The responses that say what is known. A server that records less, or searched less, cannot vouch for the gaps of another.
+pub fn most_complete(mut answers: Vec<HistoryResponse>) -> Vec<HistoryResponse> {
+    let lack = |answer: &HistoryResponse| (answer.only_lost, !answer.unreadable, answer.timed_out);
+    let least = answers.iter().map(lack).min();
+    answers.retain(|answer| Some(lack(answer)) == least);
+    answers
+}
+
+/// Periods since `since_ms` that none of the servers has seen. A hold is recorded when it ends, so a period after `until_ms` can hide
+/// one too: the first of these is included.
 pub fn unseen(answers: &[HistoryResponse], since_ms: i64, until_ms: i64) -> Vec<TimeSpan> {
-    let until_ms = if until_ms == 0 { i64::MAX } else { until_ms };
     let of = |answer: &HistoryResponse| -> Vec<TimeSpan> {
         let before = TimeSpan { from_ms: i64::MIN, to_ms: answer.reaches_back_ms };
         std::iter::once(before).chain(answer.gaps.iter().copied()).collect()
     };
     let reaches_back = answers.iter().map(|answer| answer.reaches_back_ms).min().unwrap_or_default();
-    let asked = TimeSpan { from_ms: since_ms.max(reaches_back), to_ms: until_ms };
-    answers.iter().fold(vec![asked], |unseen, answer| {
+    let asked = TimeSpan { from_ms: since_ms.max(reaches_back), to_ms: i64::MAX };
+    let mut unseen = answers.iter().fold(vec![asked], |unseen, answer| {
         let gaps = of(answer);
         let both = unseen.iter().flat_map(|one| {
             gaps.iter().map(|other| TimeSpan {
@@ -199,7 +242,12 @@ pub fn unseen(answers: &[HistoryResponse], since_ms: i64, until_ms: i64) -> Vec<
             })
         });
         both.filter(|span| span.from_ms < span.to_ms).collect()
-    })
+    });
+    unseen.sort_by_key(|span| span.from_ms);
+    if let Some(last) = unseen.iter().position(|span| until_ms != 0 && span.to_ms > until_ms) {
+        unseen.truncate(last + 1);
+    }
+    unseen
 }
 
 /// At most `most` of those who hold the locks now.
@@ -243,10 +291,11 @@ fn row(hold: &PastHold) -> [String; 7] {
     let TimeSpan { from_ms, to_ms } = span(hold);
     let is_over = to_ms > 0;
     let held = print::brief_ms(if is_over { to_ms } else { print::unix_ms() } - from_ms);
+    let time = |unix_ms, is_estimated| format!("{}{}", if is_estimated { "~" } else { "" }, utc(unix_ms));
     [
         print::name(&hold.resource_id),
-        utc(from_ms),
-        if is_over { utc(to_ms) } else { "now".to_owned() },
+        time(from_ms, hold.start_estimated),
+        if is_over { time(to_ms, hold.end_estimated) } else { "now".to_owned() },
         held,
         hold.owner.clone(),
         if is_over { print::brief_ms(hold.waited_ms) } else { "-".to_owned() },
@@ -256,13 +305,14 @@ fn row(hold: &PastHold) -> [String; 7] {
 
 /// How a hold ended, in words.
 pub fn ending(hold: &PastHold) -> String {
+    let what = if hold.done_mark { "done mark revoked" } else { "revoked" };
     match hold.end() {
         End::Released | End::Unspecified => "released".to_owned(),
         End::Done => "done".to_owned(),
         End::Expired => "lost: its lease was not renewed".to_owned(),
         End::Unheard => "lost: its owner did not confirm the grant".to_owned(),
-        End::Revoked if hold.revoked_reason.is_empty() => format!("revoked by {}", hold.revoked_by),
-        End::Revoked => format!("revoked by {}: {}", hold.revoked_by, hold.revoked_reason),
+        End::Revoked if hold.revoked_reason.is_empty() => format!("{what} by {}", hold.revoked_by),
+        End::Revoked => format!("{what} by {}: {}", hold.revoked_by, hold.revoked_reason),
     }
 }
 
@@ -297,5 +347,29 @@ mod tests {
         assert_eq!(spans(&[server(10, &[(20, 30)]), server(25, &[])], 0), [(20, 25)]);
         assert_eq!(spans(&[server(10, &[(20, 30)]), server(10, &[(29, 40)])], 0), [(29, 30)]);
         assert_eq!(spans(&[server(10, &[(20, 30)]), server(10, &[])], 0), []);
+
+        let at = |at| unseen(&[server(10, &[(20, 30), (40, 50)])], at, at);
+        assert_eq!(at(25), [TimeSpan { from_ms: 25, to_ms: 30 }]);
+        assert_eq!(at(35), [TimeSpan { from_ms: 40, to_ms: 50 }]);
+
+        let forgetful = HistoryResponse { only_lost: true, ..server(10, &[]) };
+        let hurried = HistoryResponse { timed_out: true, ..server(10, &[]) };
+        assert_eq!(spans(&most_complete(vec![forgetful, hurried, server(10, &[(20, 30)])]), 0), [(20, 30)]);
+    }
+
+    #[test]
+    fn the_order_of_servers_does_not_decide_the_times() {
+        let server = |to_ms, start_estimated| HistoryResponse {
+            holds: vec![PastHold {
+                held: Some(TimeSpan { from_ms: 1, to_ms }),
+                start_estimated,
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        assert_eq!(
+            merged(&[server(9, false), server(5, true), server(5, false)], 10),
+            server(5, false).holds
+        );
     }
 }

@@ -1,0 +1,189 @@
+//! `raftlock history` is right, or says what it does not know.
+
+#![cfg(target_os = "linux")]
+
+use std::path::Path;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use raftlock_tests::cluster::eventually;
+use rusqlite::Connection;
+use serde_json::Value;
+use tokio::time::Instant;
+
+use crate::cli_support::{Done, Server, finish, raftlock, until};
+use crate::support::Processes;
+
+#[allow(clippy::disallowed_methods, reason = "the history has wall clock times")]
+fn unix_ms() -> i64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as i64
+}
+
+fn ask(cluster: &Processes, at: usize, line: &str) -> Done {
+    finish(raftlock(["--endpoints", &cluster.nodes[at].listen].into_iter().chain(line.split(' '))))
+}
+
+/// The history of `job` on one server, once the server has caught up with the leader.
+async fn history(cluster: &Processes, at: usize, leader: usize) -> Value {
+    let applied = cluster.status(leader).await.expect("it serves").applied_index;
+    eventually("it has caught up", async || {
+        let is_current = cluster.status(at).await?.applied_index >= applied;
+        let done = ask(cluster, at, "history job --json");
+        (is_current && done.code == Some(0)).then(|| done.json())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_that_catches_up_from_the_log_has_the_leaders_times() {
+    let mut cluster = Processes::start(3, &["--history=1MiB"]).await;
+    let leader = cluster.leader().await;
+    let late = (leader + 1) % 3;
+    assert_eq!(cluster.terminate(late).await, Some(0));
+    let began = unix_ms();
+    ask(&cluster, leader, "run job -- sleep 0.5").exits(0);
+    let ended = unix_ms();
+    cluster.spawn(late);
+    let (theirs, ours) = (history(&cluster, leader, leader).await, history(&cluster, late, leader).await);
+    assert_eq!(ours["holds"][0]["held"]["to_ms"], theirs["holds"][0]["held"]["to_ms"]);
+    let hold = &ours["holds"][0];
+    let [from, to] = ["from_ms", "to_ms"].map(|time| hold["held"][time].as_i64().expect("a time"));
+    assert!(began - 250 <= from && from + 250 <= to && to <= ended, "{began} to {ended}: {ours}");
+    assert!(hold["start_estimated"] == false && hold["end_estimated"] == false, "{ours}");
+}
+
+#[test]
+fn a_completed_run_outlives_its_revoked_mark() {
+    let server = Server::with(|serve| {
+        serve.arg("--history=1MiB");
+    });
+    server.run(["once", "job", "--keep=1h", "--", "true"]).exits(0);
+    server.run(["revoke", "job", "--id=ops"]).exits(0);
+    let history = server.run(["history", "job"]).exits(0).stdout;
+    let rows: Vec<&str> = history.lines().skip(1).collect();
+    assert!(rows[0].ends_with(" done") && rows[1].ends_with("done mark revoked by ops"), "{history}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_file_that_cannot_be_opened_is_reported() {
+    let mut cluster = Processes::of(1, &["--history=1MiB"]);
+    std::fs::create_dir_all(cluster.nodes[0].data.join("history.db")).expect("a directory");
+    cluster.spawn(0);
+    cluster.ready().await;
+    eventually("the metric shows it", async || {
+        let page = raftlock_tests::http::get(&cluster.http(0), "/metrics").await.1;
+        let count = page.lines().find_map(|line| line.strip_prefix("raftlock_history_write_failures_total "));
+        (count?.parse::<u64>().ok()? > 1).then_some(())
+    })
+    .await;
+    let history = ask(&cluster, 0, "history job").exits(0).stdout;
+    assert!(history.starts_with("Unknown: ") && history.contains("Failed to read"), "{history}");
+    assert_eq!(ask(&cluster, 0, "history job --json").json()["unreadable"], true);
+}
+
+/// SQLite accepts this directory for temporary files, whatever the user, but cannot create any there.
+const NO_TEMP_FILES: &str = "/proc/self/fd";
+
+/// The size of a part in a history of 1 GiB. Dropping a smaller one needs no temporary file.
+const PART_BYTES: i64 = 64 << 20;
+
+/// Fills a new file with 15 parts that count as full, so that the next hold makes the server drop the oldest. Only `filled` of them
+/// really are: the oldest and the newest ones. A hold ended in each millisecond until now. Returns the end of the first hold.
+fn fill(file: &Path, filled: i64, owner_bytes: usize) -> i64 {
+    let db = Connection::open(file).expect("a SQLite file");
+    let number = |sql: &str| -> i64 { db.query_row(sql, [], |row| row.get(0)).expect("a number") };
+    let schema = "SELECT group_concat(sql, ';') FROM sqlite_master WHERE tbl_name = 'hold1'";
+    let schema: String = db.query_row(schema, [], |row| row.get(0)).expect("a table");
+    db.execute_batch("PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF; DELETE FROM part").expect("writable");
+    let size = || number("SELECT page_count * page_size FROM pragma_page_count, pragma_page_size");
+    let insert = |part: i64, from_ms: i64, rows: i64| {
+        let rows = format!(
+            "WITH RECURSIVE n(n) AS (SELECT {from_ms} UNION ALL SELECT n + 1 FROM n LIMIT {rows})
+             INSERT INTO hold{part} SELECT 'payment:' || n, n, n, n - 20, 0, printf('%.{owner_bytes}c', 'w'), 1, NULL, NULL FROM n"
+        );
+        db.execute_batch(&rows).expect("room");
+    };
+    insert(1, unix_ms(), 5_000);
+    let rows = PART_BYTES * 11 / 10 * 5_000 / size();
+    db.execute_batch("DROP TABLE hold1").expect("writable");
+    let mut begins_ms = unix_ms() - filled * rows;
+    let first_ms = begins_ms;
+    for part in 1..=15 {
+        let names = ["hold", "short", "long"];
+        let schema = names
+            .iter()
+            .fold(schema.clone(), |sql, name| sql.replace(&format!("{name}1"), &format!("{name}{part}")));
+        db.execute_batch(&schema).expect("room");
+        db.execute("INSERT INTO part VALUES (?1, ?2, ?3)", [part, PART_BYTES + 1, begins_ms]).expect("room");
+        if part == 1 || part > 16 - filled {
+            insert(part, begins_ms, rows);
+            begins_ms += rows;
+        }
+    }
+    // Filling took a while, and the last minute must not be empty.
+    insert(15, begins_ms, (unix_ms() - begins_ms).max(1));
+    db.execute_batch("PRAGMA journal_mode=WAL").expect("writable");
+    println!("{} holds in {} MiB", filled * rows, size() >> 20);
+    first_ms
+}
+
+/// Starts a server without a temporary directory on a full history, and waits until it has dropped the oldest part and written on.
+fn server_with_full_history(filled: i64, owner_bytes: usize) -> (Server, i64) {
+    let mut empty = Server::with(|serve| {
+        serve.arg("--history=1GiB");
+    });
+    empty.node.signal(libc::SIGTERM);
+    assert!(empty.node.wait().success());
+    let first_ms = fill(&empty.data.path().join("history.db"), filled, owner_bytes);
+    let server = Server::with(|serve| {
+        let data = Path::new(serve.get_args().last().expect("the data directory"));
+        std::fs::rename(empty.data.path().join("history.db"), data.join("history.db"))
+            .expect("one file system");
+        serve.arg("--history=1GiB").env("SQLITE_TMPDIR", NO_TEMP_FILES);
+    });
+    let db = Connection::open(server.data.path().join("history.db")).expect("a SQLite file");
+    let is_so = |sql: &str| db.query_row(sql, [], |row| row.get(0)).unwrap_or(false);
+    // The server first checks the whole file, at the lowest priority.
+    let deadline = Instant::now() + Duration::from_secs(30 * filled.unsigned_abs());
+    while !is_so("SELECT min(number) > 1 FROM part") {
+        assert!(Instant::now() < deadline, "the oldest part was not dropped");
+        server.run(["run", "first", "--", "sleep", "0.1"]).exits(0);
+    }
+    server.run(["run", "job", "--", "true"]).exits(0);
+    until("the next hold is written", || is_so("SELECT count(*) FROM hold16 WHERE name = 'job'"));
+    (server, first_ms)
+}
+
+#[test]
+fn a_full_history_needs_no_temporary_directory() {
+    let (server, _) = server_with_full_history(1, 800);
+    let found = server.run(["history", "--since=1m", "--limit=1", "--json"]).exits(0).json();
+    assert_eq!(found["holds"][0]["name"], "job");
+}
+
+/// `cargo test --workspace --test processes a_gigabyte -- --ignored --nocapture`
+#[test]
+#[ignore = "writes 1 GiB"]
+fn a_gigabyte_of_history_is_written_and_searched() {
+    let (server, first_ms) = server_with_full_history(15, 20);
+    // The median of five runs of the whole command.
+    let search = |flags: &[&str]| {
+        let mut runs = [(); 5].map(|()| {
+            let began = Instant::now();
+            let done = server.run([&["history", "--json"], flags].concat()).exits(0);
+            (began.elapsed(), done.json())
+        });
+        runs.sort_by_key(|(took, _)| *took);
+        let [_, _, (took, found), ..] = runs;
+        let count = found["holds"].as_array().expect("an array").len();
+        println!("history {flags:?}: {took:?}, {count} holds, timed out: {}", found["timed_out"]);
+        (took, count, found["timed_out"] == true)
+    };
+    let (took, count, timed_out) = search(&["--since=1m"]);
+    assert!(took < Duration::from_millis(100) && count == 100 && !timed_out);
+    let early = format!("--at={}s", (unix_ms() - first_ms) * 4 / 5 / 1_000);
+    assert!(matches!(search(&[&early]), (_, 21, false)));
+    assert!(matches!(search(&["--prefix=job"]), (_, 1, false)));
+    assert!(matches!(search(&["--prefix=payment:"]), (_, 100, false)));
+    assert!(matches!(search(&["--holder=nobody", "--since=1m"]), (_, 0, false)));
+    assert!(search(&["--holder=nobody"]).0 < Duration::from_secs(2));
+}

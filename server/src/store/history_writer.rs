@@ -1,0 +1,197 @@
+//! Writes `history.db`.
+//!
+//! The newest part of the file is a table of its own. When it is large enough, the next one begins, and when all are too large together,
+//! the oldest one is dropped. So nothing looks for old rows.
+//!
+//! Released servers must be able to write the same file after a downgrade, so the `hold` tables cannot get more columns. Those servers
+//! create parts without time indexes. Such parts are left as they are until they are dropped.
+
+use std::path::Path;
+use std::time::Duration;
+
+use rusqlite::{Connection, OptionalExtension, params};
+
+use super::past_holds::{HoldClass, HoldFlags, PastHold, has_object};
+
+/// The name of the file in the data folder.
+pub(super) const FILE: &str = "history.db";
+
+/// How many tables a full file has: so much of it is dropped at a time.
+const PARTS: u64 = 16;
+
+/// How many gaps are kept.
+pub(super) const GAPS_MAX: u32 = 100;
+
+/// What a row and its index entry take beside their texts: numbers, and a third of a page that is empty, because names come in any order.
+const ROW_BYTES: u64 = 90;
+
+/// The size of a row in the `flag` table.
+const FLAG_BYTES: u64 = 30;
+
+/// The contents of one transaction.
+#[derive(Debug, Default)]
+pub(super) struct HistoryUpdate {
+    pub holds: Vec<PastHold>,
+    /// Periods in which holds may have ended unrecorded. One without a start begins at the last entry that the file has recorded.
+    pub gaps: Vec<(Option<i64>, i64)>,
+    /// The time of the last recorded log entry.
+    pub seen_ms: Option<i64>,
+}
+
+/// The writing connection.
+pub(super) struct HistoryWriter {
+    db: Connection,
+    bytes_max: u64,
+    /// The number of the newest table, and about how many bytes it has.
+    part: i64,
+    part_bytes: u64,
+}
+
+impl HistoryWriter {
+    /// Opens the file. Puts a damaged one aside, in place of an earlier damaged one.
+    pub fn open_or_replace(
+        path: &Path,
+        bytes_max: u64,
+        now_ms: &impl Fn() -> i64,
+    ) -> rusqlite::Result<HistoryWriter> {
+        let opened = HistoryWriter::open(path, bytes_max, now_ms());
+        let Some(error) = opened.as_ref().err().filter(|error| is_damage(error)) else { return opened };
+        tracing::warn!(%error, file = FILE, "the lock history is corrupt: renamed it to {FILE}.damaged and started a new one");
+        let _ = std::fs::rename(path, format!("{}.damaged", path.display()));
+        for ending in ["-wal", "-shm"] {
+            let _ = std::fs::remove_file(format!("{}{ending}", path.display()));
+        }
+        HistoryWriter::open(path, bytes_max, now_ms())
+    }
+
+    pub fn open(path: &Path, bytes_max: u64, now_ms: i64) -> rusqlite::Result<HistoryWriter> {
+        let db = Connection::open(path)?;
+        db.busy_timeout(Duration::from_secs(1))?;
+        // A sync for each commit would delay the log, which is on the same disk. A power failure may cost the last seconds.
+        db.execute_batch(
+            "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; PRAGMA journal_size_limit=4194304;",
+        )?;
+        // Dropping a large part needs a statement journal, and a read-only root has no directory for a temporary file.
+        db.execute_batch("PRAGMA temp_store=MEMORY")?;
+        let health: String = db.query_row("PRAGMA quick_check(1)", [], |row| row.get(0))?;
+        if health != "ok" {
+            return Err(rusqlite::Error::InvalidParameterName(health));
+        }
+        db.execute_batch(
+            "BEGIN IMMEDIATE;
+             CREATE TABLE IF NOT EXISTS part(number INTEGER PRIMARY KEY, bytes INTEGER NOT NULL, begins INTEGER NOT NULL);
+             CREATE TABLE IF NOT EXISTS gap(begins INTEGER NOT NULL, ends INTEGER NOT NULL);
+             CREATE TABLE IF NOT EXISTS seen(only INTEGER PRIMARY KEY CHECK (only = 1), at INTEGER NOT NULL);
+             CREATE TABLE IF NOT EXISTS flag(part INTEGER, token INTEGER, to_ms INTEGER, bits INTEGER NOT NULL,
+                                             PRIMARY KEY (part, token, to_ms)) WITHOUT ROWID;",
+        )?;
+        db.execute("INSERT OR IGNORE INTO seen VALUES (1, ?1)", [now_ms])?;
+        let newest = db.query_row("SELECT number, bytes FROM part ORDER BY number DESC LIMIT 1", [], |row| {
+            Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?.cast_unsigned()))
+        });
+        let (part, part_bytes) = newest.optional()?.unwrap_or_default();
+        let mut writer = HistoryWriter { db, bytes_max, part, part_bytes };
+        if !has_object(&writer.db, &HoldClass::Short.index(part))? {
+            writer.begin_part(now_ms)?;
+        }
+        writer.db.execute_batch("COMMIT")?;
+        Ok(writer)
+    }
+
+    fn begin_part(&mut self, now_ms: i64) -> rusqlite::Result<()> {
+        (self.part, self.part_bytes) = (self.part + 1, 0);
+        self.db.execute_batch(&format!(
+            "CREATE TABLE hold{}(name TEXT, to_ms INTEGER, token INTEGER, from_ms INTEGER, waited_ms INTEGER, owner TEXT, how INTEGER,
+                                 by_whom TEXT, reason TEXT, PRIMARY KEY (name, to_ms, token)) WITHOUT ROWID;",
+            self.part
+        ))?;
+        for class in HoldClass::ALL {
+            let (part, index, condition) = (self.part, class.index(self.part), class.condition());
+            self.db.execute_batch(&format!(
+                "CREATE INDEX {index} ON hold{part}(to_ms, token, from_ms) WHERE {condition}"
+            ))?;
+        }
+        self.db.execute("INSERT INTO part VALUES (?1, 0, ?2)", params![self.part, now_ms]).map(drop)
+    }
+
+    /// After an error, the writer must be dropped.
+    pub fn write(&mut self, update: &HistoryUpdate, now_ms: i64) -> rusqlite::Result<()> {
+        self.db.execute_batch("BEGIN IMMEDIATE")?;
+        self.insert_holds(&update.holds)?;
+        self.insert_gaps(&update.gaps)?;
+        if let Some(seen_ms) = update.seen_ms {
+            self.db.execute("UPDATE seen SET at = ?1", [seen_ms])?;
+        }
+        self.db.execute(
+            "UPDATE part SET bytes = ?1 WHERE number = ?2",
+            params![self.part_bytes.cast_signed(), self.part],
+        )?;
+        if self.part_bytes > self.bytes_max / PARTS {
+            self.begin_part(now_ms)?;
+            self.drop_oldest()?;
+        }
+        self.db.execute_batch("COMMIT")
+    }
+
+    fn insert_holds(&mut self, holds: &[PastHold]) -> rusqlite::Result<()> {
+        let insert =
+            format!("INSERT OR REPLACE INTO hold{} VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)", self.part);
+        let mut insert = self.db.prepare_cached(&insert)?;
+        let mut flag = self.db.prepare_cached("INSERT OR REPLACE INTO flag VALUES (?1, ?2, ?3, ?4)")?;
+        for hold in holds {
+            let PastHold { name, owner, token, from_ms, to_ms, waited_ms, end, by, reason, flags } = hold;
+            let token = token.cast_signed();
+            insert.execute(params![name, to_ms, token, from_ms, waited_ms, owner, end, by, reason])?;
+            // The name is also in the index.
+            let texts = [Some(name), Some(name), Some(owner), by.as_ref(), reason.as_ref()];
+            self.part_bytes +=
+                ROW_BYTES + texts.into_iter().flatten().map(|text| text.len() as u64).sum::<u64>();
+            if *flags != HoldFlags::default() {
+                flag.execute(params![self.part, token, to_ms, flags.bits()])?;
+                self.part_bytes += FLAG_BYTES;
+            }
+        }
+        Ok(())
+    }
+
+    fn insert_gaps(&self, gaps: &[(Option<i64>, i64)]) -> rusqlite::Result<()> {
+        let seen_ms: i64 = self.db.query_row("SELECT at FROM seen", [], |row| row.get(0))?;
+        let gaps = gaps.iter().map(|(from_ms, to_ms)| (from_ms.unwrap_or(seen_ms), *to_ms));
+        for gap in gaps.filter(|(from_ms, to_ms)| from_ms < to_ms) {
+            // A gap grows for as long as its cause lasts.
+            if self.db.execute("UPDATE gap SET ends = max(ends, ?2) WHERE begins = ?1", gap)? == 0 {
+                self.db.execute("INSERT INTO gap VALUES (?1, ?2)", gap)?;
+            }
+        }
+        self.db
+            .execute("DELETE FROM gap WHERE rowid <= (SELECT max(rowid) FROM gap) - ?1", [GAPS_MAX])
+            .map(drop)
+    }
+
+    /// Drops the oldest tables until there is room for another one. Their pages are used again.
+    fn drop_oldest(&self) -> rusqlite::Result<()> {
+        loop {
+            let (oldest, bytes): (i64, i64) =
+                self.db.query_row("SELECT min(number), sum(bytes) FROM part", [], |row| {
+                    Ok((row.get(0)?, row.get(1)?))
+                })?;
+            if bytes.cast_unsigned() <= self.bytes_max / PARTS * (PARTS - 1) || oldest == self.part {
+                return Ok(());
+            }
+            self.db.execute_batch(&format!(
+                "DROP TABLE hold{oldest}; DELETE FROM part WHERE number = {oldest}; DELETE FROM flag WHERE part <= {oldest};"
+            ))?;
+        }
+    }
+}
+
+/// Whether a file will never be right again. Others are in use, or the disk is full, for example.
+fn is_damage(error: &rusqlite::Error) -> bool {
+    use rusqlite::ErrorCode::{DatabaseCorrupt, NotADatabase, Unknown};
+    match error {
+        rusqlite::Error::SqliteFailure(failure, _) => {
+            [DatabaseCorrupt, NotADatabase, Unknown].contains(&failure.code)
+        }
+        _ => true,
+    }
+}
