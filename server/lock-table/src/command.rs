@@ -9,7 +9,7 @@ use crate::fields::{Field, Fields, message, messages, oneof};
 use crate::limits::Settings;
 use crate::types::{
     CallId, LeaseVersion, LockMode, Metadata, Name, NameList, Owner, RenewalNumber, RequestId, RevokeReason,
-    Secret, SessionId, Ticket, Token, Ttl, Wait,
+    ScheduledRun, Secret, SessionId, Ticket, Token, Ttl, Wait,
 };
 
 /// The oldest version of the rules that this code can apply. The rules define what a batch does to a table;
@@ -103,23 +103,6 @@ pub struct JobSchedule {
     pub min_gap_ms: u64,
     /// How long ago the client started this run.
     pub elapsed_ms: u64,
-}
-
-/// One run of a periodic job.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ScheduledRun {
-    /// As in [`JobSchedule`].
-    pub period_ms: u64,
-    /// As in [`JobSchedule`].
-    pub min_gap_ms: u64,
-    /// When the client started, which may be long before it got the lock. Unix time by the leader's clock.
-    pub started_ms: u64,
-}
-
-impl ScheduledRun {
-    pub(crate) fn is_due_after(&self, last: &ScheduledRun) -> bool {
-        self.started_ms.checked_sub(last.started_ms).is_some_and(|gap| gap >= self.min_gap_ms)
-    }
 }
 
 /// A command to the lock table.

@@ -142,7 +142,7 @@ mod types;
 
 pub use command::{
     BATCH_BYTES_MAX, Batch, Command, JobSchedule, RULES_NEWEST, RULES_OF_LEASE_VERSIONS, RULES_OF_SCHEDULES,
-    RULES_OF_TOKEN_FLOOR, RULES_OF_WAITS, RULES_OLDEST, Renewal, SEAL_BYTES_MAX, ScheduledRun,
+    RULES_OF_TOKEN_FLOOR, RULES_OF_WAITS, RULES_OLDEST, Renewal, SEAL_BYTES_MAX,
 };
 pub use envelope::DecodeError;
 pub use limits::{
@@ -158,5 +158,5 @@ pub use table::{
 pub use types::{
     CallId, ClusterTime, LeaseVersion, LockMode, Metadata, NAME_BYTES_CEILING, Name, NameList,
     OWNER_BYTES_CEILING, Owner, REASON_BYTES_CEILING, REQUEST_ID_BYTES_CEILING, Rejection, RenewalNumber,
-    RequestId, RevocationCause, RevokeReason, Secret, SessionId, Ticket, Token, Ttl, Wait,
+    RequestId, RevocationCause, RevokeReason, ScheduledRun, Secret, SessionId, Ticket, Token, Ttl, Wait,
 };

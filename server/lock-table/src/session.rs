@@ -15,12 +15,11 @@
 
 use std::num::NonZeroU64;
 
-use crate::command::ScheduledRun;
 use crate::limits::NAMES_PER_REQUEST_CEILING;
 use crate::outcome::ReleaseCause;
 use crate::types::{
     CallId, ClusterTime, LeaseVersion, LockMode, Metadata, Name, NameList, Owner, Rejection, RenewalNumber,
-    RequestId, Secret, SessionId, Ticket, Token, Ttl, Wait,
+    RequestId, ScheduledRun, Secret, SessionId, Ticket, Token, Ttl, Wait,
 };
 
 /// Where the counts of a session's team are. Derived, so all are equal.

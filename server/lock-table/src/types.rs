@@ -426,6 +426,23 @@ fn is_forbidden(c: char) -> bool {
     }
 }
 
+/// One run of a periodic job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ScheduledRun {
+    /// The interval at which the job is scheduled.
+    pub period_ms: u64,
+    /// This run is due if the last one started at least this much earlier.
+    pub min_gap_ms: u64,
+    /// When the client started, which may be long before it got the lock. Unix time by the leader's clock.
+    pub started_ms: u64,
+}
+
+impl ScheduledRun {
+    pub(crate) fn is_due_after(&self, last: &ScheduledRun) -> bool {
+        self.started_ms.checked_sub(last.started_ms).is_some_and(|gap| gap >= self.min_gap_ms)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

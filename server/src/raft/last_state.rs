@@ -75,12 +75,11 @@ impl LastState {
         lock.holders.into_iter().next().map(|holder| holder.metadata).unwrap_or_default()
     }
 
-    /// For the done mark of a periodic job: its schedule, and when its run started.
-    pub fn periodic_run(&self, name: &str) -> Option<(raftlock::Schedule, SystemTime)> {
+    /// For the done mark of a periodic job: its schedule, and the Unix time at which its run started.
+    pub fn periodic_run(&self, name: &str) -> Option<(raftlock::Schedule, Duration)> {
         let run = self.machine.read_unsynchronized(|table| table.get(name, 1)).holders.pop()?.run?;
         let schedule = raftlock::Schedule::every(Duration::from_millis(run.period_ms));
-        let started = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(run.started_ms))?;
-        Some((schedule.min_gap(Duration::from_millis(run.min_gap_ms)), started))
+        Some((schedule.min_gap(Duration::from_millis(run.min_gap_ms)), Duration::from_millis(run.started_ms)))
     }
 
     /// Whether the limit `name` rejects requests that its default allows.

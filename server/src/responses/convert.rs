@@ -99,7 +99,7 @@ fn keep(ms: u64) -> Checked<Option<Ttl>> {
     if ms == 0 || (KEEP_MIN..=KEEP_MAX).contains(&Duration::from_millis(ms)) {
         return Ok((ms > 0).then(|| Ttl::new(ms)));
     }
-    Err(invalid("keep_ms", "must be between 1 second and 366 days"))
+    Err(invalid("keep_ms", format!("must be between 1 second and 366 days, got {} ms", ms.cast_signed())))
 }
 
 pub fn revoke_command(request: v1::RevokeRequest) -> Checked<Command> {
@@ -156,7 +156,7 @@ fn ttl(seconds: i64, ms: i64) -> Checked<Option<Ttl>> {
 /// The cluster's own limits may be narrower. A negative number became one that is far too large.
 fn ttl_within_bounds(field: &'static str, ms: u64) -> Checked<Ttl> {
     if !(TTL_MIN..=TTL_MAX).contains(&Duration::from_millis(ms)) {
-        return Err(invalid(field, "must be between 1 second and 24 hours"));
+        return Err(invalid(field, format!("must be between 1 second and 24 hours, got {} ms", ms.cast_signed())));
     }
     Ok(Ttl::new(ms))
 }

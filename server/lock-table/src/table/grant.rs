@@ -12,13 +12,12 @@
 use std::collections::BTreeSet;
 
 use super::{HoldEnd, LockTable};
-use crate::command::ScheduledRun;
 use crate::limits::check_len;
 use crate::lock::Lock;
 use crate::outcome::{Contention, ContentionKind, EndCause, Event, Output};
 use crate::session::{Request, RequestState, SessionKind, TeamId};
 use crate::types::{
-    ClusterTime, LockMode, Metadata, Name, Owner, Rejection, Sequence, SessionId, Ticket, Token,
+    ClusterTime, LockMode, Metadata, Name, Owner, Rejection, ScheduledRun, Sequence, SessionId, Ticket, Token,
 };
 
 /// How many of the newest holders are compared to find the one whose lease ends last. Without this bound,

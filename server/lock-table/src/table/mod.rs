@@ -191,11 +191,11 @@ impl LockTable {
             return Err(BatchInProgress.into());
         }
         self.header.rules = found;
+        self.wall_ms = batch.wall_ms;
         // If renewals did not fit into the batch, cluster time must not pass the deadlines of their sessions,
         // and no session may be removed.
         let (dt_ms, due_left) = if batch.renewals_complete { (batch.dt_ms, DUE_PER_BATCH) } else { (0, 0) };
         self.header.now = self.header.now.after(dt_ms);
-        self.wall_ms = batch.wall_ms;
         self.running = Some(Running {
             renewals: batch.renewals.into_iter(),
             due_left,

@@ -7,9 +7,9 @@
 //! job. A mark that was set without a schedule is never replaced.
 
 use super::{HoldEnd, LockTable};
-use crate::command::{JobSchedule, RULES_OF_SCHEDULES, ScheduledRun};
+use crate::command::{JobSchedule, RULES_OF_SCHEDULES};
 use crate::outcome::EndCause;
-use crate::types::{LockMode, Name, Sequence};
+use crate::types::{LockMode, Name, ScheduledRun, Sequence};
 
 impl LockTable {
     /// The run that a new request starts. Ignores the schedule under older rules, and for anything but one exclusive lock.

@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 
 use super::requests::Entered;
 use super::{HoldEnd, LockTable};
-use crate::command::{RULES_OF_WAITS, ScheduledRun};
+use crate::command::RULES_OF_WAITS;
 use crate::finished_ids::IdHash;
 use crate::limits::check_len;
 use crate::outcome::{ContentionKind, EndCause, Outcome};
 use crate::session::{ArgumentsHash, Names, ONLY_TICKET, Request, RequestState, SessionKind};
 use crate::types::{
-    CallId, LeaseVersion, LockMode, Metadata, Name, Owner, Rejection, RequestId, Sequence, SessionId, Token,
-    Ttl,
+    CallId, LeaseVersion, LockMode, Metadata, Name, Owner, Rejection, RequestId, ScheduledRun, Sequence,
+    SessionId, Token, Ttl,
 };
 
 /// The lease of a unary call that waits. The node that executes the call renews it. If that node fails, the call

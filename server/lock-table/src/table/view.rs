@@ -7,13 +7,13 @@ use std::ops::Bound;
 use super::LockTable;
 use super::grant::{HOLDERS_COMPARED, saturated};
 use super::unary::UnaryKey;
-use crate::command::{Command, ScheduledRun};
+use crate::command::Command;
 use crate::lock::Lock;
 use crate::outcome::RevokedHold;
 use crate::session::{Request, SessionKind};
 use crate::types::{
-    LockMode, Metadata, Name, Owner, RenewalNumber, RevocationCause, Secret, Sequence, SessionId, Ticket,
-    Token, Ttl,
+    LockMode, Metadata, Name, Owner, RenewalNumber, RevocationCause, ScheduledRun, Secret, Sequence,
+    SessionId, Ticket, Token, Ttl,
 };
 
 /// Who holds a lock and who waits for it.

@@ -1,6 +1,6 @@
 //! `raftlock list --stopped DIR --commands`: the commands that restore a lost cluster's limits and done marks in a new one.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use raftlock_proto::limits::KEEP_MIN;
 use raftlock_proto::v1::LockSummary;
@@ -44,7 +44,7 @@ fn retention(state: &LastState, lock: &LockSummary) -> String {
             let (period, gap) = (exact(schedule.period()), exact(schedule.gap().max(KEEP_MIN)));
             format!(
                 "--every {period} --min-gap {gap} --started-at {}",
-                humantime::format_rfc3339_millis(started)
+                humantime::format_rfc3339_millis(UNIX_EPOCH + started)
             )
         }
         None => {

@@ -27,7 +27,7 @@ const NEW_YEAR: u64 = 1_767_225_600 * SECOND;
 
 /// One start of `raftlock once --every` on one host.
 #[derive(Clone, Copy)]
-struct Start {
+struct JobStart {
     /// Which run of the schedule this is. All hosts start every run.
     run: u64,
     at: u64,
@@ -37,7 +37,7 @@ struct Start {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Step {
+enum YearStep {
     Finish(SessionId),
     Arrive(usize),
     /// The cluster is lost, and a new one gets its done marks from `restore.sh`.
@@ -47,21 +47,21 @@ enum Step {
 struct Year {
     table: LockTable,
     rules: u32,
-    starts: Vec<Start>,
+    starts: Vec<JobStart>,
     outages: Vec<Range<u64>>,
-    steps: BTreeSet<(u64, Step)>,
+    steps: BTreeSet<(u64, YearStep)>,
     now: u64,
-    sessions: BTreeMap<SessionId, (Start, Token)>,
+    sessions: BTreeMap<SessionId, (JobStart, Token)>,
     /// The starts whose command succeeded, in order.
-    ran: Vec<Start>,
+    ran: Vec<JobStart>,
     reported: usize,
 }
 
 impl Year {
     /// `disasters` are outages too.
-    fn run(rules: u32, starts: Vec<Start>, outages: Vec<Range<u64>>, disasters: &[Range<u64>]) -> Year {
-        let arrivals = starts.iter().enumerate().map(|(index, start)| (start.at, Step::Arrive(index)));
-        let steps = arrivals.chain(disasters.iter().map(|lost| (lost.end - 1, Step::Restore))).collect();
+    fn run(rules: u32, starts: Vec<JobStart>, outages: Vec<Range<u64>>, disasters: &[Range<u64>]) -> Year {
+        let arrivals = starts.iter().enumerate().map(|(index, start)| (start.at, YearStep::Arrive(index)));
+        let steps = arrivals.chain(disasters.iter().map(|lost| (lost.end - 1, YearStep::Restore))).collect();
         let mut outages = [outages.as_slice(), disasters].concat();
         outages.sort_by_key(|outage| outage.start);
         let (table, sessions) = (LockTable::new(), BTreeMap::new());
@@ -69,7 +69,7 @@ impl Year {
             Year { table, rules, starts, outages, steps, now: 0, sessions, ran: Vec::new(), reported: 0 };
         year.bootstrap();
         while let Some((at, step)) = year.steps.pop_first() {
-            match year.outage_at(at).filter(|_| step != Step::Restore) {
+            match year.outage_at(at).filter(|_| step != YearStep::Restore) {
                 Some(end) => drop(year.steps.insert((end, step))),
                 None => year.take(at, step),
             }
@@ -82,7 +82,7 @@ impl Year {
         self.outages[..started].last().map(|outage| outage.end).filter(|end| at < *end)
     }
 
-    fn take(&mut self, at: u64, step: Step) {
+    fn take(&mut self, at: u64, step: YearStep) {
         let first = self.outages.partition_point(|outage| outage.end <= self.now);
         let stalls = self.outages[first..].iter().take_while(|outage| outage.start < at);
         let stalled: u64 = stalls.map(|outage| outage.end.min(at) - outage.start.max(self.now)).sum();
@@ -96,9 +96,9 @@ impl Year {
         };
         self.apply(Batch { renewals: self.sessions.keys().map(renewal).collect(), ..Batch::new(dt_ms) });
         match step {
-            Step::Arrive(index) => self.arrive(index),
-            Step::Finish(session) => self.finish(session),
-            Step::Restore => self.restore(),
+            YearStep::Arrive(index) => self.arrive(index),
+            YearStep::Finish(session) => self.finish(session),
+            YearStep::Restore => self.restore(),
         }
     }
 
@@ -205,7 +205,7 @@ impl Year {
     fn granted(&mut self, session: SessionId, token: Token) {
         let (start, held) = self.sessions.get_mut(&session).expect("it asked");
         *held = token;
-        self.steps.insert((self.now + start.work, Step::Finish(session)));
+        self.steps.insert((self.now + start.work, YearStep::Finish(session)));
     }
 
     fn skipped(&mut self, session: SessionId, contention: &Contention) {
@@ -257,13 +257,13 @@ fn retention(keep: Keep, elapsed_ms: u64) -> Ttl {
 }
 
 /// Three hosts start each of the runs at these times, each up to `delay` late. On one host, one command in ten fails.
-fn on_three_hosts(times: &[u64], keep: Keep, delay: u64, random: &mut StdRng) -> Vec<Start> {
+fn on_three_hosts(times: &[u64], keep: Keep, delay: u64, random: &mut StdRng) -> Vec<JobStart> {
     let mut starts = Vec::new();
     for (run, time) in (0..).zip(times) {
         let work = random.random_range(1..=period(keep) / 10);
         for host in 0..3 {
             let (at, fails) = (time + random.random_range(0..delay), host == 0 && random.random_bool(0.1));
-            starts.push(Start { run, at, keep, work, fails });
+            starts.push(JobStart { run, at, keep, work, fails });
         }
     }
     starts
@@ -322,7 +322,7 @@ fn a_shortened_period_takes_effect_with_its_first_run() {
         for period in [DAY, HOUR, 5 * MINUTE] {
             let times = [1, 2, 3].map(|run| now + run * period);
             let more = on_three_hosts(&times, every(period, None), 2 * SECOND, &mut random);
-            starts.extend(more.into_iter().map(|start| Start {
+            starts.extend(more.into_iter().map(|start| JobStart {
                 run: count + start.run,
                 work: SECOND,
                 ..start
@@ -355,7 +355,7 @@ fn a_timer_with_a_random_delay_runs_every_day_with_a_minimum_gap_and_reports_its
 #[test]
 fn a_job_that_takes_longer_than_its_period_builds_no_queue() {
     let keep = every(HOUR, None);
-    let start = |run| Start { run, at: run * HOUR, keep, work: 150 * MINUTE, fails: false };
+    let start = |run| JobStart { run, at: run * HOUR, keep, work: 150 * MINUTE, fails: false };
     let year = Year::run(RULES_NEWEST, (0..1_000).flat_map(|run| [start(run); 3]).collect(), Vec::new(), &[]);
     assert!(year.ran.len() >= 1_000 * 60 / 150, "it runs back to back");
     assert!(year.now < 1_000 * HOUR + 2 * 150 * MINUTE, "the last start waited for at most two runs");
