@@ -10,6 +10,8 @@ pub const OWNER_BYTES_MAX: usize = 256;
 pub const METADATA_BYTES_MAX: usize = 4096;
 /// Maximum number of lock names in one request.
 pub const NAMES_MAX: usize = 64;
+/// Maximum number of operations in one `Batch` call.
+pub const BATCH_OPERATIONS_MAX: usize = 256;
 /// Minimum lease TTL.
 pub const TTL_MIN: Duration = Duration::from_secs(1);
 /// Maximum lease TTL.

@@ -60,11 +60,23 @@ fn generate(root: &Path, out: &Path) {
         .expect("the wire code can be generated");
     let file = out.join("raftlock.v1.rs");
     let code = fs::read_to_string(&file).expect("just written");
-    fs::write(file, LATER_METHODS.into_iter().fold(code, with_default)).expect("it can be written");
+    fs::write(file, LATER_METHODS.into_iter().fold(with_boxed_batch_stream(code), with_default))
+        .expect("it can be written");
 }
 
-/// Unary methods that the first release did not have. Programs that implement its services, such as fakes in tests, must compile without them.
-const LATER_METHODS: [&str; 2] = ["history", "teams"];
+/// Methods that the first release did not have. Programs that implement its services, such as fakes in tests, must compile without them.
+const LATER_METHODS: [&str; 3] = ["history", "teams", "batch"];
+
+/// Replaces the associated type of `Batch`, which cannot have a default, by a boxed stream.
+fn with_boxed_batch_stream(mut code: String) -> String {
+    const BOXED: &str = "tonic::codegen::BoxStream<super::BatchResponse>";
+    let begin = code
+        .find("        /// Server streaming response type for the Batch method.")
+        .expect("the trait has it");
+    let end = begin + code[begin..].find(";\n").expect("the declaration ends") + 2;
+    code.replace_range(begin..end, "");
+    code.replace("Self::BatchStream", BOXED).replace("T::BatchStream", BOXED)
+}
 
 /// Gives a method of a service's trait a body. tonic's own option for that would change the types of all streams.
 fn with_default(mut code: String, method: &str) -> String {

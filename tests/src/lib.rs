@@ -21,6 +21,7 @@
 //!
 //! The checks look at what clients saw, never at what a server says of itself, except for the final state.
 
+pub mod batch;
 pub mod chaos;
 pub mod clock_schedules;
 pub mod cluster;

@@ -34,6 +34,7 @@ pub struct LockRequest {
     #[prost(string, tag = "9")]
     pub request_id: ::prost::alloc::string::String,
     /// Key-value pairs that `GetLock` shows with the holder. Keys and values may total up to 4 KiB.
+    /// A retry keeps the old metadata if the new would exceed the `memory` quota.
     #[prost(btree_map = "string, string", tag = "10")]
     pub metadata: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,
@@ -49,6 +50,10 @@ pub struct LockRequest {
     /// Makes the request one run of a periodic job. Only for `MODE_EXCLUSIVE`.
     #[prost(message, optional, tag = "13")]
     pub schedule: ::core::option::Option<Schedule>,
+    /// Reports a grant after a wait one commit sooner, with a lease of at most 10 seconds. Measure `remaining_ms` from when you sent the request,
+    /// and call `Renew` without a TTL to get the full TTL. `lease_version` can be 0 until then, so do not change the TTL before that renewal.
+    #[prost(bool, tag = "14")]
+    pub immediate_grant: bool,
 }
 /// The schedule of a periodic job. The cluster records when the run started, by the leader's wall clock, and keeps that time with the done mark.
 /// A later request with a schedule replaces the mark if it is due, even if the mark has not expired. Ignored before state machine version 3.
@@ -194,6 +199,88 @@ pub struct RenewResponse {
     /// `lease_version` and `at_least_ms` were ignored.
     #[prost(uint64, tag = "6")]
     pub lease_version: u64,
+}
+/// The request for `Batch`, of up to 64 KiB.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BatchRequest {
+    /// The operations: 1 to 256.
+    #[prost(message, repeated, tag = "1")]
+    pub operations: ::prost::alloc::vec::Vec<BatchOperation>,
+}
+/// One operation in a `Batch`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BatchOperation {
+    /// The operation. Required.
+    #[prost(oneof = "batch_operation::Operation", tags = "1, 2, 3")]
+    pub operation: ::core::option::Option<batch_operation::Operation>,
+}
+/// Nested message and enum types in `BatchOperation`.
+pub mod batch_operation {
+    /// The operation. Required.
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Operation {
+        /// Acquires a lock. If it waits, set `answer_ms`, because one operation cannot be canceled alone.
+        #[prost(message, tag = "1")]
+        Lock(super::LockRequest),
+        /// Releases a lock.
+        #[prost(message, tag = "2")]
+        Unlock(super::UnlockRequest),
+        /// Renews a lease.
+        #[prost(message, tag = "3")]
+        Renew(super::RenewRequest),
+    }
+}
+/// The results that became known together. In JSON, fields with default values are omitted.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BatchResponse {
+    /// The results. Each operation gets exactly one.
+    #[prost(message, repeated, tag = "1")]
+    pub results: ::prost::alloc::vec::Vec<BatchResult>,
+}
+/// The final result of one operation in a `Batch`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BatchResult {
+    /// The operation's position in the request, starting at 0.
+    #[prost(uint32, tag = "1")]
+    pub index: u32,
+    /// What the unary call would have returned.
+    #[prost(oneof = "batch_result::Outcome", tags = "2, 3, 4, 5")]
+    pub outcome: ::core::option::Option<batch_result::Outcome>,
+}
+/// Nested message and enum types in `BatchResult`.
+pub mod batch_result {
+    /// What the unary call would have returned.
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Outcome {
+        /// The response to a `lock` operation.
+        #[prost(message, tag = "2")]
+        Lock(super::LockResponse),
+        /// The response to an `unlock` operation.
+        #[prost(message, tag = "3")]
+        Unlock(super::UnlockResponse),
+        /// The response to a `renew` operation.
+        #[prost(message, tag = "4")]
+        Renew(super::RenewResponse),
+        /// The operation failed.
+        #[prost(message, tag = "5")]
+        Error(super::BatchError),
+    }
+}
+/// The error of one operation in a `Batch`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BatchError {
+    /// The gRPC status code, named as in JSON errors, such as `unavailable`.
+    #[prost(string, tag = "1")]
+    pub code: ::prost::alloc::string::String,
+    /// A human-readable description of the error.
+    #[prost(string, tag = "2")]
+    pub message: ::prost::alloc::string::String,
+    /// The machine-readable reason, as in `google.rpc.ErrorInfo`.
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+    /// The suggested delay before a retry, in milliseconds, or 0.
+    #[prost(uint64, tag = "4")]
+    pub retry_after_ms: u64,
 }
 /// The request for `Revoke`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1179,7 +1266,7 @@ pub mod finished {
 /// The operation's ticket and fencing token do not identify a current grant.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NotHolder {
-    /// The current holder, if any.
+    /// The current holder, if any. Empty unless the principal can read all locks.
     #[prost(string, tag = "1")]
     pub owner: ::prost::alloc::string::String,
     /// The current holder's fencing token, or 0.
@@ -1774,7 +1861,7 @@ pub mod raft_lock_client {
         /// Safe to retry if `fencing_token` or `request_id` is set. With neither, a delayed retry can release a later grant to the same `client_id`.
         /// If the first attempt already released the lock, the retry returns `success` false.
         ///
-        /// Requires the `read` permission on the lock name, which `lock` and `share` include. A principal can release only its own locks.
+        /// A holder needs no permission. Otherwise requires `lock` or `share` on the lock name. A principal can release only its own locks.
         pub async fn unlock(
             &mut self,
             request: impl tonic::IntoRequest<super::UnlockRequest>,
@@ -1801,7 +1888,7 @@ pub mod raft_lock_client {
         /// Safe to retry with the same `fencing_token`. If the request sets a TTL, also send the same `lease_version` in every attempt,
         /// so that a delayed attempt cannot shorten the lease.
         ///
-        /// Requires the `read` permission on the lock name, which `lock` and `share` include. A principal can renew only its own locks.
+        /// A holder needs no permission. Otherwise requires `read` on the lock name. A principal can renew only its own locks.
         pub async fn renew(
             &mut self,
             request: impl tonic::IntoRequest<super::RenewRequest>,
@@ -1822,6 +1909,37 @@ pub mod raft_lock_client {
             req.extensions_mut()
                 .insert(GrpcMethod::new("raftlock.v1.RaftLock", "Renew"));
             self.inner.unary(req, path, codec).await
+        }
+        /// Executes up to 256 `Lock`, `Unlock` and `Renew` operations, and streams each result as soon as it is known. Each operation behaves like its
+        /// unary call. The operations are not atomic, and run in no particular order. Canceling the call cancels only the operations without a result.
+        ///
+        /// If the call fails, operations without a result have an unknown outcome. Retry them as you would their unary calls. Servers up to 0.1.1
+        /// return `UNIMPLEMENTED`.
+        ///
+        /// Each operation requires the permission of its unary call.
+        pub async fn batch(
+            &mut self,
+            request: impl tonic::IntoRequest<super::BatchRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::BatchResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::WireCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/raftlock.v1.RaftLock/Batch",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("raftlock.v1.RaftLock", "Batch"));
+            self.inner.server_streaming(req, path, codec).await
         }
         /// Revokes any client's lock. The holder can no longer renew, and the lock becomes free when the holder releases it or the current lease expires.
         /// If the lock is marked done, clears the done mark immediately.
@@ -2033,7 +2151,7 @@ pub mod raft_lock_server {
         /// Safe to retry if `fencing_token` or `request_id` is set. With neither, a delayed retry can release a later grant to the same `client_id`.
         /// If the first attempt already released the lock, the retry returns `success` false.
         ///
-        /// Requires the `read` permission on the lock name, which `lock` and `share` include. A principal can release only its own locks.
+        /// A holder needs no permission. Otherwise requires `lock` or `share` on the lock name. A principal can release only its own locks.
         async fn unlock(
             &self,
             request: tonic::Request<super::UnlockRequest>,
@@ -2043,11 +2161,24 @@ pub mod raft_lock_server {
         /// Safe to retry with the same `fencing_token`. If the request sets a TTL, also send the same `lease_version` in every attempt,
         /// so that a delayed attempt cannot shorten the lease.
         ///
-        /// Requires the `read` permission on the lock name, which `lock` and `share` include. A principal can renew only its own locks.
+        /// A holder needs no permission. Otherwise requires `read` on the lock name. A principal can renew only its own locks.
         async fn renew(
             &self,
             request: tonic::Request<super::RenewRequest>,
         ) -> std::result::Result<tonic::Response<super::RenewResponse>, tonic::Status>;
+        /// Executes up to 256 `Lock`, `Unlock` and `Renew` operations, and streams each result as soon as it is known. Each operation behaves like its
+        /// unary call. The operations are not atomic, and run in no particular order. Canceling the call cancels only the operations without a result.
+        ///
+        /// If the call fails, operations without a result have an unknown outcome. Retry them as you would their unary calls. Servers up to 0.1.1
+        /// return `UNIMPLEMENTED`.
+        ///
+        /// Each operation requires the permission of its unary call.
+        async fn batch(
+            &self,
+            request: tonic::Request<super::BatchRequest>,
+        ) -> std::result::Result<tonic::Response<tonic::codegen::BoxStream<super::BatchResponse>>, tonic::Status> {
+            Err(tonic::Status::unimplemented("batch"))
+        }
         /// Revokes any client's lock. The holder can no longer renew, and the lock becomes free when the holder releases it or the current lease expires.
         /// If the lock is marked done, clears the done mark immediately.
         ///
@@ -2332,6 +2463,52 @@ pub mod raft_lock_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/raftlock.v1.RaftLock/Batch" => {
+                    #[allow(non_camel_case_types)]
+                    struct BatchSvc<T: RaftLock>(pub Arc<T>);
+                    impl<
+                        T: RaftLock,
+                    > tonic::server::ServerStreamingService<super::BatchRequest>
+                    for BatchSvc<T> {
+                        type Response = super::BatchResponse;
+                        type ResponseStream = tonic::codegen::BoxStream<super::BatchResponse>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::BatchRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as RaftLock>::batch(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = BatchSvc(inner);
+                        let codec = crate::WireCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

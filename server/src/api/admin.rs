@@ -53,7 +53,7 @@ pub struct AdminService {
 impl AdminService {
     /// The public service of the same node.
     pub fn lock_service(&self) -> LockService {
-        LockService { edge: self.edge.clone(), raft: self.raft.clone() }
+        LockService { edge: self.edge.clone(), raft: self.raft.clone(), batch_room: Arc::default() }
     }
 
     /// The status as this node sees it.

@@ -48,6 +48,12 @@ struct MethodCounts {
 }
 
 impl CallCounts {
+    /// Starts to time a call. It counts as cancelled unless its code is set.
+    pub(super) fn begin(self: &Arc<Self>, method: &str) -> RunningCall {
+        let method = METHODS.iter().position(|known| *known == method).unwrap_or(METHODS.len() - 1);
+        RunningCall { counts: self.clone(), method, began: Instant::now(), code: Code::Cancelled }
+    }
+
     /// For each method, how long its calls took.
     pub fn times(&self) -> impl Iterator<Item = (&'static str, &Histogram)> {
         METHODS.into_iter().zip(&self.0).map(|(method, counts)| (method, &counts.times))
@@ -68,14 +74,17 @@ impl CallCounts {
 pub struct CountCalls(pub Arc<CallCounts>);
 
 impl Step for CountCalls {
-    fn take<S: Inner>(&self, inner: &mut S, request: Request<Body>) -> Answer<S::Future> {
+    fn take<S: Inner>(&self, inner: &mut S, mut request: Request<Body>) -> Answer<S::Future> {
         let name = request.uri().path().strip_prefix("/raftlock.v1.RaftLock/");
         if matches!(name, Some("Session" | "Watch")) {
             return Either::Right(inner.call(request));
         }
-        let method = METHODS.iter().position(|method| name == Some(*method)).unwrap_or(METHODS.len() - 1);
-        let counts = self.0.clone();
-        let mut call = RunningCall { counts, method, began: Instant::now(), code: Code::Cancelled };
+        if name == Some("Batch") {
+            // Each of its operations counts as a call.
+            request.extensions_mut().insert(self.0.clone());
+            return Either::Right(inner.call(request));
+        }
+        let mut call = self.0.begin(name.unwrap_or_default());
         let answer = inner.call(request);
         Either::Left(
             async move {
@@ -89,11 +98,11 @@ impl Step for CountCalls {
 }
 
 /// A call that is counted when it is dropped: at its end, or when its client has left.
-struct RunningCall {
+pub(super) struct RunningCall {
     counts: Arc<CallCounts>,
     method: usize,
     began: Instant,
-    code: Code,
+    pub code: Code,
 }
 
 impl RunningCall {

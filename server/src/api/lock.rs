@@ -12,18 +12,18 @@ use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::raft_lock_server::RaftLock;
 use raftlock_proto::v1::{self, SessionRequest, SessionResponse};
 use raftlock_proto::{CLUSTER_ID_KEY, LEADER_KEY, NO_FORWARD_KEY};
-use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::wait::{self, Forwarding, WaitingCall};
+use super::batch::{BatchCall, BatchRoom};
+use super::call_options::CallOptions;
+use super::unary::{UnaryCalls, denied, route, while_known};
 use super::{history, watch};
 use crate::api::edge::{Edge, Route};
-use crate::api::relay::{CallKind, ENVELOPE_METADATA};
-use crate::auth::{Access, AccessRefused, Admitted, Guarded, Redact, Requester};
-use crate::leader::{AWAY_MAX, LocalLeader, status};
+use crate::api::relay::{CallKind, RelayLink};
+use crate::auth::{Guarded, Requester};
+use crate::leader::{LocalLeader, status};
 use crate::raft::RaftHandle;
-use crate::responses::convert;
 
 /// The public service on any node.
 #[derive(Clone)]
@@ -31,6 +31,17 @@ pub struct LockService {
     pub edge: Arc<Edge>,
     /// Set once the node is a member.
     pub raft: Arc<OnceLock<RaftHandle>>,
+    pub batch_room: Arc<BatchRoom>,
+}
+
+impl LockService {
+    fn unary(&self) -> UnaryCalls {
+        UnaryCalls { edge: self.edge.clone(), raft: self.raft.clone() }
+    }
+
+    fn respond<A>(&self, answer: Result<A, Status>) -> Result<Response<A>, Status> {
+        with_cluster_id(&self.edge, answer.map(Response::new))
+    }
 }
 
 type Responses<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -44,39 +55,8 @@ pub(super) async fn execute<Q: Guarded, A>(
     there: impl AsyncFnOnce(Channel, Request<Q>) -> Result<Response<A>, Status>,
 ) -> Result<Response<A>, Status> {
     let options = CallOptions::of(request.metadata());
-    admitted(edge, request, async |request| route(edge, kind, options, request, here, there).await).await
-}
-
-/// What the metadata of a call says.
-#[derive(Clone, Copy)]
-struct CallOptions {
-    /// The rest of the caller's deadline.
-    limit: Option<Duration>,
-    no_forward: bool,
-}
-
-impl CallOptions {
-    fn of(metadata: &MetadataMap) -> CallOptions {
-        CallOptions { limit: deadline(metadata), no_forward: metadata.contains_key(NO_FORWARD_KEY) }
-    }
-}
-
-/// [`execute`], for a call that is admitted already.
-async fn route<Q, A>(
-    edge: &Edge,
-    kind: CallKind,
-    options: CallOptions,
-    request: Q,
-    here: impl AsyncFnOnce(&LocalLeader, Q, Option<Duration>) -> Result<A, Status>,
-    there: impl AsyncFnOnce(Channel, Request<Q>) -> Result<Response<A>, Status>,
-) -> Result<A, Status> {
-    match edge.route() {
-        Route::Here(leader) => here(&leader, request, options.limit).await,
-        Route::There(relay) if options.no_forward => Err(status::not_leader(Some(&relay.leader))),
-        // Boxed, because this future is large: each call at the leader would copy it several times.
-        Route::There(relay) => Box::pin(relay.call(kind, request, options.limit, there)).await,
-        Route::Nowhere(why) => Err(why.status()),
-    }
+    let there = async |relay: Arc<RelayLink>, request| relay.call(kind, request, options.limit, there).await;
+    admitted(edge, request, async |request| route(edge, options, request, here, there).await).await
 }
 
 /// Checks the rights, then has `answer` answer the call.
@@ -91,100 +71,7 @@ async fn admitted<Q: Guarded, A>(
         requester.admit(&mut request).map_err(denied)?;
         answer(request).await
     };
-    while_known(edge, &requester, answer).await
-}
-
-/// Responds with `answer`, unless the requester's credentials are removed first.
-async fn while_known<A>(
-    edge: &Edge,
-    requester: &Requester,
-    answer: impl Future<Output = Result<A, Status>>,
-) -> Result<Response<A>, Status> {
-    let answer = tokio::select! {
-        biased;
-        answer = answer => answer,
-        // The call may have waited for long. What it would get is given back.
-        refused = requester.expelled() => Err(denied(refused)),
-    };
-    with_cluster_id(edge, answer.map(Response::new))
-}
-
-fn denied(refused: AccessRefused) -> Status {
-    status::access_refused(&refused)
-}
-
-/// The calls that a holder may make without a permission.
-impl LockService {
-    /// Admits a call, if need be as a holder's.
-    async fn admit(
-        &self,
-        requester: &Requester,
-        request: &mut impl Guarded,
-    ) -> Result<(Access, Admitted), Status> {
-        let access = requester.access().map_err(denied)?;
-        let admitted = match access.needs_table(request) {
-            false => access.admit(request, None),
-            true => {
-                let machine = Box::pin(self.edge.caught_up(self.raft.get())).await?;
-                machine.read(|table| access.admit(request, Some(table))).await
-            }
-        };
-        Ok((access, admitted.map_err(denied)?))
-    }
-
-    /// Like [`while_known`], for a response that can name another holder of the lock `name`.
-    async fn respond<A: Redact>(
-        &self,
-        requester: &Requester,
-        name: &str,
-        answer: impl Future<Output = Result<A, Status>>,
-    ) -> Result<Response<A>, Status> {
-        let mut response = while_known(&self.edge, requester, answer).await?;
-        requester.redact(name, response.get_mut());
-        Ok(response)
-    }
-
-    async fn try_lock(
-        &self,
-        request: v1::LockRequest,
-        options: CallOptions,
-    ) -> Result<v1::LockResponse, Status> {
-        let here =
-            async |leader: &LocalLeader, request, limit| leader.lock(request, limit, Duration::ZERO).await;
-        let there = async |leader, request| RaftLockClient::new(leader).lock(request).await;
-        route(&self.edge, CallKind::Write, options, request, here, there).await
-    }
-
-    async fn release(
-        &self,
-        request: v1::UnlockRequest,
-        options: CallOptions,
-    ) -> Result<v1::UnlockResponse, Status> {
-        let there = async |leader, request| RaftLockClient::new(leader).unlock(request).await;
-        route(&self.edge, CallKind::Write, options, request, LocalLeader::unlock, there).await
-    }
-
-    /// Serves the retry of a granted `Lock` whose principal has lost the permission. If the hold ends just before the retry is applied,
-    /// the table makes a new grant, which is given back.
-    async fn retry_as_holder(
-        &self,
-        request: v1::LockRequest,
-        denial: AccessRefused,
-        options: CallOptions,
-    ) -> Result<v1::LockResponse, Status> {
-        let (resource_id, client_id) = (request.resource_id.clone(), request.client_id.clone());
-        let answer = self.try_lock(v1::LockRequest { wait_ms: 0, answer_ms: 0, ..request }, options).await?;
-        if answer.message == convert::ALREADY_HELD {
-            return Ok(answer);
-        }
-        if answer.success {
-            let fencing_token = answer.fencing_token;
-            let unlock = v1::UnlockRequest { resource_id, client_id, fencing_token, ..Default::default() };
-            // If this fails, the lease expires.
-            let _ = self.release(unlock, options).await;
-        }
-        Err(denied(denial))
-    }
+    with_cluster_id(edge, while_known(&requester, answer).await.map(Response::new))
 }
 
 /// Who makes the request. Each port says so for all of its requests.
@@ -197,28 +84,7 @@ pub(super) fn requester<Q>(request: &Request<Q>) -> Result<Requester, Status> {
 impl RaftLock for LockService {
     async fn lock(&self, request: Request<v1::LockRequest>) -> Result<Response<v1::LockResponse>, Status> {
         let (requester, options) = (requester(&request)?, CallOptions::of(request.metadata()));
-        let forwarding = match (options.no_forward, request.metadata().contains_key(ENVELOPE_METADATA)) {
-            (false, _) => Forwarding::Allowed,
-            // From a follower: the client may return through another server.
-            (true, true) => Forwarding::Forbidden { away: AWAY_MAX },
-            (true, false) => Forwarding::Forbidden { away: Duration::ZERO },
-        };
-        let request = request.into_inner();
-        let name = request.resource_id.clone();
-        let machine = self.raft.get().filter(|_| request.wait_ms > 0).map(|raft| raft.machine().clone());
-        let mut call = WaitingCall { request, machine };
-        let answer = async {
-            match self.admit(&requester, &mut call).await? {
-                (_, Admitted::AsHolder(denial)) => {
-                    Box::pin(self.retry_as_holder(call.request, denial, options)).await
-                }
-                (access, _) if call.request.wait_ms > 0 => {
-                    Box::pin(wait::lock(&self.edge, &access, call, options.limit, forwarding)).await
-                }
-                _ => self.try_lock(call.request, options).await,
-            }
-        };
-        self.respond(&requester, &name, answer).await
+        self.respond(self.unary().lock(&requester, request.into_inner(), options).await)
     }
 
     async fn unlock(
@@ -226,25 +92,26 @@ impl RaftLock for LockService {
         request: Request<v1::UnlockRequest>,
     ) -> Result<Response<v1::UnlockResponse>, Status> {
         let (requester, options) = (requester(&request)?, CallOptions::of(request.metadata()));
-        let mut request = request.into_inner();
-        let name = request.resource_id.clone();
-        let answer = async {
-            self.admit(&requester, &mut request).await?;
-            self.release(request, options).await
-        };
-        self.respond(&requester, &name, answer).await
+        self.respond(self.unary().unlock(&requester, request.into_inner(), options).await)
     }
 
     async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::RenewResponse>, Status> {
         let (requester, options) = (requester(&request)?, CallOptions::of(request.metadata()));
-        let mut request = request.into_inner();
-        let name = request.resource_id.clone();
-        let answer = async {
-            self.admit(&requester, &mut request).await?;
-            let there = async |leader, request| RaftLockClient::new(leader).renew(request).await;
-            route(&self.edge, CallKind::Write, options, request, LocalLeader::renew, there).await
+        self.respond(self.unary().renew(&requester, request.into_inner(), options).await)
+    }
+
+    async fn batch(
+        &self,
+        request: Request<v1::BatchRequest>,
+    ) -> Result<Response<Responses<v1::BatchResponse>>, Status> {
+        let call = BatchCall {
+            calls: self.unary(),
+            room: self.batch_room.clone(),
+            requester: requester(&request)?,
+            options: CallOptions::of(request.metadata()),
+            counts: request.extensions().get().cloned(),
         };
-        self.respond(&requester, &name, answer).await
+        self.respond(call.start(request.into_inner()).await)
     }
 
     async fn revoke(
@@ -333,45 +200,4 @@ fn with_cluster_id<T>(edge: &Edge, mut answer: Result<Response<T>, Status>) -> R
         metadata.insert(CLUSTER_ID_KEY, id.clone());
     }
     answer
-}
-
-/// As the gRPC protocol over HTTP/2 defines it.
-const GRPC_TIMEOUT_DIGITS_MAX: usize = 8;
-
-/// The rest of the caller's gRPC deadline: digits and a unit, as the gRPC protocol over HTTP/2 defines
-/// `grpc-timeout`. An invalid value means no deadline. Longer values would make tonic panic when a follower passes the call on.
-fn deadline(metadata: &MetadataMap) -> Option<Duration> {
-    let value = metadata.get("grpc-timeout")?.to_str().ok()?;
-    let (digits, unit) = value.split_at_checked(value.len().checked_sub(1)?)?;
-    let count: u64 = Some(digits).filter(|digits| digits.len() <= GRPC_TIMEOUT_DIGITS_MAX)?.parse().ok()?;
-    match unit {
-        "H" => Some(Duration::from_secs(count.saturating_mul(3600))),
-        "M" => Some(Duration::from_secs(count.saturating_mul(60))),
-        "S" => Some(Duration::from_secs(count)),
-        "m" => Some(Duration::from_millis(count)),
-        "u" => Some(Duration::from_micros(count)),
-        "n" => Some(Duration::from_nanos(count)),
-        _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_callers_deadline_is_read_in_every_unit() {
-        let of = |text: &str| {
-            let mut metadata = MetadataMap::new();
-            metadata.insert("grpc-timeout", text.parse().expect("ASCII"));
-            deadline(&metadata)
-        };
-        assert_eq!(of("2S"), Some(Duration::from_secs(2)));
-        assert_eq!(of("1500m"), Some(Duration::from_millis(1500)));
-        assert_eq!(of("3M"), Some(Duration::from_secs(180)));
-        assert_eq!(of("99999999H"), Some(Duration::from_secs(99_999_999 * 3600)));
-        assert_eq!(of("100000000H"), None, "it has nine digits");
-        assert_eq!(of("soon"), None);
-        assert_eq!(of("S"), None);
-    }
 }

@@ -2,6 +2,8 @@
 //!
 //! ```text
 //! lock               the public service: unary calls and session streams, which the leader executes
+//! batch              many unary operations in one call
+//! unary              `Lock`, `Unlock` and `Renew`: authorization and routing
 //! wait               `Lock` calls that wait while leaders and servers come and go
 //! watch              streams of lock states, from this node's own lock table
 //! admin              the operator's calls
@@ -16,12 +18,17 @@
 //! middleware         what is done with each request before and after the services
 //! serve              serves a tonic router on a listener
 //! retire             serves the client port, and asks clients to reconnect while this server is unready
+//! call_options       a call's deadline, and whether it may be forwarded
+//! batch_relay        forwards the operations of a batch together
 //! edge               clients' session streams, and the route from there to the leader
 //! relay              a follower's connection to the leader, for its clients' calls and streams
 //! ```
 
 pub mod admin;
+mod batch;
+mod batch_relay;
 pub mod call_metrics;
+mod call_options;
 pub mod connection_limits;
 pub mod edge;
 pub mod health;
@@ -35,5 +42,6 @@ pub mod relay;
 pub mod retire;
 pub mod serve;
 mod teams;
-pub mod wait;
+mod unary;
+mod wait;
 pub mod watch;

@@ -4,6 +4,7 @@
 //! node leads. When the connection breaks, nothing is sent again: clients repeat their calls and resume their sessions.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use prost::Message;
@@ -84,6 +85,8 @@ pub struct RelayLink {
     broken: CancellationToken,
     /// Cancelled when the leader has stopped responding.
     abandoned: CancellationToken,
+    /// Cleared when the leader turns out to be a released server. An upgraded leader gets a new link.
+    takes_batches: AtomicBool,
 }
 
 /// The leader's answer that it leads. Ends when it no longer does.
@@ -109,7 +112,7 @@ impl RelayLink {
         let reply = leading.message().await.ok()??;
         links.check(address, target, reply.envelope.as_ref()).await.ok()?;
         let (broken, abandoned) = (CancellationToken::new(), CancellationToken::new());
-        Some((Arc::new(RelayLink { leader, shared, broken, abandoned }), leading))
+        Some((Arc::new(RelayLink { leader, shared, broken, abandoned, takes_batches: true.into() }), leading))
     }
 
     /// Waits until the leader no longer leads, or the connection breaks.
@@ -122,6 +125,15 @@ impl RelayLink {
     /// keepalive would fail them only after the election is long over.
     pub fn abandon_calls(&self) {
         self.abandoned.cancel();
+    }
+
+    /// Whether the leader may have `Batch`.
+    pub fn takes_batches(&self) -> bool {
+        self.takes_batches.load(Ordering::Relaxed)
+    }
+
+    pub fn note_no_batches(&self) {
+        self.takes_batches.store(false, Ordering::Relaxed);
     }
 
     /// Has the leader execute a unary call: `call` sends it. `limit` is the rest of the caller's deadline.

@@ -10,12 +10,13 @@ use std::time::Duration;
 
 use lock_table::{Command, LockTable, RULES_OF_WAITS};
 use raftlock_proto::reason;
-use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{LockRequest, LockResponse, OpError};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
 use tonic_types::StatusExt;
 
+use crate::api::batch_relay::{BatchRelay, forward};
+use crate::api::call_options::{CallOptions, Forwarding};
 use crate::api::edge::{Edge, NoRouteReason, Route};
 use crate::api::relay::CallKind;
 use crate::auth::{Access, AccessRefused, Guarded, LockScope, Operation, Principal};
@@ -74,17 +75,7 @@ impl Guarded for WaitingCall {
     }
 }
 
-/// Whether a call may go to another server.
-#[derive(Clone, Copy)]
-pub enum Forwarding {
-    Allowed,
-    /// `away` is how long the request keeps its place if the call is cancelled.
-    Forbidden {
-        away: Duration,
-    },
-}
-
-/// Serves a call with a wait. `limit` is the rest of the caller's deadline.
+/// Serves a call with a wait.
 ///
 /// Only a call that does wait counts toward `streams`. So under that quota, a call first tries without waiting if its lock seems
 /// available, or if there is no place for it. That also serves every retry of a granted request.
@@ -94,11 +85,10 @@ pub async fn lock(
     edge: &Edge,
     access: &Access,
     call: WaitingCall,
-    mut limit: Option<Duration>,
-    forwarding: Forwarding,
+    mut options: CallOptions<'_>,
 ) -> Result<LockResponse, Status> {
     // Under older rules, the leader may not know the field, and nobody can give up a repeated wait. Clients look for its name in JSON.
-    if matches!(forwarding, Forwarding::Allowed)
+    if options.forwarding == Forwarding::Allowed
         && call.is_part_and(|table| table.settings().is_some() && table.rules() < RULES_OF_WAITS)
     {
         return Err(status::invalid(
@@ -118,34 +108,29 @@ pub async fn lock(
         Some(Ok(place)) => place,
         None | Some(Err(_)) => {
             let began = Instant::now();
-            let tried = send(edge, LockRequest { wait_ms: 0, ..request.clone() }, limit, forwarding).await?;
+            let tried = send(edge, LockRequest { wait_ms: 0, ..request.clone() }, options).await?;
             if tried.success || tried.done || tried.holder.is_empty() {
                 return Ok(tried);
             }
-            limit = limit.map(|limit| limit.saturating_sub(began.elapsed()));
+            options.limit = options.limit.map(|limit| limit.saturating_sub(began.elapsed()));
             request.wait_ms = (request.wait_ms - began.elapsed().as_millis() as i64).max(1);
             let place = access.place(Operation::Lock, id).inspect_err(|refused| access.note(refused));
             place.map_err(|refused| status::access_refused(&refused))?
         }
     };
-    let answer = send(edge, request, limit, forwarding).await?;
+    let answer = send(edge, request, options).await?;
     if let Some(place) = place.filter(|_| answer.queued) {
         place.reserve_for_next_poll();
     }
     Ok(answer)
 }
 
-async fn send(
-    edge: &Edge,
-    request: LockRequest,
-    limit: Option<Duration>,
-    forwarding: Forwarding,
-) -> Result<LockResponse, Status> {
-    let Forwarding::Forbidden { away } = forwarding else {
-        return follow_leaders(edge, request, limit).await;
+async fn send(edge: &Edge, request: LockRequest, options: CallOptions<'_>) -> Result<LockResponse, Status> {
+    let Forwarding::Forbidden { away } = options.forwarding else {
+        return follow_leaders(edge, request, options).await;
     };
     match edge.route() {
-        Route::Here(leader) => leader.lock(request, limit, away).await,
+        Route::Here(leader) => leader.lock(request, options.limit, away).await,
         Route::There(relay) => Err(status::not_leader(Some(&relay.leader))),
         Route::Nowhere(why) => Err(why.status()),
     }
@@ -155,13 +140,13 @@ async fn send(
 async fn follow_leaders(
     edge: &Edge,
     mut request: LockRequest,
-    limit: Option<Duration>,
+    options: CallOptions<'_>,
 ) -> Result<LockResponse, Status> {
     let answer_ms = request.answer_ms;
     // The leader refuses a longer wait. Here it would become a timeout that tonic panics over.
     let wait = Duration::from_millis(request.wait_ms.clamp(0, convert::WAIT_MS_CEILING) as u64);
     let began = Instant::now();
-    let end = began + limit.unwrap_or(wait + OUTCOME_WAIT);
+    let end = began + options.limit.unwrap_or(wait + OUTCOME_WAIT);
     let mut route = edge.route();
     if let Route::Nowhere(why) = route {
         return Err(why.status()); // the client has lost nothing, and may find a leader elsewhere at once
@@ -170,7 +155,7 @@ async fn follow_leaders(
     let mut find_by = None;
     loop {
         let tried = Instant::now();
-        let answer = lock_at(edge, route, request.clone(), end - tried).await;
+        let answer = lock_at(edge, route, request.clone(), end - tried, options.batch).await;
         let now = Instant::now();
         match answer {
             Err(status) if is_without_leader(&status) && now < end => {
@@ -206,15 +191,15 @@ async fn lock_at(
     route: Route,
     request: LockRequest,
     limit: Duration,
+    batch: Option<&BatchRelay>,
 ) -> Result<LockResponse, Status> {
     match route {
         // If this node stops, it stops leading first, which ends the call.
         Route::Here(leader) => leader.lock(request, Some(limit), Duration::ZERO).await,
         Route::There(relay) => {
-            let send = async |leader, request| RaftLockClient::new(leader).lock(request).await;
             tokio::select! {
                 biased;
-                answer = Box::pin(relay.call(CallKind::Wait, request, Some(limit), send)) => answer,
+                answer = Box::pin(forward(relay, batch, CallKind::Wait, request, Some(limit))) => answer,
                 () = edge.stopping() => Err(NoRouteReason::Stopping.status()),
             }
         }

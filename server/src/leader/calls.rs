@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use lock_table::{
-    CallId, Command, ContentionKind, EndCause, Event as TableEvent, LockTable, Outcome, RenewalNumber,
-    RevokedHold, SessionId, Token,
+    CallId, Command, ContentionKind, EndCause, Event as TableEvent, LeaseVersion, LockTable, Outcome,
+    RenewalNumber, RevokedHold, SessionId, Token,
 };
 use raftlock_proto::v1;
 use tokio::sync::oneshot;
@@ -13,6 +13,7 @@ use tonic::Status;
 
 use super::LocalLeader;
 use super::abandon::{Abandon, WaitKind};
+use super::linger::may_linger;
 use crate::leader::status;
 use crate::proposer::CommandRefused;
 use crate::raft::random_u64;
@@ -57,7 +58,7 @@ impl LocalLeader {
     }
 
     /// Repeats the command, with the rest of the wait, when the lock was granted after a wait. Such a grant has a
-    /// short lease, because its caller may be gone; the second command sets the full TTL. Also repeats it if the
+    /// short lease, because its caller may be gone; the second command sets the full TTL. With `immediate_grant`, the caller's first renewal does that. Also repeats it if the
     /// table ended the wait of a caller that is still there.
     async fn lock_or_wait(
         &self,
@@ -125,6 +126,18 @@ impl LocalLeader {
                     if part.is_some() =>
                 {
                     return Ok(convert::not_acquired("Lock not acquired: the wait was given up", None));
+                }
+                CallAnswer::Parked(TableEvent::Granted { session, token, remaining_ms, .. })
+                    if request.immediate_grant =>
+                {
+                    if self.raft.machine().read(|table| table.may_report_grant(session, call)).await {
+                        return Ok(convert::acquired(
+                            convert::ACQUIRED,
+                            token,
+                            remaining_ms,
+                            LeaseVersion::NONE,
+                        ));
+                    }
                 }
                 CallAnswer::Parked(TableEvent::Granted { .. } | TableEvent::SessionEnded { .. }) => {}
                 CallAnswer::Outcome(Outcome::UnaryRefused { contention }) => {
@@ -336,7 +349,11 @@ impl LocalLeader {
         let origin = Origin::Call(Caller { answer, queued: None });
         let origin =
             self.within_quota(&mut command, origin).map_err(|over| status::limited(self.reject(over)))?;
-        self.proposer.submit(command, origin).map_err(|why| self.not_taken(why))?;
+        let taken = match self.raft.machine().read_unsynchronized(|table| may_linger(table, &command)) {
+            true => self.proposer.submit_lingering(command, origin),
+            false => self.proposer.submit(command, origin),
+        };
+        taken.map_err(|why| self.not_taken(why))?;
         let settled = tokio::time::timeout(limit.unwrap_or(OUTCOME_WAIT), self.settled(outcome)).await;
         settled.unwrap_or_else(|_| Err(status::outcome_unknown()))
     }

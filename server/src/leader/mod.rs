@@ -9,6 +9,7 @@
 mod abandon;
 mod calls;
 mod ledger;
+mod linger;
 #[cfg(test)]
 mod properties;
 pub mod quota;

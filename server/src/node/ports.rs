@@ -77,9 +77,11 @@ pub async fn serve_public(
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     let sound = "the descriptor is checked in with the code";
-    let reflected = reflection.then(|| described().build_v1().expect(sound));
+    let reflected =
+        reflection.then(|| described().build_v1().expect(sound).accept_compressed(CompressionEncoding::Gzip));
     // Many tools, also new ones, ask in this older version only.
-    let reflected_as_before = reflection.then(|| described().build_v1alpha().expect(sound));
+    let reflected_as_before = reflection
+        .then(|| described().build_v1alpha().expect(sound).accept_compressed(CompressionEncoding::Gzip));
     let address = &admin.founding.me().1.client_address;
     let advertised = address.rsplit_once(':').map_or("", |(host, _)| host).into();
     let mut routes = Routes::new(health).add_service(lock_server).add_service(admin_server);

@@ -130,6 +130,19 @@ impl Proposer {
         Ok(())
     }
 
+    /// Like [`submit`](Self::submit), for a unary renewal that may wait a little for others, as the renewals of sessions do.
+    pub fn submit_lingering(&self, command: Command, origin: Origin) -> Result<(), CommandRefused> {
+        let mut state = self.0.lock_open()?;
+        if state.queue.is_full() {
+            return Err(CommandRefused::Full);
+        }
+        state.queue.push(&command, origin);
+        state.queue.lingering += 1;
+        drop(state);
+        self.0.wake.notify_one();
+        Ok(())
+    }
+
     /// Queues a command that follows from an earlier one, even if the queue is full. There are at most two for each.
     pub fn follow_up(&self, command: Command, origin: Origin) -> Result<(), CommandRefused> {
         self.0.lock_open()?.queue.push(&command, origin);
@@ -336,6 +349,8 @@ struct ProposalQueue {
     /// The encoded commands, in the same order. The first `taken_bytes` bytes are in batches already.
     encoded: Vec<u8>,
     taken_bytes: usize,
+    /// How many of the commands may wait for others. They stop waiting once a batch has been taken.
+    lingering: usize,
     /// At most one a session: the newest covers the older ones.
     renewals: BTreeMap<SessionId, (RenewalNumber, Option<Ttl>)>,
 }
@@ -369,8 +384,9 @@ impl ProposalQueue {
             || self.encoded.len() - self.taken_bytes >= QUEUED_BYTES_MAX
     }
 
+    /// Whether a command is queued that must not wait.
     fn has_commands(&self) -> bool {
-        !self.commands.is_empty()
+        self.commands.len() > self.lingering
     }
 
     fn is_empty(&self) -> bool {
@@ -399,6 +415,7 @@ impl ProposalQueue {
     /// Takes the content of the next batch off the queue: renewals, then commands, as many as fit.
     fn take(&mut self) -> Taken {
         const ROOM: usize = BATCH_BYTES_MAX - SEAL_BYTES_MAX;
+        self.lingering = 0;
         let mut taken = Taken { complete: true, ..Taken::default() };
         while let Some(entry) = self.renewals.first_entry() {
             let (number, ttl) = *entry.get();
@@ -452,8 +469,6 @@ impl ProposalQueue {
 
 #[cfg(test)]
 mod tests {
-    use lock_table::RULES_OLDEST;
-
     use super::*;
 
     /// A proposer of a node that serves as the leader.

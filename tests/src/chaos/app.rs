@@ -193,6 +193,7 @@ impl App {
             17 => self.lead().await,
             18 if self.closes() => self.once().await,
             19 if self.rng.bool() => self.lock_by_command().await,
+            15 => self.lock_in_batch().await,
             1..=4 => self.look().await,
             5 | 6 => self.two_at_once().await,
             kind => self.one(kind).await,

@@ -27,6 +27,7 @@
 //! them), and fails without them.
 
 pub mod app;
+mod batches;
 mod commands;
 mod crowd;
 mod hosts;

@@ -225,13 +225,8 @@ impl Nodes {
 
     /// Connects as a server does. Not through the proxies.
     async fn connect(&self, host: Host) -> anyhow::Result<ServerChannel> {
-        let mut dial = ClientEnvironment::production().dial;
-        if let Some(tls) = &self.tls {
-            dial = tls::over(dial, TlsFolder::open(&tls.node, TlsFiles::client_config)?);
-        }
-        let target = ConnectTarget::named(&format!("{}:{CLIENT_PORT}", host.inside()));
-        let connection = tokio::time::timeout(ANSWER, dial(target.clone())).await??;
-        Ok(raftlock::channel(connection, &target, None, PATIENCE).await?)
+        connect(&format!("{}:{CLIENT_PORT}", host.inside()), self.tls.as_ref().map(|tls| tls.node.as_path()))
+            .await
     }
 
     /// A node's own status, if it answers. The request does not go through the proxies.
@@ -416,4 +411,15 @@ pub(crate) async fn within<T>(limit: Duration, mut look: impl AsyncFnMut() -> Op
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+}
+
+/// Connects to one server, with the certificates in `tls` if there are any.
+pub(super) async fn connect(address: &str, tls: Option<&std::path::Path>) -> anyhow::Result<ServerChannel> {
+    let mut dial = ClientEnvironment::production().dial;
+    if let Some(directory) = tls {
+        dial = tls::over(dial, TlsFolder::open(directory, TlsFiles::client_config)?);
+    }
+    let target = ConnectTarget::named(address);
+    let connection = tokio::time::timeout(ANSWER, dial(target.clone())).await??;
+    Ok(raftlock::channel(connection, &target, None, PATIENCE).await?)
 }

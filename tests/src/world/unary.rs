@@ -14,6 +14,7 @@ use super::freeze::Freezer;
 use super::lock;
 use super::plan::Mode;
 use super::reader::waiting_node;
+use crate::batch;
 use crate::history::{Answer, HoldId};
 
 /// How long a client waits for a lock, in milliseconds.
@@ -36,6 +37,12 @@ const LEFT_AFTER: Duration = Duration::from_secs(4);
 
 /// Each renewal of a hold asks for a TTL that is this much longer, so that a delayed renewal could shorten the lease.
 const TTL_STEP: Duration = Duration::from_millis(500);
+
+/// How long a long poll lasts, in milliseconds.
+const POLL_MS: std::ops::Range<i64> = 100..3_000;
+
+/// The shortest TTL whose routine renewals wait for others on the leader.
+const LINGERS_FROM: Duration = Duration::from_secs(5);
 
 /// The part of its lease on which a client relies. The rest is for clocks that differ by a percent.
 const RELIED_ON: f64 = 0.98;
@@ -190,7 +197,7 @@ impl UnaryClient {
             self.say(&format!("hangs up, and does not wait for {name} any more"));
             return false;
         };
-        let Some(answer) = answer else {
+        let Some((answer, sent)) = answer else {
             self.say(&format!("gives up {name}"));
             // Some tell the cluster. The others leave it to their lease.
             if self.rng.bool() {
@@ -210,8 +217,13 @@ impl UnaryClient {
         }
         let token = answer.fencing_token;
         self.lease_version = answer.lease_version;
-        // Nobody knows at which moment of the wait the lease began. It counts from before the first renewal.
-        let RenewAnswer::Until(until) = self.renew(name, token, ttl).await else {
+        // Nobody knows at which moment of the wait the lease began. It counts from before the call, or before the first renewal.
+        let lease = Duration::from_millis(answer.remaining_ms as u64).min(ttl);
+        let confirmed = match self.uses_batch() && self.now() < sent + lease / 3 {
+            true => RenewAnswer::Until(sent + lease.mul_f64(RELIED_ON).div_f64(self.rate)),
+            false => self.renew(name, token, ttl).await,
+        };
+        let RenewAnswer::Until(until) = confirmed else {
             self.unlock(name, &request.request_id, token).await;
             return false;
         };
@@ -227,14 +239,33 @@ impl UnaryClient {
         true
     }
 
-    /// Sends the call, and repeats it at another node if there is no answer: it then finds its place, or its lock.
-    async fn wait_for(&mut self, request: &LockRequest, wait: Duration) -> Option<LockResponse> {
+    /// Whether the current request travels in `Batch` calls, with long polls and an immediate grant, as those of the Go, JavaScript and
+    /// Java clients do.
+    fn uses_batch(&self) -> bool {
+        self.requests.is_multiple_of(3)
+    }
+
+    /// Sends the call, and repeats it at another node if there is no answer: it then finds its place, or its lock. Also returns when the
+    /// last call was sent.
+    async fn wait_for(&mut self, request: &LockRequest, wait: Duration) -> Option<(LockResponse, Duration)> {
         let end = self.now() + wait;
         loop {
             let left = end.checked_sub(self.now()).filter(|left| !left.is_zero())?;
             let request = LockRequest { wait_ms: left.as_millis().max(1) as i64, ..request.clone() };
-            let status = match self.nodes[self.at].lock(request).await {
-                Ok(answer) => return Some(answer.into_inner()),
+            let sent = self.now();
+            let answer = match self.uses_batch() {
+                true => {
+                    self.shared.count("batch calls");
+                    let request = LockRequest { answer_ms: self.rng.i64(POLL_MS), ..request };
+                    batch::lock(&mut self.nodes[self.at], request).await
+                }
+                false => self.nodes[self.at].lock(request).await.map(|answer| answer.into_inner()),
+            };
+            let status = match answer {
+                Ok(answer) if answer.queued => continue,
+                Ok(answer) => return Some((answer, sent)),
+                // The cluster is still under rules 1.
+                Err(status) if status.message().contains("answerMs") => return None,
                 Err(status) => status,
             };
             match status.code() {
@@ -258,6 +289,21 @@ impl UnaryClient {
     async fn hold(&mut self, mut held: UnaryHold, request_id: &str) {
         let history = self.shared.history.clone();
         history.promised(held.hold, held.until - self.now());
+        if held.ttl >= LINGERS_FROM && self.now() < self.shared.plan.chaos && self.rng.u8(0..8) == 0 {
+            let due = held.until.saturating_sub(held.ttl * 2 / 3).saturating_sub(self.now());
+            self.relying(&held, tokio::time::sleep(due)).await;
+            // Without a version, the renewal has no TTL.
+            self.lease_version = 0;
+            self.shared.count("routine unary renewals");
+            let left = held.until.saturating_sub(self.now());
+            if let Ok(RenewAnswer::Until(until)) =
+                timeout(left, self.renew(&held.name, held.token, held.ttl)).await
+                && self.now() < held.until
+            {
+                held.until = held.until.max(until);
+                history.promised(held.hold, held.until.saturating_sub(self.now()));
+            }
+        }
         for _ in 0..self.rng.u8(0..=3) {
             // The client has checked its lease, and then sends the write: it arrives whatever happens to the lock.
             let arrives = Duration::from_millis(self.rng.u64(1..300));
@@ -311,7 +357,8 @@ impl UnaryClient {
         let request = RenewRequest {
             resource_id: name.to_owned(),
             client_id: self.name.clone(),
-            ttl_ms: if is_at_least { 0 } else { ttl_ms },
+            // Without a version, a delayed TTL could shorten the lease.
+            ttl_ms: if is_at_least || self.lease_version == 0 { 0 } else { ttl_ms },
             at_least_ms: if is_at_least { ttl_ms } else { 0 },
             lease_version: self.lease_version,
             fencing_token: token,

@@ -4,6 +4,7 @@ mod raw;
 
 mod alone;
 mod bad_input;
+mod batches;
 mod cluster;
 mod counts;
 mod crowds;

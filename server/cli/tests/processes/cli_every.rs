@@ -4,7 +4,9 @@
 
 #![cfg(target_os = "linux")]
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use crate::cli_incidents::{list_stopped, paste};
 use crate::cli_support::{Done, Server, finish, raftlock};
@@ -23,7 +25,7 @@ async fn an_outage_between_two_runs_skips_neither() {
     let due = Instant::now() + Duration::from_secs(3);
     // The outage itself is what takes time here: cluster time stalls, so the mark is still there afterwards.
     processes.kill(0);
-    tokio::time::sleep_until(due.into()).await;
+    tokio::time::sleep_until(due).await;
     processes.spawn(0);
     assert_eq!(finish(raftlock(line.split(' '))).exits(0).stdout, "ran\n");
 }

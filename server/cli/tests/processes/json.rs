@@ -57,6 +57,20 @@ async fn waiters(address: &str) -> Value {
 }
 
 #[tokio::test]
+async fn a_batch_is_answered_in_lines_as_its_results_become_known() {
+    let processes = Processes::start(1, &[]).await;
+    let address = &processes.nodes[0].listen;
+    call(address, "Lock", of("ann")).await;
+    let operations = json!([{ "lock": part("bob", 600_000) }, { "renew": { "resourceId": "k" } }]);
+    let mut batch = Call::with(address, "Batch", "", json!({ "operations": operations })).await;
+    let rejected = batch.next().await["results"][0].take();
+    assert_eq!((&rejected["index"], &rejected["error"]["code"]), (&json!(1), &json!("invalid_argument")));
+    call(address, "Unlock", of("ann")).await;
+    let granted = batch.next().await["results"][0].take();
+    assert_eq!((&granted["index"], &granted["lock"]["success"]), (&Value::Null, &json!(true)));
+}
+
+#[tokio::test]
 async fn a_wait_in_parts_keeps_its_place_on_every_server() {
     let nodes = Processes::start(3, CALM).await;
     let at = &nodes.nodes[0].listen;

@@ -1,8 +1,10 @@
 //! The additions of rules 3 in a cluster that still has released servers, as leaders and as followers.
 
+use raftlock_proto::v1::batch_operation::Operation;
+use raftlock_proto::v1::batch_result::Outcome;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{LockRequest, RenewRequest};
-use raftlock_tests::released;
+use raftlock_tests::{batch, released};
 
 use crate::cli_support::{Done, finish, raftlock};
 use crate::support::Processes;
@@ -40,6 +42,32 @@ async fn behaves_as_released(processes: &Processes, at: usize, name: &str) {
     assert_eq!(renewed["remaining_ms"], 4 * MINUTE_MS);
 }
 
+/// An upgraded server executes a `Batch` whoever leads, and a released one rejects it.
+async fn batches(processes: &Processes, at: usize, name: &str, is_upgraded: bool) {
+    let mut client = RaftLockClient::new(processes.channel(at).await.expect("it listens"));
+    let lock = |number| {
+        let (resource_id, client_id) = (format!("{name}-{number}"), "batch".to_owned());
+        Operation::Lock(LockRequest {
+            resource_id,
+            client_id,
+            wait_ms: 1_000,
+            immediate_grant: true,
+            ..Default::default()
+        })
+    };
+    // The second time, a follower knows whether its leader has the method.
+    for first in [0, 2] {
+        match batch::outcomes(&mut client, [first, first + 1].map(lock)).await {
+            Ok(all) => {
+                assert!(all.iter().all(|one| matches!(one, Outcome::Lock(lock) if lock.success)), "{all:?}")
+            }
+            Err(error) => {
+                assert_eq!((is_upgraded, error.code()), (false, tonic::Code::Unimplemented), "{error}")
+            }
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the released program: .ci/run upgrade"]
 async fn servers_of_two_versions_use_nothing_of_rules_3() {
@@ -59,6 +87,8 @@ async fn servers_of_two_versions_use_nothing_of_rules_3() {
             }
             for at in 0..3 {
                 behaves_as_released(&processes, at, &format!("{step}-{leader}-{at}")).await;
+                batches(&processes, at, &format!("{step}-{leader}-{at}"), step == "upgraded" && at == 0)
+                    .await;
             }
         }
         // A server whose fingerprint differs from the leader's exits.

@@ -9,7 +9,7 @@ use super::unary::UnaryKey;
 use crate::command::RULES_OF_LEASE_VERSIONS;
 use crate::outcome::Outcome;
 use crate::session::SessionKind;
-use crate::types::{CallId, LeaseVersion, Rejection, SessionId, Token, Ttl};
+use crate::types::{CallId, LeaseVersion, Name, Owner, Rejection, SessionId, Token, Ttl};
 
 impl LockTable {
     pub(crate) fn unary_renew(
@@ -54,6 +54,28 @@ impl LockTable {
         self.extend(session, deadline);
         let remaining_ms = if may_shorten { requested.get() } else { deadline.since(now) };
         Ok(Outcome::Renewed { token, remaining_ms, version: self.issue_lease_version(session) })
+    }
+
+    /// Whether `call` may report the grant of a waiting unary session without a second command.
+    ///
+    /// An abandon ends the hold only if it names the stored call, and a granted lock never stores another one. So the hold is safe if the
+    /// stored call is the one that reports the grant, which is then never abandoned. Another copy of the call may be abandoned already.
+    pub fn may_report_grant(&self, session: SessionId, call: CallId) -> bool {
+        let Some(SessionKind::Unary { call: stored, .. }) =
+            self.sessions.get(session).map(|found| &found.kind)
+        else {
+            return false;
+        };
+        (*stored == call || *stored == CallId::NONE)
+            && self.revocations.get(self.unary_request(session).0).is_none()
+    }
+
+    /// The TTL of a unary lock that `owner` holds, and the milliseconds left of its lease. Can be called in the middle of a batch.
+    pub fn unary_lease(&self, owner: &Owner, name: &Name) -> Option<(Ttl, u64)> {
+        let first = UnaryKey { name: name.clone(), owner: owner.clone(), request_id: None };
+        let (key, session) = self.unary.held.range(first..).next()?;
+        let lease = self.sessions.get(*session).filter(|_| key.name == *name && key.owner == *owner)?;
+        Some((lease.ttl, lease.deadline.since(self.header.now)))
     }
 
     /// Gives a unary lease a new version. Every response that confirms the lease needs one, even if the deadline has not moved.

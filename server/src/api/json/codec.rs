@@ -136,9 +136,10 @@ impl Codec {
         let message =
             DynamicMessage::decode(method.output(), message).expect("this server has made the message");
         let mut serializer = serde_json::Serializer::new(&mut json);
+        // For scripts, `success` must be there when it is false. Only libraries call `Batch`, and they would parse three times as much.
+        let options = SerializeOptions::new().skip_default_fields(method.name() == "Batch");
         message
-            // `success` must be there when it is false.
-            .serialize_with_options(&mut serializer, &SerializeOptions::new().skip_default_fields(false))
+            .serialize_with_options(&mut serializer, &options)
             .expect("its fields have JSON, and memory can be written");
         json
     }

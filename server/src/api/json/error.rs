@@ -9,6 +9,7 @@ use http::{HeaderValue, Response, StatusCode};
 use http_body_util::{Full, LengthLimitError};
 use prost::Message;
 use raftlock_proto::SESSION_REQUEST_BYTES_MAX;
+use raftlock_proto::v1::BatchError;
 use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -81,6 +82,25 @@ pub fn as_json(status: &Status) -> Value {
         error["details"] = [reason].into_iter().chain(retry).collect();
     }
     error
+}
+
+/// The error of one operation in a `Batch`. Its code has the same name as in the error of a call.
+pub fn as_batch_error(status: &Status) -> BatchError {
+    let retry = status.get_details_retry_info().and_then(|info| info.retry_delay).unwrap_or_default();
+    BatchError {
+        code: connect_code(status.code()).0.to_owned(),
+        message: status.message().to_owned(),
+        reason: status.get_details_error_info().map(|info| info.reason).unwrap_or_default(),
+        retry_after_ms: retry.as_nanos().div_ceil(1_000_000) as u64,
+    }
+}
+
+/// The reverse of [`as_batch_error`].
+pub fn of_batch_error(error: BatchError) -> Status {
+    let mut codes = (Code::Cancelled as i32..=Code::Unauthenticated as i32).map(Code::from_i32);
+    let code = codes.find(|code| connect_code(*code).0 == error.code).unwrap_or(Code::Unknown);
+    let retry = (error.retry_after_ms > 0).then(|| Duration::from_millis(error.retry_after_ms));
+    crate::leader::status::with_reason(code, &error.reason, error.message, retry)
 }
 
 /// Generated clients read `value`, all others `debug`.

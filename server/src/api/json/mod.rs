@@ -29,6 +29,7 @@ use tower::ServiceExt;
 pub use self::codec::fields;
 use self::codec::{ContentKind, FRAME_HEAD, framed, unframed};
 use self::error::CallError;
+pub use self::error::{as_batch_error, of_batch_error};
 use super::middleware::{Answer, Inner, Step};
 use super::serve::is_grpc;
 use crate::net::RemoteEnd;

@@ -1,0 +1,171 @@
+//! Forwards `Lock`, `Unlock` and `Renew` to the leader: the operations of a `Batch` together, and all others one by one.
+//!
+//! An operation that is resent after a leader change joins whichever operations of its call are resent at that moment. A released leader
+//! has no `Batch`, so it gets unary calls.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use raftlock_proto::v1::batch_operation::Operation;
+use raftlock_proto::v1::batch_result::Outcome;
+use raftlock_proto::v1::raft_lock_client::RaftLockClient;
+use raftlock_proto::v1::{self, BatchOperation, BatchRequest};
+use tokio::sync::oneshot;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status};
+
+use super::json;
+use super::relay::{CallKind, RelayLink};
+use crate::leader::{OUTCOME_WAIT, status};
+use crate::system::mutex::lock;
+
+/// The request of a method that `Batch` can carry.
+pub trait Batchable: Clone + Send + 'static {
+    type Response;
+
+    fn into_operation(self) -> Operation;
+
+    /// `None` if the outcome belongs to another method.
+    fn response(outcome: Outcome) -> Option<Self::Response>;
+
+    fn send(
+        leader: Channel,
+        request: Request<Self>,
+    ) -> impl Future<Output = Result<Response<Self::Response>, Status>> + Send;
+}
+
+macro_rules! batchable {
+    ($($variant:ident $method:ident $request:ident $response:ident;)*) => {$(
+        impl Batchable for v1::$request {
+            type Response = v1::$response;
+
+            fn into_operation(self) -> Operation {
+                Operation::$variant(self)
+            }
+
+            fn response(outcome: Outcome) -> Option<Self::Response> {
+                if let Outcome::$variant(response) = outcome { Some(response) } else { None }
+            }
+
+            async fn send(leader: Channel, request: Request<Self>) -> Result<Response<Self::Response>, Status> {
+                RaftLockClient::new(leader).$method(request).await
+            }
+        }
+    )*};
+}
+
+batchable! {
+    Lock lock LockRequest LockResponse;
+    Unlock unlock UnlockRequest UnlockResponse;
+    Renew renew RenewRequest RenewResponse;
+}
+
+/// Has the leader execute a request, together with the other operations of `batch` if there is one. `limit` is the rest of the deadline.
+pub async fn forward<Q: Batchable>(
+    link: Arc<RelayLink>,
+    batch: Option<&BatchRelay>,
+    kind: CallKind,
+    request: Q,
+    limit: Option<Duration>,
+) -> Result<Q::Response, Status> {
+    if let Some(batch) = batch.filter(|_| link.takes_batches()) {
+        let (result, receiver) = oneshot::channel();
+        let operation = request.clone().into_operation();
+        lock(&batch.0).push(PendingOperation { link: link.clone(), kind, operation, result });
+        match tokio::time::timeout(limit.unwrap_or(OUTCOME_WAIT), receiver).await {
+            Ok(Ok(Some(outcome))) => return Q::response(outcome?).ok_or_else(status::outcome_unknown),
+            Ok(Ok(None)) => {}
+            Ok(Err(_)) | Err(_) => return Err(status::outcome_unknown()),
+        }
+    }
+    link.call(kind, request, limit, Q::send).await
+}
+
+/// The operations of one `Batch` call that are about to be forwarded.
+#[derive(Default)]
+pub struct BatchRelay(Mutex<Vec<PendingOperation>>);
+
+/// Receives `None` if the leader has no `Batch`, and so has executed nothing.
+type ResultSender = oneshot::Sender<Option<Result<Outcome, Status>>>;
+
+struct PendingOperation {
+    link: Arc<RelayLink>,
+    kind: CallKind,
+    operation: Operation,
+    result: ResultSender,
+}
+
+impl BatchRelay {
+    /// Takes the pending operations for one leader.
+    pub fn next_call(&self) -> Option<ForwardedBatch> {
+        let mut pending = lock(&self.0);
+        let link = pending.first()?.link.clone();
+        let operations = pending.extract_if(.., |other| Arc::ptr_eq(&other.link, &link)).collect();
+        Some(ForwardedBatch { link, operations })
+    }
+}
+
+/// One `Batch` call to the leader.
+pub struct ForwardedBatch {
+    link: Arc<RelayLink>,
+    operations: Vec<PendingOperation>,
+}
+
+impl ForwardedBatch {
+    /// Makes the call, and gives each operation its result.
+    pub async fn send(self) {
+        let waits = self.operations.iter().any(|pending| pending.kind == CallKind::Wait);
+        let kind = if waits { CallKind::Wait } else { CallKind::Write };
+        let parts = |pending: PendingOperation| {
+            (BatchOperation { operation: Some(pending.operation) }, Some(pending.result))
+        };
+        let (operations, mut senders): (Vec<_>, Vec<_>) = self.operations.into_iter().map(parts).unzip();
+        let call = async |leader, request| deliver_results(leader, request, &mut senders).await;
+        let rest = match self.link.call(kind, BatchRequest { operations }, None, call).await {
+            Ok(BatchSupport::Missing) => {
+                self.link.note_no_batches();
+                None
+            }
+            Ok(BatchSupport::Present) => Some(status::outcome_unknown()),
+            Err(status) => Some(status),
+        };
+        for sender in senders.into_iter().flatten() {
+            let _ = sender.send(rest.clone().map(Err));
+        }
+    }
+}
+
+enum BatchSupport {
+    Present,
+    Missing,
+}
+
+async fn deliver_results(
+    leader: Channel,
+    request: Request<BatchRequest>,
+    senders: &mut [Option<ResultSender>],
+) -> Result<Response<BatchSupport>, Status> {
+    let mut responses = match RaftLockClient::new(leader).batch(request).await {
+        Err(status) if status.code() == Code::Unimplemented => {
+            return Ok(Response::new(BatchSupport::Missing));
+        }
+        responses => responses?.into_inner(),
+    };
+    let mut missing = senders.len();
+    while let Some(response) = responses.message().await? {
+        missing = missing.saturating_sub(response.results.len());
+        if missing == 0 {
+            // The last result ends the client's call, which would reset this stream if its trailers were still unread.
+            let _ = responses.message().await;
+        }
+        for result in response.results {
+            let sender = senders.get_mut(result.index as usize).and_then(Option::take);
+            let Some((sender, outcome)) = sender.zip(result.outcome) else { continue };
+            let _ = sender.send(Some(match outcome {
+                Outcome::Error(error) => Err(json::of_batch_error(error)),
+                outcome => Ok(outcome),
+            }));
+        }
+    }
+    Ok(Response::new(BatchSupport::Present))
+}

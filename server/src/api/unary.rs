@@ -1,0 +1,181 @@
+//! `Lock`, `Unlock` and `Renew` at the client's own server, whether they arrive as calls or in a `Batch`: authorizes each request, and
+//! routes it to the leader. A holder may make these requests without a permission.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use raftlock_proto::v1;
+use tonic::Status;
+
+use super::batch_relay::{Batchable, forward};
+use super::call_options::{CallOptions, Forwarding};
+use super::edge::{Edge, Route};
+use super::relay::{CallKind, RelayLink};
+use super::wait::{self, WaitingCall};
+use crate::auth::{Access, AccessRefused, Admitted, Guarded, Redact, Requester};
+use crate::leader::{LocalLeader, status};
+use crate::raft::RaftHandle;
+use crate::responses::convert;
+
+pub(super) struct UnaryCalls {
+    pub edge: Arc<Edge>,
+    /// Set once the server is a member.
+    pub raft: Arc<OnceLock<RaftHandle>>,
+}
+
+impl UnaryCalls {
+    pub async fn lock(
+        &self,
+        requester: &Requester,
+        request: v1::LockRequest,
+        options: CallOptions<'_>,
+    ) -> Result<v1::LockResponse, Status> {
+        let name = request.resource_id.clone();
+        let machine = self.raft.get().filter(|_| request.wait_ms > 0).map(|raft| raft.machine().clone());
+        let mut call = WaitingCall { request, machine };
+        let answer = async {
+            match self.admit(requester, &mut call).await? {
+                (_, Admitted::AsHolder(denial)) => {
+                    Box::pin(self.retry_as_holder(call.request, denial, options)).await
+                }
+                (access, _) if call.request.wait_ms > 0 => {
+                    Box::pin(wait::lock(&self.edge, &access, call, options)).await
+                }
+                _ => Box::pin(self.try_lock(call.request, options)).await,
+            }
+        };
+        redacted(requester, &name, while_known(requester, answer).await)
+    }
+
+    pub async fn unlock(
+        &self,
+        requester: &Requester,
+        mut request: v1::UnlockRequest,
+        options: CallOptions<'_>,
+    ) -> Result<v1::UnlockResponse, Status> {
+        let name = request.resource_id.clone();
+        let answer = async {
+            self.admit(requester, &mut request).await?;
+            self.write(request, options, LocalLeader::unlock).await
+        };
+        redacted(requester, &name, while_known(requester, answer).await)
+    }
+
+    pub async fn renew(
+        &self,
+        requester: &Requester,
+        mut request: v1::RenewRequest,
+        options: CallOptions<'_>,
+    ) -> Result<v1::RenewResponse, Status> {
+        let name = request.resource_id.clone();
+        let answer = async {
+            self.admit(requester, &mut request).await?;
+            self.write(request, options, LocalLeader::renew).await
+        };
+        redacted(requester, &name, while_known(requester, answer).await)
+    }
+
+    /// Admits a call, if need be as a holder's.
+    async fn admit(
+        &self,
+        requester: &Requester,
+        request: &mut impl Guarded,
+    ) -> Result<(Access, Admitted), Status> {
+        let access = requester.access().map_err(denied)?;
+        let admitted = match access.needs_table(request) {
+            false => access.admit(request, None),
+            true => {
+                let machine = Box::pin(self.edge.caught_up(self.raft.get())).await?;
+                machine.read(|table| access.admit(request, Some(table))).await
+            }
+        };
+        Ok((access, admitted.map_err(denied)?))
+    }
+
+    /// Executes a request that does not wait for a lock.
+    async fn write<Q: Batchable>(
+        &self,
+        request: Q,
+        options: CallOptions<'_>,
+        here: impl AsyncFnOnce(&LocalLeader, Q, Option<Duration>) -> Result<Q::Response, Status>,
+    ) -> Result<Q::Response, Status> {
+        let there =
+            async |link, request| forward(link, options.batch, CallKind::Write, request, options.limit).await;
+        route(&self.edge, options, request, here, there).await
+    }
+
+    async fn try_lock(
+        &self,
+        request: v1::LockRequest,
+        options: CallOptions<'_>,
+    ) -> Result<v1::LockResponse, Status> {
+        let here =
+            async |leader: &LocalLeader, request, limit| leader.lock(request, limit, Duration::ZERO).await;
+        self.write(request, options, here).await
+    }
+
+    /// Serves the retry of a granted `Lock` whose principal has lost the permission. If the hold ends just before the retry is applied,
+    /// the table makes a new grant, which is given back.
+    async fn retry_as_holder(
+        &self,
+        request: v1::LockRequest,
+        denial: AccessRefused,
+        options: CallOptions<'_>,
+    ) -> Result<v1::LockResponse, Status> {
+        let (resource_id, client_id) = (request.resource_id.clone(), request.client_id.clone());
+        let answer = self.try_lock(v1::LockRequest { wait_ms: 0, answer_ms: 0, ..request }, options).await?;
+        if answer.message == convert::ALREADY_HELD {
+            return Ok(answer);
+        }
+        if answer.success {
+            let fencing_token = answer.fencing_token;
+            let unlock = v1::UnlockRequest { resource_id, client_id, fencing_token, ..Default::default() };
+            // If this fails, the lease expires.
+            let _ = self.write(unlock, options, LocalLeader::unlock).await;
+        }
+        Err(denied(denial))
+    }
+}
+
+/// Has the leader execute an admitted request: with `here` if this server leads, else with `there`.
+pub(super) async fn route<Q, A>(
+    edge: &Edge,
+    options: CallOptions<'_>,
+    request: Q,
+    here: impl AsyncFnOnce(&LocalLeader, Q, Option<Duration>) -> Result<A, Status>,
+    there: impl AsyncFnOnce(Arc<RelayLink>, Q) -> Result<A, Status>,
+) -> Result<A, Status> {
+    match edge.route() {
+        Route::Here(leader) => here(&leader, request, options.limit).await,
+        Route::There(relay) if options.forwarding != Forwarding::Allowed => {
+            Err(status::not_leader(Some(&relay.leader)))
+        }
+        // Boxed, because this future is large: each call at the leader would copy it several times.
+        Route::There(relay) => Box::pin(there(relay, request)).await,
+        Route::Nowhere(why) => Err(why.status()),
+    }
+}
+
+/// Returns `answer`, unless the requester's credentials are removed first.
+pub(super) async fn while_known<A>(
+    requester: &Requester,
+    answer: impl Future<Output = Result<A, Status>>,
+) -> Result<A, Status> {
+    tokio::select! {
+        biased;
+        answer = answer => answer,
+        // The call may have waited for long. What it would get is given back.
+        refused = requester.expelled() => Err(denied(refused)),
+    }
+}
+
+/// Removes other holders of the lock `name` from a response, unless the requester may see them.
+fn redacted<A: Redact>(requester: &Requester, name: &str, answer: Result<A, Status>) -> Result<A, Status> {
+    let mut answer = answer?;
+    requester.redact(name, &mut answer);
+    Ok(answer)
+}
+
+pub(super) fn denied(refused: AccessRefused) -> Status {
+    status::access_refused(&refused)
+}

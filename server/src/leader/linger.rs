@@ -1,0 +1,48 @@
+//! Decides which unary renewals may wait a few milliseconds to share a commit.
+//!
+//! A client that renews many locks in one sequential loop would manage only 25 renewals a second if each of them waited. So only a
+//! renewal that is on schedule waits. Once a loop is half a second behind, it runs at full speed again, whatever TTLs its locks have.
+
+use lock_table::{Command, LockTable, Ttl};
+
+/// A shorter lease has no time to spare.
+const TTL_MS_MIN: u64 = 5_000;
+
+/// How far from a third of the TTL a renewal is still on schedule. Cluster time advances in steps of up to 200 ms.
+const TOLERANCE_MS: u64 = 500;
+
+/// Whether this is a routine renewal. One that changes the TTL has an application waiting for it.
+pub fn may_linger(table: &LockTable, command: &Command) -> bool {
+    let Command::UnaryRenew { owner, name, ttl: None, at_least: None, .. } = command else { return false };
+    table.unary_lease(owner, name).is_some_and(|(ttl, remaining_ms)| is_on_schedule(ttl, remaining_ms))
+}
+
+fn is_on_schedule(ttl: Ttl, remaining_ms: u64) -> bool {
+    ttl.get() >= TTL_MS_MIN && remaining_ms.abs_diff(ttl.get() / 3 * 2) <= TOLERANCE_MS
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_renewal_near_a_third_of_a_long_lease_lingers() {
+        assert!(is_on_schedule(Ttl::new(30_000), 20_400));
+        assert!(!is_on_schedule(Ttl::new(30_000), 29_000));
+        assert!(!is_on_schedule(Ttl::new(30_000), 19_000));
+        assert!(!is_on_schedule(Ttl::new(3_000), 2_000));
+    }
+
+    /// 300 ten-minute locks fall due together, and a short one is behind them in the same loop.
+    #[test]
+    fn a_sequential_loop_falls_behind_by_at_most_a_second() {
+        for due_at_ms in (150_000..300_000).step_by(100) {
+            let mut behind_ms = 0;
+            for _ in 0..300 {
+                behind_ms +=
+                    40 * u64::from(is_on_schedule(Ttl::new(600_000), 600_000 - due_at_ms - behind_ms));
+            }
+            assert!(behind_ms <= 1_040, "{behind_ms} ms, if due after {due_at_ms} ms");
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! What makes unary clients fast: `Batch`, immediate grants, and renewals that share a commit.
+
+use std::time::Duration;
+
+use raftlock_proto::v1::batch_operation::Operation;
+use raftlock_proto::v1::batch_result::Outcome;
+use raftlock_proto::v1::raft_lock_client::RaftLockClient;
+use raftlock_proto::v1::{
+    BatchOperation, BatchRequest, Counters, GetLockRequest, GetLockResponse, LockRequest, RenewRequest,
+    UnlockRequest,
+};
+use raftlock_tests::batch;
+use raftlock_tests::cluster::{TestCluster, calm, eventually, soon};
+use tonic::Code;
+use tonic::transport::Channel;
+
+type Client = RaftLockClient<Channel>;
+
+fn lock(name: &str, owner: &str) -> LockRequest {
+    let (resource_id, client_id, request_id) = (name.to_owned(), owner.to_owned(), "1".to_owned());
+    LockRequest { resource_id, client_id, request_id, ttl_seconds: 600, ..Default::default() }
+}
+
+fn wait(name: &str, owner: &str) -> LockRequest {
+    LockRequest { wait_ms: 600_000, answer_ms: 600_000, ..lock(name, owner) }
+}
+
+fn unlock(name: &str, owner: &str) -> UnlockRequest {
+    UnlockRequest { resource_id: name.to_owned(), client_id: owner.to_owned(), ..Default::default() }
+}
+
+fn renew(name: &str, owner: &str) -> RenewRequest {
+    RenewRequest { resource_id: name.to_owned(), client_id: owner.to_owned(), ..Default::default() }
+}
+
+async fn get(client: &Client, name: &str) -> GetLockResponse {
+    let request = GetLockRequest { resource_id: name.to_owned(), ..Default::default() };
+    client.clone().get_lock(request).await.expect("a response").into_inner()
+}
+
+async fn until_queue_has(client: &Client, name: &str, length: u32) {
+    eventually("the queue has that length", async || {
+        (get(client, name).await.queue_length == length).then_some(())
+    })
+    .await;
+}
+
+async fn counters(cluster: &TestCluster) -> Counters {
+    cluster.status(cluster.leader().await).counters.expect("the leader has counters")
+}
+
+#[tokio::test]
+async fn each_operation_gets_the_result_of_its_unary_call_on_every_server() {
+    let cluster = TestCluster::start_with(3, calm).await;
+    for at in 0..3 {
+        let (mut client, name) = (cluster.client(at).await, |number: usize| format!("{at}-{number}"));
+        let locks = (0..256).map(|number| Operation::Lock(lock(&name(number), "ann")));
+        let granted = batch::outcomes(&mut client, locks).await.expect("a response");
+        assert!(
+            granted.iter().all(|outcome| matches!(outcome, Outcome::Lock(lock) if lock.success)),
+            "{granted:?}"
+        );
+
+        let mixed = [
+            Operation::Lock(lock(&name(0), "bob")),
+            Operation::Lock(LockRequest { ttl_seconds: -1, ..lock("other", "bob") }),
+            Operation::Renew(renew(&name(1), "ann")),
+            Operation::Unlock(unlock(&name(2), "ann")),
+        ];
+        let outcomes = batch::outcomes(&mut client, mixed).await.expect("a response");
+        let [
+            Outcome::Lock(held),
+            Outcome::Error(invalid),
+            Outcome::Renew(renewed),
+            Outcome::Unlock(released),
+        ] = &outcomes[..]
+        else {
+            panic!("{outcomes:?}")
+        };
+        assert_eq!(
+            (held.success, held.holder.as_str(), renewed.success, released.success),
+            (false, "ann", true, true)
+        );
+        assert_eq!(
+            (invalid.code.as_str(), invalid.reason.as_str()),
+            ("invalid_argument", "INVALID_ARGUMENT")
+        );
+        assert!(invalid.message.contains("ttl_seconds"), "{invalid:?}");
+    }
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_call_without_operations_or_with_too_many_is_rejected() {
+    let cluster = TestCluster::start(1).await;
+    let mut client = cluster.client(0).await;
+    for count in [0, 257] {
+        let request = batch::request(vec![Operation::Lock(lock("k", "ann")); count]);
+        let error = client.batch(request).await.expect_err("rejected");
+        assert_eq!(error.code(), Code::InvalidArgument, "{error}");
+    }
+    let empty = BatchRequest { operations: vec![BatchOperation::default()] };
+    let response = client.batch(empty).await.expect("accepted").into_inner().message().await;
+    let outcome = response.expect("no error").expect("a response").results.remove(0).outcome;
+    assert!(matches!(outcome, Some(Outcome::Error(_))), "{outcome:?}");
+    assert_eq!(get(&client, "k").await.holder_count, 0);
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_wait_delays_no_other_result_and_dropping_the_call_cancels_only_the_wait() {
+    let cluster = TestCluster::start_with(3, calm).await;
+    for at in [cluster.leader().await, cluster.follower().await] {
+        let (mut client, held, free) = (cluster.client(at).await, format!("held-{at}"), format!("free-{at}"));
+        client.lock(lock(&held, "ann")).await.expect("a response");
+        let request = batch::request([wait(&held, "bob"), wait(&free, "bob")].map(Operation::Lock));
+        let mut responses =
+            soon("the first result", client.batch(request)).await.expect("accepted").into_inner();
+        let first = responses.message().await.expect("no error").expect("a response").results;
+        assert_eq!(first.iter().map(|result| result.index).collect::<Vec<_>>(), [1]);
+        until_queue_has(&client, &held, 1).await;
+
+        drop(responses);
+        until_queue_has(&client, &held, 0).await;
+        assert_eq!(get(&client, &free).await.holders[0].owner, "bob");
+    }
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn waits_in_a_forwarded_batch_keep_their_places_when_the_leader_changes() {
+    let mut cluster = TestCluster::start(3).await;
+    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let mut client = cluster.client(follower).await;
+    batch::outcomes(&mut client, ["a", "b"].map(|name| Operation::Lock(lock(name, "ann"))))
+        .await
+        .expect("a response");
+    let mut waiter = client.clone();
+    let waits = ["a", "b"].map(|name| Operation::Lock(wait(name, "bob")));
+    let waiting = tokio::spawn(async move { batch::outcomes(&mut waiter, waits).await });
+    until_queue_has(&client, "b", 1).await;
+
+    cluster.stop(leader).await;
+    for name in ["a", "b"] {
+        eventually("the next leader releases it", async || client.unlock(unlock(name, "ann")).await.ok())
+            .await;
+    }
+    let granted = soon("both are granted", waiting).await.expect("no panic").expect("a response");
+    assert!(
+        granted.iter().all(|outcome| matches!(outcome, Outcome::Lock(lock) if lock.success)),
+        "{granted:?}"
+    );
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn an_immediate_grant_takes_no_second_command_and_reports_its_short_lease() {
+    let cluster = TestCluster::start(1).await;
+    let mut client = cluster.client(0).await;
+    for (immediate_grant, commands, remaining_ms) in [(true, 1, 10_000), (false, 2, 600_000)] {
+        let name = format!("k-{immediate_grant}");
+        client.lock(lock(&name, "ann")).await.expect("a response");
+        let (mut waiter, request) = (client.clone(), LockRequest { immediate_grant, ..wait(&name, "bob") });
+        let waiting = tokio::spawn(async move { waiter.lock(request).await });
+        until_queue_has(&client, &name, 1).await;
+
+        let before = counters(&cluster).await.commands;
+        client.unlock(unlock(&name, "ann")).await.expect("a response");
+        let granted = soon("a grant", waiting).await.expect("no panic").expect("a response").into_inner();
+        assert_eq!(
+            (granted.remaining_ms, counters(&cluster).await.commands - before),
+            (remaining_ms, commands)
+        );
+        assert_eq!(
+            client.renew(renew(&name, "bob")).await.expect("a response").into_inner().remaining_ms,
+            600_000
+        );
+    }
+    cluster.end().await;
+}
+
+/// The lock table knows the request by its later copy. If the grant were reported to the first without a second command, the abandon
+/// of the later copy would free a lock that is in use.
+#[tokio::test]
+async fn a_grant_is_not_immediate_if_another_copy_of_the_call_could_abandon_it() {
+    let cluster = TestCluster::start(1).await;
+    let mut client = cluster.client(0).await;
+    client.lock(lock("k", "ann")).await.expect("a response");
+    let (mut waiter, request) = (client.clone(), LockRequest { immediate_grant: true, ..wait("k", "bob") });
+    let first = tokio::spawn(async move { waiter.lock(request).await });
+    until_queue_has(&client, "k", 1).await;
+    let copy = LockRequest { answer_ms: 1, ..wait("k", "bob") };
+    assert!(client.lock(copy).await.expect("a response").into_inner().queued);
+
+    client.unlock(unlock("k", "ann")).await.expect("a response");
+    let granted = soon("a grant", first).await.expect("no panic").expect("a response").into_inner();
+    assert_eq!((granted.success, granted.remaining_ms), (true, 600_000), "it took the second command");
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_routine_renewal_waits_for_others_and_an_early_one_does_not() {
+    const TTL: Duration = Duration::from_secs(6);
+    let cluster = TestCluster::start(1).await;
+    let mut client = cluster.client(0).await;
+    client
+        .lock(LockRequest { ttl_seconds: TTL.as_secs() as i64, ..lock("k", "ann") })
+        .await
+        .expect("a response");
+    let queued = async |client: &mut Client| {
+        let before = counters(&cluster).await.queued_us;
+        assert!(client.renew(renew("k", "ann")).await.expect("a response").into_inner().success);
+        Duration::from_micros(counters(&cluster).await.queued_us - before)
+    };
+    // A tick can take a lingering renewal along, and a busy machine can delay any.
+    eventually("an early one is proposed immediately", async || {
+        (queued(&mut client).await < TTL / 1_000).then_some(())
+    })
+    .await;
+    eventually("a routine one lingers", async || {
+        let is_due = get(&client, "k").await.holders[0].remaining_ms <= TTL.as_millis() as i64 * 2 / 3 + 200;
+        (is_due && queued(&mut client).await >= Duration::from_millis(40)).then_some(())
+    })
+    .await;
+    cluster.end().await;
+}
