@@ -48,7 +48,7 @@ final class Acquisition {
         return this;
     }
 
-    Guard run(List<String> names, Interrupts interrupts) throws InterruptedException {
+    Guard run(List<String> names, Interrupts interrupts, Guard.Release release) throws InterruptedException {
         var ended = client.finishBeforeClose(new CompletableFuture<Void>());
         try {
             if (Thread.interrupted()) throw new InterruptedException();
@@ -56,6 +56,8 @@ final class Acquisition {
             // The answer to the last part comes after the wait. A short wait still has time to find a server.
             var patience = client.cluster.setup.patience();
             LongSupplier deadline = () -> Math.max(waitEnd + Call.ATTEMPT_LIMIT, patience.getAsLong());
+            var releases = client.releases.of(names);
+            if (!releases.isDone()) client.await(releases); // Or this request could overtake them, and find its lock busy.
             obstacle = Collections.min(names); // Clients with the same names meet in one queue.
             while (!roundWithCapacity(names, deadline)) {
                 boolean hasGrants = leases.stream().anyMatch(lease -> lease.token != 0);
@@ -69,7 +71,7 @@ final class Acquisition {
                 }
                 Thread.sleep(Background.around(PAUSE));
             }
-            var guard = Guard.open(client, List.copyOf(leases), interrupts);
+            var guard = Guard.open(client, List.copyOf(leases), interrupts, release);
             leases.clear();
             return guard;
         } finally {
@@ -126,8 +128,10 @@ final class Acquisition {
             return false;
         }
         if (!lease.accept(answer)) return false;
-        if (Background.now() - answer.sent() <= ttl / 3) {
-            lease.begin(answer.sent(), ttl);
+        // A batched wait asks for an immediate grant, whose lease can be shorter than the TTL.
+        long granted = answer.isBatched() ? Math.min(ttl, json.number("remainingMs")) : ttl;
+        if (granted > 0 && Background.now() - answer.sent() <= granted / 3) {
+            lease.begin(answer.sent(), granted);
             return true;
         }
         // Nobody knows at which moment of a long call the lease began.
@@ -164,6 +168,7 @@ final class Acquisition {
     }
 
     private CompletableFuture<Void> giveBack() {
+        if (leases.isEmpty()) return CompletableFuture.completedFuture(null);
         long deadline = Background.now() + (client.cluster.wasReached ? Call.PATIENCE : Call.ATTEMPT_LIMIT);
         var calls = leases.stream().map(lease -> lease.unlock(0, deadline)).toArray(CompletableFuture<?>[]::new);
         leases.clear();

@@ -1,5 +1,7 @@
 package raftlock;
 
+import static java.nio.charset.StandardCharsets.UTF_8;
+
 import java.io.IOException;
 import java.security.GeneralSecurityException;
 import java.util.ArrayList;
@@ -23,14 +25,12 @@ import raftlock.RaftLockException.Kind;
  * <li>The monitor guards the attempts. `result` is completed outside of it, because that leads to leases and other calls.
  * </ul>
  */
-class Call {
+class Call extends CallPolicy {
     /** Above a commit on a slow disk, and short enough to try three servers within PATIENCE. */
     static final long ATTEMPT_LIMIT = 2_000;
     /** How long a call that waits for no lock looks for a server: longer than an election. */
     static final long PATIENCE = 5_000;
 
-    /** How long an overdue attempt stays open. Meanwhile its server, if silent, gets no second copy of the request. */
-    private static final long LINGER = 10_000;
     /** Open attempts of one call: enough to leave one at each of seven voters. */
     private static final int ATTEMPTS_MAX = 8;
     /** How long a connection may take before the next server is dialled too. */
@@ -41,8 +41,8 @@ class Call {
     private static final long QUEUE_LIMIT = 3_000;
     private static final AtomicLong NUMBERS = new AtomicLong();
 
-    /** `sent` is from before the attempt that was answered. `isRepeat`: another attempt may have been executed too. */
-    record Answer(Json json, String clusterId, long sent, boolean isRepeat) {}
+    /** `sent` and `isBatched` describe the attempt that was answered. `isRepeat`: another attempt may have been executed too. */
+    record Answer(Json json, String clusterId, long sent, boolean isRepeat, boolean isBatched) {}
 
     /** Fails with a Failure. To cancel it ends all attempts. */
     final CompletableFuture<Answer> result = new CompletableFuture<>();
@@ -106,53 +106,6 @@ class Call {
         return fields;
     }
 
-    Pool pool(Server server) {
-        return server.calls;
-    }
-
-    /** How long a server may be silent after this request, whatever the probes say. */
-    long limit(Map<String, ?> request) {
-        return ATTEMPT_LIMIT;
-    }
-
-    /** How long a server may be silent before it is probed. */
-    long tolerance() {
-        return Health.SILENCE;
-    }
-
-    long linger() {
-        return LINGER;
-    }
-
-    long pauseMax() {
-        return Backoff.PAUSE_MAX;
-    }
-
-    boolean isFinal(Failure failure) {
-        return failure.kind() != Kind.UNAVAILABLE && !failure.isRateLimit();
-    }
-
-    /** Whether the response ends a long poll, which the call then repeats. */
-    boolean pollsAgain(Json response) {
-        return false;
-    }
-
-    /** Whether the response to an overdue attempt ends the call, and so cancels the newer attempts. */
-    boolean settles(Json response) {
-        return true;
-    }
-
-    /** Learns from a refusal how this server wants to be asked. False if no other request would help. */
-    boolean adapt(Server server, Map<String, ?> request, String refusal) {
-        return false;
-    }
-
-    /** A server of another cluster has executed the request. */
-    void undo(Server server, String clusterId) {}
-
-    /** Takes a line of a Watch. Must not block. */
-    void line(Json line, String clusterId) {}
-
     private void expireAt(LongSupplier deadline) {
         if (result.isDone()) return;
         expiry = Background.at(deadline.getAsLong(), () -> {
@@ -171,13 +124,17 @@ class Call {
     }
 
     private void launch(Server server) {
+        launch(server, server.address != null && server.takesBatches());
+    }
+
+    private void launch(Server server, boolean mayBatch) {
         if (result.isDone()) return;
         if (attempts.size() >= ATTEMPTS_MAX) attempts.stream().filter(old -> !old.isSent).findFirst().orElse(attempts.get(0)).abort();
-        var attempt = new Attempt(server);
+        var attempt = new Attempt(server, mayBatch);
         attempts.add(attempt);
         moveFront(attempt);
         launched++;
-        attempt.pool.submit(number, attempt.task);
+        attempt.submit();
         attempt.checkIn(STAGGER);
     }
 
@@ -239,11 +196,16 @@ class Call {
     }
 
     /** Waits for a thread, an address and a connection, and then sends the request. Over once it has left `attempts`. */
-    private final class Attempt implements Health.Pending {
+    private final class Attempt implements Health.Pending, Batch.Operation {
         private final Server server;
         private final Pool pool;
         private final long began = Background.now();
-        private final FutureTask<Void> task = new FutureTask<>(this::run, null);
+        /** Null for a unary call, which has a task instead. */
+        private final Batcher batcher;
+        private final FutureTask<Void> task;
+        private final String operation;
+        private final int bytes;
+        private Batch batch;
         private volatile Map<String, ?> request;
         private volatile Connection connection;
         private volatile long sent;
@@ -252,10 +214,14 @@ class Call {
         private long lingerEnd;
         private Future<?> timer;
 
-        Attempt(Server server) {
+        Attempt(Server server, boolean mayBatch) {
             this.server = server;
             pool = pool(server);
             request = fields(server);
+            batcher = mayBatch ? batcher(server, request) : null;
+            task = batcher == null ? new FutureTask<>(this::run, null) : null;
+            operation = batcher == null ? "" : operation();
+            bytes = operation.getBytes(UTF_8).length;
         }
 
         @Override
@@ -282,7 +248,7 @@ class Call {
                 server.health.remove(this);
                 if (only == null && !isFinal(failure)) {
                     if (!failure.isRateLimit()) cluster.failed(server, failure);
-                    if (attempts.contains(this)) pool.markOverdue(task);
+                    if (attempts.contains(this)) pool.markOverdue(batcher == null ? task : batch);
                     lingerEnd = Background.now() + linger();
                     checkIn(linger());
                     retry(server, failure);
@@ -292,24 +258,71 @@ class Call {
             result.completeExceptionally(failure);
         }
 
-        private void run() {
+        @Override
+        public int bytes() {
+            return bytes;
+        }
+
+        @Override
+        public void dialling(Connection dialling) {
+            connection = dialling;
+        }
+
+        @Override
+        public String claim(Batch carrier, Connection open) {
+            synchronized (Call.this) {
+                var queued = request;
+                batch = carrier;
+                if (!claim(open)) return null;
+                if (batcher(server, request) != null) return request.equals(queued) ? operation : operation();
+                resendAlone();
+                return null;
+            }
+        }
+
+        @Override
+        public void answered(Json response, String clusterId) {
             try {
-                if (server.address == null) replaceAt(cluster.lookUp(server.endpoint).get());
-                else send();
-            } catch (Connection.StaleException stale) {
-                if (forget()) pool.connections.closeIdle();
-                replaceAt(server);
-            } catch (Failure failure) {
+                if (forget()) {
+                    checkCluster(clusterId, true);
+                    take(response, clusterId);
+                } else {
+                    unwanted(server, response);
+                }
+            } catch (Failure | RuntimeException error) {
+                broke(error);
+            }
+        }
+
+        @Override
+        public void rejected(Failure failure, String clusterId) {
+            try {
+                checkCluster(clusterId, false);
+                broke(failure);
+            } catch (Failure foreign) {
+                broke(foreign);
+            }
+        }
+
+        @Override
+        public void resendAlone() {
+            synchronized (Call.this) {
+                sends--;
                 forget();
+                if (front == this) launch(server, false);
+            }
+        }
+
+        @Override
+        public void broke(Exception error) {
+            boolean wasOpen = forget();
+            if (error instanceof Connection.StaleException) {
+                if (wasOpen) pool.connections.closeIdle();
+                replaceAt(server);
+            } else if (error instanceof Failure failure) {
                 if (failure.kind() == Kind.INVALID && adapt(server, request, failure.getMessage())) replaceAt(server);
                 else fail(failure);
-            } catch (ExecutionException unresolved) {
-                forget();
-                fail(Failure.ofTransport(unresolved.getCause()));
-            } catch (InterruptedException aborted) {
-                forget();
-            } catch (IOException | GeneralSecurityException | RuntimeException error) {
-                forget();
+            } else {
                 var failure = Failure.ofTransport(error);
                 // A dial outlives its call, and its failure is news for later calls.
                 if (sent == 0 && front != this) cluster.failed(server, failure);
@@ -317,9 +330,37 @@ class Call {
             }
         }
 
+        private String operation() {
+            return Json.write(Map.of(batcher.kind, batched(request)));
+        }
+
+        private void submit() {
+            if (batcher == null) pool.submit(number, task);
+            else batcher.submit(this);
+        }
+
+        /** False if it has a thread already. */
+        private boolean withdraw() {
+            return batcher == null ? pool.withdraw(number, task) : batcher.withdraw(this);
+        }
+
+        private void run() {
+            try {
+                if (server.address == null) replaceAt(cluster.lookUp(server.endpoint).get());
+                else send();
+            } catch (ExecutionException unresolved) {
+                forget();
+                fail(Failure.ofTransport(unresolved.getCause()));
+            } catch (InterruptedException aborted) {
+                forget();
+            } catch (Failure | IOException | GeneralSecurityException | RuntimeException error) {
+                broke(error);
+            }
+        }
+
         private void send() throws Failure, IOException, GeneralSecurityException {
             var token = cluster.credentials.token();
-            var open = server.connect(pool.connections, dialling -> connection = dialling);
+            var open = server.connect(pool.connections, this::dialling);
             if (!claim(open)) {
                 pool.connections.put(open);
                 return;
@@ -349,7 +390,7 @@ class Call {
             synchronized (Call.this) {
                 if (!attempts.contains(this)) return false;
                 isSent = true;
-                var losers = attempts.stream().filter(other -> !other.isSent).toList();
+                var losers = attempts.size() == 1 ? List.<Attempt>of() : attempts.stream().filter(other -> !other.isSent).toList();
                 losers.forEach(Attempt::abort);
                 if (only == null) cluster.chose(server, !losers.isEmpty());
                 moveFront(this);
@@ -381,7 +422,7 @@ class Call {
                 if (front != this && !settles(json)) return;
                 isRepeat = sends > 1;
             }
-            result.complete(new Answer(json, clusterId, sent, isRepeat));
+            result.complete(new Answer(json, clusterId, sent, isRepeat, batcher != null));
         }
 
         private void takeLine(Response line) {
@@ -404,14 +445,18 @@ class Call {
         }
 
         private Json read(Response response) throws Failure {
+            checkCluster(response.cluster(), response.isOk());
+            return response.json();
+        }
+
+        private void checkCluster(String clusterId, boolean wasExecuted) throws Failure {
             server.health.responded();
-            if (response.cluster().isEmpty()) return response.json();
-            if (only == null && !cluster.accepts(server, response.cluster())) {
-                if (response.isOk()) undo(server, response.cluster());
-                throw new Failure("unavailable", "", "server belongs to another cluster, " + response.cluster(), 0);
+            if (clusterId.isEmpty()) return;
+            if (only == null && !cluster.accepts(server, clusterId)) {
+                if (wasExecuted) undo(server, clusterId);
+                throw new Failure("unavailable", "", "server belongs to another cluster, " + clusterId, 0);
             }
             cluster.reached();
-            return response.json();
         }
 
         /** Whether another attempt at the same address would gain nothing. */
@@ -432,7 +477,7 @@ class Call {
             synchronized (Call.this) {
                 if (!attempts.contains(this)) return;
                 if (isSent) failure = checkResponse();
-                else if (Background.now() - began >= Math.min(limit(), QUEUE_LIMIT) && pool.withdraw(number, task)) failure = overflow();
+                else if (Background.now() - began >= Math.min(limit(), QUEUE_LIMIT) && withdraw()) failure = overflow();
                 else checkDial();
             }
             if (failure != null) fail(failure);
@@ -489,7 +534,9 @@ class Call {
             synchronized (Call.this) {
                 if (timer != null) timer.cancel(false);
                 server.health.remove(this);
-                return attempts.remove(this);
+                boolean wasOpen = attempts.remove(this);
+                if (wasOpen && batcher != null) batcher.open.decrementAndGet();
+                return wasOpen;
             }
         }
 
@@ -497,8 +544,9 @@ class Call {
         private void abort() {
             synchronized (Call.this) {
                 if (!forget()) return;
-                if (isSent) connection.close();
-                else if (!pool.withdraw(number, task) && server.address == null) task.cancel(true);
+                if (isSent && batcher != null) batch.drop(this);
+                else if (isSent) connection.close();
+                else if (!withdraw() && server.address == null) task.cancel(true);
             }
         }
     }

@@ -35,6 +35,7 @@ final class Cluster {
     /** How many calls have found no server in a whole round. */
     final AtomicInteger failing = new AtomicInteger();
     volatile boolean wasReached;
+    volatile boolean isClosed;
 
     private final Resolver resolver;
     private final List<Server> servers = new ArrayList<>();
@@ -54,9 +55,10 @@ final class Cluster {
         return current;
     }
 
-    /** Whether more waits and watches are under way than other calls may be. */
+    /** Whether more waits and watches are under way than other calls may be. Batched waits count too, as they do against quotas. */
     boolean isCrowded() {
-        return current().waits.threads() >= Server.CALLS_MAX;
+        var server = current();
+        return Math.max(server.waits.threads(), server.batchedWaits.open.get()) >= Server.CALLS_MAX;
     }
 
     synchronized int size() {
@@ -120,7 +122,9 @@ final class Cluster {
         return known.isPresent() ? CompletableFuture.completedFuture(known.get()) : startLookup(endpoint);
     }
 
-    void closeIdle() {
+    /** Guards that are still open can go on making calls. */
+    void close() {
+        isClosed = true;
         from(current()).forEach(Server::closeIdle);
     }
 

@@ -82,7 +82,8 @@ final class Connection {
         try {
             exchange(request);
             var reader = new ResponseReader(input);
-            var response = reader.read(lines == null ? null : line -> {
+            // In a Batch call, the result of one operation says nothing about the others.
+            var response = reader.read(!method.equals("Watch") ? lines : line -> {
                 waitingSince = Background.now();
                 lines.accept(line);
             });

@@ -38,9 +38,10 @@ final class Failure extends Exception {
         return silent(error.getClass() == IOException.class ? error.getMessage() : error.toString());
     }
 
+    /** The error of a call has details, and that of an operation in a Batch call has plain fields. */
     static Failure of(Json error) {
-        var reason = "";
-        long delay = 0;
+        var reason = error.text("reason");
+        long delay = error.number("retryAfterMs");
         for (var detail : error.get("details").items()) {
             var debug = detail.get("debug");
             if (reason.isEmpty()) reason = debug.text("reason");

@@ -1,7 +1,6 @@
 package raftlock;
 
 import java.util.List;
-import java.util.Objects;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
 import java.util.function.Consumer;
@@ -20,10 +19,14 @@ public final class Guard implements AutoCloseable {
      */
     public record Revocation(String by, String reason) {}
 
+    /** Whether `close` waits for the response to Unlock. */
+    enum Release { AWAITED, BACKGROUND }
+
     private final RaftLock client;
     private final List<Lease> leases;
     /** Null if nobody is to be interrupted. */
     private final Interrupts interrupts;
+    private final Release release;
     private final Thread holder = Thread.currentThread();
     private final CompletableFuture<String> lost = new CompletableFuture<>();
     private final CompletableFuture<Revocation> revoked = new CompletableFuture<>();
@@ -34,14 +37,15 @@ public final class Guard implements AutoCloseable {
     private volatile boolean isEnded;
     private boolean hasInterrupted;
 
-    private Guard(RaftLock client, List<Lease> leases, Interrupts interrupts) {
+    private Guard(RaftLock client, List<Lease> leases, Interrupts interrupts, Release release) {
         this.client = client;
         this.leases = leases;
         this.interrupts = interrupts;
+        this.release = release;
     }
 
-    static Guard open(RaftLock client, List<Lease> leases, Interrupts interrupts) {
-        var guard = new Guard(client, leases, interrupts);
+    static Guard open(RaftLock client, List<Lease> leases, Interrupts interrupts, Release release) {
+        var guard = new Guard(client, leases, interrupts, release);
         client.tellAtClose(guard.atClientClose);
         for (var lease : leases) {
             lease.revoked.thenAccept(guard.revoked::complete);
@@ -101,7 +105,7 @@ public final class Guard implements AutoCloseable {
     /**
      * Releases the lock, even if the thread is interrupted, and clears any interrupt that this guard sent. Blocks for up to 5 seconds. If
      * no server responds, the lock becomes free when its lease expires. If the lock is already lost, makes no network call. Subsequent
-     * calls have no effect.
+     * calls have no effect. With {@link LockRequest#releaseInBackground()}, does not wait for the response.
      *
      * @throws LockLostException if the lock was lost before this call
      */
@@ -163,8 +167,14 @@ public final class Guard implements AutoCloseable {
 
     /** False if the servers say that it was not held. Of a repeat they say so too. */
     private boolean release() {
-        long deadline = Background.now() + Call.PATIENCE;
-        var calls = leases.stream().map(lease -> lease.unlock(0, Math.min(lease.end(), deadline))).toList();
+        if (release == Release.BACKGROUND) {
+            leases.forEach(Lease::stop);
+            var pending = leases.stream().map(lease -> client.releases.start(lease.name, () -> unlock(lease)))
+                .toArray(CompletableFuture<?>[]::new);
+            CompletableFuture.allOf(pending).thenRun(() -> released.complete(null));
+            return true;
+        }
+        var calls = leases.stream().map(Guard::unlock).toList();
         boolean wasHeld = true;
         for (var call : calls) {
             wasHeld &= call.handle((answer, error) -> error != null || answer.isRepeat() || answer.json().is("success")).join();
@@ -173,8 +183,16 @@ public final class Guard implements AutoCloseable {
         return wasHeld;
     }
 
+    private static CompletableFuture<Call.Answer> unlock(Lease lease) {
+        return lease.unlock(0, Math.min(lease.end(), Background.now() + Call.PATIENCE));
+    }
+
     private String loss() {
-        return leases.stream().map(Lease::loss).filter(Objects::nonNull).findFirst().orElse(null);
+        for (var lease : leases) {
+            var loss = lease.loss();
+            if (loss != null) return loss;
+        }
+        return null;
     }
 
     private void lose(String why) {

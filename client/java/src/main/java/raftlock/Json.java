@@ -4,7 +4,6 @@ import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
-import java.util.StringJoiner;
 import java.util.stream.Collectors;
 
 /** A value of JSON, which the JDK does not know. Scalars are kept as text. What is absent is empty, 0 or false, as in protobuf. */
@@ -23,20 +22,11 @@ record Json(Object value) {
         throw new IllegalArgumentException("response is not valid JSON");
     }
 
-    /** Writes maps as objects and all else as strings: protobuf takes numbers so too. */
+    /** Writes maps as objects, booleans as such, and all else as strings: protobuf takes numbers so too. */
     static String write(Object value) {
-        if (value instanceof Map<?, ?> map) {
-            var object = new StringJoiner(",", "{", "}");
-            map.forEach((key, item) -> object.add(write(key) + ":" + write(item)));
-            return object.toString();
-        }
-        var text = new StringBuilder("\"");
-        for (char c : value.toString().toCharArray()) {
-            // Half a surrogate pair would become '?' in UTF-8, and so the name of another lock.
-            if (c < ' ' || c == '"' || c == '\\' || Character.isSurrogate(c)) text.append(String.format("\\u%04x", (int) c));
-            else text.append(c);
-        }
-        return text.append('"').toString();
+        var text = new StringBuilder(256);
+        write(value, text);
+        return text.toString();
     }
 
     Json get(String field) {
@@ -62,6 +52,35 @@ record Json(Object value) {
     Map<String, String> texts() {
         if (!(value instanceof Map<?, ?> map)) return Map.of();
         return map.keySet().stream().map(Object::toString).collect(Collectors.toUnmodifiableMap(key -> key, this::text));
+    }
+
+    private static void write(Object value, StringBuilder text) {
+        if (value instanceof Map<?, ?> map) {
+            int first = text.append('{').length();
+            for (var entry : map.entrySet()) {
+                if (text.length() > first) text.append(',');
+                quote(entry.getKey().toString(), text);
+                write(entry.getValue(), text.append(':'));
+            }
+            text.append('}');
+        } else if (value instanceof Boolean) {
+            text.append(value);
+        } else {
+            quote(value.toString(), text);
+        }
+    }
+
+    private static void quote(String string, StringBuilder text) {
+        text.append('"');
+        int start = 0;
+        for (int at = 0; at < string.length(); at++) {
+            char c = string.charAt(at);
+            // Half a surrogate pair would become '?' in UTF-8, and so the name of another lock.
+            if (c >= ' ' && c != '"' && c != '\\' && !Character.isSurrogate(c)) continue;
+            text.append(string, start, at).append(String.format("\\u%04x", (int) c));
+            start = at + 1;
+        }
+        text.append(start == 0 ? string : string.substring(start)).append('"');
     }
 
     private static final class Parser {
@@ -100,7 +119,10 @@ record Json(Object value) {
         }
 
         private String string() {
-            var string = new StringBuilder();
+            int start = at;
+            while (text.charAt(at) != '"' && text.charAt(at) != '\\') at++;
+            if (text.charAt(at) == '"') return text.substring(start, at++);
+            var string = new StringBuilder().append(text, start, at);
             for (char c = text.charAt(at++); c != '"'; c = text.charAt(at++)) string.append(c == '\\' ? escaped() : c);
             return string.toString();
         }

@@ -19,7 +19,12 @@ final class Lease {
     /** Renewals begin together, in so many steps for each TTL: to wake a thread costs more than to send one. */
     private static final long STEPS = 100;
     private static final long HURRY_MIN = 100;
+    /** When a provisional lease is renewed: late enough that a short hold needs no renewal, and soon enough to survive an outage. */
+    private static final long PROVISIONAL_TIME = 100;
+    /** Provisional leases are renewed together, in steps of this length. */
+    private static final long PROVISIONAL_STEP = 20;
 
+    final String name;
     /** What names this request in Lock and Unlock. */
     final Map<String, Object> key;
     /** Says why. Never completes after `stop`. */
@@ -29,13 +34,14 @@ final class Lease {
     volatile long token;
 
     private final RaftLock client;
-    private final String name;
     private final long ttl;
     /** The foreign clusters that got an Unlock for this request. */
     private final Set<String> undone = new HashSet<>();
     /** Of the newest lease. Less than the TTL if another program has renewed with less. */
     private volatile long length;
     private boolean isRunning;
+    /** Whether the request was given up, or its lease has ended. */
+    private boolean isOver;
     /** 0 before the lease has begun. */
     private volatile long end;
     private String why = "the lease was not renewed in time";
@@ -50,11 +56,12 @@ final class Lease {
         key = Map.of("resourceId", name, "clientId", client.owner, "requestId", UUID.randomUUID().toString());
     }
 
-    /** Counts the lease from `sent`, and renews it from now on. */
+    /** Counts the lease from `sent`, and renews it from now on. A lease shorter than the TTL is provisional, and is renewed soon. */
     synchronized void begin(long sent, long granted) {
         isRunning = true;
         client.cluster.held.incrementAndGet();
-        extend(sent, granted);
+        long soon = Background.now() + PROVISIONAL_TIME;
+        extend(sent, granted, granted < ttl ? soon - soon % PROVISIONAL_STEP : Background.NEVER);
     }
 
     /** Why the lease has ended, or null. Reads the clock: the timer may be late. */
@@ -70,6 +77,7 @@ final class Lease {
     boolean stop() {
         Future<?> pending;
         synchronized (this) {
+            isOver = true;
             if (!isRunning) return false;
             isRunning = false;
             expiry.cancel(false);
@@ -114,11 +122,21 @@ final class Lease {
         client.finishBeforeClose(new Call(client.cluster, "Unlock", key).startAt(foreign));
     }
 
-    private void extend(long sent, long granted) {
+    /** Releases a grant that nobody will use. While the request is in use, a late grant is a duplicate of the one that counts. */
+    void undoLateGrant(Server server, long granted) {
+        synchronized (this) {
+            if (!isOver || granted == token) return;
+        }
+        var fields = new HashMap<>(key);
+        fields.put("fencingToken", Long.toUnsignedString(granted));
+        client.finishBeforeClose(new LeaseCall("Unlock", fields).startAt(server));
+    }
+
+    private void extend(long sent, long granted, long renewBy) {
         length = Math.min(ttl, granted);
         endAt(sent + safe(length));
         long due = sent + length / 3;
-        renewal = Background.at(due - due % Math.max(1, length / STEPS), this::renew);
+        renewal = Background.at(Math.min(renewBy, due - due % Math.max(1, length / STEPS)), this::renew);
     }
 
     private void endAt(long time) {
@@ -145,7 +163,7 @@ final class Lease {
         synchronized (this) {
             if (!isRunning || loss() != null) return;
             if (json.is("success")) {
-                extend(answer.sent(), remaining);
+                extend(answer.sent(), remaining, Background.NEVER);
                 return;
             }
             why = json.text("message");
@@ -169,8 +187,16 @@ final class Lease {
 
     /** Leaves a frozen server early enough to ask the others within the lease. */
     private class LeaseCall extends Call {
+        private final boolean isRenewal;
+
         LeaseCall(String method, Map<String, ?> fields) {
             super(client.cluster, method, fields);
+            isRenewal = method.equals("Renew");
+        }
+
+        @Override
+        Batcher batcher(Server server, Map<String, ?> request) {
+            return isRenewal ? server.batchedRenewals : server.batchedUnlocks;
         }
 
         @Override

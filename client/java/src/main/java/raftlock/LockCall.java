@@ -53,6 +53,27 @@ final class LockCall extends Call {
         return waitEnd == 0 ? server.calls : server.waits;
     }
 
+    /** One operation cannot be cancelled alone, so a batched wait must be a long poll. */
+    @Override
+    Batcher batcher(Server server, Map<String, ?> request) {
+        if (waitEnd == 0) return server.batchedTries;
+        return request.containsKey("answerMs") ? server.batchedWaits : null;
+    }
+
+    /** Released servers reject immediateGrant, but they have no Batch either. */
+    @Override
+    Map<String, ?> batched(Map<String, ?> request) {
+        if (waitEnd == 0) return request;
+        var fields = new HashMap<String, Object>(request);
+        fields.put("immediateGrant", true);
+        return fields;
+    }
+
+    @Override
+    void unwanted(Server server, Json response) {
+        if (response.is("success")) lease.undoLateGrant(server, response.number("fencingToken"));
+    }
+
     @Override
     long limit(Map<String, ?> request) {
         long wait = request.get("waitMs") instanceof Long given ? given : 0;

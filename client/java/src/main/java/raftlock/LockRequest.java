@@ -45,9 +45,11 @@ public final class LockRequest {
     private final long wait;
     private final boolean interrupts;
     private final Consumer<Duration> onSkip;
+    private final Guard.Release release;
 
     private LockRequest(
-        RaftLock client, List<String> names, Map<String, Object> terms, long wait, boolean interrupts, Consumer<Duration> onSkip
+        RaftLock client, List<String> names, Map<String, Object> terms, long wait, boolean interrupts, Consumer<Duration> onSkip,
+        Guard.Release release
     ) {
         this.client = client;
         this.names = names;
@@ -55,12 +57,13 @@ public final class LockRequest {
         this.wait = wait;
         this.interrupts = interrupts;
         this.onSkip = onSkip;
+        this.release = release;
     }
 
     static LockRequest of(RaftLock client, List<String> names, long ttl) {
         if (names.isEmpty() || names.size() > NAMES_MAX) throw RaftLockException.invalid("expected 1 to 64 names, got " + names.size());
         if (Set.copyOf(names).size() < names.size()) throw RaftLockException.invalid("duplicate lock name in " + names);
-        return new LockRequest(client, names, Map.of("ttlMs", ttl), Background.NEVER, true, sinceLastRun -> {});
+        return new LockRequest(client, names, Map.of("ttlMs", ttl), Background.NEVER, true, sinceLastRun -> {}, Guard.Release.AWAITED);
     }
 
     /**
@@ -79,7 +82,7 @@ public final class LockRequest {
      */
     public LockRequest waitAtMost(Duration wait) {
         long limit = Math.max(0, Math.min(TimeUnit.MILLISECONDS.convert(wait), Background.NEVER));
-        return new LockRequest(client, names, terms, limit, interrupts, onSkip);
+        return new LockRequest(client, names, terms, limit, interrupts, onSkip, release);
     }
 
     /** {@return a copy of this request in shared mode, like the read side of a read-write lock} */
@@ -109,7 +112,16 @@ public final class LockRequest {
 
     /** {@return a copy of this request whose guard never interrupts a thread} Use this if you hand the guard to another thread. */
     public LockRequest withoutInterrupt() {
-        return new LockRequest(client, names, terms, wait, false, onSkip);
+        return new LockRequest(client, names, terms, wait, false, onSkip, release);
+    }
+
+    /**
+     * {@return a copy of this request whose guard releases the lock without waiting for the response} A loss that only the servers know
+     * of is then not reported. This client's next request for the same lock name waits for the release, and so does
+     * {@link RaftLock#close()}. While 1,024 releases are pending, closing a guard blocks. Marking work done always waits for the response.
+     */
+    public LockRequest releaseInBackground() {
+        return new LockRequest(client, names, terms, wait, interrupts, onSkip, Guard.Release.BACKGROUND);
     }
 
     /**
@@ -118,7 +130,7 @@ public final class LockRequest {
      * @param listener called on the calling thread, with the time between the start of the last run and this call, or zero if unknown
      */
     public LockRequest onSkip(Consumer<Duration> listener) {
-        return new LockRequest(client, names, terms, wait, interrupts, Objects.requireNonNull(listener));
+        return new LockRequest(client, names, terms, wait, interrupts, Objects.requireNonNull(listener), release);
     }
 
     /**
@@ -271,7 +283,7 @@ public final class LockRequest {
     }
 
     private Guard acquire(Acquisition acquisition) throws InterruptedException {
-        return acquisition.run(names, interrupts ? Interrupts.ofThisThread() : null);
+        return acquisition.run(names, interrupts ? Interrupts.ofThisThread() : null, release);
     }
 
     private <E extends Exception> boolean runIfDue(ScheduledRun scheduled, Work<E> work) throws E, InterruptedException {
@@ -313,6 +325,6 @@ public final class LockRequest {
     private LockRequest with(Map<String, ?> changes) {
         var changed = new HashMap<>(terms);
         changed.putAll(changes);
-        return new LockRequest(client, names, changed, wait, interrupts, onSkip);
+        return new LockRequest(client, names, changed, wait, interrupts, onSkip, release);
     }
 }

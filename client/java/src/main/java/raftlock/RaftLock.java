@@ -31,6 +31,7 @@ import java.util.function.Function;
 public final class RaftLock implements AutoCloseable {
     final Cluster cluster;
     final String owner;
+    final Releases releases = new Releases();
 
     private final long ttl;
     /** Waits, watches and guards. */
@@ -93,8 +94,9 @@ public final class RaftLock implements AutoCloseable {
     }
 
     /**
-     * Cancels waiting calls and watches, interrupts other threads that hold locks, and waits up to 5 seconds for them to release. A lock
-     * that is still in use is not released: each guard keeps renewing until its own {@link Guard#close()} is called.
+     * Cancels waiting calls and watches, interrupts other threads that hold locks, and waits up to 5 seconds for their releases and for
+     * background releases. A lock that is still in use is not released: each guard keeps renewing until its own {@link Guard#close()}
+     * is called.
      */
     @Override
     public void close() {
@@ -109,7 +111,7 @@ public final class RaftLock implements AutoCloseable {
         var timer = Background.at(Background.now() + Call.PATIENCE, () -> all.complete(null));
         all.join();
         timer.cancel(false);
-        cluster.closeIdle();
+        cluster.close();
     }
 
     boolean isClosed() {

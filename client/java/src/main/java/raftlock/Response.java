@@ -14,11 +14,28 @@ record Response(int status, String cluster, String text) {
         return json;
     }
 
+    /** The error in a response that is not OK. */
+    Failure failure() {
+        try {
+            return Failure.of(body());
+        } catch (Failure foreign) {
+            return foreign;
+        } catch (IllegalArgumentException malformed) {
+            return Failure.silent(malformed.getMessage());
+        }
+    }
+
     private Json body() throws Failure {
         var json = text.startsWith("{") ? Json.parse(text) : new Json(null);
-        if (json.value() == null || (isOk() ? cluster : json.text("code")).isEmpty()) {
+        if (json.value() == null || (isOk() ? cluster.isEmpty() && !hasOnlyErrors(json) : json.text("code").isEmpty())) {
             throw Failure.silent("not a RaftLock server (HTTP " + status + "): " + Failure.PORT_HINT);
         }
         return json;
+    }
+
+    /** A server that has joined no cluster yet can still reject the operations of a Batch call. */
+    private static boolean hasOnlyErrors(Json line) {
+        var results = line.get("results").items();
+        return !results.isEmpty() && results.stream().allMatch(result -> result.get("error").value() != null);
     }
 }

@@ -21,6 +21,12 @@ final class Server {
     final Pool waits = new Pool(WAITS_MAX);
     final Connections probes = new Connections();
     final Health health;
+    final Batcher batchedTries;
+    final Batcher batchedWaits;
+    final Batcher batchedUnlocks;
+    final Batcher batchedRenewals;
+    /** Until then it gets only unary calls. */
+    volatile long refusesBatchesUntil;
     /** Until then it is asked without answerMs. */
     volatile long refusesPartsUntil;
     /** The longest wait that it takes: the cluster's limit wait_ms_max, which can be lowered. */
@@ -36,6 +42,10 @@ final class Server {
         this.endpoint = endpoint;
         this.address = address;
         health = new Health(cluster, this);
+        batchedTries = new Batcher(cluster, this, "lock", calls);
+        batchedWaits = new Batcher(cluster, this, "lock", waits);
+        batchedUnlocks = new Batcher(cluster, this, "unlock", leases);
+        batchedRenewals = new Batcher(cluster, this, "renew", leases);
         failure = address == null ? "DNS lookup has not finished" : "no response yet";
     }
 
@@ -57,6 +67,10 @@ final class Server {
         } finally {
             cluster.setup.end();
         }
+    }
+
+    boolean takesBatches() {
+        return Background.now() >= refusesBatchesUntil;
     }
 
     void closeIdle() {

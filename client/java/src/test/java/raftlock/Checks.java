@@ -1,5 +1,6 @@
 package raftlock;
 
+import java.lang.reflect.Modifier;
 import java.util.HashMap;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
@@ -27,10 +28,13 @@ final class Checks {
         var threads = Executors.newFixedThreadPool(8);
         var tests = new HashMap<String, Future<?>>();
         var suites = List.of(
-            CallChecks.class, ConnectChecks.class, FailoverChecks.class, GuardChecks.class, JobChecks.class, SettingsChecks.class);
+            BatchChecks.class, CallChecks.class, ConnectChecks.class, FailoverChecks.class, GuardChecks.class, JobChecks.class,
+            ReleaseChecks.class, SettingsChecks.class);
         for (var suite : suites) {
+            if (suite == BatchChecks.class && Boolean.getBoolean("unary")) continue;
             for (var test : suite.getDeclaredMethods()) {
-                if (test.isSynthetic() || !List.of(test.getParameterTypes()).equals(List.of(FakeServer.class))) continue;
+                if (Modifier.isPrivate(test.getModifiers())) continue;
+                if (!List.of(test.getParameterTypes()).equals(List.of(FakeServer.class))) continue;
                 if (arguments.length > 0 && !List.of(arguments).contains(test.getName())) continue;
                 tests.put(test.getName(), threads.submit(() -> test.invoke(null, new FakeServer())));
             }

@@ -11,17 +11,27 @@ import java.util.List;
 import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
+import java.util.concurrent.LinkedBlockingQueue;
 
-/** A server that answers by script, in JSON with single quotes. Without a script it agrees to everything. */
+/**
+ * A server that answers by script, in JSON with single quotes. Without a script it agrees to everything. With the system property
+ * `unary`, it has no Batch, like a released server.
+ */
 final class FakeServer {
     static final String YES = "{'success':true,'fencingToken':'9007199254740993','remainingMs':'86400000'}";
     static final String NO = "{'success':false,'holder':'ann'}";
     static final String QUEUED = "{'queued':true}";
     static final String NO_LEADER = "{'code':'unavailable','message':'no leader'}";
+    static final String NO_BATCH = "404 {'code':'unimplemented'}";
+    /** As the answer to Batch: each operation goes to the script of its unary call. */
+    static final String SPLIT = "split";
+    /** Separates the chunks of an answer. */
+    static final String FLUSH = "~";
 
     interface Script {
-        /** `count` is 1 for the first call of the method. Null closes the connection. */
+        /** `count` is 1 for the first call of the method. Null closes the connection. An HTTP status may precede the body. */
         String answer(Json request, int count) throws InterruptedException;
     }
 
@@ -29,11 +39,13 @@ final class FakeServer {
     volatile String authorization;
 
     private final HttpServer http = HttpServer.create(new InetSocketAddress("127.0.0.1", 0), 512);
+    private final ExecutorService threads = Executors.newCachedThreadPool();
     private final Map<String, Script> scripts = new ConcurrentHashMap<>();
     private final Map<String, List<Json>> calls = new ConcurrentHashMap<>();
 
     FakeServer() throws IOException {
-        http.setExecutor(Executors.newCachedThreadPool());
+        on("Batch", (request, count) -> Boolean.getBoolean("unary") ? NO_BATCH : SPLIT);
+        http.setExecutor(threads);
         http.createContext("/raftlock.v1.RaftLock/", this::answer);
         http.start();
     }
@@ -80,19 +92,65 @@ final class FakeServer {
         var method = exchange.getRequestURI().getPath().split("/")[2];
         var request = Json.parse(new String(exchange.getRequestBody().readAllBytes(), UTF_8));
         authorization = exchange.getRequestHeaders().getFirst("authorization");
+        try {
+            var text = run(method, request);
+            if (method.equals("Batch") && SPLIT.equals(text)) {
+                split(exchange, request.get("operations").items());
+            } else if (text != null) {
+                boolean hasStatus = text.matches("(?s)\\d{3} .*");
+                respond(exchange, hasStatus ? Integer.parseInt(text.substring(0, 3)) : text.startsWith("{'code'") ? 400 : 200);
+                for (var piece : text.substring(hasStatus ? 4 : 0).split(FLUSH)) write(exchange, piece);
+            }
+        } catch (InterruptedException error) {
+            throw new IOException(error);
+        }
+        exchange.close();
+    }
+
+    private String run(String method, Json request) throws InterruptedException {
         int count;
         synchronized (this) {
             calls(method).add(request);
             count = calls(method).size();
         }
-        try (exchange) {
-            var text = scripts.getOrDefault(method, (any, number) -> YES).answer(request, count);
-            if (text == null) return;
-            if (cluster != null) exchange.getResponseHeaders().set("raftlock-cluster-id", cluster);
-            exchange.sendResponseHeaders(text.startsWith("{'code'") ? 400 : 200, 0);
-            exchange.getResponseBody().write(text.replace('\'', '"').getBytes(UTF_8));
-        } catch (InterruptedException error) {
-            throw new IOException(error);
+        return scripts.getOrDefault(method, (any, number) -> YES).answer(request, count);
+    }
+
+    /** Answers each operation by the script of its unary call, as soon as that returns. */
+    private void split(HttpExchange exchange, List<Json> operations) throws IOException, InterruptedException {
+        var results = new LinkedBlockingQueue<String>();
+        for (int at = 0; at < operations.size(); at++) {
+            var operation = operations.get(at);
+            var index = at == 0 ? "" : "'index':" + at + ",";
+            var kind = (String) ((Map<?, ?>) operation.value()).keySet().iterator().next();
+            threads.submit(() -> {
+                var text = run(Character.toUpperCase(kind.charAt(0)) + kind.substring(1), operation.get(kind));
+                if (text == null) return results.add("");
+                return results.add(index + (text.startsWith("{'code'") ? "'error':" + flat(text) : "'" + kind + "':" + text));
+            });
         }
+        for (int sent = 0; sent < operations.size(); sent++) {
+            var result = results.take();
+            if (result.isEmpty()) throw new IOException("the script closes the connection");
+            if (sent == 0) respond(exchange, 200);
+            write(exchange, "{'results':[{" + result + "}]}\n");
+        }
+    }
+
+    /** The error of a unary call as a BatchError. */
+    private static String flat(String error) {
+        var failure = Failure.of(Json.parse(error.replace('\'', '"')));
+        var fields = Map.of("code", failure.code, "message", failure.getMessage(), "reason", failure.reason, "retryAfterMs", failure.delay);
+        return Json.write(fields).replace("'", "\\u0027");
+    }
+
+    private void respond(HttpExchange exchange, int status) throws IOException {
+        if (cluster != null) exchange.getResponseHeaders().set("raftlock-cluster-id", cluster);
+        exchange.sendResponseHeaders(status, 0);
+    }
+
+    private static void write(HttpExchange exchange, String text) throws IOException {
+        exchange.getResponseBody().write(text.replace('\'', '"').getBytes(UTF_8));
+        exchange.getResponseBody().flush();
     }
 }
