@@ -219,11 +219,11 @@ func allowedWait(err error) time.Duration {
 }
 
 func (q acquisition) askToWait(e *exchange, conn *connection, r request, most time.Duration) (answer, error) {
-	s := conn.server
+	s, at := conn.server, now()
 	// Rounded up, and never 0: that would leave an earlier part in the queue.
-	rest := min(max(q.deadline-now(), 0)+time.Millisecond, most)
+	rest := min(max(q.deadline-at, 0)+time.Millisecond, most)
 	r.WaitMs = rest.Milliseconds()
-	if int64(now()) >= s.noPartsUntil.Load() {
+	if int64(at) >= s.noPartsUntil.Load() {
 		part := r
 		part.AnswerMs = min(waitPart, most/2).Milliseconds() // the next part must come before the wait ends
 		a, err := q.ask(e, conn, min(rest, waitPart)+attemptLimit, part)

@@ -34,11 +34,13 @@ type link struct {
 // skip places after it, and adds the next one whenever a dial fails or is slow. It fails if all dials fail, or after
 // attemptLimit. The dials continue then.
 func (c *cluster) connect(ctx context.Context, over lane, skip int) (*connection, error) {
-	end := now() + attemptLimit
+	var end time.Duration // set only if there is a wait, because reading the clock is a system call
 	for {
 		conn, again, changed, err := c.race(over, skip)
 		if conn != nil || err != nil {
 			return conn, err
+		} else if end == 0 {
+			end = now() + attemptLimit
 		} else if now() >= end {
 			return nil, errSilent
 		}

@@ -29,10 +29,11 @@ func withPatience(ctx context.Context, limit time.Duration) (context.Context, co
 
 // retry asks one server after the other, until an attempt succeeds, is refused for good, or ctx ends.
 func (c *cluster) retry(ctx context.Context, over lane, longestPause time.Duration, attempt func(*connection) error) error {
-	began := now()
+	var began time.Duration
 	var last error
 	for failures, skip := 1, 0; ctx.Err() == nil; failures++ {
 		tried, count := now(), c.count()
+		began = cmp.Or(began, tried)
 		var pause time.Duration
 		conn, err := c.connect(ctx, over, skip)
 		if err == nil {
