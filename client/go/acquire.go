@@ -172,7 +172,8 @@ func (q acquisition) request(ctx context.Context, name string, waits bool) (*lea
 	case err != nil:
 	case a.Success:
 		l.token = a.Token
-		l.countGrant(a)
+		l.countFrom(a.sent, l.ttl)
+		e.keptToken.Store(a.Token)
 		return l, nil
 	case a.Done:
 		err = &BusyError{Name: name, Holder: a.Holder, kind: ErrDone, sinceLastRun: time.Duration(a.LastRunMs) * time.Millisecond}

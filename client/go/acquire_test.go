@@ -89,7 +89,7 @@ func TestCancelGivesThePlaceBackBeforeCloseReturns(t *testing.T) {
 func TestLateGrantThatIsGoneIsNotReturned(t *testing.T) {
 	t.Parallel()
 	f := serve(t, script{
-		"Lock": inTurn(late(400*time.Millisecond, `{"success":true,"fencingToken":"1","remainingMs":"1000"}`), say(granted)),
+		"Lock": inTurn(late(400*time.Millisecond, `{"success":true,"fencingToken":"1"}`), say(granted)),
 		"Renew": func(c call) string {
 			if c.Token == 1 {
 				return `{}`
@@ -103,7 +103,7 @@ func TestLateGrantThatIsGoneIsNotReturned(t *testing.T) {
 
 func TestSeveralNamesWaitWithEmptyHands(t *testing.T) {
 	t.Parallel()
-	f := serve(t, script{"Lock": inTurn(say(granted), say(`{}`), say(`{"success":true,"fencingToken":"8","remainingMs":"30000"}`), say(`{"success":true,"fencingToken":"9"}`))})
+	f := serve(t, script{"Lock": inTurn(say(granted), say(`{}`), say(`{"success":true,"fencingToken":"8"}`), say(`{"success":true,"fencingToken":"9"}`))})
 	want(t, mustLock(t, connect(t, f), Also("b")).Token(), 9)
 	want(t, len(f.seen["Renew"]) >= 2, true)
 	released := next(t, f.seen["Unlock"]).at

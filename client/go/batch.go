@@ -66,9 +66,7 @@ func (c *cluster) newBatchers(conn *connection) map[string]*batcher {
 }
 
 func (b *batcher) submit(op *operation) {
-	r := op.request
-	r.ImmediateGrant = r.WaitMs > 0
-	op.encoded, _ = json.Marshal(&r) // texts and numbers cannot fail
+	op.encoded, _ = json.Marshal(&op.request) // texts and numbers cannot fail
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.queue = append(b.queue, op)
@@ -226,9 +224,8 @@ func (b *batcher) deliver(op *operation, result batchResult) bool {
 	if a == nil {
 		return false
 	}
-	a.mayBeProvisional = op.WaitMs > 0
-	if !op.settle(*a, nil) && a.Success && op.exchange.isGivenUp.Load() {
-		// The caller has sent an Unlock of its own, but that one may have failed.
+	if !op.settle(*a, nil) && a.Success && op.exchange.isOrphan(a.Token) {
+		// The caller's own Unlock, if there is one, may have failed or named an earlier grant.
 		release := request{Name: op.Name, Owner: op.Owner, ID: op.ID, Token: a.Token}
 		b.conn.use()
 		go func() {

@@ -165,7 +165,6 @@ func TestServerWithoutBatchGetsUnaryCallsForAMinute(t *testing.T) {
 		client := connect(t, f)
 		for range 2 {
 			want(t, mustLock(t, client).leases[0].length, 30*time.Second)
-			want(t, next(t, f.seen["Lock"]).ImmediateGrant, false)
 		}
 		want(t, len(f.seen["Batch"]), 1)
 		client.cluster.current.links[calls].primary.noBatchUntil.Add(-int64(time.Minute))
@@ -234,43 +233,27 @@ func TestCancellationLeavesNeighborsWaitingAndALateGrantIsReleased(t *testing.T)
 	}
 }
 
-func TestSecondGrantOfAHeldLockIsNotReleased(t *testing.T) {
+func TestStaleAttemptIsReleasedOnlyIfItIsGrantedAgain(t *testing.T) {
 	t.Parallel()
-	f := serve(t, nil)
-	client := connect(t, f)
-	lock := mustLock(t, client)
-	conn := client.cluster.current.links[calls].primary
-	op := &operation{request: request{Name: "a"}, exchange: client.cluster.newExchange(t.Context(), "Lock"), isSettled: true}
-	conn.batchers["Lock"].deliver(op, batchResult{Lock: &answer{Success: true, Token: 1}})
-	eventually(t, func() bool { conn.mu.Lock(); defer conn.mu.Unlock(); return conn.users == 0 })
-	want(t, len(f.seen["Unlock"]), 0)
-	wantError(t, lock.Check(), nil)
-}
-
-func TestImmediateGrantCountsAsShortUntilItIsRenewed(t *testing.T) {
-	t.Parallel()
-	arrived, proceed := make(chan time.Duration, 10), make(chan struct{})
-	f := serve(t, script{
-		"Lock":  func(call) string { arrived <- now(); return grant(1, time.Minute*3) },
-		"Renew": func(call) string { <-proceed; return success },
-	})
-	lock := mustLock(t, connect(t, f), TTL(time.Hour))
-	current := func() lease { lock.mu.Lock(); defer lock.mu.Unlock(); return *lock.leases[0] }
-	want(t, next(t, f.seen["Lock"]).ImmediateGrant, true)
-	want(t, current().end <= next(t, arrived)+safe(3*time.Minute), true)
-	want(t, next(t, f.seen["Renew"]).TTLMs, 0) // long before a third of the lease has passed
-	close(proceed)
-	eventually(t, func() bool { return current().length == time.Hour })
-	renewed := current()
-	want(t, renewed.end-renewed.start, safe(time.Hour))
-	want(t, renewed.due()-renewed.renewAt() < renewalGrainMax, true)
-}
-
-func TestImmediateGrantThatIsAThirdOverIsRenewedFirst(t *testing.T) {
-	t.Parallel()
-	for _, remaining := range []time.Duration{0, 120 * time.Millisecond} {
-		f := serve(t, script{"Lock": late(50*time.Millisecond, grant(1, remaining))})
-		want(t, mustLock(t, connect(t, f)).leases[0].length, 30*time.Second)
+	for _, token := range []int{7, 8} {
+		proceed := make(chan struct{})
+		f := serve(t, script{"Batch": inTurn(func(c call) string {
+			<-proceed
+			return `{"results":[{"lock":` + grant(token, time.Hour) + `},{"index":1,"lock":` + grant(1, time.Hour) + "}]}\n"
+		}, call.split), "Lock": say(grant(7, time.Hour))})
+		client := connect(t, f)
+		// The try times out and is retried, while the wait keeps the call open.
+		results := inOneBatch(t, client, caller(t.Context(), client, "a", Wait(0)), caller(t.Context(), client, "b"))
+		conn := client.cluster.current.links[calls].primary
+		wantToken(t, results[0], 7)
+		eventually(t, func() bool { conn.guard.Lock(); defer conn.guard.Unlock(); return len(conn.pending) <= 1 })
+		close(proceed)
+		wantError(t, next(t, results[1]).err, nil)
+		if token == 8 {
+			want(t, next(t, f.seen["Unlock"]).Token, 8)
+		}
+		eventually(t, func() bool { conn.mu.Lock(); defer conn.mu.Unlock(); return conn.users == 0 })
+		want(t, len(f.seen["Unlock"]), 0)
 	}
 }
 

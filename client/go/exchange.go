@@ -21,7 +21,15 @@ type exchange struct {
 	found  context.CancelFunc
 	first  chan answer // that response
 
-	isGivenUp atomic.Bool // the Lock request has failed, so a grant that still arrives must be released
+	isGivenUp atomic.Bool   // the Lock request has failed, so a grant that still arrives must be released
+	keptToken atomic.Uint64 // of the grant that the Lock request has returned; otherwise 0
+}
+
+// isOrphan reports whether nobody will use a grant that arrives for a withdrawn attempt. A higher fencing token than the
+// kept one means that the hold has ended on the servers, and that a stale attempt was granted again.
+func (e *exchange) isOrphan(token uint64) bool {
+	kept := e.keptToken.Load()
+	return e.isGivenUp.Load() || kept != 0 && token > kept
 }
 
 // newExchange begins an exchange, which the caller must close.

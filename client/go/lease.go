@@ -8,35 +8,21 @@ import (
 	"time"
 )
 
-const (
-	// provisionalDelay is when a provisional lease is renewed to the full TTL. A shorter hold needs no renewal.
-	provisionalDelay = 100 * time.Millisecond
-	renewalGrainMax  = 50 * time.Millisecond // renewals are up to this much early, so that they share calls
-)
+// renewalGrainMax is how early a renewal may be, so that renewals share calls.
+const renewalGrainMax = 50 * time.Millisecond
 
 // lease is the hold of one name. Its times are those of now.
 type lease struct {
 	name, id   string
 	token      uint64
 	ttl        time.Duration
-	length     time.Duration // less than ttl if it is provisional, or another program has renewed with less
+	length     time.Duration // less than ttl if another program has renewed with less
 	start, end time.Duration
-	early      time.Duration // when to renew a provisional lease; otherwise 0
-}
-
-// countGrant starts the lease. An immediate grant has a provisional lease, which may be shorter than the TTL.
-func (l *lease) countGrant(a answer) {
-	if a.mayBeProvisional && a.remaining() < l.ttl {
-		l.countFrom(a.sent, a.remaining())
-		l.early = now() + provisionalDelay
-	} else {
-		l.countFrom(a.sent, l.ttl)
-	}
 }
 
 func (l *lease) countFrom(sent, granted time.Duration) {
 	l.length = min(l.ttl, granted)
-	l.start, l.end, l.early = sent, sent+safe(l.length), 0
+	l.start, l.end = sent, sent+safe(l.length)
 }
 
 // due is the latest time for the next renewal.
@@ -44,7 +30,7 @@ func (l *lease) due() time.Duration { return l.start + l.length/3 }
 
 // renewAt is the time of the next renewal.
 func (l *lease) renewAt() time.Duration {
-	return min(l.due(), cmp.Or(l.early, l.due())).Truncate(min(renewalGrainMax, l.length/100))
+	return l.due().Truncate(min(renewalGrainMax, l.length/100))
 }
 
 // safe is the part of a lease that a holder uses. A time service may slow this machine's clock down by 8.3 %.
@@ -64,9 +50,8 @@ func (c *Client) renew(ctx context.Context, l *lease) (_ answer, answered bool) 
 	defer e.close()
 	// Without a TTL: it would be refused if the limit ttl_ms_max was lowered since the grant.
 	r := request{Name: l.name, Owner: c.owner, Token: l.token}
-	length := max(l.length, time.Second) // a provisional lease may have next to nothing left
-	a, err := e.run(min(pauseMax, length/20), func(conn *connection) (answer, error) {
-		a, err := e.ask(conn, min(attemptLimit, length/6), r)
+	a, err := e.run(min(pauseMax, l.length/20), func(conn *connection) (answer, error) {
+		a, err := e.ask(conn, min(attemptLimit, l.length/6), r)
 		if isFinal(err) {
 			err = errors.New(err.Error()) // not final here: rights or the token may be mended in time
 		}

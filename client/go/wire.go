@@ -33,8 +33,6 @@ type request struct {
 	Capacity int               `json:"capacity,omitempty"`
 	Metadata map[string]string `json:"metadata,omitempty"`
 	Schedule *schedule         `json:"schedule,omitempty"`
-
-	ImmediateGrant bool `json:"immediateGrant,omitempty"` // only in a Batch: older servers reject the field
 }
 
 type schedule struct {
@@ -52,8 +50,7 @@ type answer struct {
 	RemainingMs              int64  `json:"remainingMs,string"`
 	LastRunMs                int64  `json:"lastRunMs,string"`
 
-	sent             time.Duration // before its request left
-	mayBeProvisional bool          // the request had immediateGrant, so the lease may be shorter than the TTL
+	sent time.Duration // before its request left
 }
 
 func (a answer) remaining() time.Duration { return time.Duration(a.RemainingMs) * time.Millisecond }

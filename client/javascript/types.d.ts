@@ -42,7 +42,8 @@ export interface LockOptions {
   /**
    * Releases the lock without waiting for the cluster's response, so a loss that only the cluster knows of goes unreported. `close` and
    * this client's next acquire of the same name wait for the release, up to 5 seconds. Marking work done is always awaited, and so is a
-   * release while 1,024 others are pending. Default: false.
+   * release while 1,024 others are pending. The request is sent only when the event loop runs, so await `close` before `process.exit()`.
+   * Default: false.
    */
   backgroundRelease?: boolean;
 }

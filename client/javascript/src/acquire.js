@@ -73,8 +73,8 @@ async function ask([first, ...others], waitEnd, bounds) {
  * @param {Bounds} bounds
  */
 async function confirm(claims, { signal, until }) {
-  const [{ since, length, ttl }] = claims;
-  if (claims.length === 1 && now() - since <= length / 3) return true;
+  const [{ since, ttl }] = claims;
+  if (claims.length === 1 && now() - since <= ttl / 3) return true;
   const renewals = await Promise.allSettled(claims.map((claim) => claim.renew({ signal, until: Math.min(until, now() + ttl) })));
   signal?.throwIfAborted();
   return renewals.every((renewal) => renewal.status === "fulfilled" && renewal.value.answer.success)

@@ -63,9 +63,7 @@ export class Batcher {
   send(route, request, onOrphan) {
     // One operation cannot be canceled alone, so only waits that the server ends soon can share a call.
     if ((request.waitMs && !request.answerMs) || this.#isRefused) return this.#transport.sendUnary(route, request);
-    // Added only here, because servers without Batch reject the field.
-    const json = request.waitMs ? `${JSON.stringify(request).slice(0, -1)},"immediateGrant":true}` : JSON.stringify(request);
-    const operation = new Operation(route, request, `{"${this.#member}":${json}}`);
+    const operation = new Operation(route, request, `{"${this.#member}":${JSON.stringify(request)}}`);
     if (operation.bytes > BYTES_MAX) return this.#transport.sendUnary(route, request);
     operation.onOrphan = onOrphan;
     operation.onCancel = this.#dequeue;
@@ -207,7 +205,7 @@ export class Operation {
    * @param {string | undefined} cluster
    */
   answer(answer, cluster) {
-    const outcome = { route: this.route, sent: this.#queued, answer, cluster, isBatched: true };
+    const outcome = { route: this.route, sent: this.#queued, answer, cluster };
     if (this.isSettled && answer.success) this.onOrphan?.(outcome);
     this.#settle(outcome);
   }

@@ -9,8 +9,6 @@ import { refusalOf } from "./wire.js";
 
 /** A server answers a wait after so long, and keeps its place for 10 s. */
 const PART = 3000;
-/** A lease that is shorter still must not make its renewals time out before a server can respond. */
-const TTL_MIN = 1000;
 
 /** @typedef {{ until: number, signal?: AbortSignal }} Bounds */
 
@@ -19,8 +17,6 @@ export class Claim {
   token = 0n;
   /** When the request was sent that began the newest lease. */
   since = -Infinity;
-  /** The grant came with a lease shorter than the TTL, and has not been renewed yet. */
-  isProvisional = false;
   #cluster;
   #fields;
   #scheduled;
@@ -40,7 +36,7 @@ export class Claim {
   constructor(cluster, name, { fields, scheduled }) {
     this.name = name;
     this.ttl = fields.ttlMs;
-    /** Of the newest lease. Less than the TTL if it is provisional, or if another program has renewed with less. */
+    /** Of the newest lease. Less than the TTL if another program has renewed with less. */
     this.length = this.ttl;
     this.#cluster = cluster;
     this.#fields = fields;
@@ -89,7 +85,7 @@ export class Claim {
     const late = new LateAttempts();
     try {
       for (;;) {
-        const { answer, sent, cluster, isBatched } = await this.#cluster.call({
+        const { answer, sent, cluster } = await this.#cluster.call({
           until: bounds.until,
           signal: bounds.signal,
           method: "Lock",
@@ -103,18 +99,12 @@ export class Claim {
             this.#undo(foreign.route, this.#key);
           },
           onOrphan: ({ route, answer: { fencingToken } }) => {
-            // Until the claim is over, and for its own token, this is only a copy of the grant that the caller has or will get.
-            if (this.#isOver && String(fencingToken) !== String(this.token)) this.#undo(route, { ...this.#key, fencingToken });
+            if (this.#isOrphan(fencingToken)) this.#undo(route, { ...this.#key, fencingToken });
           },
         });
         if (answer.success || answer.queued || (waitEnd && !answer.done)) this.#mayExist = true;
         if (this.#undone.includes(cluster)) return undefined;
-        if (answer.success) {
-          this.token = BigInt(answer.fencingToken);
-          this.since = sent;
-          this.length = isBatched ? this.#leaseIn(answer) : this.ttl;
-          this.isProvisional = this.length < this.ttl;
-        }
+        if (answer.success) [this.token, this.since] = [BigInt(answer.fencingToken), sent];
         if (!answer.queued || sent >= (waitEnd ?? 0)) return answer;
       }
     } catch (error) {
@@ -130,10 +120,9 @@ export class Claim {
     // Without a TTL: it would be refused if the limit `ttl_ms_max` was lowered since the grant.
     const request = { resourceId: this.name, clientId: this.#key.clientId, fencingToken: String(this.token) };
     // Neither a frozen server nor the pauses may use up the lease.
-    const length = Math.max(this.length, TTL_MIN);
-    const [limit, pauseMax] = [Math.min(ATTEMPT_LIMIT, length / 6), Math.min(PAUSE_MAX, length / 20)];
+    const [limit, pauseMax] = [Math.min(ATTEMPT_LIMIT, this.length / 6), Math.min(PAUSE_MAX, this.length / 20)];
     const outcome = await this.#cluster.call({ method: "Renew", prepare: () => ({ request, limit }), until, signal, pauseMax });
-    if (outcome.answer.success) [this.since, this.length, this.isProvisional] = [outcome.sent, this.#leaseIn(outcome.answer), false];
+    if (outcome.answer.success) [this.since, this.length] = [outcome.sent, Math.min(this.ttl, Number(outcome.answer.remainingMs) || 0)];
     return outcome;
   }
 
@@ -169,9 +158,13 @@ export class Claim {
     this.#cluster.track(within(ATTEMPT_LIMIT, undefined, attempt.outcome).finally(attempt.cancel));
   }
 
-  /** @param {import("./wire.js").Message} answer */
-  #leaseIn({ remainingMs }) {
-    return Math.min(this.ttl, Number(remainingMs) || 0);
+  /**
+   * Whether nobody will use a grant that arrives for a canceled attempt. A higher fencing token than the claim's own means that the
+   * hold has ended on the servers, and that a stale attempt was granted again.
+   * @param {import("./wire.js").Message[string]} token
+   */
+  #isOrphan(token) {
+    return this.#isOver ? String(token) !== String(this.token) : this.token > 0n && token > this.token;
   }
 
   /**

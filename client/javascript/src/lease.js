@@ -2,9 +2,6 @@
 import { now } from "./clock.js";
 import { toRevocation } from "./wire.js";
 
-/** A provisional lease is renewed this soon, so that the lock survives the usual outage. A shorter hold needs no renewal at all. */
-const PROVISIONAL_DELAY = 100;
-
 /**
  * A lease ends a tenth earlier here than on the servers: a time service may slow this machine's clock down by 8.33 %.
  * @param {number} sent When the request was sent.
@@ -51,14 +48,13 @@ export class Lease {
   }
 
   #begin() {
-    const { since, length, isProvisional } = this.claim;
+    const { since, length } = this.claim;
     // The renewal is due before the end, and starts the timer for the loss.
     this.end = leaseEnd(since, length);
     clearTimeout(this.#lossTimer);
     // Rounded down, so that the renewals of many locks share their packets.
     const due = since + length / 3;
-    const delay = Math.min(due - (due % (length / 300) || 0) - now(), isProvisional ? PROVISIONAL_DELAY : Infinity);
-    this.#renewalTimer = setTimeout(() => this.#renew(), Math.max(1, Math.ceil(delay)));
+    this.#renewalTimer = setTimeout(() => this.#renew(), Math.max(1, Math.ceil(due - (due % (length / 300)) - now())));
   }
 
   /** @param {number} end */

@@ -25,7 +25,6 @@ const HUNG_UP = new Error("connection closed by the server");
  * @property {import("./wire.js").Message} answer Empty after a failure.
  * @property {import("./wire.js").Failure} [failure]
  * @property {string} [cluster] The cluster that the answer named.
- * @property {boolean} [isBatched] The answer came in a Batch call, where a grant can have a lease shorter than its TTL.
  * @property {import("node:http2").ClientHttp2Stream} [lines] The body of a Watch, which its reader must close.
  */
 

@@ -1,9 +1,8 @@
-// Batch calls, immediate grants and background releases.
+// Batch calls and background releases.
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { describe, it } from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
-import { InvalidArgument, LockLost, PermissionDenied } from "raftlock";
+import { InvalidArgument, PermissionDenied } from "raftlock";
 import { BACKGROUND_MAX } from "../src/releases.js";
 import { GRANT, NEVER, NO_BATCH, RAW, TOGETHER, TOKEN, aborted, fake, refusal } from "./fake.mjs";
 
@@ -80,7 +79,7 @@ describe("batches", TOGETHER, () => {
       await Promise.all([client.lock("a"), client.lock("b")]);
       await client.lock("c");
       assert.equal(calls.Batch.length, 1);
-      assert.deepEqual(calls.Lock.map(({ immediateGrant }) => immediateGrant), [undefined, undefined, undefined]);
+      assert.deepEqual(calls.Lock.map(isUnary), [true, true, true]);
     });
   }
 
@@ -146,36 +145,20 @@ describe("batches", TOGETHER, () => {
     await (await b).release();
     assert.deepEqual(calls.Unlock.map(({ resourceId }) => resourceId), ["b"]);
   });
-});
 
-describe("immediate grants", TOGETHER, () => {
-  const short = { ...GRANT, remainingMs: "3000" };
-
-  it("counts a short lease as short, from when the attempt was sent", async (t) => {
-    const { client, calls } = await fake(t, { Lock: () => sleep(400, short), Renew: () => NEVER });
-    const lock = await client.lock("a");
-    assert.equal(calls.Lock[0].immediateGrant, true);
-    await sleep(calls.Lock[0].at + 2710 - performance.now());
-    assert.throws(() => lock.check(), LockLost);
-  });
-
-  it("renews a short lease early, and then has the full TTL", async (t) => {
-    const { client, calls, called } = await fake(t, { Lock: () => ({ ...GRANT, remainingMs: "4500" }) });
-    const lock = await client.lock("a");
-    assert.ok((await called("Renew")).at - calls.Lock[0].at < 1400);
-    await sleep(calls.Renew[0].at + 4500 - performance.now());
-    lock.check();
-    assert.deepEqual(calls.Renew.map(({ ttlMs }) => ttlMs), [undefined]);
-  });
-
-  const used = { "a third is gone": () => sleep(1100, short), "it is 0": () => ({ ...GRANT, remainingMs: undefined }) };
-  for (const [when, grant] of Object.entries(used)) {
-    it(`renews a short lease before returning if ${when}`, async (t) => {
-      const { client, calls } = await fake(t, { Lock: grant });
-      await client.lock("a");
-      assert.ok(calls.Renew.length > 0);
+  it("unlocks a stale copy of a request that is granted again after the hold has ended", async (t) => {
+    const [copy, neighbor] = [deferred(), deferred()];
+    const { client, called } = await fake(t, {
+      Lock: (_, count) => [copy.answer, neighbor.answer][count - 1] ?? { ...GRANT, fencingToken: "9" },
     });
-  }
+    const [a, b] = [client.tryLock("a"), client.lock("b")];
+    await a;
+    copy.give({ ...GRANT, fencingToken: "10" });
+    neighbor.give();
+    await (await b).release();
+    const { resourceId, fencingToken } = await called("Unlock");
+    assert.deepEqual([resourceId, fencingToken], ["a", "10"]);
+  });
 });
 
 describe("background releases", TOGETHER, () => {

@@ -118,7 +118,7 @@ describe("calls", TOGETHER, () => {
   });
 
   it("holds no name while it waits for another", async (t) => {
-    const { client, calls } = await fake(t, { Lock: (_, count) => (count === 2 ? BUSY : { ...GRANT, fencingToken: String(count) }) });
+    const { client, calls } = await fake(t, { Lock: (_, count) => (count === 2 ? BUSY : { success: true, fencingToken: String(count) }) });
     assert.equal((await client.lock(["b", "a"])).token, 4n);
     const asked = calls.Lock.map((call) => `${call.waitMs ? "wait" : "try"} ${call.resourceId}`);
     assert.deepEqual(asked, ["wait a", "try b", "wait b", "try a"]);

@@ -58,7 +58,7 @@ describe("leases", TOGETHER, () => {
 
   it("does not trust a late grant", async (t) => {
     const { client, calls } = await fake(t, {
-      Lock: (_, count) => (count === 1 ? sleep(ttl / 2, { ...GRANT, fencingToken: "1" }) : GRANT),
+      Lock: (_, count) => (count === 1 ? sleep(ttl / 2, { success: true, fencingToken: "1" }) : GRANT),
       Renew: ({ fencingToken }) => (fencingToken === "1" ? GONE : GRANT),
     });
     assert.equal((await client.lock("a", { ttl })).token, TOKEN);

@@ -128,10 +128,8 @@ final class Acquisition {
             return false;
         }
         if (!lease.accept(answer)) return false;
-        // A batched wait asks for an immediate grant, whose lease can be shorter than the TTL.
-        long granted = answer.isBatched() ? Math.min(ttl, json.number("remainingMs")) : ttl;
-        if (granted > 0 && Background.now() - answer.sent() <= granted / 3) {
-            lease.begin(answer.sent(), granted);
+        if (Background.now() - answer.sent() <= ttl / 3) {
+            lease.begin(answer.sent(), ttl);
             return true;
         }
         // Nobody knows at which moment of a long call the lease began.

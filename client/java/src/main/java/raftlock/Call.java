@@ -41,8 +41,8 @@ class Call extends CallPolicy {
     private static final long QUEUE_LIMIT = 3_000;
     private static final AtomicLong NUMBERS = new AtomicLong();
 
-    /** `sent` and `isBatched` describe the attempt that was answered. `isRepeat`: another attempt may have been executed too. */
-    record Answer(Json json, String clusterId, long sent, boolean isRepeat, boolean isBatched) {}
+    /** `sent` describes the attempt that was answered. `isRepeat`: another attempt may have been executed too. */
+    record Answer(Json json, String clusterId, long sent, boolean isRepeat) {}
 
     /** Fails with a Failure. To cancel it ends all attempts. */
     final CompletableFuture<Answer> result = new CompletableFuture<>();
@@ -331,7 +331,7 @@ class Call extends CallPolicy {
         }
 
         private String operation() {
-            return Json.write(Map.of(batcher.kind, batched(request)));
+            return Json.write(Map.of(batcher.kind, request));
         }
 
         private void submit() {
@@ -422,7 +422,7 @@ class Call extends CallPolicy {
                 if (front != this && !settles(json)) return;
                 isRepeat = sends > 1;
             }
-            result.complete(new Answer(json, clusterId, sent, isRepeat, batcher != null));
+            result.complete(new Answer(json, clusterId, sent, isRepeat));
         }
 
         private void takeLine(Response line) {

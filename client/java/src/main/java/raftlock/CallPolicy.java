@@ -17,11 +17,6 @@ abstract class CallPolicy {
         return null;
     }
 
-    /** The request as it is sent in a Batch call. */
-    Map<String, ?> batched(Map<String, ?> request) {
-        return request;
-    }
-
     /** Takes the response to an aborted attempt, which its Batch call kept open for other operations. */
     void unwanted(Server server, Json response) {}
 

@@ -19,10 +19,6 @@ final class Lease {
     /** Renewals begin together, in so many steps for each TTL: to wake a thread costs more than to send one. */
     private static final long STEPS = 100;
     private static final long HURRY_MIN = 100;
-    /** When a provisional lease is renewed: late enough that a short hold needs no renewal, and soon enough to survive an outage. */
-    private static final long PROVISIONAL_TIME = 100;
-    /** Provisional leases are renewed together, in steps of this length. */
-    private static final long PROVISIONAL_STEP = 20;
 
     final String name;
     /** What names this request in Lock and Unlock. */
@@ -56,12 +52,11 @@ final class Lease {
         key = Map.of("resourceId", name, "clientId", client.owner, "requestId", UUID.randomUUID().toString());
     }
 
-    /** Counts the lease from `sent`, and renews it from now on. A lease shorter than the TTL is provisional, and is renewed soon. */
+    /** Counts the lease from `sent`, and renews it from now on. */
     synchronized void begin(long sent, long granted) {
         isRunning = true;
         client.cluster.held.incrementAndGet();
-        long soon = Background.now() + PROVISIONAL_TIME;
-        extend(sent, granted, granted < ttl ? soon - soon % PROVISIONAL_STEP : Background.NEVER);
+        extend(sent, granted);
     }
 
     /** Why the lease has ended, or null. Reads the clock: the timer may be late. */
@@ -132,11 +127,11 @@ final class Lease {
         client.finishBeforeClose(new LeaseCall("Unlock", fields).startAt(server));
     }
 
-    private void extend(long sent, long granted, long renewBy) {
+    private void extend(long sent, long granted) {
         length = Math.min(ttl, granted);
         endAt(sent + safe(length));
         long due = sent + length / 3;
-        renewal = Background.at(Math.min(renewBy, due - due % Math.max(1, length / STEPS)), this::renew);
+        renewal = Background.at(due - due % Math.max(1, length / STEPS), this::renew);
     }
 
     private void endAt(long time) {
@@ -163,7 +158,7 @@ final class Lease {
         synchronized (this) {
             if (!isRunning || loss() != null) return;
             if (json.is("success")) {
-                extend(answer.sent(), remaining, Background.NEVER);
+                extend(answer.sent(), remaining);
                 return;
             }
             why = json.text("message");

@@ -60,15 +60,6 @@ final class LockCall extends Call {
         return request.containsKey("answerMs") ? server.batchedWaits : null;
     }
 
-    /** Released servers reject immediateGrant, but they have no Batch either. */
-    @Override
-    Map<String, ?> batched(Map<String, ?> request) {
-        if (waitEnd == 0) return request;
-        var fields = new HashMap<String, Object>(request);
-        fields.put("immediateGrant", true);
-        return fields;
-    }
-
     @Override
     void unwanted(Server server, Json response) {
         if (response.is("success")) lease.undoLateGrant(server, response.number("fencingToken"));

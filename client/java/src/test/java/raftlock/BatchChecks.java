@@ -9,7 +9,6 @@ import static raftlock.FakeServer.SPLIT;
 import static raftlock.FakeServer.YES;
 import static raftlock.FakeServer.never;
 
-import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
@@ -18,10 +17,8 @@ import java.util.concurrent.CountDownLatch;
 import java.util.stream.IntStream;
 import raftlock.RaftLockException.Kind;
 
-/** Batch calls, the fallback to unary calls, and immediate grants. */
+/** Batch calls, and the fallback to unary calls. */
 final class BatchChecks {
-    private static final String SHORT = "{'success':true,'fencingToken':'7','remainingMs':'3000'}";
-
     private BatchChecks() {}
 
     static void operationsShareCallsOfBoundedLength(FakeServer server) throws Exception {
@@ -76,7 +73,6 @@ final class BatchChecks {
             equal(false, together(client, Background.NEVER, "a").get(0).get().isRepeat());
             client.lock("a").acquire().close();
             equal(1, server.calls("Batch").size());
-            equal(List.of(""), server.seen("Lock", "immediateGrant"));
             client.cluster.current().refusesBatchesUntil = Background.now();
             client.lock("a").acquire().close();
             equal(2, server.calls("Batch").size());
@@ -112,7 +108,7 @@ final class BatchChecks {
         server.on("Lock", (request, count) -> {
             cancelled.await();
             if (isFor(request, "b")) until(() -> !server.calls("Unlock").isEmpty());
-            return SHORT;
+            return "{'success':true,'fencingToken':'7'}";
         });
         var client = connected(server);
         var leases = List.of(new Lease(client, "a", 30_000), new Lease(client, "b", 30_000));
@@ -147,34 +143,7 @@ final class BatchChecks {
         var rejection = "{'code':'invalid_argument','message':'answerMs needs a newer cluster'}";
         server.on("Lock", (request, count) -> request.text("answerMs").isEmpty() ? YES : rejection);
         server.client().lock("a").acquire().close();
-        equal(List.of("true", ""), server.seen("Lock", "immediateGrant"));
-    }
-
-    static void aShortGrantCountsAsShort(FakeServer server) throws Exception {
-        server.on("Lock", (request, count) -> SHORT);
-        server.on("Renew", (request, count) -> never());
-        var guard = connected(server).lock("a").ttl(Duration.ofHours(1)).withoutInterrupt().acquire();
-        long granted = Background.now();
-        until(() -> Background.now() >= granted + 2_700);
-        equal(false, guard.isHeld());
-    }
-
-    static void aShortGrantIsSoonRenewedToTheFullTtl(FakeServer server) throws Exception {
-        var lease = new Lease(connected(server), "a", 3_600_000);
-        long granted = Background.now();
-        lease.begin(granted, 600_000);
-        until(() -> lease.end() >= granted + 3_240_000);
-        equal(List.of(""), server.seen("Renew", "ttlMs"));
-    }
-
-    static void aShortGrantThatTookLongIsRenewedBeforeItIsUsed(FakeServer server) throws Exception {
-        server.on("Lock", (request, count) -> {
-            if (server.seen("Lock", "requestId").size() > 1) return YES;
-            Thread.sleep(1_100);
-            return SHORT;
-        });
-        server.on("Renew", (request, count) -> NO);
-        server.client().lock("a").run(guard -> equal(9007199254740993L, guard.token()));
+        equal(1L, batches(server).stream().flatMap(List::stream).filter(operation -> operation.get("lock").value() != null).count());
     }
 
     private static RaftLock connected(FakeServer server) throws InterruptedException {
