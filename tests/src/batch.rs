@@ -44,7 +44,7 @@ pub async fn outcomes(
     outcomes.into_iter().collect::<Option<_>>().ok_or_else(|| Status::unavailable("the call ended early"))
 }
 
-/// Sends a request with `immediate_grant`. It shares its call with the renewal of a lock that nobody holds, so that a follower
+/// Sends a `Lock` request that shares its call with the renewal of a lock that nobody holds, so that a follower
 /// forwards a `Batch` too.
 pub async fn lock(
     client: &mut RaftLockClient<impl BatchTransport>,
@@ -52,7 +52,7 @@ pub async fn lock(
 ) -> Result<LockResponse, Status> {
     let (resource_id, client_id) = (format!("{}-free", request.resource_id), request.client_id.clone());
     let other = Operation::Renew(RenewRequest { resource_id, client_id, ..Default::default() });
-    let lock = Operation::Lock(LockRequest { immediate_grant: true, ..request });
+    let lock = Operation::Lock(request);
     match outcomes(client, [other, lock]).await?.pop() {
         Some(Outcome::Lock(response)) => Ok(response),
         Some(Outcome::Error(error)) => {

@@ -50,10 +50,6 @@ pub struct LockRequest {
     /// Makes the request one run of a periodic job. Only for `MODE_EXCLUSIVE`.
     #[prost(message, optional, tag = "13")]
     pub schedule: ::core::option::Option<Schedule>,
-    /// Reports a grant after a wait one commit sooner, with a lease of at most 10 seconds. Measure `remaining_ms` from when you sent the request,
-    /// and call `Renew` without a TTL to get the full TTL. `lease_version` can be 0 until then, so do not change the TTL before that renewal.
-    #[prost(bool, tag = "14")]
-    pub immediate_grant: bool,
 }
 /// The schedule of a periodic job. The cluster records when the run started, by the leader's wall clock, and keeps that time with the done mark.
 /// A later request with a schedule replaces the mark if it is due, even if the mark has not expired. Ignored before state machine version 3.

@@ -1,7 +1,7 @@
 //! `Batch`: many `Lock`, `Unlock` and `Renew` operations in one call, for clients that have no session stream.
 //!
 //! Each operation takes the same path as its unary call, so permissions, quotas and retries need no second implementation. All operations
-//! run in the task of the response stream. Dropping the stream therefore cancels exactly those that have no result yet.
+//! run in one task. Dropping the response stream cancels exactly those that have no result yet.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -12,7 +12,8 @@ use raftlock_proto::limits::BATCH_OPERATIONS_MAX;
 use raftlock_proto::v1::batch_operation::Operation;
 use raftlock_proto::v1::batch_result::Outcome;
 use raftlock_proto::v1::{BatchRequest, BatchResponse, BatchResult};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, mpsc};
+use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
 use super::batch_relay::BatchRelay;
@@ -74,7 +75,9 @@ impl BatchCall {
         });
         let mut responses = responses(running.collect(), relay).boxed();
         let first = responses.next().await;
-        Ok(stream::iter(first).chain(responses).map(Ok).boxed())
+        let is_complete = first.as_ref().is_some_and(|first| first.results.len() == count);
+        let rest = (!is_complete).then(|| in_background(responses));
+        Ok(stream::iter(first).chain(stream::iter(rest).flatten()).map(Ok).boxed())
     }
 
     async fn execute(
@@ -111,6 +114,21 @@ impl BatchCall {
         }
         outcome
     }
+}
+
+/// Keeps the operations running although the client does not read its responses. They would otherwise keep their room forever.
+fn in_background(mut responses: BoxStream<'static, BatchResponse>) -> impl Stream<Item = BatchResponse> {
+    // Each operation has one result.
+    let (sender, mut receiver) = mpsc::channel(BATCH_OPERATIONS_MAX);
+    let task = AbortOnDropHandle::new(tokio::spawn(async move {
+        while let Some(response) = responses.next().await {
+            let _ = sender.send(response).await;
+        }
+    }));
+    stream::poll_fn(move |context| {
+        let _owned = &task;
+        receiver.poll_recv(context)
+    })
 }
 
 /// Runs the operations, and yields the results that are ready together as one response.

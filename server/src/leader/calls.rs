@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use lock_table::{
-    CallId, Command, ContentionKind, EndCause, Event as TableEvent, LeaseVersion, LockTable, Outcome,
-    RenewalNumber, RevokedHold, SessionId, Token,
+    CallId, Command, ContentionKind, EndCause, Event as TableEvent, LockTable, Outcome, RenewalNumber,
+    RevokedHold, SessionId, Token,
 };
 use raftlock_proto::v1;
 use tokio::sync::oneshot;
@@ -58,7 +58,8 @@ impl LocalLeader {
     }
 
     /// Repeats the command, with the rest of the wait, when the lock was granted after a wait. Such a grant has a
-    /// short lease, because its caller may be gone; the second command sets the full TTL. With `immediate_grant`, the caller's first renewal does that. Also repeats it if the
+    /// short lease, because its caller may be gone; the second command sets the full TTL. After an `Unlock`, it shares the commit of the grant: see
+    /// [`submit_call`](Self::submit_call). Also repeats it if the
     /// table ended the wait of a caller that is still there.
     async fn lock_or_wait(
         &self,
@@ -127,17 +128,10 @@ impl LocalLeader {
                 {
                     return Ok(convert::not_acquired("Lock not acquired: the wait was given up", None));
                 }
-                CallAnswer::Parked(TableEvent::Granted { session, token, remaining_ms, .. })
-                    if request.immediate_grant =>
-                {
-                    if self.raft.machine().read(|table| table.may_report_grant(session, call)).await {
-                        return Ok(convert::acquired(
-                            convert::ACQUIRED,
-                            token,
-                            remaining_ms,
-                            LeaseVersion::NONE,
-                        ));
-                    }
+                CallAnswer::UpNext => {
+                    // Never 0: if the lock is not free after all, the call must go on waiting.
+                    request.wait_ms = wait.saturating_sub(asked.elapsed()).as_millis().max(1) as i64;
+                    continue;
                 }
                 CallAnswer::Parked(TableEvent::Granted { .. } | TableEvent::SessionEnded { .. }) => {}
                 CallAnswer::Outcome(Outcome::UnaryRefused { contention }) => {
@@ -349,13 +343,28 @@ impl LocalLeader {
         let origin = Origin::Call(Caller { answer, queued: None });
         let origin =
             self.within_quota(&mut command, origin).map_err(|over| status::limited(self.reject(over)))?;
-        let taken = match self.raft.machine().read_unsynchronized(|table| may_linger(table, &command)) {
+        self.submit_call(command, origin).map_err(|why| self.not_taken(why))?;
+        let settled = tokio::time::timeout(limit.unwrap_or(OUTCOME_WAIT), self.settled(outcome)).await;
+        settled.unwrap_or_else(|_| Err(status::outcome_unknown()))
+    }
+
+    /// Queues a command, so that it shares a commit with others where that is safe.
+    ///
+    /// A grant after a wait needs a second command from the waiting call. So a release tells the first waiter's call to send that command
+    /// now, and lingers until it has. The handover then takes one commit instead of two. If the waiter is not granted the lock after all,
+    /// its command is an ordinary retry.
+    fn submit_call(&self, command: Command, origin: Origin) -> Result<(), CommandRefused> {
+        let read = |table: &LockTable| (may_linger(table, &command), table.successor(&command));
+        let (is_routine, successor) = self.raft.machine().read_unsynchronized(read);
+        let next = successor.and_then(|session| self.streams.unpark_only_call(session));
+        let taken = match is_routine || next.is_some() {
             true => self.proposer.submit_lingering(command, origin),
             false => self.proposer.submit(command, origin),
         };
-        taken.map_err(|why| self.not_taken(why))?;
-        let settled = tokio::time::timeout(limit.unwrap_or(OUTCOME_WAIT), self.settled(outcome)).await;
-        settled.unwrap_or_else(|_| Err(status::outcome_unknown()))
+        if let Some(next) = next {
+            let _ = next.answer.send(CallAnswer::UpNext);
+        }
+        taken
     }
 
     fn not_taken(&self, why: CommandRefused) -> Status {

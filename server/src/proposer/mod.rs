@@ -3,7 +3,7 @@
 //! A node proposes only while it leads and may serve (see [`ServingTerm`]). A batch belongs to one serving term, and is never
 //! proposed in another one, nor twice. If openraft refuses a batch before it appends it, the commands go back into the queue, and
 //! into a new batch with a new time. While one batch is replicated, the next one fills. No timer delays a batch, except that
-//! renewals alone wait a little for more of them.
+//! renewals and lingering commands wait a little for others.
 //!
 //! Invariants:
 //! - A batch contains all renewals that had arrived when it was closed, or says that it does not. `dt` is read after that,
@@ -130,7 +130,7 @@ impl Proposer {
         Ok(())
     }
 
-    /// Like [`submit`](Self::submit), for a unary renewal that may wait a little for others, as the renewals of sessions do.
+    /// Like [`submit`](Self::submit), for a command that may wait a little for others, as the renewals of sessions do.
     pub fn submit_lingering(&self, command: Command, origin: Origin) -> Result<(), CommandRefused> {
         let mut state = self.0.lock_open()?;
         if state.queue.is_full() {

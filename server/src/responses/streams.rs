@@ -92,6 +92,8 @@ pub enum CallAnswer {
     Outcome(Outcome),
     /// The wait of a parked call is over.
     Parked(TableEvent),
+    /// The parked call is first in the queue, and a release is about to be proposed. The call is no longer parked, and must be repeated.
+    UpNext,
     /// Not proposed. It may be tried again, here or elsewhere.
     NotProposed,
     /// Proposed, but the outcome is unknown.
@@ -180,6 +182,15 @@ impl Streams {
             !callers.is_empty()
         });
         state.parked.keys().copied().collect()
+    }
+
+    /// Removes and returns the call that waits for a unary session, unless there are several copies of it or it was dropped.
+    pub fn unpark_only_call(&self, session: SessionId) -> Option<Caller> {
+        let mut state = lock(&self.0);
+        let callers = state.parked.get_mut(&session)?;
+        // Each long poll leaves its caller behind.
+        callers.retain(|caller| !caller.answer.is_closed());
+        if callers.len() == 1 { state.parked.remove(&session)?.pop() } else { None }
     }
 
     /// Registers who waits for the commands of a batch, in their order.

@@ -1,4 +1,4 @@
-//! Locks that an application takes as the Go, JavaScript and Java clients do: in `Batch` calls, relying on an immediate grant without
+//! Locks that an application takes as the Go, JavaScript and Java clients do: in `Batch` calls, relying on a grant without
 //! renewing it.
 
 use std::slice::from_ref;

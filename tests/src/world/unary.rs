@@ -239,7 +239,7 @@ impl UnaryClient {
         true
     }
 
-    /// Whether the current request travels in `Batch` calls, with long polls and an immediate grant, as those of the Go, JavaScript and
+    /// Whether the current request travels in `Batch` calls, with long polls, as those of the Go, JavaScript and
     /// Java clients do.
     fn uses_batch(&self) -> bool {
         self.requests.is_multiple_of(3)

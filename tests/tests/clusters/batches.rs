@@ -1,4 +1,4 @@
-//! What makes unary clients fast: `Batch`, immediate grants, and renewals that share a commit.
+//! What makes unary clients fast: `Batch`, and handovers and renewals that share a commit.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use raftlock_proto::v1::batch_operation::Operation;
 use raftlock_proto::v1::batch_result::Outcome;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{
-    BatchOperation, BatchRequest, Counters, GetLockRequest, GetLockResponse, LockRequest, RenewRequest,
+    BatchOperation, BatchRequest, Counters, GetLockRequest, GetLockResponse, LockRequest, Mode, RenewRequest,
     UnlockRequest,
 };
 use raftlock_tests::batch;
@@ -154,47 +154,64 @@ async fn waits_in_a_forwarded_batch_keep_their_places_when_the_leader_changes() 
 }
 
 #[tokio::test]
-async fn an_immediate_grant_takes_no_second_command_and_reports_its_short_lease() {
+async fn a_handover_takes_one_commit_and_grants_the_full_ttl() {
     let cluster = TestCluster::start(1).await;
-    let mut client = cluster.client(0).await;
-    for (immediate_grant, commands, remaining_ms) in [(true, 1, 10_000), (false, 2, 600_000)] {
-        let name = format!("k-{immediate_grant}");
-        client.lock(lock(&name, "ann")).await.expect("a response");
-        let (mut waiter, request) = (client.clone(), LockRequest { immediate_grant, ..wait(&name, "bob") });
+    let (mut client, mut round) = (cluster.client(0).await, 0);
+    // A tick adds a commit now and then.
+    eventually("a handover takes one commit", async || {
+        round += 1;
+        let name = format!("k-{round}");
+        let fencing_token =
+            client.lock(lock(&name, "ann")).await.expect("a response").into_inner().fencing_token;
+        let (mut waiter, request) = (client.clone(), wait(&name, "bob"));
         let waiting = tokio::spawn(async move { waiter.lock(request).await });
         until_queue_has(&client, &name, 1).await;
 
-        let before = counters(&cluster).await.commands;
-        client.unlock(unlock(&name, "ann")).await.expect("a response");
+        let before = counters(&cluster).await.batches;
+        client.unlock(UnlockRequest { fencing_token, ..unlock(&name, "ann") }).await.expect("a response");
         let granted = soon("a grant", waiting).await.expect("no panic").expect("a response").into_inner();
-        assert_eq!(
-            (granted.remaining_ms, counters(&cluster).await.commands - before),
-            (remaining_ms, commands)
-        );
-        assert_eq!(
-            client.renew(renew(&name, "bob")).await.expect("a response").into_inner().remaining_ms,
-            600_000
-        );
-    }
+        assert_eq!((granted.message.as_str(), granted.remaining_ms), ("Lock acquired", 600_000));
+        (counters(&cluster).await.batches == before + 1).then_some(())
+    })
+    .await;
     cluster.end().await;
 }
 
-/// The lock table knows the request by its later copy. If the grant were reported to the first without a second command, the abandon
-/// of the later copy would free a lock that is in use.
 #[tokio::test]
-async fn a_grant_is_not_immediate_if_another_copy_of_the_call_could_abandon_it() {
+async fn a_waiter_that_a_release_does_not_make_room_for_goes_on_waiting() {
+    let cluster = TestCluster::start(1).await;
+    let (mut client, mut readers) = (cluster.client(0).await, Vec::new());
+    for owner in ["ann", "eve"] {
+        let shared = LockRequest { mode: Mode::Shared.into(), ..lock("k", owner) };
+        let fencing_token = client.lock(shared).await.expect("a response").into_inner().fencing_token;
+        readers.push(UnlockRequest { fencing_token, ..unlock("k", owner) });
+    }
+    let mut writer = client.clone();
+    let waiting = tokio::spawn(async move { writer.lock(wait("k", "bob")).await });
+    for reader in readers {
+        until_queue_has(&client, "k", 1).await;
+        assert!(!waiting.is_finished());
+        client.unlock(reader).await.expect("a response");
+    }
+    assert!(soon("a grant", waiting).await.expect("no panic").expect("a response").into_inner().success);
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn operations_finish_although_the_client_reads_no_response() {
     let cluster = TestCluster::start(1).await;
     let mut client = cluster.client(0).await;
     client.lock(lock("k", "ann")).await.expect("a response");
-    let (mut waiter, request) = (client.clone(), LockRequest { immediate_grant: true, ..wait("k", "bob") });
-    let first = tokio::spawn(async move { waiter.lock(request).await });
+    let endpoint = Channel::from_shared(format!("http://{}", cluster.address(0))).expect("an address");
+    let mut stalled =
+        RaftLockClient::new(endpoint.initial_stream_window_size(0).connect().await.expect("it listens"));
+    let request = batch::request([lock("free", "bob"), wait("k", "bob")].map(Operation::Lock));
+    let _unread = stalled.batch(request).await.expect("the headers need no window");
     until_queue_has(&client, "k", 1).await;
-    let copy = LockRequest { answer_ms: 1, ..wait("k", "bob") };
-    assert!(client.lock(copy).await.expect("a response").into_inner().queued);
-
     client.unlock(unlock("k", "ann")).await.expect("a response");
-    let granted = soon("a grant", first).await.expect("no panic").expect("a response").into_inner();
-    assert_eq!((granted.success, granted.remaining_ms), (true, 600_000), "it took the second command");
+    let is_confirmed =
+        async || (get(&client, "k").await.holders.first()?.remaining_ms > 10_000).then_some(());
+    eventually("the waiting operation confirms its grant", is_confirmed).await;
     cluster.end().await;
 }
 

@@ -20,7 +20,8 @@ pub const TOKEN: &str = "RAFTLOCK_FENCING_TOKEN";
 /// Gives each flag its variable. The help shows the names of the variables, not their values.
 pub fn with_variables(command: Command) -> Command {
     let name = command.get_name().to_owned();
-    let with_own = command.mut_args(|arg| if is_flag_only(&name, &arg) { arg } else { with_variable(arg) });
+    let with_own =
+        command.mut_args(|arg| if is_flag_only(&name, &arg) { arg } else { with_variable(&name, arg) });
     with_own.mut_subcommands(with_variables)
 }
 
@@ -38,7 +39,7 @@ pub fn is_flag_only(command: &str, flag: &Arg) -> bool {
     flag.get_long().is_some_and(|long| FLAG_ONLY.contains(&(command, long)))
 }
 
-fn with_variable(arg: Arg) -> Arg {
+fn with_variable(command: &str, arg: Arg) -> Arg {
     let Some(name) = arg.get_long().map(variable) else { return arg };
     let arg = match arg.get_action() {
         // Accept `1` and `yes` as well as `true`.
@@ -47,7 +48,9 @@ fn with_variable(arg: Arg) -> Arg {
     };
     // An empty variable counts as not set: compose files often pass on unset variables as empty ones.
     let is_empty = std::env::var_os(&name).is_some_and(|value| value.is_empty());
-    if is_empty { arg } else { arg.env(name).hide_env_values(true) }
+    // Except where that would widen a destructive command: `revoke` rejects its empty selectors.
+    let is_selector = command == "revoke" && matches!(arg.get_long(), Some("holder" | "prefix"));
+    if is_empty && !is_selector { arg } else { arg.env(name).hide_env_values(true) }
 }
 
 fn variable(flag: &str) -> String {

@@ -45,6 +45,9 @@ fn a_bulk_revocation_hits_only_what_was_named() {
             .exits(2)
             .complains(&["empty", "--all"]);
     }
+    let mut widened = server.command(["revoke", "--prefix", "a", "--yes", "--now"]);
+    widened.env("RAFTLOCK_HOLDER", "");
+    finish(widened).exits(2).complains(&["empty"]);
     let revoked =
         server.run(["revoke", "--holder", "vm-1", "--exact", "--yes", "--now", "--json"]).exits(0).json();
     assert_eq!(revoked["revoked"], 1);

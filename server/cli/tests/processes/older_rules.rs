@@ -47,13 +47,7 @@ async fn batches(processes: &Processes, at: usize, name: &str, is_upgraded: bool
     let mut client = RaftLockClient::new(processes.channel(at).await.expect("it listens"));
     let lock = |number| {
         let (resource_id, client_id) = (format!("{name}-{number}"), "batch".to_owned());
-        Operation::Lock(LockRequest {
-            resource_id,
-            client_id,
-            wait_ms: 1_000,
-            immediate_grant: true,
-            ..Default::default()
-        })
+        Operation::Lock(LockRequest { resource_id, client_id, wait_ms: 1_000, ..Default::default() })
     };
     // The second time, a follower knows whether its leader has the method.
     for first in [0, 2] {

@@ -56,20 +56,6 @@ impl LockTable {
         Ok(Outcome::Renewed { token, remaining_ms, version: self.issue_lease_version(session) })
     }
 
-    /// Whether `call` may report the grant of a waiting unary session without a second command.
-    ///
-    /// An abandon ends the hold only if it names the stored call, and a granted lock never stores another one. So the hold is safe if the
-    /// stored call is the one that reports the grant, which is then never abandoned. Another copy of the call may be abandoned already.
-    pub fn may_report_grant(&self, session: SessionId, call: CallId) -> bool {
-        let Some(SessionKind::Unary { call: stored, .. }) =
-            self.sessions.get(session).map(|found| &found.kind)
-        else {
-            return false;
-        };
-        (*stored == call || *stored == CallId::NONE)
-            && self.revocations.get(self.unary_request(session).0).is_none()
-    }
-
     /// The TTL of a unary lock that `owner` holds, and the milliseconds left of its lease. Can be called in the middle of a batch.
     pub fn unary_lease(&self, owner: &Owner, name: &Name) -> Option<(Ttl, u64)> {
         let first = UnaryKey { name: name.clone(), owner: owner.clone(), request_id: None };

@@ -221,6 +221,23 @@ impl LockTable {
         }
     }
 
+    /// If this command releases a unary lock, the session of the first waiter. Can be called in the middle of a batch.
+    pub fn successor(&self, command: &Command) -> Option<SessionId> {
+        let Command::UnaryUnlock { owner, name, request_id, token, keep: None } = command else {
+            return None;
+        };
+        if self.waiters == 0 {
+            return None;
+        }
+        let waiter = self.locks.get(name)?.queue().first()?;
+        let key = || UnaryKey { name: name.clone(), owner: owner.clone(), request_id: request_id.clone() };
+        let releases = match token {
+            Some(token) => self.holder_under(name, *token).is_some(),
+            None => self.unary.held.contains_key(&key()),
+        };
+        releases.then(|| self.request(waiter).session)
+    }
+
     /// The state of a session. Takes time in proportion to its tickets. For each one that waits, it also counts
     /// its place in the queue.
     pub fn resume(&self, session: SessionId) -> Option<SessionView> {

@@ -76,7 +76,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         prefix: args.prefix.clone(),
         holder: args.holder.clone(),
         since_ms: args.at.or(args.since).unwrap_or_default(),
-        until_ms: args.at.unwrap_or_default(),
+        // 0 would mean no upper bound.
+        until_ms: args.at.map_or(0, |at| at.max(1)),
         most: args.limit,
         only_lost: false,
     };
@@ -124,8 +125,9 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         true if unreadable || timed_out => {
             print::line("Unknown: the history could not be searched completely")?
         }
-        true if unseen.iter().any(|span| args.at.is_some_and(|at| span.from_ms <= at)) => {
-            print::line("Unknown: these servers' history has a gap at that time")?
+        // A hold is recorded when it ends, so a later gap can hide it too.
+        true if args.at.is_some() && !unseen.is_empty() => {
+            print::line("Unknown: these servers' history has a gap at that time or later")?
         }
         true if current_unknown => print::line("No matching past grants in these servers' history")?,
         true => print::line("No matching grants in these servers' history")?,

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use raftlock::Schedule;
+use raftlock_proto::limits::KEEP_MIN;
 
 /// How long a done mark is retained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +25,8 @@ impl Keep {
     pub fn left(self, since_start: Duration) -> Duration {
         match self {
             Keep::For(time) => time,
+            // The next run is due already. A released client would skip it for as long as the mark lasts.
+            Keep::Every { schedule, backdated } if backdated >= schedule.gap() => KEEP_MIN,
             Keep::Every { schedule, backdated } => schedule.keep(backdated.saturating_add(since_start)),
         }
     }
@@ -158,6 +161,7 @@ mod tests {
         assert_eq!((daily.left(MINUTE), daily.overruns(MINUTE)), (HOUR * 20 - MINUTE, false));
         assert_eq!((daily.left(HOUR * 22), daily.overruns(HOUR * 22)), (HOUR * 2, false));
         assert!(daily.overruns(HOUR * 22 + MINUTE));
+        assert_eq!(Keep::Every { schedule: DAY.into(), backdated: DAY * 3 }.left(MINUTE), KEEP_MIN);
         assert_eq!(Keep::For(DAY).left(HOUR), DAY);
         assert!(!Keep::For(DAY).overruns(DAY));
     }
