@@ -211,6 +211,9 @@ func (q acquisition) askForLock(e *exchange, conn *connection, l *lease, waits b
 
 // allowedWait returns the limit that err names, or 0.
 func allowedWait(err error) time.Duration {
+	if err == nil {
+		return 0
+	}
 	words := lowerWaitMax.FindStringSubmatch(refusal(err).Message)
 	if words == nil {
 		return 0

@@ -82,7 +82,7 @@ func (b *batcher) dispatch() {
 	if oldest != 0 && b.isTimerSet {
 		return
 	}
-	at := now()
+	at := awake()
 	if at >= oldest {
 		place := slices.Index(b.freshUntil[:], oldest)
 		b.freshUntil[place], b.isCollecting = at+freshLimit, true

@@ -15,10 +15,8 @@ const lateLimit = 8 * time.Second
 type exchange struct {
 	*cluster
 	method string
-	open   context.Context // of the attempts
+	search context.Context // ends at a decisive response, or when the exchange is closed
 	close  context.CancelFunc
-	search context.Context // ends at a decisive response
-	found  context.CancelFunc
 	first  chan answer // that response
 
 	isGivenUp atomic.Bool   // the Lock request has failed, so a grant that still arrives must be released
@@ -35,8 +33,7 @@ func (e *exchange) isOrphan(token uint64) bool {
 // newExchange begins an exchange, which the caller must close.
 func (c *cluster) newExchange(ctx context.Context, method string) *exchange {
 	e := &exchange{cluster: c, method: method, first: make(chan answer, 1)}
-	e.open, e.close = context.WithCancel(ctx)
-	e.search, e.found = context.WithCancel(e.open)
+	e.search, e.close = context.WithCancel(ctx)
 	return e
 }
 
@@ -100,7 +97,7 @@ func tryFill(slots chan<- struct{}) bool {
 func (e *exchange) awaitLate(op *operation) {
 	select {
 	case <-op.done:
-	case <-e.open.Done():
+	case <-e.search.Done():
 		op.withdraw()
 		return
 	}
@@ -108,7 +105,7 @@ func (e *exchange) awaitLate(op *operation) {
 	if op.err == nil && (op.answer.Success || e.method == "Renew") {
 		select {
 		case e.first <- op.answer:
-			e.found()
+			e.close()
 		default:
 		}
 	}

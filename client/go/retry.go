@@ -22,6 +22,12 @@ var (
 	errPatience = errors.New("call timed out")
 )
 
+var processStart = time.Now()
+
+// awake reads Go's own monotonic clock, which needs no system call but stops while the machine sleeps. It is for pauses,
+// never for leases, and its values must not be compared with those of now.
+func awake() time.Duration { return time.Since(processStart) + 1 } // never 0, which means "not set"
+
 // withPatience makes a context at whose end retry fails with ErrUnavailable.
 func withPatience(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
 	return context.WithTimeoutCause(ctx, limit, errPatience)
@@ -32,7 +38,7 @@ func (c *cluster) retry(ctx context.Context, over lane, longestPause time.Durati
 	var began time.Duration
 	var last error
 	for failures, skip := 1, 0; ctx.Err() == nil; failures++ {
-		tried, count := now(), c.count()
+		tried, count := awake(), c.count()
 		began = cmp.Or(began, tried)
 		var pause time.Duration
 		conn, err := c.connect(ctx, over, skip)
@@ -63,14 +69,14 @@ func (c *cluster) retry(ctx context.Context, over lane, longestPause time.Durati
 			}
 		}
 		if conn == nil || failures%max(count, 1) == 0 {
-			pause = max(pause, min(pauseMin*time.Duration(failures), longestPause)-(now()-tried))
+			pause = max(pause, min(pauseMin*time.Duration(failures), longestPause)-(awake()-tried))
 		}
 		c.lookUp()
 		if c.isResolving() {
-			began = now()
+			began = awake()
 		}
 		// Wrong endpoints or certificates must not look like a long wait.
-		if (conn == nil || failures >= count) && now()-began >= patience && c.identity() == "" {
+		if (conn == nil || failures >= count) && awake()-began >= patience && c.identity() == "" {
 			return c.unavailable()
 		}
 		sleep(ctx, jitter(pause))

@@ -303,13 +303,35 @@ async fn a_client_without_rights_can_call_nothing() {
         for method in &service.method {
             calls += 1;
             let path = format!("/raftlock.v1.{}/{}", service.name(), method.name());
-            // Each operation of a session stream has rights of its own.
-            if !method.client_streaming() {
+            // Each operation of a session stream or a batch has rights of its own.
+            if !method.client_streaming() && method.name() != "Batch" {
                 assert_eq!(call(channel.clone(), &path).await, Code::PermissionDenied, "{path}");
             }
         }
     }
     assert!(calls > 7, "{calls}");
+
+    let (resource_id, client_id) = ("k".to_owned(), "me".to_owned());
+    let lock = v1::LockRequest {
+        resource_id: resource_id.clone(),
+        client_id: client_id.clone(),
+        ..Default::default()
+    };
+    let renew = v1::RenewRequest {
+        resource_id: resource_id.clone(),
+        client_id: client_id.clone(),
+        ..Default::default()
+    };
+    let unlock = v1::UnlockRequest { resource_id, client_id, ..Default::default() };
+    use v1::batch_operation::Operation::{Lock, Renew, Unlock};
+    let mut client = v1::raft_lock_client::RaftLockClient::new(channel);
+    let outcomes =
+        raftlock_tests::batch::outcomes(&mut client, [Lock(lock), Renew(renew), Unlock(unlock)]).await;
+    for outcome in outcomes.expect("a response") {
+        let is_denied =
+            matches!(&outcome, v1::batch_result::Outcome::Error(error) if error.code == "permission_denied");
+        assert!(is_denied, "{outcome:?}");
+    }
 }
 
 /// Sends an empty message.

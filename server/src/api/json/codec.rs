@@ -1,4 +1,4 @@
-//! Messages as JSON, and as gRPC frames them. They come from the descriptor of the `.proto` files, so nothing here knows a method or a field.
+//! Messages as JSON, and as gRPC frames them. They come from the descriptor of the `.proto` files, so nothing here knows a field.
 
 use std::sync::LazyLock;
 
@@ -15,6 +15,7 @@ use raftlock_proto::DESCRIPTOR;
 use serde_json::{Map, Value, json};
 use tonic::Code;
 
+use super::batch;
 use super::error::CallError;
 
 /// The bytes before a message in gRPC: whether it is compressed, and its length.
@@ -114,6 +115,11 @@ impl ContentKind {
 impl Codec {
     pub fn decode(self, method: &MethodDescriptor, body: Bytes) -> Result<Bytes, CallError> {
         let Codec::Json = self else { return Ok(body) };
+        if method.name() == "Batch"
+            && let Some(message) = batch::decode(&body)
+        {
+            return Ok(message.into());
+        }
         let options = DeserializeOptions::new().deny_unknown_fields(true);
         let mut json = serde_json::Deserializer::from_slice(&body);
         let message = DynamicMessage::deserialize_with_options(method.input(), &mut json, &options)
@@ -132,12 +138,16 @@ impl Codec {
 
     pub fn encode(self, method: &MethodDescriptor, message: &[u8]) -> Vec<u8> {
         let Codec::Json = self else { return message.to_vec() };
+        let is_batch = method.name() == "Batch";
+        if is_batch && let Some(json) = batch::encode(message) {
+            return json;
+        }
         let mut json = Vec::new();
         let message =
             DynamicMessage::decode(method.output(), message).expect("this server has made the message");
         let mut serializer = serde_json::Serializer::new(&mut json);
         // For scripts, `success` must be there when it is false. Only libraries call `Batch`, and they would parse three times as much.
-        let options = SerializeOptions::new().skip_default_fields(method.name() == "Batch");
+        let options = SerializeOptions::new().skip_default_fields(is_batch);
         message
             .serialize_with_options(&mut serializer, &options)
             .expect("its fields have JSON, and memory can be written");

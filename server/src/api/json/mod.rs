@@ -3,6 +3,7 @@
 //! This is the [Connect protocol](https://connectrpc.com/docs/protocol) for unary and server-streaming methods, with JSON or protobuf in the body,
 //! over HTTP/1.1 and HTTP/2. Each request becomes the gRPC request that it stands for, and passes through all that gRPC requests pass through.
 
+mod batch;
 mod codec;
 mod error;
 mod streaming;
