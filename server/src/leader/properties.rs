@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lock_table::{
-    Batch, CallId, Command, JobSchedule, Limits, LockTable, Outcome, Output, RULES_NEWEST, SessionId, Settings,
-    Token, Ttl,
+    Batch, CallId, Command, JobSchedule, Limits, LockTable, Outcome, Output, RULES_NEWEST, SessionId,
+    Settings, Token, Ttl,
 };
 use raftlock_proto::v1::session_op::Op;
 use raftlock_proto::v1::{self, OpError};

@@ -156,7 +156,10 @@ fn ttl(seconds: i64, ms: i64) -> Checked<Option<Ttl>> {
 /// The cluster's own limits may be narrower. A negative number became one that is far too large.
 fn ttl_within_bounds(field: &'static str, ms: u64) -> Checked<Ttl> {
     if !(TTL_MIN..=TTL_MAX).contains(&Duration::from_millis(ms)) {
-        return Err(invalid(field, format!("must be between 1 second and 24 hours, got {} ms", ms.cast_signed())));
+        return Err(invalid(
+            field,
+            format!("must be between 1 second and 24 hours, got {} ms", ms.cast_signed()),
+        ));
     }
     Ok(Ttl::new(ms))
 }
