@@ -4,6 +4,7 @@ use raftlock_proto::v1::batch_operation::Operation;
 use raftlock_proto::v1::batch_result::Outcome;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{LockRequest, RenewRequest};
+use raftlock_testing::wait::eventually;
 use raftlock_tests::{batch, released};
 
 use crate::cli_support::{Done, finish, raftlock};
@@ -72,9 +73,11 @@ async fn servers_of_two_versions_use_nothing_of_rules_3() {
     for (step, program) in [("upgraded", None), ("downgraded", Some(released::program()))] {
         processes.restart_with(0, program).await;
         for leader in [0, 1] {
-            if processes.leader().await != leader {
-                run(&processes, &format!("transfer-leader {}", processes.nodes[leader].name)).exits(0);
-            }
+            // A released leader fails to transfer to a restarted server until it has reconnected to it.
+            let transfer = format!("transfer-leader {}", processes.nodes[leader].name);
+            let leads =
+                async || processes.leader().await == leader || run(&processes, &transfer).code == Some(0);
+            eventually("that server leads", async || leads().await.then_some(())).await;
             // Returns once every server routes calls to the new leader.
             for node in &processes.nodes {
                 run(&processes, &format!("get any --endpoints {}", node.listen)).exits(0);
