@@ -100,7 +100,7 @@ impl LocalLeader {
                 }
             };
             let taken = match has_waited {
-                false => self.proposer.submit(command, origin),
+                false => self.submit_call(command, origin),
                 true => self.proposer.follow_up(command, origin),
             };
             taken.map_err(|why| self.not_taken(why))?;

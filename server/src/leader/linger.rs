@@ -1,9 +1,9 @@
-//! Decides which unary renewals may wait a few milliseconds to share a commit.
+//! Decides which unary commands may wait a few milliseconds to share a commit: routine renewals, and acquires that join a long queue.
 //!
 //! A client that renews many locks in one sequential loop would manage only 25 renewals a second if each of them waited. So only a
 //! renewal that is on schedule waits. Once a loop is half a second behind, it runs at full speed again, whatever TTLs its locks have.
 
-use lock_table::{Command, LockTable, Ttl};
+use lock_table::{Command, LockMode, LockTable, Ttl};
 
 /// A shorter lease has no time to spare.
 const TTL_MS_MIN: u64 = 5_000;
@@ -11,10 +11,24 @@ const TTL_MS_MIN: u64 = 5_000;
 /// How far from a third of the TTL a renewal is still on schedule. Cluster time advances in steps of up to 200 ms.
 const TOLERANCE_MS: u64 = 500;
 
-/// Whether this is a routine renewal. One that changes the TTL has an application waiting for it.
+/// A shorter wait would be noticeably longer than its caller asked for.
+const WAIT_MS_MIN: u64 = 1_000;
+
+/// More waiters than the two batches in flight can serve with an exclusive lock. So a later release takes a new waiter's command along.
+const QUEUE_LENGTH_MIN: usize = 4;
+
+/// Whether nobody is waiting for the outcome of this command yet.
 pub fn may_linger(table: &LockTable, command: &Command) -> bool {
-    let Command::UnaryRenew { owner, name, ttl: None, at_least: None, .. } = command else { return false };
-    table.unary_lease(owner, name).is_some_and(|(ttl, remaining_ms)| is_on_schedule(ttl, remaining_ms))
+    match command {
+        // A renewal that changes the TTL has an application waiting for it.
+        Command::UnaryRenew { owner, name, ttl: None, at_least: None, .. } => table
+            .unary_lease(owner, name)
+            .is_some_and(|(ttl, remaining_ms)| is_on_schedule(ttl, remaining_ms)),
+        Command::UnaryLock { name, mode: LockMode::Exclusive, wait_ms, .. } => {
+            *wait_ms >= WAIT_MS_MIN && table.queue_length(name) >= QUEUE_LENGTH_MIN
+        }
+        _ => false,
+    }
 }
 
 fn is_on_schedule(ttl: Ttl, remaining_ms: u64) -> bool {

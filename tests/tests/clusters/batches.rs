@@ -178,6 +178,24 @@ async fn a_handover_takes_one_commit_and_grants_the_full_ttl() {
 }
 
 #[tokio::test]
+async fn an_acquire_that_joins_a_long_queue_waits_for_other_commands() {
+    let cluster = TestCluster::start(1).await;
+    let (mut client, mut number) = (cluster.client(0).await, 0);
+    client.lock(lock("k", "ann")).await.expect("a response");
+    // A tick can take a lingering command along.
+    eventually("one of the later waiters lingers", async || {
+        number += 1;
+        let before = counters(&cluster).await.queued_us;
+        let poll = LockRequest { answer_ms: 1, ..wait("k", &format!("waiter-{number}")) };
+        assert!(client.lock(poll).await.expect("a response").into_inner().queued);
+        (number > 4 && counters(&cluster).await.queued_us - before >= 40_000).then_some(())
+    })
+    .await;
+    assert_eq!(get(&client, "k").await.waiters[0].owner, "waiter-1");
+    cluster.end().await;
+}
+
+#[tokio::test]
 async fn a_waiter_that_a_release_does_not_make_room_for_goes_on_waiting() {
     let cluster = TestCluster::start(1).await;
     let (mut client, mut readers) = (cluster.client(0).await, Vec::new());

@@ -221,6 +221,11 @@ impl LockTable {
         }
     }
 
+    /// How many requests wait for a lock. Can be called in the middle of a batch.
+    pub fn queue_length(&self, name: &Name) -> usize {
+        if self.waiters == 0 { 0 } else { self.locks.get(name).map_or(0, |lock| lock.queue().len()) }
+    }
+
     /// If this command releases a unary lock, the session of the first waiter. Can be called in the middle of a batch.
     pub fn successor(&self, command: &Command) -> Option<SessionId> {
         let Command::UnaryUnlock { owner, name, request_id, token, keep: None } = command else {
