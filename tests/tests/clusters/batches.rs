@@ -182,13 +182,13 @@ async fn an_acquire_that_joins_a_long_queue_waits_for_other_commands() {
     let cluster = TestCluster::start(1).await;
     let (mut client, mut number) = (cluster.client(0).await, 0);
     client.lock(lock("k", "ann")).await.expect("a response");
-    // A tick can take a lingering command along.
+    // A tick can take a lingering command along, and so does the renewal that ends the previous poll.
     eventually("one of the later waiters lingers", async || {
         number += 1;
         let before = counters(&cluster).await.queued_us;
         let poll = LockRequest { answer_ms: 1, ..wait("k", &format!("waiter-{number}")) };
         assert!(client.lock(poll).await.expect("a response").into_inner().queued);
-        (number > 4 && counters(&cluster).await.queued_us - before >= 40_000).then_some(())
+        (number > 4 && counters(&cluster).await.queued_us - before >= 20_000).then_some(())
     })
     .await;
     assert_eq!(get(&client, "k").await.waiters[0].owner, "waiter-1");
