@@ -22,7 +22,7 @@ pub const RULES_OLDEST: u32 = 1;
 /// - 2: a unary call that waits can be given up after it was repeated, see `unary.rs`.
 /// - 3: unary leases have versions, unary locks can be annotated, the token floor of an existing cluster can be raised, and jobs can be periodic.
 ///
-/// Versions 1 and 2 are released and frozen: under them, outputs, snapshots and fingerprints never change. An older server skips
+/// Versions 1 to 3 are released and frozen: under them, outputs, snapshots and fingerprints never change. An older server skips
 /// the fields that it does not know, so under the older rules this code ignores those fields too.
 pub const RULES_NEWEST: u32 = 3;
 

@@ -1,8 +1,8 @@
 //! Every later server reads what an older one wrote, with the same effect. `tests/rules` has a log and a snapshot for
 //! each version of the rules, and the fingerprint of the table that they give.
 //!
-//! `UPDATE_RULES=1 cargo test -p lock-table --test rules` rewrites the files of the newest rules. Do not run it after
-//! their release: it would hide the incompatibilities that this test must find.
+//! `UPDATE_RULES=1 cargo test -p lock-table --test rules` writes the files of an unreleased version. It refuses to rewrite
+//! those of a released one, which would hide the incompatibilities that this test must find.
 
 mod story;
 mod support;
@@ -13,6 +13,9 @@ use std::path::PathBuf;
 use lock_table::{Batch, LockTable, RULES_NEWEST, RULES_OLDEST, Restore};
 use story::Story;
 use support::apply;
+
+/// The newest version that has been released. `tests/released/make` raises it.
+const RULES_FROZEN: u32 = 3;
 
 /// Every command, every lock mode, and every way in which a request ends. At the end, the table has held, waiting and
 /// finished requests.
@@ -103,15 +106,19 @@ fn joined(pieces: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
 
 #[test]
 fn a_log_and_a_snapshot_are_read_for_ever() {
+    if std::env::var_os("UPDATE_RULES").is_some() {
+        write(RULES_NEWEST);
+    }
     for rules in RULES_OLDEST..=RULES_NEWEST {
-        if rules == RULES_NEWEST && std::env::var_os("UPDATE_RULES").is_some() {
-            write(rules);
-        }
         read(rules);
     }
 }
 
 fn write(rules: u32) {
+    assert!(
+        rules > RULES_FROZEN,
+        "state machine version {rules} is released and frozen: raise RULES_NEWEST to change an outcome"
+    );
     let mut story = Story::new();
     story.tell(&[&format!("rules {rules}")]);
     story.tell(&STORY.lines().collect::<Vec<_>>());
