@@ -50,7 +50,7 @@ func (r *scheduledRun) keep() time.Duration {
 	return max(cmp.Or(r.minGap, r.period*5/6)-(now()-r.began), r.period/12, time.Second)
 }
 
-// isUnknownSchedule reports whether err comes from a server up to 0.1.1, which does not know the field.
+// isUnknownSchedule reports whether err comes from a 0.1.0 or early 0.1.1 server, which does not know the field.
 func isUnknownSchedule(err error) bool {
 	return errors.Is(err, ErrInvalid) && strings.Contains(err.Error(), "unrecognized field name 'schedule'")
 }

@@ -59,7 +59,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: raftlock
-          image: "raftlock:0.1.1"
+          image: "raftlock:0.1.2"
           args:
             - serve
             - --seeds=raftlock-peers

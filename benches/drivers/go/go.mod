@@ -2,6 +2,6 @@ module load
 
 go 1.24
 
-require raftlock v0.1.1
+require raftlock v0.1.2
 
 replace raftlock => ../../../client/go

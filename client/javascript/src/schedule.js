@@ -2,7 +2,7 @@
 "use strict";
 const { now } = require("./clock.js");
 
-/** How servers up to 0.1.1 reject the field. */
+/** How servers running 0.1.0 or early 0.1.1 reject the field. */
 const UNKNOWN_FIELD = "unrecognized field name 'schedule'";
 
 class ScheduledRun {

@@ -229,7 +229,7 @@ impl Founding {
                     _ => None,
                 });
             } else if members > 1 && self.split_brain().is_some() {
-                // Version 0.1.1 left the record behind when its seed was removed. A disk error stops the node.
+                // Early 0.1.1 left the record behind when its seed was removed. A disk error stops the node.
                 let _ = self.forget_split_brain().await;
             }
             if let Some(other) = &other {

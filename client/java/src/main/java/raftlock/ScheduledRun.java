@@ -5,7 +5,7 @@ import java.util.Map;
 
 /** One call of `every`: the schedule that it sends, and the retention period with which it finishes. */
 final class ScheduledRun {
-    /** How servers up to 0.1.1 reject the field. */
+    /** How servers running 0.1.0 or early 0.1.1 reject the field. */
     private static final String UNKNOWN_FIELD = "unrecognized field name 'schedule'";
 
     private final long period;
