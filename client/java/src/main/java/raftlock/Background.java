@@ -1,32 +1,49 @@
 package raftlock;
 
-import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.Executor;
-import java.util.concurrent.Executors;
+import java.lang.invoke.MethodHandle;
+import java.lang.invoke.MethodHandles;
+import java.lang.invoke.MethodType;
+import java.util.List;
 import java.util.concurrent.Future;
-import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.ThreadLocalRandom;
-import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicInteger;
+import raftlock.RaftLockException.Kind;
 
 /**
  * The clock and the threads of all clients. All times in this package are milliseconds on this clock.
- * The threads are daemons, and end when they are idle. The common pool is not used: the application may keep it busy.
+ *
+ * <p>Nothing here depends on a resource that the application can exhaust:
+ *
+ * <ul>
+ * <li>Each timer and pool keeps one thread for as long as a client is open or a lease is running. The threads are daemons.
+ * <li>Scheduling and submitting a task take no lock, and never fail.
+ * <li>A virtual thread never takes a monitor that these threads need: see {@link #offload}.
+ * </ul>
  */
 final class Background {
     /** A time that never comes, and to which a time can still be added. */
     static final long NEVER = Long.MAX_VALUE / 4;
+    /** How long an idle thread stays, so that steady traffic starts none. */
+    static final long IDLE_MAX = 60_000;
     static final System.Logger LOG = System.getLogger("raftlock");
-    /** For all that may block. */
-    static final Executor THREADS = Executors.newCachedThreadPool(task -> daemon(task, "raftlock"));
 
+    /** Only for the deadlines of locks. Its tasks take no lock, so neither a caller nor a call can delay a loss. */
+    static final Timers WATCHDOG = new Timers("raftlock-watchdog");
+    /** Only for interrupts. One can block: it closes the channel that the holder uses, which waits for a slow disk. */
+    static final Workers INTERRUPTS = new Workers("raftlock-interrupts");
+    /** Only for the application's loss listeners. */
+    static final Workers LISTENERS = new Workers("raftlock-listeners");
+    /** Only for renewals and releases. */
+    static final Workers LEASES = new Workers("raftlock-leases");
+    /** For everything else that may block. */
+    static final Workers THREADS = new Workers("raftlock");
+
+    private static final Timers TIMER = new Timers("raftlock-timer");
     private static final long ORIGIN = System.nanoTime();
-    private static final ScheduledThreadPoolExecutor TIMER = new ScheduledThreadPoolExecutor(1, task -> daemon(task, "raftlock-timer"));
-
-    static {
-        TIMER.setRemoveOnCancelPolicy(true);
-        TIMER.setKeepAliveTime(1, TimeUnit.MINUTES);
-        TIMER.allowCoreThreadTimeOut(true);
-    }
+    private static final MethodHandle IS_VIRTUAL = findIsVirtual();
+    /** Open clients and running leases. */
+    private static final AtomicInteger USERS = new AtomicInteger();
+    private static volatile long lastUse;
 
     private Background() {}
 
@@ -34,9 +51,21 @@ final class Background {
         return (System.nanoTime() - ORIGIN) / 1_000_000;
     }
 
-    /** The task must not block, nor run code of the application: the same thread tells of losses. */
+    /** The task must not block, nor run code of the application: the same thread starts all renewals. */
     static Future<?> at(long time, Runnable task) {
-        return time >= NEVER ? new CompletableFuture<Void>() : TIMER.schedule(task, time - now(), TimeUnit.MILLISECONDS);
+        return TIMER.at(time, task);
+    }
+
+    /**
+     * Runs a task that takes the client's monitors: immediately, or on the timer's thread if the caller is the watchdog or a virtual
+     * thread. The tasks of one thread run in order.
+     *
+     * <p>A contended lock wakes only its next waiter. If that is a virtual thread without a carrier, every thread behind it stays parked
+     * until the application's scheduler catches up. That is true of {@code java.util.concurrent} locks, and since Java 24 of monitors.
+     */
+    static void offload(Runnable task) {
+        if (WATCHDOG.isCurrentThread() || isVirtualThread()) TIMER.at(now(), task);
+        else task.run();
     }
 
     /** From a half to one and a half of `mean`, so that clients do not come back together. */
@@ -44,9 +73,63 @@ final class Background {
         return mean / 2 + ThreadLocalRandom.current().nextLong(mean + 1);
     }
 
-    private static Thread daemon(Runnable task, String name) {
+    /** Starts the reserved threads for a new client, which must call {@link #release} when it is closed. */
+    static synchronized void reserve() {
+        try {
+            for (var timers : List.of(WATCHDOG, TIMER)) timers.reserve();
+            for (var workers : List.of(INTERRUPTS, LISTENERS, LEASES, THREADS)) workers.reserve();
+        } catch (OutOfMemoryError limit) {
+            throw new RaftLockException(Kind.OTHER, "cannot start the client's threads: " + limit.getMessage(), limit);
+        }
+        retain();
+    }
+
+    /** Keeps the reserved threads for a lease, which can outlive its client. */
+    static void retain() {
+        USERS.incrementAndGet();
+    }
+
+    static void release() {
+        lastUse = now();
+        USERS.decrementAndGet();
+    }
+
+    /** For a reserved thread that is idle. If nobody needs the thread, runs `retire` and returns true. */
+    static boolean retireIfUnused(Runnable retire) {
+        if (isUsed()) return false;
+        synchronized (Background.class) {
+            if (isUsed()) return false;
+            retire.run();
+            return true;
+        }
+    }
+
+    /** Throws OutOfMemoryError at the thread limit. */
+    static void startThread(String name, Runnable task) {
         var thread = new Thread(null, task, name, 0, false);
         thread.setDaemon(true);
-        return thread;
+        thread.start();
+    }
+
+    /** The last releases follow the last lease. */
+    private static boolean isUsed() {
+        return USERS.get() > 0 || now() - lastUse < IDLE_MAX;
+    }
+
+    private static boolean isVirtualThread() {
+        try {
+            return IS_VIRTUAL != null && (boolean) IS_VIRTUAL.invokeExact(Thread.currentThread());
+        } catch (Throwable impossible) {
+            throw new AssertionError(impossible);
+        }
+    }
+
+    /** Null on a JDK without virtual threads. */
+    private static MethodHandle findIsVirtual() {
+        try {
+            return MethodHandles.publicLookup().findVirtual(Thread.class, "isVirtual", MethodType.methodType(boolean.class));
+        } catch (ReflectiveOperationException absent) {
+            return null;
+        }
     }
 }

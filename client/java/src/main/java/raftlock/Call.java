@@ -23,6 +23,7 @@ import raftlock.RaftLockException.Kind;
  * <li>A slow connection starts an attempt at the next server, as in RFC 8305. Only the first to connect sends the request.
  * <li>A timeout starts the next attempt, but cancels nothing: a late response still counts.
  * <li>The monitor guards the attempts. `result` is completed outside of it, because that leads to leases and other calls.
+ * <li>Callers only start the call, and wait for or cancel `result`. All of that is offloaded, so a virtual thread takes no monitor.
  * </ul>
  */
 class Call extends CallPolicy {
@@ -58,7 +59,7 @@ class Call extends CallPolicy {
     /** Counts the changes of `front`, so that an outdated pause starts nothing. */
     private int turn;
     private int launched;
-    private int sends;
+    private volatile int sends;
     private Future<?> expiry;
     private volatile Failure last;
     private volatile Server only;
@@ -77,12 +78,8 @@ class Call extends CallPolicy {
     /** The deadline may move to a later time. */
     final CompletableFuture<Answer> start(LongSupplier deadline) {
         if (cluster.respondsLocally(this)) return result;
-        cluster.lookUpOnce();
-        result.whenComplete((answer, error) -> end());
-        synchronized (this) {
-            expireAt(deadline);
-            launchFrom(cluster.current());
-        }
+        result.whenComplete((answer, error) -> Background.offload(this::end));
+        Background.offload(() -> begin(deadline));
         return result;
     }
 
@@ -93,8 +90,16 @@ class Call extends CallPolicy {
     }
 
     /** Whether the request was sent more than once, so that a rejection does not prove that it had no effect. */
-    final synchronized boolean wasRepeated() {
+    final boolean wasRepeated() {
         return sends > 1;
+    }
+
+    private void begin(LongSupplier deadline) {
+        cluster.lookUpOnce();
+        synchronized (this) {
+            expireAt(deadline);
+            launchFrom(cluster.current());
+        }
     }
 
     private void expireAt(LongSupplier deadline) {
@@ -498,7 +503,8 @@ class Call extends CallPolicy {
 
         private Failure overflow() {
             forget();
-            return new Failure("unavailable", "QUEUE_BUSY", "this client has too many calls in flight to this server", 0);
+            var why = "this client has too many calls in flight to this server, or cannot start a thread";
+            return new Failure("unavailable", "QUEUE_BUSY", why, 0);
         }
 
         private void checkDial() {

@@ -13,7 +13,10 @@ import java.util.concurrent.Future;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.stream.Collectors;
 
-/** Which server to ask, and whether it belongs to the client's cluster. Each address of a DNS name is a server. */
+/**
+ * Which server to ask, and whether it belongs to the client's cluster. Each address of a DNS name is a server. The monitor orders changes.
+ * Callers and the watchdog only read, and do so without it.
+ */
 final class Cluster {
     /** Nine voters, each with IPv4 and IPv6. */
     private static final int ADDRESSES_MAX = 18;
@@ -46,15 +49,16 @@ final class Cluster {
     private final Resolver resolver;
     /** Null for a real cluster. */
     private final Responder responder;
-    private final List<Server> servers = new ArrayList<>();
     /** The newest of each endpoint. */
     private final Map<Endpoint, Lookup> lookups = new IdentityHashMap<>();
-    private Server current;
+    /** Replaced, never modified. */
+    private volatile List<Server> servers;
+    private volatile Server current;
     private String id;
 
     Cluster(List<Endpoint> endpoints, Credentials credentials, Resolver resolver, long connectTimeout, Events events) {
         this(credentials, resolver, null, connectTimeout, events);
-        for (var endpoint : endpoints) servers.add(new Server(this, endpoint, null));
+        servers = endpoints.stream().map(endpoint -> new Server(this, endpoint, null)).toList();
         current = servers.get(0);
     }
 
@@ -62,7 +66,7 @@ final class Cluster {
     Cluster(Responder responder, Events events) {
         this(null, null, responder, Call.PATIENCE, events);
         current = new Server(this, new Endpoint("stub", 0), null);
-        servers.add(current);
+        servers = List.of(current);
     }
 
     private Cluster(Credentials credentials, Resolver resolver, Responder responder, long connectTimeout, Events events) {
@@ -83,7 +87,7 @@ final class Cluster {
         return isStub();
     }
 
-    synchronized Server current() {
+    Server current() {
         return current;
     }
 
@@ -93,8 +97,12 @@ final class Cluster {
         return Math.max(server.waits.threads(), server.batchedWaits.open.get()) >= Server.CALLS_MAX;
     }
 
-    synchronized int size() {
+    int size() {
         return servers.size();
+    }
+
+    List<Server> servers() {
+        return servers;
     }
 
     synchronized Server after(Server server) {
@@ -157,7 +165,7 @@ final class Cluster {
     /** Guards that are still open can continue to renew and release their locks. */
     void close() {
         isClosed = true;
-        from(current()).forEach(Server::closeIdle);
+        Background.offload(() -> servers.forEach(Server::closeIdle));
     }
 
     /** The first answer decides. The client changes only if most servers name another cluster, none the old one, and nothing is held. */
@@ -168,7 +176,7 @@ final class Cluster {
     }
 
     /** Each server's last error. */
-    synchronized String report() {
+    String report() {
         return servers.stream().map(server -> server.endpoint + ": " + server.failure).distinct().collect(Collectors.joining("; "));
     }
 
@@ -229,9 +237,10 @@ final class Cluster {
         for (var address : addresses) {
             if (found.stream().noneMatch(server -> address.equals(server.address))) found.add(new Server(this, endpoint, address));
         }
-        int place = servers.indexOf(before.get(0));
-        servers.removeAll(before);
-        servers.addAll(place, found);
+        var updated = new ArrayList<>(servers);
+        updated.removeAll(before);
+        updated.addAll(servers.indexOf(before.get(0)), found);
+        servers = List.copyOf(updated);
         if (!servers.contains(current)) current = found.get(0);
         return found.get(0);
     }

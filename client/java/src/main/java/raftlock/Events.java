@@ -47,8 +47,8 @@ final class Events {
 
     void flush() {
         long deadline = Background.now() + FLUSH_LIMIT;
-        toHook.awaitEmpty(deadline);
-        toLog.awaitEmpty(deadline);
+        toHook.flush(deadline);
+        toLog.flush(deadline);
     }
 
     private void deliver(LockEvent event) {

@@ -5,6 +5,8 @@ import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.Future;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Consumer;
 import raftlock.RaftLockException.Kind;
 
@@ -34,16 +36,17 @@ public final class Guard implements AutoCloseable {
     private final CompletableFuture<Loss> lost = new CompletableFuture<>();
     private final CompletableFuture<Revocation> revoked = new CompletableFuture<>();
     private final CompletableFuture<Void> released = new CompletableFuture<>();
-    private final Runnable atClientClose = this::clientCloses;
-    /** Not the guard itself, which the application can lock. The timer's thread must not take it: see `interrupt`. */
-    private final Object mutex = new Object();
-    private volatile boolean isEnded;
+    /** Created in advance: the first use of a lambda can take longer than the margin of a short lease. */
+    private final Runnable interruptTask = this::sendInterrupt;
+    /** Set once, by the interrupt or by the end of the guard, whichever is first. Completes with whether an interrupt was sent. */
+    private final AtomicReference<CompletableFuture<Boolean>> interruption = new AtomicReference<>();
+    private final AtomicBoolean isEnded = new AtomicBoolean();
+    private volatile long closeListener;
     private volatile boolean isMarkedDone;
     /** Whether `extend` has thrown a loss, which it also does for a revoked lock that is still held. */
     private volatile boolean wasRefused;
     /** Null without a maximum hold time. */
     private volatile Future<?> limitTimer;
-    private boolean hasInterrupted;
 
     private Guard(RaftLock client, Hold hold) {
         this.client = client;
@@ -55,10 +58,10 @@ public final class Guard implements AutoCloseable {
     /** `asked` is when the acquisition began. */
     static Guard open(RaftLock client, Hold hold, long asked) {
         var guard = new Guard(client, hold);
-        client.tellAtClose(guard.atClientClose);
+        guard.closeListener = client.tellAtClose(guard::clientCloses);
         hold.reportAcquired(asked);
         if (guard.interrupts != null && hold.options.isExclusive()) hold.names.forEach(name -> client.exclusiveGuards.put(name, guard));
-        if (hold.limit < Background.NEVER) guard.limitTimer = Background.at(hold.limit, guard::noticeLoss);
+        if (hold.limit < Background.NEVER) guard.limitTimer = Background.WATCHDOG.at(hold.limit, guard::noticeLoss);
         for (var lease : hold.leases) {
             lease.revoked.thenAccept(guard.revoked::complete);
             lease.lost.thenRun(guard::noticeLoss);
@@ -73,9 +76,7 @@ public final class Guard implements AutoCloseable {
 
     /** {@return whether {@link #check()} would succeed} */
     public boolean isHeld() {
-        synchronized (mutex) {
-            return !isEnded && hold.loss() == null && !client.isClosed();
-        }
+        return loss() == null && !client.isClosed();
     }
 
     /**
@@ -85,10 +86,8 @@ public final class Guard implements AutoCloseable {
      * @throws RaftLockException of kind {@code CLOSED} if the client was closed
      */
     public void check() {
-        synchronized (mutex) {
-            var loss = isEnded ? lost.getNow(Loss.RELEASED) : hold.loss();
-            if (loss != null) throw loss.toError(null);
-        }
+        var loss = loss();
+        if (loss != null) throw loss.toError(null);
         client.checkOpen();
     }
 
@@ -97,7 +96,7 @@ public final class Guard implements AutoCloseable {
      * The result is zero once the lock is lost or released.
      */
     public Duration remaining() {
-        return Duration.ofMillis(isEnded || hold.loss() != null ? 0 : Math.max(0, hold.end() - Background.now()));
+        return Duration.ofMillis(loss() != null ? 0 : Math.max(0, hold.end() - Background.now()));
     }
 
     /**
@@ -144,7 +143,7 @@ public final class Guard implements AutoCloseable {
     public void finish(Duration keep) {
         hold.options.requireSingleExclusiveLock(hold.names.size(), "finish");
         long kept = Durations.keep(keep);
-        if (isEnded && !isMarkedDone) check();
+        if (isEnded.get() && !isMarkedDone) check();
         finish(kept);
     }
 
@@ -155,7 +154,7 @@ public final class Guard implements AutoCloseable {
      * @param listener called at most once, on another thread; not called when the lock is released or the client is closed
      */
     public void onLost(Consumer<LockLostException> listener) {
-        lost.thenAccept(loss -> Background.THREADS.execute(() -> listener.accept(loss.toError(null))));
+        lost.thenAccept(loss -> Background.LISTENERS.execute(() -> listener.accept(loss.toError(null))));
     }
 
     /**
@@ -183,7 +182,7 @@ public final class Guard implements AutoCloseable {
 
     @Override
     public String toString() {
-        var state = lost.isDone() || !isEnded && hold.loss() != null ? "lost" : isEnded ? "released" : "held";
+        var state = lost.isDone() || !isEnded.get() && hold.loss() != null ? "lost" : isEnded.get() ? "released" : "held";
         return "Guard[names=" + hold.names + ", token=" + token() + ", " + state + "]";
     }
 
@@ -228,6 +227,12 @@ public final class Guard implements AutoCloseable {
         return new RaftLockException(Kind.MAY_RUN_AGAIN, "the work completed but may run again: " + why, null);
     }
 
+    /** Null while the lock is held. The hold is asked first, so that a later `end` finds the same loss. */
+    private Loss loss() {
+        var loss = hold.loss();
+        return isEnded.get() ? lost.getNow(Loss.RELEASED) : loss;
+    }
+
     /** A loss takes precedence over the error or interrupt that it caused. */
     private void update(Update update) throws InterruptedException {
         check();
@@ -245,14 +250,14 @@ public final class Guard implements AutoCloseable {
 
     /** False if it had ended before. Throws if the lock was lost. */
     private boolean end(Throwable failure) {
-        Loss loss;
-        synchronized (mutex) {
-            if (isEnded) return false;
-            isEnded = true;
-            loss = hold.loss();
-            if (hasInterrupted) interrupts.withdraw();
+        if (isEnded.getAndSet(true)) return false;
+        interruption.compareAndSet(null, CompletableFuture.completedFuture(false));
+        var loss = hold.loss();
+        if (interruption.get().join()) interrupts.withdraw();
+        if (loss != null) {
+            signal(loss);
+            hold.awaitReport(); // The loss must precede the holder's next event.
         }
-        if (loss != null) signal(loss);
         boolean releases = loss == null || hold.isReleasableAfter(loss);
         if (releases) client.finishBeforeClose(released);
         detach();
@@ -291,10 +296,14 @@ public final class Guard implements AutoCloseable {
         return lease.unlock(0, Math.min(lease.end(), Background.now() + Call.PATIENCE));
     }
 
-    /** Runs at the maximum hold time and when a lease ends. The loss is read first, so that a later `end` finds it too. */
+    /**
+     * Runs at the maximum hold time and when a lease ends, usually on the watchdog. The interrupt comes first, because describing the loss
+     * loads classes. The loss is read before `isEnded`, so that a later `end` finds it too.
+     */
     private void noticeLoss() {
+        interrupt();
         var loss = hold.loss();
-        if (loss == null || isEnded) return;
+        if (isEnded.get()) return;
         signal(loss);
         if (hold.isReleasableAfter(loss)) return;
         detach();
@@ -304,7 +313,6 @@ public final class Guard implements AutoCloseable {
     /** Notifies the holder without releasing the lock, because the work may still be running. */
     private void signal(Loss loss) {
         hold.leases.forEach(Lease::stopRenewing);
-        interrupt();
         lost.complete(loss);
         hold.cancelUpdates();
         hold.reportLost(loss);
@@ -314,7 +322,7 @@ public final class Guard implements AutoCloseable {
         if (limitTimer != null) limitTimer.cancel(false);
         hold.cancelUpdates();
         if (interrupts != null) hold.names.forEach(name -> client.exclusiveGuards.remove(name, this));
-        client.forget(atClientClose);
+        client.forget(closeListener);
     }
 
     /** Leaves the leases to expire on the servers. */
@@ -329,15 +337,17 @@ public final class Guard implements AutoCloseable {
         interrupt();
     }
 
-    /** Not on the timer's thread: an interrupt closes the channel that the holder uses, and waits for a slow disk then. */
     private void interrupt() {
-        if (interrupts == null) return;
-        Background.THREADS.execute(() -> {
-            synchronized (mutex) {
-                if (isEnded || hasInterrupted) return;
-                hasInterrupted = true;
-                interrupts.raise();
-            }
-        });
+        if (interrupts != null) Background.INTERRUPTS.execute(interruptTask);
+    }
+
+    private void sendInterrupt() {
+        var sent = new CompletableFuture<Boolean>();
+        if (!interruption.compareAndSet(null, sent)) return;
+        try {
+            interrupts.raise();
+        } finally {
+            sent.complete(true);
+        }
     }
 }

@@ -4,6 +4,7 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Future;
 import java.util.concurrent.atomic.AtomicBoolean;
@@ -16,7 +17,7 @@ import java.util.concurrent.atomic.AtomicReference;
  * <ul>
  * <li>A hold that is lost stays lost, with the same cause.
  * <li>Reaching the maximum hold time sends nothing to the cluster.
- * <li>The timer's thread calls this class, so only `extend` and `annotate` may block.
+ * <li>The watchdog calls this class, so only `extend`, `annotate` and `awaitReport` may block or take a lock.
  * </ul>
  */
 final class Hold {
@@ -32,6 +33,7 @@ final class Hold {
     private final boolean isLogged = Events.logsRoutine();
     private final AtomicReference<Loss> loss = new AtomicReference<>();
     private final AtomicBoolean isReported = new AtomicBoolean();
+    private final CompletableFuture<Void> reported = new CompletableFuture<>();
     private final AtomicLong sequence = new AtomicLong();
     private final Set<Future<?>> updates = ConcurrentHashMap.newKeySet();
     private volatile boolean takesUpdates = true;
@@ -97,18 +99,32 @@ final class Hold {
         client.events.routine(new LockEvent.Acquired(names, token(), Duration.ofMillis(began - asked)), isLogged);
     }
 
-    /** A hold reports one release or one loss, whichever comes first. Once either method returns, that event is queued. */
-    synchronized void reportReleased() {
-        if (!isReported.getAndSet(true)) client.events.routine(new LockEvent.Released(names, token(), holdTime()), isLogged);
+    void reportReleased() {
+        report(() -> client.events.routine(new LockEvent.Released(names, token(), holdTime()), isLogged));
     }
 
-    synchronized void reportLost(Loss lost) {
-        if (!isReported.getAndSet(true)) client.events.lost(new LockEvent.Lost(names, token(), holdTime(), lost.cause(), lost.message()));
+    void reportLost(Loss lost) {
+        report(() -> client.events.lost(new LockEvent.Lost(names, token(), holdTime(), lost.cause(), lost.message())));
+    }
+
+    /** After a report: waits until the event is queued, which another thread may still be doing. */
+    void awaitReport() {
+        reported.join();
     }
 
     /** The loss to report when Unlock finds that the lock was not held. */
     Loss lostBeforeRelease() {
         return new Loss(LossCause.NOT_HOLDER, "the lock was lost before it was released: " + String.join(", ", names));
+    }
+
+    /** A hold reports one release or one loss, whichever comes first. */
+    private void report(Runnable enqueue) {
+        if (isReported.getAndSet(true)) return;
+        try {
+            enqueue.run();
+        } finally {
+            reported.complete(null);
+        }
     }
 
     /** Retries for as long as the current lease lasts. */

@@ -1,6 +1,9 @@
 package raftlock;
 
-/** The interrupts that guards have sent to one thread. A thread has one flag: an inner guard must not clear that of an outer one. */
+/**
+ * The interrupts that guards have sent to one thread. A thread has one flag: an inner guard must not clear that of an outer one.
+ * Only the guards of that thread share the monitor.
+ */
 final class Interrupts {
     private static final ThreadLocal<Interrupts> OF_THREAD = ThreadLocal.withInitial(Interrupts::new);
 

@@ -1,19 +1,22 @@
 package raftlock;
 
 import java.util.HashMap;
-import java.util.HashSet;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentSkipListSet;
 import java.util.concurrent.Future;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.regex.Pattern;
 
 /**
  * One request for one name, and the lease after its grant. A lease that has ended never lives again.
  * Renewals and extensions can overtake each other, so the response with the newest lease version sets the deadline.
  * Futures are completed and cancelled outside of the monitor, because they lead to other leases.
+ *
+ * <p>The monitor guards the renewals. Reading the state and reporting the end take no lock, and callers offload the rest.
  */
 final class Lease {
     private static final Pattern REVOKED = Pattern.compile("revoked by (.*?)(?:: (.*))?; your hold ends");
@@ -25,7 +28,7 @@ final class Lease {
     /** What names this request in Lock and Unlock. */
     final Map<String, Object> key;
     final LeaseTerms terms;
-    /** Completes when the lease has ended, and never after `stop`. */
+    /** Completes when the lease has ended, unless it was stopped before. */
     final CompletableFuture<Void> lost = new CompletableFuture<>();
     final CompletableFuture<Guard.Revocation> revoked = new CompletableFuture<>();
     /** 0 before the grant. */
@@ -33,7 +36,9 @@ final class Lease {
 
     private final RaftLock client;
     /** The foreign clusters that got an Unlock for this request. */
-    private final Set<String> undone = new HashSet<>();
+    private final Set<String> undone = new ConcurrentSkipListSet<>();
+    private final Deadline end = new Deadline(this::expire);
+    private final AtomicBoolean isRunning = new AtomicBoolean();
     /** The requested TTL, or the longest confirmed extension. */
     private long ttl;
     /** Of the newest lease: its version, when it was requested, and how long the servers granted it, without the lock delay. */
@@ -42,15 +47,11 @@ final class Lease {
     private long granted;
     /** How much of that the client counts. Less than the TTL if another program has renewed with less. */
     private volatile long length;
-    private boolean isRunning;
-    private boolean renews;
+    private volatile boolean renews;
     /** Whether the request was given up, or its lease has ended. */
-    private boolean isOver;
-    /** 0 before the lease has begun. */
-    private volatile long end;
+    private volatile boolean isOver;
     /** Why the servers will not renew the lease. Once it is set, `end` never rises. */
-    private Loss refusal;
-    private Future<?> expiry;
+    private volatile Loss refusal;
     private Future<?> renewalTimer;
     /** The renewal in flight, or null. */
     private Future<?> renewal;
@@ -66,29 +67,31 @@ final class Lease {
     }
 
     /** Counts the lease from `asked`, and renews it from now on. `remaining` is as the servers see it, with the lock delay. */
-    synchronized void begin(long asked, long remaining) {
-        isRunning = true;
-        client.cluster.held.incrementAndGet();
+    void begin(long asked, long remaining) {
         sent = asked;
         granted = withoutDelay(remaining);
-        schedule();
+        length = Math.min(ttl, granted);
+        client.cluster.held.incrementAndGet();
+        Background.retain();
+        isRunning.set(true);
+        end.start(sent + safe(length));
+        Background.offload(this::scheduleRenewal);
     }
 
-    /** Reads the clock: the timer may be late. Synchronized, so that no renewal that is being counted revives a lease seen as expired. */
-    synchronized boolean hasExpired() {
-        return Background.now() >= end;
+    boolean hasExpired() {
+        return end.hasPassed();
     }
 
-    synchronized boolean isLive() {
-        return isRunning && !hasExpired();
+    boolean isLive() {
+        return isRunning.get() && !hasExpired();
     }
 
-    synchronized boolean isOver() {
+    boolean isOver() {
         return isOver;
     }
 
     /** Why the lease has ended, or null. */
-    synchronized Loss loss() {
+    Loss loss() {
         if (!hasExpired()) return null;
         if (refusal != null) return refusal;
         if (!terms.renews()) return Loss.of(name, LossCause.EXPIRED, "the lease expired, and auto-renewal is off");
@@ -96,46 +99,39 @@ final class Lease {
     }
 
     /** Why the lease cannot be renewed, or null. A revoked lease lasts until its end. */
-    synchronized Loss refusal() {
+    Loss refusal() {
         return refusal;
     }
 
     long end() {
-        return end;
+        return end.time();
     }
 
     /** Ends the lease now. */
     void lose(LossCause cause, String why) {
-        synchronized (this) {
-            if (!isLive()) return;
-            if (refusal == null) refusal = Loss.of(name, cause, why);
-            end = Background.now();
-        }
-        expire();
+        offloadAndWait(() -> {
+            synchronized (this) {
+                if (!isLive()) return;
+                if (refusal == null) refusal = Loss.of(name, cause, why);
+                end.passNow();
+            }
+            expire();
+        });
     }
 
     /** Lets the lease run out. Until then it can still be released. */
     void stopRenewing() {
-        Future<?> pending;
-        synchronized (this) {
-            renews = false;
-            if (renewalTimer != null) renewalTimer.cancel(false);
-            pending = renewal;
-        }
-        if (pending != null) pending.cancel(false);
+        renews = false;
+        Background.offload(this::cancelRenewal);
     }
 
-    /** Ends timers and renewals. False if there were none. */
-    boolean stop() {
-        synchronized (this) {
-            isOver = true;
-            if (!isRunning) return false;
-            isRunning = false;
-            expiry.cancel(false);
-        }
+    /** Ends timers and renewals. */
+    void stop() {
+        isOver = true;
+        if (!isRunning.getAndSet(false)) return;
         client.cluster.held.decrementAndGet();
+        Background.release();
         stopRenewing();
-        return true;
     }
 
     /** What names this grant in Renew and Annotate. */
@@ -146,7 +142,7 @@ final class Lease {
     /** Takes the response to an extension. False if the servers did not grant as much as `wanted`. */
     boolean extended(Call.Answer answer, LeaseTerms wanted) {
         boolean isGranted = answer.json().is("success") && answer.json().number("remainingMs") >= wanted.onServer();
-        take(answer, isGranted ? wanted.ttl() : 0);
+        offloadAndWait(() -> take(answer, isGranted ? wanted.ttl() : 0));
         return isGranted;
     }
 
@@ -175,46 +171,49 @@ final class Lease {
     }
 
     /** Takes a grant. False if the client has changed to a cluster to which an Unlock is on its way: that would end it. */
-    synchronized boolean accept(Call.Answer grant) {
+    boolean accept(Call.Answer grant) {
         token = grant.json().number("fencingToken");
         return !undone.contains(grant.clusterId());
     }
 
     void undoAt(Server foreign, String clusterId) {
-        synchronized (this) {
-            if (token != 0) return; // Another attempt was granted, perhaps by that very cluster.
-            undone.add(clusterId);
-        }
+        undone.add(clusterId); // Before the token is read, and `accept` does the reverse. So at least one of them sees the other.
+        if (token != 0) return; // Another attempt was granted, perhaps by that very cluster.
         client.finishBeforeClose(new Call(client.cluster, "Unlock", key).startAt(foreign));
     }
 
     /** Releases a grant that nobody will use. While the request is in use, a late grant is a duplicate of the one that counts. */
     void undoLateGrant(Server server, long lateToken) {
-        synchronized (this) {
-            if (!isOver || lateToken == token) return;
-        }
+        if (!isOver || lateToken == token) return;
         var fields = new HashMap<>(key);
         fields.put("fencingToken", Long.toUnsignedString(lateToken));
         client.finishBeforeClose(new LeaseCall("Unlock", fields).startAt(server));
     }
 
-    /** Sets the deadline and the next renewal from the newest lease. */
-    private void schedule() {
-        length = Math.min(ttl, granted);
-        endAt(sent + safe(length));
+    private static void offloadAndWait(Runnable task) {
+        CompletableFuture.runAsync(task, Background::offload).join();
+    }
+
+    private synchronized void scheduleRenewal() {
         if (renewalTimer != null) renewalTimer.cancel(false);
         long due = sent + length / 3;
         if (renews) renewalTimer = Background.at(due - due % Math.max(1, length / STEPS), this::renew);
     }
 
-    private void endAt(long time) {
-        if (expiry != null) expiry.cancel(false);
-        end = time;
-        expiry = Background.at(time, this::expire);
+    private void cancelRenewal() {
+        Future<?> pending;
+        synchronized (this) {
+            if (!isRunning.get()) end.cancelTimer();
+            if (renewalTimer != null) renewalTimer.cancel(false);
+            pending = renewal;
+        }
+        if (pending != null) pending.cancel(false);
     }
 
     private void expire() {
-        if (hasExpired() && stop()) lost.complete(null);
+        if (!isRunning.get() || !hasExpired()) return;
+        lost.complete(null); // First, because it interrupts the holder.
+        stop();
     }
 
     private void renew() {
@@ -243,7 +242,7 @@ final class Lease {
             }
             var cause = remaining > 0 || !json.text("revokedBy").isEmpty() ? LossCause.REVOKED : LossCause.NOT_HOLDER;
             if (refusal == null) refusal = Loss.of(name, cause, json.text("message"));
-            endAt(Math.min(end, answer.sent() + safe(withoutDelay(remaining))));
+            end.moveTo(Math.min(end(), answer.sent() + safe(withoutDelay(remaining))));
         }
         if (remaining > 0) revoked.complete(revocation(json));
     }
@@ -258,7 +257,9 @@ final class Lease {
             sent = answer.sent();
             granted = withoutDelay(answer.json().number("remainingMs"));
         }
-        schedule();
+        length = Math.min(ttl, granted);
+        end.moveTo(sent + safe(length));
+        scheduleRenewal();
     }
 
     private long withoutDelay(long remaining) {
@@ -309,7 +310,7 @@ final class Lease {
 
         /** Retries come faster as the lease runs out, so that it survives an outage that ends just in time. */
         private long hurried(long time) {
-            return end == 0 ? time : Math.min(time, Math.max(HURRY_MIN, (end - Background.now()) / 4));
+            return end() == 0 ? time : Math.min(time, Math.max(HURRY_MIN, (end() - Background.now()) / 4));
         }
     }
 }

@@ -4,11 +4,13 @@ import java.util.HashSet;
 import java.util.NavigableMap;
 import java.util.Set;
 import java.util.TreeMap;
+import java.util.concurrent.Executor;
 
 /** A bounded number of threads for one kind of call at one address, and the connections that they use. */
 final class Pool {
     final Connections connections = new Connections();
 
+    private final Executor workers;
     private final int size;
     /**
      * At most one task for each call, by the number of the call. So a retry goes before younger calls: at the end of a long queue,
@@ -19,8 +21,10 @@ final class Pool {
     /** Tasks that still run, but no longer count. At most `size`. */
     private final Set<Runnable> overdue = new HashSet<>();
     private int free;
+    private volatile int threads;
 
-    Pool(int size) {
+    Pool(Executor workers, int size) {
+        this.workers = workers;
         this.size = size;
         free = size;
     }
@@ -30,13 +34,14 @@ final class Pool {
             queue.put(call, task);
             if (free == 0) return;
             free--;
+            count();
         }
-        Background.THREADS.execute(this::work);
+        workers.execute(this::work);
     }
 
-    /** How many threads are in use, overdue ones included. */
-    synchronized int threads() {
-        return size - free + overdue.size();
+    /** How many threads are in use, overdue ones included. Takes no lock. */
+    int threads() {
+        return threads;
     }
 
     /** False if the task has begun. */
@@ -49,8 +54,9 @@ final class Pool {
         synchronized (this) {
             if (overdue.size() == size || !running.remove(task)) return;
             overdue.add(task);
+            count();
         }
-        Background.THREADS.execute(this::work);
+        workers.execute(this::work);
     }
 
     private void work() {
@@ -61,14 +67,19 @@ final class Pool {
     }
 
     private synchronized Runnable next(Runnable finished) {
-        if (overdue.remove(finished)) return null;
+        boolean wasOverdue = overdue.remove(finished);
         running.remove(finished);
-        if (queue.isEmpty()) {
-            free++;
+        if (wasOverdue || queue.isEmpty()) {
+            if (!wasOverdue) free++;
+            count();
             return null;
         }
         var task = queue.pollFirstEntry().getValue();
         running.add(task);
         return task;
+    }
+
+    private void count() {
+        threads = size - free + overdue.size();
     }
 }

@@ -42,7 +42,7 @@ public final class PrefixWatch implements AutoCloseable {
             void line(Json line, String clusterId, int stream) {
                 subscription.update(() -> takeLine(line, stream));
             }
-        }).whenComplete((never, error) -> subscription.end(toError(error)));
+        }).whenCompleteAsync((never, error) -> subscription.end(toError(error)), Background.THREADS);
     }
 
     /**

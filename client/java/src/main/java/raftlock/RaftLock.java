@@ -8,16 +8,16 @@ import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.ArrayList;
-import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
-import java.util.Set;
 import java.util.concurrent.CancellationException;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.ConcurrentSkipListMap;
 import java.util.concurrent.ExecutionException;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Consumer;
 import java.util.function.Function;
 import javax.net.ssl.SSLContext;
@@ -41,20 +41,21 @@ public final class RaftLock implements LockClient, AutoCloseable {
     final Releases releases = new Releases();
     /** What each thread has acquired through a {@link NamedLock}. */
     final Map<NamedLock.Key, NamedLock.Entry> reentries = new ConcurrentHashMap<>();
-    /** The exclusive guards that belong to a thread, by lock name. Only for the warning about nested acquisition. */
-    final Map<String, Guard> exclusiveGuards = new ConcurrentHashMap<>();
+    /** The exclusive guards that belong to a thread, by lock name. Only for the warning about nested acquisition. Takes no monitor. */
+    final Map<String, Guard> exclusiveGuards = new ConcurrentSkipListMap<>();
 
     private final Options defaults;
     /** Waits, watches and guards. */
-    private final Set<Runnable> listeners = new HashSet<>();
-    private final Set<CompletableFuture<?>> unfinished = ConcurrentHashMap.newKeySet();
-    private volatile boolean isClosed;
+    private final Registry<Runnable> listeners = new Registry<>();
+    private final Registry<CompletableFuture<?>> unfinished = new Registry<>();
+    private final AtomicBoolean isClosed = new AtomicBoolean();
 
     private RaftLock(Cluster cluster, String owner, Options defaults) {
         this.cluster = cluster;
         this.owner = owner;
         this.defaults = defaults;
         events = cluster.events;
+        Background.reserve();
     }
 
     /**
@@ -127,65 +128,65 @@ public final class RaftLock implements LockClient, AutoCloseable {
      */
     @Override
     public void close() {
-        List<Runnable> told;
-        synchronized (listeners) {
-            isClosed = true;
-            told = List.copyOf(listeners);
-            listeners.clear();
+        boolean wasOpen = !isClosed.getAndSet(true);
+        for (long key : listeners.keys()) {
+            var listener = listeners.remove(key);
+            if (listener != null) listener.run();
         }
-        told.forEach(Runnable::run);
-        var all = CompletableFuture.allOf(unfinished.toArray(CompletableFuture<?>[]::new)).exceptionally(endsWithItsLease -> null);
+        var work = unfinished.members().toArray(CompletableFuture<?>[]::new);
+        var all = CompletableFuture.allOf(work).exceptionally(endsWithItsLease -> null);
         var timer = Background.at(Background.now() + Call.PATIENCE, () -> all.complete(null));
         all.join();
         timer.cancel(false);
         cluster.close();
         events.flush();
+        if (wasOpen) Background.release();
     }
 
     @Override
     public String toString() {
-        var endpoints = cluster.from(cluster.current()).stream().map(server -> server.endpoint.toString()).distinct().sorted().toList();
-        return "RaftLock[endpoints=" + endpoints + ", owner=" + owner + (isClosed ? ", closed]" : "]");
+        var endpoints = cluster.servers().stream().map(server -> server.endpoint.toString()).distinct().sorted().toList();
+        return "RaftLock[endpoints=" + endpoints + ", owner=" + owner + (isClosed() ? ", closed]" : "]");
     }
 
     boolean isClosed() {
-        return isClosed;
+        return isClosed.get();
     }
 
     void checkOpen() {
-        if (isClosed) throw RaftLockException.closed();
+        if (isClosed()) throw RaftLockException.closed();
     }
 
-    void tellAtClose(Runnable listener) {
-        synchronized (listeners) {
-            checkOpen();
-            listeners.add(listener);
-        }
+    /** Returns the key for `forget`. Throws if the client is closed, unless `close` has taken the listener and so runs it. */
+    long tellAtClose(Runnable listener) {
+        long key = listeners.add(listener);
+        if (isClosed() && listeners.remove(key) != null) throw RaftLockException.closed();
+        return key;
     }
 
-    void forget(Runnable listener) {
-        synchronized (listeners) {
-            listeners.remove(listener);
-        }
+    void forget(long key) {
+        listeners.remove(key);
     }
 
     <T> CompletableFuture<T> finishBeforeClose(CompletableFuture<T> work) {
-        if (unfinished.add(work)) work.whenComplete((value, error) -> unfinished.remove(work));
+        long key = unfinished.add(work);
+        work.whenComplete((value, error) -> unfinished.remove(key));
         return work;
     }
 
     /** An interrupt or the close of the client cancels the call. */
     <T> T await(CompletableFuture<T> call) throws InterruptedException {
         Runnable cancel = () -> call.cancel(false);
+        long listener = 0;
         try {
-            tellAtClose(cancel);
+            listener = tellAtClose(cancel);
             return call.get();
         } catch (CancellationException cancelled) {
             throw RaftLockException.closed();
         } catch (ExecutionException failed) {
             throw Failure.toError(failed.getCause());
         } finally {
-            forget(cancel);
+            forget(listener);
             cancel.run();
         }
     }
@@ -374,7 +375,8 @@ public final class RaftLock implements LockClient, AutoCloseable {
         /**
          * {@return a new client} The client does not connect until it is first used.
          *
-         * @throws RaftLockException of kind {@code INVALID} if a setting or file is invalid, or if TLS settings conflict
+         * @throws RaftLockException of kind {@code INVALID} if a setting or file is invalid, or if TLS settings conflict, and of
+         *     kind {@code OTHER} if the JVM cannot start the client's threads
          */
         public RaftLock build() {
             var servers = Endpoint.parse(endpoints, tls.isEnabled());

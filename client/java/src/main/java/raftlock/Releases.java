@@ -1,12 +1,10 @@
 package raftlock;
 
-import java.util.ArrayList;
-import java.util.HashMap;
-import java.util.HashSet;
 import java.util.List;
-import java.util.Map;
-import java.util.Set;
+import java.util.Objects;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentMap;
+import java.util.concurrent.ConcurrentSkipListMap;
 import java.util.concurrent.Semaphore;
 import java.util.function.Supplier;
 
@@ -16,18 +14,16 @@ final class Releases {
     static final int PENDING_MAX = 1_024;
 
     private final Semaphore room = new Semaphore(PENDING_MAX, true);
-    /** By lock name. A shared lock can have several. */
-    private final Map<String, Set<CompletableFuture<Void>>> pending = new HashMap<>();
+    /** By lock name: completes when all releases of that name are over. A shared lock can have several. The map takes no monitor. */
+    private final ConcurrentMap<String, CompletableFuture<Void>> pending = new ConcurrentSkipListMap<>();
 
     /** Blocks only at the bound. The future never fails: a lock that cannot be released expires. */
     CompletableFuture<Void> start(String name, Supplier<CompletableFuture<?>> unlock) {
         room.acquireUninterruptibly();
         var ended = new CompletableFuture<Void>();
-        synchronized (this) {
-            pending.computeIfAbsent(name, key -> new HashSet<>()).add(ended);
-        }
+        var all = pending.merge(name, ended, CompletableFuture::allOf);
+        all.thenRun(() -> pending.remove(name, all));
         unlock.get().whenComplete((answer, error) -> {
-            remove(name, ended);
             room.release();
             ended.complete(null);
         });
@@ -35,15 +31,7 @@ final class Releases {
     }
 
     /** Completes when the releases of these names that are pending now are over. Cancelling it affects none of them. */
-    synchronized CompletableFuture<Void> of(List<String> names) {
-        var releases = new ArrayList<CompletableFuture<Void>>();
-        for (var name : names) releases.addAll(pending.getOrDefault(name, Set.of()));
-        return CompletableFuture.allOf(releases.toArray(CompletableFuture<?>[]::new));
-    }
-
-    private synchronized void remove(String name, CompletableFuture<Void> release) {
-        var ofName = pending.get(name);
-        ofName.remove(release);
-        if (ofName.isEmpty()) pending.remove(name);
+    CompletableFuture<Void> of(List<String> names) {
+        return CompletableFuture.allOf(names.stream().map(pending::get).filter(Objects::nonNull).toArray(CompletableFuture<?>[]::new));
     }
 }

@@ -1,57 +1,52 @@
 package raftlock;
 
-import java.util.ArrayDeque;
 import java.util.Queue;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentLinkedQueue;
+import java.util.concurrent.atomic.AtomicInteger;
 
-/** Runs the application's callbacks in order, on a thread that is borrowed only while there are any. Adding one never blocks. */
+/** Runs the application's callbacks in order, on a thread that is borrowed only while there are any. Adding one takes no lock. */
 final class SerialQueue {
     /** Several seconds of events at full speed, in a few megabytes. */
     static final int TASKS_MAX = 65_536;
 
-    private final Queue<Runnable> tasks = new ArrayDeque<>();
-    private boolean isBusy;
-    private Thread runner;
+    private final Queue<Runnable> tasks = new ConcurrentLinkedQueue<>();
+    /** The queued tasks and the running one. Whoever raises it from 0 starts the thread. */
+    private final AtomicInteger unfinished = new AtomicInteger();
+    private volatile Thread runner;
 
     /** False if the queue is full. */
     boolean offer(Runnable task) {
-        synchronized (this) {
-            if (tasks.size() == TASKS_MAX) return false;
-            tasks.add(task);
-            if (isBusy) return true;
-            isBusy = true;
-        }
-        Background.THREADS.execute(this::drain);
+        if (unfinished.get() > TASKS_MAX) return false;
+        add(task);
         return true;
     }
 
-    /** Returns immediately if a task calls it. Leaves the interrupt flag as it is. */
-    synchronized void awaitEmpty(long deadline) {
-        boolean wasInterrupted = false;
-        while (isBusy && runner != Thread.currentThread() && Background.now() < deadline) {
-            try {
-                wait(Math.max(1, deadline - Background.now()));
-            } catch (InterruptedException interrupted) {
-                wasInterrupted = true;
-            }
-        }
-        if (wasInterrupted) Thread.currentThread().interrupt();
+    /** Waits for the tasks that are queued now. Returns immediately if a task calls it. Leaves the interrupt flag as it is. */
+    void flush(long deadline) {
+        if (unfinished.get() == 0 || runner == Thread.currentThread()) return;
+        var reached = new CompletableFuture<Void>();
+        Runnable complete = () -> reached.complete(null);
+        var timer = Background.at(deadline, complete);
+        add(complete);
+        reached.join();
+        timer.cancel(false);
+    }
+
+    private void add(Runnable task) {
+        tasks.add(task);
+        if (unfinished.getAndIncrement() == 0) Background.THREADS.execute(this::drain);
     }
 
     private void drain() {
-        for (var task = next(); task != null; task = next()) {
+        do {
+            runner = Thread.currentThread();
             try {
-                task.run();
+                tasks.remove().run();
             } catch (RuntimeException | Error unreportable) {
                 // The logger itself has failed. Later tasks must still run.
             }
-        }
-    }
-
-    private synchronized Runnable next() {
-        var task = tasks.poll();
-        isBusy = task != null;
-        runner = isBusy ? Thread.currentThread() : null;
-        if (!isBusy) notifyAll();
-        return task;
+            runner = null;
+        } while (unfinished.decrementAndGet() > 0);
     }
 }

@@ -16,9 +16,9 @@ final class Server {
     final Endpoint endpoint;
     /** Null: it stands for an endpoint that was not looked up yet. */
     final InetAddress address;
-    final Pool leases = new Pool(CALLS_MAX);
-    final Pool calls = new Pool(CALLS_MAX);
-    final Pool waits = new Pool(WAITS_MAX);
+    final Pool leases = new Pool(Background.LEASES, CALLS_MAX);
+    final Pool calls = new Pool(Background.THREADS, CALLS_MAX);
+    final Pool waits = new Pool(Background.THREADS, WAITS_MAX);
     final Connections probes = new Connections();
     final Health health;
     final Batcher batchedTries;
@@ -33,9 +33,9 @@ final class Server {
     volatile long waitMax = 600_000;
     /** Whether it has executed a request since its last failure was reported. */
     volatile boolean isInUse;
-    /** The cluster that it named last. Empty if it was silent, null if it was not asked. The cluster's monitor guards both fields. */
+    /** The cluster that it named last. Empty if it was silent, null if it was not asked. The cluster's monitor guards it. */
     String named;
-    String failure;
+    volatile String failure;
 
     private final Cluster cluster;
 

@@ -10,11 +10,15 @@ final class SetupTime {
     /** The most that one call is prolonged. A resolver with three dead name servers gives up after about that long. */
     private static final long ALLOWANCE_MAX = 30_000;
 
+    private record Clock(int threads, long since, long before, boolean isOver) {
+        long total() {
+            return isOver || threads == 0 ? before : before + Background.now() - since;
+        }
+    }
+
     private final long connectTimeout;
-    private int threads;
-    private long since;
-    private long total;
-    private volatile boolean isOver;
+    /** Callers read it without the monitor. */
+    private volatile Clock clock = new Clock(0, 0, 0, false);
 
     SetupTime(long connectTimeout) {
         this.connectTimeout = connectTimeout;
@@ -31,27 +35,20 @@ final class SetupTime {
 
     /** Stops the clock permanently. */
     synchronized void finish() {
-        total = total();
-        isOver = true;
+        clock = new Clock(0, 0, clock.total(), true);
     }
 
     /** The deadline of a call that begins now and waits for no lock. It moves while the clock runs. */
     LongSupplier patience() {
         long end = Background.now() + connectTimeout;
-        long before = total();
-        return () -> end + Math.min(total() - before, ALLOWANCE_MAX);
+        long before = clock.total();
+        return () -> end + Math.min(clock.total() - before, ALLOWANCE_MAX);
     }
 
     private void count(int change) {
-        if (isOver) return;
+        if (clock.isOver) return;
         synchronized (this) {
-            total = total();
-            since = Background.now();
-            threads += change;
+            clock = new Clock(clock.threads + change, Background.now(), clock.total(), clock.isOver);
         }
-    }
-
-    private synchronized long total() {
-        return isOver || threads == 0 ? total : total + Background.now() - since;
     }
 }

@@ -6,7 +6,10 @@ import java.util.concurrent.Future;
 import java.util.function.Supplier;
 import raftlock.RaftLockException.Kind;
 
-/** What {@link Watch} and {@link PrefixWatch} share: the current call, the blocked readers, and the end. Its monitor guards their state. */
+/**
+ * What {@link Watch} and {@link PrefixWatch} share: the current call, the blocked readers, and the end. Its monitor guards their state.
+ * Readers take the monitor, so the timer's thread must not.
+ */
 final class Subscription {
     /** A server sends a line every 5 seconds. */
     private static final long SILENCE_MAX = 12_000;
@@ -29,13 +32,13 @@ final class Subscription {
     }
 
     private final RaftLock client;
-    private final Runnable atClientClose = this::close;
+    private final long closeListener;
     private RaftLockException end;
     private Future<?> pending = new CompletableFuture<Void>();
 
     Subscription(RaftLock client) {
         this.client = client;
-        client.tellAtClose(atClientClose);
+        closeListener = client.tellAtClose(this::close);
     }
 
     CompletableFuture<Call.Answer> start(Call call) {
@@ -75,6 +78,6 @@ final class Subscription {
             notifyAll();
         }
         call.cancel(false);
-        client.forget(atClientClose);
+        client.forget(closeListener);
     }
 }

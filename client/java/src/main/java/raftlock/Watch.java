@@ -55,19 +55,20 @@ public final class Watch implements AutoCloseable {
             void line(Json line, String clusterId, int stream) {
                 subscription.update(() -> takeLine(line, clusterId));
             }
-        }).whenComplete((never, error) -> {
+        }).whenCompleteAsync((never, error) -> {
             if (error instanceof Failure failure && failure.code.equals("unimplemented")) poll(POLLS_MAX);
             else subscription.end(Failure.toError(error));
-        });
+        }, Background.THREADS);
     }
 
     private void poll(int left) {
-        subscription.start(new Call(client.cluster, "GetLock", request)).thenAccept(answer -> {
+        subscription.start(new Call(client.cluster, "GetLock", request)).thenAcceptAsync(answer -> {
             subscription.update(() -> offer(LockState.of(answer.json())));
-            Background.at(Background.now() + POLL_INTERVAL, left == 0 ? this::stream : () -> poll(left - 1));
-        }).whenComplete((nothing, error) -> {
+            Runnable next = left == 0 ? this::stream : () -> poll(left - 1);
+            Background.at(Background.now() + POLL_INTERVAL, () -> Background.THREADS.execute(next));
+        }, Background.THREADS).whenCompleteAsync((nothing, error) -> {
             if (error != null) subscription.end(Failure.toError(error.getCause()));
-        });
+        }, Background.THREADS);
     }
 
     private void takeLine(Json line, String clusterId) {

@@ -1,0 +1,79 @@
+package raftlock;
+
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentNavigableMap;
+import java.util.concurrent.ConcurrentSkipListMap;
+import java.util.concurrent.Future;
+import java.util.concurrent.FutureTask;
+import java.util.concurrent.atomic.AtomicLong;
+import java.util.concurrent.locks.LockSupport;
+
+/**
+ * One thread that runs tasks at their time, and those of the same time in order. Unlike ScheduledThreadPoolExecutor, it shares no lock
+ * with the threads that schedule and cancel tasks.
+ */
+final class Timers {
+    private record Key(long time, long number) implements Comparable<Key> {
+        @Override
+        public int compareTo(Key other) {
+            return time != other.time ? Long.compare(time, other.time) : Long.compare(number, other.number);
+        }
+    }
+
+    private final String name;
+    private final ConcurrentNavigableMap<Key, Runnable> tasks = new ConcurrentSkipListMap<>();
+    private final AtomicLong numbers = new AtomicLong();
+    private volatile Thread thread;
+    /** The thread must be unparked for a task that is due before this. */
+    private volatile long wakesAt = Long.MIN_VALUE;
+    /** The monitor of {@link Background} guards it. */
+    private boolean isRunning;
+
+    Timers(String name) {
+        this.name = name;
+    }
+
+    void reserve() {
+        if (!isRunning) Background.startThread(name, this::run);
+        isRunning = true;
+    }
+
+    Future<?> at(long time, Runnable action) {
+        if (time >= Background.NEVER) return new CompletableFuture<Void>();
+        var key = new Key(time, numbers.incrementAndGet());
+        var task = new FutureTask<Void>(action, null) {
+            @Override
+            protected void done() {
+                if (isCancelled()) tasks.remove(key);
+            }
+        };
+        tasks.put(key, task);
+        if (time < wakesAt) LockSupport.unpark(thread);
+        return task;
+    }
+
+    boolean isCurrentThread() {
+        return thread == Thread.currentThread();
+    }
+
+    private void run() {
+        thread = Thread.currentThread();
+        while (true) {
+            var first = tasks.firstEntry();
+            if (first == null && Background.retireIfUnused(() -> isRunning = false)) return;
+            if (first == null || first.getKey().time > Background.now()) sleep();
+            else if (tasks.remove(first.getKey()) != null) first.getValue().run();
+        }
+    }
+
+    private void sleep() {
+        wakesAt = Long.MAX_VALUE; // First, so that a task that the next line misses unparks this thread.
+        var first = tasks.firstEntry();
+        long now = Background.now();
+        long until = Math.min(now + Background.IDLE_MAX, first == null ? Background.NEVER : first.getKey().time);
+        wakesAt = until;
+        Thread.interrupted(); // A stray interrupt would make this thread spin.
+        LockSupport.parkNanos(this, (until - now) * 1_000_000);
+        wakesAt = Long.MIN_VALUE;
+    }
+}

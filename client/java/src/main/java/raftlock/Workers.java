@@ -1,0 +1,111 @@
+package raftlock;
+
+import java.util.Deque;
+import java.util.Queue;
+import java.util.concurrent.ConcurrentLinkedDeque;
+import java.util.concurrent.ConcurrentLinkedQueue;
+import java.util.concurrent.Executor;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.locks.LockSupport;
+
+/**
+ * A cached thread pool that takes no lock and survives the JVM's thread limit.
+ *
+ * <ul>
+ * <li>While tasks are queued, some thread is on its way to the queue. That thread summons the next one before it runs its task.
+ * <li>If no thread can be started, tasks stay queued for the existing threads, of which one is reserved. So `execute` never throws,
+ *     and its callers need no rollback. They bound their own tasks.
+ * </ul>
+ */
+final class Workers implements Executor {
+    /** After a failed start. Short against a call's timeout, and long enough that the JVM's warnings do not flood its log. */
+    private static final long RETRY_PAUSE = 250;
+
+    private final String name;
+    private final Queue<Runnable> tasks = new ConcurrentLinkedQueue<>();
+    /** The most recently used first, so that surplus threads time out. */
+    private final Deque<Thread> idle = new ConcurrentLinkedDeque<>();
+    private final AtomicInteger threads = new AtomicInteger();
+    /** A thread is starting, or the timer will retry. */
+    private final AtomicBoolean isGrowing = new AtomicBoolean();
+
+    Workers(String name) {
+        this.name = name;
+    }
+
+    void reserve() {
+        if (threads.get() == 0) start();
+    }
+
+    @Override
+    public void execute(Runnable task) {
+        tasks.add(task);
+        summon();
+    }
+
+    private void summon() {
+        if (tasks.isEmpty()) return;
+        var thread = idle.poll();
+        if (thread != null) LockSupport.unpark(thread);
+        else if (!isGrowing.getAndSet(true)) grow();
+    }
+
+    private void grow() {
+        try {
+            start();
+        } catch (OutOfMemoryError limit) {
+            Background.at(Background.now() + RETRY_PAUSE, () -> {
+                isGrowing.set(false);
+                summon();
+            });
+        }
+    }
+
+    private void start() {
+        Background.startThread(name, this::work);
+        threads.incrementAndGet();
+    }
+
+    private void work() {
+        isGrowing.set(false);
+        do {
+            for (var task = tasks.poll(); task != null; task = tasks.poll()) {
+                summon();
+                run(task);
+            }
+        } while (awaitTask() || !retire());
+        summon();
+    }
+
+    private static void run(Runnable task) {
+        try {
+            task.run();
+        } catch (Throwable error) {
+            report(error);
+        }
+        Thread.interrupted(); // It was meant for that task.
+    }
+
+    /** The thread survives, because it may be impossible to replace. */
+    private static void report(Throwable error) {
+        try {
+            Thread.currentThread().getUncaughtExceptionHandler().uncaughtException(Thread.currentThread(), error);
+        } catch (Throwable unreportable) {
+            // The JVM also ignores a handler that fails.
+        }
+    }
+
+    /** False after IDLE_MAX without a task. */
+    private boolean awaitTask() {
+        long end = Background.now() + Background.IDLE_MAX;
+        idle.push(Thread.currentThread());
+        Thread.interrupted();
+        if (tasks.isEmpty()) LockSupport.parkNanos(this, (Background.IDLE_MAX + 1) * 1_000_000);
+        return !idle.remove(Thread.currentThread()) || Background.now() < end;
+    }
+
+    private boolean retire() {
+        return threads.getAndUpdate(count -> count > 1 ? count - 1 : count) > 1 || Background.retireIfUnused(threads::decrementAndGet);
+    }
+}
