@@ -54,6 +54,19 @@ final class Connection {
         this.setup = setup;
     }
 
+    /**
+     * Initializes the JDK's socket classes without connecting. They load native libraries, and if no file descriptor is free at that
+     * moment, they stay broken for the life of the JVM.
+     */
+    static void initializeJdk() {
+        try (var socket = new Socket(Proxy.NO_PROXY)) {
+            socket.setTcpNoDelay(true);
+            InetAddress.getLoopbackAddress();
+        } catch (IOException reportedByTheFirstCall) {
+            // Creating a client does not need the network.
+        }
+    }
+
     /** The caller must be within {@link SetupTime#begin}, which this suspends while it waits for the server. */
     void open() throws IOException, GeneralSecurityException {
         socket.setTcpNoDelay(true);

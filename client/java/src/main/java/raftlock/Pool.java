@@ -4,13 +4,12 @@ import java.util.HashSet;
 import java.util.NavigableMap;
 import java.util.Set;
 import java.util.TreeMap;
-import java.util.concurrent.Executor;
 
 /** A bounded number of threads for one kind of call at one address, and the connections that they use. */
 final class Pool {
     final Connections connections = new Connections();
 
-    private final Executor workers;
+    private final Workers workers;
     private final int size;
     /**
      * At most one task for each call, by the number of the call. So a retry goes before younger calls: at the end of a long queue,
@@ -23,7 +22,7 @@ final class Pool {
     private int free;
     private volatile int threads;
 
-    Pool(Executor workers, int size) {
+    Pool(Workers workers, int size) {
         this.workers = workers;
         this.size = size;
         free = size;
@@ -61,8 +60,7 @@ final class Pool {
 
     private void work() {
         for (var task = next(null); task != null; task = next(task)) {
-            task.run();
-            Thread.interrupted(); // It was meant for that task.
+            Workers.run(task);
         }
     }
 

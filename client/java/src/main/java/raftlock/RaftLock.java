@@ -12,6 +12,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
+import java.util.UUID;
 import java.util.concurrent.CancellationException;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
@@ -383,6 +384,8 @@ public final class RaftLock implements LockClient, AutoCloseable {
             if ((token != null || tokenFile != null) && !tls.isEnabled() && !servers.stream().allMatch(Endpoint::isThisMachine)) {
                 throw RaftLockException.invalid("an auth token requires TLS for non-loopback endpoints; set a certificate directory");
             }
+            Connection.initializeJdk();
+            UUID.randomUUID(); // For the same reason: the first call opens files.
             var credentials = new Credentials(tls.open(), token, tokenFile);
             var cluster = new Cluster(servers, credentials, resolver, connectTimeout, new Events(hook));
             return new RaftLock(cluster, owner != null ? owner : hostName() + ":" + ProcessHandle.current().pid(), defaults.copy());

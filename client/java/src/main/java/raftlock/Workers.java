@@ -78,7 +78,8 @@ final class Workers implements Executor {
         summon();
     }
 
-    private static void run(Runnable task) {
+    /** Reports what the task throws. The thread survives, because it may be impossible to replace. */
+    static void run(Runnable task) {
         try {
             task.run();
         } catch (Throwable error) {
@@ -87,7 +88,6 @@ final class Workers implements Executor {
         Thread.interrupted(); // It was meant for that task.
     }
 
-    /** The thread survives, because it may be impossible to replace. */
     private static void report(Throwable error) {
         try {
             Thread.currentThread().getUncaughtExceptionHandler().uncaughtException(Thread.currentThread(), error);

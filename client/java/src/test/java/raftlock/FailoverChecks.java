@@ -112,7 +112,8 @@ final class FailoverChecks {
         lease.begin(Background.now() - 25_100, 30_000); // Less than one attempt's usual limit is left.
         long end = lease.end();
         until(() -> lease.end() > end || lease.lost.isDone());
-        equal(true, lease.stop());
+        equal(true, lease.isLive());
+        lease.stop();
     }
 
     static void pausesStayShortDuringAnElection(FakeServer server) throws Exception {
