@@ -21,6 +21,7 @@ type Lock struct {
 	maxHold    time.Duration // endless if there is no limit
 	revoked    chan struct{}
 	sequence   atomic.Uint64 // of the last Annotate
+	hasWarned  atomic.Bool   // Check has told the holder to stop
 	releasing  sync.WaitGroup
 	released   error // the result of the release
 
@@ -113,7 +114,13 @@ func (l *Lock) Context() context.Context { return l.ctx }
 
 // Check returns nil if it is safe to continue working, and otherwise the reason why [Lock.Context] was canceled. Check
 // makes no network call. It compares the lease with the clock, so it is accurate even right after a process pause.
-func (l *Lock) Check() error { return cmp.Or(l.lost(), whyEnded(l.ctx)) }
+func (l *Lock) Check() error {
+	err := cmp.Or(l.lost(), whyEnded(l.ctx))
+	if err != nil {
+		l.hasWarned.Store(true)
+	}
+	return err
+}
 
 // Remaining returns how long the lock is safe to use without another renewal, up to its [MaxHold] limit. It returns 0 once
 // the lock is lost or released. Remaining makes no network call.

@@ -3,6 +3,7 @@ package raftlock
 import (
 	"context"
 	"errors"
+	"fmt"
 	"time"
 )
 
@@ -28,6 +29,9 @@ func (c *Client) Do(ctx context.Context, name string, work Work, options ...Opti
 // ran reports whether this call ran work. If the lock is already marked done, Once returns false and nil.
 // [ErrMayRunAgain] means that work succeeded but the done mark was not confirmed. If work fails, Once returns the same
 // error as [Client.Do] would.
+//
+// If [Lock.Check] has returned an error, for example because ctx is done or the client is closed, work may have stopped
+// early. Once then sets no done mark and returns [ErrMayRunAgain], unless work has called [Lock.Finish].
 func (c *Client) Once(ctx context.Context, name string, keep time.Duration, work Work, options ...Option) (ran bool, err error) {
 	t := c.newTerms(name, options)
 	if err := checkKeep(keep); err != nil {
@@ -70,8 +74,17 @@ func (c *Client) runUnlessDone(ctx context.Context, t terms, work Work, keep fun
 		if err := work(ctx, lock); err != nil {
 			return err
 		}
+		if lock.mayHaveStoppedEarly() {
+			return fmt.Errorf("%w: it was told to stop: %w", ErrMayRunAgain, lock.Check())
+		}
 		return lock.Finish(context.Background(), keep())
 	})
+}
+
+func (l *Lock) mayHaveStoppedEarly() bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.hasWarned.Load() && !l.isFinished
 }
 
 // Lead performs leader election: it runs work on one host at a time. If the lock is lost, Lead waits for work to

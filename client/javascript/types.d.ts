@@ -244,6 +244,9 @@ export interface LockClient {
   /**
    * Runs `work` on one of the hosts that call this method, then marks the lock done. Resolves to whether this call ran `work`. If `work`
    * throws, another host can run it. Rejects with `MayRunAgain` if `work` completed but the done mark was not confirmed.
+   *
+   * If `signal.aborted`, `signal.throwIfAborted()` or `lock.check()` has reported that the client was closed, `work` may have stopped
+   * early. This method then sets no done mark and rejects with `MayRunAgain`, unless `work` has called `lock.finish`.
    */
   once(name: string, options: OnceOptions, work: HeldWork<unknown>): Promise<boolean>;
 
@@ -358,7 +361,7 @@ export class LockLost extends RaftLockError {
   /** Why the lock was lost. The message has the details, such as each server's last error. */
   readonly reason: LossReason;
 }
-/** The work passed to `once` or `every` completed, but the done mark was not confirmed. */
+/** The work passed to `once` or `every` returned, but the done mark was not confirmed, or the work had been told to stop. */
 export class MayRunAgain extends LockLost {}
 /** No server could serve the request in time. The message gives the cause for each server. */
 export class Unavailable extends RaftLockError {}

@@ -214,8 +214,9 @@ class Client {
   #runUnlessDone(terms, work, keep) {
     demand(typeof work === "function", "the last argument must be a function");
     return this.#cluster.track(this.#hold(terms).then(async (hold) => {
+      hold.beginJob();
       await run(hold, work);
-      await hold.finish(keep());
+      await hold.finishJob(keep());
       return true;
     }, (error) => {
       if (!(error instanceof AlreadyDone)) throw error;

@@ -30,6 +30,8 @@ class Hold {
   #limitTimer;
   /** @type {{ reason: unknown } | undefined} Set once the holder must stop. */
   #told;
+  /** The holder has asked whether it must stop, and the answer was yes. */
+  #hasSeenStop = false;
   /** @type {AbortController | undefined} Created on first use: a signal costs as much as the rest of an acquire. */
   #controller;
   /** @type {Promise<LockLost | undefined> | undefined} Has an error if the servers say that the lock had already ended. */
@@ -75,6 +77,30 @@ class Hold {
   /** Throws the signal's reason if the holder must stop. */
   throwIfTold() {
     if (this.#told) this.signal.throwIfAborted();
+  }
+
+  /** Notes from now on whether the work learns from its signal or from `check` that it must stop. */
+  beginJob() {
+    const { signal } = this;
+    const isAborted = () => (this.#hasSeenStop ||= Reflect.get(Object.getPrototypeOf(signal), "aborted", signal));
+    const throwIfAborted = () => {
+      if (isAborted()) throw signal.reason;
+    };
+    Object.defineProperties(signal, {
+      aborted: { get: isAborted, configurable: true },
+      throwIfAborted: { value: throwIfAborted, configurable: true, writable: true },
+    });
+  }
+
+  /**
+   * Like `finish`, after the work has returned. Work that saw the client close may have stopped early, so it is not done.
+   * @param {number} keep
+   */
+  async finishJob(keep) {
+    if (!this.#hasSeenStop || !this.check() || this.loss) return this.finish(keep);
+    await this.releaseAndConfirm();
+    const message = `the client was closed and the work for ${this.terms.names[0]} was told to stop; it may run again`;
+    throw new MayRunAgain(message, { cause: this.#told?.reason, reason: "not_holder" });
   }
 
   /** Whether all leases are running, by the clock. They may be even after the maximum hold time. */

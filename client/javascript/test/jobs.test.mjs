@@ -2,12 +2,43 @@
 import assert from "node:assert/strict";
 import { describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { ClientClosed, InvalidArgument, LimitReached } from "raftlock";
+import { ClientClosed, InvalidArgument, LimitReached, MayRunAgain } from "raftlock";
 import { GRANT, TOGETHER, fake, refusal } from "./fake.mjs";
 
 const HOUR = 3_600_000;
 const noWork = () => {};
 const full = (/** @type {string} */ reason) => ({ ...refusal("resource_exhausted", reason), message: "no room" });
+
+describe("a job whose client is closed", TOGETHER, () => {
+  /** @type {Record<string, import("raftlock").HeldWork<unknown>>} */
+  const observers = {
+    "signal.aborted": (signal) => signal.aborted,
+    "signal.throwIfAborted": (signal) => assert.throws(() => signal.throwIfAborted(), ClientClosed),
+    "lock.check": (_, lock) => assert.throws(() => lock.check(), ClientClosed),
+  };
+  for (const [name, observe] of Object.entries(observers)) {
+    it(`is not done if it learned of that from ${name}`, async (t) => {
+      const { client, calls } = await fake(t);
+      await assert.rejects(client.once("a", { keep: HOUR }, (signal, lock) => {
+        client.close();
+        observe(signal, lock);
+      }), MayRunAgain);
+      assert.deepEqual(calls.Unlock.map(({ keepMs }) => keepMs ?? 0), [0]);
+    });
+  }
+
+  it("is done if it asked only before, or finishes anyway", async (t) => {
+    for (const finishes of [false, true]) {
+      const { client, calls } = await fake(t);
+      assert.equal(await client.once("a", { keep: HOUR }, async (signal, lock) => {
+        assert.equal(signal.aborted, false);
+        client.close();
+        if (finishes && signal.aborted) await lock.finish(HOUR);
+      }), true);
+      assert.deepEqual(calls.Unlock.map(({ keepMs }) => keepMs), [HOUR]);
+    }
+  });
+});
 
 describe("every", TOGETHER, () => {
   it("sends the elapsed time with each attempt, and keeps the rest of the gap", async (t) => {

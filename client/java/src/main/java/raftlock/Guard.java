@@ -45,6 +45,8 @@ public final class Guard implements AutoCloseable {
     private volatile boolean isMarkedDone;
     /** Whether `extend` has thrown a loss, which it also does for a revoked lock that is still held. */
     private volatile boolean wasRefused;
+    /** Whether `isHeld` or `check` has told the application that the client is closed. */
+    private volatile boolean hasReportedClose;
     /** Null without a maximum hold time. */
     private volatile Future<?> limitTimer;
 
@@ -76,7 +78,7 @@ public final class Guard implements AutoCloseable {
 
     /** {@return whether {@link #check()} would succeed} */
     public boolean isHeld() {
-        return loss() == null && !client.isClosed();
+        return loss() == null && !reportsClose();
     }
 
     /**
@@ -86,9 +88,8 @@ public final class Guard implements AutoCloseable {
      * @throws RaftLockException of kind {@code CLOSED} if the client was closed
      */
     public void check() {
-        var loss = loss();
-        if (loss != null) throw loss.toError(null);
-        client.checkOpen();
+        checkNotLost();
+        if (reportsClose()) throw RaftLockException.closed();
     }
 
     /**
@@ -143,7 +144,7 @@ public final class Guard implements AutoCloseable {
     public void finish(Duration keep) {
         hold.options.requireSingleExclusiveLock(hold.names.size(), "finish");
         long kept = Durations.keep(keep);
-        if (isEnded.get() && !isMarkedDone) check();
+        if (isEnded.get() && !isMarkedDone) checkNotLost();
         finish(kept);
     }
 
@@ -204,8 +205,17 @@ public final class Guard implements AutoCloseable {
         if (end(null)) release();
     }
 
+    /** After the work of `once` or `every` has returned. Work that saw the client close may have stopped early, so it is not done. */
+    void finishJob(long keep) {
+        if (hasReportedClose && !isMarkedDone) {
+            resign();
+            throw new RaftLockException(Kind.MAY_RUN_AGAIN, "the client was closed and the work was told to stop; it may run again", null);
+        }
+        finish(keep);
+    }
+
     /** Marks the lock done, unless the work has done that itself. */
-    void finish(long keep) {
+    private void finish(long keep) {
         if (isMarkedDone) return;
         if (!end(null)) throw mayRunAgain("the task released the lock early");
         var lease = hold.leases.get(0);
@@ -233,19 +243,35 @@ public final class Guard implements AutoCloseable {
         return isEnded.get() ? lost.getNow(Loss.RELEASED) : loss;
     }
 
+    private boolean reportsClose() {
+        if (client.isClosed()) hasReportedClose = true;
+        return hasReportedClose;
+    }
+
+    private void checkNotLost() {
+        var loss = loss();
+        if (loss != null) throw loss.toError(null);
+    }
+
+    /** Unlike `check`, this does not count as a request to stop: work may well ignore a failed update and complete. */
+    private void checkUpdatable() {
+        checkNotLost();
+        client.checkOpen();
+    }
+
     /** A loss takes precedence over the error or interrupt that it caused. */
     private void update(Update update) throws InterruptedException {
-        check();
+        checkUpdatable();
         try {
             update.run();
         } catch (RaftLockException error) {
-            check();
+            checkUpdatable();
             throw error;
         } catch (InterruptedException interrupted) {
             if (hold.loss() == null) throw interrupted;
             Thread.currentThread().interrupt(); // `close` clears it.
         }
-        check();
+        checkUpdatable();
     }
 
     /** False if it had ended before. Throws if the lock was lost. */

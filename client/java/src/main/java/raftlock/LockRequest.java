@@ -220,6 +220,9 @@ public final class LockRequest {
      * Runs the work on one of the hosts that call this method, then marks the lock done. The other callers wait, and one of them takes over
      * if the work throws. The lock must be exclusive and have a single name.
      *
+     * <p>If {@link Guard#isHeld()} or {@link Guard#check()} has reported that the client was closed, the work may have stopped early. The
+     * lock is then released without a done mark, unless the work has called {@link Guard#finish}.
+     *
      * @param <E> the exception type that the work throws
      * @param keep the retention period of the done mark, from 1 second to 366 days
      * @param work the task to run, which counts as done if it returns normally
@@ -287,7 +290,7 @@ public final class LockRequest {
                 return;
             } catch (LockLostException lost) {
                 if (!guard.wasLost()) throw lost; // It is of another lock, which the work took.
-                Background.LOG.log(System.Logger.Level.WARNING, lost.getMessage() + "; waiting to regain leadership");
+                client.events.warn(lost.getMessage() + "; waiting to regain leadership");
             }
         }
     }
@@ -320,7 +323,7 @@ public final class LockRequest {
             return false;
         }
         perform(work, guard);
-        guard.finish(keep.getAsLong());
+        guard.finishJob(keep.getAsLong());
         return true;
     }
 

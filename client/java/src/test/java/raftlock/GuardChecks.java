@@ -12,6 +12,7 @@ import static raftlock.FakeServer.never;
 
 import java.time.Duration;
 import java.util.List;
+import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicInteger;
 import raftlock.RaftLockException.Kind;
@@ -110,13 +111,33 @@ final class GuardChecks {
         client.lock("a").ttl(TTL).once(TTL, guard -> {
             spawn(client::close);
             until(Thread.currentThread()::isInterrupted);
-            fails(Kind.CLOSED, "", guard::check);
+            fails(Kind.CLOSED, "", () -> guard.annotate(Map.of()));
             int renewals = server.calls("Renew").size();
             until(() -> server.calls("Renew").size() > renewals);
             equal(List.of(), server.calls("Unlock"));
         });
         equal(List.of("3000"), server.seen("Unlock", "keepMs"));
         fails(Kind.CLOSED, "", () -> client.lock("a").acquire());
+    }
+
+    static void aJobThatSawTheCloseIsDoneOnlyIfItSaysSo(FakeServer server) throws Exception {
+        fails(Kind.MAY_RUN_AGAIN, "closed", () -> runThroughClose(server, guard -> equal(false, guard.isHeld())));
+        fails(Kind.MAY_RUN_AGAIN, "closed", () -> runThroughClose(server, guard -> fails(Kind.CLOSED, "", guard::check)));
+        equal(List.of(""), server.seen("Unlock", "keepMs"));
+        runThroughClose(server, guard -> {
+            equal(false, guard.isHeld());
+            guard.finish(TTL);
+        });
+        equal(List.of("", "3000"), server.seen("Unlock", "keepMs"));
+    }
+
+    private static void runThroughClose(FakeServer server, LockRequest.Work<Exception> rest) throws Exception {
+        var client = server.client();
+        client.lock("a").withoutInterrupt().once(Duration.ofHours(1), guard -> {
+            spawn(client::close);
+            until(client::isClosed);
+            rest.run(guard);
+        });
     }
 
     static void aRefusedFinishReleases(FakeServer server) throws Exception {
