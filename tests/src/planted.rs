@@ -21,7 +21,7 @@ const fn bug(name: &'static str, what: &'static str, suite: &'static str, seeds:
 }
 
 /// All of them.
-pub const PLANTED: [Planted; 23] = [
+pub const PLANTED: [Planted; 24] = [
     bug("ack-before-commit", "appends are answered before their COMMIT", "crash", 3),
     bug("vote-not-saved", "a vote is answered and not written", "crash", 3),
     bug("synchronous-normal", "the WAL is synced at checkpoints only", "crash", 3),
@@ -36,6 +36,7 @@ pub const PLANTED: [Planted; 23] = [
     bug("revocation-forgotten", "a client goes on renewing a revoked lock", "schedules", 200),
     bug("revoked-at-once", "a revoked lock passes on before its holder's lease is over", "schedules", 200),
     bug("local-read", "a leader answers reads without asking its quorum", "sim", 100),
+    bug("unconfirmed-read", "a late acknowledgement confirms a leader for a later read", "sim", 100),
     bug("grant-to-the-dead", "a session past its deadline is granted locks", "table", 10),
     bug("identity-unchecked", "an emptied node answers for its old self", "sim", 100),
     bug("work-unconfirmed", "work counts as done before the cluster knows it", "sim", 100),

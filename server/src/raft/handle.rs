@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::async_runtime::{Instant as _, WatchReceiver};
-use openraft::errors::{ClientWriteError, ForwardReason, LinearizableReadError, RaftError};
+use openraft::errors::{ClientWriteError, ForwardReason};
 use openraft::impls::ProgressResponder;
-use openraft::{RaftMetrics, ReadPolicy, ServerState, SnapshotPolicy};
+use openraft::{RaftMetrics, ServerState, SnapshotPolicy};
 use tokio::sync::watch;
 
 use super::addresses::{AddressBook, newest};
+use super::confirmations::Confirmations;
 use super::heartbeat::Heartbeats;
 use super::log::LogStore;
 use super::machine::Machine;
@@ -100,6 +101,7 @@ pub struct RaftHandle {
     pub(super) election_max: Duration,
     pub(super) ranks: Arc<Ranks>,
     pub(super) links: Arc<PeerLinks>,
+    pub(super) confirmations: Arc<Confirmations>,
     /// Current addresses of the members, see `addresses.rs`.
     pub(super) addresses: watch::Sender<AddressBook>,
     /// Locked while this node checks whether the leader is gone, see `leader_check.rs`.
@@ -121,6 +123,7 @@ impl RaftHandle {
         let openraft_config = openraft_config(config, links.identity().cluster.to_string());
         let openraft_config = openraft_config.validate().map_err(io::Error::other)?;
         let heartbeats = Arc::new(Heartbeats::new(config));
+        let confirmations = Arc::new(Confirmations::default());
         let network = NetworkFactory {
             links: links.clone(),
             machine: machine.clone(),
@@ -129,6 +132,7 @@ impl RaftHandle {
             ranks: ranks.clone(),
             addresses: addresses.subscribe(),
             acknowledged: Acknowledged::default(),
+            confirmations: confirmations.clone(),
         };
         let log = LogStore(machine.store().clone());
         let raft = Raft::new(me, Arc::new(openraft_config), network, log, machine.clone()).await;
@@ -146,6 +150,7 @@ impl RaftHandle {
             election_max: config.election_max,
             ranks,
             links: links.links,
+            confirmations,
             addresses,
             leader_check: Arc::default(),
         })
@@ -213,20 +218,6 @@ impl RaftHandle {
                 ForwardReason::NotLeader => ProposeError::NotLeader,
             }),
             Ok(Err(_)) | Err(_) => Err(ProposeError::Unknown),
-        }
-    }
-
-    /// Waits until this node, as the leader, has applied everything that was acknowledged before the call
-    /// (Raft thesis 6.4, ReadIndex). A read of the table after it is linearizable.
-    pub async fn read_point(&self) -> Result<(), ReadError> {
-        if self.leadership.borrow().serving.is_none() {
-            return Err(ReadError::NotLeader);
-        }
-        match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
-            Ok(_) => Ok(()),
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => Err(ReadError::NotLeader),
-            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(ReadError::NoQuorum),
-            Err(RaftError::Fatal(fatal)) => Err(ReadError::Stopped(fatal.to_string())),
         }
     }
 
@@ -412,6 +403,8 @@ fn publish(
 }
 
 /// How long ago a quorum last answered this leader. Followers acknowledge heartbeats too, also when nothing is proposed.
+///
+/// openraft may date a delayed acknowledgement as late as its arrival (see `read_index.rs`), so only availability may depend on this.
 fn quorum_silence(me: u64, now: &RaftMetrics<Types>) -> Option<Duration> {
     match now.membership_config.membership().voter_ids().all(|voter| voter == me) {
         true => Some(Duration::ZERO),

@@ -1,7 +1,9 @@
 //! Consensus: connects openraft to our log, lock table and peer protocol. Only this folder uses openraft.
 //!
 //! ```text
-//! handle        what the rest of the server may ask: propose, read point, who leads
+//! handle        what the rest of the server may ask: propose, who leads
+//! read_index    linearizable reads
+//! confirmations which followers have accepted this leader since a read began
 //! members       membership changes
 //! removed       whom the cluster has removed
 //! machine       committed entries -> lock table -> outcomes
@@ -31,6 +33,7 @@ mod activity;
 mod addresses;
 pub mod codec;
 pub mod compaction;
+mod confirmations;
 mod empty_appends;
 pub mod handle;
 mod heartbeat;
@@ -44,6 +47,7 @@ mod members;
 mod network;
 mod quorum;
 pub mod rank;
+mod read_index;
 mod removed;
 mod runtime;
 pub(crate) mod snapshot;

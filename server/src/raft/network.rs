@@ -4,7 +4,7 @@
 //! transport connected before it read a request, and failed at once, openraft would call it again without a pause. So this
 //! one reads the first request before it connects. A failed connection is `Unreachable`, which starts the back-off at once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -25,6 +25,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::addresses::{AddressBook, newest};
 use super::codec::{self, Malformed, checked_log_id, checked_vote};
+use super::confirmations::{Confirmations, ReadNumber};
 use super::empty_appends::merge_empty_appends;
 use super::heartbeat::Heartbeats;
 use super::machine::Machine;
@@ -52,6 +53,8 @@ pub struct NetworkFactory {
     pub addresses: watch::Receiver<AddressBook>,
     /// How much of our log each target has acknowledged.
     pub acknowledged: Acknowledged,
+    /// Records which reads each reply confirms.
+    pub confirmations: Arc<Confirmations>,
 }
 
 impl NetworkFactory {
@@ -153,12 +156,13 @@ impl PeerNetwork {
 
     /// Handles a follower's reply to an append. `floor` is the last index that the follower had acknowledged before the
     /// request. If it now lacks this entry, it runs on an older copy of its disk. openraft would stop the leader's
-    /// process for such a reply, so it gets an error instead.
+    /// process for such a reply, so it gets an error instead. `read` is the newest read that had begun before the request.
     async fn appended(
         &self,
         reply: peer::AppendReply,
         ours: Vote,
         floor: Option<u64>,
+        read: ReadNumber,
     ) -> RpcResult<StreamAppendResult<Types>> {
         self.check(reply.envelope.as_ref()).await?;
         self.factory.ranks.note_peer(self.target, &reply);
@@ -171,6 +175,10 @@ impl PeerNetwork {
                 return Err(RPCError::Unreachable(Unreachable::from_string(why)));
             }
             _ => {}
+        }
+        // A conflict also shows that the follower accepts this leader.
+        if !matches!(result, Err(StreamAppendError::HigherVote(_))) {
+            self.factory.confirmations.note(self.target, ours.leader_id, read);
         }
         Ok(result)
     }
@@ -187,6 +195,7 @@ impl PeerNetwork {
         self.look_up();
         let (ours, prev) = (rpc.vote, rpc.prev_log_id);
         let floor = self.factory.acknowledged.by(self.target, ours);
+        let read = self.factory.confirmations.newest_read();
         let request = append_request(self.envelope(), rpc, self.factory.machine.marks().newest());
         let send = || {
             let request = request.clone();
@@ -194,7 +203,7 @@ impl PeerNetwork {
             self.call(Lane::Control, RPCTypes::AppendEntries, limit, call)
         };
         let reply = self.factory.heartbeats.repeat_while_late(send).await?;
-        match self.appended(reply, ours, floor).await? {
+        match self.appended(reply, ours, floor, read).await? {
             // Nothing conflicts with a request without a log id. openraft would panic.
             Err(StreamAppendError::Conflict(_)) if prev.is_none() => {
                 Err(refused(Malformed::Missing("conflict")))
@@ -212,10 +221,12 @@ impl PeerNetwork {
         self.look_up();
         let floor = self.factory.acknowledged.by(self.target, ours);
         let (envelope, marks) = (self.envelope(), self.factory.machine.marks().clone());
-        let (count, sent) = watch::channel(0);
+        let confirmations = self.factory.confirmations.clone();
+        let pending = watch::Sender::new(VecDeque::new());
+        let sent = pending.clone();
         let (session, over) = oneshot::channel::<()>();
         let requests = merge_empty_appends(requests).map(move |rpc| {
-            count.send_modify(|sent| *sent += 1);
+            sent.send_modify(|pending| pending.push_back(confirmations.newest_read()));
             append_request(envelope.clone(), rpc, marks.newest())
         });
         let requests = requests.take_until(over);
@@ -225,7 +236,16 @@ impl PeerNetwork {
         };
         let (lane, limit) = (self.lane, self.factory.append_limit);
         let (peer, replies) = self.call(lane, RPCTypes::AppendEntries, limit, call).await?;
-        Ok(Replies { network: self, peer, ours, floor, replies, sent, answered: 0, _session: session })
+        Ok(Replies {
+            network: self,
+            peer,
+            ours,
+            floor,
+            replies,
+            pending,
+            has_replied: false,
+            _session: session,
+        })
     }
 
     async fn ask_for_vote(
@@ -371,9 +391,10 @@ struct Replies<'s> {
     /// The last index that the target had acknowledged before the first request.
     floor: Option<u64>,
     replies: tonic::Streaming<peer::AppendReply>,
-    /// How many requests were sent.
-    sent: watch::Receiver<u64>,
-    answered: u64,
+    /// For each request without a reply, oldest first: the newest read that had begun before it was sent. Replies come in the same
+    /// order. The limit for a reply bounds the length.
+    pending: watch::Sender<VecDeque<ReadNumber>>,
+    has_replied: bool,
     /// The requests end when this is dropped.
     _session: oneshot::Sender<()>,
 }
@@ -388,18 +409,21 @@ impl Replies<'_> {
             reply = self.replies.message() => {
                 reply.map_err(|status| links.failed(lane, address, &self.peer, status))
             }
-            Ok(()) = late(&mut self.sent, self.answered, limit) => {
+            () = late(&self.pending, limit) => {
                 links.forget(lane, address, &self.peer);
                 Err(PeerCallError::Timeout { address: address.clone(), limit })
             }
         };
         match reply {
             Ok(Some(reply)) => {
-                self.answered += 1;
-                let result = network.appended(reply, self.ours, self.floor).await?;
+                let mut oldest = None;
+                self.pending.send_modify(|pending| oldest = pending.pop_front());
+                let read = oldest.ok_or_else(|| refused(Malformed::Missing("request")))?;
+                self.has_replied = true;
+                let result = network.appended(reply, self.ours, self.floor, read).await?;
                 Ok(Some((result, self)))
             }
-            Ok(None) if self.answered > 0 && self.answered == *self.sent.borrow() => Ok(None),
+            Ok(None) if self.has_replied && self.pending.borrow().is_empty() => Ok(None),
             Ok(None) => {
                 let why = format!("{address} closed the stream with requests still pending");
                 Err(RPCError::Unreachable(Unreachable::from_string(why)))
@@ -409,15 +433,11 @@ impl Replies<'_> {
     }
 }
 
-/// Resolves when a request has been waiting for its reply for `limit`. An error: none waits, and none will follow.
-async fn late(
-    sent: &mut watch::Receiver<u64>,
-    answered: u64,
-    limit: Duration,
-) -> Result<(), watch::error::RecvError> {
-    sent.wait_for(|sent| *sent > answered).await?;
+/// Resolves when a request has been waiting for its reply for `limit`.
+async fn late(pending: &watch::Sender<VecDeque<ReadNumber>>, limit: Duration) {
+    // This cannot fail, because `pending` is a sender.
+    let _ = pending.subscribe().wait_for(|pending| !pending.is_empty()).await;
     tokio::time::sleep(limit).await;
-    Ok(())
 }
 
 fn append_request(
@@ -496,6 +516,7 @@ mod tests {
             ranks: Arc::default(),
             addresses: watch::Sender::new(AddressBook::new()).subscribe(),
             acknowledged: Acknowledged::default(),
+            confirmations: Arc::default(),
         };
         factory.network(Lane::Replication, 2, &Member { peer_address: address, ..Member::default() })
     }

@@ -6,6 +6,8 @@
 //!
 //! A leader counts itself in its quorum, but cannot vouch for an entry that its own disk has not stored. So a leader whose stalled disk
 //! blocks the commits has lost its quorum too, although its heartbeats are acknowledged.
+//!
+//! Safety does not depend on any of this: a write needs its commit, and a read needs its own confirmation (`read_index.rs`).
 
 use std::time::Duration;
 
