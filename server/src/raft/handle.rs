@@ -106,6 +106,8 @@ pub struct RaftHandle {
     pub(super) addresses: watch::Sender<AddressBook>,
     /// Locked while this node checks whether the leader is gone, see `leader_check.rs`.
     pub(super) leader_check: Arc<tokio::sync::Mutex<()>>,
+    /// Locked while a received snapshot is installed, see `incoming.rs`.
+    pub(super) installing: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl RaftHandle {
@@ -153,6 +155,7 @@ impl RaftHandle {
             confirmations,
             addresses,
             leader_check: Arc::default(),
+            installing: Arc::default(),
         })
     }
 

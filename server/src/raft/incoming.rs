@@ -6,8 +6,8 @@ use std::sync::{Arc, OnceLock};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt};
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderError, TransferLeaderRequest,
-    VoteRequest,
+    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult, TransferLeaderError,
+    TransferLeaderRequest, VoteRequest,
 };
 use prost::Message;
 use raftlock_proto::peer::{self, append_reply, transfer_reply};
@@ -17,7 +17,7 @@ use super::codec::{self, Malformed, checked_vote};
 use super::handle::RaftHandle;
 use super::rank::LeaderRank;
 use super::snapshot::{SnapshotRef, TransferGuard};
-use super::types::{Snapshot, Vote};
+use super::types::{LogId, Snapshot, Vote};
 use crate::store::StoreError;
 
 /// Why this node refused a peer's message.
@@ -103,7 +103,8 @@ impl RaftHandle {
         let vote = self.checked_vote(request.vote)?;
         let last_log = codec::log_id_maybe(request.last_log)?;
         let mut wanted = VoteRequest::new(vote, last_log);
-        wanted.leadership_transfer = request.leadership_transfer;
+        wanted.leadership_transfer =
+            request.leadership_transfer && !self.is_transfer_outdated(last_log).await?;
         let voted = match request.pre_vote {
             true => self.raft.pre_vote(wanted).await,
             false => self.raft.vote(wanted).await,
@@ -122,6 +123,15 @@ impl RaftHandle {
             granted: voted.vote_granted,
             last_log: voted.last_log_id.map(codec::log_id),
         })
+    }
+
+    /// Whether this node has moved on from the leader that transferred leadership to a candidate whose log ends at `last_log`.
+    ///
+    /// openraft (0.10.0-alpha.37) lets a transfer's vote request override the lease of any leader, so a delayed request would depose
+    /// a newer one. The request does not name the old leader, but the candidate has that leader's whole log, so its last entry does.
+    async fn is_transfer_outdated(&self, last_log: Option<LogId>) -> Result<bool, MessageRefused> {
+        let current = self.raft.with_raft_state(|state| state.vote_ref().leader_id).await.map_err(stopped)?;
+        Ok(last_log.is_none_or(|last| last.leader_id < current))
     }
 
     /// Handles a leadership transfer, to this node or to another.
@@ -160,6 +170,25 @@ impl RaftHandle {
             snapshot: SnapshotRef { store, info },
             next_chunk: begun.chunks,
             _under_way: under_way,
+        })
+    }
+
+    /// Installs a snapshot, and returns this node's vote once everything that the snapshot covers is on disk.
+    ///
+    /// This guards against two faults of openraft 0.10.0-alpha.37:
+    ///
+    /// - It skips a snapshot whose entries are committed here, and responds even if they are not on disk yet. The response to an
+    ///   empty append waits for all earlier writes.
+    /// - If it accepts a snapshot while the commands of an earlier one are still queued, it may apply entries that the new snapshot
+    ///   has replaced, and panic. So snapshots are installed one at a time.
+    async fn install_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Result<Vote, MessageRefused> {
+        let _one_at_a_time = self.installing.lock().await;
+        self.raft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;
+        let empty =
+            AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+        Ok(match self.raft.append_entries(empty).await.map_err(stopped)? {
+            AppendEntriesResponse::HigherVote(higher) => higher,
+            _ => vote,
         })
     }
 
@@ -204,9 +233,9 @@ impl Reception {
         store.finish_snapshot(&info.id).await?;
         let (index, bytes) = (info.last_log.map_or(0, |id| id.index), info.bytes);
         let snapshot = Snapshot { meta: codec::snapshot_meta_back(info)?, snapshot: self.snapshot };
-        let installed = self.raft.raft.install_full_snapshot(self.vote, snapshot).await.map_err(stopped)?;
+        let vote = self.raft.install_snapshot(self.vote, snapshot).await?;
         tracing::info!(index, bytes, "snapshot received from the leader");
-        Ok(codec::vote(installed.vote))
+        Ok(codec::vote(vote))
     }
 }
 
@@ -215,5 +244,176 @@ fn append_to_wire(result: StreamAppendResult<Types>) -> append_reply::Result {
         Ok(matched) => append_reply::Result::Matched(peer::Matched { id: matched.map(codec::log_id) }),
         Err(StreamAppendError::Conflict(at)) => append_reply::Result::Conflict(codec::log_id(at)),
         Err(StreamAppendError::HigherVote(vote)) => append_reply::Result::HigherVote(codec::vote(vote)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+    use std::time::Duration;
+
+    use openraft::RaftSnapshotBuilder;
+    use openraft::entry::RaftEntry;
+    use openraft::storage::RaftStateMachine;
+    use tempfile::TempDir;
+    use tokio::task::JoinHandle;
+
+    use super::*;
+    use crate::config::Config;
+    use crate::net::TcpNet;
+    use crate::peers::identity::{Boot, ClusterId, Identity, PeerGuard};
+    use crate::peers::links::{ClusterLinks, PeerLinks};
+    use crate::raft::types::{Entry, LeaderId, Payload};
+    use crate::raft::{Machine, Member, history};
+    use crate::store::{Store, StoreOptions, Valve, WriterMode};
+
+    /// The leader that wrote every entry of these tests.
+    const FIRST: LeaderId = LeaderId { term: 1, node_id: 5 };
+    const SECOND: LeaderId = LeaderId { term: 2, node_id: 3 };
+
+    /// A server that gets its messages from the test, and dials nobody.
+    struct Follower {
+        raft: RaftHandle,
+        disk: Valve,
+        dir: TempDir,
+    }
+
+    impl Follower {
+        async fn start() -> Follower {
+            let (dir, disk) = (tempfile::tempdir().expect("a temporary directory"), Valve::default());
+            let machine = machine(&dir, "follower", WriterMode::Behind(disk.clone()));
+            let tended = disk.clone();
+            tokio::spawn(async move { tended.tend().await });
+            let config = Config::new("n1", dir.path());
+            let identity = Identity { cluster: ClusterId([1; 16]), me: 1, boot: Boot { count: 1, nonce: 1 } };
+            let links = ClusterLinks {
+                links: Arc::new(PeerLinks::new(Arc::new(TcpNet), config.election_min)),
+                guard: Arc::new(PeerGuard::open(identity, machine.store().clone())),
+            };
+            let raft = RaftHandle::start(&config, links, machine, Arc::default(), Member::default()).await;
+            Follower { raft: raft.expect("Raft starts"), disk, dir }
+        }
+
+        /// Sends the entries at `indexes`, and lets the follower do all that it can.
+        async fn append(&self, leader: LeaderId, indexes: Range<u64>, commit: Option<u64>) {
+            let request = peer::AppendRequest {
+                vote: Some(codec::vote(elected(leader))),
+                prev: indexes.start.checked_sub(1).map(id).map(codec::log_id),
+                entries: indexes.map(|index| codec::entry(&blank(index))).collect(),
+                commit: commit.map(id).map(codec::log_id),
+                ..Default::default()
+            };
+            let raft = self.raft.clone();
+            tokio::spawn(async move { raft.take_append(request).await });
+            settle().await;
+        }
+
+        /// Sends a snapshot that ends at `last`, and lets the follower do all that it can.
+        async fn install(&self, leader: LeaderId, last: u64) -> JoinHandle<Result<Vote, MessageRefused>> {
+            let mut source = machine(&self.dir, &format!("snapshot-{last}"), WriterMode::Inline);
+            source.apply(stream::iter([Ok((blank(last), None))])).await.expect("applied");
+            let snapshot = source.get_snapshot_builder().await.build_snapshot().await.expect("built");
+            let raft = self.raft.clone();
+            let response =
+                tokio::spawn(async move { raft.install_snapshot(elected(leader), snapshot).await });
+            settle().await;
+            response
+        }
+
+        /// Whether the follower votes for the server to which [`FIRST`] transferred leadership after entry `last`.
+        async fn grants_transfer_vote(&self, last: u64) -> bool {
+            let request = peer::VoteRequest {
+                vote: Some(codec::vote(Vote::new(FIRST.term + 1, 7))),
+                last_log: Some(codec::log_id(id(last))),
+                leadership_transfer: true,
+                ..Default::default()
+            };
+            self.raft.take_vote(request).await.expect("a response").granted
+        }
+    }
+
+    fn machine(dir: &TempDir, name: &str, writer: WriterMode) -> Machine {
+        let options =
+            StoreOptions { allow_volatile: true, writer, ..StoreOptions::new(dir.path().join(name)) };
+        let store = Store::open(options).expect("a fresh store opens");
+        Machine::new(store, Default::default(), history::in_memory(), None, lock_table::RULES_NEWEST)
+    }
+
+    fn elected(leader: LeaderId) -> Vote {
+        Vote::new_committed(leader.term, leader.node_id)
+    }
+
+    fn id(index: u64) -> LogId {
+        LogId::new(FIRST, index)
+    }
+
+    fn blank(index: u64) -> Entry {
+        Entry::new(id(index), Payload::Blank)
+    }
+
+    /// Paused time advances only when every task is idle.
+    async fn settle() {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_snapshot_of_committed_entries_is_acknowledged_only_when_they_are_on_disk() {
+        let follower = Follower::start().await;
+        follower.append(FIRST, 0..2, None).await;
+        follower.disk.shut();
+        follower.append(FIRST, 2..10, Some(9)).await;
+        assert_eq!(follower.raft.positions().applied, 9);
+
+        let response = follower.install(FIRST, 8).await;
+        assert!(!response.is_finished(), "entries 2 to 8 are not on disk");
+        follower.disk.open();
+        assert_eq!(response.await.expect("no panic").expect("installed"), elected(FIRST));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_snapshot_of_a_deposed_leader_is_answered_with_the_newer_vote() {
+        let follower = Follower::start().await;
+        follower.append(SECOND, 0..2, None).await;
+        let response = follower.install(FIRST, 8).await;
+        assert_eq!(response.await.expect("no panic").expect("a response"), elected(SECOND));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn applying_does_not_overtake_a_snapshot_that_arrives_while_another_is_installed() {
+        let follower = Follower::start().await;
+        follower.append(FIRST, 0..10, None).await;
+        follower.append(SECOND, 0..0, None).await;
+        follower.disk.shut();
+        let first = follower.install(SECOND, 3).await;
+        // The new leader finds entries that the follower already has, and then purges them.
+        follower.append(SECOND, 4..6, None).await;
+        follower.append(SECOND, 6..8, None).await;
+        let second = follower.install(SECOND, 20).await;
+
+        follower.disk.open();
+        for response in [first, second] {
+            assert_eq!(response.await.expect("no panic").expect("installed"), elected(SECOND));
+        }
+        settle().await;
+        assert_eq!(follower.raft.positions().applied, 20);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_transfer_overrides_the_lease_of_the_leader_that_started_it() {
+        let follower = Follower::start().await;
+        follower.append(FIRST, 0..5, None).await;
+        assert!(follower.grants_transfer_vote(4).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_delayed_transfer_vote_does_not_depose_a_newer_leader() {
+        // openraft can elect a second leader in the same term, if its ID is higher.
+        for newer in [SECOND, LeaderId { node_id: 6, ..FIRST }] {
+            let follower = Follower::start().await;
+            follower.append(FIRST, 0..5, None).await;
+            // The new leader's heartbeat has arrived, but its first entry has not.
+            follower.append(newer, 0..0, None).await;
+            assert!(!follower.grants_transfer_vote(4).await, "{newer}");
+        }
     }
 }
