@@ -64,12 +64,10 @@ impl RaftLogReader<Types> for LogStore {
         if start >= end || part.first().is_some_and(|entry| entry.log_id.index == start) {
             return Ok(part);
         }
-        // A replication that was stopped, or whose leader was deposed, may still read entries that were purged since. The later
-        // entries do not follow the target's log, so return none: openraft then sends a heartbeat. An error would stop this node.
-        if self.floor()?.is_some_and(|floor| start <= floor.index) {
-            return Ok(Vec::new());
-        }
-        Err(missing(start))
+        // A closed replication stream may still read entries that were purged since, or truncated by the next leader. Later entries
+        // do not follow the target's log, so return none: openraft then sends a heartbeat or ends the stream. An error would stop
+        // this node. The store itself reports a row that was lost.
+        Ok(Vec::new())
     }
 
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
@@ -233,7 +231,21 @@ mod tests {
             assert!(log.limited_get_log_entries(start, 10).await.expect("no error").is_empty(), "{start}");
         }
         assert_eq!(log.limited_get_log_entries(6, 10).await.expect("it is there").len(), 4);
-        assert!(log.limited_get_log_entries(10, 12).await.is_err(), "it never was there");
+        simdisk::unmount(DISK);
+    }
+
+    #[tokio::test]
+    async fn a_closed_stream_that_reads_truncated_entries_does_not_stop_the_server() {
+        const DISK: &str = "log-truncated-reads";
+        simdisk::mount(DISK, simdisk::Disk::new());
+        let store = Store::open(StoreOptions::simulated(simdisk::VFS, DISK)).expect("a fresh disk");
+        let mut log = LogStore(store);
+        let entries = (0..10).map(|index| Entry::new(id(index), Payload::Blank));
+        log.append(entries, IOFlushed::noop()).await.expect("appended");
+        log.truncate_after(Some(id(5))).await.expect("truncated");
+
+        assert_eq!(log.limited_get_log_entries(4, 10).await.expect("no error").len(), 2);
+        assert!(log.limited_get_log_entries(6, 10).await.expect("no error").is_empty());
         simdisk::unmount(DISK);
     }
 }
