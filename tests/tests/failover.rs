@@ -1,4 +1,5 @@
-//! Availability on slow networks and slow disks, in simulated time: `tests/src/world/failover.rs` has the script and its limits.
+//! The fixed scripts of the simulation: availability on slow networks and slow disks, leader placement, and reads at a deposed
+//! leader. `failover.rs`, `placement.rs` and `deposed.rs` in `tests/src/world` have the scripts and their limits.
 //!
 //! Each run has a process of its own. Runs in one process would share tokio's task ids, and would not be deterministic.
 
@@ -48,19 +49,29 @@ fn on_a_fast_network_with_pauses_of_500_ms() {
     stays_available(2, 0);
 }
 
-/// Runs the script of `tests/src/world/placement.rs`.
-fn places_the_leader(seed: &str) {
+/// Runs the script of `tests/src/world/SUITE.rs`.
+fn passes(suite: &str, seed: &str) {
     let mut prove = Command::new(env!("CARGO_BIN_EXE_prove"));
-    let output = prove.args(["placement", "--seeds", "1", "--from", seed]).output().expect("prove starts");
+    let output = prove.args([suite, "--seeds", "1", "--from", seed]).output().expect("prove starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 #[test]
 fn leadership_leaves_a_last_resort_server_of_three_without_flapping() {
-    places_the_leader("3");
+    passes("placement", "3");
 }
 
 #[test]
 fn leadership_leaves_a_last_resort_server_of_five_without_flapping() {
-    places_the_leader("4");
+    passes("placement", "4");
+}
+
+#[test]
+fn late_acknowledgements_do_not_confirm_a_deposed_leader_of_three() {
+    passes("deposed", "1");
+}
+
+#[test]
+fn late_acknowledgements_do_not_confirm_a_deposed_leader_of_five() {
+    passes("deposed", "2");
 }

@@ -13,7 +13,7 @@
 //! clients  what applications do, and what they saw
 //! managed_work  work that applications leave to the SDK: `lead` and `once`
 //! unary    applications without the SDK, which wait for their locks by unary calls
-//! reader   somebody who only asks who holds what
+//! reader   somebody who asks every server who holds what
 //! operator somebody who asks for another leader and hangs up, or ends somebody's hold at once
 //! probe    a client that measures availability
 //! freeze   a process that stands still
@@ -24,10 +24,12 @@
 //! liveness the liveness mode: only a majority is healed, and must serve
 //! failover the failover script: limits on elections and gaps with default settings
 //! placement the placement script: leadership leaves a distant last-resort server, and does not flap
+//! deposed  the script for stale reads: late acknowledgements reach a deposed leader during a read
 //! ```
 
 mod clients;
 mod conditions;
+mod deposed;
 pub mod failover;
 mod faults;
 mod freeze;

@@ -11,6 +11,7 @@ use raftlock_proto::v1::{
 use tonic::transport::Channel;
 
 use super::clients::Shared;
+use super::plan::Mode;
 use super::reader::node;
 
 /// The operator's host name.
@@ -27,6 +28,10 @@ const REVOKES_EVERY_MS: std::ops::Range<u64> = 500..4_000;
 
 /// Sends requests to randomly chosen nodes, in the chaos phase only.
 pub(crate) async fn operate(shared: Shared) -> turmoil::Result {
+    // A transfer would disturb that script.
+    if shared.plan.mode == Mode::Deposed {
+        return Ok(());
+    }
     tokio::spawn(revoke(shared.clone()));
     let mut rng = fastrand::Rng::with_seed(shared.plan.seed ^ 0x09E8);
     let nodes = shared.plan.hosts().iter().map(|host| AdminClient::new(node(&shared, OPERATOR, host)));

@@ -30,6 +30,8 @@ pub enum Mode {
     Failover,
     /// The script of `placement`.
     Placement,
+    /// The script of `deposed`.
+    Deposed,
 }
 
 /// The plan of one run.
@@ -63,6 +65,8 @@ pub struct Plan {
     pub remove_dead: bool,
     /// Whether nodes come back at other addresses. In such a run no disk is lost.
     pub moves: bool,
+    /// Whether the acknowledgements to a leader are held back until it is deposed, and the reader checks each election.
+    pub late_responses: bool,
     /// The server that leads only as a last resort, if there is one.
     pub last_resort: Option<&'static str>,
     /// The clock rates of nodes and of clients, in the order of their hosts.
@@ -83,6 +87,7 @@ impl Plan {
             Mode::Liveness => Plan::liveness(seed),
             Mode::Failover => Plan::failover(seed),
             Mode::Placement => Plan::placement(seed),
+            Mode::Deposed => Plan::deposed(seed),
         }
     }
 
@@ -111,6 +116,7 @@ impl Plan {
             snapshot_log_bytes: rng.u64(2_000..25_000),
             remove_dead: rng.u8(0..3) == 0,
             moves: seed % 8 == 3,
+            late_responses: seed.is_multiple_of(4),
             last_resort: (seed % 8 == 5).then(|| NODES[(seed / 8 % 3) as usize]),
             rates,
             wild_clocks,
@@ -135,6 +141,7 @@ impl Plan {
             locks: rng.usize(1..=2),
             chaos: bootstrap + Duration::from_millis(rng.u64(8_000..18_000)),
             remove_dead: false,
+            late_responses: false,
             // While the table remembers a finished unary request, the leader appends ticks, and the cluster is not really idle.
             unary: usize::from(rng.u8(0..4) == 0),
             rates: [NODES.len(), CLIENTS.len()]
@@ -171,6 +178,18 @@ impl Plan {
             conditions: Some(Arc::new(Conditions::with_far_server(far))),
             founders,
             last_resort: Some(far),
+            ..Plan::failover(seed)
+        }
+    }
+
+    /// Like the failover script on a fast network. `chaos` limits how long the script may take to reach its case.
+    fn deposed(seed: u64) -> Plan {
+        Plan {
+            mode: Mode::Deposed,
+            conditions: Some(Arc::new(Conditions::uniform(Duration::from_millis(2), Duration::ZERO))),
+            founders: if seed % 2 == 1 { 3 } else { 5 },
+            chaos: Duration::from_secs(40),
+            late_responses: true,
             ..Plan::failover(seed)
         }
     }

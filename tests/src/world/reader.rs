@@ -1,15 +1,18 @@
-//! A client that only reads who holds which lock, from every node, in the chaos phase only. It also asks deposed leaders that
-//! do not know of the new term: they must not answer from their own state.
+//! A client that reads who holds which lock, from every node, in the chaos phase only. It also asks deposed leaders that do not know
+//! of the new term: they must not answer from their own state. In some runs it acquires a lock from each new leader, so that this
+//! state is sure to be stale.
 
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
-use raftlock_proto::v1::GetLockRequest;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
+use raftlock_proto::v1::{GetLockRequest, LockRequest};
 use tonic::transport::{Channel, Endpoint};
 
 use super::clients::Shared;
 use super::hosts::CLIENT_PORT;
+use super::watch::Watch;
+use crate::history::Answer;
 
 /// The reader's host name.
 pub(crate) const READER: &str = "reader";
@@ -20,8 +23,20 @@ const EVERY: Duration = Duration::from_millis(150);
 /// Limit for one read. A node that does not answer is asked again later.
 const LIMIT: Duration = Duration::from_secs(2);
 
+/// How soon the reader notices a new leader.
+const LOOK_EVERY: Duration = Duration::from_millis(20);
+
+/// The lease of the lock that the reader acquires from a new leader. Longer than [`LIMIT`], so it outlasts its response.
+const TTL: Duration = Duration::from_secs(3);
+
+/// The name in the tally for how often the reader has asked all nodes for such a lock.
+pub(super) const READS_AFTER_ELECTIONS: &str = "reads after elections";
+
 /// Reads from each node in a separate task, so that a silent node does not delay the others.
-pub(crate) async fn read(shared: Shared) -> turmoil::Result {
+pub(crate) async fn read(shared: Shared, log: Watch) -> turmoil::Result {
+    if shared.plan.late_responses {
+        tokio::spawn(follow_elections(shared.clone(), log));
+    }
     for (at, host) in shared.plan.hosts().iter().enumerate() {
         tokio::spawn(of_one(host, at as u64, shared.clone()));
     }
@@ -64,6 +79,45 @@ async fn of_one(host: &'static str, at: u64, shared: Shared) {
     while history.now() < shared.plan.chaos {
         tokio::time::sleep(EVERY).await;
         one(&mut node, format!("lock-{}", rng.usize(0..shared.plan.locks)), &shared).await;
+    }
+}
+
+async fn follow_elections(shared: Shared, log: Watch) {
+    let mut term = 0;
+    while shared.history.now() < shared.plan.chaos {
+        if let Some(leader) = log.last_leader().filter(|_| log.last_term() > term) {
+            term = log.last_term();
+            tokio::spawn(read_own_write(leader, format!("own-{READER}-{term}"), shared.clone()));
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Acquires a new lock from `leader`, and then reads it from all nodes concurrently.
+async fn read_own_write(leader: &'static str, lock: String, shared: Shared) {
+    let (history, client) =
+        (&shared.history, |host: &'static str| RaftLockClient::new(node(&shared, READER, host)));
+    let (acquire, asked) = (history.asks(READER, std::slice::from_ref(&lock)), history.now());
+    let request = LockRequest {
+        resource_id: lock.clone(),
+        client_id: READER.to_owned(),
+        request_id: lock.clone(),
+        ttl_ms: TTL.as_millis() as i64,
+        ..Default::default()
+    };
+    let response = tokio::time::timeout(LIMIT, client(leader).lock(request)).await;
+    let Ok(Ok(response)) = response else { return };
+    let response = response.into_inner();
+    assert!(response.success, "nobody else acquires {lock}: {}", response.message);
+    history.answered(acquire, Answer::Granted(response.fencing_token));
+    history.granted(READER, &lock, response.fencing_token, asked);
+    // The reader does not rely on the lock, and lets its lease expire.
+    history.died(READER, history.now());
+
+    shared.count(READS_AFTER_ELECTIONS);
+    for host in shared.plan.hosts() {
+        let (mut node, lock, shared) = (client(host), lock.clone(), shared.clone());
+        tokio::spawn(async move { one(&mut node, lock, &shared).await });
     }
 }
 

@@ -1,6 +1,6 @@
 //! One run has three phases: chaos, in which faults happen; calm, in which nothing fails and every client gets every lock;
 //! quiet, after which no session, lock or waiter is left. Most rules are checked all the time, and all of them at the end.
-//! The liveness mode and the scripts for failover and placement have phases of their own, and the same checks.
+//! The liveness mode and the fixed scripts have phases of their own, and the same checks.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -205,8 +205,8 @@ impl World {
                 }
             });
         }
-        let asked = shared.clone();
-        sim.host(READER, move || read(asked.clone()));
+        let (asked, log) = (shared.clone(), watch.clone());
+        sim.host(READER, move || read(asked.clone(), log.clone()));
         let asked = shared.clone();
         sim.host(OPERATOR, move || operate(asked.clone()));
         if plan.conditions.is_some() {
@@ -259,6 +259,7 @@ impl World {
             Mode::Liveness => self.run_liveness(&mut faults),
             Mode::Failover => self.run_failover(&mut faults),
             Mode::Placement => self.run_placement(&mut faults),
+            Mode::Deposed => self.run_deposed(&mut faults),
         }?;
         self.verdict(&faults)
     }

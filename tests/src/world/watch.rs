@@ -43,6 +43,8 @@ struct State {
     rates: (f64, f64),
     installs: u64,
     leaders: u64,
+    /// The host that was the first to apply the newest entry.
+    foremost: Option<&'static str>,
     seen_gone: u64,
     broken: Option<String>,
 }
@@ -80,6 +82,11 @@ impl Watch {
     /// The term of that entry.
     pub(crate) fn last_term(&self) -> u64 {
         lock(&self.0).log.last_key_value().map_or(0, |(_, entry)| entry.term)
+    }
+
+    /// The host that was the first to apply that entry, which is its leader.
+    pub(crate) fn last_leader(&self) -> Option<&'static str> {
+        lock(&self.0).foremost
     }
 
     /// The counts of the run.
@@ -378,6 +385,7 @@ impl State {
                 (false, _) => Err(format!("{host}: entry {index} is not what others have applied there")),
             };
         }
+        self.foremost = Some(host);
         self.first(host, entry, now)
     }
 

@@ -55,6 +55,8 @@ enum Suite {
     Failover(sim::Args),
     /// Leadership leaves a distant last-resort server and does not flap, in simulated time
     Placement(sim::Args),
+    /// Late acknowledgements reach a deposed leader during a read, in simulated time
+    Deposed(sim::Args),
     /// New nodes found a cluster while faults happen
     Founding(founding::Args),
     /// The SDK alone, over connections that fail
@@ -115,6 +117,7 @@ fn run(cli: Cli) -> anyhow::Result<Tally> {
         Suite::Liveness(args) => sim::run(Mode::Liveness, &args),
         Suite::Failover(args) => sim::run(Mode::Failover, &args),
         Suite::Placement(args) => sim::run(Mode::Placement, &args),
+        Suite::Deposed(args) => sim::run(Mode::Deposed, &args),
         Suite::Founding(args) => founding::run(&args),
         Suite::Clock(args) => quick::run(&args, "clock", clock_schedules::run),
         Suite::Table(args) => quick::run(&args, "table", table_rules::run),

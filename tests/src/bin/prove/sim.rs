@@ -43,7 +43,7 @@ pub fn run(mode: Mode, args: &Args) -> anyhow::Result<Tally> {
     match mode {
         Mode::Healing => covered(&all, args.seeds)?,
         Mode::Liveness => reached(&LIVENESS_COVERED, &all, args.seeds)?,
-        Mode::Failover | Mode::Placement => {}
+        Mode::Failover | Mode::Placement | Mode::Deposed => {}
     }
     Ok(all)
 }
@@ -55,6 +55,7 @@ fn suite(mode: Mode) -> &'static str {
         Mode::Liveness => "liveness",
         Mode::Failover => "failover",
         Mode::Placement => "placement",
+        Mode::Deposed => "deposed",
     }
 }
 
@@ -77,7 +78,9 @@ fn repeats(suite: &str, seed: u64) -> anyhow::Result<()> {
 /// H11: a run proves nothing if its faults did not happen. These are the least counts for a hundred seeds. Events that are
 /// rarer than [`OFTEN`] are only checked in runs of at least [`RARE_SEEDS`] seeds: in a hundred seeds they may happen half as
 /// often by chance.
-const COVERED: [(&str, u64); 56] = [
+const COVERED: [(&str, u64); 59] = [
+    ("acknowledgements delivered to a deposed leader during a read", 3),
+    ("acknowledgements held back", 30),
     ("acquires dropped", 100),
     ("acquires refused: disk low", 200),
     ("acquires refused: no right", 10),
@@ -121,6 +124,7 @@ const COVERED: [(&str, u64); 56] = [
     ("power cuts, long", 20),
     ("power cuts, short", 20),
     ("reads", 5_000),
+    ("reads after elections", 40),
     ("rights taken away", 3),
     ("slow disks", 50),
     ("snapshots installed", 50),

@@ -65,6 +65,7 @@ impl Tier {
                 "liveness --seeds 500",
                 "failover --seeds 12",
                 "placement --seeds 40",
+                "deposed --seeds 20",
                 "chaos",
                 "planted",
             ]

@@ -4,6 +4,7 @@
 //! it has acknowledged. The cluster promises to survive one such loss. So the losses come one at a time: the next one only when
 //! the node that lost its disk is a member again under a new id, and its old id is no member any more.
 
+pub(super) mod late_responses;
 mod permanent;
 
 use std::collections::BTreeMap;
@@ -21,6 +22,7 @@ use super::plan::{Mode, Plan};
 use super::probe::PROBE;
 use super::run::{World, disk_id};
 use crate::tally::Tally;
+use late_responses::{HELD_BACK, LateResponses};
 
 /// How long a node may continue to serve after its disk has failed.
 const FAILED_FOR: Duration = Duration::from_secs(2);
@@ -73,6 +75,8 @@ pub(crate) struct Faults {
     stopping: Vec<&'static str>,
     /// The nodes outside the healed majority of the liveness mode. Their faults never end.
     abandoned: Vec<&'static str>,
+    late_responses: Option<LateResponses>,
+    next_late_responses: Duration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -155,12 +159,15 @@ impl Faults {
             lives: BTreeMap::new(),
             stopping: Vec::new(),
             abandoned: Vec::new(),
+            late_responses: None,
+            next_late_responses: Duration::from_secs(5),
         }
     }
 
     /// H11: a run without faults proves nothing. A fault counts only if it had a target.
     pub(crate) fn have_bitten(&self) -> bool {
-        !self.abandoned.is_empty() || KINDS.iter().any(|(_, name)| self.tally.get(name) > 0)
+        let mut names = KINDS.iter().map(|(_, name)| *name).chain([HELD_BACK]);
+        !self.abandoned.is_empty() || names.any(|name| self.tally.get(name) > 0)
     }
 
     /// Called before each step of the chaos.
@@ -168,6 +175,9 @@ impl Faults {
         self.look_after(world)?;
         if world.shared.blackout.swap(false, Ordering::Relaxed) {
             self.inject(world, (Kind::AllPowerCut, "power cuts of all nodes"));
+        }
+        if world.plan.late_responses {
+            self.hold_responses_if_due(world);
         }
         if world.now() >= self.next {
             let pause = self.rng.u64(world.plan.pause_ms.clone());
@@ -183,6 +193,7 @@ impl Faults {
         if let Some(ordered) = self.ordered.take_if(|ordered| ordered.hit.is_none()) {
             lock(&ordered.disk).fail_at(0, Fault::Eio);
         }
+        self.late_responses = None;
         for (_, undo) in std::mem::take(&mut self.undo) {
             self.apply(world, undo);
         }
@@ -210,6 +221,7 @@ impl Faults {
         self.undo = later;
         let due: Vec<(Duration, Undo)> = due;
         due.into_iter().for_each(|(_, undo)| self.apply(world, undo));
+        self.pass_held_messages(world);
         for (host, one_in) in &self.slow {
             if self.rng.u32(0..*one_in) == 0 {
                 lock(&world.valves)[host].let_through();

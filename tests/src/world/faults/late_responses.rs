@@ -1,0 +1,158 @@
+//! The fault that delays a leader's acknowledgements until the other servers have replaced it. No message is lost.
+//!
+//! ```text
+//! one way   the responses to the leader's requests are held back; all other messages pass
+//! both ways all messages between the leader and the other servers are held back, so those elect a new leader
+//! delivery  some time after that election, the old leader gets the responses of one server after another, and nothing else
+//! ```
+
+use std::net::IpAddr;
+use std::ops::Range;
+use std::time::Duration;
+
+use super::{Faults, Undo};
+use crate::world::hosts::PEER_PORT;
+use crate::world::lock;
+use crate::world::reader::READS_AFTER_ELECTIONS;
+use crate::world::run::World;
+
+/// The fault's name in the tally.
+pub(super) const HELD_BACK: &str = "acknowledgements held back";
+
+/// The name in the tally for the dangerous case: the deposed leader still serves, and its followers have acknowledged its whole log.
+pub(crate) const DELIVERED_DURING_A_READ: &str =
+    "acknowledgements delivered to a deposed leader during a read";
+
+/// The pause between two of these faults, in milliseconds.
+const EVERY_MS: Range<u64> = 5_000..10_000;
+
+/// How long the fault lasts: longer than an election and the delivery.
+pub(crate) const LASTS: Duration = Duration::from_secs(3);
+
+/// How long the leader's requests still pass, in milliseconds. An idle leader appends an entry every 200 ms.
+const ONE_WAY_MS: Range<u64> = 100..500;
+
+/// How long after the election a server's responses arrive, in milliseconds.
+const DELIVERY_MS: Range<u64> = 50..600;
+
+/// One such fault in progress.
+pub(super) struct LateResponses {
+    leader: &'static str,
+    term: u64,
+    one_way_until: Duration,
+    ends: Duration,
+    elected_at: Option<Duration>,
+    /// The servers whose responses are still held back, and how long after the election those arrive.
+    deliveries: Vec<(&'static str, Duration)>,
+    /// The last log index that any other server had received from the leader.
+    replicated: u64,
+    /// The count of [`READS_AFTER_ELECTIONS`] before the fault. `None` after the first delivery.
+    reads_before: Option<u64>,
+}
+
+impl Faults {
+    /// Injects the fault at random times, beside the other faults.
+    pub(super) fn hold_responses_if_due(&mut self, world: &World) {
+        if world.now() < self.next_late_responses {
+            return;
+        }
+        let rng = &mut self.rng;
+        self.next_late_responses = world.now() + Duration::from_millis(rng.u64(EVERY_MS));
+        let one_way = Duration::from_millis(rng.u64(ONE_WAY_MS));
+        let delays = world.plan.hosts().iter().map(|_| Duration::from_millis(rng.u64(DELIVERY_MS)));
+        let delays: Vec<Duration> = delays.collect();
+        self.hold_responses(world, one_way, delays);
+    }
+
+    /// Injects the fault, if there is a leader. `delays` has the time from the election to the delivery, for each other server.
+    pub(crate) fn hold_responses(
+        &mut self,
+        world: &World,
+        one_way: Duration,
+        delays: impl IntoIterator<Item = Duration>,
+    ) {
+        let (hosts, term, now) = (world.plan.hosts().iter().copied(), world.watch.last_term(), world.now());
+        let Some(leader) = hosts.clone().find(|host| world.leads(host, term)) else { return };
+        let deliveries: Vec<_> = hosts.filter(|host| *host != leader).zip(delays).collect();
+        for (other, _) in &deliveries {
+            world.sim.hold(leader, *other);
+            self.undo.push((now + LASTS, Undo::Release(leader, other)));
+        }
+        self.late_responses = Some(LateResponses {
+            leader,
+            term,
+            one_way_until: now + one_way,
+            ends: now + LASTS,
+            elected_at: None,
+            deliveries,
+            replicated: 0,
+            reads_before: Some(reads_after_elections(world)),
+        });
+        self.tally.add(HELD_BACK, 1);
+        world.say(&format!("the responses to {leader} are held back"));
+    }
+
+    /// Delivers the messages that the fault in progress lets pass. Called before each step.
+    pub(super) fn pass_held_messages(&mut self, world: &World) {
+        let now = world.now();
+        self.late_responses.take_if(|fault| now >= fault.ends);
+        let Some(fault) = &mut self.late_responses else { return };
+        if now < fault.one_way_until {
+            for (other, _) in &fault.deliveries {
+                deliver(world, fault.leader, other, |is_response| !is_response);
+                fault.replicated = fault.replicated.max(log_indexes(world, other).last);
+            }
+            return;
+        }
+        if world.watch.last_term() == fault.term {
+            return;
+        }
+        let since_election = now - *fault.elected_at.get_or_insert(now);
+        let Some(due) = fault.deliveries.iter().position(|(_, delay)| *delay <= since_election) else {
+            return;
+        };
+        let (other, _) = fault.deliveries.remove(due);
+        if let Some(reads_before) = fault.reads_before.take() {
+            let log = log_indexes(world, fault.leader);
+            let is_dangerous = world.leads(fault.leader, fault.term)
+                && log.committed < log.last
+                && log.last == fault.replicated
+                && reads_after_elections(world) > reads_before;
+            self.tally.add(DELIVERED_DURING_A_READ, is_dangerous.into());
+        }
+        world.say(&format!("{} gets the responses of {other}", fault.leader));
+        deliver(world, fault.leader, other, |is_response| is_response);
+    }
+}
+
+/// Delivers some of the messages between two servers. `passes` is told whether a message is a response to a request of `leader`.
+fn deliver(world: &World, leader: &str, other: &str, passes: impl Fn(bool) -> bool) {
+    let (leader, other): (IpAddr, IpAddr) = (world.sim.lookup(leader), world.sim.lookup(other));
+    world.sim.links(|links| {
+        let between = links.filter(|link| [(leader, other), (other, leader)].contains(&link.pair()));
+        for message in between.flatten() {
+            let (from, _) = message.pair();
+            if passes(from.ip() == other && from.port() == PEER_PORT) {
+                message.deliver();
+            }
+        }
+    });
+}
+
+#[derive(Default)]
+struct LogIndexes {
+    committed: u64,
+    last: u64,
+}
+
+/// Zero for a server that is down.
+fn log_indexes(world: &World, host: &str) -> LogIndexes {
+    let status = lock(&world.nodes).get(host).map(|node| node.status());
+    status
+        .map(|status| LogIndexes { committed: status.commit_index, last: status.last_log_index })
+        .unwrap_or_default()
+}
+
+fn reads_after_elections(world: &World) -> u64 {
+    lock(&world.shared.tally).get(READS_AFTER_ELECTIONS)
+}
