@@ -46,8 +46,7 @@ impl AuthToken {
             TokenSource::Text(token) => token.to_string(),
             TokenSource::File(path) => {
                 let file = path.clone();
-                let read =
-                    tokio::task::spawn_blocking(move || crate::small_file::read_to_string(&file)).await?;
+                let read = crate::blocking::run(move || crate::small_file::read_to_string(&file)).await?;
                 let wrong = |error| {
                     io::Error::other(format!("cannot read auth token file {}: {error}", path.display()))
                 };

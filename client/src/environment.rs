@@ -7,7 +7,7 @@
 use std::fmt;
 use std::future::Future;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -134,15 +134,22 @@ pub fn is_missed<'a>(silent: &str, mut answered: impl Iterator<Item = &'a str>) 
 /// The addresses of `host:port`, in the order in which the system would try them. The host may be an IPv6 address with the name of an interface:
 /// `[fe80::1%eth0]:50051`.
 pub async fn look_up(address: &str) -> io::Result<Vec<SocketAddr>> {
+    if let Ok(address) = address.parse() {
+        return Ok(vec![address]);
+    }
     // The standard library knows an interface only by its number. The system knows its name, but not the brackets.
     let bracketed = address.strip_prefix('[').and_then(|rest| rest.rsplit_once("]:"));
     if let Some((host, port)) = bracketed
         && host.contains('%')
         && let Ok(port) = port.parse::<u16>()
     {
-        return Ok(tokio::net::lookup_host((host, port)).await?.collect());
+        return ask_resolver((host.to_owned(), port)).await;
     }
-    Ok(tokio::net::lookup_host(address).await?.collect())
+    ask_resolver(address.to_owned()).await
+}
+
+async fn ask_resolver(name: impl ToSocketAddrs + Send + 'static) -> io::Result<Vec<SocketAddr>> {
+    crate::blocking::run(move || name.to_socket_addrs().map(Iterator::collect)).await?
 }
 
 /// As [`look_up`], in text, and each once.
@@ -162,7 +169,7 @@ pub async fn resolve(name: String) -> io::Result<Vec<String>> {
 
 /// Connects by TCP with `TCP_NODELAY`.
 pub async fn dial_tcp(address: String) -> io::Result<Connection> {
-    let stream = TcpStream::connect(address).await?;
+    let stream = TcpStream::connect(&*look_up(&address).await?).await?;
     stream.set_nodelay(true)?;
     Ok(Box::new(stream))
 }

@@ -58,6 +58,7 @@
 
 #[doc(hidden)]
 pub mod auth_token;
+mod blocking;
 mod builder;
 mod client;
 mod config;

@@ -507,6 +507,9 @@ impl ClientSession {
                 self.attach_again(now);
             } else if ticket == Ticket::NONE {
                 self.close_later(now, error);
+            } else if error.is_busy() {
+                // A renewal tells an overloaded leader from a partitioned one.
+                self.renew_at = self.renew_at.map(|at| at.min(now.at + BUSY_LIMIT));
             }
         }
         let held = self.tickets.held();

@@ -58,6 +58,9 @@ pub(crate) const WINDOW: u64 = 65_536;
 /// Pause before a refused operation is sent again, if the answer names none.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
+/// The pause doubles each time an overloaded leader rejects the same acquire, up to 800 ms.
+const BUSY_DOUBLINGS_MAX: u32 = 3;
+
 /// How long an operation may stay unanswered before the session is resumed. Its answer is due after one commit. With a connect
 /// timeout of five seconds, two seconds leave time for the resume and one more endpoint.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
@@ -66,7 +69,8 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 const ANSWER_LIMIT_GROWTH: u32 = 4;
 
 /// How long a leader may refuse operations as busy. Then the session is resumed, and if that is not answered either, another
-/// endpoint is tried. A leader that is partitioned from the others, and does not know it yet, is busy as well.
+/// endpoint is tried. A leader that is partitioned from the others, and does not know it yet, is busy as well. Acquires are exempt: an
+/// overloaded leader may reject them for long, and a resume would hold up renewals. They trigger a renewal within this time instead.
 pub(crate) const BUSY_LIMIT: Duration = Duration::from_secs(5);
 
 /// What happened to a request.
@@ -365,6 +369,12 @@ impl Tickets {
             return;
         };
         let effect = match (entry.phase, outcome) {
+            (Phase::Asking, TicketAnswer::Error(error)) if error.is_busy() => {
+                let backoff = RETRY_PAUSE * 2u32.pow(entry.sent.saturating_sub(1).min(BUSY_DOUBLINGS_MAX));
+                entry.repeats = 0;
+                self.later.insert((now.at + backoff.max(error.retry_after.unwrap_or_default()), ticket));
+                return self.await_answer(ticket, None);
+            }
             (_, TicketAnswer::Error(error)) if error.is_transient() => {
                 let since = *entry.refused_since.get_or_insert(now.at);
                 entry.repeats = 0;

@@ -255,7 +255,10 @@ impl<C: Send + Sync + 'static> TlsFolder<C> {
         let is_due = self.loaded().next_read.take_if(|at| *at <= Instant::now()).is_some();
         if is_due {
             let folder = self.clone();
-            let _ = timeout(READ_LIMIT, tokio::task::spawn_blocking(move || folder.reload())).await;
+            if let Ok(Err(_)) = timeout(READ_LIMIT, crate::blocking::run(move || folder.reload())).await {
+                // There was no thread for the read, so the next connection tries again.
+                self.loaded().next_read = Some(Instant::now());
+            }
         }
         self.loaded().config.clone()
     }

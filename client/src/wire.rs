@@ -212,6 +212,11 @@ impl OpError {
         matches!(self.reason.as_str(), reason::NOT_LEADER | reason::NO_LEADER | reason::NOT_SERVING)
     }
 
+    /// The leader is overloaded. It rejects new acquires first.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.reason == reason::QUEUE_BUSY
+    }
+
     pub(crate) fn is_not_attached(&self) -> bool {
         self.reason == reason::NOT_ATTACHED
     }

@@ -445,6 +445,24 @@ fn a_busy_leader_is_an_answer_and_a_node_without_one_is_none() {
 }
 
 #[test]
+fn acquires_at_an_overloaded_leader_back_off_and_cause_a_renewal_instead_of_a_resume() {
+    let mut rig = Rig::holding(LeaseUse::Shared, 90);
+    rig.session.acquire(rig.now(), AcquireId(2), Arc::default(), None);
+    let mut sent_at_ms = Vec::new();
+    for ms in (0..6_000).step_by(100) {
+        if !rig.ops().is_empty() {
+            sent_at_ms.push(ms);
+            let busy = TicketAnswer::Error(refusal("QUEUE_BUSY", Some(100)));
+            rig.session.outcome(rig.now(), Ticket(2), busy, &mut Vec::new());
+        }
+        assert!(!rig.session.misses_an_answer(rig.now()), "a resume would hold up renewals");
+        rig.pass(100);
+    }
+    assert_eq!(sent_at_ms[..6], [0, 100, 300, 700, 1_500, 2_300]);
+    assert!(rig.session.wants_renewal(rig.now()));
+}
+
+#[test]
 fn who_waits_renews_often_however_long_the_ttl() {
     let mut rig = Rig::new(LeaseUse::Shared, 90);
     rig.session.acquire(rig.now(), AcquireId(1), Arc::default(), None);

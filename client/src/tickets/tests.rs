@@ -401,7 +401,7 @@ fn an_operation_that_is_refused_for_too_long_is_missed_too() {
     rig.sent();
     let refused = rig.now;
     for _ in 0..40 {
-        rig.told(1, error("QUEUE_BUSY"));
+        rig.told(1, error("OUTCOME_UNKNOWN"));
         assert_eq!(rig.tickets.answer_by(), Some(refused + BUSY_LIMIT));
         rig.now += RETRY_PAUSE;
         assert_eq!(rig.sent(), "A1/1");

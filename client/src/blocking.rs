@@ -1,0 +1,24 @@
+//! Runs DNS lookups and file reads off the keeper's thread.
+//!
+//! `tokio::task::spawn_blocking` panics if the process cannot start a thread. The task that called it would never report back, so one
+//! moment at the thread limit would leave a lookup pending permanently. Here it is an ordinary error, which the caller retries.
+
+use std::io;
+
+use tokio::sync::{Semaphore, oneshot};
+
+/// Bounds the threads that hang on a dead name server or mount. Tokio's pool has the same limit.
+static THREADS: Semaphore = Semaphore::const_new(512);
+
+/// Runs `work` on a new thread. If the future is dropped, the work continues.
+pub(crate) async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+    let permit =
+        THREADS.try_acquire().map_err(|_| io::Error::other("too many lookups and file reads hang"))?;
+    let (sender, result) = oneshot::channel();
+    let thread = std::thread::Builder::new().name("raftlock-io".into()).spawn(move || {
+        let _permit = permit;
+        let _ = sender.send(work());
+    });
+    thread.map_err(|error| io::Error::new(error.kind(), format!("cannot start a thread: {error}")))?;
+    result.await.map_err(io::Error::other)
+}
