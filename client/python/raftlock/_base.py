@@ -108,6 +108,9 @@ class ClientBase(Generic[LockT]):
                 from ._client import close_clients
 
                 util.Finalize(None, close_clients, exitpriority=0)
+        else:
+            for reader in self._readers:
+                reader.start()
         return self._calls
 
     def _close(self) -> _raftlock.Call[None]:

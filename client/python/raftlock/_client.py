@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar
 
 from . import _raftlock
 from ._base import ClientBase, GuardBase, LockBase, clients, ends_block, log_lost_term, log_skipped_run
+from ._doorbell import POLL_INTERVAL, try_doorbell
 from ._events import wait_for_readers
 from ._types import AlreadyDone, ClientClosed, LockInfo, LockLost, LockSummary, NotAcquired, Unavailable
 
@@ -48,19 +49,26 @@ def _check_ended(output: T) -> T:
     return output
 
 
-def result(call: _raftlock.Call[T], until: float = math.inf) -> T:
-    """Waits for the result of a call, and cancels the call if it is interrupted. `until` is a time of `time.monotonic`."""
-    doorbell = _raftlock.Doorbell()
-    # Looked up at each call, so that it may be gevent's.
+def _wait(doorbell: _raftlock.Doorbell | None, seconds: float) -> None:
+    """`select.poll` and `time.sleep` are looked up at each call, so that they may be gevent's."""
+    if doorbell is None:
+        time.sleep(min(seconds, POLL_INTERVAL))
+        return
     readable = select.poll()
     readable.register(doorbell.fileno(), select.POLLIN)
+    readable.poll(1000 * min(seconds, POLL_MAX))
+    doorbell.answer()
+
+
+def result(call: _raftlock.Call[T], until: float = math.inf) -> T:
+    """Waits for the result of a call, and cancels the call if it is interrupted. `until` is a time of `time.monotonic`."""
+    doorbell = try_doorbell()
     try:
         while (answer := call.poll(doorbell, 0)) is None:
             left = until - time.monotonic()
             if left <= 0:
                 raise TimeoutError
-            readable.poll(1000 * min(left, POLL_MAX))
-            doorbell.answer()
+            _wait(doorbell, left)
         return answer[0]
     except ClientClosed:
         if _ends and threading.current_thread().daemon:
@@ -352,8 +360,7 @@ def close_clients() -> None:
     until = time.monotonic() + EXIT_LIMIT
     closing = [client._calls.close() for client in list(clients) if client._calls.is_started()]
     # The first poll sends it. So a cluster that does not answer keeps no other waiting.
-    doorbell = _raftlock.Doorbell()
-    for call in [call for call in closing if call.poll(doorbell, 0) is None]:
+    for call in [call for call in closing if call.poll(None, 0) is None]:
         try:
             result(call, until)
         except TimeoutError:

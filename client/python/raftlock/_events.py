@@ -15,6 +15,7 @@ import time
 from typing import TYPE_CHECKING
 
 from . import _raftlock
+from ._doorbell import POLL_INTERVAL, try_doorbell
 from ._types import LockEvent
 
 if TYPE_CHECKING:
@@ -72,14 +73,25 @@ class Reader:
         self._process_id = os.getpid()
         # The exceptions from the handler that stop this reader.
         self._fatal: tuple[type[BaseException], ...] = ()
-        _running.add(self)
+        # Stays locked once the thread has started.
+        self._starting = threading.Lock()
+        if error := self.start():
+            # Locks must still work at the thread limit, and in an `atexit` handler, where Python 3.12 starts no threads.
+            logger.warning("lock events are not reported until a thread can be started: %s", error)
+            queue.detach()
+
+    def start(self) -> RuntimeError | None:
+        """Starts the thread unless it was started before. Events stay queued until then."""
+        if not self._starting.acquire(blocking=False):
+            return None
         try:
+            _running.add(self)
             self._start()
         except RuntimeError as error:
             _running.discard(self)
-            # Locks must still work in an `atexit` handler, where Python 3.12 starts no threads.
-            logger.warning("lock events are not reported: %s", error)
-            queue.detach()
+            self._starting.release()
+            return error
+        return None
 
     def _start(self) -> None:
         monkey = sys.modules.get("gevent.monkey")
@@ -105,14 +117,17 @@ class Reader:
         self._thread_id = threading.get_ident()
         dropped = 0
         try:
-            doorbell = _raftlock.Doorbell()
+            doorbell = try_doorbell()
             while (events := self._queue.take(doorbell)) is not None:
                 for fields in events:
                     self._deliver(LockEvent(**fields))
                 if self._queue.dropped() > dropped:
                     dropped = self._queue.dropped()
                     self._logger.warning("dropped %d lock events so far, because the event hook or a log handler is too slow", dropped)
-                if not events:
+                if doorbell is None:
+                    time.sleep(POLL_INTERVAL)
+                    doorbell = try_doorbell()
+                elif not events:
                     wait_until_readable(doorbell.fileno())
                     # A greenlet survives a fork, and must not take the parent's wake-up from the shared socket.
                     if self.is_in_this_process():

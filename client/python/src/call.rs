@@ -55,12 +55,18 @@ impl Call {
 #[pymethods]
 impl Call {
     /// Returns `(result,)` if there is one, else `None`. Then `doorbell` rings with `number` when it is time to ask again.
-    fn poll(&self, py: Python<'_>, doorbell: &Doorbell, number: u64) -> PyResult<Option<(Py<PyAny>,)>> {
+    #[pyo3(signature = (doorbell, number))]
+    fn poll(
+        &self,
+        py: Python<'_>,
+        doorbell: Option<&Doorbell>,
+        number: u64,
+    ) -> PyResult<Option<(Py<PyAny>,)>> {
         let mut place = self.running.get().map(lock);
         let Some(running) = place.as_deref_mut().and_then(Option::as_mut) else {
             return Err(PyRuntimeError::new_err("this call has finished or belongs to the parent process"));
         };
-        let waker = doorbell.waker(number);
+        let waker = waker(doorbell, number);
         let polled = running.as_mut().poll(&mut Context::from_waker(&waker));
         drop(place);
         if let Some(text) = self.warning.as_ref().and_then(|warning| lock(warning).take()) {
@@ -93,9 +99,11 @@ struct Ringer {
     reader: UnixStream,
 }
 
-impl Doorbell {
-    pub fn waker(&self, number: u64) -> Waker {
-        Arc::new(CallWaker { ringer: self.0.clone(), number }).into()
+/// A caller without a doorbell polls at intervals.
+pub fn waker(doorbell: Option<&Doorbell>, number: u64) -> Waker {
+    match doorbell {
+        Some(doorbell) => Arc::new(CallWaker { ringer: doorbell.0.clone(), number }).into(),
+        None => Waker::noop().clone(),
     }
 }
 

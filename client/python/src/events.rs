@@ -7,7 +7,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use raftlock::{EventReceiver, LockEvent};
 
-use crate::call::{Doorbell, lock};
+use crate::call::{Doorbell, lock, waker};
 use crate::process::OfProcess;
 
 /// Most events that are converted in one call, during which no other Python thread runs.
@@ -26,9 +26,14 @@ impl EventQueue {
 #[pymethods]
 impl EventQueue {
     /// The fields of the next events. If there are none, `doorbell` rings when there are. `None` after the client's last event.
-    fn take<'py>(&self, py: Python<'py>, doorbell: &Doorbell) -> PyResult<Option<Vec<Bound<'py, PyDict>>>> {
+    #[pyo3(signature = (doorbell))]
+    fn take<'py>(
+        &self,
+        py: Python<'py>,
+        doorbell: Option<&Doorbell>,
+    ) -> PyResult<Option<Vec<Bound<'py, PyDict>>>> {
         let Some(receiver) = self.0.get() else { return Ok(None) };
-        let (waker, mut events) = (doorbell.waker(0), Vec::new());
+        let (waker, mut events) = (waker(doorbell, 0), Vec::new());
         while events.len() < TAKEN_MAX {
             match lock(receiver).poll(&mut Context::from_waker(&waker)) {
                 Poll::Ready(Some(event)) => events.push(event),
