@@ -121,6 +121,11 @@ const commands = {
     task.say(`revocation ${await client.revoke(name, BigInt(token), { reason: reason.join(" ") })}`);
   },
   holds: async (task, [name, token]) => task.say(`holds ${await client.holds(name, BigInt(token))}`),
+  starve(task, [ms]) {
+    task.say("starving");
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, Number(ms));
+    task.say("recovered");
+  },
   stub(task, [action, name]) {
     Object(client)[action](name);
     task.say("stubbed");

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ctypes
 import logging
 import os
 import sys
 import threading
 from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import raftlock
 from raftlock.testing import AsyncStubClient, Server
 
-ERROR_KINDS = {
+ERROR_KINDS: dict[type[Exception], str] = {
     raftlock.InvalidArgument: "invalid",
     raftlock.PermissionDenied: "denied",
     raftlock.Unavailable: "unavailable",
@@ -119,7 +121,7 @@ class Driver:
             say(key, "busy")
         except raftlock.AlreadyDone:
             say(key, "done")
-        except raftlock.RaftLockError as error:
+        except (raftlock.RaftLockError, OSError) as error:
             say(key, "error", ERROR_KINDS.get(type(error), "other"), error)
 
     async def run(self, key: str, command: list[str]) -> None:
@@ -152,6 +154,11 @@ class Driver:
                 say(key, "revocation", str(await client.revoke(name, int(token), reason) > 0).lower())
             case ["holds", name, token]:
                 say(key, "holds", str(await client.holds(name, int(token))).lower())
+            case ["starve", ms]:
+                say(key, "starving renews")
+                # A call through `PyDLL` keeps the GIL.
+                ctypes.PyDLL(None).usleep(int(ms) * 1000)
+                say(key, "recovered")
             case ["stub", order, name]:
                 getattr(client, order)(name)
                 say(key, "stubbed")
@@ -237,8 +244,10 @@ class Driver:
 async def serve(endpoints: str | None) -> None:
     driver = Driver(endpoints)
     running: set[asyncio.Task[None]] = set()
-    say("-", "ready")
-    while line := await asyncio.to_thread(sys.stdin.buffer.readline):
+    # Its one thread starts here, so that commands arrive even at the thread limit.
+    reader = ThreadPoolExecutor(1)
+    await driver.loop.run_in_executor(reader, say, "-", "ready")
+    while line := await driver.loop.run_in_executor(reader, sys.stdin.buffer.readline):
         key, *command = line.decode().split()
         task = asyncio.create_task(driver.execute(key, command))
         running.add(task)

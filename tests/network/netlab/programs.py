@@ -52,7 +52,7 @@ def build_driver(client: str, directory: Path) -> list[str]:
         case "java":
             # These flags save CPU time at startup. The last one avoids a file in /tmp that is named after the process id.
             flags = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-XX:-UsePerfData"]
-            files = [*source.glob("client/java/src/main/java/raftlock/*.java"), source / "client/java/src/test/java/Driver.java"]
+            files = [*source.glob("client/java/src/main/java/raftlock/*.java"), *source.glob("client/java/src/test/java/*.java")]
             run("javac", *(f"-J{flag}" for flag in flags), "-d", output, *files)
             return ["java", *flags, "-cp", str(output), "Driver"]
     raise ValueError(f"unknown client {client}")

@@ -9,6 +9,8 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
+	"sync"
+	"time"
 
 	"raftlock"
 )
@@ -71,6 +73,23 @@ func (t *task) tellStub(arguments []string) error {
 	tell[arguments[0]](arguments[1])
 	t.say("stubbed")
 	return nil
+}
+
+// starve queues the client's goroutines behind thousands that only compute.
+func (t *task) starve(span time.Duration) {
+	t.say("starving")
+	var busy sync.WaitGroup
+	end := time.Now().Add(span)
+	for range 2000 {
+		busy.Add(1)
+		go func() {
+			defer busy.Done()
+			for time.Now().Before(end) {
+			}
+		}()
+	}
+	busy.Wait()
+	t.say("recovered")
 }
 
 func (t *task) sayUnless(err error, words ...any) error {

@@ -45,6 +45,7 @@ func main() {
 		(&task{id: "-"}).report(err)
 		os.Exit(1)
 	}
+	time.Sleep(time.Nanosecond) // the first timer opens the runtime's poller, and a failure to do so is fatal
 	fmt.Println("- ready")
 	tasks := map[string]*task{}
 	var running sync.WaitGroup
@@ -147,6 +148,8 @@ func (t *task) run(verb string, arguments []string) error {
 		return t.query(verb, arguments)
 	case "extend", "annotate", "mark":
 		return t.update(lock, verb, strings.Join(arguments, " "))
+	case "starve":
+		t.starve(millis(t.name))
 	case "stub":
 		return t.tellStub(arguments)
 	case "remaining":

@@ -87,6 +87,12 @@ impl Driver {
             ["holds", name, token] => {
                 format!("holds {}", client.holds(name, token.parse::<u64>()?.into()).await?)
             }
+            ["starve", ms] => {
+                println!("{id} starving renews");
+                // The runtime has one worker.
+                std::thread::sleep(millis(ms)?);
+                "recovered".into()
+            }
             ["stub", order, name] => {
                 let stub = self.stub.as_ref().context("DRIVER_STUB is not set")?;
                 match order {

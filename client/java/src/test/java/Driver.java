@@ -20,9 +20,9 @@ import java.util.Optional;
 import java.util.Set;
 import java.util.StringJoiner;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.ExecutorService;
-import java.util.concurrent.Executors;
 import java.util.concurrent.Semaphore;
+import java.util.concurrent.SynchronousQueue;
+import java.util.concurrent.ThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 import java.util.logging.Level;
 import java.util.logging.Logger;
@@ -42,7 +42,9 @@ import raftlock.RaftLockTestServer;
 /** Lets the suite of all languages (server/cli/tests/processes/languages) use this client: commands on stdin, events on stdout. */
 public final class Driver {
     private static final PrintStream OUT = new PrintStream(System.out, true, UTF_8);
-    private static final ExecutorService THREADS = Executors.newCachedThreadPool();
+    /** The core threads start in advance, so that commands run even at the thread limit. */
+    private static final ThreadPoolExecutor THREADS =
+        new ThreadPoolExecutor(24, Integer.MAX_VALUE, 1, TimeUnit.MINUTES, new SynchronousQueue<>());
     /** Commands that have just begun. 10,000 lines at once shall not become 10,000 threads. */
     private static final Semaphore STARTING = new Semaphore(64);
     private static final Set<String> ON_HELD_LOCK = Set.of("extend", "annotate", "mark");
@@ -68,6 +70,8 @@ public final class Driver {
     public static void main(String[] arguments) throws Exception {
         var jobs = new HashMap<String, Driver>();
         try (var server = variable("DRIVER_FIXTURE").isPresent() ? RaftLockTestServer.start() : null; var client = createClient(server)) {
+            THREADS.prestartAllCoreThreads();
+            new CompletableFuture<Void>().completeOnTimeout(null, 1, TimeUnit.MILLISECONDS).join(); // Starts the JDK's timer thread.
             OUT.println("- ready");
             var in = new BufferedReader(new InputStreamReader(System.in, UTF_8));
             for (var line = in.readLine(); line != null; line = in.readLine()) {
@@ -147,7 +151,7 @@ public final class Driver {
                     }
                     default -> say(describe(error));
                 }
-            } catch (Exception error) {
+            } catch (Exception | Error error) {
                 say(outcome.getNow(true) ? "error other " + error : "failed");
             }
         }, THREADS);
@@ -204,6 +208,12 @@ public final class Driver {
             case "list" -> say("locks " + joined(client.list(words[2]).stream().map(lock -> lock.name() + "=" + lock.token())));
             case "revoke" -> say("revocation " + client.revoke(words[2], Long.parseUnsignedLong(words[3]), words[4]));
             case "holds" -> say("holds " + client.holds(words[2], Long.parseUnsignedLong(words[3])));
+            case "starve" -> {
+                var ended = Load.start(client, millis(words[2]));
+                say("starving renews");
+                ended.await();
+                say("recovered");
+            }
             case "stub" -> instruct((RaftLockStub) client);
             default -> throw new IllegalArgumentException(command);
         }

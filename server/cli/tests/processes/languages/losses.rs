@@ -13,10 +13,10 @@ use crate::cli_support::{finish, raftlock};
 use crate::support::{Processes, signal_process};
 
 /// A holder is told a tenth of it early. That must be more than a busy machine needs to pass a line on.
-const TTL: &str = "ttl=5000";
+pub const TTL: &str = "ttl=5000";
 
 /// The SDK waits for each lock. Each task returns when it got its lock, with a higher token.
-async fn successors(nodes: &Processes, sdk: &Client, held: &[(String, u64)]) -> Vec<JoinHandle<Instant>> {
+pub async fn successors(nodes: &Processes, sdk: &Client, held: &[(String, u64)]) -> Vec<JoinHandle<Instant>> {
     let wait = |(name, token): (String, u64)| {
         let sdk = sdk.clone();
         tokio::spawn(async move {

@@ -9,6 +9,8 @@ mod failures;
 mod features;
 mod jobs;
 mod losses;
+mod schedulers;
+mod shortages;
 mod table;
 mod tokens;
 mod upgrade;

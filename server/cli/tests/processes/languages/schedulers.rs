@@ -1,0 +1,51 @@
+//! The application keeps its language's scheduler busy, and later recovers. These tests can saturate the CPU, so they run one at a time.
+
+use std::time::Duration;
+
+use super::driver::start;
+use super::losses::{TTL, successors};
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn a_starved_holder_keeps_its_lock_or_knows_at_its_first_check() {
+    let (nodes, mut driver, sdk) = start(1).await;
+    let held = driver.hold(1, TTL).await;
+    let (name, token) = &held[0];
+    let next = successors(&nodes, &sdk, &held).await.remove(0);
+    let renews = driver.ask("load", "starve 6500", "starving").await == "renews";
+    let is_taken = tokio::select! {
+        _ = next => true,
+        _ = driver.says("load", "recovered") => false,
+    };
+    assert!(!(renews && is_taken), "the lease was not renewed");
+    if is_taken {
+        driver.tell(name, "check");
+        let mut said = [driver.says(name, "").await.0, driver.says(name, "").await.0];
+        said.sort();
+        assert!(said[0] == "invalid" && said[1].starts_with("lost"), "{said:?}");
+        driver.says("load", "recovered").await;
+    } else if renews {
+        driver.still_holds(&held).await;
+        assert!(sdk.holds(name, (*token).into()).await.expect("it serves"));
+    }
+    driver.ask("again", "lock again", "held").await;
+}
+
+/// Only for Java, whose leader runs on a thread that the scheduler does not own. A revocation ends the lease while the load continues.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn virtual_threads_do_not_delay_the_interrupt_of_a_leader() {
+    let runs: u32 = std::env::var("STARVED_RUNS").map_or(2, |runs| runs.parse().expect("a number"));
+    let mut least = Duration::MAX;
+    for run in 1..=runs {
+        let (nodes, mut driver, sdk) = start(1).await;
+        let token = driver.number("leader", "lead leader ttl=2000", "working").await;
+        let next = successors(&nodes, &sdk, &[("leader".into(), token)]).await.remove(0);
+        driver.ask("load", "starve 60000", "starving").await;
+        sdk.revoke("leader", token.into(), "test").await.expect("it serves");
+        let (told, began) = (driver.says("leader", "lost").await.1, next.await.expect("no panic"));
+        assert!(told < began, "run {run}: two leaders for {:?}", told - began);
+        least = least.min(began - told);
+    }
+    println!("{runs} leaders, each interrupted at least {least:?} before its successor began");
+}

@@ -1,0 +1,142 @@
+//! The application runs out of threads or file descriptors, and later recovers.
+//!
+//! Go starts its threads without libc, so it never sees the thread shortage. At a real limit, its runtime exits the process.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use raftlock_tests::cluster::{PATIENCE, within};
+use tempfile::TempDir;
+
+use super::driver::{Driver, sdk};
+use super::failures::are_renewed;
+use super::line::Line;
+use super::losses::{TTL, successors};
+use crate::support::Processes;
+
+#[derive(Clone, Copy, PartialEq)]
+enum Resource {
+    Threads,
+    Descriptors,
+}
+
+/// Denies a driver one resource, from outside. So it works with the driver of any release.
+struct Shortage {
+    resource: Resource,
+    pid: u32,
+    directory: TempDir,
+}
+
+impl Shortage {
+    /// The shortage has not begun yet. A lookup needs a thread, so that shortage gets a host name. The other does not: a resolver that
+    /// cannot open `/etc/hosts` would ask a name server.
+    async fn start_driver(resource: Resource, endpoints: &str) -> (Shortage, Driver) {
+        let mut shortage = Shortage { resource, pid: 0, directory: TempDir::new().expect("a directory") };
+        let (source, library) = (shortage.file("no_threads.c"), shortage.file("no_threads.so"));
+        std::fs::write(&source, include_str!("no_threads.c")).expect("written");
+        let compiled = Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status();
+        assert!(compiled.expect("cc starts").success());
+        let marker = shortage.file("marker");
+        let variables = [("LD_PRELOAD", library.as_path()), ("NO_THREADS", marker.as_path())];
+        let host = if resource == Resource::Threads { "localhost" } else { "127.0.0.1" };
+        let driver = Driver::with(&endpoints.replace("127.0.0.1", host), &variables).await;
+        shortage.pid = driver.pid();
+        (shortage, driver)
+    }
+
+    fn begin(&self) {
+        match self.resource {
+            Resource::Threads => std::fs::write(self.file("marker"), "").expect("written"),
+            // Only the standard streams fit, so even a descriptor that the client closes is gone.
+            Resource::Descriptors => self.limit_descriptors(3),
+        }
+    }
+
+    fn end(&self) {
+        match self.resource {
+            Resource::Threads => std::fs::remove_file(self.file("marker")).expect("removed"),
+            Resource::Descriptors => self.limit_descriptors(1024),
+        }
+    }
+
+    fn limit_descriptors(&self, count: u32) {
+        let arguments = [format!("--pid={}", self.pid), format!("--nofile={count}:")];
+        assert!(Command::new("prlimit").args(arguments).status().expect("prlimit starts").success());
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+}
+
+/// Tries until an acquire succeeds: the client may still be pausing after its last failure.
+async fn works_again(driver: &mut Driver) {
+    let acquired = async { while !driver.ask("again", "lock again", "").await.starts_with("held") {} };
+    within(PATIENCE, "the client works again", acquired).await;
+    driver.ask("again", "release", "released").await;
+    driver.ask("watch", "watch again", "state").await;
+}
+
+async fn holders_are_told_first(resource: Resource) {
+    let nodes = Processes::start(1, &[]).await;
+    let (line, sdk) = (Line::to(&nodes).await, sdk(&nodes).await);
+    let (shortage, mut driver) = Shortage::start_driver(resource, &line.endpoints).await;
+    let _busy = sdk.lock("busy").await.expect("free");
+    let mut held = driver.hold(1, TTL).await;
+    held.push(("leader".into(), driver.number("leader", &format!("lead leader {TTL}"), "working").await));
+    let next = successors(&nodes, &sdk, &held).await;
+
+    shortage.begin();
+    // These calls occupy any idle threads and connections, and then ask for more. They may fail.
+    for number in 0..8 {
+        driver.tell(&format!("watch-{number}"), "watch busy");
+        driver.tell(&format!("wait-{number}"), "lock busy");
+    }
+    // Without descriptors, a client that has no connection for renewals yet loses its locks.
+    if resource == Resource::Threads {
+        are_renewed(&sdk, &held).await;
+    }
+    line.cut();
+    for ((name, _), next) in held.iter().zip(next) {
+        let (told, began) = (driver.says(name, "lost").await.1, next.await.expect("no panic"));
+        assert!(told < began, "{name}: two holders for {:?}", told - began);
+    }
+
+    shortage.end();
+    line.mend();
+    driver.says("leader", "working").await;
+    works_again(&mut driver).await;
+}
+
+async fn a_client_outlasts_a_shortage_at_its_first_call(resource: Resource) {
+    let nodes = Processes::start(1, &[]).await;
+    let (shortage, mut driver) = Shortage::start_driver(resource, &nodes.endpoints()).await;
+    shortage.begin();
+    driver.ask("first", "lock first wait=0", "").await;
+    shortage.end();
+    works_again(&mut driver).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn holders_without_threads_renew_and_are_told_first() {
+    holders_are_told_first(Resource::Threads).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn holders_without_descriptors_are_told_first() {
+    holders_are_told_first(Resource::Descriptors).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn a_first_call_without_threads_does_not_disable_the_client() {
+    a_client_outlasts_a_shortage_at_its_first_call(Resource::Threads).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/check-clients"]
+async fn a_first_call_without_descriptors_does_not_disable_the_client() {
+    a_client_outlasts_a_shortage_at_its_first_call(Resource::Descriptors).await;
+}
