@@ -35,8 +35,8 @@ pub struct Args {
     new_locks: bool,
     /// Check that the servers can restart one at a time without losing the quorum.
     ///
-    /// Exits with 69 unless the cluster has at least three voters, and every voter is listed in --endpoints and is ready. Endpoints that
-    /// are not voters may be down.
+    /// Exits with 69 unless the cluster has at least three voters, and every voter is listed in --endpoints, is ready and can reach
+    /// every other voter. Endpoints that are not voters may be down.
     #[arg(long)]
     before_restart: bool,
     /// Print this text after the reasons if the check fails, such as a link to your runbook.

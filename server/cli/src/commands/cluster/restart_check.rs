@@ -17,7 +17,10 @@ pub fn objections(asked: &[ServerStatus]) -> Vec<String> {
     let Some(view) = newest_view(asked) else { return asked.iter().map(in_words).collect() };
     let mut voters: Vec<_> = view.members.iter().filter(|member| member.role == "voter").collect();
     voters.sort_by_key(|voter| &voter.name);
-    let mut objections: Vec<_> = voters.iter().filter_map(|voter| objection(voter, asked)).collect();
+    let mut objections: Vec<_> = voters
+        .iter()
+        .filter_map(|voter| objection(voter, asked).or_else(|| broken_links(voter, &voters, asked)))
+        .collect();
     if voters.len() < VOTERS_MIN {
         let count = voters.len();
         objections.push(format!(
@@ -57,6 +60,25 @@ fn objection(voter: &MemberStatus, asked: &[ServerStatus]) -> Option<String> {
     }
 }
 
+/// Names the voters that cannot reach `voter`, each by its own view. The leader may reach them all, but they need each other to replace it.
+fn broken_links(voter: &MemberStatus, voters: &[&MemberStatus], asked: &[ServerStatus]) -> Option<String> {
+    let misses_voter = |other: &MemberStatus| {
+        let views = asked.iter().filter_map(|(_, answer)| answer.as_ref().ok());
+        let mut seen =
+            views.filter(|view| view.ready && is_from(view, other.id)).flat_map(|view| &view.members);
+        seen.any(|member| member.id == voter.id && member.state == "dead")
+    };
+    let others: Vec<&str> =
+        voters.iter().filter(|other| misses_voter(other)).map(|other| &*other.name).collect();
+    (!others.is_empty()).then(|| {
+        let MemberStatus { name, peer_address, .. } = voter;
+        format!(
+            "voter {name} is unreachable from {}; check the network path to {peer_address}",
+            others.join(", ")
+        )
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use raftlock_proto::v1::NodeStatus;
@@ -64,7 +86,8 @@ mod tests {
     use super::*;
     use crate::output::failure::Failure;
 
-    /// `v1` is a voter and `l2` a learner; `!` is dead and `-` lags. In `endpoints`, `3!` is unreachable and `3?` is not ready.
+    /// `v1` is a voter and `l2` a learner; `!` is dead and `-` lags. In `endpoints`, `3!` is unreachable and `3?` is not ready,
+    /// and `3x2` sees member 2 as dead. Member 1 leads.
     fn check(members: &str, endpoints: &str) -> String {
         let member = |word: &str| MemberStatus {
             id: word[1..2].parse().expect("a digit"),
@@ -76,13 +99,19 @@ mod tests {
             ..Default::default()
         };
         let ask = |word: &str| {
-            let status = StatusResponse {
+            let mut status = StatusResponse {
                 node: Some(NodeStatus { id: word[..1].parse().expect("a digit"), ..Default::default() }),
                 cluster_id: "c".to_owned(),
+                leader_id: 1,
                 ready: !word.ends_with('?'),
                 members: members.split(' ').map(member).collect(),
                 ..Default::default()
             };
+            for missed in
+                status.members.iter_mut().filter(|member| word.ends_with(&format!("x{}", member.id)))
+            {
+                missed.state = "dead".to_owned();
+            }
             let answer =
                 if word.ends_with('!') { Err(Failure::NoLeader("refused".to_owned())) } else { Ok(status) };
             (format!("n{0}:1 (10.0.0.{0}:1)", &word[..1]), answer)
@@ -108,6 +137,17 @@ mod tests {
             let text = check(members, endpoints);
             assert!(text.starts_with("voter n3 is not ready") && !text.contains('\n'), "{members}: {text}");
         }
+    }
+
+    #[test]
+    fn a_broken_link_between_voters_is_named_although_the_leader_reaches_both() {
+        let text = check("v1 v2 v3", "1 2x3 3x2");
+        assert!(
+            text.contains("n2 is unreachable from n3") && text.contains("n3 is unreachable from n2"),
+            "{text}"
+        );
+        assert!(check("v1 v2 v3", "1 2x3 3").starts_with("voter n3 is unreachable from n2;"));
+        assert_eq!(check("v1 v2 v3 l4", "1 2x4 3 4x2"), "");
     }
 
     #[test]
