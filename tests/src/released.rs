@@ -3,6 +3,9 @@
 //!
 //! `CONTRIBUTING.md` says how to freeze a new release.
 
+#[cfg(test)]
+mod helm;
+
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -30,12 +33,18 @@ pub fn program() -> PathBuf {
 
 /// Panics if a line of this list, in any release, is not true today. `today` has all lines that are.
 pub fn keeps(list: &str, today: impl IntoIterator<Item = impl Into<String>>) {
+    keeps_since("23e4108", list, today);
+}
+
+/// Like [`keeps`], for an interface that releases before `first` did not have.
+pub fn keeps_since(first: &str, list: &str, today: impl IntoIterator<Item = impl Into<String>>) {
+    assert!(commits().any(|commit| commit == first), "{first} is not in tests/released/commits");
     let today: BTreeSet<String> = today.into_iter().map(Into::into).collect();
     if let Some(commit) = being_frozen() {
         let lines: String = today.iter().map(|line| format!("{line}\n")).collect();
         std::fs::write(folder().join(commit).join(list), lines).expect("a writable directory");
     }
-    for commit in commits() {
+    for commit in commits().skip_while(|commit| *commit != first) {
         let path = folder().join(commit).join(list);
         let released =
             std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));

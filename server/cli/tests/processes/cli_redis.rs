@@ -17,20 +17,20 @@ use crate::cli_support::{Running, Server, dead_endpoint, finish, raftlock};
 use crate::jwt::IssuerFiles;
 
 /// Starts a gateway, and returns it with its address.
-fn gateway(command: Command) -> (Running, String) {
+pub fn gateway(command: Command) -> (Running, String) {
     let gateway = Running::printing(command);
     let address =
         gateway.line(|line| Some(line.strip_prefix("listening on ")?.replace("0.0.0.0", "127.0.0.1")));
     (gateway, address)
 }
 
-fn connect(address: &str) -> TcpStream {
+pub fn connect(address: &str) -> TcpStream {
     let stream = TcpStream::connect(address).expect("the gateway listens");
     stream.set_read_timeout(Some(raftlock_testing::PATIENCE)).expect("a valid timeout");
     stream
 }
 
-fn send(stream: &mut impl Write, words: &[&str]) {
+pub fn send(stream: &mut impl Write, words: &[&str]) {
     let body: String = words.iter().map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
     stream.write_all(format!("*{}\r\n{body}", words.len()).as_bytes()).expect("the gateway reads");
 }

@@ -1,4 +1,5 @@
-//! The additions of rules 3 in a cluster that still has released servers, as leaders and as followers.
+//! The additions of rules 3 in a cluster that still has released servers, as leaders and as followers. They work through every
+//! server if the release has rules 3, and otherwise through none.
 
 use raftlock_proto::v1::batch_operation::Operation;
 use raftlock_proto::v1::batch_result::Outcome;
@@ -20,7 +21,7 @@ fn run(processes: &Processes, line: &str) -> Done {
 }
 
 /// Acquires and renews a new lock through one server. The new fields must have no effect, and must not be confirmed.
-async fn behaves_as_released(processes: &Processes, at: usize, name: &str) {
+async fn ignores_rules_3(processes: &Processes, at: usize, name: &str) {
     let mut client = RaftLockClient::new(processes.channel(at).await.expect("it listens"));
     let (resource_id, client_id) = (name.to_owned(), "cli-client".to_owned());
     let hold =
@@ -43,8 +44,28 @@ async fn behaves_as_released(processes: &Processes, at: usize, name: &str) {
     assert_eq!(renewed["remaining_ms"], 4 * MINUTE_MS);
 }
 
-/// An upgraded server executes a `Batch` whoever leads, and a released one rejects it.
-async fn batches(processes: &Processes, at: usize, name: &str, is_upgraded: bool) {
+/// Acquires and renews a new lock through one server. The new fields must take effect.
+async fn uses_rules_3(processes: &Processes, at: usize, name: &str) {
+    let mut client = RaftLockClient::new(processes.channel(at).await.expect("it listens"));
+    let (resource_id, client_id) = (name.to_owned(), "cli-client".to_owned());
+    let hold =
+        RenewRequest { resource_id: resource_id.clone(), client_id: client_id.clone(), ..Default::default() };
+    let lock = LockRequest { resource_id, client_id, ttl_ms: 10 * MINUTE_MS, ..Default::default() };
+    let granted = client.lock(lock).await.expect("a response").into_inner();
+    assert!(granted.success && granted.lease_version > 0, "{granted:?}");
+    let mut renew =
+        async |request: RenewRequest| client.renew(request).await.expect("a response").into_inner();
+    let extended = renew(RenewRequest { at_least_ms: 60 * MINUTE_MS, ..hold.clone() }).await;
+    assert_eq!(extended.remaining_ms, 60 * MINUTE_MS, "{name}");
+    let shorten = |lease_version| RenewRequest { ttl_ms: 5 * MINUTE_MS, lease_version, ..hold.clone() };
+    let stale = renew(shorten(granted.lease_version)).await;
+    assert!(stale.remaining_ms > 10 * MINUTE_MS, "{name}: {stale:?}");
+    assert_eq!(renew(shorten(stale.lease_version)).await.remaining_ms, 5 * MINUTE_MS, "{name}");
+    run(processes, &format!("renew {name} --ttl 1h --extend-only")).exits(0);
+}
+
+/// A server that has `Batch` executes it whoever leads, and an older one rejects it.
+async fn batches(processes: &Processes, at: usize, name: &str, has_batch: bool) {
     let mut client = RaftLockClient::new(processes.channel(at).await.expect("it listens"));
     let lock = |number| {
         let (resource_id, client_id) = (format!("{name}-{number}"), "batch".to_owned());
@@ -57,7 +78,7 @@ async fn batches(processes: &Processes, at: usize, name: &str, is_upgraded: bool
                 assert!(all.iter().all(|one| matches!(one, Outcome::Lock(lock) if lock.success)), "{all:?}")
             }
             Err(error) => {
-                assert_eq!((is_upgraded, error.code()), (false, tonic::Code::Unimplemented), "{error}")
+                assert_eq!((has_batch, error.code()), (false, tonic::Code::Unimplemented), "{error}")
             }
         }
     }
@@ -65,9 +86,11 @@ async fn batches(processes: &Processes, at: usize, name: &str, is_upgraded: bool
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the released program: .ci/run upgrade"]
-async fn servers_of_two_versions_use_nothing_of_rules_3() {
+async fn servers_of_two_versions_use_rules_3_only_if_both_have_them() {
     let mut processes =
         Processes::start_released(3, &["--heartbeat=300ms", "--election-min=3s", "--election-max=4s"]).await;
+    // The release that added rules 3 also added `Batch`.
+    let has_rules_3 = eventually("a status", async || processes.status(0).await).await.rules >= 3;
     processes.nodes[0].args.push(format!("--token-floor={FLOOR}"));
     // An upgrade of the first server, then its downgrade.
     for (step, program) in [("upgraded", None), ("downgraded", Some(released::program()))] {
@@ -83,9 +106,12 @@ async fn servers_of_two_versions_use_nothing_of_rules_3() {
                 run(&processes, &format!("get any --endpoints {}", node.listen)).exits(0);
             }
             for at in 0..3 {
-                behaves_as_released(&processes, at, &format!("{step}-{leader}-{at}")).await;
-                batches(&processes, at, &format!("{step}-{leader}-{at}"), step == "upgraded" && at == 0)
-                    .await;
+                let name = format!("{step}-{leader}-{at}");
+                match has_rules_3 {
+                    true => uses_rules_3(&processes, at, &name).await,
+                    false => ignores_rules_3(&processes, at, &name).await,
+                }
+                batches(&processes, at, &name, has_rules_3 || (step == "upgraded" && at == 0)).await;
             }
         }
         // A server whose fingerprint differs from the leader's exits.

@@ -1,6 +1,8 @@
 //! Servers open what the released ones have stored. `tests/released/COMMIT` has the data directories of three servers (`data.tar.gz`),
 //! and what those servers reported about their locks, their state machine version and their history (`data.json`).
 
+mod gateway;
+
 use std::path::Path;
 use std::process::{Command, Stdio};
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use raftlock_tests::cluster::eventually;
 use tokio::time::sleep_until;
 
 use super::driver::{Driver, start, waiters};
@@ -54,15 +55,17 @@ async fn a_periodic_job_runs_as_soon_as_its_period_is_shortened() {
     driver.ask("3", "finish", "ran").await;
 }
 
-/// Clients recognize the rejection of `schedule` by its text.
+/// Releases without rules 3 reject `schedule`, which clients recognize by the text. They do not report when the last run started.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client and a released binary: .ci/run upgrade"]
-async fn released_servers_run_jobs_without_their_schedule() {
+async fn released_servers_run_jobs_with_or_without_their_schedule() {
     let nodes = Processes::start_released(1, &[]).await;
     let mut driver = Driver::start(&nodes.endpoints()).await;
     driver.ask("1", "every report period=3600000", "working").await;
     driver.ask("1", "finish", "ran").await;
-    driver.ask("2", "every report period=3600000", "done 0").await;
+    let since_ms = driver.ask("2", "every report period=3600000", "done").await;
+    let rules = eventually("a status", async || nodes.status(0).await).await.rules;
+    assert!(rules >= 3 || since_ms == "0", "{since_ms}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
