@@ -152,8 +152,8 @@ pub use limits::{
 pub use outcome::{Contention, ContentionKind, EndCause, Event, Outcome, Output, ReleaseCause, RevokedHold};
 pub use table::{BatchInProgress, BeginError, LockTable, Restore, TableCounts};
 pub use table::{
-    EndedHold, Growth, HoldEnd, HolderView, LockLine, LockView, SessionView, TeamCounts, WaitedForPlace,
-    WaiterView,
+    EarlyRun, EndedHold, Growth, HoldEnd, HolderView, LockLine, LockView, SessionView, TeamCounts,
+    WaitedForPlace, WaiterView,
 };
 pub use types::{
     CallId, ClusterTime, LeaseVersion, LockMode, Metadata, NAME_BYTES_CEILING, Name, NameList,

@@ -51,8 +51,9 @@ pub struct Limits {
     /// indefinitely. Range: 0 to 600000 (10 minutes).
     pub wait_ms_max: u64,
     /// Maximum estimated memory of the lock table on each server, in bytes. At the limit, new locks and sessions fail with
-    /// `LIMIT_REACHED`, while renewals and releases still work. Done marks can use at most half of this limit. Give each
-    /// server twice this much memory, because it holds two copies of the table while loading a snapshot. Range: 1 or more.
+    /// `LIMIT_REACHED`, while renewals and releases still work, except that a release cannot set a done mark.
+    /// Done marks can use at most half of this limit. Give each server twice this much memory, because it holds two copies of the
+    /// table while loading a snapshot. Range: 1 or more.
     pub table_bytes_max: u64,
 }
 

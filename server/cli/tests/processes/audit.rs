@@ -59,3 +59,21 @@ async fn changes_of_the_cluster_are_logged_once_and_as_they_were_typed() {
     change(&nodes, &["members", "voters", "5"]).exits(69);
     assert!(!nodes.log(0).contains("voters 5"), "{}", nodes.log(0));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_done_mark_that_a_shorter_period_clears_is_logged() {
+    let nodes = Processes::start(1, &[]).await;
+    let once = |flags: &str| {
+        let line = format!("once --endpoints {} {flags} -- echo ran", nodes.endpoints());
+        assert_eq!(finish(raftlock(line.split(' '))).exits(0).stdout, "ran\n");
+    };
+    // This mark is replaced on schedule.
+    once("due --every 1d --started-at 21h");
+    once("due --every 1d");
+    once("early --every 1d --started-at 2h --id ann");
+    once("early --every 1h --id bob");
+    let log = nodes.log(0);
+    let lines: Vec<&str> = log.lines().filter(|line| line.contains("done mark cleared early")).collect();
+    let fields = ["name=\"early\"", "holder=\"ann\" by=\"bob\" min_gap_ms=72000000 new_min_gap_ms=3000000"];
+    assert!(matches!(lines[..], [line] if fields.iter().all(|field| line.contains(field))), "{log}");
+}

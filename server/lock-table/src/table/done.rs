@@ -57,6 +57,10 @@ impl LockTable {
         let Some(lock) = self.locks.get(&closing.name) else { return };
         let Some(waiter) = lock.queue().partition(|waiter| Some(waiter) <= closing.last_due).1 else {
             if let Some(mark) = closing.last_due.and(lock.first_holder()) {
+                if let Some(next) = lock.queue().first().map(|next| self.request(next)) {
+                    let (owner, run) = (self.owner(next), next.run.as_deref().copied());
+                    self.note_if_early(mark, owner, run);
+                }
                 self.remove_mark(mark);
             }
             return;

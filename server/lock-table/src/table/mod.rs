@@ -47,6 +47,7 @@ use grant::FollowUpWork;
 use requests::Live;
 pub use restore::Restore;
 pub(crate) use revoke::EndingHold;
+pub use schedule::EarlyRun;
 use session_life::Deadlines;
 use snapshot::Snapshot;
 use teams::Teams;
@@ -98,10 +99,12 @@ pub struct LockTable {
     pub(crate) wall_ms: u64,
     pub(crate) work: FollowUpWork,
 
-    // No part of the state: the snapshot in progress, the names of changed locks, if anybody watches locks, and the holds that have ended.
+    // No part of the state: the snapshot in progress, the names of changed locks, if anybody watches locks, the holds that have ended,
+    // and the early runs.
     pub(crate) snapshot: Option<Snapshot>,
     pub(crate) changes: Option<Vec<Name>>,
     pub(crate) ended: Ended,
+    pub(crate) early_runs: Vec<EarlyRun>,
 }
 
 /// The settings and counters of a table.

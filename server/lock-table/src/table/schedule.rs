@@ -9,7 +9,24 @@
 use super::{HoldEnd, LockTable};
 use crate::command::{JobSchedule, RULES_OF_SCHEDULES};
 use crate::outcome::EndCause;
-use crate::types::{LockMode, Name, ScheduledRun, Sequence};
+use crate::types::{LockMode, Name, Owner, ScheduledRun, Sequence, Token};
+
+/// A done mark that a run replaced before the mark's own minimum gap had passed, because the run asked for a shorter gap. For the
+/// audit log: not part of the replicated state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "fields named after their types")]
+pub struct EarlyRun {
+    pub name: Name,
+    /// The fencing token of the mark.
+    pub token: Token,
+    pub mark_owner: Owner,
+    pub mark_run: ScheduledRun,
+    pub owner: Owner,
+    pub run: ScheduledRun,
+}
+
+/// The most early runs that are noted between two calls of [`LockTable::take_early_runs`], so that logging them cannot stall a server.
+const EARLY_RUNS_MAX: usize = 256;
 
 impl LockTable {
     /// The run that a new request starts. Ignores the schedule under older rules, and for anything but one exclusive lock.
@@ -33,6 +50,25 @@ impl LockTable {
         let run = run?;
         let mark = self.done_mark(name)?;
         run.is_due_after(self.request(mark).run.as_deref()?).then_some(mark)
+    }
+
+    /// The early runs since the last call.
+    pub fn take_early_runs(&mut self) -> Vec<EarlyRun> {
+        std::mem::take(&mut self.early_runs)
+    }
+
+    /// Notes that `owner`'s `run` is about to replace `mark`, if the mark's own minimum gap has not passed.
+    pub(crate) fn note_if_early(&mut self, mark: Sequence, owner: Option<Owner>, run: Option<ScheduledRun>) {
+        let marked = self.request(mark);
+        if let (Some(owner), Some(run)) = (owner, run)
+            && let (Some(&mark_run), Some(token)) = (marked.run.as_deref(), marked.token())
+            && run.started_ms.saturating_sub(mark_run.started_ms) < mark_run.min_gap_ms
+            && self.early_runs.len() < EARLY_RUNS_MAX
+        {
+            let name = marked.names.as_slice()[0].clone();
+            let mark_owner = self.session(marked.session).owner.clone();
+            self.early_runs.push(EarlyRun { name, token, mark_owner, mark_run, owner, run });
+        }
     }
 
     /// Removes a done mark within the current unit of work, so that the lock can be granted in the same unit.

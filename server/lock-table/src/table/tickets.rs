@@ -84,6 +84,7 @@ impl LockTable {
         if let Some(mark) = self.mark_to_replace(&names[0], request.run.as_deref()) {
             self.next_token()?;
             room.clone()?;
+            self.note_if_early(mark, self.owner(&request), request.run.as_deref().copied());
             self.remove_mark(mark);
         }
         // Most locks are free, and then one access to the lock is enough.

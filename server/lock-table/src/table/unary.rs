@@ -151,6 +151,7 @@ impl LockTable {
             // The new session takes the place of the mark's, so only these checks could still reject the call.
             self.next_token()?;
             self.check_room(0, names)?;
+            self.note_if_early(mark, Some(key.owner.clone()), run.as_deref().copied());
             self.remove_mark(mark);
         }
         let now = self.header.now;

@@ -221,6 +221,12 @@ impl LockTable {
         }
     }
 
+    /// The locks that a ticket holds or waits for, and its mode. `None` if the ticket is unknown or finished.
+    pub fn locks_of(&self, session: SessionId, ticket: Ticket) -> Option<(&[Name], LockMode)> {
+        let request = self.request(self.live.get(session, ticket)?);
+        Some((request.names.as_slice(), request.mode))
+    }
+
     /// How many requests wait for a lock. Can be called in the middle of a batch.
     pub fn queue_length(&self, name: &Name) -> usize {
         if self.waiters == 0 { 0 } else { self.locks.get(name).map_or(0, |lock| lock.queue().len()) }
@@ -305,7 +311,7 @@ impl LockTable {
     }
 
     /// `None` only between the steps of a batch that ends the session.
-    fn owner(&self, request: &Request) -> Option<Owner> {
+    pub(super) fn owner(&self, request: &Request) -> Option<Owner> {
         Some(self.sessions.get(request.session)?.owner.clone())
     }
 }

@@ -8,6 +8,7 @@
 //! - The outputs of a batch reach [`Streams`] before any reader sees its effects, and in log order.
 //! - If bytes do not decode, or need newer rules than this node supports, the node stops: other nodes may still apply them.
 
+mod audit;
 mod builder;
 
 use std::io;
@@ -15,14 +16,13 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use futures_util::{Stream, TryStreamExt};
-use lock_table::{Batch, Event, LockTable, Output, Restore, RevokedHold};
+use lock_table::{Batch, LockTable, Output, Restore};
 use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use raftlock_proto::v1;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::auth::AUDIT;
 use crate::raft::activity::LockActivity;
 use crate::raft::history::{AppliedBatch, Past, revoked_marks};
 use crate::raft::snapshot::{self, SnapshotRef, Transfers};
@@ -35,6 +35,7 @@ use crate::responses::streams::Streams;
 use crate::store::Store;
 use crate::system::clock::yield_thread;
 use crate::system::mutex::lock;
+use audit::{log_early_runs, log_revocations};
 use builder::SnapshotBuilder;
 
 /// Work units of a batch per step. After each step other tasks run. A unit takes about a microsecond, so a step is well
@@ -326,8 +327,10 @@ impl Machine {
             {
                 let mut state = self.lock();
                 if state.table.step(budget, &mut outputs) {
+                    let early_runs = state.table.take_early_runs();
                     if self.is_news(id.index) {
                         log_revocations(id.index, &outputs);
+                        log_early_runs(id.index, &early_runs);
                     }
                     // The hash includes the batch itself, so that it also differs if different commands had the same outputs.
                     state.table.hash_entry(&[id.index, crc32c::crc32c(bytes).into()]);
@@ -352,19 +355,6 @@ impl Machine {
         #[cfg(debug_assertions)]
         self.check(id);
         Ok(())
-    }
-}
-
-/// Every node that runs at that time writes who ended whose hold into the audit log. All texts are quoted, because clients choose them.
-fn log_revocations(index: u64, outputs: &[Output]) {
-    for output in outputs {
-        let Output::Event(Event::Revoked(hold)) = output else { continue };
-        let RevokedHold { name, owner, token, ends_in_ms, revocation, .. } = &**hold;
-        let (name, holder, by) = (name.as_str(), owner.as_str(), revocation.by.as_str());
-        let reason = revocation.reason.as_ref().map(|reason| reason.as_str());
-        tracing::warn!(
-            target: AUDIT, name, token = token.get(), holder, by, reason, ends_in_ms, index, "lock revoked"
-        );
     }
 }
 

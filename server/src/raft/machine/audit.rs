@@ -1,0 +1,30 @@
+//! The lines of the audit log that come from applying a batch.
+
+use lock_table::{EarlyRun, Event, Output, RevokedHold};
+
+use crate::auth::AUDIT;
+
+/// Every node that runs at that time writes who ended whose hold into the audit log. All texts are quoted, because clients choose them.
+pub(super) fn log_revocations(index: u64, outputs: &[Output]) {
+    for output in outputs {
+        let Output::Event(Event::Revoked(hold)) = output else { continue };
+        let RevokedHold { name, owner, token, ends_in_ms, revocation, .. } = &**hold;
+        let (name, holder, by) = (name.as_str(), owner.as_str(), revocation.by.as_str());
+        let reason = revocation.reason.as_ref().map(|reason| reason.as_str());
+        tracing::warn!(
+            target: AUDIT, name, token = token.get(), holder, by, reason, ends_in_ms, index, "lock revoked"
+        );
+    }
+}
+
+/// A shorter period clears a done mark without the `force` permission, so it is audited like a revocation.
+pub(super) fn log_early_runs(index: u64, early_runs: &[EarlyRun]) {
+    for early in early_runs {
+        let (name, holder, by) = (early.name.as_str(), early.mark_owner.as_str(), early.owner.as_str());
+        let (min_gap_ms, new_min_gap_ms) = (early.mark_run.min_gap_ms, early.run.min_gap_ms);
+        tracing::warn!(
+            target: AUDIT, name, token = early.token.get(), holder, by, min_gap_ms, new_min_gap_ms, index,
+            "done mark cleared early"
+        );
+    }
+}
