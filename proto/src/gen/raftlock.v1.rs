@@ -53,6 +53,7 @@ pub struct LockRequest {
 }
 /// The schedule of a periodic job. The cluster records when the run started, by the leader's wall clock, and keeps that time with the done mark.
 /// A later request with a schedule replaces the mark if it is due, even if the mark has not expired. Ignored before state machine version 3.
+/// The request's own minimum gap decides, so a shorter gap replaces a mark early. That needs only `lock`, and is recorded in the audit log.
 /// After the work, release the lock with `keep_ms` set to the minimum gap minus the elapsed time, but at least a twelfth of the period.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Schedule {
@@ -130,6 +131,7 @@ pub struct UnlockRequest {
     pub request_id: ::prost::alloc::string::String,
     /// Marks the lock done, with this retention period in milliseconds, from 1 second to 366 days. During that time nobody can acquire the lock,
     /// and `Lock` returns `done`. If 0, the lock becomes free immediately. Only for exclusive locks.
+    /// At the cluster's `sessions_max` or `table_bytes_max`, the call can fail with `LIMIT_REACHED`, and the lock stays held.
     #[prost(int64, tag = "5")]
     pub keep_ms: i64,
 }
@@ -1087,7 +1089,7 @@ pub mod ticket_outcome {
         /// The fencing token in a `Release` or `Annotate` is not current. The operation had no effect.
         #[prost(message, tag = "8")]
         NotHolder(super::NotHolder),
-        /// The operation was rejected and not executed.
+        /// The operation was rejected and not executed. With `PERMISSION_DENIED`, a waiting request has lost its permission, and is canceled.
         #[prost(message, tag = "9")]
         Error(super::OpError),
         /// The lock was revoked, and renewing the session no longer extends the hold. `Finished` with `REVOKED` follows when the hold ends.
@@ -1883,7 +1885,8 @@ pub mod raft_lock_client {
         /// Safe to retry with the same `client_id` and `request_id`. A retry returns the original grant or keeps the original queue position,
         /// and never shortens the lease.
         ///
-        /// Requires the `lock` permission on the lock name, or `share` for `MODE_SHARED`.
+        /// Requires the `lock` permission on the lock name, or `share` for `MODE_SHARED`. A waiting call fails with `PERMISSION_DENIED`
+        /// when its principal loses that permission.
         pub async fn lock(
             &mut self,
             request: impl tonic::IntoRequest<super::LockRequest>,
@@ -1908,7 +1911,8 @@ pub mod raft_lock_client {
         /// also cancels that request if it is still waiting.
         ///
         /// Safe to retry if `fencing_token` or `request_id` is set. With neither, a delayed retry can release a later grant to the same `client_id`.
-        /// If the first attempt already released the lock, the retry returns `success` false.
+        /// If the first attempt already released the lock, the retry returns `success` false. With `keep_ms` and `fencing_token`, the retry
+        /// succeeds for as long as the done mark exists.
         ///
         /// A holder needs no permission. Otherwise requires `lock` or `share` on the lock name. A principal can release only its own locks.
         pub async fn unlock(
@@ -1960,7 +1964,7 @@ pub mod raft_lock_client {
             self.inner.unary(req, path, codec).await
         }
         /// Replaces the metadata of a lock that `client_id` acquired with `Lock`. Does not renew the lease. Rejected with `INVALID_ARGUMENT` before
-        /// state machine version 3. Servers up to 0.1.1 return `UNIMPLEMENTED`.
+        /// state machine version 3. Servers running 0.1.0 or early 0.1.1 return `UNIMPLEMENTED`.
         ///
         /// Safe to retry with the same `sequence`.
         ///
@@ -1992,8 +1996,8 @@ pub mod raft_lock_client {
         /// Executes up to 256 `Lock`, `Unlock` and `Renew` operations, and streams each result as soon as it is known. Each operation behaves like its
         /// unary call. The operations are not atomic, and run in no particular order. Canceling the call cancels only the operations without a result.
         ///
-        /// If the call fails, operations without a result have an unknown outcome. Retry them as you would their unary calls. Servers up to 0.1.1
-        /// return `UNIMPLEMENTED`.
+        /// If the call fails, operations without a result have an unknown outcome. Retry them as you would their unary calls. Servers running 0.1.0
+        /// or early 0.1.1 return `UNIMPLEMENTED`.
         ///
         /// Each operation requires the permission of its unary call.
         pub async fn batch(
@@ -2173,6 +2177,7 @@ pub mod raft_lock_client {
         ///
         /// `OpenSession` requires the `lock` or `share` permission on at least one lock name. `Acquire` requires `lock` on each requested name,
         /// or `share` for `MODE_SHARED`. The other operations require no permission, because they affect only the principal's own sessions.
+        /// When the principal loses the permission for a waiting `Acquire`, the server sends `PERMISSION_DENIED` and cancels that ticket.
         pub async fn session(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::SessionRequest>,
@@ -2219,7 +2224,8 @@ pub mod raft_lock_server {
         /// Safe to retry with the same `client_id` and `request_id`. A retry returns the original grant or keeps the original queue position,
         /// and never shortens the lease.
         ///
-        /// Requires the `lock` permission on the lock name, or `share` for `MODE_SHARED`.
+        /// Requires the `lock` permission on the lock name, or `share` for `MODE_SHARED`. A waiting call fails with `PERMISSION_DENIED`
+        /// when its principal loses that permission.
         async fn lock(
             &self,
             request: tonic::Request<super::LockRequest>,
@@ -2228,7 +2234,8 @@ pub mod raft_lock_server {
         /// also cancels that request if it is still waiting.
         ///
         /// Safe to retry if `fencing_token` or `request_id` is set. With neither, a delayed retry can release a later grant to the same `client_id`.
-        /// If the first attempt already released the lock, the retry returns `success` false.
+        /// If the first attempt already released the lock, the retry returns `success` false. With `keep_ms` and `fencing_token`, the retry
+        /// succeeds for as long as the done mark exists.
         ///
         /// A holder needs no permission. Otherwise requires `lock` or `share` on the lock name. A principal can release only its own locks.
         async fn unlock(
@@ -2246,7 +2253,7 @@ pub mod raft_lock_server {
             request: tonic::Request<super::RenewRequest>,
         ) -> std::result::Result<tonic::Response<super::RenewResponse>, tonic::Status>;
         /// Replaces the metadata of a lock that `client_id` acquired with `Lock`. Does not renew the lease. Rejected with `INVALID_ARGUMENT` before
-        /// state machine version 3. Servers up to 0.1.1 return `UNIMPLEMENTED`.
+        /// state machine version 3. Servers running 0.1.0 or early 0.1.1 return `UNIMPLEMENTED`.
         ///
         /// Safe to retry with the same `sequence`.
         ///
@@ -2263,8 +2270,8 @@ pub mod raft_lock_server {
         /// Executes up to 256 `Lock`, `Unlock` and `Renew` operations, and streams each result as soon as it is known. Each operation behaves like its
         /// unary call. The operations are not atomic, and run in no particular order. Canceling the call cancels only the operations without a result.
         ///
-        /// If the call fails, operations without a result have an unknown outcome. Retry them as you would their unary calls. Servers up to 0.1.1
-        /// return `UNIMPLEMENTED`.
+        /// If the call fails, operations without a result have an unknown outcome. Retry them as you would their unary calls. Servers running 0.1.0
+        /// or early 0.1.1 return `UNIMPLEMENTED`.
         ///
         /// Each operation requires the permission of its unary call.
         async fn batch(
@@ -2346,6 +2353,7 @@ pub mod raft_lock_server {
         ///
         /// `OpenSession` requires the `lock` or `share` permission on at least one lock name. `Acquire` requires `lock` on each requested name,
         /// or `share` for `MODE_SHARED`. The other operations require no permission, because they affect only the principal's own sessions.
+        /// When the principal loses the permission for a waiting `Acquire`, the server sends `PERMISSION_DENIED` and cancels that ticket.
         async fn session(
             &self,
             request: tonic::Request<tonic::Streaming<super::SessionRequest>>,

@@ -11,6 +11,7 @@ use raftlock_proto::v1::batch_result::Outcome;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{self, BatchOperation, BatchRequest};
 use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
@@ -71,7 +72,7 @@ pub async fn forward<Q: Batchable>(
     if let Some(batch) = batch.filter(|_| link.takes_batches()) {
         let (result, receiver) = oneshot::channel();
         let operation = request.clone().into_operation();
-        lock(&batch.0).push(PendingOperation { link: link.clone(), kind, operation, result });
+        lock(&batch.pending).push(PendingOperation { link: link.clone(), kind, operation, result });
         match tokio::time::timeout(limit.unwrap_or(OUTCOME_WAIT), receiver).await {
             Ok(Ok(Some(outcome))) => return Q::response(outcome?).ok_or_else(status::outcome_unknown),
             Ok(Ok(None)) => {}
@@ -81,9 +82,13 @@ pub async fn forward<Q: Batchable>(
     link.call(kind, request, limit, Q::send).await
 }
 
-/// The operations of one `Batch` call that are about to be forwarded.
+/// Forwards the operations of one `Batch` call.
 #[derive(Default)]
-pub struct BatchRelay(Mutex<Vec<PendingOperation>>);
+pub struct BatchRelay {
+    pending: Mutex<Vec<PendingOperation>>,
+    /// Ends the calls that have been forwarded so far.
+    cancel: Mutex<CancellationToken>,
+}
 
 /// Receives `None` if the leader has no `Batch`, and so has executed nothing.
 type ResultSender = oneshot::Sender<Option<Result<Outcome, Status>>>;
@@ -98,10 +103,16 @@ struct PendingOperation {
 impl BatchRelay {
     /// Takes the pending operations for one leader.
     pub fn next_call(&self) -> Option<ForwardedBatch> {
-        let mut pending = lock(&self.0);
+        let mut pending = lock(&self.pending);
         let link = pending.first()?.link.clone();
         let operations = pending.extract_if(.., |other| Arc::ptr_eq(&other.link, &link)).collect();
-        Some(ForwardedBatch { link, operations })
+        Some(ForwardedBatch { link, operations, cancel: lock(&self.cancel).clone() })
+    }
+
+    /// Cancels the forwarded calls, which is the only way to abandon one of their operations at the leader. The other operations get
+    /// an unknown outcome: those that wait are resent, and keep their places.
+    pub fn cancel_calls(&self) {
+        std::mem::take(&mut *lock(&self.cancel)).cancel();
     }
 }
 
@@ -109,6 +120,7 @@ impl BatchRelay {
 pub struct ForwardedBatch {
     link: Arc<RelayLink>,
     operations: Vec<PendingOperation>,
+    cancel: CancellationToken,
 }
 
 impl ForwardedBatch {
@@ -121,7 +133,9 @@ impl ForwardedBatch {
         };
         let (operations, mut senders): (Vec<_>, Vec<_>) = self.operations.into_iter().map(parts).unzip();
         let call = async |leader, request| deliver_results(leader, request, &mut senders).await;
-        let rest = match self.link.call(kind, BatchRequest { operations }, None, call).await {
+        let sent =
+            self.cancel.run_until_cancelled(self.link.call(kind, BatchRequest { operations }, None, call));
+        let rest = match sent.await.unwrap_or_else(|| Err(status::outcome_unknown())) {
             Ok(BatchSupport::Missing) => {
                 self.link.note_no_batches();
                 None

@@ -18,6 +18,7 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::{Status, Streaming};
 
 use crate::api::relay::RelayLink;
+use crate::api::wait_gate::WaitGate;
 use crate::auth::{AccessRefused, Place, Requester};
 use crate::leader::LocalLeader;
 use crate::leader::status;
@@ -245,12 +246,18 @@ impl Edge {
         let queue = EventQueue::within(&self.unread);
         let admitted = lock(&self.streams).admit(&queue, STREAMS_MAX);
         let number = admitted.ok_or_else(|| status::too_many_streams(STREAMS_MAX))?;
-        let responses = stream::unfold(Some((queue.clone(), requester.clone())), |state| async move {
-            let (queue, requester) = state?;
-            match queue.next().await {
+        let (gate, cancels) =
+            raft.as_ref().and_then(|raft| WaitGate::open(&requester, raft.machine())).unzip();
+        let responses = stream::unfold(Some((queue.clone(), requester.clone(), gate)), |state| async move {
+            let (queue, requester, mut gate) = state?;
+            let next = match &mut gate {
+                Some(gate) => Box::pin(gate.next(&queue)).await,
+                None => queue.next().await,
+            };
+            match next {
                 Ok(mut message) => {
                     requester.redact_events(&mut message);
-                    Some((Ok(message), Some((queue, requester))))
+                    Some((Ok(message), Some((queue, requester, gate))))
                 }
                 Err(Ending::Done) => None,
                 Err(Ending::SlowConsumer) => Some((Err(status::slow_consumer()), None)),
@@ -258,17 +265,19 @@ impl Edge {
             }
         });
         tokio::spawn(async move {
-            let ending = self.take_requests(incoming, &requester, raft.as_ref(), &queue, forwards).await;
+            let ending =
+                self.take_requests(incoming, cancels, &requester, raft.as_ref(), &queue, forwards).await;
             queue.end(ending);
             lock(&self.streams).queues.remove(&number);
         });
         Ok(responses)
     }
 
-    /// Sends a stream's requests along the route until the client ends it.
+    /// Sends a stream's requests, and the `cancels` of its [`WaitGate`], along the route until the client ends the stream.
     async fn take_requests(
         &self,
         mut incoming: Streaming<SessionRequest>,
+        mut cancels: Option<mpsc::Receiver<SessionRequest>>,
         requester: &Requester,
         raft: Option<&RaftHandle>,
         queue: &Arc<EventQueue>,
@@ -297,6 +306,7 @@ impl Edge {
                 }
                 refused = &mut expelled => break Ending::Failed(status::access_refused(&refused)),
                 refused = &mut expired => break Ending::Failed(status::access_refused(&refused)),
+                Some(message) = async { cancels.as_mut()?.recv().await } => current.send(message).await,
                 message = incoming.message() => match message {
                     Ok(Some(mut message)) => match self.admit_all(requester, raft, &mut message, &mut place).await {
                         Ok(answers) => {
@@ -327,7 +337,7 @@ impl Edge {
         let Some(raft) = raft.filter(|_| needs_table) else {
             return Ok(access.admit_all(message, place, None));
         };
-        // An outdated table is safe: a ticket is executed only once, and a denied one is cancelled.
+        // An outdated table is safe: a ticket is executed only once, and a denial never ends a grant that was sent.
         let _ = tokio::time::timeout(STREAM_CATCH_UP_LIMIT, Box::pin(self.caught_up(Some(raft)))).await;
         Ok(raft.machine().read(|table| access.admit_all(message, place, Some(table))).await)
     }

@@ -5,6 +5,7 @@
 //! batch              many unary operations in one call
 //! unary              `Lock`, `Unlock` and `Renew`: authorization and routing
 //! wait               `Lock` calls that wait while leaders and servers come and go
+//! wait_gate          ends the waits of a session stream that has lost the permission for them
 //! watch              streams of lock states, from this node's own lock table
 //! admin              the operator's calls
 //! log_level          temporary changes of the log level
@@ -48,4 +49,5 @@ pub mod serve;
 mod teams;
 mod unary;
 mod wait;
+mod wait_gate;
 pub mod watch;

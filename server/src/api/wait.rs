@@ -6,6 +6,7 @@
 //! A client that cannot tell a long wait from a frozen server waits in parts: each call has `answer_ms`, and the next one finds its place.
 //!
 //! When the client's JWT expires, its call ends with `UNAVAILABLE`, and the place is kept for a retry with a current token.
+//! When the client loses its permission, the call ends with `PERMISSION_DENIED`, and gives up its place.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::pin::pin;
@@ -125,14 +126,45 @@ pub async fn lock(
             place.map_err(|refused| status::access_refused(&refused))?
         }
     };
-    let (answer, expiry) = match requester.jwt() {
-        None => (send(edge, &mut request, options).await?, None),
-        Some(jwt) => Box::pin(send_until_expiry(edge, jwt, &mut request, options)).await?,
+    let (answer, expiry) = match requester {
+        Requester::Trusted => (send(edge, &mut request, options).await?, None),
+        Requester::Client(_) => {
+            Box::pin(send_while_permitted(edge, requester, &mut request, options)).await?
+        }
     };
     if let Some(place) = place.filter(|_| answer.queued) {
         place.reserve_for_next_poll();
     }
     expiry.map_or(Ok(answer), |refused| Err(status::access_refused(&refused)))
+}
+
+/// Like [`send_until_expiry`], but also stops waiting when the requester loses its permission.
+///
+/// The call is then dropped, which abandons only this call. An `Unlock` could release a grant that a retry through another server has
+/// already reported to the client.
+async fn send_while_permitted(
+    edge: &Edge,
+    requester: &Requester,
+    request: &mut LockRequest,
+    options: CallOptions<'_>,
+) -> Result<(LockResponse, Option<AccessRefused>), Status> {
+    let scope =
+        LockRequest { resource_id: request.resource_id.clone(), mode: request.mode, ..Default::default() };
+    let waiting = async {
+        match requester.jwt() {
+            None => Ok((send(edge, request, options).await?, None)),
+            Some(jwt) => Box::pin(send_until_expiry(edge, jwt, request, options)).await,
+        }
+    };
+    let refused = tokio::select! {
+        biased;
+        answer = waiting => return answer,
+        refused = requester.refused(&scope) => refused,
+    };
+    if let Some(batch) = options.batch {
+        batch.cancel_calls();
+    }
+    Err(status::access_refused(&refused))
 }
 
 /// Like [`send`], but stops waiting when `jwt` expires. Then it also returns the rejection for the client.

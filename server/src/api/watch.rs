@@ -58,8 +58,6 @@ pub async fn watch(
     requester: Requester,
     mut request: WatchRequest,
 ) -> Result<impl Stream<Item = Result<WatchResponse, Status>> + Send + use<>, Status> {
-    // Before the first check, so that no change of the ACL file is missed.
-    let refused = requester.refused(request.clone());
     let access = requester.access().map_err(|refused| status::access_refused(&refused))?;
     access.admit(&mut request, None).map_err(|refused| status::access_refused(&refused))?;
     let locks = watched_locks(&request)?;
@@ -67,7 +65,7 @@ pub async fn watch(
     let place = place.map_err(|refused| status::too_many_watches_of(&refused))?;
     let machine = edge.caught_up(raft).await?;
     let watcher = machine.watch(&locks).ok_or_else(status::too_many_watches)?;
-    let ended = ended(edge.clone(), requester, refused).boxed();
+    let ended = ended(edge.clone(), requester, request).boxed();
     let watch = LockWatch { machine, locks, watcher, listing: Listing::After(None), ended, _place: place };
     Ok(stream::unfold(Some(watch), |watch| async {
         let mut watch = watch?;
@@ -89,13 +87,9 @@ fn watched_locks(request: &WatchRequest) -> Result<WatchedLocks, Status> {
 }
 
 /// Waits until the client loses its right or its token expires, this node loses its leader, or the node stops.
-async fn ended(
-    edge: Arc<Edge>,
-    requester: Requester,
-    refused: impl Future<Output = AccessRefused>,
-) -> Status {
+async fn ended(edge: Arc<Edge>, requester: Requester, request: WatchRequest) -> Status {
     tokio::select! {
-        refused = refused => match refused {
+        refused = requester.refused(&request) => match refused {
             AccessRefused::Unknown(_) => status::credentials_removed(),
             refused => status::access_refused(&refused),
         },

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use lock_table::LockTable;
 use raftlock_proto::v1::session_event::Event;
 use raftlock_proto::v1::session_op::Op;
-use raftlock_proto::v1::{Cancel, Mode, SessionRequest};
+use raftlock_proto::v1::{Mode, SessionRequest};
 
 use super::policy::{Operation, Permission, Quota};
 use super::principal::{LockRight, Principal};
@@ -45,10 +45,12 @@ impl Access {
 
     /// Whether only the lock table can admit the request: the permission is missing, but a holder does not need it.
     pub fn needs_table(&self, request: &impl Guarded) -> bool {
-        self.0.as_ref().is_some_and(|client| {
-            request.operation().policy().exempts_holder
-                && check_permission(&client.principal, request).is_err()
-        })
+        request.operation().policy().exempts_holder && self.check(request).is_err()
+    }
+
+    /// Checks only the permission, and counts nothing.
+    pub fn check(&self, request: &impl Guarded) -> Result<(), AccessRefused> {
+        self.0.as_ref().map_or(Ok(()), |client| check_permission(&client.principal, request))
     }
 
     /// Checks the permission and `rate`, and makes the owners and secrets in the request the principal's own. Without `table`, nobody
@@ -96,12 +98,8 @@ impl Access {
                 return true;
             };
             answers.extend(answer(op, &refused));
-            // It may be the retry of a request that still waits, or is in flight. With this response its client forgets the lock, and
-            // would renew it with the rest of the session. So the request ends in the cluster too.
-            let Op::Acquire(acquire) = op else { return false };
-            *op =
-                Op::Cancel(Cancel { session: acquire.session, ticket: acquire.ticket, acked: acquire.acked });
-            true
+            // If this is the retry of a waiting request, `api/wait_gate.rs` cancels that request.
+            false
         });
         answers
     }

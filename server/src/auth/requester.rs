@@ -5,9 +5,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use raftlock_proto::v1::SessionResponse;
+use tokio::sync::watch;
 
 use super::access::Access;
-use super::file::{Identified, NO_PRINCIPAL};
+use super::file::{Identified, NO_PRINCIPAL, RightsFile};
 use super::jwt::{VerifiedJwt, is_jwt};
 use super::redact::{self, Redact};
 use super::table::{Sha256, sha256};
@@ -147,22 +148,27 @@ impl Requester {
         Some(AuditLine { address: client.remote.address, principal, request, answer })
     }
 
-    /// Waits until the requester may no longer do this, because the ACL file has changed since this call. Cancel safe.
-    pub fn refused<R: Guarded>(&self, mut request: R) -> impl Future<Output = AccessRefused> + use<R> {
-        let file = match self {
-            Requester::Client(client) => Some(client.rights.current.subscribe()),
-            Requester::Trusted => None,
-        };
-        let requester = self.clone();
-        async move {
-            let Some(mut file) = file else { return pending().await };
-            loop {
-                // `requester` has the sender.
-                let _ = file.changed().await;
-                if let Err(refused) = requester.admit(&mut request) {
-                    return refused;
-                }
+    /// Reports each change of the ACL file. `None` if no ACL file applies to the requester.
+    pub fn acl_changes(&self) -> Option<watch::Receiver<Arc<RightsFile>>> {
+        let Requester::Client(client) = self else { return None };
+        client.rights.path.is_some().then(|| client.rights.current.subscribe())
+    }
+
+    /// Checks that a request that was admitted earlier still has its permission. Counts and logs a denial.
+    pub fn recheck(&self, request: &impl Guarded) -> Result<(), AccessRefused> {
+        let access = self.access_as_admitted()?;
+        access.check(request).inspect_err(|refused| access.note(refused))
+    }
+
+    /// Waits until an admitted request no longer has its permission. Cancel safe.
+    pub async fn refused(&self, request: &impl Guarded) -> AccessRefused {
+        let Some(mut changes) = self.acl_changes() else { return pending().await };
+        loop {
+            if let Err(refused) = self.recheck(request) {
+                return refused;
             }
+            // `self` has the sender.
+            let _ = changes.changed().await;
         }
     }
 

@@ -206,7 +206,11 @@ pub fn take_op(leader: &mut impl Leader, stream: StreamId, op: Op) -> Option<(v1
             submit(leader, stream, session, ticket, command);
         }
         Op::Cancel(cancel) => {
-            submit(leader, stream, cancel.session, cancel.ticket, Ok(convert::cancel_command(&cancel)));
+            let (session, command) = (SessionId::new(cancel.session), convert::cancel_command(&cancel));
+            let is_noted = leader.streams().note_cancel(stream, session, cancel.ticket);
+            if !submit(leader, stream, cancel.session, cancel.ticket, Ok(command)) && is_noted {
+                leader.streams().forget_cancel(session, cancel.ticket);
+            }
         }
         Op::Release(release) => {
             let command = unless_refused(leader, convert::release_command(&release), None);
@@ -266,21 +270,22 @@ fn take_renewal(leader: &mut impl Leader, stream: StreamId, renew: &v1::RenewSes
     }
 }
 
+/// Returns whether the command was taken.
 fn submit(
     leader: &mut impl Leader,
     stream: StreamId,
     session: u64,
     ticket: u64,
     command: Result<Command, OpError>,
-) {
+) -> bool {
     let id = SessionId::new(session);
     let taken = command.and_then(|command| match leader.streams().is_attached(stream, id) {
         true => leader.submit(command, Origin::Session { session: id, ticket }),
         false => Err(not_attached()),
     });
-    if let Err(refused) = taken {
-        leader.streams().push(stream, convert::ticket_error(session, ticket, refused));
-    }
+    taken
+        .map_err(|refused| leader.streams().push(stream, convert::ticket_error(session, ticket, refused)))
+        .is_ok()
 }
 
 /// Answers a resume from the table. The caller holds the table's lock, so no event of the session comes in between.

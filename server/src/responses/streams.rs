@@ -8,14 +8,17 @@
 //! - [`Streams::deliver`] is called with the outputs of every batch, in log order, under the table's lock. So all
 //!   outputs up to the state that a reader of the table sees have been sent.
 //! - A session is attached to one stream at most: the one with the highest attachment number.
+//! - A resume does not overtake another stream's `Cancel`. That `Cancel` may be a server's (`api/wait_gate.rs`), and would release a
+//!   lock that the new stream reports as granted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use lock_table::{EndCause, Event as TableEvent, Outcome, Output, RenewalNumber, SessionId};
-use raftlock_proto::v1::SessionsRenewed;
+use raftlock_proto::reason;
 use raftlock_proto::v1::session_event::Event;
 use raftlock_proto::v1::session_lost::Reason;
+use raftlock_proto::v1::{OpError, SessionsRenewed};
 use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
 
@@ -109,6 +112,8 @@ struct StreamsState {
     next_stream: u64,
     streams: FxHashMap<StreamId, StreamRecord>,
     attached: FxHashMap<SessionId, Attached>,
+    /// Tickets whose `Cancel` is submitted but not yet applied, and the stream that sent it.
+    cancelling: BTreeMap<(SessionId, u64), StreamId>,
     parked: BTreeMap<SessionId, Vec<Caller>>,
     batches: BTreeMap<u64, Vec<Origin>>,
 }
@@ -153,8 +158,32 @@ impl Streams {
     /// becomes the answer to this one too.
     pub fn resume(&self, stream: StreamId, session: SessionId, attachment: u64, key: u64) -> bool {
         let mut state = lock(&self.0);
+        if state
+            .cancelling
+            .range((session, 0)..=(session, u64::MAX))
+            .next()
+            .is_some_and(|(_, by)| *by != stream)
+        {
+            let message = "a cancellation in this session is being committed; retry the resume";
+            let error =
+                OpError { retry_after_ms: 50, ..convert::error(reason::QUEUE_BUSY, message.to_owned()) };
+            state.push(stream, convert::session_error(key, session.get(), error));
+            return false;
+        }
         state.attach(stream, session, attachment, key)
             && state.streams.get(&stream).is_some_and(|stream| !stream.queue.resumed_again(session, key))
+    }
+
+    /// Called before a `Cancel` is submitted. Returns whether this call noted it, and so must be undone if the submission fails.
+    pub(crate) fn note_cancel(&self, stream: StreamId, session: SessionId, ticket: u64) -> bool {
+        let mut state = lock(&self.0);
+        state.attached.get(&session).is_some_and(|attached| attached.stream == stream)
+            && state.cancelling.insert((session, ticket), stream).is_none()
+    }
+
+    /// Undoes [`note_cancel`](Self::note_cancel).
+    pub(crate) fn forget_cancel(&self, session: SessionId, ticket: u64) {
+        lock(&self.0).cancelling.remove(&(session, ticket));
     }
 
     /// Whether the session is attached to this very stream.
@@ -219,6 +248,7 @@ impl Streams {
             let _ = caller.answer.send(CallAnswer::Unknown);
         }
         state.attached.clear();
+        state.cancelling.clear();
         for stream in state.streams.values_mut() {
             stream.sessions.clear();
         }
@@ -307,6 +337,11 @@ impl StreamsState {
     }
 
     fn outcome(&mut self, origin: Origin, outcome: Outcome) {
+        if let Origin::Session { session, ticket } = &origin
+            && !matches!(outcome, Outcome::Granted { .. } | Outcome::Queued { .. })
+        {
+            self.cancelling.remove(&(*session, *ticket));
+        }
         match origin {
             Origin::Node => {}
             // The table counts it from now on.
@@ -369,5 +404,28 @@ impl StreamsState {
         for caller in self.parked.remove(&session).unwrap_or_default() {
             let _ = caller.answer.send(CallAnswer::Parked(event.clone()));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lock_table::{ReleaseCause, Ticket};
+
+    use super::*;
+
+    #[test]
+    fn a_resume_on_another_stream_waits_for_a_cancel() {
+        let (streams, session) = (Streams::default(), SessionId::new(7));
+        let [old, new] = [(); 2].map(|()| streams.open(EventQueue::new()));
+        assert!(streams.resume(old, session, 1, 1));
+        assert!(!streams.note_cancel(new, session, 1), "the session is not attached there");
+        assert!(streams.note_cancel(old, session, 1));
+        streams.expect(1, vec![Origin::Session { session, ticket: 1 }]);
+        assert!(streams.resume(old, session, 1, 2));
+        assert!(!streams.resume(new, session, 2, 3) && streams.is_attached(old, session));
+
+        let outcome = Outcome::Finished { session, ticket: Ticket::new(1), how: ReleaseCause::Released };
+        streams.deliver(1, vec![Output::Outcome { command: 0, outcome }]);
+        assert!(streams.resume(new, session, 2, 4));
     }
 }

@@ -1,5 +1,7 @@
 //! Rights on real nodes: what a client tries with its own credentials to reach what belongs to others.
 
+mod waiters;
+
 use std::path::Path;
 use std::time::Duration;
 

@@ -1,0 +1,375 @@
+//! Ends the waits of a session stream whose principal has lost the permission for them. `wait.rs` does this for unary calls.
+//!
+//! A `Cancel` also releases a granted lock, so cancelling a ticket whose `Granted` reaches the client would give two holders. The gate
+//! therefore sits where events leave for the client, and cancels only tickets that it last reported as queued:
+//!
+//! 1. It marks the ticket as denied, and sends the client `PERMISSION_DENIED`.
+//! 2. From then on it withholds the ticket's grant, also from the response to a resume.
+//! 3. It sends `Cancel` to the leader, and repeats it until the ticket has finished.
+//!
+//! If the client moves to another stream meanwhile, the leader either rejects the `Cancel` or applies it before the resume
+//! (`responses/streams.rs`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use lock_table::{LockMode, LockTable, SessionId, Ticket};
+use raftlock_proto::reason;
+use raftlock_proto::v1::session_event::Event;
+use raftlock_proto::v1::session_op::Op;
+use raftlock_proto::v1::ticket_outcome::Outcome;
+use raftlock_proto::v1::{self, SessionOp, SessionRequest, SessionResponse};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until};
+
+use crate::auth::{AccessRefused, Requester, RightsFile};
+use crate::raft::Machine;
+use crate::responses::convert::ticket_error;
+use crate::responses::event_queue::{Ending, EventQueue};
+
+/// The delay before a new wait is checked, by which time this server's lock table usually has it, and before a `Cancel` is repeated.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// The most tickets that one round checks or cancels, so that it holds the table briefly and its errors fit into the event queue.
+const ROUND_MAX: usize = 128;
+
+/// A session and one of its tickets.
+type TicketKey = (u64, u64);
+
+/// Filters the events of one stream.
+pub struct WaitGate {
+    requester: Requester,
+    acl: watch::Receiver<Arc<RightsFile>>,
+    machine: Machine,
+    cancels: mpsc::Sender<SessionRequest>,
+    waits: QueuedTickets,
+    next_round: Instant,
+}
+
+impl WaitGate {
+    /// Also returns the requests that the gate wants sent to the leader. `None` if no ACL file applies to the requester.
+    pub fn open(
+        requester: &Requester,
+        machine: &Machine,
+    ) -> Option<(Box<WaitGate>, mpsc::Receiver<SessionRequest>)> {
+        let acl = requester.acl_changes()?;
+        let (cancels, receiver) = mpsc::channel(1);
+        let (requester, machine, waits) = (requester.clone(), machine.clone(), QueuedTickets::default());
+        Some((
+            Box::new(WaitGate { requester, acl, machine, cancels, waits, next_round: Instant::now() }),
+            receiver,
+        ))
+    }
+
+    /// The next message for the client, or the end of the stream. Not cancel safe.
+    pub async fn next(&mut self, queue: &EventQueue) -> Result<SessionResponse, Ending> {
+        loop {
+            if self.waits.due.is_empty() {
+                self.next_round = Instant::now() + PAUSE;
+            } else if self.next_round <= Instant::now() {
+                self.round(queue).await;
+            }
+            tokio::select! {
+                biased;
+                Ok(()) = self.acl.changed() => {
+                    self.waits.recheck_all();
+                    self.next_round = Instant::now();
+                }
+                message = queue.next() => {
+                    let mut message = message?;
+                    if self.waits.due.is_empty() {
+                        self.next_round = Instant::now() + PAUSE;
+                    }
+                    let grants = self.waits.unchecked_grants(&message);
+                    self.check(&grants, queue).await;
+                    self.waits.filter(&mut message);
+                    if !message.events.is_empty() {
+                        return Ok(message);
+                    }
+                }
+                () = sleep_until(self.next_round), if !self.waits.due.is_empty() => {}
+            }
+        }
+    }
+
+    /// Checks or cancels the first tickets that are due. The next round follows immediately if this one completed them all.
+    async fn round(&mut self, queue: &EventQueue) {
+        let tickets: Vec<TicketKey> = self.waits.due.iter().take(ROUND_MAX).copied().collect();
+        self.check(&tickets, queue).await;
+        let denied: Vec<TicketKey> =
+            tickets.iter().copied().filter(|key| self.waits.is_denied(*key)).collect();
+        let cancel = |&(session, ticket): &TicketKey| SessionOp {
+            op: Some(Op::Cancel(v1::Cancel { session, ticket, acked: 0 })),
+        };
+        // Waiting here could deadlock: a follower's requests wait for the leader, which waits for the events to be taken.
+        if !denied.is_empty()
+            && self.cancels.try_send(SessionRequest { ops: denied.iter().map(cancel).collect() }).is_ok()
+        {
+            self.waits.note_cancelled(&denied);
+        }
+        let is_complete = !tickets.iter().any(|key| self.waits.due.contains(key));
+        self.next_round = Instant::now() + if is_complete { Duration::ZERO } else { PAUSE };
+        tokio::task::yield_now().await;
+    }
+
+    /// Permits or denies the unchecked ones of these tickets. A ticket that this server's table lacks stays unchecked.
+    async fn check(&mut self, tickets: &[TicketKey], queue: &EventQueue) {
+        for part in tickets.chunks(ROUND_MAX) {
+            let read = |table: &LockTable| {
+                let unchecked = part.iter().filter(|key| self.waits.is_unchecked(**key));
+                unchecked.filter_map(|&key| Some((key, acquire_of(table, key)?))).collect::<Vec<_>>()
+            };
+            let found = self.machine.read(read).await;
+            for ((session, ticket), acquire) in found {
+                match self.requester.recheck(&acquire) {
+                    Err(refused @ AccessRefused::Denied(_)) => {
+                        self.waits.set((session, ticket), WaitStanding::Denied);
+                        queue.push(ticket_error(session, ticket, refused.op_error()));
+                    }
+                    // Removed credentials end the stream. The wait stays, because the client may return with a new auth token.
+                    Ok(()) | Err(_) => self.waits.set((session, ticket), WaitStanding::Permitted),
+                }
+            }
+        }
+    }
+}
+
+/// The part of a ticket's request that decides which permission it needs. It never changes, so an outdated table is good enough.
+fn acquire_of(table: &LockTable, (session, ticket): TicketKey) -> Option<Op> {
+    let (names, mode) = table.locks_of(SessionId::new(session), Ticket::new(ticket))?;
+    let mode = if mode == LockMode::Shared { v1::Mode::Shared } else { v1::Mode::Exclusive };
+    let names = names.iter().map(ToString::to_string).collect();
+    Some(Op::Acquire(v1::Acquire { names, mode: mode.into(), ..Default::default() }))
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WaitStanding {
+    /// Not yet checked against the current ACL file.
+    Unchecked,
+    Permitted,
+    Denied,
+}
+
+/// The tickets that the client last saw queued. Each was in the lock table, whose limits therefore bound them.
+#[derive(Debug, Default)]
+struct QueuedTickets {
+    all: BTreeMap<TicketKey, WaitStanding>,
+    /// The unchecked tickets, and the denied ones that need a `Cancel`.
+    due: BTreeSet<TicketKey>,
+}
+
+impl QueuedTickets {
+    fn is_unchecked(&self, key: TicketKey) -> bool {
+        self.all.get(&key) == Some(&WaitStanding::Unchecked)
+    }
+
+    fn is_denied(&self, key: TicketKey) -> bool {
+        self.all.get(&key) == Some(&WaitStanding::Denied)
+    }
+
+    fn set(&mut self, key: TicketKey, standing: WaitStanding) {
+        self.all.insert(key, standing);
+        match standing {
+            WaitStanding::Permitted => self.due.remove(&key),
+            WaitStanding::Unchecked | WaitStanding::Denied => self.due.insert(key),
+        };
+    }
+
+    fn forget(&mut self, key: TicketKey) {
+        self.all.remove(&key);
+        self.due.remove(&key);
+    }
+
+    fn note_cancelled(&mut self, tickets: &[TicketKey]) {
+        for key in tickets {
+            self.due.remove(key);
+        }
+    }
+
+    fn recheck_all(&mut self) {
+        for (key, standing) in
+            self.all.iter_mut().filter(|(_, standing)| **standing == WaitStanding::Permitted)
+        {
+            *standing = WaitStanding::Unchecked;
+            self.due.insert(*key);
+        }
+    }
+
+    /// The unchecked tickets that this message would grant.
+    fn unchecked_grants(&self, message: &SessionResponse) -> Vec<TicketKey> {
+        let mut granted = Vec::new();
+        for event in message.events.iter().filter(|_| !self.due.is_empty()).flat_map(|event| &event.event) {
+            match event {
+                Event::Outcome(v1::TicketOutcome { session, ticket, outcome: Some(Outcome::Granted(_)) }) => {
+                    granted.push((*session, *ticket));
+                }
+                Event::Resumed(part) => {
+                    granted.extend(part.held.iter().map(|held| (part.session, held.ticket)))
+                }
+                _ => {}
+            }
+        }
+        granted.retain(|key| self.is_unchecked(*key));
+        granted
+    }
+
+    /// Notes what the client is about to learn, and removes every sign that a denied ticket is alive.
+    fn filter(&mut self, message: &mut SessionResponse) {
+        message.events.retain_mut(|event| {
+            match &mut event.event {
+                Some(Event::Outcome(v1::TicketOutcome { session, ticket, outcome: Some(outcome) })) => {
+                    return self.passes((*session, *ticket), outcome);
+                }
+                Some(Event::Resumed(part)) => self.filter_resumed(part),
+                // With a key, this is the response to a failed resume, and says nothing about a session that is attached.
+                Some(Event::Lost(lost)) if lost.key == 0 => {
+                    let tickets = self.all.range((lost.session, 0)..=(lost.session, u64::MAX));
+                    tickets
+                        .map(|(key, _)| *key)
+                        .collect::<Vec<_>>()
+                        .into_iter()
+                        .for_each(|key| self.forget(key));
+                }
+                // Events may have been lost. The resumes that follow list the tickets that are left.
+                Some(Event::Moved(_)) => {
+                    self.all.retain(|_, standing| *standing == WaitStanding::Denied);
+                    self.due.clear();
+                }
+                _ => {}
+            }
+            true
+        });
+    }
+
+    fn passes(&mut self, key: TicketKey, outcome: &Outcome) -> bool {
+        match outcome {
+            Outcome::Granted(_) | Outcome::Queued(_) | Outcome::Revoked(_) if self.is_denied(key) => {
+                self.due.insert(key);
+                return false;
+            }
+            Outcome::Queued(_) => self.set(key, WaitStanding::Unchecked),
+            // The leader did not take the `Cancel`.
+            Outcome::Error(error) if self.is_denied(key) => {
+                self.due.extend((error.retry_after_ms > 0).then_some(key));
+            }
+            // A retry of the waiting request was denied.
+            Outcome::Error(error)
+                if error.reason == reason::PERMISSION_DENIED && self.all.contains_key(&key) =>
+            {
+                self.set(key, WaitStanding::Denied);
+            }
+            Outcome::Error(_) | Outcome::NotHolder(_) => {}
+            Outcome::Granted(_)
+            | Outcome::Revoked(_)
+            | Outcome::Refused(_)
+            | Outcome::WaitEnded(_)
+            | Outcome::Finished(_) => self.forget(key),
+        }
+        true
+    }
+
+    /// Reports denied tickets as finished, and cancels them again: the first `Cancel` may have been lost with its leader.
+    fn filter_resumed(&mut self, part: &mut v1::SessionResumed) {
+        let v1::SessionResumed { session, held, queued, finished, acked, .. } = part;
+        finished.iter().for_each(|ticket| self.forget((*session, *ticket)));
+        let mut passes = |ticket: u64, outcome: Outcome| {
+            let passes = self.passes((*session, ticket), &outcome);
+            finished.extend((!passes && ticket >= *acked).then_some(ticket));
+            passes
+        };
+        held.retain(|held| passes(held.ticket, Outcome::Granted(v1::Granted::default())));
+        queued.retain(|queued| passes(queued.ticket, Outcome::Queued(v1::Queued::default())));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::responses::convert;
+
+    const SESSION: u64 = 7;
+    const KEY: TicketKey = (SESSION, 1);
+
+    fn outcome(outcome: Outcome) -> Event {
+        Event::Outcome(v1::TicketOutcome { session: SESSION, ticket: KEY.1, outcome: Some(outcome) })
+    }
+
+    fn queued() -> Event {
+        outcome(Outcome::Queued(v1::Queued::default()))
+    }
+
+    fn granted() -> Event {
+        outcome(Outcome::Granted(v1::Granted::default()))
+    }
+
+    fn denial() -> Event {
+        outcome(Outcome::Error(convert::error(reason::PERMISSION_DENIED, String::new())))
+    }
+
+    fn resumed(held: &[u64], finished: &[u64]) -> Event {
+        let held = held.iter().map(|&ticket| v1::HeldTicket { ticket, token: 9 }).collect();
+        Event::Resumed(v1::SessionResumed {
+            session: SESSION,
+            held,
+            finished: finished.into(),
+            ..Default::default()
+        })
+    }
+
+    /// What the client receives of these events.
+    fn sent(waits: &mut QueuedTickets, events: &[Event]) -> Vec<Event> {
+        let events = events.iter().map(|event| v1::SessionEvent { event: Some(event.clone()) }).collect();
+        let mut message = SessionResponse { events };
+        waits.filter(&mut message);
+        message.events.into_iter().filter_map(|event| event.event).collect()
+    }
+
+    /// A denied ticket whose `Cancel` is on its way.
+    fn cancelled() -> QueuedTickets {
+        let mut waits = QueuedTickets::default();
+        sent(&mut waits, &[queued(), denial()]);
+        assert!(waits.is_denied(KEY) && waits.due.contains(&KEY));
+        waits.note_cancelled(&[KEY]);
+        waits
+    }
+
+    #[test]
+    fn a_grant_that_overtakes_the_cancel_is_withheld() {
+        let (mut waits, finished) = (cancelled(), outcome(Outcome::Finished(v1::Finished::default())));
+        assert_eq!(sent(&mut waits, &[granted(), finished.clone()]), [finished]);
+        assert!(waits.all.is_empty() && waits.due.is_empty());
+    }
+
+    #[test]
+    fn a_resume_withholds_the_grant_too_and_repeats_the_cancel() {
+        let (mut waits, moved) = (cancelled(), Event::Moved(v1::Moved {}));
+        assert_eq!(sent(&mut waits, &[moved.clone(), resumed(&[1, 2], &[])]), [moved, resumed(&[2], &[1])]);
+        assert_eq!(waits.due, BTreeSet::from([KEY]));
+    }
+
+    #[test]
+    fn a_cancel_that_the_leader_did_not_take_is_repeated() {
+        let mut waits = cancelled();
+        let busy = v1::OpError { retry_after_ms: 100, ..convert::error(reason::QUEUE_BUSY, String::new()) };
+        sent(&mut waits, &[outcome(Outcome::Error(busy))]);
+        assert_eq!(waits.due, BTreeSet::from([KEY]));
+    }
+
+    #[test]
+    fn a_grant_that_was_sent_is_never_cancelled() {
+        for grant in [granted(), resumed(&[KEY.1], &[])] {
+            let (mut waits, events) = (QueuedTickets::default(), [queued(), grant, denial()]);
+            assert_eq!(sent(&mut waits, &events), events);
+            waits.recheck_all();
+            assert!(waits.all.is_empty() && waits.due.is_empty());
+        }
+    }
+
+    #[test]
+    fn a_session_that_has_moved_away_is_forgotten() {
+        let mut waits = cancelled();
+        sent(&mut waits, &[convert::lost(0, SessionId::new(SESSION), v1::session_lost::Reason::Superseded)]);
+        assert!(waits.all.is_empty());
+    }
+}
