@@ -1,13 +1,14 @@
 //! Tracks the JWT that a connection has used last, so that the connection can be closed when that token expires.
 //!
 //! The Rust SDK and the command line read their token file only when they connect. A client or proxy that has already sent a newer token
-//! keeps its connection, and only the calls and streams with the old token end.
+//! keeps its connection, and only the calls and streams with the old token end. So does a proxy that sets [`SHARED_CONNECTION_KEY`].
 
 use std::future::pending;
 use std::sync::Arc;
 
 use http::Request;
 use http::header::AUTHORIZATION;
+use raftlock_proto::SHARED_CONNECTION_KEY;
 use tokio::sync::watch;
 use tonic::body::Body;
 
@@ -28,7 +29,9 @@ enum LastJwt {
 impl ConnectionJwt {
     /// Links a request to its connection. Static tokens have no dot, so their requests are spared the allocation.
     pub fn attach(&self, request: &mut Request<Body>) {
-        if request.headers().get(AUTHORIZATION).is_some_and(|header| header.as_bytes().contains(&b'.')) {
+        let has_jwt =
+            request.headers().get(AUTHORIZATION).is_some_and(|header| header.as_bytes().contains(&b'.'));
+        if has_jwt && !request.headers().contains_key(SHARED_CONNECTION_KEY) {
             request.extensions_mut().insert(self.clone());
         }
     }

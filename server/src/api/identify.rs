@@ -7,6 +7,7 @@ use futures_util::FutureExt;
 use futures_util::future::{Either, ready};
 use http::header::AUTHORIZATION;
 use http::{Request, Response};
+use raftlock_proto::SHARED_CONNECTION_KEY;
 use tokio::time::timeout;
 use tonic::body::Body;
 use tower::ServiceExt;
@@ -78,7 +79,14 @@ fn identified(
     requester: Result<Requester, AccessRefused>,
 ) -> Result<Request<Body>, AccessRefused> {
     ConnectionJwt::note(&request, &requester);
-    request.extensions_mut().insert(requester?);
+    let requester = requester.map_err(|refused| match refused {
+        // A proxy has no newer token to retry with, and would take `UNAVAILABLE` for a failure of this server.
+        AccessRefused::Expiring(why) if request.headers().contains_key(SHARED_CONNECTION_KEY) => {
+            AccessRefused::Expired(why)
+        }
+        other => other,
+    })?;
+    request.extensions_mut().insert(requester);
     Ok(request)
 }
 
