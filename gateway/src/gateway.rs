@@ -5,18 +5,22 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use raftlock::environment::Connection;
 use raftlock::tls::{self, TlsFiles, TlsFolder};
 use tokio::io::AsyncWriteExt;
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, coop};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
+use crate::admission::Admission;
+use crate::arrival::{ArrivalClock, Watermark};
 use crate::cluster::{Dialer, PATIENCE, Releaser, Servers};
-use crate::connection::{self, HANDSHAKE_LIMIT, Wire};
-use crate::listener::{Listener, ca_only_config, server_config};
+use crate::connection::{self, HANDSHAKE_LIMIT};
+use crate::listener::{Accepted, Listener, ca_only_config, server_config};
 use crate::recent::RecentGrants;
 use crate::rejection::{Rejection, RejectionLog};
 use crate::script::Scripts;
@@ -32,6 +36,7 @@ const SHUTDOWN_LIMIT: Duration = PATIENCE.saturating_add(Duration::from_secs(1))
 /// A gateway that is listening.
 pub struct Gateway {
     listener: Listener,
+    watermark: Watermark,
     tls: Option<Arc<TlsFolder<ServerConfig>>>,
     connections_max: usize,
     shared: Arc<Shared>,
@@ -46,6 +51,7 @@ impl Gateway {
         let Settings { listen, mut environment, .. } = settings;
         let tls = settings.listen_tls.map(|directory| TlsFolder::open(&directory, server_config));
         let tls = tls.transpose().map_err(|error| StartError::Tls("--listen-tls", error))?;
+        let watermark = Watermark::new();
         let listener =
             Listener::bind(&listen).await.map_err(|error| StartError::Listen(listen.clone(), error))?;
         let is_public = listener.is_public();
@@ -71,13 +77,14 @@ impl Gateway {
         let shared = Arc::new(Shared {
             servers,
             scripts: Scripts::new(),
+            admission: Admission::new(),
             releaser: Releaser::new(),
             grants: RecentGrants::default(),
             log: RejectionLog::default(),
             ttl_if_missing: settings.ttl_if_missing,
             is_public,
         });
-        Ok(Gateway { listener, tls, connections_max: settings.connections_max, shared })
+        Ok(Gateway { listener, watermark, tls, connections_max: settings.connections_max, shared })
     }
 
     /// Returns `IP:PORT`, or the path of the Unix socket.
@@ -90,17 +97,25 @@ impl Gateway {
     pub async fn serve(self, shutdown: impl Future<Output = ()>) {
         let (mut shutdown, stop, mut connections) =
             (pin!(shutdown), CancellationToken::new(), JoinSet::new());
+        let _advancing = AbortOnDropHandle::new(tokio::spawn(self.watermark.clone().advance()));
+        let mut backlog = ArrivalClock::new(self.watermark.clone());
         for id in 1.. {
             let accepted = tokio::select! {
                 () = &mut shutdown => break,
-                accepted = self.listener.accept() => accepted,
+                accepted = self.accept(&mut backlog) => accepted,
             };
             while connections.try_join_next().is_some() {}
             match accepted {
                 Ok((stream, addresses)) => {
                     let session = Session::new(self.shared.clone(), id, addresses);
                     if connections.len() < self.connections_max {
-                        connections.spawn(serve_client(stream, self.tls.clone(), session, stop.clone()));
+                        connections.spawn(serve_client(
+                            stream,
+                            backlog.clone(),
+                            self.tls.clone(),
+                            session,
+                            stop.clone(),
+                        ));
                     } else {
                         self.turn_away(stream, &session);
                     }
@@ -122,6 +137,17 @@ impl Gateway {
         let _ = timeout(SHUTDOWN_LIMIT, finish).await;
     }
 
+    /// A connection can receive requests while it waits to be accepted. So `backlog` stays paused from when the queue was last empty.
+    async fn accept(&self, backlog: &mut ArrivalClock) -> Accepted {
+        coop::consume_budget().await;
+        if let Some(accepted) = coop::unconstrained(self.listener.accept()).now_or_never() {
+            return accepted;
+        }
+        let accepted = self.listener.accept().await;
+        *backlog = ArrivalClock::new(self.watermark.clone());
+        accepted
+    }
+
     fn turn_away(&self, mut stream: Connection, session: &Session) {
         let why = format!(
             "the gateway has reached its limit of {} connections; run more gateways",
@@ -138,6 +164,7 @@ impl Gateway {
 
 async fn serve_client(
     mut stream: Connection,
+    clock: ArrivalClock,
     tls: Option<Arc<TlsFolder<ServerConfig>>>,
     session: Session,
     stop: CancellationToken,
@@ -155,7 +182,7 @@ async fn serve_client(
             }
         };
     }
-    connection::serve(Wire::new(stream), session, &stop).await;
+    connection::serve(stream, clock, session, &stop).await;
 }
 
 impl fmt::Debug for Gateway {

@@ -30,6 +30,8 @@ pub struct Hold {
     pub granted_by: Instant,
     /// What the lease had left when it was read, at least.
     pub remaining: Duration,
+    /// The lease does not expire before this.
+    pub lasts_until: Instant,
     /// `None` unless a Redis client holds the lock. Other holds cannot be changed.
     pub claim: Option<Claim>,
 }
@@ -65,8 +67,8 @@ impl Claim {
 }
 
 impl Hold {
-    /// Returns `None` if the lock is free.
-    pub fn read(lock: GetLockResponse) -> Option<Hold> {
+    /// Interprets the response to a read that was sent at `sent`. Returns `None` if the lock is free.
+    pub fn read(lock: GetLockResponse, sent: Instant) -> Option<Hold> {
         let Some(mut holder) = lock.holders.into_iter().max_by_key(|holder| holder.remaining_ms) else {
             return lock.waiters.first().map(|waiter| Hold::opaque(&waiter.owner, 0));
         };
@@ -83,13 +85,21 @@ impl Hold {
         holder.metadata.retain(|key, value| key != DEFAULT_TTL || *value == holder.ttl_ms.to_string());
         let client_id = holder.owner.rsplit('/').next().unwrap_or_default().to_owned();
         let claim = Some(Claim { client_id, metadata: holder.metadata });
-        Some(Hold { value, token: holder.fencing_token, granted_by, remaining, claim })
+        Some(Hold {
+            value,
+            token: holder.fencing_token,
+            granted_by,
+            remaining,
+            lasts_until: sent + remaining,
+            claim,
+        })
     }
 
     /// A lock that is unavailable for any reason but a Redis client's hold.
     pub fn opaque(owner: &str, token: u64) -> Hold {
         let value = format!("raftlock:{owner}:{token}").into_bytes();
-        Hold { value, token, granted_by: Instant::now(), remaining: Duration::ZERO, claim: None }
+        let now = Instant::now();
+        Hold { value, token, granted_by: now, remaining: Duration::ZERO, lasts_until: now, claim: None }
     }
 
     /// Whether the client set no TTL, and so expects the key to have none.
@@ -122,7 +132,7 @@ mod tests {
     fn read(claim: Claim, fencing_token: u64) -> Hold {
         let owner = format!("billing/{}", claim.client_id);
         let holder = LockHolder { owner, fencing_token, metadata: claim.metadata, ..Default::default() };
-        Hold::read(GetLockResponse { holders: vec![holder], ..Default::default() }).unwrap()
+        Hold::read(GetLockResponse { holders: vec![holder], ..Default::default() }, Instant::now()).unwrap()
     }
 
     #[test]

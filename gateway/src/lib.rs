@@ -19,9 +19,11 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `gateway`, `listener` | startup checks, accepting clients, TLS, shutdown |
-//! | `connection` | reads requests and writes replies, within limits |
+//! | `connection` | executes requests and writes replies, within limits |
 //! | `session` | authentication, and the commands that are not about keys |
+//! | `inbox`, `arrival` | reads requests, and bounds when each arrived |
 //! | `transaction` | reads locks, runs a command or script on the copies, and commits its changes |
+//! | `admission` | makes a flood of acquires wait, so that renewals and releases do not |
 //! | `work`, `recent` | what a command or script would do to given locks; the grants whose release needs no read |
 //! | `cluster` | unary calls with retries, over one shared connection to the leader |
 //! | `script` | the script cache and the Lua sandbox |
@@ -31,12 +33,15 @@
 
 #![warn(missing_docs)]
 
+mod admission;
+mod arrival;
 mod cluster;
 mod commands;
 mod connection;
 mod draft;
 mod gateway;
 mod hold;
+mod inbox;
 mod listener;
 mod recent;
 mod rejection;

@@ -14,6 +14,9 @@ use tokio_rustls::rustls::{ClientConfig, ServerConfig};
 /// Connections that wait to be accepted, as when all workers of an application start together.
 const BACKLOG: u32 = 1_024;
 
+/// A connection, and for TCP its local and remote addresses.
+pub type Accepted = io::Result<(Connection, Option<(SocketAddr, SocketAddr)>)>;
+
 pub enum Listener {
     Tcp(TcpListener, SocketAddr),
     #[cfg(unix)]
@@ -57,8 +60,7 @@ impl Listener {
         matches!(self, Listener::Tcp(_, address) if !address.ip().to_canonical().is_loopback())
     }
 
-    /// Returns a connection, and for TCP its local and remote addresses.
-    pub async fn accept(&self) -> io::Result<(Connection, Option<(SocketAddr, SocketAddr)>)> {
+    pub async fn accept(&self) -> Accepted {
         match self {
             Listener::Tcp(listener, _) => {
                 let (stream, client) = listener.accept().await?;

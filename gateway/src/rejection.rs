@@ -28,9 +28,12 @@ pub enum Rejection {
     /// Redis would execute the command, but it is not a lock operation.
     #[error("NOTALOCK {0}")]
     NotALock(String),
-    /// The command exceeds a limit or a quota.
+    /// The command exceeds a limit or a quota, or is too late.
     #[error("REFUSED {0}")]
     Refused(String),
+    /// Redis Cluster has the same code, so some clients retry by themselves.
+    #[error("TRYAGAIN the gateway or the cluster is overloaded; retry after a pause")]
+    Overloaded,
     #[error("NOAUTH {0}")]
     NoAuth(String),
     #[error("NOPERM {0}")]
@@ -46,6 +49,10 @@ pub enum Rejection {
 impl Rejection {
     pub fn syntax() -> Rejection {
         Rejection::Malformed("syntax error".to_owned())
+    }
+
+    pub fn hung_up() -> Rejection {
+        Rejection::Refused("the client closed the connection, so its acquire was canceled".to_owned())
     }
 
     pub fn arity(command: &str) -> Rejection {

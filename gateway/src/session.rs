@@ -2,17 +2,20 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::admission::Admission;
 use crate::cluster::{Caller, Credentials, PATIENCE, Releaser, Servers};
 use crate::commands;
+use crate::inbox::RedisRequest;
 use crate::recent::RecentGrants;
 use crate::rejection::{Rejection, RejectionLog};
 use crate::resp::{Protocol, Reply, Word, integer, keyword};
 use crate::script::{Invocation, Script, Scripts};
-use crate::transaction::Transaction;
+use crate::transaction::{CommandOrigin, Transaction};
 use crate::work::{Program, Work};
 
 /// The version that libraries see. Some choose their commands by it.
@@ -31,6 +34,7 @@ const PASSWORD_TRUST: Duration = Duration::from_secs(1);
 pub struct Shared {
     pub servers: Arc<Servers>,
     pub scripts: Scripts,
+    pub admission: Admission,
     pub releaser: Releaser,
     pub grants: RecentGrants,
     pub log: RejectionLog,
@@ -80,7 +84,11 @@ impl Session {
     }
 
     /// Executes one request.
-    pub async fn execute(&mut self, words: &[Word], has_hung_up: &mut (dyn FnMut() -> bool + Send)) -> Reply {
+    pub async fn execute(
+        &mut self,
+        RedisRequest { words, arrived }: &RedisRequest,
+        has_hung_up: &AtomicBool,
+    ) -> Reply {
         let command = words.first().map(|word| keyword(word)).unwrap_or_default();
         let (arguments, deadline) = (words.get(1..).unwrap_or_default(), Instant::now() + PATIENCE);
         let reply = match (command.as_str(), arguments) {
@@ -94,7 +102,8 @@ impl Session {
             ("auth", _) => Err(Rejection::arity("auth")),
             ("hello", _) => self.hello(arguments, deadline).await,
             _ => {
-                let reply = self.execute_authenticated(&command, arguments, deadline, has_hung_up).await;
+                let origin = CommandOrigin { connection: self.id, arrived: *arrived, has_hung_up };
+                let reply = self.execute_authenticated(&command, arguments, deadline, origin).await;
                 if self.shared.is_public && matches!(reply, Err(Rejection::NoAuth(_))) {
                     self.credentials = None;
                 }
@@ -121,7 +130,7 @@ impl Session {
         command: &str,
         arguments: &[Word],
         deadline: Instant,
-        has_hung_up: &mut (dyn FnMut() -> bool + Send),
+        origin: CommandOrigin<'_>,
     ) -> Result<Reply, Rejection> {
         let Some(credentials) = self.credentials.clone() else {
             return Err(Rejection::NoAuth(
@@ -154,11 +163,12 @@ impl Session {
         let transaction = Transaction {
             work: Work { program, database: self.database, ttl_if_missing: shared.ttl_if_missing },
             caller,
+            admission: &shared.admission,
             releaser: &shared.releaser,
             grants: &shared.grants,
             contended: &mut self.contended,
             client: &self.label,
-            has_hung_up,
+            origin,
         };
         transaction.execute().await
     }

@@ -4,19 +4,23 @@
 //! - An acquire that finds its lock taken reads again.
 //! - A release or renewal is bound to the fencing token that it first read. If that hold is gone, the run is repeated as if the key had
 //!   expired, and the lock is never read again: that could free the next holder's lock.
+//! - A release frees only a hold that is older than the command. Redlock libraries use one value for all tries, and release after each
+//!   failed try. A release that its client has given up on must not free the hold of the next try.
 //! - Success is reported only while every lease that it promises is running. Most libraries do not time their calls.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
+use crate::admission::Admission;
 use crate::cluster::{Acquired, Caller, Lease, Releaser, Updated};
 use crate::draft::{Acquisition, Changes, Snapshot, Stop, check_key_count};
 use crate::hold::{Claim, Hold};
-use crate::recent::RecentGrants;
+use crate::recent::{Grant, RecentGrants};
 use crate::rejection::Rejection;
 use crate::resp::Reply;
 use crate::work::{Plan, Work};
@@ -27,29 +31,48 @@ const CONFLICTS_MAX: u32 = 16;
 /// How long after a failed `SET NX` the next one for that lock reads first. Waiting libraries poll, and a read costs no log entry.
 const CONTENTION_MEMORY: Duration = Duration::from_secs(1);
 
+/// How much newer than a release its hold may seem. Neither time is known exactly, and a client can release right after the grant.
+/// Shorter than a library takes to give up on a release, pause, and acquire again.
+const RELEASE_TOLERANCE: Duration = Duration::from_millis(100);
+
+/// Where and when a command arrived.
+#[derive(Clone, Copy)]
+pub struct CommandOrigin<'a> {
+    pub connection: i64,
+    /// The command arrived no earlier than this.
+    pub arrived: Instant,
+    pub has_hung_up: &'a AtomicBool,
+}
+
 pub struct Transaction<'a> {
     pub work: Work<'a>,
     pub caller: Caller,
+    pub admission: &'a Admission,
     pub releaser: &'a Releaser,
     pub grants: &'a RecentGrants,
     /// The last lock that the connection failed to acquire, and until when to read that lock first.
     pub contended: &'a mut Option<(String, Instant)>,
     /// The client's name or address.
     pub client: &'a str,
-    pub has_hung_up: &'a mut (dyn FnMut() -> bool + Send),
+    pub origin: CommandOrigin<'a>,
 }
 
 /// What a transaction knows about the locks.
-#[derive(Default)]
 struct Knowledge {
     snapshot: Arc<Snapshot>,
     /// Locks that are not read again after a conflict.
     settled: BTreeSet<String>,
     /// Fencing tokens that an earlier run has released.
     released: BTreeSet<u64>,
+    /// A hold that was granted later than this must not be released.
+    cutoff: Instant,
 }
 
 impl Knowledge {
+    fn new(cutoff: Instant) -> Knowledge {
+        Knowledge { snapshot: Arc::default(), settled: BTreeSet::new(), released: BTreeSet::new(), cutoff }
+    }
+
     fn learn(&mut self, name: String, hold: Option<Hold>) {
         Arc::make_mut(&mut self.snapshot).insert(name, hold);
     }
@@ -70,7 +93,9 @@ impl Knowledge {
 
 impl Transaction<'_> {
     pub async fn execute(mut self) -> Result<Reply, Rejection> {
-        let mut known = Knowledge::default();
+        let admission = self.admission;
+        let mut admitted = admission.admit(&self.work).await?;
+        let mut known = Knowledge::new(self.origin.arrived + RELEASE_TOLERANCE);
         if let Some(name) = self.work.blind_acquire().filter(|name| !self.is_polling(name)) {
             known.settle_as_free(name);
         } else if let Some(reply) = self.release_without_read(&mut known).await? {
@@ -88,6 +113,7 @@ impl Transaction<'_> {
                     continue;
                 }
             };
+            admitted.finish_reading();
             let is_committed = match changes {
                 Changes::Nothing => true,
                 Changes::Acquire(locks) => self.acquire(&locks, &reply, &mut known).await?,
@@ -113,7 +139,7 @@ impl Transaction<'_> {
     async fn release_without_read(&mut self, known: &mut Knowledge) -> Result<Option<Reply>, Rejection> {
         let started = Instant::now();
         let Some(name) = self.work.conditional_release() else { return Ok(None) };
-        let Some(hold) = self.grants.get(&name, &self.caller.credentials) else { return Ok(None) };
+        let Some(hold) = self.grants.hold(&name, &self.caller.credentials) else { return Ok(None) };
         let plan = self.work.plan(Arc::new(Snapshot::from([(name.clone(), Some(hold))]))).await;
         let Ok(Plan { reply, changes: Changes::Update(holds), has_shown_lease: false }) = plan else {
             return Ok(None);
@@ -124,11 +150,9 @@ impl Transaction<'_> {
         if self.update(holds, known).await? {
             return Ok(Some(reply));
         }
-        // The lock may have changed hands through another gateway. Only a hold that is older than this command is what a first read
-        // would have found.
-        if let Some(hold) = self.caller.read(&name).await?.filter(|hold| hold.granted_by < started) {
-            known.learn(name, Some(hold));
-        }
+        // The lock may have changed hands through another gateway, so start over with a read. But a copy of the call may also have made
+        // room for the next holder, so there is no tolerance.
+        *known = Knowledge::new(known.cutoff.min(started));
         Ok(None)
     }
 
@@ -142,7 +166,7 @@ impl Transaction<'_> {
         let (mut leases, mut doubtful, mut obstacle) = (Vec::new(), Vec::new(), Ok(None));
         for Acquisition { name, value, ttl, is_default_ttl } in locks {
             let claim = Claim::new(self.client, value, is_default_ttl.then_some(*ttl));
-            let called = self.caller.acquire(name, &claim, *ttl).await;
+            let called = self.caller.acquire(name, &claim, *ttl, self.origin.has_hung_up).await;
             obstacle = match called.response {
                 Ok(Acquired::Granted(lease)) => {
                     leases.push(lease);
@@ -160,10 +184,11 @@ impl Transaction<'_> {
             obstacle = lost.map(|lost| lost.map(|name| (name, Hold::opaque("", 0))));
         }
         let is_held = matches!(obstacle, Ok(None));
-        if is_held && !(self.has_hung_up)() {
+        if is_held && !self.origin.has_hung_up.load(Ordering::Relaxed) {
             for (lease, lock) in leases.into_iter().zip(locks) {
                 self.grants.insert(
                     lock.name.clone(),
+                    self.origin.connection,
                     &self.caller.credentials,
                     lease.into_hold(lock.value.clone()),
                 );
@@ -179,9 +204,7 @@ impl Transaction<'_> {
         }
         match obstacle? {
             None if is_kept => Ok(true),
-            None => Err(Rejection::Refused(
-                "the client closed the connection, so the lock was released".to_owned(),
-            )),
+            None => Err(Rejection::hung_up()),
             Some((name, hold)) => {
                 known.conflict(&name, hold);
                 *self.contended = Some((name, Instant::now() + CONTENTION_MEMORY));
@@ -193,7 +216,7 @@ impl Transaction<'_> {
     /// Releases granted locks before it returns, if it can: the next run would read them as taken.
     async fn give_back(&mut self, leases: Vec<Lease>, mut doubtful: Vec<(String, Claim)>) {
         for Lease { name, claim, token, .. } in leases {
-            if self.caller.release(&name, &claim, token).await.is_err() {
+            if self.caller.give_back(&name, &claim, token).await.is_err() {
                 doubtful.push((name, claim));
             }
         }
@@ -206,15 +229,21 @@ impl Transaction<'_> {
         holds: Vec<(String, Hold, Option<Duration>)>,
         known: &mut Knowledge,
     ) -> Result<bool, Rejection> {
+        for (name, hold, _) in holds.iter().filter(|(_, _, ttl)| ttl.is_none()) {
+            if !known.released.contains(&hold.token) {
+                self.check_age(name, hold, known.cutoff).await?;
+            }
+        }
         let (mut leases, mut gone) = (Vec::new(), Vec::new());
-        for (name, Hold { claim, token, .. }, ttl) in holds {
+        for (name, Hold { claim, token, lasts_until, .. }, ttl) in holds {
             let Some(claim) = claim.filter(|_| !known.released.contains(&token)) else { continue };
             if let Some(ttl) = ttl {
                 leases.push(Lease::unconfirmed(name, claim, token, ttl));
                 continue;
             }
-            self.grants.remove(&name);
-            if self.caller.release(&name, &claim, token).await? == Updated::Done {
+            let updated = self.caller.release(&name, &claim, token, lasts_until).await?;
+            self.grants.remove(&name, token);
+            if updated == Updated::Done {
                 known.released.insert(token);
             } else {
                 gone.push(name);
@@ -224,5 +253,21 @@ impl Transaction<'_> {
         let is_complete = gone.is_empty();
         gone.into_iter().for_each(|name| known.settle_as_free(name));
         Ok(is_complete)
+    }
+
+    /// Fails unless the hold was granted by `cutoff`, or to an earlier command of this connection.
+    async fn check_age(&self, name: &str, hold: &Hold, cutoff: Instant) -> Result<(), Rejection> {
+        let is_older =
+            |grant: Grant| grant.connection == self.origin.connection || grant.granted_by <= cutoff;
+        if hold.granted_by <= cutoff
+            || self.grants.grant(name, hold.token).is_some_and(is_older)
+            || Box::pin(self.caller.was_granted_by(name, hold.token, cutoff)).await?
+        {
+            return Ok(());
+        }
+        // Not 0, which would tell a waiting client that its lock is gone. Not TRYAGAIN, which a library may retry for a caller that has left.
+        Err(Rejection::Refused(format!(
+            "{name:?} was not released, because it may have been acquired after this command arrived; if you hold it, release it again"
+        )))
     }
 }

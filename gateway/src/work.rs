@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::commands;
-use crate::draft::{Acquisition, Changes, Draft, Snapshot, Stop, lock_name};
+use crate::draft::{Acquisition, Changes, Draft, Snapshot, Stop, check_key_count, lock_name};
 use crate::hold::{Claim, Hold};
 use crate::resp::{Reply, Word};
 use crate::script::{Invocation, Scripts};
@@ -39,6 +39,26 @@ impl Work<'_> {
         };
         let has_shown_lease = draft.has_shown_lease();
         Ok(Plan { reply, changes: draft.into_changes(self.ttl_if_missing)?, has_shown_lease })
+    }
+
+    /// How many keys a script declares. A command counts as one.
+    pub fn declared_keys(&self) -> usize {
+        let Program::Script(_, invocation) = &self.program else { return 1 };
+        invocation.input.as_ref().map_or(0, |(keys, _)| keys.len())
+    }
+
+    /// False if the work would acquire nothing although all its locks were free.
+    pub async fn may_acquire(&self) -> bool {
+        let mut free = Arc::new(Snapshot::new());
+        loop {
+            match self.plan(free.clone()).await {
+                Ok(plan) => return matches!(plan.changes, Changes::Acquire(_)),
+                Err(Stop::Unread(names)) if check_key_count(free.len() + names.len()).is_ok() => {
+                    Arc::make_mut(&mut free).extend(names.into_iter().map(|name| (name, None)));
+                }
+                Err(_) => return true,
+            }
+        }
     }
 
     /// The lock of a `SET NX` that needs no read.
@@ -81,7 +101,8 @@ impl Work<'_> {
         for Acquisition { name, value, ttl, .. } in locks {
             let value = derive(value);
             let (now, claim) = (Instant::now(), Some(Claim::new("", &value, None)));
-            let hold = Hold { value, token: 0, granted_by: now, remaining: *ttl, claim };
+            let hold =
+                Hold { value, token: 0, granted_by: now, remaining: *ttl, lasts_until: now + *ttl, claim };
             Arc::make_mut(&mut snapshot).insert(name.clone(), Some(hold));
         }
         match self.plan(snapshot).await {

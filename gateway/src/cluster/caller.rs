@@ -1,6 +1,7 @@
 //! Retries a call, unchanged, until it has a response or its deadline has passed.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use raftlock::environment::PROBE_DELAY;
@@ -17,6 +18,10 @@ pub const PATIENCE: Duration = Duration::from_secs(5);
 /// The pause before a retry, and between two checks on a call whose server is silent.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
 
+/// The longest pause before each retry of an acquire that an overloaded leader has rejected. Together they outlast a slow commit, and
+/// slow down clients that retry immediately. Then the client gets an error.
+const BUSY_PAUSES_MS: [u64; 4] = [100, 200, 400, 800];
+
 /// Makes the calls of one Redis command.
 #[derive(Clone)]
 pub struct Caller {
@@ -29,6 +34,29 @@ pub struct Called<A> {
     pub response: Result<A, Rejection>,
     /// An attempt got no response. The cluster may have executed it, or may still do so.
     pub has_lost_attempt: bool,
+}
+
+/// Determines when a call is given up before its deadline.
+#[derive(Clone, Copy)]
+pub(super) enum Purpose<'a> {
+    /// A new hold, which is useless once its client has left, and must make way in an overload.
+    Acquire {
+        has_hung_up: &'a AtomicBool,
+    },
+    Other,
+}
+
+impl Purpose<'_> {
+    fn is_abandoned(self) -> bool {
+        matches!(self, Purpose::Acquire { has_hung_up } if has_hung_up.load(Ordering::Relaxed))
+    }
+
+    /// The pause after the leader was busy, or `None` to give up.
+    fn busy_pause(self, earlier_pauses: usize) -> Option<Duration> {
+        let Purpose::Acquire { .. } = self else { return Some(RETRY_PAUSE) };
+        let longest = *BUSY_PAUSES_MS.get(earlier_pauses)?;
+        Some(Duration::from_millis(fastrand::u64(longest / 2..=longest)))
+    }
 }
 
 impl Caller {
@@ -49,15 +77,29 @@ impl Caller {
         }
     }
 
-    pub(super) async fn call<Q: Clone, A, F: Future<Output = Result<Response<A>, Status>>>(
+    pub(super) fn call<Q: Clone, A, F: Future<Output = Result<Response<A>, Status>>>(
         &self,
+        message: Q,
+        send: impl Fn(LockClient, Request<Q>) -> F + Copy,
+    ) -> impl Future<Output = Called<A>> {
+        self.call_for(Purpose::Other, message, send)
+    }
+
+    pub(super) async fn call_for<Q: Clone, A, F: Future<Output = Result<Response<A>, Status>>>(
+        &self,
+        purpose: Purpose<'_>,
         message: Q,
         send: impl Fn(LockClient, Request<Q>) -> F + Copy,
     ) -> Called<A> {
         let (servers, mut has_lost_attempt, mut is_running) = (&self.servers, false, false);
+        // How many attempts in a row have found the leader busy.
+        let mut busy_count = 0;
         let attempts = async {
             loop {
                 let link = servers.link(&self.credentials).await?;
+                if purpose.is_abandoned() {
+                    return Err(Rejection::hung_up());
+                }
                 is_running = true;
                 let attempt = tokio::select! {
                     biased;
@@ -71,17 +113,28 @@ impl Caller {
                         Err(problem) => problem,
                     },
                     Err(Miss::Rejected(rejection)) => return Err(rejection),
+                    // The connection works, and other clients' renewals need it.
+                    Err(Miss::Busy(_)) => {
+                        let pause = purpose.busy_pause(busy_count).ok_or(Rejection::Overloaded)?;
+                        busy_count += 1;
+                        sleep(pause).await;
+                        continue;
+                    }
                     Err(Miss::NotExecuted(problem)) => problem,
                     Err(Miss::Unknown(problem)) => {
                         has_lost_attempt = true;
                         problem
                     }
                 };
+                busy_count = 0;
                 servers.discard(&link, problem);
                 sleep(RETRY_PAUSE).await;
             }
         };
         let response = timeout_at(self.deadline, attempts).await.unwrap_or_else(|_| {
+            if busy_count > 0 && !is_running {
+                return Err(Rejection::Overloaded);
+            }
             let problems = servers.problems();
             Err(Rejection::NoLeader(format!(
                 "no response from a leader within {PATIENCE:?}, so the outcome is unknown; retry, and check `raftlock status` ({problems})"

@@ -6,8 +6,8 @@ use std::time::Duration;
 use futures_util::stream;
 use raftlock::auth_token::is_this_machine;
 use raftlock::environment::{ClientEnvironment, ConnectTarget, DIAL_LIMIT};
-use raftlock_proto::reason;
 use raftlock_proto::v1::SessionRequest;
+use raftlock_proto::{SHARED_CONNECTION_KEY, reason};
 use tokio::time::timeout;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Request, Response, Status};
@@ -61,6 +61,8 @@ fn header(text: &str) -> Option<AsciiMetadataValue> {
 pub enum Miss {
     /// The server did not execute the call. Another server may.
     NotExecuted(String),
+    /// The leader is overloaded, and did not execute the call. No other server would.
+    Busy(String),
     /// The server may have executed the call, or may still do so.
     Unknown(String),
     /// A retry would not help.
@@ -112,7 +114,7 @@ impl Dialer {
             Err(Miss::Rejected(Rejection::NoAuth(_))) => Ok(link),
             Ok(_) => Err(DialError::NoAclFile),
             Err(Miss::Rejected(rejection)) => Err(DialError::Failed(rejection.to_string())),
-            Err(Miss::NotExecuted(why) | Miss::Unknown(why)) => Err(DialError::Failed(why)),
+            Err(Miss::NotExecuted(why) | Miss::Busy(why) | Miss::Unknown(why)) => Err(DialError::Failed(why)),
         }
     }
 
@@ -151,6 +153,9 @@ impl Dialer {
         if let Some(header) = authorization {
             request.metadata_mut().insert("authorization", header);
         }
+        if let Credentials::Client(_) = credentials {
+            request.metadata_mut().insert(SHARED_CONNECTION_KEY, AsciiMetadataValue::from_static("1"));
+        }
         let miss = match timeout(ATTEMPT_LIMIT, send(link.client.clone(), request)).await {
             Ok(Ok(response)) => return Ok(response),
             Ok(Err(status)) => classify(&status),
@@ -179,9 +184,8 @@ fn classify(status: &Status) -> Miss {
     // Without a reason, the status is from a proxy or from the transport.
     let Some(info) = status.get_details_error_info() else { return Miss::Unknown(message) };
     match (status.code(), info.reason.as_str()) {
-        (_, reason::NO_LEADER | reason::NOT_LEADER | reason::NOT_CONFIGURED | reason::QUEUE_BUSY) => {
-            Miss::NotExecuted(message)
-        }
+        (_, reason::NO_LEADER | reason::NOT_LEADER | reason::NOT_CONFIGURED) => Miss::NotExecuted(message),
+        (_, reason::QUEUE_BUSY) => Miss::Busy(message),
         // A server also ends running calls with UNAVAILABLE, for example when a JWT expires.
         (Code::Unavailable | Code::DeadlineExceeded | Code::Internal, _) => Miss::Unknown(message),
         (Code::Unauthenticated, _) => Miss::Rejected(Rejection::NoAuth(format!(

@@ -1,18 +1,21 @@
 //! The lock operations of Redis clients, as unary calls. Each is safe to retry and to deliver late.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use futures_util::TryStreamExt;
+use futures_util::stream::FuturesUnordered;
 use raftlock_proto::v1::{
-    GetLockRequest, GetLockResponse, LockRequest, LockResponse, RenewRequest, UnlockRequest, UnlockResponse,
+    GetLockRequest, GetLockResponse, LockRequest, RenewRequest, UnlockRequest, UnlockResponse,
 };
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tokio_util::task::TaskTracker;
 
 use super::batch::Batcher;
-use super::caller::{Called, Caller};
-use crate::hold::{Claim, Hold};
+use super::caller::{Called, Caller, Purpose};
+use crate::hold::{CLOCK_LAG, Claim, Hold};
 use crate::rejection::Rejection;
 
 /// Each claim has its own `client_id`, so one ID is enough. With it, `Unlock` also cancels delayed copies of the `Lock` call, and
@@ -22,6 +25,11 @@ const REQUEST_ID: &str = "redis";
 /// The most releases that wait for the cluster in the background, and for how long. Beyond that, the leases expire.
 const BACKGROUND_MAX: usize = 4_096;
 const BACKGROUND_PATIENCE: Duration = Duration::from_secs(60);
+
+/// The reads that date a grant. Cluster time advances every 200 ms, so only a read just after such a step is accurate. These reads span
+/// three steps, and do not wait for each other: the result must not depend on the round-trip time.
+const DATING_READS: u32 = 20;
+const DATING_INTERVAL: Duration = Duration::from_millis(30);
 
 pub enum Acquired {
     Granted(Lease),
@@ -47,8 +55,10 @@ impl Lease {
     }
 
     pub fn into_hold(self, value: Vec<u8>) -> Hold {
-        let remaining = self.confirmed.map_or(Duration::ZERO, |sent| self.ttl.saturating_sub(sent.elapsed()));
-        Hold { value, token: self.token, granted_by: Instant::now(), remaining, claim: Some(self.claim) }
+        let now = Instant::now();
+        let lasts_until = self.confirmed.map_or(now, |sent| sent + self.ttl);
+        let remaining = lasts_until.saturating_duration_since(now);
+        Hold { value, token: self.token, granted_by: now, remaining, lasts_until, claim: Some(self.claim) }
     }
 
     /// Half of the lease should be left. If the cluster is always slower than that, any rest will do.
@@ -61,18 +71,46 @@ impl Lease {
 #[derive(PartialEq, Eq)]
 pub enum Updated {
     Done,
-    /// The hold had ended, or was revoked.
+    /// The hold had ended, may have expired, or was revoked.
     Gone,
 }
 
 impl Caller {
     pub async fn read(&self, name: &str) -> Result<Option<Hold>, Rejection> {
-        Ok(Hold::read(self.get_lock(name, 0).await?))
+        let sent = Instant::now();
+        Ok(Hold::read(self.get_lock(name, 0).await?, sent))
     }
 
-    pub async fn acquire(&self, name: &str, claim: &Claim, ttl: Duration) -> Called<Acquired> {
-        let sent = Instant::now();
-        let Called { response, has_lost_attempt } = self.lock(name, claim, ttl).await;
+    /// Whether the cluster can show that the hold was granted by `cutoff`. Also true if the hold has ended, because then its fencing
+    /// token frees nothing.
+    pub async fn was_granted_by(&self, name: &str, token: u64, cutoff: Instant) -> Result<bool, Rejection> {
+        let read = |number: u32| async move {
+            sleep(DATING_INTERVAL * number).await;
+            let sent = Instant::now();
+            self.get_lock(name, token).await.map(|lock| (Hold::read(lock, sent), sent.elapsed()))
+        };
+        let mut reads: FuturesUnordered<_> = (1..=DATING_READS).map(read).collect();
+        while let Some((hold, latency)) = reads.try_next().await? {
+            match hold.filter(|hold| hold.token == token && hold.granted_by > cutoff) {
+                None => return Ok(true),
+                // No read would be accurate enough.
+                Some(hold) if hold.granted_by > cutoff + latency + CLOCK_LAG => break,
+                Some(_) => {}
+            }
+        }
+        Ok(false)
+    }
+
+    pub async fn acquire(
+        &self,
+        name: &str,
+        claim: &Claim,
+        ttl: Duration,
+        has_hung_up: &AtomicBool,
+    ) -> Called<Acquired> {
+        let (sent, request) = (Instant::now(), lock_request(name, claim, ttl));
+        let Called { response, has_lost_attempt } =
+            self.call_for(Purpose::Acquire { has_hung_up }, request, Batcher::lock).await;
         let response = response.map(|lock| match lock.success {
             true => {
                 let lease = Lease::unconfirmed(name.to_owned(), claim.clone(), lock.fencing_token, ttl);
@@ -95,13 +133,27 @@ impl Caller {
         Ok(None)
     }
 
-    pub async fn release(&self, name: &str, claim: &Claim, token: u64) -> Result<Updated, Rejection> {
+    /// Releases a hold whose lease runs at least until `lasts_until`.
+    pub async fn release(
+        &self,
+        name: &str,
+        claim: &Claim,
+        token: u64,
+        lasts_until: Instant,
+    ) -> Result<Updated, Rejection> {
         let Called { response, has_lost_attempt } = self.unlock(name, claim, token).await;
         if response?.success {
             return Ok(Updated::Done);
         }
+        // A lost attempt explains why the hold is gone, unless its lease can have expired.
+        let is_released = has_lost_attempt && Instant::now() < lasts_until;
         self.check_gone(name, token).await?;
-        Ok(if has_lost_attempt { Updated::Done } else { Updated::Gone })
+        Ok(if is_released { Updated::Done } else { Updated::Gone })
+    }
+
+    /// Releases a hold that its client was never told about.
+    pub async fn give_back(&self, name: &str, claim: &Claim, token: u64) -> Result<(), Rejection> {
+        self.unlock(name, claim, token).await.response.map(drop)
     }
 
     /// Makes the lease last at least `ttl`. Never shortens it: a delayed renewal would undo a later, longer one.
@@ -131,12 +183,13 @@ impl Caller {
         }
         // State machine versions 1 and 2 ignore `at_least_ms`. A repeated `Lock` also only extends a lease, but if the hold has just
         // ended, it starts a new one.
-        let repeated = self.lock(name, &claim.renewing(token), ttl).await.response?;
+        let repeated =
+            self.call(lock_request(name, &claim.renewing(token), ttl), Batcher::lock).await.response?;
         if repeated.success && repeated.fencing_token == token {
             return Ok(Updated::Done);
         }
         if repeated.success {
-            self.unlock(name, claim, repeated.fencing_token).await.response?;
+            self.give_back(name, claim, repeated.fencing_token).await?;
         }
         Ok(Updated::Gone)
     }
@@ -159,18 +212,6 @@ impl Caller {
             .response
     }
 
-    async fn lock(&self, name: &str, claim: &Claim, ttl: Duration) -> Called<LockResponse> {
-        let request = LockRequest {
-            resource_id: name.to_owned(),
-            client_id: claim.client_id.clone(),
-            request_id: REQUEST_ID.to_owned(),
-            ttl_ms: milliseconds(ttl),
-            metadata: claim.metadata.clone(),
-            ..Default::default()
-        };
-        self.call(request, Batcher::lock).await
-    }
-
     async fn unlock(&self, name: &str, claim: &Claim, fencing_token: u64) -> Called<UnlockResponse> {
         let request = UnlockRequest {
             resource_id: name.to_owned(),
@@ -180,6 +221,17 @@ impl Caller {
             ..Default::default()
         };
         self.call(request, Batcher::unlock).await
+    }
+}
+
+fn lock_request(name: &str, claim: &Claim, ttl: Duration) -> LockRequest {
+    LockRequest {
+        resource_id: name.to_owned(),
+        client_id: claim.client_id.clone(),
+        request_id: REQUEST_ID.to_owned(),
+        ttl_ms: milliseconds(ttl),
+        metadata: claim.metadata.clone(),
+        ..Default::default()
     }
 }
 

@@ -201,6 +201,7 @@ impl Servers {
                 Ok(true) => return Ok(link),
                 Ok(false) => drop(followers.try_send(link)),
                 Err(Miss::Rejected(rejection)) => return Err(rejection),
+                Err(Miss::Busy(why)) => self.note(&target.name, why),
                 Err(Miss::NotExecuted(why)) if Instant::now() < redial => self.note(&target.name, why),
                 // Also without a leader, now and then: a load balancer may choose a better server for the next connection.
                 Err(Miss::NotExecuted(why) | Miss::Unknown(why)) => {

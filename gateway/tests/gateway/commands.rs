@@ -169,21 +169,15 @@ async fn a_release_finds_a_hold_that_was_acquired_through_another_gateway() {
 }
 
 #[tokio::test]
-async fn the_lock_of_a_client_that_hung_up_is_released_unless_its_retry_could_be_using_it() {
+async fn an_acquire_is_dropped_if_its_client_has_already_hung_up() {
     let (_cluster, address, mut redis) = simple().await;
     let reentrant = "local v = redis.call('get', KEYS[1]) if not v or v == 'v' then return redis.call('set', KEYS[1], 'v', 'ex', 600) end";
-    let comparing = "return redis.call('set', KEYS[1], 'v', 'nx', 'ex', 600) and 1 or redis.call('get', KEYS[1]) == 'v' and 2";
-    for (words, reply, value) in [
-        (&["SET", "k", "v", "NX", "EX", "600"][..], "-REFUSED the client closed", "nil"),
-        (&["EVAL", reentrant, "1", "k"], "OK", "\"v\""),
-        (&["EVAL", comparing, "1", "k"], "1", "\"v\""),
-    ] {
+    for words in [&["SET", "k", "v", "NX", "EX", "600"][..], &["EVAL", reentrant, "1", "k"]] {
         let mut leaving = Redis::connect(&address).await;
         leaving.write(&request(words)).await;
         leaving.0.shutdown().await.expect("the sending side closes");
-        assert_starts(&leaving.reply().await, reply);
-        assert_eq!(redis.ask("GET k").await, value);
-        redis.ask("DEL k").await;
+        assert_starts(&leaving.reply().await, "-REFUSED the client closed");
+        redis.check("GET k => nil").await;
     }
 }
 

@@ -13,27 +13,28 @@ use super::redis::{ACQUIRE, EXTEND, RELEASE, RedisConnection, Reply};
 use crate::cli_support::Server;
 
 /// No test lasts as long as this lease of ten minutes.
-const SET_NX: &[&str] = &["SET", "job", "1", "NX", "PX", "600000"];
+pub(super) const SET_NX: &[&str] = &["SET", "job", "1", "NX", "PX", "600000"];
 const SET_NX_BRIEFLY: &[&str] = &["SET", "job", "1", "NX", "PX", "1000"];
 const ACQUIRES: [&[&str]; 2] = [SET_NX, &["EVAL", ACQUIRE, "1", "job", "1", "600000"]];
-const DEL: &[&str] = &["DEL", "job"];
-const RELEASES: [&[&str]; 3] = [&["EVAL", RELEASE, "1", "job", "1"], &["DELEX", "job", "IFEQ", "1"], DEL];
+pub(super) const DEL: &[&str] = &["DEL", "job"];
+pub(super) const RELEASES: [&[&str]; 3] =
+    [&["EVAL", RELEASE, "1", "job", "1"], &["DELEX", "job", "IFEQ", "1"], DEL];
 const EXTEND_TO_ONE_HOUR: &[&str] = &["EVAL", EXTEND, "1", "job", "1", "3600000"];
 const EXTEND_TO_TEN_HOURS: &[&str] = &["EVAL", EXTEND, "1", "job", "1", "36000000"];
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-struct Rig {
-    ann: RedisConnection,
+pub(super) struct Rig {
+    pub ann: RedisConnection,
     bob: RedisConnection,
     observer: Client,
-    interceptor: Interceptor,
-    gateways: [GatewayProcess; 2],
+    pub interceptor: Interceptor,
+    pub gateways: [GatewayProcess; 2],
     _server: Server,
 }
 
 impl Rig {
-    async fn start() -> Rig {
+    pub async fn start() -> Rig {
         let server = Server::start();
         let interceptor = Interceptor::start(&server.address).await;
         let mut gateways = [&interceptor.address, &server.address].map(|to| GatewayProcess::new(to));
@@ -44,11 +45,11 @@ impl Rig {
         Rig { ann, bob, observer, interceptor, gateways, _server: server }
     }
 
-    async fn ann(&mut self, command: &[&str]) -> Reply {
+    pub async fn ann(&mut self, command: &[&str]) -> Reply {
         call(&mut self.ann, command).await
     }
 
-    async fn bob(&mut self, command: &[&str]) -> Reply {
+    pub async fn bob(&mut self, command: &[&str]) -> Reply {
         call(&mut self.bob, command).await
     }
 
@@ -69,7 +70,7 @@ impl Rig {
         (receive(&mut self.ann).await, caught)
     }
 
-    async fn holder(&self) -> Option<Holder> {
+    pub async fn holder(&self) -> Option<Holder> {
         self.observer.get("job").await.expect("the server is up").holders.into_iter().next()
     }
 
@@ -93,18 +94,18 @@ impl Rig {
     }
 }
 
-async fn connect(gateway: &GatewayProcess) -> RedisConnection {
+pub(super) async fn connect(gateway: &GatewayProcess) -> RedisConnection {
     let mut connection = RedisConnection::open(gateway.address()).await.expect("the gateway listens");
     assert_eq!(call(&mut connection, &["CLIENT", "SETNAME", "worker"]).await, Reply::Okay);
     connection
 }
 
-async fn call(connection: &mut RedisConnection, command: &[&str]) -> Reply {
+pub(super) async fn call(connection: &mut RedisConnection, command: &[&str]) -> Reply {
     connection.send(command).await.expect("the gateway is up");
     receive(connection).await
 }
 
-async fn receive(connection: &mut RedisConnection) -> Reply {
+pub(super) async fn receive(connection: &mut RedisConnection) -> Reply {
     match soon("the gateway replies", connection.receive()).await.expect("the gateway is up") {
         Reply::Error(error) if error.starts_with("NOLEADER") => late(error),
         reply => reply,
@@ -143,6 +144,68 @@ async fn a_lost_unlock_response_never_frees_the_next_holders_lock() {
         rig.assert_held().await;
         assert_eq!(rig.bob(DEL).await, Reply::Integer(1));
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_release_does_not_report_success_if_the_lock_expired_during_a_lost_attempt() {
+    let mut rig = Rig::start().await;
+    assert_eq!(rig.ann(&["SET", "job", "2", "NX", "PX", "3000"]).await, Reply::Okay);
+    let expire = async |rig: &mut Rig, _: &mut CaughtCall| rig.bob_acquires().await;
+    assert_eq!(rig.intercept(&["DELEX", "job", "IFEQ", "2"], "Unlock", expire).await.0, Reply::Integer(0));
+    rig.assert_held().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_busy_leader_keeps_its_connection_and_only_acquires_give_up() {
+    let mut rig = Rig::start().await;
+    assert_eq!(rig.ann(SET_NX).await, Reply::Okay);
+    let (connections, mut trap) = (rig.interceptor.connections(), rig.interceptor.trap("Lock"));
+    let reject_all = async {
+        loop {
+            trap.next().await.reject_as_busy();
+        }
+    };
+    let reply = tokio::select! {
+        reply = rig.ann(&["SET", "task", "1", "NX", "EX", "600"]) => reply,
+        never = reject_all => never,
+    };
+    assert!(matches!(&reply, Reply::Error(error) if error.starts_with("TRYAGAIN")), "{reply:?}");
+
+    for (command, method) in [(EXTEND_TO_ONE_HOUR, "Renew"), (DEL, "Unlock")] {
+        let mut trap = rig.interceptor.trap(method);
+        rig.ann.send(command).await.expect("the gateway is up");
+        for _ in 0..8 {
+            trap.next().await.reject_as_busy();
+        }
+        drop(trap);
+        assert_eq!(receive(&mut rig.ann).await, Reply::Integer(1));
+    }
+    assert_eq!(rig.interceptor.connections(), connections);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn excess_acquires_wait_in_the_gateway_while_a_release_passes() {
+    const ACQUIRE_ALL: &str = "if redis.call('EXISTS', unpack(KEYS)) > 0 then return 0 end \
+                               for _, key in ipairs(KEYS) do redis.call('SET', key, 1, 'EX', 600) end return 1";
+    let mut rig = Rig::start().await;
+    assert_eq!(rig.ann(SET_NX).await, Reply::Okay);
+    let mut clients = join_all((0..17).map(|_| connect(&rig.gateways[0]))).await;
+    let (excess, running) = clients.split_first_mut().expect("there are clients");
+    let keys: Vec<String> = (0..16).map(|key| format!("task-{key}")).collect();
+    let acquire: Vec<&str> =
+        ["EVAL", ACQUIRE_ALL, "16"].into_iter().chain(keys.iter().map(String::as_str)).collect();
+    let mut trap = rig.interceptor.trap("GetLock");
+    for client in running {
+        client.send(&acquire).await.expect("the gateway is up");
+    }
+    let mut reads = Vec::new();
+    while reads.len() < 256 {
+        reads.push(trap.next().await);
+    }
+    excess.send(&["SET", "task", "1", "NX", "EX", "600"]).await.expect("the gateway is up");
+    assert_eq!(rig.ann(RELEASES[0]).await, Reply::Integer(1));
+    let reply = receive(excess).await;
+    assert!(matches!(&reply, Reply::Error(error) if error.starts_with("TRYAGAIN")), "{reply:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -307,6 +370,25 @@ async fn a_lock_is_released_if_its_client_hung_up_before_the_grant() {
     drop(trap);
     rig.bob_acquires().await;
     rig.assert_held().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn the_lock_of_a_client_that_hung_up_is_kept_if_its_retry_could_be_using_it() {
+    const REENTRANT: &str = "local v = redis.call('GET', 'job') \
+                             if not v or v == '1' then return redis.call('SET', 'job', 1, 'EX', 600) end";
+    const COMPARING: &str =
+        "return redis.call('SET', 'job', 1, 'NX', 'EX', 600) and 1 or redis.call('GET', 'job') == '1' and 2";
+    let mut rig = Rig::start().await;
+    for (script, expected) in [(REENTRANT, Reply::Okay), (COMPARING, Reply::Integer(1))] {
+        rig.ann = connect(&rig.gateways[0]).await;
+        let hang_up = async |rig: &mut Rig, lock: &mut CaughtCall| {
+            rig.ann.hang_up().await.expect("the gateway is up");
+            let response = lock.execute().await;
+            lock.respond(response);
+        };
+        assert_eq!(rig.intercept(&["EVAL", script, "0"], "Lock", hang_up).await.0, expected);
+        assert_eq!(rig.bob(DEL).await, Reply::Integer(1));
+    }
 }
 
 #[cfg(unix)]

@@ -325,6 +325,12 @@ impl RedisContender {
             Some(Reply::Error(error)) if error.starts_with("NOLEADER") => {
                 self.contender.count("NOLEADER replies")
             }
+            Some(Reply::Error(error)) if error.starts_with("TRYAGAIN") => {
+                self.contender.count("TRYAGAIN replies")
+            }
+            Some(Reply::Error(error)) if error.contains("was not released") => {
+                self.contender.count("releases that were too late")
+            }
             Some(reply @ Reply::Error(_)) => self.wrong(command[0], &command[1..].join(" "), &reply),
             Some(reply) => return Some(reply),
             None => self.contender.count("commands without a reply"),

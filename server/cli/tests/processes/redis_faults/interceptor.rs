@@ -1,14 +1,18 @@
 //! A gRPC proxy in front of one server. It hands selected calls to the test, which decides whether, when and how often the server
 //! executes them, and whether the caller gets the response. Unlike a TCP proxy, it can deliver a call after its caller has given up.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use h2::server::SendResponse;
 use http::{HeaderMap, Request, Response};
+use raftlock_proto::reason;
 use raftlock_tests::cluster::soon;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
+use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, StatusExt};
 
 /// A gateway makes far fewer attempts for one command.
 const CAUGHT_MAX: usize = 1024;
@@ -20,6 +24,7 @@ type Rule = Arc<Mutex<Option<(&'static str, mpsc::Sender<CaughtCall>)>>>;
 pub struct Interceptor {
     pub address: String,
     rule: Rule,
+    connections: Arc<AtomicUsize>,
 }
 
 /// Receives all calls of one method. Dropping it fails the calls that were not taken, and lets later calls through.
@@ -45,14 +50,20 @@ impl Interceptor {
     pub async fn start(server: &str) -> Interceptor {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
-        let rule = Rule::default();
-        let (server, shared) = (server.to_owned(), rule.clone());
+        let (rule, connections) = (Rule::default(), Arc::new(AtomicUsize::new(0)));
+        let (server, shared, counted) = (server.to_owned(), rule.clone(), connections.clone());
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
+                counted.fetch_add(1, Ordering::SeqCst);
                 tokio::spawn(serve(socket, server.clone(), shared.clone()));
             }
         });
-        Interceptor { address, rule }
+        Interceptor { address, rule, connections }
+    }
+
+    /// How many connections were opened so far.
+    pub fn connections(&self) -> usize {
+        self.connections.load(Ordering::SeqCst)
     }
 
     /// Catches the calls of a method such as `Lock`.
@@ -84,10 +95,18 @@ impl CaughtCall {
 
     /// Responds like a server that does not have the method.
     pub fn reject_as_unimplemented(&mut self) {
-        let response =
-            Response::builder().header("content-type", "application/grpc").header("grpc-status", "12");
+        self.reject(Status::unimplemented(""));
+    }
+
+    /// Responds like an overloaded leader.
+    pub fn reject_as_busy(&mut self) {
+        let details = ErrorDetails::with_error_info(reason::QUEUE_BUSY, "raftlock", []);
+        self.reject(Status::with_error_details(Code::Unavailable, "the queue is full", details));
+    }
+
+    fn reject(&mut self, status: Status) {
         if let Some(mut caller) = self.caller.take() {
-            let _ = caller.send_response(response.body(()).expect("valid headers"), true);
+            let _ = caller.send_response(status.into_http::<()>(), true);
         }
     }
 

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! calls        one lost, late or repeated call per test
+//! abandoned    commands whose client has given up
 //! interceptor  the proxy that loses, delays and repeats those calls
 //! chaos        random faults under contention, judged by the history checks
 //! contenders   its Redis clients and native clients
@@ -10,6 +11,7 @@
 //! redis        a minimal Redis client
 //! ```
 
+mod abandoned;
 mod calls;
 #[cfg(target_os = "linux")]
 mod chaos;

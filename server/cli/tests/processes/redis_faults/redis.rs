@@ -47,6 +47,11 @@ impl RedisConnection {
         self.0.write_all(request.as_bytes()).await
     }
 
+    /// Closes the sending side. To the gateway, the client has left.
+    pub async fn hang_up(&mut self) -> io::Result<()> {
+        self.0.shutdown().await
+    }
+
     pub async fn receive(&mut self) -> io::Result<Reply> {
         let mut line = String::new();
         self.0.read_line(&mut line).await?;

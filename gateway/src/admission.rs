@@ -1,0 +1,51 @@
+//! Limits how many acquires run at a time. Renewals and releases share the event loop and the leader connection with them, and would
+//! otherwise wait behind one acquire for each client.
+
+use std::time::Duration;
+
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::timeout;
+
+use crate::rejection::Rejection;
+use crate::work::Work;
+
+/// How many keys the running commands may use before acquires wait. One full `Batch` call, which keeps the gateway busy even if a commit
+/// takes 50 ms.
+const RUNNING_KEYS_MAX: usize = 256;
+
+/// How long an acquire waits. Longer than an election, and leaves most of the command's time for the cluster.
+const WAIT_LIMIT: Duration = Duration::from_secs(2);
+
+/// Only acquires wait, in FIFO order, and each connection has at most one.
+pub struct Admission(Semaphore);
+
+/// A running command's share of the limit.
+pub struct Admitted<'a>(Option<SemaphorePermit<'a>>);
+
+impl Admission {
+    pub fn new() -> Admission {
+        Admission(Semaphore::new(RUNNING_KEYS_MAX))
+    }
+
+    pub async fn admit(&self, work: &Work<'_>) -> Result<Admitted<'_>, Rejection> {
+        let keys = u32::try_from(work.declared_keys().clamp(1, RUNNING_KEYS_MAX)).expect("it was clamped");
+        // Recognizing an acquire takes an extra run of a script, so every command counts while there is room.
+        if let Ok(permit) = self.0.try_acquire_many(keys) {
+            return Ok(Admitted(Some(permit)));
+        }
+        if !Box::pin(work.may_acquire()).await {
+            return Ok(Admitted(None));
+        }
+        let permit = timeout(WAIT_LIMIT, self.0.acquire_many(keys)).await;
+        Ok(Admitted(permit.map_err(|_| Rejection::Overloaded)?.ok()))
+    }
+}
+
+impl Admitted<'_> {
+    /// Keys are read concurrently, but changed one at a time.
+    pub fn finish_reading(&mut self) {
+        if let Some(permit) = self.0.as_mut().filter(|permit| permit.num_permits() > 1) {
+            drop(permit.split(permit.num_permits() - 1));
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! Bounds how long a request may have waited before the gateway read it. A release must not free a hold that is newer than itself.
+//!
+//! The time of the read is not enough: while the gateway is frozen or overloaded, requests wait in the sockets, and their clients give up.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::task::yield_now;
+use tokio::time::{Instant, sleep};
+
+/// How often an idle gateway advances the watermark. A request can seem this much older than it is.
+const TICK: Duration = Duration::from_millis(20);
+
+/// The turns of the event loop within which every readable socket is read. After a freeze, the first poll is interrupted, the second
+/// returns at most 1,024 sockets, and the third has the rest. One more is for a connection that has just yielded.
+const TURNS: usize = 4;
+
+/// Stands in for a turn on a runtime with several threads, where a yield does not wait for the other threads' tasks.
+const PARALLEL_TURN: Duration = Duration::from_millis(1);
+
+/// If [`TURNS`] turns take less than this, the event loop has no backlog.
+const CAUGHT_UP: Duration = Duration::from_millis(10);
+
+/// The time up to which the event loop has read all input. Whatever it reads next arrived later. Stands still during a stall.
+#[derive(Clone)]
+pub struct Watermark(Arc<Mutex<Instant>>);
+
+impl Watermark {
+    pub fn new() -> Watermark {
+        Watermark(Arc::new(Mutex::new(Instant::now())))
+    }
+
+    /// Advances the watermark. Must run as a task of its own, on the runtime of the connections. Never returns.
+    pub async fn advance(self) {
+        let has_one_thread = Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread;
+        let mut turns = [*self.time(); TURNS];
+        for turn in (0..TURNS).cycle() {
+            let oldest = std::mem::replace(&mut turns[turn], Instant::now());
+            *self.time() = oldest;
+            if turns[turn] - oldest < CAUGHT_UP {
+                sleep(TICK).await;
+            } else if has_one_thread {
+                yield_now().await;
+            } else {
+                sleep(PARALLEL_TURN).await;
+            }
+        }
+    }
+
+    fn time(&self) -> MutexGuard<'_, Instant> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Dates the input of one socket. The watermark covers a socket only while the gateway is reading it.
+#[derive(Clone)]
+pub struct ArrivalClock {
+    watermark: Watermark,
+    /// The start of the last period in which the socket was not read.
+    paused: Instant,
+    /// The end of that period, or `None` if it continues.
+    resumed: Option<Instant>,
+}
+
+impl ArrivalClock {
+    /// Starts paused.
+    pub fn new(watermark: Watermark) -> ArrivalClock {
+        let paused = *watermark.time();
+        ArrivalClock { watermark, paused, resumed: None }
+    }
+
+    /// The earliest time at which input that is read now can have arrived.
+    pub fn earliest(&self) -> Instant {
+        let watermark = *self.watermark.time();
+        if self.resumed.is_some_and(|resumed| resumed < watermark) { watermark } else { self.paused }
+    }
+
+    /// Notes that input may be left unread.
+    pub fn pause(&mut self) {
+        (self.paused, self.resumed) = (self.earliest(), None);
+    }
+
+    /// Notes that input is read as it arrives.
+    pub fn resume(&mut self) {
+        self.resumed.get_or_insert_with(Instant::now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn input_that_waited_during_a_stall_is_dated_to_its_start() {
+        let watermark = Watermark::new();
+        let mut clock = ArrivalClock::new(watermark.clone());
+        tokio::spawn(watermark.advance());
+        clock.resume();
+        let started = Instant::now();
+        while clock.earliest() <= started {
+            yield_now().await;
+        }
+        let stalled = Instant::now();
+        std::thread::sleep(3 * TICK);
+        for _ in 1..TURNS {
+            assert!(clock.earliest() <= stalled);
+            tokio::spawn(async {}).await.unwrap();
+        }
+    }
+
+    #[test]
+    fn input_is_dated_to_a_pause_until_the_watermark_has_passed_its_end() {
+        let watermark = Watermark::new();
+        let mut clock = ArrivalClock::new(watermark.clone());
+        let paused = clock.earliest();
+        *watermark.time() = Instant::now();
+        assert_eq!(clock.earliest(), paused);
+        clock.resume();
+        clock.pause();
+        clock.resume();
+        assert_eq!(clock.earliest(), paused);
+        let later = Instant::now() + TICK;
+        *watermark.time() = later;
+        assert_eq!(clock.earliest(), later);
+    }
+}

@@ -1,0 +1,127 @@
+//! Commands that outlive their client's patience. The client's next try uses the same value, as in Redlock libraries.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use raftlock_tests::cluster::eventually;
+use tokio::time::sleep;
+
+use super::calls::{DEL, RELEASES, Rig, SET_NX, call, connect, receive};
+use super::redis::{RELEASE, RedisConnection, Reply};
+
+/// How long a client waits for a release before its next try: redsync's default.
+const TIMEOUT: Duration = Duration::from_millis(400);
+
+const SLOW_READ: &[&str] = &["GET", "other"];
+
+async fn send(connection: &mut RedisConnection, commands: &[&[&str]]) {
+    for command in commands {
+        connection.send(command).await.expect("the gateway is up");
+    }
+}
+
+#[track_caller]
+fn assert_too_late(reply: Reply) {
+    assert!(matches!(&reply, Reply::Error(error) if error.contains("was not released")), "{reply:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_release_with_a_slow_read_does_not_free_the_next_try() {
+    let mut rig = Rig::start().await;
+    let releases = RELEASES.into_iter().chain([&["PEXPIRE", "job", "0"][..]]);
+    for (release, (closes, gateway)) in releases.zip([(false, 0), (true, 1), (true, 0), (false, 1)]) {
+        let mut leaver = connect(&rig.gateways[0]).await;
+        let mut trap = rig.interceptor.trap("GetLock");
+        send(&mut leaver, &[release]).await;
+        let mut read = trap.next().await;
+        sleep(TIMEOUT).await;
+        if closes {
+            leaver.hang_up().await.expect("the gateway is up");
+        }
+        assert_eq!(call(&mut connect(&rig.gateways[gateway]).await, SET_NX).await, Reply::Okay);
+        drop(trap);
+        read.fail();
+        assert_too_late(receive(&mut leaver).await);
+        assert!(rig.holder().await.is_some(), "the holder lost its lock");
+        assert_eq!(rig.bob(DEL).await, Reply::Integer(1));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_release_behind_a_slow_command_does_not_free_the_next_try() {
+    let mut rig = Rig::start().await;
+    let filler = "x".repeat(40_000);
+    // With two, the release does not fit into the gateway's buffer.
+    for fillers in [0, 2] {
+        let mut leaver = connect(&rig.gateways[0]).await;
+        let mut trap = rig.interceptor.trap("GetLock");
+        send(&mut leaver, &[SLOW_READ]).await;
+        let mut read = trap.next().await;
+        send(&mut leaver, &vec![&["ECHO", &filler][..]; fillers]).await;
+        send(&mut leaver, &[RELEASES[0]]).await;
+        sleep(TIMEOUT).await;
+        assert_eq!(rig.ann(SET_NX).await, Reply::Okay);
+        drop(trap);
+        read.fail();
+        for _ in 0..=fillers {
+            receive(&mut leaver).await;
+        }
+        assert_too_late(receive(&mut leaver).await);
+        assert_eq!(rig.ann(DEL).await, Reply::Integer(1));
+    }
+}
+
+#[cfg(unix)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn releases_that_waited_for_a_frozen_gateway_do_not_free_the_next_try() {
+    let mut rig = Rig::start().await;
+    let mut leavers = join_all((0..20).map(|_| connect(&rig.gateways[0]))).await;
+    assert_eq!(rig.ann(SLOW_READ).await, Reply::Nil);
+    rig.gateways[0].process().signal(libc::SIGSTOP);
+    for _ in 0..20 {
+        leavers.push(RedisConnection::open(rig.gateways[0].address()).await.expect("the kernel accepts"));
+    }
+    for leaver in &mut leavers {
+        send(leaver, &[RELEASES[0]]).await;
+    }
+    sleep(TIMEOUT).await;
+    assert_eq!(rig.bob(SET_NX).await, Reply::Okay);
+    rig.gateways[0].process().signal(libc::SIGCONT);
+    join_all(leavers.iter_mut().map(receive)).await.into_iter().for_each(assert_too_late);
+    assert_eq!(rig.ann(RELEASES[0]).await, Reply::Integer(1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_slow_release_frees_an_older_hold_and_one_of_its_own_pipeline() {
+    let (mut rig, long_value) = (Rig::start().await, "v".repeat(1_000));
+    assert_eq!(rig.bob(SET_NX).await, Reply::Okay);
+    sleep(TIMEOUT).await;
+    let mut trap = rig.interceptor.trap("GetLock");
+    let acquire: &[&str] = &["SET", "job", &long_value, "NX", "EX", "600"];
+    let release: &[&str] = &["EVAL", RELEASE, "1", "job", &long_value];
+    send(&mut rig.ann, &[RELEASES[0], SET_NX, RELEASES[0], acquire, release]).await;
+    let mut read = trap.next().await;
+    sleep(TIMEOUT).await;
+    drop(trap);
+    read.fail();
+    for expected in [Reply::Integer(1), Reply::Okay, Reply::Integer(1), Reply::Okay, Reply::Integer(1)] {
+        assert_eq!(receive(&mut rig.ann).await, expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_closed_connections_release_is_executed_and_its_acquires_are_not() {
+    let mut rig = Rig::start().await;
+    assert_eq!(rig.ann(SET_NX).await, Reply::Okay);
+    let token = rig.holder().await.expect("held").token.get();
+    let mut leaver = connect(&rig.gateways[0]).await;
+    let mut trap = rig.interceptor.trap("GetLock");
+    let acquire: &[&str] = &["SET", "task", "1", "NX", "EX", "600"];
+    send(&mut leaver, &[SLOW_READ, acquire, SLOW_READ, acquire, RELEASES[0]]).await;
+    let mut read = trap.next().await;
+    drop((leaver, trap));
+    read.fail();
+    eventually("the lock is released", async || rig.holder().await.is_none().then_some(())).await;
+    assert_eq!(rig.bob(SET_NX).await, Reply::Okay);
+    assert_eq!(rig.holder().await.expect("held").token.get(), token + 1, "another lock was granted");
+}
