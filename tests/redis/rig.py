@@ -8,8 +8,8 @@ import subprocess
 import tempfile
 import time
 import urllib.request
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self, TypeVar
@@ -27,6 +27,9 @@ ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.sta
 #: Enough for an election or a Redis failover on a slow, busy machine.
 WAIT_SECONDS_MAX = 60
 
+#: How much of each log is printed after a failure.
+LOG_LINES = 20
+
 T = TypeVar("T")
 
 
@@ -41,9 +44,15 @@ def until(what: str, check: Callable[[], T | None]) -> T:
     raise TimeoutError(f"waited {WAIT_SECONDS_MAX} s for {what}")
 
 
-def free_ports(count: int) -> list[int]:
+@contextmanager
+def reserved_ports(count: int) -> Iterator[list[int]]:
     with ExitStack() as stack:
-        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
+        yield [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
+
+
+def free_ports(count: int) -> list[int]:
+    with reserved_ports(count) as ports:
+        return ports
 
 
 def ask(port: int, *words: Word) -> Reply:
@@ -60,6 +69,10 @@ class Process:
     def start(self) -> None:
         with self.log.open("ab") as log:
             self._child = subprocess.Popen(self._command, stdout=log, stderr=log, cwd=self.log.parent, env=ENVIRONMENT)
+
+    @property
+    def pid(self) -> int:
+        return self._child.pid
 
     def kill(self) -> None:
         self._child.kill()
@@ -94,6 +107,14 @@ class Server:
             return json.load(response)
 
 
+def wait_for_voters(servers: Sequence[Server]) -> None:
+    def is_ready() -> bool:
+        statuses = [server.call("Admin/Status") for server in servers]
+        return all(status["ready"] and [member["role"] for member in status["members"]] == ["voter"] * 3 for status in statuses)
+
+    servers[0].process.wait_until("three voters", is_ready)
+
+
 class Rig:
     """Owns the processes that it starts, and their data and logs."""
 
@@ -104,9 +125,11 @@ class Rig:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, error: object, *_: object) -> None:
         for process in self._processes:
             process.kill()
+            if error:
+                print(f"--- end of the log of process {process.pid}", *process.log.read_text().splitlines()[-LOG_LINES:], sep="\n")
         shutil.rmtree(self._dir)
 
     def _start(self, dir: Path, *command: object) -> Process:
@@ -116,23 +139,18 @@ class Rig:
     def _new_dir(self) -> Path:
         return Path(tempfile.mkdtemp(dir=self._dir))
 
-    def cluster(self, *options: str) -> list[Server]:
-        """Starts three servers, named `n0` to `n2`."""
-        ports = free_ports(9)
-        seeds = ",".join(f"127.0.0.1:{port}" for port in ports[3:6])
-        shared = ["--seeds", seeds, "--bootstrap-expect", 3, "--ballast", 0, "--allow-volatile-data", *options]
+    def cluster(self, *options: str, peer_proxy: Callable[[int], int] = lambda port: port) -> list[Server]:
+        """Starts three servers, named `n0` to `n2`. `peer_proxy` maps each one's peer port to the port that its peers dial."""
+        with reserved_ports(9) as ports:
+            seeds = [f"127.0.0.1:{peer_proxy(port)}" for port in ports[3:6]]
+        shared = ["--seeds", ",".join(seeds), "--bootstrap-expect", 3, "--ballast", 0, "--allow-volatile-data", *options]
         servers = []
         for n in range(3):
             own = ["--node-name", f"n{n}", "--listen", f"127.0.0.1:{ports[n]}", "--peer-listen", f"127.0.0.1:{ports[3 + n]}"]
             # With port 0, a server could take a port that another is about to bind.
-            own += ["--http-listen", f"127.0.0.1:{ports[6 + n]}"]
+            own += ["--http-listen", f"127.0.0.1:{ports[6 + n]}", "--peer-advertise", seeds[n]]
             servers.append(Server(self._start(self._new_dir(), RAFTLOCK, "serve", "--data-dir", "data", *own, *shared), ports[n]))
-
-        def is_ready() -> bool:
-            statuses = [server.call("Admin/Status") for server in servers]
-            return all(status["ready"] and [member["role"] for member in status["members"]] == ["voter"] * 3 for status in statuses)
-
-        servers[0].process.wait_until("three voters", is_ready)
+        wait_for_voters(servers)
         return servers
 
     def gateway(self, servers: Sequence[Server], *options: object) -> Server:
