@@ -23,6 +23,7 @@
 //! - A request keeps its ticket and its arguments over all repeats, so a repeat gets the outcome of the first one.
 //! - If the caller no longer wants a request, it is cancelled or released. This is repeated until it is answered.
 
+mod effect;
 mod ends;
 mod notes;
 mod too_fast;
@@ -37,12 +38,13 @@ use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
 use crate::error::LostReason;
-use crate::info::{FencingToken, LockContention};
+use crate::info::FencingToken;
 use crate::lease::{BootTime, Lease, Now};
 use crate::wire::{
     LockArguments, Number, OpError, Resumed, SessionId, Ticket, TicketAnswer, UnconfirmedGrant, WaitLimit,
     millis,
 };
+pub(crate) use effect::{Effect, Effects};
 pub(crate) use ends::LockEnd;
 use notes::Note;
 use too_fast::TooFast;
@@ -72,27 +74,6 @@ const ANSWER_LIMIT_GROWTH: u32 = 4;
 /// endpoint is tried. A leader that is partitioned from the others, and does not know it yet, is busy as well. Acquires are exempt: an
 /// overloaded leader may reject them for long, and a resume would hold up renewals. They trigger a renewal within this time instead.
 pub(crate) const BUSY_LIMIT: Duration = Duration::from_secs(5);
-
-/// What happened to a request.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Effect {
-    // The lock ends at `unconfirmed`, unless `Confirmed` comes before.
-    Granted { token: FencingToken, attempts: u32, unconfirmed: Option<BootTime> },
-    // The cluster has applied a renewal since the grant: the lock lasts as long as the session.
-    Confirmed,
-    Queued { place: u32 },
-    NotAcquired(LockContention),
-    // The request has ended, but the answer that said how was lost.
-    Over,
-    Failed(OpError),
-    // The lock was lost before its release.
-    Lost(LostReason),
-    // The lock is released, or renewed as its caller asked.
-    Done,
-}
-
-/// For the callers, in this order.
-pub(crate) type Effects = Vec<(AcquireId, Effect)>;
 
 #[derive(Debug, Default)]
 struct PendingTicket {

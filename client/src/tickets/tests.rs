@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::environment::LeaseClock;
+use crate::info::LockContention;
 
 const SESSION: SessionId = SessionId(1);
 
