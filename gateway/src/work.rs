@@ -1,6 +1,7 @@
 //! A command or script with its arguments, and what it would do to given locks. Nothing here calls the cluster.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -47,18 +48,30 @@ impl Work<'_> {
         invocation.input.as_ref().map_or(0, |(keys, _)| keys.len())
     }
 
-    /// False if the work would acquire nothing although all its locks were free.
+    /// False if the work would acquire nothing although all its locks were free. A script that acquires is run only once to find out.
     pub async fn may_acquire(&self) -> bool {
+        let is_known = match &self.program {
+            Program::Script(_, invocation) => Some(&invocation.script.is_acquire),
+            Program::Command(..) => None,
+        };
+        if is_known.is_some_and(|is_known| is_known.load(Ordering::Relaxed)) {
+            return true;
+        }
         let mut free = Arc::new(Snapshot::new());
         loop {
             match self.plan(free.clone()).await {
-                Ok(plan) => return matches!(plan.changes, Changes::Acquire(_)),
+                Ok(Plan { changes: Changes::Acquire(_), .. }) => break,
+                Ok(_) => return false,
                 Err(Stop::Unread(names)) if check_key_count(free.len() + names.len()).is_ok() => {
                     Arc::make_mut(&mut free).extend(names.into_iter().map(|name| (name, None)));
                 }
                 Err(_) => return true,
             }
         }
+        if let Some(is_known) = is_known {
+            is_known.store(true, Ordering::Relaxed);
+        }
+        true
     }
 
     /// The lock of a `SET NX` that needs no read.

@@ -27,7 +27,8 @@ const BACKGROUND_MAX: usize = 4_096;
 const BACKGROUND_PATIENCE: Duration = Duration::from_secs(60);
 
 /// The reads that date a grant. Cluster time advances every 200 ms, so only a read just after such a step is accurate. These reads span
-/// three steps, and do not wait for each other: the result must not depend on the round-trip time.
+/// three steps, and do not wait for each other: the result must not depend on the round-trip time. If too many are running, all but
+/// the last are skipped. A cluster with that much traffic advances its time with each commit anyway.
 const DATING_READS: u32 = 20;
 const DATING_INTERVAL: Duration = Duration::from_millis(30);
 
@@ -86,11 +87,16 @@ impl Caller {
     pub async fn was_granted_by(&self, name: &str, token: u64, cutoff: Instant) -> Result<bool, Rejection> {
         let read = |number: u32| async move {
             sleep(DATING_INTERVAL * number).await;
+            let room = self.servers.dating_reads.try_acquire();
+            if room.is_err() && number < DATING_READS {
+                return Ok(None);
+            }
             let sent = Instant::now();
-            self.get_lock(name, token).await.map(|lock| (Hold::read(lock, sent), sent.elapsed()))
+            self.get_lock(name, token).await.map(|lock| Some((Hold::read(lock, sent), sent.elapsed())))
         };
         let mut reads: FuturesUnordered<_> = (1..=DATING_READS).map(read).collect();
-        while let Some((hold, latency)) = reads.try_next().await? {
+        while let Some(read) = reads.try_next().await? {
+            let Some((hold, latency)) = read else { continue };
             match hold.filter(|hold| hold.token == token && hold.granted_by > cutoff) {
                 None => return Ok(true),
                 // No read would be accurate enough.

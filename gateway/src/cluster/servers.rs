@@ -30,8 +30,13 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval after a search in vain, as behind a load balancer.
 const CHECK_BACKOFF: Duration = Duration::from_secs(10);
 
+/// The most optional reads at a time. After a stall, many releases are late, and their reads must not prolong it.
+const DATING_READS_MAX: usize = 32;
+
 pub struct Servers {
     pub(super) dialer: Dialer,
+    /// Room for the reads that determine the age of a hold.
+    pub(super) dating_reads: Semaphore,
     endpoints: Vec<String>,
     state: Mutex<ServersState>,
     /// One search for a server at a time. Its result serves all calls that wait.
@@ -55,7 +60,13 @@ type Found = Result<Arc<Link>, Rejection>;
 
 impl Servers {
     pub fn new(endpoints: Vec<String>, dialer: Dialer) -> Servers {
-        Servers { dialer, endpoints, state: Mutex::default(), searching: Semaphore::new(1) }
+        Servers {
+            dialer,
+            dating_reads: Semaphore::new(DATING_READS_MAX),
+            endpoints,
+            state: Mutex::default(),
+            searching: Semaphore::new(1),
+        }
     }
 
     /// Checks that a server responds, and that none of those that respond accepts an invented password.

@@ -9,6 +9,7 @@ mod values;
 
 use std::cell::Cell;
 use std::collections::{HashMap, VecDeque};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -51,6 +52,8 @@ pub struct Script {
     /// The SHA-1 of the source, in lowercase hex.
     pub digest: String,
     source: Vec<u8>,
+    /// Whether a run has shown that the script acquires locks.
+    pub is_acquire: AtomicBool,
 }
 
 pub struct Invocation {
@@ -93,8 +96,10 @@ impl Scripts {
         if let Some(script) = self.get(digest.as_bytes()) {
             return Ok(script);
         }
-        let (key, script) =
-            (digest.clone().into_bytes(), Arc::new(Script { digest, source: source.to_vec() }));
+        let (key, script) = (
+            digest.clone().into_bytes(),
+            Arc::new(Script { digest, source: source.to_vec(), is_acquire: AtomicBool::new(false) }),
+        );
         let compile = Arc::new(Invocation { script: script.clone(), input: None });
         if let Err(Stop::Rejected(rejection)) = self.run(&compile, Draft::new(Arc::default(), 0)).await {
             return Err(rejection);
