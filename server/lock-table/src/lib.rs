@@ -119,6 +119,7 @@
 //! | whether a periodic job is due | `table/schedule.rs` |
 //! | when a request is granted, and the work after a lock is released | `table/grant.rs` |
 //! | reading | `table/`: `view.rs`, `waited_for.rs`, `teams.rs`, `changes.rs`, `ended.rs`, `check.rs` |
+//! | reading in the middle of a batch | `table/mid_batch.rs` |
 //! | how much memory it takes | `table/memory.rs` |
 //! | a hash that is equal on all nodes | `table/fingerprint.rs` |
 //! | snapshots | `table/`: `snapshot.rs`, `records.rs`, `restore.rs`; `cow.rs` |
@@ -150,7 +151,7 @@ pub use limits::{
     TICKET_WINDOW_CEILING,
 };
 pub use outcome::{Contention, ContentionKind, EndCause, Event, Outcome, Output, ReleaseCause, RevokedHold};
-pub use table::{BatchInProgress, BeginError, LockTable, Restore, TableCounts};
+pub use table::{BatchInProgress, BeginError, LockTable, MidBatchView, Restore, TableCounts};
 pub use table::{
     EarlyRun, EndedHold, Growth, HoldEnd, HolderView, LockLine, LockView, SessionView, TeamCounts,
     WaitedForPlace, WaiterView,

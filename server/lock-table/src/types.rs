@@ -127,30 +127,51 @@ impl fmt::Debug for Secret {
 /// Key-value pairs that a holder shows to others beside its owner name. The table does not interpret them.
 /// Code that prints them must escape them.
 ///
-/// Empty metadata takes one machine word.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[expect(clippy::box_collection, reason = "an empty map is three words, no map is one")]
-pub struct Metadata(Option<Box<BTreeMap<String, String>>>);
+/// Empty metadata takes one machine word. Cloning and measuring take constant time, because one batch can report the same metadata, with
+/// thousands of entries, to thousands of callers.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Metadata(Option<Arc<MetadataEntries>>);
+
+#[derive(Clone, Default, PartialEq, Eq)]
+struct MetadataEntries {
+    by_key: BTreeMap<String, String>,
+    /// The length of all keys and values.
+    bytes: usize,
+}
+
+impl fmt::Debug for Metadata {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_tuple("Metadata").field(&self.0.as_ref().map(|entries| &entries.by_key)).finish()
+    }
+}
 
 impl Metadata {
     /// Takes the entries; their size is checked against the limits when the command is applied.
     pub fn new(entries: BTreeMap<String, String>) -> Self {
-        Self((!entries.is_empty()).then(|| Box::new(entries)))
+        let bytes = entries.iter().map(|(key, value)| key.len() + value.len()).sum();
+        Self((!entries.is_empty()).then(|| Arc::new(MetadataEntries { by_key: entries, bytes })))
     }
 
     /// Adds an entry, or replaces the one with this key.
     pub(crate) fn insert(&mut self, key: String, value: String) {
-        self.0.get_or_insert_default().insert(key, value);
+        let (entries, key_len) = (Arc::make_mut(self.0.get_or_insert_default()), key.len());
+        entries.bytes += key_len + value.len();
+        entries.bytes -= entries.by_key.insert(key, value).map_or(0, |replaced| key_len + replaced.len());
     }
 
     /// The entries by key.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.iter().flat_map(|entries| entries.iter()).map(|(k, v)| (k.as_str(), v.as_str()))
+        self.0.iter().flat_map(|entries| &entries.by_key).map(|(k, v)| (k.as_str(), v.as_str()))
     }
 
     /// Bytes of all keys and values together.
     pub fn byte_count(&self) -> u64 {
-        self.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum()
+        self.0.as_ref().map_or(0, |entries| entries.bytes as u64)
+    }
+
+    /// The number of entries.
+    pub fn len(&self) -> usize {
+        self.0.as_ref().map_or(0, |entries| entries.by_key.len())
     }
 
     /// Whether there is no entry.

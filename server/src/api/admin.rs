@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use lock_table::LockTable;
+use lock_table::MidBatchView;
 use raftlock_proto::limits::NAME_BYTES_MAX;
 use raftlock_proto::v1::admin_client::AdminClient;
 use raftlock_proto::v1::admin_server::Admin;
@@ -210,7 +210,7 @@ impl Admin for AdminService {
 }
 
 /// Why nobody gets a new lock now, for people. Empty if that is not so.
-fn no_new_locks(table: &LockTable, disk_is_low: bool) -> String {
+fn no_new_locks(table: MidBatchView<'_>, disk_is_low: bool) -> String {
     if disk_is_low {
         return "the leader is low on disk space".to_owned();
     }

@@ -3,8 +3,10 @@
 //! Each operation takes the same path as its unary call, so permissions, quotas and retries need no second implementation. All operations
 //! run in one task. Dropping the response stream cancels exactly those that have no result yet.
 
+use std::future::ready;
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream, FuturesUnordered};
 use futures_util::{Stream, StreamExt};
@@ -13,20 +15,31 @@ use raftlock_proto::v1::batch_operation::Operation;
 use raftlock_proto::v1::batch_result::Outcome;
 use raftlock_proto::v1::{BatchRequest, BatchResponse, BatchResult};
 use tokio::sync::{Semaphore, mpsc};
+use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
 use super::batch_relay::BatchRelay;
 use super::call_metrics::CallCounts;
 use super::call_options::CallOptions;
-use super::json;
 use super::unary::UnaryCalls;
+use super::{json, pacing};
 use crate::auth::Requester;
 use crate::leader::status;
 
 /// The most operations that run at a time on one port, not counting the first of each call, which the connection's stream limit covers.
 /// As many as the leader's proposal queue holds. Each takes a few kilobytes.
 const RUNNING_MAX: usize = 65_536;
+
+/// A response ends with the result that brings its metadata to this size in memory. Encoding a response as JSON then takes about a
+/// millisecond.
+const RESPONSE_BYTES_MAX: usize = 128 * 1024;
+
+/// The most metadata in the unread results of one call, in memory. Fits 256 results with a few entries each.
+const UNREAD_BYTES_MAX: usize = 256 * 1024;
+
+/// How long a client may leave that much unread. As long as a call without a deadline waits for its outcome.
+const UNREAD_LIMIT: Duration = Duration::from_secs(10);
 
 /// Bounds the running operations of a port. Acquires can wait for minutes, so they must not take the room of renewals and releases.
 #[derive(Debug)]
@@ -75,8 +88,9 @@ impl BatchCall {
         });
         let mut responses = responses(running.collect(), relay).boxed();
         let first = responses.next().await;
-        let is_complete = first.as_ref().is_some_and(|first| first.results.len() == count);
-        let rest = (!is_complete).then(|| in_background(responses));
+        let mut is_open = vec![true; count];
+        first.iter().for_each(|first| close(&mut is_open, first));
+        let rest = is_open.contains(&true).then(|| in_background(responses, is_open));
         Ok(stream::iter(first).chain(stream::iter(rest).flatten()).map(Ok).boxed())
     }
 
@@ -117,30 +131,63 @@ impl BatchCall {
 }
 
 /// Keeps the operations running although the client does not read its responses. They would otherwise keep their room forever.
-fn in_background(mut responses: BoxStream<'static, BatchResponse>) -> impl Stream<Item = BatchResponse> {
+///
+/// If the unread results reach [`UNREAD_BYTES_MAX`], the operations pause. After [`UNREAD_LIMIT`] they are cancelled, and each one that
+/// `is_open` gets an unknown outcome, which clients retry.
+fn in_background(
+    mut responses: BoxStream<'static, BatchResponse>,
+    mut is_open: Vec<bool>,
+) -> impl Stream<Item = BatchResponse> {
     // Each operation has one result.
     let (sender, mut receiver) = mpsc::channel(BATCH_OPERATIONS_MAX);
-    let task = AbortOnDropHandle::new(tokio::spawn(async move {
+    let task = AbortOnDropHandle::new(pacing::spawn(async move {
+        let room = Arc::new(Semaphore::new(UNREAD_BYTES_MAX));
         while let Some(response) = responses.next().await {
-            let _ = sender.send(response).await;
+            let bytes = response.results.iter().map(metadata_bytes).sum::<usize>().min(UNREAD_BYTES_MAX);
+            let reserved = timeout(UNREAD_LIMIT, room.clone().acquire_many_owned(bytes as u32)).await;
+            close(&mut is_open, &response);
+            let is_stalled = reserved.is_err();
+            let _ = sender.send((response, reserved.ok())).await;
+            if is_stalled {
+                let _ = sender.send((unknown_outcomes(&is_open), None)).await;
+                return;
+            }
         }
     }));
     stream::poll_fn(move |context| {
         let _owned = &task;
-        receiver.poll_recv(context)
+        receiver.poll_recv(context).map(|next| next.map(|(response, _reserved)| response))
     })
+    .filter(|response| ready(!response.results.is_empty()))
 }
 
-/// Runs the operations, and yields the results that are ready together as one response.
+fn close(is_open: &mut [bool], response: &BatchResponse) {
+    response.results.iter().for_each(|result| is_open[result.index as usize] = false);
+}
+
+fn unknown_outcomes(is_open: &[bool]) -> BatchResponse {
+    let outcome = Some(Outcome::Error(json::as_batch_error(&status::outcome_unknown())));
+    let open = (0..).zip(is_open).filter(|(_, is_open)| **is_open);
+    BatchResponse {
+        results: open.map(|(index, _)| BatchResult { index, outcome: outcome.clone() }).collect(),
+    }
+}
+
+/// Runs the operations, and yields the results that are ready together as one response, up to [`RESPONSE_BYTES_MAX`].
 fn responses(
     mut running: FuturesUnordered<impl Future<Output = BatchResult>>,
     relay: Option<Arc<BatchRelay>>,
 ) -> impl Stream<Item = BatchResponse> {
     let mut forwarded = FuturesUnordered::new();
     stream::poll_fn(move |context| {
-        let mut results = Vec::new();
+        let (mut results, mut bytes) = (Vec::new(), 0);
         while let Poll::Ready(Some(result)) = running.poll_next_unpin(context) {
+            bytes += metadata_bytes(&result);
             results.push(result);
+            if bytes >= RESPONSE_BYTES_MAX {
+                // Further results stay with the leader meanwhile.
+                return Poll::Ready(Some(BatchResponse { results }));
+            }
         }
         // By now, each operation that needs the leader has said so.
         while let Some(call) = relay.as_ref().and_then(|relay| relay.next_call()) {
@@ -153,4 +200,36 @@ fn responses(
             (true, false) => Poll::Pending,
         }
     })
+}
+
+/// The estimated memory of the done mark's metadata in a result. Nothing else in a result can be large.
+pub(super) fn metadata_bytes(result: &BatchResult) -> usize {
+    const ENTRY_BYTES: usize = 100;
+    let Some(Outcome::Lock(response)) = &result.outcome else { return 0 };
+    response.metadata.iter().map(|(key, value)| ENTRY_BYTES + key.len() + value.len()).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use raftlock_proto::v1::LockResponse;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_stops_reading_large_results_gets_unknown_outcomes_for_the_rest() {
+        let large = |index| {
+            let metadata = [("k".to_owned(), "v".repeat(RESPONSE_BYTES_MAX))].into();
+            let outcome = Some(Outcome::Lock(LockResponse { metadata, ..Default::default() }));
+            BatchResponse { results: vec![BatchResult { index, outcome }] }
+        };
+        let unread = in_background(stream::iter(0..8).map(large).boxed(), vec![true; 8]);
+        sleep(2 * UNREAD_LIMIT).await;
+        let results = unread.flat_map(|response| stream::iter(response.results));
+        let errors: Vec<_> = results
+            .map(|result| (result.index, matches!(result.outcome, Some(Outcome::Error(_)))))
+            .collect()
+            .await;
+        assert_eq!(errors, Vec::from_iter((0..8).map(|index| (index, index >= 2))));
+    }
 }

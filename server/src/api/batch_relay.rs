@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
+use super::batch::metadata_bytes;
 use super::json;
 use super::relay::{CallKind, RelayLink};
 use crate::leader::{OUTCOME_WAIT, status};
@@ -172,6 +173,7 @@ async fn deliver_results(
             // The last result ends the client's call, which would reset this stream if its trailers were still unread.
             let _ = responses.message().await;
         }
+        let has_metadata = response.results.iter().any(|result| metadata_bytes(result) > 0);
         for result in response.results {
             let sender = senders.get_mut(result.index as usize).and_then(Option::take);
             let Some((sender, outcome)) = sender.zip(result.outcome) else { continue };
@@ -179,6 +181,10 @@ async fn deliver_results(
                 Outcome::Error(error) => Err(json::of_batch_error(error)),
                 outcome => Ok(outcome),
             }));
+        }
+        // Results can be large, so they are passed on before the next message is decoded.
+        if has_metadata {
+            tokio::task::yield_now().await;
         }
     }
     Ok(Response::new(BatchSupport::Present))

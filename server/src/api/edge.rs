@@ -17,6 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Status, Streaming};
 
+use crate::api::pacing::{self, Breaks};
 use crate::api::relay::RelayLink;
 use crate::api::wait_gate::WaitGate;
 use crate::auth::{AccessRefused, Place, Requester};
@@ -264,7 +265,7 @@ impl Edge {
                 Err(Ending::Failed(status)) => Some((Err(status), None)),
             }
         });
-        tokio::spawn(async move {
+        pacing::spawn(async move {
             let ending =
                 self.take_requests(incoming, cancels, &requester, raft.as_ref(), &queue, forwards).await;
             queue.end(ending);
@@ -290,7 +291,7 @@ impl Edge {
         }
         let mut expelled = pin!(requester.expelled());
         let mut expired = pin!(requester.expired());
-        let mut place = None;
+        let (mut place, mut breaks) = (None, Breaks::new());
         let ending = loop {
             tokio::select! {
                 biased;
@@ -312,6 +313,7 @@ impl Edge {
                         Ok(answers) => {
                             answers.into_iter().for_each(|answer| queue.push(answer));
                             current.send(message).await;
+                            breaks.take_if_due().await;
                         }
                         Err(refused) => break Ending::Failed(status::access_refused(&refused)),
                     },
@@ -374,7 +376,7 @@ impl StreamRoute {
             Route::There(link) => {
                 let (requests, waiting) = mpsc::channel(REQUESTS_QUEUED_MAX);
                 let (link, queue) = (link.clone(), queue.clone());
-                let relay = tokio::spawn(async move { link.session(waiting, &queue).await });
+                let relay = pacing::spawn(async move { link.session(waiting, &queue).await });
                 StreamRoute::There { requests, relay: AbortOnDropHandle::new(relay) }
             }
             Route::Nowhere(_) => StreamRoute::Nowhere,

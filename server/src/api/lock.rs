@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::Stream;
-use lock_table::LockTable;
+use lock_table::MidBatchView;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::raft_lock_server::RaftLock;
 use raftlock_proto::v1::{self, SessionRequest, SessionResponse};
@@ -106,7 +106,7 @@ impl RaftLock for LockService {
         request: Request<v1::AnnotateRequest>,
     ) -> Result<Response<v1::AnnotateResponse>, Status> {
         // An older leader would reject the method itself, which looks like a broken link.
-        let check = |table: &LockTable| table.settings().map(|_| table.check_unary_annotations());
+        let check = |table: MidBatchView<'_>| table.settings().map(|_| table.check_unary_annotations());
         if let Some(Err(unsupported)) =
             self.raft.get().and_then(|raft| raft.machine().read_unsynchronized(check))
         {

@@ -19,6 +19,7 @@
 //! connection_jwt     the JWT that a connection has used last, and its expiry
 //! connection_limits  limits the connections of a port, and the time until the HTTP/2 preface
 //! middleware         what is done with each request before and after the services
+//! pacing             limits how long client requests run without a break, so that they cannot starve Raft
 //! serve              serves a tonic router on a listener
 //! retire             serves the client port, and asks clients to reconnect while this server is unready
 //! call_options       a call's deadline, and whether it may be forwarded
@@ -42,6 +43,7 @@ pub mod json;
 pub mod lock;
 pub mod log_level;
 pub mod middleware;
+pub mod pacing;
 pub mod peer;
 pub mod relay;
 pub mod retire;

@@ -16,11 +16,12 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::transport::Server;
-use tower::ServiceExt;
+use tower::{Layer, ServiceExt};
 
 use super::connection_jwt::ConnectionJwt;
 use super::connection_limits::{Gate, LimitedConnection};
-use super::middleware::Inner;
+use super::middleware::{Around, Inner};
+use super::pacing::Pacer;
 use super::serve;
 use crate::net::Listen;
 
@@ -53,10 +54,10 @@ pub async fn serve(
 ) {
     let (retiring, is_retiring) = watch::channel(false);
     let mut open = JoinSet::new();
-    let stopped = stop.clone();
+    let (stopped, pacer) = (stop.clone(), Pacer::default());
     let connections = serve::connections(port, gate).for_each(|connection| {
         while open.try_join_next().is_some() {}
-        let (server, service) = (server.clone(), service.clone());
+        let (server, service) = (server.clone(), Around(pacer.connection()).layer(service.clone()));
         open.spawn(serve_connection(server, service, connection, is_retiring.clone(), stop.clone()));
         std::future::ready(())
     });

@@ -12,7 +12,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::pin::pin;
 use std::time::Duration;
 
-use lock_table::{Command, LockTable, RULES_OF_WAITS};
+use lock_table::{Command, MidBatchView, RULES_OF_WAITS};
 use raftlock_proto::reason;
 use raftlock_proto::v1::{LockRequest, LockResponse, OpError};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -26,7 +26,7 @@ use crate::api::relay::CallKind;
 use crate::auth::{Access, AccessRefused, Guarded, LockScope, Operation, Principal, Requester, VerifiedJwt};
 use crate::leader::{OUTCOME_WAIT, status};
 use crate::raft::Machine;
-use crate::responses::convert;
+use crate::responses::{convert, schedule};
 
 /// How long to look for the next leader. Longer than several elections. Then the client still has time to find its place through another
 /// server, which may reach the leader.
@@ -50,7 +50,7 @@ pub struct WaitingCall {
 
 impl WaitingCall {
     /// Whether this is a part of a wait, and this server's own table is so.
-    fn is_part_and(&self, is_so: impl FnOnce(&LockTable) -> bool) -> bool {
+    fn is_part_and(&self, is_so: impl FnOnce(MidBatchView<'_>) -> bool) -> bool {
         self.request.answer_ms > 0
             && self.machine.as_ref().is_some_and(|machine| machine.read_unsynchronized(is_so))
     }
@@ -192,9 +192,7 @@ async fn send_until_expiry(
     }
     let waited_ms = began.elapsed().as_millis() as i64;
     last_poll.wait_ms = (last_poll.wait_ms - waited_ms).max(1);
-    if let Some(schedule) = &mut last_poll.schedule {
-        schedule.elapsed_ms = schedule.elapsed_ms.saturating_add_signed(waited_ms);
-    }
+    last_poll.schedule = schedule::after(last_poll.schedule, began.elapsed());
     match timeout(KEEP_PLACE_LIMIT, send(edge, &mut last_poll, options)).await {
         Ok(Ok(answer)) if answer.queued => Ok((answer, Some(refused))),
         Ok(Ok(answer)) if answer.success => {
@@ -236,7 +234,7 @@ async fn follow_leaders(
     if let Route::Nowhere(why) = route {
         return Err(why.status()); // the client has lost nothing, and may find a leader elsewhere at once
     }
-    let elapsed_ms = request.schedule.map_or(0, |schedule| schedule.elapsed_ms);
+    let first_schedule = request.schedule;
     let mut find_by = None;
     loop {
         let tried = Instant::now();
@@ -262,9 +260,7 @@ async fn follow_leaders(
         if !wait.is_zero() {
             request.wait_ms = wait.saturating_sub(began.elapsed()).as_millis().max(1) as i64;
         }
-        if let Some(schedule) = &mut request.schedule {
-            schedule.elapsed_ms = elapsed_ms.saturating_add(began.elapsed().as_millis() as u64);
-        }
+        request.schedule = schedule::after(first_schedule, began.elapsed());
         if answer_ms > 0 {
             request.answer_ms = (answer_ms - began.elapsed().as_millis() as i64).max(1);
         }

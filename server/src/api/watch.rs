@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, Stream, stream};
-use lock_table::{LockTable, Name};
+use lock_table::{LockTable, MidBatchView, Name};
 use prost::Message;
 use raftlock_proto::limits::NAME_BYTES_MAX;
 use raftlock_proto::v1::watch_request::What;
@@ -138,7 +138,7 @@ impl LockWatch {
 }
 
 /// How many locks the next part of the list has. A short list must not wait, or make others wait, as long as a long one.
-fn to_list(table: &LockTable, locks: &WatchedLocks, after: &Option<Name>) -> usize {
+fn to_list(table: MidBatchView<'_>, locks: &WatchedLocks, after: &Option<Name>) -> usize {
     match locks {
         WatchedLocks::Name(_) => 1,
         WatchedLocks::Prefix(prefix) => {
@@ -230,11 +230,15 @@ mod tests {
         while !table.step(usize::MAX, &mut Vec::new()) {}
 
         let name = |text| Name::new(text).expect("a good name");
-        assert_eq!(to_list(&table, &WatchedLocks::Name(name("k001")), &None), 1);
+        assert_eq!(to_list(table.mid_batch(), &WatchedLocks::Name(name("k001")), &None), 1);
         for (prefix, after, count) in
             [("free", None, 0), ("k00", None, 10), ("k", None, LOCKS_MAX), ("k", Some(name("k255")), 44)]
         {
-            assert_eq!(to_list(&table, &WatchedLocks::Prefix(prefix.to_owned()), &after), count, "{prefix}");
+            assert_eq!(
+                to_list(table.mid_batch(), &WatchedLocks::Prefix(prefix.to_owned()), &after),
+                count,
+                "{prefix}"
+            );
         }
     }
 }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use lock_table::{
-    CallId, Command, ContentionKind, EndCause, Event as TableEvent, LockTable, Outcome, RenewalNumber,
-    RevokedHold, SessionId, Token,
+    CallId, Command, ContentionKind, EndCause, Event as TableEvent, LockTable, MidBatchView, Outcome,
+    RenewalNumber, RevokedHold, SessionId, Token,
 };
 use raftlock_proto::v1;
 use tokio::sync::oneshot;
@@ -15,10 +15,10 @@ use super::LocalLeader;
 use super::abandon::{Abandon, WaitKind};
 use super::linger::may_linger;
 use crate::leader::status;
-use crate::proposer::CommandRefused;
+use crate::proposer::{CommandClass, CommandRefused};
 use crate::raft::random_u64;
-use crate::responses::convert;
 use crate::responses::streams::{CallAnswer, Caller, Origin};
+use crate::responses::{convert, schedule};
 
 /// How long a call without a deadline waits for its outcome, in addition to the time that it asked to wait for the lock.
 pub const OUTCOME_WAIT: Duration = Duration::from_secs(10);
@@ -71,9 +71,10 @@ impl LocalLeader {
         let asked = Instant::now();
         let call = CallId::new(random_u64());
         let part = (request.answer_ms > 0).then(|| Duration::from_millis(request.answer_ms as u64));
-        let mut wait_ms = request.wait_ms;
+        let (mut wait_ms, mut waited) = (request.wait_ms, Duration::ZERO);
         loop {
-            let attempt = v1::LockRequest { wait_ms, ..request.clone() };
+            let schedule = schedule::after(request.schedule, waited);
+            let attempt = v1::LockRequest { wait_ms, schedule, ..request.clone() };
             let command = convert::lock_command(attempt, self.default_ttl, call);
             let mut command = command.map_err(status::rejected)?;
             let Command::UnaryLock { owner, name, request_id, .. } = &command else {
@@ -92,6 +93,8 @@ impl LocalLeader {
             if !has_waited && !self.has_room_for(&command) {
                 return Err(status::disk_low());
             }
+            let class = (!has_waited).then(|| self.classify(&command)).transpose();
+            let class = class.map_err(|why| self.not_taken(why))?;
             // Also after a wait: if the table has ended that, the command is a new request.
             let origin = match self.within_quota(&mut command, origin) {
                 Ok(origin) => origin,
@@ -102,9 +105,9 @@ impl LocalLeader {
                     };
                 }
             };
-            let taken = match has_waited {
-                false => self.submit_call(command, origin),
-                true => self.proposer.follow_up(command, origin),
+            let taken = match class {
+                Some(class) => self.submit_call(command, origin, class),
+                None => self.proposer.follow_up(command, origin),
             };
             taken.map_err(|why| self.not_taken(why))?;
             if !has_waited {
@@ -118,6 +121,7 @@ impl LocalLeader {
             if answer.is_err() && !has_waited {
                 abandon.disarm(); // nothing to take back
             }
+            waited = asked.elapsed();
             match answer? {
                 CallAnswer::Outcome(Outcome::Granted { token, remaining_ms, version, .. }) => {
                     return Ok(convert::acquired(convert::ACQUIRED, token, remaining_ms, version));
@@ -133,7 +137,7 @@ impl LocalLeader {
                 }
                 CallAnswer::UpNext => {
                     // Never 0: if the lock is not free after all, the call must keep waiting.
-                    wait_ms = wait.saturating_sub(asked.elapsed()).as_millis().max(1) as i64;
+                    wait_ms = wait.saturating_sub(waited).as_millis().max(1) as i64;
                     continue;
                 }
                 CallAnswer::Parked(TableEvent::Granted { .. } | TableEvent::SessionEnded { .. }) => {}
@@ -157,7 +161,7 @@ impl LocalLeader {
                 }
                 other => return Err(unexpected("Lock", other)),
             }
-            wait_ms = wait.saturating_sub(asked.elapsed()).as_millis() as i64;
+            wait_ms = wait.saturating_sub(waited).as_millis() as i64;
         }
     }
 
@@ -193,7 +197,7 @@ impl LocalLeader {
         limit: Option<Duration>,
     ) -> Result<v1::RenewResponse, Status> {
         let me = request.client_id.clone();
-        let rules = self.raft.machine().read_unsynchronized(LockTable::rules);
+        let rules = self.raft.machine().read_unsynchronized(|table| table.rules());
         let command = convert::renew_command(request, rules).map_err(status::rejected)?;
         match self.propose(command, limit).await? {
             CallAnswer::Outcome(Outcome::Renewed { remaining_ms, version, .. }) => Ok(v1::RenewResponse {
@@ -227,7 +231,7 @@ impl LocalLeader {
         // An older follower could not decode the command.
         self.raft
             .machine()
-            .read_unsynchronized(LockTable::check_unary_annotations)
+            .read_unsynchronized(|table| table.check_unary_annotations())
             .map_err(status::rejected)?;
         if !self.has_room_for(&command) {
             return Err(status::disk_low());
@@ -366,9 +370,10 @@ impl LocalLeader {
     async fn propose(&self, mut command: Command, limit: Option<Duration>) -> Result<CallAnswer, Status> {
         let (answer, outcome) = oneshot::channel();
         let origin = Origin::Call(Caller { answer, queued: None });
+        let class = self.classify(&command).map_err(|why| self.not_taken(why))?;
         let origin =
             self.within_quota(&mut command, origin).map_err(|over| status::limited(self.reject(over)))?;
-        self.submit_call(command, origin).map_err(|why| self.not_taken(why))?;
+        self.submit_call(command, origin, class).map_err(|why| self.not_taken(why))?;
         let settled = tokio::time::timeout(limit.unwrap_or(OUTCOME_WAIT), self.settled(outcome)).await;
         settled.unwrap_or_else(|_| Err(status::outcome_unknown()))
     }
@@ -378,13 +383,18 @@ impl LocalLeader {
     /// A grant after a wait needs a second command from the waiting call. So a release tells the first waiter's call to send that command
     /// now, and lingers until it has. The handover then takes one commit instead of two. If the waiter is not granted the lock after all,
     /// its command is an ordinary retry.
-    fn submit_call(&self, command: Command, origin: Origin) -> Result<(), CommandRefused> {
-        let read = |table: &LockTable| (may_linger(table, &command), table.successor(&command));
+    fn submit_call(
+        &self,
+        command: Command,
+        origin: Origin,
+        class: CommandClass,
+    ) -> Result<(), CommandRefused> {
+        let read = |table: MidBatchView<'_>| (may_linger(table, &command), table.successor(&command));
         let (can_wait, successor) = self.raft.machine().read_unsynchronized(read);
         let next = successor.and_then(|session| self.streams.unpark_only_call(session));
         let taken = match can_wait || next.is_some() {
-            true => self.proposer.submit_lingering(command, origin),
-            false => self.proposer.submit(command, origin),
+            true => self.proposer.submit_lingering(command, origin, class),
+            false => self.proposer.submit(command, origin, class),
         };
         if let Some(next) = next {
             let _ = next.answer.send(CallAnswer::UpNext);

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use lock_table::{
-    Command, Growth, LockTable, Name, Owner, RequestId, Secret, SessionId, TeamCounts, Ticket, Token,
+    Command, Growth, MidBatchView, Name, Owner, RequestId, Secret, SessionId, TeamCounts, Ticket, Token,
 };
 use tokio::time::Instant;
 
@@ -39,7 +39,7 @@ const RECOUNTED_MAX: usize = 256;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What belongs to a principal in the lock table.
-pub fn usage(table: &LockTable, file: &RightsFile, principal: &Principal) -> TeamCounts {
+pub fn usage(table: MidBatchView<'_>, file: &RightsFile, principal: &Principal) -> TeamCounts {
     match principal.is_anonymous() {
         true => table.all_but(file.named()),
         false => table.team(principal.name()),
@@ -61,7 +61,7 @@ impl Ledgers {
     /// `Lock` whose new metadata does not fit keeps the old metadata instead.
     pub fn admit(
         &self,
-        table: &LockTable,
+        table: MidBatchView<'_>,
         file: &RightsFile,
         command: &mut Command,
         origin: Origin,
@@ -86,7 +86,7 @@ impl Ledgers {
     }
 
     /// Whether the command repeats a request that the table knows, or that is in flight.
-    pub fn is_repeat(&self, table: &LockTable, file: Option<&RightsFile>, command: &Command) -> bool {
+    pub fn is_repeat(&self, table: MidBatchView<'_>, file: Option<&RightsFile>, command: &Command) -> bool {
         let is_in_flight = |principal: &Arc<Principal>| {
             lock(&self.0).get(principal.name()).is_some_and(|ledger| ledger.in_flight(command).is_some())
         };
@@ -111,7 +111,7 @@ pub fn operation(command: &Command) -> Option<Operation> {
 }
 
 fn limited_principal<'a>(
-    table: &LockTable,
+    table: MidBatchView<'_>,
     file: &'a RightsFile,
     command: &Command,
 ) -> Option<&'a Arc<Principal>> {
@@ -177,7 +177,7 @@ impl Attempts {
 
 /// A principal, and where to look up what it has.
 struct Account<'a> {
-    table: &'a LockTable,
+    table: MidBatchView<'a>,
     file: &'a RightsFile,
     principal: &'a Principal,
 }
@@ -203,12 +203,12 @@ impl Ledger {
     }
 
     /// The size of the command's record, or of an earlier attempt in flight if that is larger.
-    fn size(&self, table: &LockTable, command: &Command) -> Option<Growth> {
+    fn size(&self, table: MidBatchView<'_>, command: &Command) -> Option<Growth> {
         let earlier = self.in_flight(command).map(|earlier| earlier.size);
         Some(table.requested(command)?.max(earlier.unwrap_or_default()))
     }
 
-    fn adds_receipt(&self, table: &LockTable, command: &Command) -> bool {
+    fn adds_receipt(&self, table: MidBatchView<'_>, command: &Command) -> bool {
         table.adds_receipt(command) && self.in_flight(command).is_none()
     }
 
@@ -278,7 +278,7 @@ impl Ledger {
         (self.ticket_count - acknowledged.unwrap_or(0) + self.stray_ids.len()) as u64 * RECEIPT_BYTES
     }
 
-    fn note_receipts(&mut self, table: &LockTable, principal: &Principal, command: &Command) {
+    fn note_receipts(&mut self, table: MidBatchView<'_>, principal: &Principal, command: &Command) {
         let is_new = self.adds_receipt(table, command);
         match tickets_of(command) {
             None => self.stray_ids.extend(is_new.then(Instant::now)),
@@ -295,7 +295,7 @@ impl Ledger {
         }
     }
 
-    fn reserve(&mut self, table: &LockTable, command: &Command, origin: Origin) -> Origin {
+    fn reserve(&mut self, table: MidBatchView<'_>, command: &Command, origin: Origin) -> Origin {
         let (Some(size), Some(key)) = (self.size(table, command), RecordKey::of(command)) else {
             return origin;
         };
@@ -307,7 +307,7 @@ impl Ledger {
     }
 
     /// Forgets what is over.
-    fn tidy(&mut self, table: &LockTable) {
+    fn tidy(&mut self, table: MidBatchView<'_>) {
         while self.stray_ids.pop_front_if(|finished| finished.elapsed() >= ID_KEPT).is_some() {}
         if self.sweep_in == 0 {
             self.requests.retain(|_, attempts| attempts.are_in_flight());
@@ -319,14 +319,14 @@ impl Ledger {
         }
     }
 
-    fn sweep_tickets(&mut self, table: &LockTable) {
+    fn sweep_tickets(&mut self, table: MidBatchView<'_>) {
         self.tickets.retain(|session, tickets| !tickets.is_empty() && table.has_session(*session));
         self.ticket_count = self.tickets.values().map(BTreeSet::len).sum();
         self.tickets_swept = Some(Instant::now());
     }
 }
 
-fn stored(table: &LockTable, command: &Command) -> Growth {
+fn stored(table: MidBatchView<'_>, command: &Command) -> Growth {
     table.stored(command).map(|(size, _)| size).unwrap_or_default()
 }
 

@@ -3,7 +3,7 @@
 //! A client that renews many locks in one sequential loop would manage only 25 renewals a second if each of them waited. So only a
 //! renewal that is on schedule waits. Once a loop is half a second behind, it runs at full speed again, whatever TTLs its locks have.
 
-use lock_table::{Command, LockMode, LockTable, Ttl};
+use lock_table::{Command, LockMode, MidBatchView, Ttl};
 
 /// A shorter lease has no time to spare.
 const TTL_MS_MIN: u64 = 5_000;
@@ -18,7 +18,7 @@ const WAIT_MS_MIN: u64 = 1_000;
 const QUEUE_LENGTH_MIN: usize = 4;
 
 /// Whether nobody is waiting for the outcome of this command yet.
-pub fn may_linger(table: &LockTable, command: &Command) -> bool {
+pub fn may_linger(table: MidBatchView<'_>, command: &Command) -> bool {
     match command {
         // A renewal that changes the TTL has an application waiting for it.
         Command::UnaryRenew { owner, name, ttl: None, at_least: None, .. } => table

@@ -1,5 +1,5 @@
 //! What the leader does for clients, whether a request came to its own port or through a follower. Session streams are here,
-//! unary calls in `calls.rs`, their cancellation in `abandon.rs`, quotas in `quota.rs` and `ledger.rs`,
+//! unary calls in `calls.rs`, their cancellation in `abandon.rs`, overload in `admission.rs`, quotas in `quota.rs` and `ledger.rs`,
 //! errors as gRPC statuses in `status.rs`.
 //!
 //! The operations of a stream are handled in order: each one is checked, and submitted to the proposer. A resume is a read: it
@@ -7,6 +7,7 @@
 //! and later events.
 
 mod abandon;
+mod admission;
 mod calls;
 mod ledger;
 mod linger;
@@ -29,7 +30,7 @@ use tonic::Status;
 use crate::auth::Rights;
 use crate::cluster::members::controller::Controller;
 use crate::proposer::{CommandRefused, Proposer};
-use crate::raft::{RaftHandle, Shortage};
+use crate::raft::RaftHandle;
 use crate::responses::convert::{self, Checked, session_error};
 use crate::responses::resumed_session::ResumedSession;
 use crate::responses::streams::{Origin, StreamId, Streams};
@@ -53,24 +54,6 @@ pub struct LocalLeader {
 }
 
 impl LocalLeader {
-    /// Whether the disk has room for this command. Renewals and releases, for example, are served on a low disk too. So is a repeat: its
-    /// client may have the lock already, and forgets it when it is refused.
-    fn has_room_for(&self, command: &Command) -> bool {
-        let takes_room = matches!(
-            command,
-            Command::Open { .. }
-                | Command::Acquire { .. }
-                | Command::UnaryLock { .. }
-                | Command::Annotate { .. }
-                | Command::UnaryAnnotate { .. }
-        );
-        let has_room = !takes_room || !self.raft.disk_is_low() || self.is_repeat(command);
-        if !has_room {
-            self.raft.machine().activity().refuse(Shortage::Disk);
-        }
-        has_room
-    }
-
     pub async fn change_members(
         &self,
         request: v1::ChangeMembersRequest,
@@ -123,7 +106,7 @@ impl LocalLeader {
                     ticket.get(),
                     Outcome::Refused { session, ticket, contention },
                 ),
-                None => convert::ticket_error(session.get(), ticket.get(), self.reject(over)),
+                None => convert::ticket_error(session.get(), ticket.get(), self.reject(over)).into(),
             };
             self.streams.push(stream, event);
         }
@@ -171,8 +154,9 @@ impl Leader for Intake<'_> {
             // No retry delay: waiting does not free a disk, so the caller should see the error.
             return Err(convert::error(reason::DISK_LOW, status::DISK_LOW.to_owned()));
         }
+        let class = self.leader.classify(&command).map_err(not_taken_error)?;
         match self.leader.within_quota(&mut command, origin) {
-            Ok(origin) => self.leader.proposer.submit(command, origin).map_err(not_taken_error),
+            Ok(origin) => self.leader.proposer.submit(command, origin, class).map_err(not_taken_error),
             Err(over) if matches!(command, Command::Acquire { .. }) => {
                 self.over_quota.push((command, over));
                 Ok(())

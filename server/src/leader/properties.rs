@@ -97,13 +97,14 @@ impl PolicyWorld {
     /// The leader's checks.
     fn submit(&mut self, mut command: Command, deferred: Option<OpError>) -> Result<(), String> {
         let file = self.rights.current();
-        if let Some(error) = deferred.filter(|_| !self.ledgers.is_repeat(&self.table, Some(&file), &command))
+        if let Some(error) =
+            deferred.filter(|_| !self.ledgers.is_repeat(self.table.mid_batch(), Some(&file), &command))
         {
             return Err(error.message);
         }
         let origin = self
             .ledgers
-            .admit(&self.table, &file, &mut command, Origin::Node)
+            .admit(self.table.mid_batch(), &file, &mut command, Origin::Node)
             .map_err(|over| over.problem)?;
         self.in_flight.push_back((command, origin));
         Ok(())
@@ -367,7 +368,12 @@ async fn no_response_names_a_holder_to_a_principal_without_read() {
     let Outcome::Refused { contention, .. } = &outcomes[0] else { panic!("{outcomes:?}") };
     let rivals_named = |world: &PolicyWorld| {
         let event = |outcome: &Outcome| v1::SessionEvent {
-            event: Some(convert::ticket_outcome(SessionId::new(1), 1, outcome.clone())),
+            event: Some(
+                convert::ticket_outcome(SessionId::new(1), 1, outcome.clone())
+                    .into_wire()
+                    .event
+                    .expect("an event"),
+            ),
         };
         let mut events = v1::SessionResponse { events: outcomes.iter().map(event).collect() };
         let mut lock = convert::not_acquired("Lock not acquired in time", Some(contention));

@@ -24,6 +24,7 @@ use crate::api::health;
 use crate::api::identify::Identify;
 use crate::api::json::Json;
 use crate::api::middleware::Around;
+use crate::api::pacing::Pacer;
 use crate::api::peer::PeerService;
 use crate::api::{retire, serve};
 use crate::auth::Rights;
@@ -48,6 +49,10 @@ pub fn advertised(given: Option<&str>, listening: &str, node_name: &str) -> Stri
         _ => listening.to_owned(),
     }
 }
+
+/// How much of a client's stream an overloaded server buffers: four of the largest requests. That allows 40,000 acquires per second at a
+/// round trip of 100 ms.
+const STREAM_WINDOW_BYTES: u32 = 4 * SESSION_REQUEST_BYTES_MAX as u32;
 
 /// Serves clients until `stop`, with these rights: `None` allows everything. The health service reports whether this node can execute calls.
 pub async fn serve_public(
@@ -94,7 +99,9 @@ pub async fn serve_public(
         .layer(Around(serve::Corrected))
         .layer(Around(Identify { rights }))
         .service(routes.prepare());
-    let server = serve::builder(STREAMS_PER_CONNECTION_MAX).accept_http1(true);
+    let server = serve::builder(STREAMS_PER_CONNECTION_MAX)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .accept_http1(true);
     let (ready, readiness) = watch::channel(false);
     let report = async {
         loop {
@@ -140,6 +147,7 @@ pub async fn serve_peers(
     // A follower ends all its session streams at once when it learns of a new leader.
     let builder = serve::builder(STREAMS_PER_PEER_MAX)
         .http2_max_pending_accept_reset_streams(Some(STREAMS_PER_PEER_MAX as usize));
+    let builder = builder.layer(Around(Pacer::default().connection()));
     let router =
         builder.layer(Around(serve::Corrected)).add_service(service).add_service(lock).add_service(admin);
     if let Err(error) = serve::run(router, port, gate, stop).await {

@@ -3,7 +3,7 @@
 //! The floor is committed in a batch of its own before the leader accepts requests, so that no grant precedes it. Those batches bypass the
 //! proposer's queue, and may only be committed while the proposer is closed.
 
-use lock_table::{Batch, Command, LockTable, RULES_OF_TOKEN_FLOOR, Token};
+use lock_table::{Batch, Command, MidBatchView, RULES_OF_TOKEN_FLOOR, Token};
 
 use super::Proposer;
 use crate::raft::{ProposeError, RaftHandle, ServingTerm};
@@ -16,13 +16,13 @@ pub fn above_earlier_clusters(token_floor: u64, clock: &dyn Clock) -> Token {
 }
 
 /// Whether `floor` would raise the tokens. A table without settings gets its floor from `Configure`.
-pub fn is_pending(table: &LockTable, floor: Token) -> bool {
+pub fn is_pending(table: MidBatchView<'_>, floor: Token) -> bool {
     table.settings().is_some() && table.last_token() < floor
 }
 
 /// Commits `floor`, and upgrades the cluster to [`RULES_OF_TOKEN_FLOOR`] if it has older rules. Returns `false` if the term ended first.
 pub async fn commit(raft: &RaftHandle, serving: ServingTerm, floor: Token) -> bool {
-    let rules = raft.machine().read_unsynchronized(LockTable::rules).max(RULES_OF_TOKEN_FLOOR);
+    let rules = raft.machine().read_unsynchronized(|table| table.rules()).max(RULES_OF_TOKEN_FLOOR);
     // An incomplete batch expires no lease, so no waiter is granted a lock before the command.
     let commands = vec![Command::RaiseTokenFloor { floor }];
     let batch = Batch { rules, renewals_complete: false, commands, ..Batch::new(0) };
@@ -53,7 +53,7 @@ pub async fn commit_directly(raft: &RaftHandle, serving: ServingTerm, batch: &Ba
 
 /// At the start of a serving term: commits a pending floor, if the cluster's rules allow that. Returns `false` if the term ended first.
 pub(super) async fn before_serving(raft: &RaftHandle, serving: ServingTerm, floor: Token) -> bool {
-    let is_due = |table: &LockTable| is_pending(table, floor) && table.rules() >= RULES_OF_TOKEN_FLOOR;
+    let is_due = |table: MidBatchView<'_>| is_pending(table, floor) && table.rules() >= RULES_OF_TOKEN_FLOOR;
     !raft.machine().read_unsynchronized(is_due) || commit(raft, serving, floor).await
 }
 
@@ -69,7 +69,7 @@ pub(super) async fn after_upgrade(proposer: &Proposer, raft: &RaftHandle, floor:
         "fencing tokens are below --token-floor, which takes effect at state machine version \
          {RULES_OF_TOKEN_FLOOR} (`rules` in `raftlock status`)"
     );
-    while machine.read_unsynchronized(LockTable::rules) < RULES_OF_TOKEN_FLOOR {
+    while machine.read_unsynchronized(|table| table.rules()) < RULES_OF_TOKEN_FLOOR {
         if applied.changed().await.is_err() {
             return;
         }

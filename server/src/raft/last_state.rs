@@ -7,8 +7,8 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use futures_util::TryStreamExt;
-use lock_table::{Limits, RULES_NEWEST};
+use futures_util::{FutureExt, TryStreamExt};
+use lock_table::{Limits, LockTable, RULES_NEWEST};
 use openraft::RaftLogReader;
 use openraft::storage::RaftStateMachine;
 use raftlock_proto::v1::LockSummary;
@@ -51,15 +51,19 @@ impl LastState {
         Ok(LastState { machine, written })
     }
 
+    fn table<T>(&self, read: impl FnOnce(&LockTable) -> T) -> T {
+        self.machine.read(read).now_or_never().expect("the whole log is applied, so no batch is in progress")
+    }
+
     /// At most `max` locks whose names begin with `prefix`, in their order, after the one named `after`.
     pub fn locks(&self, prefix: &str, after: Option<&str>, max: usize) -> Vec<LockSummary> {
-        let lines = self.machine.read_unsynchronized(|table| table.list(prefix, after, max));
+        let lines = self.table(|table| table.list(prefix, after, max));
         lines.into_iter().map(convert::lock_summary).collect()
     }
 
     /// The longest time for which a client may still believe that it holds a lock, after its last renewal.
     pub fn longest_ttl(&self) -> Duration {
-        self.machine.read_unsynchronized(|table| Duration::from_millis(table.longest_ttl().get()))
+        self.table(|table| Duration::from_millis(table.longest_ttl().get()))
     }
 
     /// The longest TTL that the cluster allowed. Clients include their lock delay in the TTL that they request.
@@ -70,14 +74,14 @@ impl LastState {
 
     /// The metadata of a lock's first holder, or of its done mark.
     pub fn metadata(&self, name: &str) -> BTreeMap<String, String> {
-        let view = self.machine.read_unsynchronized(|table| table.get(name, 1));
+        let view = self.table(|table| table.get(name, 1));
         let lock = convert::name(name).map(|name| convert::lock_view(&name, view)).unwrap_or_default();
         lock.holders.into_iter().next().map(|holder| holder.metadata).unwrap_or_default()
     }
 
     /// For the done mark of a periodic job: its schedule, and the Unix time at which its run started.
     pub fn periodic_run(&self, name: &str) -> Option<(raftlock::Schedule, Duration)> {
-        let run = self.machine.read_unsynchronized(|table| table.get(name, 1)).holders.pop()?.run?;
+        let run = self.table(|table| table.get(name, 1)).holders.pop()?.run?;
         let schedule = raftlock::Schedule::every(Duration::from_millis(run.period_ms));
         Some((schedule.min_gap(Duration::from_millis(run.min_gap_ms)), Duration::from_millis(run.started_ms)))
     }
@@ -97,17 +101,17 @@ impl LastState {
 
     /// The last fencing token.
     pub fn last_token(&self) -> u64 {
-        self.machine.read_unsynchronized(|table| table.last_token().get())
+        self.table(|table| table.last_token().get())
     }
 
     /// How many members should vote.
     pub fn voters(&self) -> Option<u32> {
-        self.machine.read_unsynchronized(|table| table.settings().map(|settings| settings.voters))
+        self.table(|table| table.settings().map(|settings| settings.voters))
     }
 
     /// The limits that somebody changed.
     pub fn changed_limits(&self) -> BTreeMap<&'static str, u64> {
-        let limits = self.machine.read_unsynchronized(|table| table.settings().map(|now| now.limits.clone()));
+        let limits = self.table(|table| table.settings().map(|now| now.limits.clone()));
         let (mut now, mut standard) = (limits.unwrap_or_else(Limits::standard), Limits::standard());
         let pairs = now.by_name().into_iter().zip(standard.by_name());
         pairs

@@ -21,6 +21,7 @@ use raftlock_proto::v1::ticket_outcome::Outcome as WireOutcome;
 use raftlock_proto::v1::{self, acquire, contention, finished, session_lost};
 
 use super::schedule;
+use super::stream_event::StreamEvent;
 
 /// The longest unary wait.
 pub const WAIT_MS_CEILING: i64 = 600_000;
@@ -244,7 +245,7 @@ pub fn not_acquired(what: &str, contention: Option<&Contention>) -> v1::LockResp
     }
 }
 
-fn entries(metadata: &Metadata) -> BTreeMap<String, String> {
+pub(super) fn entries(metadata: &Metadata) -> BTreeMap<String, String> {
     metadata.iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
 }
 
@@ -503,13 +504,17 @@ fn ticket_event_of(session: u64, ticket: u64, outcome: WireOutcome) -> Event {
 }
 
 /// The outcome of an acquire, a cancel or a release.
-pub fn ticket_outcome(session: SessionId, ticket: u64, outcome: Outcome) -> Event {
+pub fn ticket_outcome(session: SessionId, ticket: u64, outcome: Outcome) -> StreamEvent {
     let wire = match outcome {
         Outcome::Granted { token, .. } => {
             WireOutcome::Granted(v1::Granted { token: token.get(), ..Default::default() })
         }
         Outcome::Queued { place, .. } => WireOutcome::Queued(v1::Queued { place }),
-        Outcome::Refused { contention, .. } => WireOutcome::Refused(wire_contention(&contention, 0)),
+        Outcome::Refused { contention, .. } => {
+            let refused = WireOutcome::Refused(wire_contention(&contention, 0));
+            let event = ticket_event_of(session.get(), ticket, refused);
+            return StreamEvent::with_metadata(event, contention.metadata);
+        }
         Outcome::Finished { how, .. } => WireOutcome::Finished(v1::Finished { how: wire_how(how).into() }),
         Outcome::NotHolder { holder, .. } => {
             let (owner, token) =
@@ -522,7 +527,7 @@ pub fn ticket_outcome(session: SessionId, ticket: u64, outcome: Outcome) -> Even
             WireOutcome::Error(error(reason::INTERNAL, message))
         }
     };
-    ticket_event_of(session.get(), ticket, wire)
+    ticket_event_of(session.get(), ticket, wire).into()
 }
 
 /// The hold of a ticket is revoked.
@@ -534,12 +539,14 @@ pub fn ticket_revoked(hold: &RevokedHold) -> Event {
 }
 
 /// An event of a ticket: granted after a wait, its hold revoked or ended, or the wait ended.
-pub fn ticket_event(event: &TableEvent) -> Event {
+pub fn ticket_event(event: &TableEvent) -> StreamEvent {
     match event {
         TableEvent::WaitEnded { session, ticket, place, contention } => {
+            let metadata = contention.as_ref().map(|what| what.metadata.clone()).unwrap_or_default();
             let contention = contention.as_ref().map(|what| wire_contention(what, *place));
             let contention = contention.unwrap_or(v1::Contention { place: *place, ..Default::default() });
-            ticket_event_of(session.get(), ticket.get(), WireOutcome::WaitEnded(contention))
+            let event = ticket_event_of(session.get(), ticket.get(), WireOutcome::WaitEnded(contention));
+            StreamEvent::with_metadata(event, metadata)
         }
         TableEvent::Granted { session, ticket, token, remaining_ms, renewal, .. } => {
             let granted = v1::Granted {
@@ -547,17 +554,18 @@ pub fn ticket_event(event: &TableEvent) -> Event {
                 renewal: renewal.map_or(0, RenewalNumber::get),
                 unheard_ms: renewal.map_or(0, |_| *remaining_ms),
             };
-            ticket_event_of(session.get(), ticket.get(), WireOutcome::Granted(granted))
+            ticket_event_of(session.get(), ticket.get(), WireOutcome::Granted(granted)).into()
         }
-        TableEvent::Revoked(hold) => ticket_revoked(hold),
+        TableEvent::Revoked(hold) => ticket_revoked(hold).into(),
         TableEvent::TakenBack { session, ticket, how } => {
             let finished = v1::Finished { how: wire_how(*how).into() };
-            ticket_event_of(session.get(), ticket.get(), WireOutcome::Finished(finished))
+            ticket_event_of(session.get(), ticket.get(), WireOutcome::Finished(finished)).into()
         }
         other => unreachable!("only grants and ends of waits are pushed to a ticket, not {other:?}"),
     }
 }
 
+/// Without the metadata, which [`StreamEvent`] adds.
 fn wire_contention(what: &Contention, place: u32) -> v1::Contention {
     let kind = match what.kind {
         ContentionKind::Held => contention::Kind::Held,
@@ -573,7 +581,7 @@ fn wire_contention(what: &Contention, place: u32) -> v1::Contention {
         holder_count: what.holder_count,
         queue_length: what.queue_length,
         place,
-        metadata: entries(&what.metadata),
+        metadata: BTreeMap::new(),
         last_run_ms: what.last_run_ms,
     }
 }

@@ -11,15 +11,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use lock_table::SessionId;
-use prost::Message;
 use raftlock_proto::SESSION_RESPONSE_BYTES_MAX;
 use raftlock_proto::v1::session_event::Event;
-use raftlock_proto::v1::{Moved, SessionEvent, SessionResponse};
+use raftlock_proto::v1::{Moved, SessionResponse};
 use tokio::sync::Notify;
 use tonic::Status;
 
 use crate::responses::convert::FRAME_BYTES;
 use crate::responses::resumed_session::ResumedSession;
+use crate::responses::stream_event::StreamEvent;
 use crate::system::mutex::lock;
 
 /// Bytes that may wait for one client: many times the answers to one full message of requests. A client that is this far
@@ -102,13 +102,13 @@ struct EventQueueState {
 
 #[derive(Debug)]
 enum QueuedEvent {
-    Event { event: SessionEvent, len: usize },
+    Event { event: StreamEvent, len: usize },
     Resumed(ResumedSession),
 }
 
-fn sized(event: Event) -> (SessionEvent, usize) {
-    let event = SessionEvent { event: Some(event) };
-    let len = event.encoded_len();
+fn sized(event: impl Into<StreamEvent>) -> (StreamEvent, usize) {
+    let event = event.into();
+    let len = event.encoded_len_max();
     (event, len)
 }
 
@@ -126,7 +126,7 @@ impl EventQueue {
     }
 
     /// Adds an event. Never blocks. If the queue is full, ends the stream.
-    pub fn push(&self, event: Event) {
+    pub fn push(&self, event: impl Into<StreamEvent>) {
         let (event, len) = sized(event);
         let mut state = lock(&self.state);
         if state.ending.is_some() {
@@ -221,7 +221,7 @@ impl EventQueue {
             bytes += len + FRAME_BYTES;
             state.bytes.remove(len);
             let Some(QueuedEvent::Event { event, .. }) = state.waiting.pop_front() else { break };
-            events.push(event);
+            events.push(event.into_wire());
         }
         if state.waiting.is_empty() {
             self.emptied.notify_one();
@@ -260,7 +260,8 @@ impl EventQueueState {
 #[cfg(test)]
 mod tests {
     use lock_table::{RenewalNumber, SessionView, Ticket, Token};
-    use raftlock_proto::v1::{Draining, SessionError};
+    use prost::Message;
+    use raftlock_proto::v1::{Draining, SessionError, SessionEvent};
 
     use super::*;
 

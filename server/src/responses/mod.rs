@@ -12,5 +12,6 @@ pub mod convert;
 pub mod event_queue;
 pub mod in_flight;
 pub mod resumed_session;
-mod schedule;
+pub mod schedule;
+pub mod stream_event;
 pub mod streams;

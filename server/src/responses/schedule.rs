@@ -28,6 +28,14 @@ pub fn convert(
     Ok(Some(Box::new(JobSchedule { period_ms, min_gap_ms, elapsed_ms })))
 }
 
+/// The schedule for resending a request after `waited`. The run still counts from when it started on its host.
+pub fn after(schedule: Option<v1::Schedule>, waited: Duration) -> Option<v1::Schedule> {
+    schedule.map(|schedule| v1::Schedule {
+        elapsed_ms: schedule.elapsed_ms.saturating_add(waited.as_millis() as u64),
+        ..schedule
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -26,6 +26,7 @@ use crate::responses::convert;
 use crate::responses::event_queue::EventQueue;
 use crate::responses::in_flight::Reserved;
 use crate::responses::resumed_session::ResumedSession;
+use crate::responses::stream_event::StreamEvent;
 use crate::system::mutex::lock;
 
 /// A client stream on this node, whether its connection ends here or at a follower that relays it.
@@ -192,7 +193,7 @@ impl Streams {
     }
 
     /// Sends an event to a stream.
-    pub fn push(&self, stream: StreamId, event: Event) {
+    pub fn push(&self, stream: StreamId, event: impl Into<StreamEvent>) {
         lock(&self.0).push(stream, event);
     }
 
@@ -323,14 +324,14 @@ impl StreamsState {
         }
     }
 
-    fn push(&self, stream: StreamId, event: Event) {
+    fn push(&self, stream: StreamId, event: impl Into<StreamEvent>) {
         if let Some(stream) = self.streams.get(&stream) {
             stream.queue.push(event);
         }
     }
 
     /// Sends an event to the stream that the session is attached to. Followers have no such stream, and do not make the event.
-    fn push_to_session(&self, session: SessionId, event: impl FnOnce() -> Event) {
+    fn push_to_session<E: Into<StreamEvent>>(&self, session: SessionId, event: impl FnOnce() -> E) {
         if let Some(attached) = self.attached.get(&session) {
             self.push(attached.stream, event());
         }

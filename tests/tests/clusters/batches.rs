@@ -7,7 +7,7 @@ use raftlock_proto::v1::batch_result::Outcome;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{
     BatchOperation, BatchRequest, Counters, GetLockRequest, GetLockResponse, LockRequest, Mode, RenewRequest,
-    UnlockRequest,
+    Schedule, UnlockRequest,
 };
 use raftlock_tests::batch;
 use raftlock_tests::cluster::{TestCluster, calm, eventually, soon};
@@ -257,5 +257,70 @@ async fn a_routine_renewal_waits_for_others_and_an_early_one_does_not() {
         (is_due && queued(&mut client).await >= Duration::from_millis(40)).then_some(())
     })
     .await;
+    cluster.end().await;
+}
+
+/// Marks `name` done, with metadata of 1,000 entries.
+async fn mark_done(client: &mut Client, name: &str) {
+    let metadata = (0..1_000).map(|key| (format!("{key:04}"), String::new())).collect();
+    assert!(
+        client
+            .lock(LockRequest { metadata, ..lock(name, "job") })
+            .await
+            .expect("a response")
+            .into_inner()
+            .success
+    );
+    let finish = UnlockRequest { keep_ms: 600_000, ..unlock(name, "job") };
+    assert!(client.unlock(finish).await.expect("a response").into_inner().success);
+}
+
+#[tokio::test]
+async fn large_results_are_split_into_small_responses_on_every_server() {
+    let cluster = TestCluster::start(3).await;
+    mark_done(&mut cluster.client(0).await, "done").await;
+    for at in [cluster.leader().await, cluster.follower().await] {
+        let operations = (0..32).map(|at| Operation::Lock(lock("done", &format!("o{at}"))));
+        let mut responses =
+            cluster.client(at).await.batch(batch::request(operations)).await.expect("a stream").into_inner();
+        let mut indexes = Vec::new();
+        while let Some(response) = soon("a response", responses.message()).await.expect("no error") {
+            assert!(response.results.len() <= 2, "{} results in one response", response.results.len());
+            for result in response.results {
+                assert!(
+                    matches!(result.outcome, Some(Outcome::Lock(lock)) if lock.done && lock.metadata.len() == 1_000)
+                );
+                indexes.push(result.index);
+            }
+        }
+        indexes.sort_unstable();
+        assert_eq!(indexes, Vec::from_iter(0..32));
+    }
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_periodic_run_counts_from_its_start_when_the_leader_queues_it_again() {
+    let cluster = TestCluster::start(1).await;
+    let mut client = cluster.client(0).await;
+    assert!(client.lock(lock("job", "previous")).await.expect("a response").into_inner().success);
+    let schedule = Some(Schedule { period_ms: 3_600_000, ..Default::default() });
+    let run = move |owner| LockRequest { wait_ms: 600_000, schedule, ..lock("job", owner) };
+    let call = |mut client: Client| tokio::spawn(async move { client.lock(run("host")).await });
+    let first = call(client.clone());
+    until_queue_has(&client, "job", 1).await;
+    let waiting_ms = async || get(&client, "job").await.waiters.first().map(|waiter| waiter.waiting_ms);
+    eventually("the run has waited", async || waiting_ms().await.filter(|ms| *ms >= 2_000)).await;
+    // A retry takes over the wait and times out, which ends the wait. The first call is still open, and queues again.
+    let mut retry = tonic::Request::new(run("host"));
+    retry.set_timeout(Duration::from_secs(1));
+    client.clone().lock(retry).await.expect_err("it times out");
+    eventually("the run has queued again", async || waiting_ms().await.filter(|ms| *ms < 2_000)).await;
+    let waited_again_ms = waiting_ms().await.expect("it waits");
+    client.unlock(unlock("job", "previous")).await.expect("a response");
+    assert!(soon("the grant", first).await.expect("no panic").expect("a response").into_inner().success);
+    client.unlock(UnlockRequest { keep_ms: 600_000, ..unlock("job", "host") }).await.expect("a response");
+    let skipped = client.lock(run("other")).await.expect("a response").into_inner();
+    assert!(skipped.done && skipped.last_run_ms >= 2_000 + waited_again_ms, "{skipped:?}");
     cluster.end().await;
 }

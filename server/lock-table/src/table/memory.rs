@@ -74,7 +74,7 @@ impl Metadata {
         if self.is_empty() {
             return 0;
         }
-        METADATA_BYTES + self.iter().count() as u64 * METADATA_ENTRY_BYTES + self.byte_count()
+        METADATA_BYTES + self.len() as u64 * METADATA_ENTRY_BYTES + self.byte_count()
     }
 }
 

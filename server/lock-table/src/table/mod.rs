@@ -10,6 +10,7 @@ mod ended;
 mod fingerprint;
 mod grant;
 mod memory;
+mod mid_batch;
 mod records;
 mod requests;
 mod restore;
@@ -44,6 +45,7 @@ use ended::Ended;
 pub use ended::{EndedHold, HoldEnd};
 pub(crate) use fingerprint::Fingerprint;
 use grant::FollowUpWork;
+pub use mid_batch::MidBatchView;
 use requests::Live;
 pub use restore::Restore;
 pub(crate) use revoke::EndingHold;
@@ -63,8 +65,8 @@ const DUE_PER_BATCH: usize = 4096;
 
 /// All locks of a cluster, their holders and their waiters.
 ///
-/// - Call [`begin`](Self::begin), then [`step`](Self::step) until the batch is done. Do not read the table
-///   between the steps: half of a batch is not a valid state. Only a snapshot may go on there.
+/// - Call [`begin`](Self::begin), then [`step`](Self::step) until the batch is done. Half of a batch is not a valid
+///   state: between the steps, read the table only through [`MidBatchView`], or continue a snapshot.
 /// - The same batches give equal tables and equal outputs on every machine, whatever the steps.
 /// - The header, the sessions, the requests, the finished tickets and request ids are the state. Everything else
 ///   is derived from them and rebuilt when a snapshot is loaded.

@@ -269,7 +269,8 @@ impl LockTable {
     /// without a request id fits all.
     pub(super) fn unary_holder(&self, key: &UnaryKey, token: Token) -> Option<SessionId> {
         let request = self.request(self.holder_under(&key.name, token)?);
-        let session = self.session(request.session);
+        // In the middle of a batch, a request can outlive its session.
+        let session = self.sessions.get(request.session)?;
         let SessionKind::Unary { request_id, .. } = &session.kind else {
             return None;
         };

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use lock_table::{Batch, LockTable, RULES_OF_TOKEN_FLOOR, Token};
+use lock_table::{Batch, RULES_OF_TOKEN_FLOOR, Token};
 
 use super::alone::Start;
 use super::{Founding, FoundingPlan};
@@ -62,7 +62,7 @@ async fn raise_floor(raft: &RaftHandle, floor: Token) {
 async fn expire_own_leases(raft: &RaftHandle, waited: Duration) {
     let machine = raft.machine();
     lead(raft).await;
-    let until = machine.read_unsynchronized(LockTable::now).after(waited.as_millis() as u64);
+    let until = machine.read_unsynchronized(|table| table.now()).after(waited.as_millis() as u64);
     loop {
         let serving = lead(raft).await;
         let (dt_ms, more_due, rules) =

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lock_table::{Command, LockTable, Outcome, Settings};
+use lock_table::{Command, Outcome, Settings};
 use raftlock_proto::v1::change_members_request::Change as AdminChange;
 use raftlock_proto::v1::{ReplaceMember, SetLimit};
 use tokio::sync::oneshot;
@@ -25,7 +25,7 @@ use super::plan::{Change, ClusterView, KnownMember};
 use super::roster::Roster;
 use super::rules::{RulesCount, SERVED_FOR};
 use crate::config::{MEMBERS_MAX, VOTERS_MAX};
-use crate::proposer::Proposer;
+use crate::proposer::{CommandClass, Proposer};
 use crate::raft::handle::MemberPosition;
 use crate::raft::rank::LeaderRank;
 use crate::raft::{ChangeRefused, Member, MembershipState, RaftHandle, ServingTerm};
@@ -132,7 +132,7 @@ impl Controller {
     /// Uses newer rules of the lock table once all members have known them for a day. A member that is away may come back with an
     /// older version. The caller holds the turn, so no node that lacks these rules can join meanwhile.
     async fn raise_rules(&self, membership: &MembershipState) -> Result<(), ChangeRefused> {
-        let used = self.0.raft.machine().read_unsynchronized(LockTable::rules);
+        let used = self.0.raft.machine().read_unsynchronized(|table| table.rules());
         let Some(rules) = membership.rules().filter(|rules| *rules > used) else { return Ok(()) };
         let is_here = |id: &u64| *id == self.me() || self.liveness(*id) == Liveness::Alive;
         let (now, served) = (self.0.clock.monotonic(), lock(&self.0.near).began);
@@ -210,7 +210,8 @@ impl Controller {
                 "the cluster already has the maximum of {MEMBERS_MAX} members"
             )));
         }
-        let rules = self.0.raft.machine().read_unsynchronized(LockTable::rules).max(self.0.proposer.rules());
+        let rules =
+            self.0.raft.machine().read_unsynchronized(|table| table.rules()).max(self.0.proposer.rules());
         if member.rules < rules {
             return Err(ChangeRefused::Not(format!(
                 "{} supports state machine versions up to {}, but the cluster uses {rules}: upgrade that server",
@@ -373,7 +374,10 @@ impl Controller {
         let command = Command::SetSettings { settings };
         let (answer, outcome) = oneshot::channel();
         let origin = Origin::Call(Caller { answer, queued: None });
-        self.0.proposer.submit(command, origin).map_err(|_| ChangeRefused::NotLeader)?;
+        self.0
+            .proposer
+            .submit(command, origin, CommandClass::Upkeep)
+            .map_err(|_| ChangeRefused::NotLeader)?;
         match outcome.await {
             Ok(CallAnswer::Outcome(Outcome::Rejected(why))) => Err(ChangeRefused::Invalid(why.to_string())),
             Ok(CallAnswer::Outcome(_)) => Ok(()),

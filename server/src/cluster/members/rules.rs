@@ -9,7 +9,6 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
-use lock_table::LockTable;
 
 use crate::raft::{MembershipState, RaftHandle};
 use crate::store::{Store, StoreError};
@@ -64,7 +63,7 @@ impl RulesCount {
             let now = clock.monotonic();
             let passed = now.saturating_sub(std::mem::replace(&mut looked, now));
             let members = raft.membership();
-            let used = raft.machine().read_unsynchronized(LockTable::rules);
+            let used = raft.machine().read_unsynchronized(|table| table.rules());
             // `None` also after a restart, until the node knows what is committed.
             let Some(index) = members.index() else { continue };
             let newer = (members.rules() > Some(used)).then_some(index);

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use futures_util::{Stream, TryStreamExt};
-use lock_table::{Batch, LockTable, Output, Restore};
+use lock_table::{Batch, LockTable, MidBatchView, Output, Restore};
 use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use raftlock_proto::v1;
@@ -159,9 +159,9 @@ impl Machine {
         }
     }
 
-    /// Reads the table as it is now, also within a batch. For the proposer and for status; no decision may depend on it.
-    pub fn read_unsynchronized<T>(&self, read: impl FnOnce(&LockTable) -> T) -> T {
-        read(&self.lock().table)
+    /// Reads the table immediately, even in the middle of a batch. For admission, the proposer and status.
+    pub fn read_unsynchronized<T>(&self, read: impl FnOnce(MidBatchView<'_>) -> T) -> T {
+        read(self.lock().table.mid_batch())
     }
 
     /// From now on, notes which of these locks change. `None` if there are too many watches.
@@ -548,10 +548,7 @@ mod tests {
             assert_eq!(built.meta, received.meta, "after {steps} steps the newer one is the answer");
             let current = ours.clone().get_current_snapshot().await.expect("readable").expect("there");
             assert_eq!((current.meta, current.snapshot.info), (built.meta, built.snapshot.info));
-            assert!(
-                ours.read_unsynchronized(|table| *table == theirs.lock().table),
-                "the table is the leader's"
-            );
+            assert!(ours.read(|table| *table == theirs.lock().table).await, "the table is the leader's");
             // The next snapshot is of the new table.
             let next = snapshot_of(&ours).await;
             assert_eq!(next.meta.last_log_id.map(|id| id.index), Some(90));

@@ -1,0 +1,68 @@
+//! The reads that are safe between two steps of a batch.
+//!
+//! In the middle of a batch, a session may be gone while its requests remain, and a free lock may still have waiters. Most reads of
+//! [`LockTable`] would panic there. Every method here is called after each step of random histories by `tests/mid_batch.rs`, so add a new
+//! method to that test too.
+
+use super::{Growth, LockTable, TableCounts, TeamCounts};
+use crate::command::Command;
+use crate::limits::Settings;
+use crate::types::{ClusterTime, Metadata, Name, Owner, Rejection, SessionId, Token, Ttl};
+
+/// A lock table that may be in the middle of a batch. Its results serve for admission, scheduling and status. They can reflect a partly
+/// applied batch, so they must never decide who holds a lock.
+#[derive(Clone, Copy, Debug)]
+pub struct MidBatchView<'a>(&'a LockTable);
+
+impl LockTable {
+    /// Returns the reads that are safe at any time.
+    pub fn mid_batch(&self) -> MidBatchView<'_> {
+        MidBatchView(self)
+    }
+}
+
+macro_rules! safe_reads {
+    ($($method:ident($($argument:ident: $kind:ty),*) -> $result:ty;)*) => {$(
+        #[doc = concat!("See [`LockTable::", stringify!($method), "`].")]
+        pub fn $method(self, $($argument: $kind),*) -> $result {
+            self.0.$method($($argument),*)
+        }
+    )*};
+}
+
+impl<'a> MidBatchView<'a> {
+    safe_reads! {
+        // The header, and totals.
+        now() -> ClusterTime;
+        rules() -> u32;
+        settings() -> Option<&'a Settings>;
+        last_token() -> Token;
+        needs_time() -> bool;
+        more_due() -> bool;
+        counts() -> TableCounts;
+        memory_bytes() -> u64;
+        no_room() -> Option<Rejection>;
+        check_unary_annotations() -> Result<(), Rejection>;
+
+        // Usage by principal.
+        teams() -> impl Iterator<Item = (&'a str, TeamCounts)>;
+        team(name: &str) -> TeamCounts;
+        all_but(teams: impl Iterator<Item = &'a str>) -> TeamCounts;
+
+        // Sessions and locks.
+        has_session(session: SessionId) -> bool;
+        names(prefix: &'a str, after: Option<&str>) -> impl Iterator<Item = &'a Name>;
+        queue_length(name: &Name) -> usize;
+        unary_lease(owner: &Owner, name: &Name) -> Option<(Ttl, u64)>;
+
+        // What a command would do.
+        is_repeat(command: &Command) -> bool;
+        would_wait(command: &Command) -> bool;
+        successor(command: &Command) -> Option<SessionId>;
+        owner_of(command: &'a Command) -> Option<&'a Owner>;
+        requested(command: &Command) -> Option<Growth>;
+        stored(command: &Command) -> Option<(Growth, Metadata)>;
+        mark_to_succeed(command: &'a Command) -> Option<(&'a Name, &'a Owner, Growth)>;
+        adds_receipt(command: &Command) -> bool;
+    }
+}

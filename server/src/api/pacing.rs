@@ -1,0 +1,324 @@
+//! Limits how long the client requests of a port run without a break.
+//!
+//! Raft shares its thread with every client request, and tokio runs ready tasks in FIFO order. With a thousand expensive requests ready,
+//! each step of a heartbeat would wait for all of them, and the followers would elect a new leader. So every poll of a request is timed.
+//! After [`SLICE`], further polls wait here instead of in tokio's run queue, and are resumed in groups after all other tasks have run.
+//!
+//! Waiting polls form lanes, by the order of magnitude of their connection's recent requests and responses. The lanes take turns, and each is
+//! FIFO. A holder's renewals therefore do not wait behind other clients' large requests. Sizes predict cost better than past durations do,
+//! which include the time for which the thread was preempted.
+//!
+//! Nothing here rejects a request or delays its cancellation. The simulation's clock stops during a poll, so nothing ever waits there.
+
+use std::collections::BTreeMap;
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::{Either, poll_fn};
+use http::Request;
+use http_body::{Body as HttpBody, Frame, SizeHint};
+use http_body_util::BodyExt;
+use tokio::task::{JoinHandle, yield_now};
+use tokio::time::Instant;
+use tonic::body::Body;
+
+use super::middleware::{Answer, Inner, Step};
+use crate::system::mutex::lock;
+
+/// How long client requests run before Raft does. A commit takes about ten steps of Raft's tasks, each of which can wait this long.
+const SLICE: Duration = Duration::from_millis(2);
+
+/// The most polls that are resumed per slice. Enough to fill a slice with ordinary requests, whose responses then share packets.
+const GROUP_MAX: usize = 64;
+
+/// The paths of the peer protocol, which is never paced.
+const PEER_PATHS: &str = "/raftlock.peer.";
+
+tokio::task_local! {
+    /// The connection of the request that is being polled.
+    static CURRENT: PacedConnection;
+}
+
+/// Paces the requests of one port.
+#[derive(Clone, Default)]
+pub struct Pacer(Arc<Mutex<PacerState>>);
+
+/// A lane, and a position in that lane.
+type LanePosition = (u32, u64);
+
+#[derive(Default)]
+struct PacerState {
+    /// The number of the current slice.
+    slice: u64,
+    /// How long requests have run in this slice.
+    spent: Duration,
+    /// Has at most one entry per request, so the limits on connections and streams bound it.
+    waiting: BTreeMap<LanePosition, Waker>,
+    arrivals: u64,
+    /// Whether [`Pacer::dispatch`] is running. Until it ends, only resumed polls run.
+    is_dispatching: bool,
+}
+
+impl Pacer {
+    /// Returns the middleware for one connection.
+    pub fn connection(&self) -> PacedConnection {
+        PacedConnection(Arc::new(ConnectionShare { pacer: self.clone(), frame_bytes: AtomicU64::new(0) }))
+    }
+
+    /// Resumes one group per slice, until no poll is waiting.
+    async fn dispatch(self) {
+        let mut lane = 0;
+        loop {
+            let group: Vec<Waker> = {
+                let mut state = lock(&self.0);
+                state.slice += 1;
+                state.spent = Duration::ZERO;
+                let next = state.waiting.range((lane + 1, 0)..).chain(&state.waiting).next();
+                let Some((&(next, _), _)) = next else {
+                    state.is_dispatching = false;
+                    return;
+                };
+                lane = next;
+                let group = state.waiting.extract_if((lane, 0)..(lane + 1, 0), |_, _| true);
+                group.take(GROUP_MAX).map(|(_, waker)| waker).collect()
+            };
+            group.into_iter().for_each(Waker::wake);
+            // Returns after the group has run, and after tokio has polled its sockets and timers.
+            yield_now().await;
+        }
+    }
+}
+
+/// The middleware that paces the requests of one connection.
+#[derive(Clone)]
+pub struct PacedConnection(Arc<ConnectionShare>);
+
+struct ConnectionShare {
+    pacer: Pacer,
+    /// A moving average of the size of its data frames, in both directions. 0 before the first frame.
+    frame_bytes: AtomicU64,
+}
+
+impl PacedConnection {
+    /// Each lane's frames are four times as large as those of the lane before. New connections have lane 0.
+    fn lane(&self) -> u32 {
+        self.0.frame_bytes.load(Ordering::Relaxed).checked_ilog(4).map_or(0, |lane| lane + 1)
+    }
+
+    fn note_frame(&self, frame: &Frame<Bytes>) {
+        let Some(bytes) = frame.data_ref().map(|data| data.len() as u64) else { return };
+        let mean = self.0.frame_bytes.load(Ordering::Relaxed);
+        self.0.frame_bytes.store(if mean == 0 { bytes } else { (3 * mean + bytes) / 4 }, Ordering::Relaxed);
+    }
+
+    fn charge(&self, took: Duration) {
+        lock(&self.0.pacer.0).spent += took;
+    }
+
+    fn request(&self) -> PacedRequest {
+        PacedRequest { connection: self.clone(), position: None, slice: None }
+    }
+}
+
+impl Step for PacedConnection {
+    fn take<S: Inner>(&self, inner: &mut S, request: Request<Body>) -> Answer<S::Future> {
+        if request.uri().path().starts_with(PEER_PATHS) {
+            return Either::Right(inner.call(request));
+        }
+        let connection = self.clone();
+        let request =
+            request.map(|body| Body::new(body.inspect_frame(move |frame| connection.note_frame(frame))));
+        let (mut paced, response) = (self.request(), inner.call(request));
+        let response = async move {
+            let response = paced.run(pin!(response)).await?;
+            Ok(response.map(|body| Body::new(PacedBody { body, paced })))
+        };
+        Either::Left(response.boxed())
+    }
+}
+
+/// Spawns a task that works for the current request, and is paced as that request is.
+pub fn spawn(task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+    match CURRENT.try_with(PacedConnection::request) {
+        Ok(mut paced) => tokio::spawn(async move { paced.run(pin!(task)).await }),
+        Err(_) => tokio::spawn(task),
+    }
+}
+
+/// Ends the poll of a loop whose input is always ready. The pacer cannot interrupt a poll.
+pub struct Breaks {
+    last: Instant,
+}
+
+impl Breaks {
+    pub fn new() -> Breaks {
+        Breaks { last: Instant::now() }
+    }
+
+    pub async fn take_if_due(&mut self) {
+        if self.last.elapsed() >= SLICE {
+            yield_now().await;
+            self.last = Instant::now();
+        }
+    }
+}
+
+/// The state of one request or spawned task.
+struct PacedRequest {
+    connection: PacedConnection,
+    /// Set from when a poll has to wait until it runs. The dispatcher resumes the poll by removing this position from `waiting`.
+    position: Option<LanePosition>,
+    /// The slice in which the request last ran. It may continue in that slice, for example with the body of its response.
+    slice: Option<u64>,
+}
+
+impl PacedRequest {
+    async fn run<F: Future>(&mut self, mut future: Pin<&mut F>) -> F::Output {
+        poll_fn(|context| self.poll(context, |context| future.as_mut().poll(context))).await
+    }
+
+    fn poll<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        poll: impl FnOnce(&mut Context<'_>) -> Poll<T>,
+    ) -> Poll<T> {
+        if !self.may_run(context.waker()) {
+            return Poll::Pending;
+        }
+        let began = Instant::now();
+        let polled = CURRENT.sync_scope(self.connection.clone(), || poll(context));
+        self.connection.charge(began.elapsed());
+        polled
+    }
+
+    /// If not, `waker` is woken when it is the request's turn.
+    fn may_run(&mut self, waker: &Waker) -> bool {
+        let pacer = &self.connection.0.pacer;
+        let mut state = lock(&pacer.0);
+        let has_turn = match self.position {
+            Some(position) => state.waiting.remove(&position).is_none(),
+            None => !state.is_dispatching || self.slice == Some(state.slice),
+        };
+        if has_turn && state.spent < SLICE {
+            (self.position, self.slice) = (None, Some(state.slice));
+            return true;
+        }
+        state.arrivals += 1;
+        let position = (self.connection.lane(), self.position.map_or(state.arrivals, |(_, arrival)| arrival));
+        state.waiting.insert(position, waker.clone());
+        self.position = Some(position);
+        let was_dispatching = std::mem::replace(&mut state.is_dispatching, true);
+        drop(state);
+        if !was_dispatching {
+            tokio::spawn(pacer.clone().dispatch());
+        }
+        false
+    }
+}
+
+impl Drop for PacedRequest {
+    fn drop(&mut self) {
+        if let Some(position) = self.position {
+            lock(&self.connection.0.pacer.0).waiting.remove(&position);
+        }
+    }
+}
+
+/// A response body, which is encoded as it is polled.
+struct PacedBody {
+    body: Body,
+    paced: PacedRequest,
+}
+
+impl HttpBody for PacedBody {
+    type Data = Bytes;
+    type Error = <Body as HttpBody>::Error;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
+        let PacedBody { body, paced } = self.get_mut();
+        let frame = ready!(paced.poll(context, |context| Pin::new(body).poll_frame(context)));
+        frame.iter().flatten().for_each(|frame| paced.connection.note_frame(frame));
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join_all;
+
+    use super::*;
+
+    type Events = Arc<Mutex<Vec<&'static str>>>;
+
+    /// A request with one poll, which is charged `cost` and records `name`.
+    fn request(
+        connection: &PacedConnection,
+        cost: Duration,
+        name: &'static str,
+        events: &Events,
+    ) -> JoinHandle<()> {
+        let (charged, events) = (connection.clone(), events.clone());
+        let poll = async move {
+            charged.charge(cost);
+            lock(&events).push(name);
+        };
+        CURRENT.sync_scope(connection.clone(), || spawn(poll))
+    }
+
+    fn connection(pacer: &Pacer, frame_bytes: usize) -> PacedConnection {
+        let connection = pacer.connection();
+        connection.note_frame(&Frame::data(vec![0; frame_bytes].into()));
+        connection
+    }
+
+    fn position(events: &Events, name: &str) -> usize {
+        lock(events).iter().position(|event| *event == name).expect("it has run")
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn other_tasks_and_cheap_connections_do_not_wait_for_a_flood() {
+        let (pacer, events) = (Pacer::default(), Events::default());
+        let (flooder, holder) = (connection(&pacer, 60_000), connection(&pacer, 100));
+        let mut tasks: Vec<_> = (0..1_000).map(|_| request(&flooder, SLICE, "flood", &events)).collect();
+        tasks.push(request(&holder, Duration::ZERO, "renewal", &events));
+        let of_raft = events.clone();
+        tasks.push(tokio::spawn(async move { lock(&of_raft).push("heartbeat") }));
+        join_all(tasks).await;
+        assert_eq!(lock(&events).len(), 1_002);
+        assert_eq!(position(&events, "heartbeat"), 1);
+        assert!(position(&events, "renewal") < 10, "{}", position(&events, "renewal"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn cheap_requests_do_not_starve_an_expensive_one_and_cancelled_ones_leave_nothing_behind() {
+        let (pacer, events) = (Pacer::default(), Events::default());
+        let (cheap, expensive) = (connection(&pacer, 100), connection(&pacer, 60_000));
+        expensive.charge(SLICE);
+        let mut tasks: Vec<_> =
+            (0..1_000).map(|_| request(&cheap, Duration::from_micros(3), "cheap", &events)).collect();
+        tasks.push(request(&expensive, SLICE, "expensive", &events));
+        tasks.push(request(&expensive, SLICE, "cancelled", &events));
+        let cancelled = tasks[1_001].abort_handle();
+        tokio::spawn(async move { cancelled.abort() });
+        join_all(tasks).await;
+        assert!(position(&events, "expensive") <= 2 * GROUP_MAX, "{}", position(&events, "expensive"));
+        assert!(!lock(&events).contains(&"cancelled"));
+        assert!(lock(&pacer.0).waiting.is_empty());
+    }
+}

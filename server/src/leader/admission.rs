@@ -1,0 +1,76 @@
+//! Decides which commands the leader still accepts when it is overloaded or low on disk space. Quotas are in `quota.rs`.
+
+use lock_table::{Command, MidBatchView, Ttl};
+
+use super::LocalLeader;
+use crate::proposer::{CommandClass, CommandRefused};
+use crate::raft::Shortage;
+
+/// A lease is fresh for a tenth of its TTL, but at most this long: clients include their lock delay in the TTL that they request.
+const FRESH_MS_MAX: u64 = 500;
+
+impl LocalLeader {
+    /// Whether the disk has room for this command. Renewals and releases, for example, are served on a low disk too. So is a repeat: its
+    /// client may have the lock already, and forgets it when it is refused.
+    pub(super) fn has_room_for(&self, command: &Command) -> bool {
+        let has_room = !grows_table(command) || !self.raft.disk_is_low() || self.is_repeat(command);
+        if !has_room {
+            self.raft.machine().activity().refuse(Shortage::Disk);
+        }
+        has_room
+    }
+
+    /// The class in which the proposal queue admits a command. Call this before the quota check, which records the command as in flight
+    /// and would make it look like a retry.
+    pub(super) fn classify(&self, command: &Command) -> Result<CommandClass, CommandRefused> {
+        let class = match command {
+            Command::UnaryRenew { .. } => CommandClass::Renewal,
+            _ if grows_table(command) => CommandClass::New,
+            _ => return Ok(CommandClass::Upkeep),
+        };
+        if self.proposer.has_room(class) {
+            Ok(class)
+        } else if self.is_repeat(command) {
+            Ok(CommandClass::Retry)
+        } else if self.raft.machine().read_unsynchronized(|table| is_due_renewal(table, command)) {
+            Ok(CommandClass::Upkeep)
+        } else {
+            Err(CommandRefused::Full)
+        }
+    }
+}
+
+fn grows_table(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Open { .. }
+            | Command::Acquire { .. }
+            | Command::UnaryLock { .. }
+            | Command::Annotate { .. }
+            | Command::UnaryAnnotate { .. }
+    )
+}
+
+/// Whether the command renews a lease that is no longer fresh. A flood of renewals keeps its leases fresh, or has none.
+fn is_due_renewal(table: MidBatchView<'_>, command: &Command) -> bool {
+    let Command::UnaryRenew { owner, name, .. } = command else { return false };
+    table.unary_lease(owner, name).is_some_and(|(ttl, remaining_ms)| is_due(ttl, remaining_ms))
+}
+
+fn is_due(ttl: Ttl, remaining_ms: u64) -> bool {
+    ttl.get().saturating_sub(remaining_ms) >= FRESH_MS_MAX.min(ttl.get() / 10)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_renewal_after_a_third_of_the_ttl_is_due_whatever_the_lock_delay() {
+        for delay_ms in [0, 60_000] {
+            let on_server = 5_000 + delay_ms;
+            assert!(is_due(Ttl::new(on_server), on_server - 5_000 / 3));
+            assert!(!is_due(Ttl::new(on_server), on_server - 400));
+        }
+    }
+}

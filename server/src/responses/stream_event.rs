@@ -1,0 +1,74 @@
+//! An event for a session stream. The metadata of a done mark is copied into the event only when the event is sent.
+//!
+//! One batch can reject thousands of acquires with the same mark, whose metadata can have thousands of entries. Copying them for each
+//! acquire while the batch is applied would stall the leader for seconds.
+
+use lock_table::Metadata;
+use prost::Message;
+use raftlock_proto::v1::session_event::Event;
+use raftlock_proto::v1::ticket_outcome::Outcome;
+use raftlock_proto::v1::{SessionEvent, TicketOutcome};
+
+use super::convert;
+
+#[derive(Debug)]
+pub struct StreamEvent {
+    event: SessionEvent,
+    metadata: Metadata,
+}
+
+impl From<Event> for StreamEvent {
+    fn from(event: Event) -> StreamEvent {
+        StreamEvent::with_metadata(event, Metadata::default())
+    }
+}
+
+impl StreamEvent {
+    /// `metadata` belongs in the `Contention` of `event`.
+    pub fn with_metadata(event: Event, metadata: Metadata) -> StreamEvent {
+        StreamEvent { event: SessionEvent { event: Some(event) }, metadata }
+    }
+
+    /// An upper bound on the encoded length. Takes constant time.
+    pub fn encoded_len_max(&self) -> usize {
+        // An entry has three tags and three lengths. A length of 128 or more takes a second byte, as do those of the enclosing messages.
+        let (entries, bytes) = (self.metadata.len(), self.metadata.byte_count() as usize);
+        let metadata = if entries == 0 { 0 } else { bytes + 6 * entries + bytes / 32 + 8 };
+        self.event.encoded_len() + metadata
+    }
+
+    pub fn into_wire(mut self) -> SessionEvent {
+        if let Some(Event::Outcome(TicketOutcome { outcome, .. })) = &mut self.event.event
+            && let Some(Outcome::Refused(contention) | Outcome::WaitEnded(contention)) = outcome
+            && !self.metadata.is_empty()
+        {
+            contention.metadata = convert::entries(&self.metadata);
+        }
+        self.event
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftlock_proto::v1::Contention;
+
+    use super::*;
+
+    #[test]
+    fn the_metadata_is_sent_and_its_length_is_not_underestimated() {
+        for (entries, key_len, value_len) in
+            [(1, 1, 1), (1, 200, 3_800), (16, 128, 128), (32, 2, 123), (2_048, 4, 0)]
+        {
+            let entry = |at| (format!("{at:0key_len$}"), "v".repeat(value_len));
+            let metadata = Metadata::new((0..entries).map(entry).collect());
+            let refusal = |metadata| {
+                let outcome = Some(Outcome::Refused(Contention { metadata, ..Default::default() }));
+                Event::Outcome(TicketOutcome { session: 1, ticket: 1, outcome })
+            };
+            let event = StreamEvent::with_metadata(refusal(Default::default()), metadata.clone());
+            let (len_max, sent) = (event.encoded_len_max(), event.into_wire());
+            assert!(sent.encoded_len() <= len_max, "{entries} entries");
+            assert_eq!(sent.event, Some(refusal(convert::entries(&metadata))));
+        }
+    }
+}
