@@ -32,12 +32,14 @@ ALWAYS = (Stage("format", 40), Stage("test", 560))
 STAGES = (
     Stage("clippy", 60, f"{RUST} clippy.toml", "check"),
     Stage("api", 60, f"{RUST} tests/released/*", "check"),
+    Stage("impatient", 90, "gateway/* tests/redis/* server/src/* server/lock-table/src/*"),
     Stage("go", 180, f"client/go/* {CLIENT_SUITE}"),
     Stage("javascript", 180, f"client/javascript/* package.json {CLIENT_SUITE}"),
     Stage("java", 180, f"client/java/* {CLIENT_SUITE}"),
     Stage("features", 90, f"client/src/* client/python/* tests/src/bin/driver/* {CLIENT_SUITE}"),
     Stage("licenses", 30, f"deny.toml deploy/licenses/* */THIRD-PARTY-NOTICES.txt */sbom.cdx.json package.json */Cargo.toml {DEPENDENCIES}"),
     Stage("prove", 300, "server/src/* server/lock-table/src/* client/src/* tests/src/* tests/fixtures/* tests/prove", "sim"),
+    Stage("overload", 120, "server/src/api/* server/src/leader/* server/src/proposer/* gateway/src/* server/cli/tests/processes/overload/*", "sim"),
     Stage("network", 180, "tests/network/* server/src/peers/* server/src/raft/* server/src/net/*"),
     Stage("redis", 130, "gateway/* tests/redis/* docs/guides/redis.md server/cli/src/commands/redis.rs"),
     Stage("kubernetes", 240, "deploy/helm/* deploy/kubernetes/* deploy/prometheus/* deploy/grafana/* tests/kubernetes/* "

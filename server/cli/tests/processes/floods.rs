@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io::Read;
 use std::time::Duration;
 
-use crate::support::Processes;
+use crate::support::{Processes, peak_memory};
 use bytes::{BufMut, Bytes, BytesMut};
 use flate2::Compression;
 use flate2::read::GzEncoder;
@@ -36,13 +36,6 @@ async fn is_shut(stream: &mut TcpStream, limit: Duration) -> bool {
 async fn count_shut(streams: &mut [TcpStream], limit: Duration) -> usize {
     let shut = join_all(streams.iter_mut().map(|stream| is_shut(stream, limit))).await;
     shut.into_iter().filter(|shut| *shut).count()
-}
-
-/// The peak memory of the process, in bytes.
-fn peak_memory(pid: u32) -> usize {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("Linux tells");
-    line.trim().trim_end_matches(" kB").parse::<usize>().expect("a number") * 1024
 }
 
 /// The most memory for one open stream. Measured without optimisation: 8 kB for a call, 14 kB for a session stream.

@@ -1,5 +1,6 @@
 //! Runs `raftlock serve` as real processes, which can be started, killed, frozen, continued and stopped cleanly.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -58,8 +59,13 @@ impl Processes {
 
     /// As [`Processes::start`], with the released program.
     pub async fn start_released(count: usize, flags: &[&str]) -> Processes {
+        Processes::start_program(count, flags, released::program()).await
+    }
+
+    /// As [`Processes::start`], with another binary.
+    pub async fn start_program(count: usize, flags: &[&str], program: PathBuf) -> Processes {
         let mut processes = Processes::of(count, flags);
-        processes.nodes.iter_mut().for_each(|node| node.program = Some(released::program()));
+        processes.nodes.iter_mut().for_each(|node| node.program = Some(program.clone()));
         processes.spawn_all().await;
         processes
     }
@@ -389,4 +395,22 @@ pub fn cpu_seconds(pid: u32) -> f64 {
     let fields: Vec<&str> = stat.rsplit(')').next().expect("a name in brackets").split_whitespace().collect();
     let ticks: u64 = fields[11..13].iter().map(|ticks| ticks.parse::<u64>().expect("a number")).sum();
     ticks as f64 / 100.0
+}
+
+/// The peak memory of the process, in bytes.
+pub fn peak_memory(pid: u32) -> usize {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("Linux tells");
+    line.trim().trim_end_matches(" kB").parse::<usize>().expect("a number") * 1024
+}
+
+/// The binary in `RAFTLOCK_PROGRAM`, or else the one under test.
+pub fn chosen_program() -> PathBuf {
+    std::env::var_os("RAFTLOCK_PROGRAM").map_or(env!("CARGO_BIN_EXE_raftlock").into(), PathBuf::from)
+}
+
+/// Metadata at the size limit, with as many entries as two-letter keys allow.
+pub fn largest_metadata() -> BTreeMap<String, String> {
+    let letters = || ('a'..='z').chain('A'..='Z');
+    letters().flat_map(|a| letters().map(move |b| (format!("{a}{b}"), String::new()))).take(2_048).collect()
 }

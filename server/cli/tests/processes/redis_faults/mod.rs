@@ -21,4 +21,4 @@ mod contenders;
 mod deployment;
 mod gateway;
 mod interceptor;
-mod redis;
+pub mod redis;
