@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
-use super::batch_relay::BatchRelay;
+use super::batch_relay::{BatchRelay, metadata_bytes};
 use super::call_metrics::CallCounts;
 use super::call_options::CallOptions;
 use super::unary::UnaryCalls;
@@ -200,13 +200,6 @@ fn responses(
             (true, false) => Poll::Pending,
         }
     })
-}
-
-/// The estimated memory of the done mark's metadata in a result. Nothing else in a result can be large.
-pub(super) fn metadata_bytes(result: &BatchResult) -> usize {
-    const ENTRY_BYTES: usize = 100;
-    let Some(Outcome::Lock(response)) = &result.outcome else { return 0 };
-    response.metadata.iter().map(|(key, value)| ENTRY_BYTES + key.len() + value.len()).sum()
 }
 
 #[cfg(test)]

@@ -9,13 +9,12 @@ use std::time::Duration;
 use raftlock_proto::v1::batch_operation::Operation;
 use raftlock_proto::v1::batch_result::Outcome;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
-use raftlock_proto::v1::{self, BatchOperation, BatchRequest};
+use raftlock_proto::v1::{self, BatchOperation, BatchRequest, BatchResult};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
-use super::batch::metadata_bytes;
 use super::json;
 use super::relay::{CallKind, RelayLink};
 use crate::leader::{OUTCOME_WAIT, status};
@@ -188,4 +187,11 @@ async fn deliver_results(
         }
     }
     Ok(Response::new(BatchSupport::Present))
+}
+
+/// The estimated memory of the done mark's metadata in a result. Nothing else in a result can be large.
+pub(super) fn metadata_bytes(result: &BatchResult) -> usize {
+    const ENTRY_BYTES: usize = 100;
+    let Some(Outcome::Lock(response)) = &result.outcome else { return 0 };
+    response.metadata.iter().map(|(key, value)| ENTRY_BYTES + key.len() + value.len()).sum()
 }

@@ -21,7 +21,7 @@ use raftlock_proto::v1::ticket_outcome::Outcome as WireOutcome;
 use raftlock_proto::v1::{self, acquire, contention, finished, session_lost};
 
 use super::schedule;
-use super::stream_event::StreamEvent;
+use super::stream_event::{StreamEvent, entries};
 
 /// The longest unary wait.
 pub const WAIT_MS_CEILING: i64 = 600_000;
@@ -243,10 +243,6 @@ pub fn not_acquired(what: &str, contention: Option<&Contention>) -> v1::LockResp
         lease_version: 0,
         last_run_ms: clamp(contention.last_run_ms),
     }
-}
-
-pub(super) fn entries(metadata: &Metadata) -> BTreeMap<String, String> {
-    metadata.iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
 }
 
 /// Who ends a hold, and why.

@@ -3,13 +3,13 @@
 //! One batch can reject thousands of acquires with the same mark, whose metadata can have thousands of entries. Copying them for each
 //! acquire while the batch is applied would stall the leader for seconds.
 
+use std::collections::BTreeMap;
+
 use lock_table::Metadata;
 use prost::Message;
 use raftlock_proto::v1::session_event::Event;
 use raftlock_proto::v1::ticket_outcome::Outcome;
 use raftlock_proto::v1::{SessionEvent, TicketOutcome};
-
-use super::convert;
 
 #[derive(Debug)]
 pub struct StreamEvent {
@@ -42,10 +42,14 @@ impl StreamEvent {
             && let Some(Outcome::Refused(contention) | Outcome::WaitEnded(contention)) = outcome
             && !self.metadata.is_empty()
         {
-            contention.metadata = convert::entries(&self.metadata);
+            contention.metadata = entries(&self.metadata);
         }
         self.event
     }
+}
+
+pub(super) fn entries(metadata: &Metadata) -> BTreeMap<String, String> {
+    metadata.iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
 }
 
 #[cfg(test)]
@@ -68,7 +72,7 @@ mod tests {
             let event = StreamEvent::with_metadata(refusal(Default::default()), metadata.clone());
             let (len_max, sent) = (event.encoded_len_max(), event.into_wire());
             assert!(sent.encoded_len() <= len_max, "{entries} entries");
-            assert_eq!(sent.event, Some(refusal(convert::entries(&metadata))));
+            assert_eq!(sent.event, Some(refusal(super::entries(&metadata))));
         }
     }
 }
