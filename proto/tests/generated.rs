@@ -89,7 +89,7 @@ fn with_default(mut code: String, method: &str) -> String {
     code
 }
 
-/// A line for each field, enum value and method, with all that the other side must know of it. A test in `tests/src/released.rs`
+/// A line for each field, enum value and method, with all that the other side must know of it. A test in `tests/harness/src/released.rs`
 /// compares them with those of the released version.
 fn lines(pool: &DescriptorPool) -> String {
     let fields = pool.all_messages().flat_map(|message| {

@@ -7,7 +7,7 @@ from pathlib import Path
 import promise
 import pytest
 
-RELEASES = Path(__file__).parents[3] / "tests/released"
+RELEASES = Path(__file__).parents[3] / "tests/compat"
 
 
 @pytest.mark.parametrize("commit", (RELEASES / "commits").read_text().split())

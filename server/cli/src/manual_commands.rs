@@ -2,7 +2,7 @@
 
 use clap::Command;
 use clap::error::ErrorKind;
-use raftlock_tests::manual::MarkdownPage;
+use raftlock_harness::manual::MarkdownPage;
 
 use crate::args::one_dash;
 use crate::commands::help::GROUPS;

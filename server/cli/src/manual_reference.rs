@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use clap::{Arg, Command};
-use raftlock_tests::manual::{anchor, documented_fields, escaped, keep_current, table, text_files};
+use raftlock_harness::manual::{anchor, documented_fields, escaped, keep_current, table, text_files};
 
 use crate::commands::help::GROUPS;
 

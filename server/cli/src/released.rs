@@ -1,8 +1,8 @@
-//! Lines that people have in their scripts: what they say must go on working. See `tests/src/released.rs`.
+//! Lines that people have in their scripts: what they say must go on working. See `tests/harness/src/released.rs`.
 
 use clap::{Arg, ArgAction, Command, CommandFactory};
+use raftlock_harness::released::keeps;
 use raftlock_server::config::Config;
-use raftlock_tests::released::keeps;
 
 use crate::Cli;
 use crate::args::env;

@@ -14,7 +14,7 @@ use lock_table::{Batch, LockTable, RULES_NEWEST, RULES_OLDEST, Restore};
 use story::Story;
 use support::apply;
 
-/// The newest version that has been released. `tests/released/make` raises it.
+/// The newest version that has been released. `tests/compat/make` raises it.
 const RULES_FROZEN: u32 = 3;
 
 /// Every command, every lock mode, and every way in which a request ends. At the end, the table has held, waiting and

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
+use raftlock_harness::issuer::{AUDIENCE, ISSUER, SigningKey, acl_rule, claims, publish, replace_file};
 use raftlock_proto::v1::LockResponse;
-use raftlock_tests::issuer::{AUDIENCE, ISSUER, SigningKey, acl_rule, claims, publish, replace_file};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 

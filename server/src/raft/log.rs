@@ -188,7 +188,7 @@ pub(super) fn unreadable(what: &str, error: Malformed) -> io::Error {
 #[cfg(test)]
 mod tests {
     use openraft::entry::RaftEntry;
-    use raftlock_tests::simdisk;
+    use raftlock_sim::simdisk;
 
     use super::*;
     use crate::raft::types::{LeaderId, Payload};

@@ -488,7 +488,7 @@ fn refused(why: Malformed) -> RPCError<Types> {
 
 #[cfg(test)]
 mod tests {
-    use raftlock_tests::cluster::within;
+    use raftlock_harness::cluster::within;
 
     use super::*;
     use crate::net::TcpNet;

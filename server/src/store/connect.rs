@@ -135,7 +135,7 @@ fn text(s: &str) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use raftlock_tests::simdisk::{self, Disk, Fault};
+    use raftlock_sim::simdisk::{self, Disk, Fault};
 
     #[test]
     fn every_setting_is_taken() {

@@ -113,7 +113,7 @@ fn take<T>(
 mod tests {
     use super::*;
     use crate::store::{Floor, SnapshotPointer, Store, StoreOptions};
-    use raftlock_tests::simdisk::{self, Disk};
+    use raftlock_sim::simdisk::{self, Disk};
     use std::future::Future;
     use std::pin::pin;
     use std::task::{Context, Poll, Waker};

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftlock::LostReason;
+use raftlock_harness::cluster::{eventually, soon};
 use raftlock_server::node::Environment;
 use raftlock_server::{Coordinator, CoordinatorError, Node, NodeBuilder, NodeError};
-use raftlock_tests::cluster::{eventually, soon};
-use raftlock_tests::simdisk::{self, Disk};
+use raftlock_sim::simdisk::{self, Disk};
 
 const LONG: Duration = Duration::from_secs(600);
 const SHORT: Duration = Duration::from_secs(1);

@@ -4,12 +4,12 @@ use std::path::Path;
 
 use lock_table::{Batch, Command, Owner};
 use prost::Message;
+use raftlock_harness::cluster::{TestCluster, eventually, soon};
 use raftlock_proto::peer::{Entry, entry::Payload};
 use raftlock_proto::v1::LockRequest;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_server::config::Config;
 use raftlock_server::node::{Environment, Node, NodeError};
-use raftlock_tests::cluster::{TestCluster, eventually, soon};
 use rusqlite::Connection;
 
 fn config(dir: &std::path::Path) -> Config {

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftlock::{Client, LostReason};
+use raftlock_harness::cluster::eventually;
 use raftlock_server::NodeBuilder;
 use raftlock_server::members::MemberEvent;
 use raftlock_server::node::{Environment, Node, NodeError};
 use raftlock_testing::wires::{FreePorts, Switchboard, WiredNet};
-use raftlock_tests::cluster::eventually;
 
 use crate::coordinator::in_time;
-use raftlock_tests::simdisk::{self, Disk};
+use raftlock_sim::simdisk::{self, Disk};
 
 /// Three nodes that found a cluster together.
 struct Trio {

@@ -3,12 +3,12 @@
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use raftlock_harness::cluster::{TestCluster, eventually};
+use raftlock_harness::http::get;
 use raftlock_server::config::{Config, HttpListen};
 use raftlock_server::node::{Environment, Node};
 use raftlock_server::store::{FreeSpace, Space, Store, StoreError};
-use raftlock_tests::cluster::{TestCluster, eventually};
-use raftlock_tests::http::get;
-use raftlock_tests::simdisk::{self, Disk};
+use raftlock_sim::simdisk::{self, Disk};
 use tokio::net::TcpStream;
 
 fn with_port(config: &mut Config) {

@@ -1,9 +1,9 @@
-//! The effects of a power cut and of a failing disk on a store, case by case. `raftlock_tests::crash_points` tests every crash
+//! The effects of a power cut and of a failing disk on a store, case by case. `raftlock_sim::crash_points` tests every crash
 //! point of random histories. This file uses its rig.
 
 use raftlock_server::store::{Store, StoreError, StoreOptions, WriterMode};
-use raftlock_tests::crash_points::rig::*;
-use raftlock_tests::simdisk::{Disk, DiskEvent, Fault};
+use raftlock_sim::crash_points::rig::*;
+use raftlock_sim::simdisk::{Disk, DiskEvent, Fault};
 
 /// Random histories are too small to exceed the size limit of the WAL, so this one does nothing else.
 #[test]

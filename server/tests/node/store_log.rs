@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use raftlock_server::store::{Store, StoreError, StoreOptions, WriterMode};
-use raftlock_tests::crash_points::rig::*;
+use raftlock_sim::crash_points::rig::*;
 use std::sync::{Arc, Mutex, mpsc};
 
 #[test]

@@ -1,8 +1,8 @@
 //! Opening a store: what is refused, with which error message, and what a first start writes.
 
 use raftlock_server::store::{Space, SpaceGauge, Store, StoreError, StoreOptions, Watermarks};
-use raftlock_tests::crash_points::rig::*;
-use raftlock_tests::simdisk::{Fault, Media};
+use raftlock_sim::crash_points::rig::*;
+use raftlock_sim::simdisk::{Fault, Media};
 use std::path::Path;
 
 /// A folder on a disk of this machine, under the target folder.

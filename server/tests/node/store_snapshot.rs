@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use raftlock_server::store::{CHUNK_BYTES_MAX, Store, StoreError, StoreOptions};
-use raftlock_tests::crash_points::rig::*;
-use raftlock_tests::simdisk::Fault;
+use raftlock_sim::crash_points::rig::*;
+use raftlock_sim::simdisk::Fault;
 
 fn chunk(seq: u64, len: usize) -> Bytes {
     Bytes::from(vec![seq as u8; len])

@@ -87,7 +87,7 @@ def prepare(names: list[str], arguments: argparse.Namespace, directory: Path) ->
         build_workspace()
     released = arguments.server
     if "released-servers" in names:
-        build = [str(ROOT / "tests/released/build"), RELEASE]
+        build = [str(ROOT / "tests/compat/build"), RELEASE]
         released = arguments.released or Path(subprocess.check_output(build, text=True).strip())
     tools.build_images(directory / "images", arguments.server, released)
     # The Rust client holds the lock in every scenario.

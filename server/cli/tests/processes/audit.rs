@@ -1,6 +1,6 @@
 //! What operators read in the logs of the servers.
 
-use raftlock_tests::cluster::eventually;
+use raftlock_harness::cluster::eventually;
 
 use crate::cli_support::{Done, finish, raftlock};
 use crate::support::{CALM, Processes};

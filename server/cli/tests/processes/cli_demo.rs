@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use raftlock_tests::cluster::{at_most, eventually, late};
+use raftlock_harness::cluster::{at_most, eventually, late};
 use serde_json::Value;
 
 use crate::cli_dashboard::{call, with_page};

@@ -7,7 +7,7 @@ use std::fs;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use raftlock_tests::cluster::measured;
+use raftlock_harness::cluster::measured;
 
 use crate::cli_held::{Held, PATIENT, STUBBORN, WHO_LIVES, kill, parent};
 use crate::cli_support::{Server, finish, raftlock, until};

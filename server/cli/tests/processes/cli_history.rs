@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use raftlock_tests::cluster::eventually;
+use raftlock_harness::cluster::eventually;
 use rusqlite::Connection;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -70,7 +70,7 @@ async fn a_file_that_cannot_be_opened_is_reported() {
     cluster.spawn(0);
     cluster.ready().await;
     eventually("the metric shows it", async || {
-        let page = raftlock_tests::http::get(&cluster.http(0), "/metrics").await.1;
+        let page = raftlock_harness::http::get(&cluster.http(0), "/metrics").await.1;
         let count = page.lines().find_map(|line| line.strip_prefix("raftlock_history_write_failures_total "));
         (count?.parse::<u64>().ok()? > 1).then_some(())
     })

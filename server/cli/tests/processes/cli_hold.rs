@@ -5,7 +5,7 @@
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use raftlock_tests::cluster::measured;
+use raftlock_harness::cluster::measured;
 use serde_json::{Value, json};
 
 use crate::cli_support::{Running, Server, until};

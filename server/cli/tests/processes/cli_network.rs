@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use raftlock_tests::cluster::eventually;
+use raftlock_harness::cluster::eventually;
 
 use crate::cli_support::{Running, finish, raftlock};
 use crate::support::{CALM, Processes};
@@ -34,7 +34,7 @@ async fn a_waiting_lock_command_leaves_a_frozen_follower_and_keeps_its_place() {
     let frozen = tokio::time::Instant::now();
     first.line(|line| line.starts_with("Lock acquired: k by first").then_some(()));
     // Without health checks, the command notices the frozen server when a ping times out, after about 4 s.
-    raftlock_tests::cluster::at_most("the retry", frozen.elapsed(), std::time::Duration::from_secs(3));
+    raftlock_harness::cluster::at_most("the retry", frozen.elapsed(), std::time::Duration::from_secs(3));
 }
 
 #[tokio::test(flavor = "multi_thread")]

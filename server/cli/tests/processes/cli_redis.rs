@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use raftlock::tls::TlsFiles;
+use raftlock_harness::issuer::{ISSUER, SigningKey, claims, replace_file, sleep_until_unix, unix_now};
 use raftlock_testing::wait::{late, until};
-use raftlock_tests::issuer::{ISSUER, SigningKey, claims, replace_file, sleep_until_unix, unix_now};
 use tokio_rustls::rustls::{ClientConnection, StreamOwned};
 
 use crate::cli_dashboard::{call, with_page};

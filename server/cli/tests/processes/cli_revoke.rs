@@ -6,7 +6,7 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use raftlock_tests::cluster::measured;
+use raftlock_harness::cluster::measured;
 
 use crate::cli_held::{Held, PATIENT, STUBBORN, WHO_LIVES};
 use crate::cli_support::{Server, finish, raftlock, until};

@@ -7,8 +7,8 @@ use std::process::Command;
 use std::{fs, io};
 
 use crate::cli_support::{self, Running, Server, finish, raftlock, serve, until};
-use raftlock_tests::cluster::{PATIENCE, late};
-use raftlock_tests::wires::FreePorts;
+use raftlock_harness::cluster::{PATIENCE, late};
+use raftlock_harness::wires::FreePorts;
 
 #[test]
 fn a_wrong_setting_is_named_and_nothing_starts() {

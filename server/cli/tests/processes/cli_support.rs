@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 
-pub use raftlock_tests::cluster::until;
-use raftlock_tests::cluster::{PATIENCE, late};
-use raftlock_tests::wires::FreePorts;
+pub use raftlock_harness::cluster::until;
+use raftlock_harness::cluster::{PATIENCE, late};
+use raftlock_harness::wires::FreePorts;
 use serde_json::Value;
 use tempfile::TempDir;
 

@@ -9,9 +9,9 @@ use std::time::Duration;
 use raftlock::Client;
 use raftlock::auth_token::{AuthToken, TokenSource};
 use raftlock::environment::{ClientEnvironment, ConnectTarget};
+use raftlock_harness::cluster::eventually;
 use raftlock_proto::v1::LockRequest;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
-use raftlock_tests::cluster::eventually;
 use tempfile::TempDir;
 
 use crate::cli_support::{Done, Running, Server, finish, raftlock, until};

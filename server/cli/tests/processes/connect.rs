@@ -6,9 +6,9 @@ use std::net::TcpStream;
 use flate2::Compression;
 use flate2::read::GzEncoder;
 use prost::Message;
+use raftlock_harness::cluster::PATIENCE;
 use raftlock_proto::v1::watch_request::What;
 use raftlock_proto::v1::{WatchRequest, WatchResponse};
-use raftlock_tests::cluster::PATIENCE;
 use serde_json::Value;
 
 use crate::cli_support::Server;

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use crate::support::{Processes, cpu_seconds};
 use raftlock::{Client, ErrorKind, LockGuard};
-use raftlock_tests::cluster::{PAUSE, at_most, eventually, measured};
-use raftlock_tests::history::History;
+use raftlock_harness::cluster::{PAUSE, at_most, eventually, measured};
+use raftlock_sim::history::History;
 
 const TTL: Duration = Duration::from_secs(10);
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use raftlock::{Client, LockGuard};
-use raftlock_tests::cluster::{at_most, eventually};
+use raftlock_harness::cluster::{at_most, eventually};
 
 use crate::cli_support::{finish, raftlock};
 use crate::life::{Load, hold_many};

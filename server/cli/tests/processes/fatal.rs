@@ -4,11 +4,11 @@ use crate::cli_support::{finish, raftlock};
 use crate::support::Processes;
 use lock_table::Batch;
 use prost::Message;
+use raftlock_harness::cluster::{copy_folder, eventually};
+use raftlock_harness::http::get;
 use raftlock_proto::peer::{Entry, entry::Payload};
 use raftlock_proto::v1::LockRequest;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
-use raftlock_tests::cluster::{copy_folder, eventually};
-use raftlock_tests::http::get;
 use rusqlite::Connection;
 
 /// Replaces the last row of a log by one that no version of the table can decode, with a correct checksum.

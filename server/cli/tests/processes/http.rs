@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use raftlock::Client;
-use raftlock_tests::cluster::eventually;
-use raftlock_tests::http::{ask, get};
+use raftlock_harness::cluster::eventually;
+use raftlock_harness::http::{ask, get};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;

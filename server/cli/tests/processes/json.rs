@@ -152,7 +152,8 @@ async fn parts_that_cannot_work_are_refused() {
         assert!(refusal["message"].to_string().contains("answer_ms"), "{refusal}");
     }
     // These have rules 1.
-    let nodes = Processes::start_from(&raftlock_tests::released::folder().join("23e4108/data.tar.gz")).await;
+    let nodes =
+        Processes::start_from(&raftlock_harness::released::folder().join("23e4108/data.tar.gz")).await;
     let refusal = call(&nodes.nodes[nodes.leader().await].listen, "Lock", part("me", 1)).await;
     assert_eq!(refusal["code"], "invalid_argument");
     assert!(refusal["message"].to_string().contains("answerMs"), "{refusal}");

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use crate::cli_support::{Running, finish};
 use crate::support::{CALM, Processes};
 use raftlock::{Client, LockGuard};
-use raftlock_tests::cluster::{PAUSE, at_most, eventually, measured};
-use raftlock_tests::history::History;
-use raftlock_tests::released;
+use raftlock_harness::cluster::{PAUSE, at_most, eventually, measured};
+use raftlock_harness::released;
+use raftlock_sim::history::History;
 
 const ROUNDS: usize = 3;
 

@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use raftlock_tests::cluster::eventually;
+use raftlock_harness::cluster::eventually;
 
 use crate::cli_support::{Running, finish, raftlock};
 use crate::support::Processes;

@@ -1,12 +1,12 @@
 //! The additions of rules 3 in a cluster that still has released servers, as leaders and as followers. They work through every
 //! server if the release has rules 3, and otherwise through none.
 
+use raftlock_harness::{batch, released};
 use raftlock_proto::v1::batch_operation::Operation;
 use raftlock_proto::v1::batch_result::Outcome;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{LockRequest, RenewRequest};
 use raftlock_testing::wait::eventually;
-use raftlock_tests::{batch, released};
 
 use crate::cli_support::{Done, finish, raftlock};
 use crate::support::Processes;

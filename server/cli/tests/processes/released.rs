@@ -1,4 +1,4 @@
-//! Servers open what the released ones have stored. `tests/released/COMMIT` has the data directories of three servers (`data.tar.gz`),
+//! Servers open what the released ones have stored. `tests/compat/COMMIT` has the data directories of three servers (`data.tar.gz`),
 //! and what those servers reported about their locks, their state machine version and their history (`data.json`).
 
 mod gateway;
@@ -6,8 +6,8 @@ mod gateway;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use raftlock_tests::cluster::eventually;
-use raftlock_tests::released::{being_frozen, commits, folder};
+use raftlock_harness::cluster::eventually;
+use raftlock_harness::released::{being_frozen, commits, folder};
 use serde_json::{Value, json};
 
 use crate::cli_support::{Running, finish, with_usual_signals};

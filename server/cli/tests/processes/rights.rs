@@ -9,13 +9,13 @@ use futures_util::future::join_all;
 use raftlock::environment::{ClientEnvironment, ConnectTarget};
 use raftlock::tls::{self, TlsFiles, TlsFolder};
 use raftlock::{Client, ErrorKind, ServerChannel};
+use raftlock_harness::cluster::{eventually, within};
 use raftlock_proto::v1::admin_client::AdminClient;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::session_event::Event;
 use raftlock_proto::v1::session_lost::Reason;
 use raftlock_proto::v1::session_op::Op;
 use raftlock_proto::v1::{self, SessionOp, SessionRequest, ticket_outcome};
-use raftlock_tests::cluster::{eventually, within};
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -328,7 +328,7 @@ async fn a_client_without_rights_can_call_nothing() {
     use v1::batch_operation::Operation::{Lock, Renew, Unlock};
     let mut client = v1::raft_lock_client::RaftLockClient::new(channel);
     let outcomes =
-        raftlock_tests::batch::outcomes(&mut client, [Lock(lock), Renew(renew), Unlock(unlock)]).await;
+        raftlock_harness::batch::outcomes(&mut client, [Lock(lock), Renew(renew), Unlock(unlock)]).await;
     for outcome in outcomes.expect("a response") {
         let is_denied =
             matches!(&outcome, v1::batch_result::Outcome::Error(error) if error.code == "permission_denied");

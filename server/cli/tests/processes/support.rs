@@ -10,13 +10,13 @@ use std::time::Duration;
 use raftlock::ServerChannel;
 use raftlock::environment::{ClientEnvironment, ConnectTarget, Dial};
 use raftlock::tls::{self, TlsFiles, TlsFolder};
+use raftlock_harness::cluster::eventually;
+use raftlock_harness::http::ask;
+use raftlock_harness::released;
+use raftlock_harness::wires::FreePorts;
 use raftlock_proto::v1::admin_client::AdminClient;
 use raftlock_proto::v1::change_members_request::Change;
 use raftlock_proto::v1::{ChangeMembersRequest, MemberStatus, StatusRequest, StatusResponse};
-use raftlock_tests::cluster::eventually;
-use raftlock_tests::http::ask;
-use raftlock_tests::released;
-use raftlock_tests::wires::FreePorts;
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::pki_types::ServerName;
 

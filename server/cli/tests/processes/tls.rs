@@ -12,8 +12,8 @@ use futures_util::future::join_all;
 use raftlock::environment::Connection;
 use raftlock::tls::TlsFiles;
 use raftlock::{Client, LockGuard};
+use raftlock_harness::cluster::{at_most, eventually, within};
 use raftlock_server::Node;
-use raftlock_tests::cluster::{at_most, eventually, within};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose,
     IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,

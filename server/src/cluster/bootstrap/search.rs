@@ -267,8 +267,8 @@ mod tests {
     use std::collections::BTreeSet;
     use std::sync::Arc;
 
+    use raftlock_harness::cluster::within;
     use raftlock_proto::peer::peer_server::PeerServer;
-    use raftlock_tests::cluster::within;
     use tokio::task::JoinSet;
     use tokio_util::sync::CancellationToken;
 

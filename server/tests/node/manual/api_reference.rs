@@ -1,6 +1,6 @@
 //! Generates `docs/reference/api.md` from the comments in `raftlock.proto`.
 
-use raftlock_tests::manual::{anchor, commented_lines, escaped, keep_current, read, table};
+use raftlock_harness::manual::{anchor, commented_lines, escaped, keep_current, read, table};
 
 const PROTO: &str = "proto/raftlock/v1/raftlock.proto";
 

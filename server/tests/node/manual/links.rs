@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use raftlock_tests::manual::{MarkdownPage, anchor, read, root, text_files};
+use raftlock_harness::manual::{MarkdownPage, anchor, read, root, text_files};
 
 /// Whether `link`, relative to the directory `from`, names an existing file, and a heading in it if the link has an anchor.
 fn resolves(from: &Path, link: &str) -> bool {

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use lock_table::Limits;
+use raftlock_harness::cluster::TestCluster;
+use raftlock_harness::http::get;
+use raftlock_harness::manual::{commented_lines, documented_fields, keep_current, read, table};
 use raftlock_server::config::HttpListen;
-use raftlock_tests::cluster::TestCluster;
-use raftlock_tests::http::get;
-use raftlock_tests::manual::{commented_lines, documented_fields, keep_current, read, table};
 
 const ERRORS: &str = "# Error reference
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::stream;
 use raftlock::Client;
+use raftlock_harness::cluster::{PATIENCE, eventually, late, within};
+use raftlock_harness::issuer::{ISSUER, SigningKey, claims, replace_file, sleep_until_unix, unix_now};
 use raftlock_proto::v1::watch_request::What;
 use raftlock_proto::v1::{LockRequest, SessionRequest, WatchRequest};
-use raftlock_tests::cluster::{PATIENCE, eventually, late, within};
-use raftlock_tests::issuer::{ISSUER, SigningKey, claims, replace_file, sleep_until_unix, unix_now};
 use tonic::{Code, Status, Streaming};
 
 use super::{IssuerFiles, connect, get, lasting_token, verifications};

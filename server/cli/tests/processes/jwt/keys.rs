@@ -1,7 +1,7 @@
 //! JWKS files that are missing, invalid or replaced.
 
-use raftlock_tests::cluster::eventually;
-use raftlock_tests::issuer::{ISSUER, SigningKey, claims, publish, replace_file};
+use raftlock_harness::cluster::eventually;
+use raftlock_harness::issuer::{ISSUER, SigningKey, claims, publish, replace_file};
 use serde_json::json;
 use tonic::Code;
 

@@ -13,11 +13,11 @@ use futures_util::future::join_all;
 use raftlock::ServerChannel;
 use raftlock::auth_token::{AuthToken, TokenSource};
 use raftlock::environment::{ClientEnvironment, ConnectTarget};
+use raftlock_harness::cluster::late;
+use raftlock_harness::http;
+use raftlock_harness::issuer::{ISSUER, SigningKey, acl_rule, claims, publish, replace_file, unix_now};
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{GetLockRequest, GetLockResponse};
-use raftlock_tests::cluster::late;
-use raftlock_tests::http;
-use raftlock_tests::issuer::{ISSUER, SigningKey, acl_rule, claims, publish, replace_file, unix_now};
 use tempfile::TempDir;
 use tonic::Status;
 

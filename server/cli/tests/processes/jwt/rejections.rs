@@ -3,10 +3,10 @@
 use std::io::ErrorKind;
 use std::net::TcpListener;
 
+use raftlock_harness::cluster::eventually;
+use raftlock_harness::issuer::{ISSUER, SigningKey, claims, publish, unix_now};
 use raftlock_proto::v1::ListLocksRequest;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
-use raftlock_tests::cluster::eventually;
-use raftlock_tests::issuer::{ISSUER, SigningKey, claims, publish, unix_now};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

@@ -3,8 +3,8 @@
 use std::process::{Command, Stdio};
 
 use raftlock::Client;
-use raftlock_tests::cluster::eventually;
-use raftlock_tests::released;
+use raftlock_harness::cluster::eventually;
+use raftlock_harness::released;
 use serde_json::Value;
 use tokio::task::spawn_blocking;
 

@@ -6,8 +6,10 @@ use std::cell::Cell;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use raftlock_tests::cluster::eventually;
-use raftlock_tests::issuer::{ISSUER, SigningKey, claims, publish, replace_file, sleep_until_unix, unix_now};
+use raftlock_harness::cluster::eventually;
+use raftlock_harness::issuer::{
+    ISSUER, SigningKey, claims, publish, replace_file, sleep_until_unix, unix_now,
+};
 use tokio::time::sleep;
 
 use super::IssuerFiles;

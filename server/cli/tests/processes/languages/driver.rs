@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
 
 use raftlock::Client;
-use raftlock_tests::cluster::{PATIENCE, eventually, within};
+use raftlock_harness::cluster::{PATIENCE, eventually, within};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -31,7 +31,7 @@ impl Driver {
     }
 
     pub async fn with(endpoints: &str, variables: &[(&str, &std::path::Path)]) -> Driver {
-        let driver = std::env::var("DRIVER").expect("DRIVER names a program: see tests/check-clients");
+        let driver = std::env::var("DRIVER").expect("DRIVER names a program: see tests/conformance/run");
         let mut command = Command::new("sh");
         command.args(["-c", &format!("exec {driver}")]).stdin(Stdio::piped()).stdout(Stdio::piped());
         command.env("RAFTLOCK_ENDPOINTS", endpoints).envs(variables.iter().copied());

@@ -17,7 +17,7 @@ async fn duration(driver: &mut Driver, words: &str) -> u128 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn the_hook_gets_wait_times_hold_times_and_skipped_jobs() {
     let nodes = Processes::start(1, &[]).await;
     let (mut driver, sdk) = (observed(&nodes.endpoints()).await, sdk(&nodes).await);
@@ -45,7 +45,7 @@ async fn the_hook_gets_wait_times_hold_times_and_skipped_jobs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_loss_is_reported_once_and_logged_with_its_cause() {
     let nodes = Processes::start(1, &[]).await;
     let mut driver = observed(&nodes.endpoints()).await;
@@ -68,7 +68,7 @@ async fn a_loss_is_reported_once_and_logged_with_its_cause() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_loss_names_the_rejected_auth_token_without_revealing_it() {
     let directory = tempfile::tempdir().expect("a directory");
     let acl = directory.path().join("auth.toml");
@@ -97,7 +97,7 @@ async fn a_loss_names_the_rejected_auth_token_without_revealing_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_failover_names_the_server_that_failed() {
     let mut nodes = Processes::start(3, &[]).await;
     let leader = nodes.leader().await;
@@ -112,7 +112,7 @@ async fn a_failover_names_the_server_that_failed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_hook_that_fails_or_blocks_delays_no_renewal_and_no_loss_signal() {
     let nodes = Processes::start(1, &[]).await;
     let sdk = sdk(&nodes).await;

@@ -53,19 +53,19 @@ async fn outlasts(mut nodes: Processes, failure: impl AsyncFnOnce(&mut Processes
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn locks_and_places_outlast_a_killed_leader() {
     outlasts(Processes::start(3, &[]).await, async |nodes, leader| nodes.kill(leader)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn locks_and_places_outlast_a_frozen_leader() {
     outlasts(Processes::start(3, &[]).await, async |nodes, leader| nodes.signal(leader, libc::SIGSTOP)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn locks_and_places_outlast_a_server_that_is_replaced() {
     outlasts(Processes::start(3, &[]).await, async |nodes, old| {
         assert_eq!(nodes.terminate(old).await, Some(0));
@@ -77,7 +77,7 @@ async fn locks_and_places_outlast_a_server_that_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_ttl_of_30_seconds_survives_an_outage_of_16_seconds() {
     let (nodes, mut driver, sdk) = start(1).await;
     let asked = Instant::now();
@@ -97,13 +97,13 @@ async fn a_ttl_of_30_seconds_survives_an_outage_of_16_seconds() {
 
 /// They know neither `answer_ms` nor `Watch` in JSON.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn released_servers_serve_it_too() {
     outlasts(Processes::start_released(3, &[]).await, async |nodes, leader| nodes.kill(leader)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn sixteen_workers_are_never_two_inside_while_ten_leaders_die() {
     let (mut nodes, one, _) = start(3).await;
     let mut drivers = [one, Driver::start(&nodes.endpoints()).await];
@@ -139,7 +139,7 @@ async fn sixteen_workers_are_never_two_inside_while_ten_leaders_die() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn ten_thousand_locks_take_less_than_a_fifth_of_a_core() {
     const TTL: Duration = Duration::from_secs(30);
     let (nodes, mut driver, _) = start(1).await;

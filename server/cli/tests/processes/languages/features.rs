@@ -23,7 +23,7 @@ async fn acquired_at(sdk: &Client, name: &str) -> Instant {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn locks_are_listed_checked_and_revoked() {
     let (_nodes, mut driver, sdk) = start(1).await;
     // More than the largest page.
@@ -43,7 +43,7 @@ async fn locks_are_listed_checked_and_revoked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_prefix_watch_reports_a_release_that_it_missed() {
     let nodes = Processes::start(3, &[]).await;
     let (leader, sdk) = (nodes.leader().await, sdk(&nodes).await);
@@ -64,7 +64,7 @@ async fn a_prefix_watch_reports_a_release_that_it_missed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_lease_is_extended_and_its_remaining_time_is_known() {
     let (_nodes, mut driver, sdk) = start(1).await;
     for (name, options) in [("renewed", "ttl=10000"), ("manual", "ttl=10000 renew=0")] {
@@ -81,7 +81,7 @@ async fn a_lease_is_extended_and_its_remaining_time_is_known() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_lock_without_renewal_expires_and_is_never_reacquired() {
     let (_nodes, mut driver, sdk) = start(1).await;
     driver.ask("1", "lock job ttl=5000 renew=0", "held").await;
@@ -95,7 +95,7 @@ async fn a_lock_without_renewal_expires_and_is_never_reacquired() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn metadata_is_replaced_and_work_is_marked_done() {
     let (_nodes, mut driver, sdk) = start(1).await;
     driver.ask("1", "lock job meta=file:a.csv", "held").await;
@@ -111,7 +111,7 @@ async fn metadata_is_replaced_and_work_is_marked_done() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_lock_delay_follows_a_loss_but_not_a_release() {
     let (_nodes, mut driver, sdk) = start(1).await;
     driver.ask("0", "lock job delay=61000", "error invalid").await;
@@ -128,7 +128,7 @@ async fn a_lock_delay_follows_a_loss_but_not_a_release() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn client_wide_defaults_apply() {
     let nodes = Processes::start(1, &[]).await;
     let defaults = [("DRIVER_TTL", "600000"), ("DRIVER_MAX_HOLD", "1000")];
@@ -147,7 +147,7 @@ async fn client_wide_defaults_apply() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn certificates_come_from_memory_or_from_the_system() {
     let directory = tempfile::tempdir().expect("a directory");
     let (acl, (token, hash)) = (directory.path().join("auth.toml"), raftlock_server::rights::new_token());
@@ -172,7 +172,7 @@ async fn certificates_come_from_memory_or_from_the_system() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn work_that_ignores_its_maximum_hold_time_keeps_others_out_until_the_lease_expires() {
     let (_nodes, mut driver, sdk) = start(1).await;
     let other = driver.hold(1, "ttl=6000").await;
@@ -189,7 +189,7 @@ async fn work_that_ignores_its_maximum_hold_time_keeps_others_out_until_the_leas
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_release_after_the_maximum_hold_time_frees_the_lock() {
     let (nodes, mut driver, sdk) = start(1).await;
     driver.ask("1", "lock job ttl=600000 max=300", "held").await;
@@ -202,7 +202,7 @@ async fn a_release_after_the_maximum_hold_time_frees_the_lock() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn the_maximum_hold_time_fails_a_job_and_ends_a_term() {
     let nodes = Processes::start(1, &[]).await;
     let mut driver = Driver::configured(&nodes.endpoints(), &[("DRIVER_EVENTS", "print")]).await;
@@ -217,7 +217,7 @@ async fn the_maximum_hold_time_fails_a_job_and_ends_a_term() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn the_stub_grants_denies_and_loses_without_a_server() {
     let variables = [("DRIVER_STUB", "1"), ("DRIVER_EVENTS", "print")];
     let mut driver = Driver::configured(&dead_endpoint(), &variables).await;
@@ -237,7 +237,7 @@ async fn the_stub_grants_denies_and_loses_without_a_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn the_fixture_starts_a_real_server() {
     let variables = [("DRIVER_FIXTURE", "1"), ("RAFTLOCK_PROGRAM", env!("CARGO_BIN_EXE_raftlock"))];
     let mut driver = Driver::configured(&dead_endpoint(), &variables).await;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raftlock_tests::cluster::eventually;
+use raftlock_harness::cluster::eventually;
 use tokio::time::sleep_until;
 
 use super::driver::{Driver, start, waiters};
@@ -10,7 +10,7 @@ use crate::support::Processes;
 
 /// ShedLock's standard example, at 100 ms a minute: every 15 minutes, at least 14 apart, a job of 3.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_periodic_job_runs_once_in_each_period() {
     const PERIOD: Duration = Duration::from_millis(1500);
     const JOB: Duration = Duration::from_millis(300);
@@ -39,7 +39,7 @@ async fn a_periodic_job_runs_once_in_each_period() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_periodic_job_runs_as_soon_as_its_period_is_shortened() {
     let (_nodes, mut driver, _) = start(1).await;
     for invalid in ["period=999", "period=5000 gap=5000"] {
@@ -69,7 +69,7 @@ async fn released_servers_run_jobs_with_or_without_their_schedule() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_candidate_outlasts_a_full_quota() {
     let folder = tempfile::tempdir().expect("a directory");
     let acl = folder.path().join("auth.toml");

@@ -42,7 +42,7 @@ async fn is_told_first(driver: &mut Driver, held: &[(String, u64)], successors: 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_holder_that_is_cut_off_is_told_first_and_its_release_does_not_block() {
     let nodes = Processes::start(3, &[]).await;
     let line = Line::to(&nodes).await;
@@ -62,7 +62,7 @@ async fn a_holder_that_is_cut_off_is_told_first_and_its_release_does_not_block()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_holder_is_told_while_all_servers_are_frozen() {
     let (nodes, mut driver, sdk) = start(3).await;
     let held = driver.hold(50, TTL).await;
@@ -80,7 +80,7 @@ async fn a_holder_is_told_while_all_servers_are_frozen() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_revoked_holder_learns_why_and_is_told_first() {
     let (nodes, mut driver, sdk) = start(1).await;
     let held = driver.hold(50, TTL).await;
@@ -95,7 +95,7 @@ async fn a_revoked_holder_learns_why_and_is_told_first() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_program_that_was_frozen_knows_at_its_first_check() {
     let (nodes, mut driver, sdk) = start(1).await;
     let held = driver.hold(50, TTL).await;
@@ -114,7 +114,7 @@ async fn a_program_that_was_frozen_knows_at_its_first_check() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_program_that_ends_leaves_nothing_and_one_that_is_killed_only_its_leases() {
     let (nodes, mut driver, sdk) = start(1).await;
     let _busy = sdk.lock("busy").await.expect("free");

@@ -6,7 +6,7 @@ use super::driver::start;
 use super::losses::{TTL, successors};
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_starved_holder_keeps_its_lock_or_knows_at_its_first_check() {
     let (nodes, mut driver, sdk) = start(1).await;
     let held = driver.hold(1, TTL).await;
@@ -33,7 +33,7 @@ async fn a_starved_holder_keeps_its_lock_or_knows_at_its_first_check() {
 
 /// Only for Java, whose leader runs on a thread that the scheduler does not own. A revocation ends the lease while the load continues.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn virtual_threads_do_not_delay_the_interrupt_of_a_leader() {
     let runs: u32 = std::env::var("STARVED_RUNS").map_or(2, |runs| runs.parse().expect("a number"));
     let mut least = Duration::MAX;

@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use raftlock_tests::cluster::{PATIENCE, within};
+use raftlock_harness::cluster::{PATIENCE, within};
 use tempfile::TempDir;
 
 use super::driver::{Driver, sdk};
@@ -118,25 +118,25 @@ async fn a_client_outlasts_a_shortage_at_its_first_call(resource: Resource) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn holders_without_threads_renew_and_are_told_first() {
     holders_are_told_first(Resource::Threads).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn holders_without_descriptors_are_told_first() {
     holders_are_told_first(Resource::Descriptors).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_first_call_without_threads_does_not_disable_the_client() {
     a_client_outlasts_a_shortage_at_its_first_call(Resource::Threads).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_first_call_without_descriptors_does_not_disable_the_client() {
     a_client_outlasts_a_shortage_at_its_first_call(Resource::Descriptors).await;
 }

@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-use raftlock_tests::cluster::eventually;
-use raftlock_tests::issuer::{ISSUER, SigningKey, claims, unix_now};
+use raftlock_harness::cluster::eventually;
+use raftlock_harness::issuer::{ISSUER, SigningKey, claims, unix_now};
 
 use super::driver::{Driver, sdk, waiters};
 use super::failures::are_renewed;
@@ -13,7 +13,7 @@ use crate::jwt::IssuerFiles;
 use crate::jwt::rotation::TokenRotation;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn expiry_and_key_rotation_interrupt_no_lock_wait_or_watch() {
     let mut rotation = TokenRotation::start().await;
     let sdk = sdk(&rotation.nodes).await;
@@ -57,7 +57,7 @@ async fn expiry_and_key_rotation_interrupt_no_lock_wait_or_watch() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn invalid_tokens_are_denied_with_their_cause() {
     let (key, untrusted) = (SigningKey::p256(), SigningKey::p256());
     let files = IssuerFiles::new(ISSUER, &[&key]);
@@ -78,7 +78,7 @@ async fn invalid_tokens_are_denied_with_their_cause() {
 
 /// A server cannot explain this rejection, because its HTTP/2 library discards such a request. Released clients do not check it.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn the_client_rejects_a_token_that_exceeds_the_header_limit() {
     let files = IssuerFiles::new(ISSUER, &[&SigningKey::p256()]);
     let nodes = files.start(1).await;

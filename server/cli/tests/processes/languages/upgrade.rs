@@ -1,7 +1,7 @@
 //! A client works through a rolling upgrade of released servers, and through the downgrade. `.ci/run upgrade` runs this with today's
 //! clients and with the released ones.
 
-use raftlock_tests::released;
+use raftlock_harness::released;
 
 use super::driver::{Driver, sdk, waiters};
 use super::failures::are_renewed;

@@ -10,7 +10,7 @@ use crate::cli_support::{dead_endpoint, finish, raftlock};
 use crate::support::Processes;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn locks_are_tried_shared_counted_and_read() {
     let (_nodes, mut driver, sdk) = start(1).await;
     let name = r#"zahlung:"ä\🔒""#;
@@ -41,7 +41,7 @@ async fn locks_are_tried_shared_counted_and_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_cancelled_wait_leaves_the_queue() {
     let (nodes, mut driver, sdk) = start(1).await;
     let _busy = sdk.lock("busy").await.expect("free");
@@ -54,7 +54,7 @@ async fn a_cancelled_wait_leaves_the_queue() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn who_waits_for_several_locks_holds_none_of_them() {
     let (nodes, mut driver, sdk) = start(1).await;
     let b = sdk.lock("b").await.expect("free");
@@ -75,7 +75,7 @@ async fn who_waits_for_several_locks_holds_none_of_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn work_runs_once_unless_it_fails() {
     let (nodes, mut driver, _) = start(1).await;
     driver.ask("0", "once report keep=1", "error invalid").await;
@@ -94,7 +94,7 @@ async fn work_runs_once_unless_it_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_leader_that_has_lost_its_lock_leads_again() {
     let (nodes, mut driver, sdk) = start(1).await;
     driver.tell("1", "lead scheduler ttl=3000");
@@ -107,7 +107,7 @@ async fn a_leader_that_has_lost_its_lock_leads_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_wrong_address_is_named() {
     let address = dead_endpoint();
     let why = Driver::start(&address).await.ask("1", "lock job", "error unavailable").await;
@@ -115,7 +115,7 @@ async fn a_wrong_address_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn certificates_and_tokens_give_their_rights_at_their_rate() {
     let folder = tempfile::tempdir().expect("a folder");
     let (rights, token_file) = (folder.path().join("auth.toml"), folder.path().join("token"));
@@ -143,7 +143,7 @@ async fn certificates_and_tokens_give_their_rights_at_their_rate() {
 
 /// Clients read the longest wait from the text of the refusal.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/check-clients"]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn narrower_limits_end_no_lock_and_no_endless_wait() {
     let (nodes, mut driver, _) = start(1).await;
     let held = driver.hold(1, "ttl=5000").await;

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use raftlock::{Client, LockGuard, ServerChannel};
+use raftlock_harness::batch;
 use raftlock_proto::v1::batch_operation::Operation;
 use raftlock_proto::v1::batch_result::Outcome;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{LockRequest, RenewRequest};
-use raftlock_tests::batch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::Deployment;

@@ -17,10 +17,10 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use raftlock_harness::cluster::eventually;
+use raftlock_harness::released;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{LockRequest, StatusResponse, UnlockRequest};
-use raftlock_tests::cluster::eventually;
-use raftlock_tests::released;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::time::{Instant, sleep};
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raftlock_tests::cluster::eventually;
+use raftlock_harness::cluster::eventually;
 use tokio::time::sleep;
 
 use super::calls::{DEL, RELEASES, Rig, SET_NX, call, connect, receive};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use raftlock::{Client, Holder};
-use raftlock_tests::cluster::{eventually, late, soon};
+use raftlock_harness::cluster::{eventually, late, soon};
 
 use super::gateway::GatewayProcess;
 use super::interceptor::{CaughtCall, Interceptor};

@@ -12,8 +12,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use raftlock::CancellationToken;
-use raftlock_tests::chaos::{Host, Weather};
-use raftlock_tests::cluster::{eventually, soon};
+use raftlock_faults::{Host, Weather};
+use raftlock_harness::cluster::{eventually, soon};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
@@ -176,7 +176,7 @@ impl Run {
         if let Err(violation) = seen.history().check() {
             let file = concat!(env!("CARGO_TARGET_TMPDIR"), "/redis-chaos.jsonl");
             std::fs::write(file, seen.history().lines()).expect("the directory is writable");
-            panic!("{violation}\nto check again: tests/prove history {file}");
+            panic!("{violation}\nto check again: tests/sim/run history {file}");
         }
         assert!(seen.wrong_replies.is_empty(), "{:#?}", seen.wrong_replies);
         // A run whose faults had no effect proves nothing.

@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use raftlock::{CancellationToken, Client};
-use raftlock_tests::history::{Answer, History};
-use raftlock_tests::tally::Tally;
+use raftlock_sim::history::{Answer, History};
+use raftlock_sim::tally::Tally;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep, sleep_until, timeout};

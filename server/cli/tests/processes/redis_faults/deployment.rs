@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use raftlock_tests::chaos::{Host, Links};
+use raftlock_faults::{Host, Links};
 use tokio::net::TcpListener;
 use tokio::task::block_in_place;
 

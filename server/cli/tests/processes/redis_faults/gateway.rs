@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use raftlock_tests::wires::FreePorts;
+use raftlock_harness::wires::FreePorts;
 use tempfile::NamedTempFile;
 
 use crate::cli_support::{Running, raftlock};

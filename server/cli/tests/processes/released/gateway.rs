@@ -6,9 +6,9 @@ use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 use std::process::Command;
 
+use raftlock_harness::released::{being_frozen, keeps_since};
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{GetLockRequest, LockRequest};
-use raftlock_tests::released::{being_frozen, keeps_since};
 
 use crate::cli_redis::{connect, gateway, send};
 use crate::cli_support::Running;

@@ -1,10 +1,10 @@
 //! A waiter that loses its permission leaves the queue and never gets the lock, however it waits and whichever server it uses. Its
 //! other waits and its locks are not affected.
 
+use raftlock_harness::batch;
+use raftlock_harness::cluster::soon;
 use raftlock_proto::v1::batch_operation::Operation;
 use raftlock_proto::v1::batch_result::Outcome;
-use raftlock_tests::batch;
-use raftlock_tests::cluster::soon;
 
 use super::*;
 

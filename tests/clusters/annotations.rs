@@ -1,0 +1,52 @@
+//! `Annotate` replaces the metadata of a unary lock, in the holder's order. No server proposes it before rules 3.
+
+use lock_table::RULES_NEWEST;
+use raftlock_harness::cluster::TestCluster;
+use raftlock_proto::v1::{AnnotateRequest, GetLockRequest};
+use raftlock_server::node::Environment;
+use tonic::Code;
+
+use crate::raw::lock;
+
+fn update(fencing_token: u64, sequence: u64) -> AnnotateRequest {
+    let metadata = [("step".to_owned(), sequence.to_string())].into();
+    AnnotateRequest { resource_id: "k".into(), client_id: "ann".into(), fencing_token, metadata, sequence }
+}
+
+#[tokio::test]
+async fn a_delayed_update_overwrites_nothing_even_under_the_next_leader() {
+    let mut cluster = TestCluster::start(3).await;
+    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let mut client = cluster.client(follower).await;
+    let token = client.lock(lock("k", "ann")).await.expect("free").into_inner().fencing_token;
+    assert!(client.annotate(update(token, 2)).await.expect("a response").into_inner().success);
+
+    cluster.stop(leader).await;
+    let mut client = cluster.client(cluster.leader().await).await;
+    assert!(client.annotate(update(token, 1)).await.expect("a response").into_inner().success);
+    assert!(client.lock(lock("k", "ann")).await.expect("a response").into_inner().success);
+    assert!(!client.annotate(update(token + 1, 3)).await.expect("a response").into_inner().success);
+    let state = client.get_lock(GetLockRequest { resource_id: "k".into(), ..Default::default() }).await;
+    assert_eq!(state.expect("a response").into_inner().holders[0].metadata["step"], "2");
+
+    for (wrong, field) in [(update(0, 3), "fencing_token"), (update(token, 0), "sequence")] {
+        let status = client.annotate(wrong).await.expect_err("invalid");
+        assert!(status.code() == Code::InvalidArgument && status.message().starts_with(field), "{status}");
+    }
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn every_server_rejects_an_update_under_older_rules() {
+    // One server is not upgraded yet.
+    let environment =
+        |at, environment| Environment { rules: if at == 0 { 2 } else { RULES_NEWEST }, ..environment };
+    let cluster = TestCluster::start_on(3, |_| {}, environment).await;
+    for at in 0..3 {
+        let mut client = cluster.client(at).await;
+        let token = client.lock(lock("k", "ann")).await.expect("free").into_inner().fencing_token;
+        let status = client.annotate(update(token, 1)).await.expect_err("not supported yet");
+        assert!(status.code() == Code::InvalidArgument && status.message().contains("version 3"), "{status}");
+    }
+    cluster.end().await;
+}

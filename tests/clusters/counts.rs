@@ -1,0 +1,176 @@
+//! What the lock table does is counted once for the whole cluster, although every node does it. So are elections.
+
+use raftlock_harness::cluster::{TestCluster, eventually};
+use raftlock_harness::http::get;
+use raftlock_proto::v1::acquire::Wait;
+use raftlock_proto::v1::admin_client::AdminClient;
+use raftlock_proto::v1::change_members_request::Change;
+use raftlock_proto::v1::session_event::Event;
+use raftlock_proto::v1::session_op::Op;
+use raftlock_proto::v1::{Acquire, ChangeMembersRequest, LockRequest, OpenSession, UnlockRequest};
+use raftlock_server::config::{Config, HttpListen};
+
+use crate::raw::{Stream, lock, patient};
+
+/// The metrics, and what one [`round`] adds to each.
+const ROUND: [(&str, u64); 6] = [
+    ("raftlock_grants_total", 2),
+    ("raftlock_waits_total{end=\"granted\"}", 1),
+    ("raftlock_waits_total{end=\"timeout\"}", 1),
+    ("raftlock_wait_seconds_count", 1),
+    ("raftlock_session_ends_total{cause=\"expired\"}", 1),
+    ("raftlock_session_ends_total{cause=\"closed\"}", 1),
+];
+
+async fn page(cluster: &TestCluster, at: usize) -> String {
+    get(cluster.node(at).http_address().expect("it has the port"), "/metrics").await.1
+}
+
+fn value(page: &str, name: &str) -> Option<u64> {
+    page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+}
+
+async fn counts(cluster: &TestCluster, at: usize) -> [u64; ROUND.len()] {
+    let page = page(cluster, at).await;
+    ROUND.map(|(name, _)| value(&page, name).unwrap_or_else(|| panic!("no {name}: {page}")))
+}
+
+/// Waits until the sums over all nodes are those of so many rounds. A count too many never goes away.
+async fn are_of(cluster: &TestCluster, rounds: u64) {
+    let expected = ROUND.map(|(_, count)| count * rounds);
+    eventually(&format!("{expected:?}"), async || {
+        let mut sums = [0; ROUND.len()];
+        for at in 0..3 {
+            let counts = counts(cluster, at).await;
+            sums.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count);
+        }
+        assert!(sums.iter().zip(expected).all(|(sum, most)| *sum <= most), "{sums:?} of {expected:?}");
+        (sums == expected).then_some(())
+    })
+    .await;
+}
+
+async fn somebody_waits(cluster: &TestCluster) {
+    let leader = cluster.leader().await;
+    eventually("one waits", async || (cluster.status(leader).waiters == 1).then_some(())).await;
+}
+
+/// Two grants, and one wait that ends in each way. All through one node.
+async fn round(cluster: &TestCluster, at: usize) {
+    let mut client = cluster.client(at).await;
+    let unlock = |owner: &str| UnlockRequest {
+        resource_id: "k".into(),
+        client_id: owner.into(),
+        ..Default::default()
+    };
+    let waits = |owner, wait_ms| patient(LockRequest { wait_ms, ..lock("k", owner) });
+    client.lock(lock("k", "first")).await.expect("answered");
+
+    let mut patient_client = client.clone();
+    let call = tokio::spawn(async move { patient_client.lock(waits("second", 60_000)).await });
+    somebody_waits(cluster).await;
+    client.unlock(unlock("first")).await.expect("answered");
+    assert!(call.await.expect("no panic").expect("answered").into_inner().success);
+
+    assert!(!client.lock(waits("hasty", 50)).await.expect("answered").into_inner().success);
+
+    let mut fickle_client = client.clone();
+    let call = tokio::spawn(async move { fickle_client.lock(waits("fickle", 60_000)).await });
+    somebody_waits(cluster).await;
+    call.abort();
+    let leader = cluster.leader().await;
+    eventually("it has left", async || (cluster.status(leader).waiters == 0).then_some(())).await;
+
+    let mut stream = Stream::open(cluster, at).await;
+    let (secret, owner) = (vec![at as u8; 16].into(), "mortal".into());
+    stream
+        .say([Op::Open(OpenSession {
+            key: 1,
+            secret,
+            owner,
+            ttl_ms: 1_000,
+            number: 1,
+            attachment: 1,
+            ..Default::default()
+        })])
+        .await;
+    let opened = |event| if let Event::Opened(opened) = event { Some(opened.session) } else { None };
+    let session = stream.until(opened).await;
+    let (names, wait) = (vec!["k".into()], Some(Wait::WaitForever(true)));
+    stream.say([Op::Acquire(Acquire { session, ticket: 1, names, wait, ..Default::default() })]).await;
+    somebody_waits(cluster).await;
+    drop(stream);
+    eventually("its lease is over", async || (cluster.status(leader).waiters == 0).then_some(())).await;
+    client.unlock(unlock("second")).await.expect("answered");
+}
+
+async fn start() -> TestCluster {
+    let with_port = |config: &mut Config| {
+        config.http_listen = HttpListen::At("127.0.0.1:0".to_owned());
+    };
+    TestCluster::start_with(3, with_port).await
+}
+
+/// Transfers the leadership from one node to another.
+async fn transfer(cluster: &TestCluster, from: usize, to: usize) {
+    let name = cluster.configs[to].node_name.clone();
+    let transfer = ChangeMembersRequest { change: Some(Change::TransferLeader(name)), force: false };
+    let mut admin = AdminClient::connect(format!("http://{}", cluster.address(from))).await.expect("up");
+    admin.change_members(transfer).await.expect("it leads");
+    cluster.ready().await;
+}
+
+#[tokio::test]
+async fn grants_waits_and_ended_sessions_are_counted_once() {
+    let mut cluster = start().await;
+    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    round(&cluster, follower).await;
+    are_of(&cluster, 1).await;
+    assert_eq!(counts(&cluster, follower).await, [0; ROUND.len()]);
+    // Calls are counted where the client is connected, not once more where they are executed.
+    for (at, answered, left) in [(follower, 3, 1), (leader, 0, 0)] {
+        let page = page(&cluster, at).await;
+        let count = |code| value(&page, &format!("raftlock_calls_total{{method=\"Lock\",code=\"{code}\"}}"));
+        assert_eq!((count("OK"), count("CANCELLED")), (Some(answered), (left > 0).then_some(left)), "{page}");
+    }
+
+    transfer(&cluster, leader, follower).await;
+    round(&cluster, leader).await;
+    are_of(&cluster, 2).await;
+
+    // It applies its own old batches again.
+    cluster.kill(leader).await;
+    cluster.restart(leader).await;
+    eventually("it has the whole log", async || {
+        (cluster.status(leader).applied_index == cluster.status(follower).applied_index).then_some(())
+    })
+    .await;
+    assert_eq!(counts(&cluster, leader).await, [0; ROUND.len()]);
+    cluster.end().await;
+}
+
+/// An alert counts elections, and must not come because an operator has changed the leader.
+#[tokio::test]
+async fn an_election_counts_when_a_leader_is_lost_and_not_when_it_hands_over() {
+    let mut cluster = start().await;
+    let elections = async |cluster: &TestCluster, nodes: &[usize]| {
+        let mut sum = 0;
+        for at in nodes {
+            sum += value(&page(cluster, *at).await, "raftlock_elections_total").expect("it is there");
+        }
+        sum
+    };
+    let (first, second) = (cluster.leader().await, cluster.follower().await);
+    let (term, before) = (cluster.status(first).term, elections(&cluster, &[0, 1, 2]).await);
+    transfer(&cluster, first, second).await;
+    assert_eq!(cluster.leader().await, second);
+    assert!(cluster.status(first).term > term);
+    assert_eq!(elections(&cluster, &[0, 1, 2]).await, before);
+
+    let others: Vec<usize> = (0..3).filter(|at| *at != second).collect();
+    let before = elections(&cluster, &others).await;
+    cluster.kill(second).await;
+    eventually("the election counts", async || (elections(&cluster, &others).await > before).then_some(()))
+        .await;
+    cluster.end().await;
+}

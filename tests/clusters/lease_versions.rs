@@ -1,0 +1,78 @@
+//! A delayed unary `Renew` cannot shorten a lease that was confirmed since. Before rules 3, the new fields have no effect.
+
+use lock_table::RULES_NEWEST;
+use raftlock_harness::cluster::TestCluster;
+use raftlock_proto::v1::{RenewRequest, RenewResponse};
+use raftlock_server::node::Environment;
+use tonic::Code;
+
+use crate::raw::lock;
+
+const MINUTE_MS: i64 = 60_000;
+
+fn hold() -> RenewRequest {
+    RenewRequest { resource_id: "k".into(), client_id: "ann".into(), ..Default::default() }
+}
+
+async fn renew(cluster: &TestCluster, at: usize, request: RenewRequest) -> RenewResponse {
+    let renewed = cluster.client(at).await.renew(request).await.expect("a response").into_inner();
+    assert!(renewed.success, "{renewed:?}");
+    renewed
+}
+
+#[tokio::test]
+async fn a_delayed_renewal_shortens_nothing_even_under_the_next_leader() {
+    let mut cluster = TestCluster::start(3).await;
+    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let granted = cluster.client(follower).await.lock(lock("k", "ann")).await.expect("free").into_inner();
+    let delayed = RenewRequest { ttl_ms: 1_000, lease_version: granted.lease_version, ..hold() };
+    let confirmed = renew(&cluster, leader, RenewRequest { ttl_ms: 60 * MINUTE_MS, ..delayed.clone() }).await;
+    assert!(0 < granted.lease_version && granted.lease_version < confirmed.lease_version);
+
+    cluster.stop(leader).await;
+    let leader = cluster.leader().await;
+    assert!(renew(&cluster, leader, delayed).await.remaining_ms > 50 * MINUTE_MS);
+    let extended = renew(&cluster, leader, RenewRequest { at_least_ms: 1_000, ..hold() }).await;
+    assert!(extended.remaining_ms > 50 * MINUTE_MS);
+    let current = RenewRequest { ttl_ms: MINUTE_MS, lease_version: extended.lease_version, ..hold() };
+    assert_eq!(renew(&cluster, leader, current).await.remaining_ms, MINUTE_MS);
+
+    for wrong in [
+        RenewRequest { ttl_ms: 1_000, at_least_ms: 1_000, ..hold() },
+        RenewRequest { at_least_ms: -1, ..hold() },
+    ] {
+        let status = cluster.client(leader).await.renew(wrong).await.expect_err("invalid");
+        assert!(
+            status.code() == Code::InvalidArgument && status.message().starts_with("at_least_ms"),
+            "{status}"
+        );
+    }
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn older_rules_confirm_no_version_and_treat_at_least_as_a_plain_renewal() {
+    for rules in [1, 2] {
+        // One server is not upgraded yet.
+        let environment = move |at, environment| Environment {
+            rules: if at == 0 { rules } else { RULES_NEWEST },
+            ..environment
+        };
+        let cluster = TestCluster::start_on(3, |_| {}, environment).await;
+        for at in 0..3 {
+            let request = raftlock_proto::v1::LockRequest { ttl_seconds: 120, ..lock("k", "ann") };
+            let granted = cluster.client(at).await.lock(request).await.expect("a response").into_inner();
+            assert_eq!((granted.success, granted.lease_version), (true, 0));
+            for (request, remaining_ms) in [
+                (RenewRequest { at_least_ms: 1_000, ..hold() }, 2 * MINUTE_MS),
+                (RenewRequest { at_least_ms: 60 * MINUTE_MS, ..hold() }, 2 * MINUTE_MS),
+                (RenewRequest { ttl_ms: MINUTE_MS, lease_version: 9, ..hold() }, MINUTE_MS),
+            ] {
+                let renewed = renew(&cluster, at, request).await;
+                assert_eq!((renewed.remaining_ms, renewed.lease_version), (remaining_ms, 0), "rules {rules}");
+            }
+        }
+        assert_eq!(cluster.status(cluster.leader().await).rules, rules);
+        cluster.end().await;
+    }
+}

@@ -1,0 +1,75 @@
+//! Callers that disconnect while they wait for a lock leave no waiter behind. (For operators that disconnect see
+//! `src/world/operator.rs`.)
+
+use std::time::Duration;
+
+use raftlock_harness::cluster::{TestCluster, eventually, within};
+use raftlock_proto::v1::*;
+
+use crate::raw::{lock, patient, reason};
+
+/// If a node stops renewing a waiting call, the wait ends after ten seconds. A cancelled wait ends much earlier.
+const AT_ONCE: Duration = Duration::from_secs(5);
+
+#[tokio::test]
+async fn who_hangs_up_while_waiting_leaves_no_wait_behind_on_any_node() {
+    let cluster = TestCluster::start(3).await;
+    let leader = cluster.leader().await;
+    let waiters = |wanted: u64| {
+        let cluster = &cluster;
+        async move || (cluster.status(leader).waiters == wanted).then_some(())
+    };
+    let held = cluster.client(leader).await.lock(lock("k", "holder")).await.expect("answered").into_inner();
+    assert!(held.success);
+    for node in 0..3 {
+        let mut client = cluster.client(node).await;
+        let request = LockRequest { ttl_seconds: 86_400, wait_ms: 300_000, ..lock("k", "leaver") };
+        let waiting = tokio::spawn(async move { client.lock(patient(request)).await });
+        eventually("it waits", waiters(1)).await;
+        waiting.abort();
+        within(AT_ONCE, "it leaves at once", eventually("it does not wait any more", waiters(0))).await;
+    }
+    cluster.end().await;
+}
+
+/// The caller is told to repeat the call, and does not find its connection cut.
+#[tokio::test]
+async fn who_waits_at_a_node_that_stops_gets_an_answer() {
+    let mut cluster = TestCluster::start(1).await;
+    let mut client = cluster.client(0).await;
+    assert!(client.lock(lock("k", "holder")).await.expect("answered").into_inner().success);
+    let request = LockRequest { wait_ms: 300_000, ..lock("k", "waiter") };
+    let waiting = tokio::spawn(async move { client.lock(patient(request)).await });
+    eventually("it waits", async || (cluster.status(0).waiters == 1).then_some(())).await;
+    cluster.stop(0).await;
+    let refused = waiting.await.expect("no panic").expect_err("nobody released the lock");
+    assert_eq!(reason(&refused), "NOT_SERVING");
+}
+
+/// The caller gets its full lease, although the table first gives a waiter a short one.
+#[tokio::test]
+async fn who_stays_is_granted_what_it_asked_for() {
+    let cluster = TestCluster::start(3).await;
+    for node in 0..3 {
+        let mut client = cluster.client(node).await;
+        let name = format!("k{node}");
+        assert!(client.lock(lock(&name, "holder")).await.expect("answered").into_inner().success);
+        let request = LockRequest { ttl_seconds: 3_600, wait_ms: 300_000, ..lock(&name, "waiter") };
+        let mut waiter = client.clone();
+        let waiting = tokio::spawn(async move { waiter.lock(patient(request)).await });
+        eventually("it waits", async || (cluster.status(cluster.leader().await).waiters == 1).then_some(()))
+            .await;
+        let unlock =
+            UnlockRequest { resource_id: name.clone(), client_id: "holder".into(), ..Default::default() };
+        assert!(client.unlock(unlock).await.expect("answered").into_inner().success);
+        let granted = waiting.await.expect("no panic").expect("answered").into_inner();
+        assert!(granted.success && granted.remaining_ms == 3_600_000, "{granted:?}");
+        let seen = client
+            .get_lock(GetLockRequest { resource_id: name, ..Default::default() })
+            .await
+            .expect("answered")
+            .into_inner();
+        assert!(seen.holders[0].remaining_ms > 3_500_000, "{seen:?}");
+    }
+    cluster.end().await;
+}

@@ -1,0 +1,170 @@
+//! A disk with too little free space: the node refuses new locks with a specific error, still serves existing ones, and the
+//! leadership moves to a node with enough space.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use raftlock::Client;
+use raftlock_harness::cluster::{TestCluster, eventually};
+use raftlock_proto::v1::*;
+use raftlock_server::node::Environment;
+use raftlock_server::store::{FreeSpace, Space, Store, StoreError};
+use tonic::{Code, Status};
+use tonic_types::StatusExt;
+
+use crate::raw::{Stream, acquire};
+
+const GIB: u64 = 1 << 30;
+
+/// The free space that each node's disk reports.
+#[derive(Clone, Debug)]
+pub struct Disks(Arc<Vec<AtomicU64>>);
+
+impl Disks {
+    pub fn roomy(count: usize) -> Disks {
+        Disks(Arc::new((0..count).map(|_| AtomicU64::new(500 * GIB)).collect()))
+    }
+
+    pub fn set(&self, at: usize, free_bytes: u64) {
+        self.0[at].store(free_bytes, Ordering::Relaxed);
+    }
+
+    pub fn environment(&self) -> impl Fn(usize, Environment) -> Environment + Send + Sync + 'static {
+        let disks = self.clone();
+        move |at, environment| Environment { space: Arc::new(Disk(disks.clone(), at)), ..environment }
+    }
+}
+
+#[derive(Debug)]
+struct Disk(Disks, usize);
+
+impl FreeSpace for Disk {
+    fn space(&self, _: &Store) -> Result<Space, StoreError> {
+        let free_bytes = self.0.0[self.1].load(Ordering::Relaxed);
+        Ok(Space { free_bytes, total_bytes: 1_000 * GIB })
+    }
+}
+
+fn lock(name: &str, owner: &str) -> LockRequest {
+    LockRequest { resource_id: name.into(), client_id: owner.into(), ttl_seconds: 60, ..Default::default() }
+}
+
+fn reason(status: &Status) -> String {
+    status.get_error_details().error_info().map(|info| info.reason.clone()).unwrap_or_default()
+}
+
+#[tokio::test]
+async fn a_low_disk_refuses_what_is_new_and_serves_what_is_held() {
+    let disks = Disks::roomy(1);
+    let cluster =
+        TestCluster::start_on(1, |config| config.ballast_bytes = 1 << 20, disks.environment()).await;
+    let mut client = cluster.client(0).await;
+    assert!(client.lock(lock("old", "a")).await.expect("granted").into_inner().success);
+    let sdk = Client::connect(&cluster.endpoints()).await.expect("it serves");
+    let held = sdk.lock("held").await.expect("granted");
+    let mut stream = Stream::open(&cluster, 0).await;
+    let session = stream.session().await;
+    stream.say([acquire(session, 1, "first".into())]).await;
+    let token = stream.granted(1).await;
+    let ballast = cluster.configs[0].data_dir.join("ballast");
+    assert!(ballast.exists());
+
+    disks.set(0, 20 << 20); // below the critical mark
+    let mut count = 0;
+    let refused = eventually("a new lock is refused", async || {
+        count += 1;
+        client.lock(lock(&format!("new-{count}"), "a")).await.err()
+    })
+    .await;
+    assert_eq!((refused.code(), reason(&refused).as_str()), (Code::ResourceExhausted, "DISK_LOW"));
+    let status = cluster.status(0);
+    assert!(status.disk_low && status.ready, "{status:?}");
+    assert_eq!(status.disk_free_bytes, 20 << 20);
+    // The same on a session stream: for an acquire in an open session, and for a new session.
+    let error = sdk.lock("new").wait(Duration::from_secs(5)).await.expect_err("refused");
+    assert!(format!("{error:?}").contains("DISK_LOW"), "{error:?}");
+    let other = Client::connect(&cluster.endpoints()).await.expect("connecting opens no session");
+    let error = other.lock("new").wait(Duration::from_secs(5)).await.expect_err("refused");
+    assert!(format!("{error:?}").contains("DISK_LOW"), "{error:?}");
+    eventually("the ballast makes room", async || (!ballast.exists()).then_some(())).await;
+
+    // Whoever repeats a request finds the lock of the first one, and is not refused: it would forget the lock.
+    let again = client.lock(lock("old", "a")).await.expect("a repeat").into_inner();
+    assert!(again.success && again.message.contains("already held"), "{again:?}");
+    assert_eq!(stream.session().await, session, "the answer to the open may have been lost");
+    stream.say([acquire(session, 1, "first".into())]).await;
+    assert_eq!(stream.granted(1).await, token);
+
+    // New metadata take room too.
+    assert!(held.annotate([("step", "2")]).await.is_err());
+    // Existing locks are renewed and released.
+    let renew = RenewRequest {
+        resource_id: "old".into(),
+        client_id: "a".into(),
+        ttl_seconds: 90,
+        ..Default::default()
+    };
+    assert!(client.renew(renew).await.expect("renewed").into_inner().success);
+    held.release().await.expect("released");
+    let unlock = UnlockRequest { resource_id: "old".into(), client_id: "a".into(), ..Default::default() };
+    assert!(client.unlock(unlock).await.expect("released").into_inner().success);
+    sdk.close().await;
+
+    // Slightly more free space is not enough, but clearly more is.
+    let low = 33 << 20;
+    disks.set(0, low + low / 2 + (64 << 20));
+    eventually("the disk was asked", async || (cluster.status(0).disk_free_bytes > low).then_some(())).await;
+    assert!(cluster.status(0).disk_low, "between the marks it stays low");
+    disks.set(0, GIB);
+    eventually("new locks are taken again", async || client.lock(lock("new", "a")).await.ok()).await;
+    assert!(!cluster.status(0).disk_low);
+    other.close().await;
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_leader_with_a_low_disk_hands_over_and_does_not_come_back() {
+    let disks = Disks::roomy(3);
+    let mut cluster = TestCluster::start_on(3, |_| {}, disks.environment()).await;
+    let first = cluster.leader().await;
+    disks.set(first, 1 << 20);
+    let second = eventually("a node with room leads", async || {
+        let leader = cluster.leader().await;
+        (leader != first).then_some(leader)
+    })
+    .await;
+    assert!(cluster.status(first).disk_low);
+    let granted = eventually("new locks are granted", async || {
+        Some(cluster.client(first).await.lock(lock("k", "a")).await.ok()?.into_inner())
+    })
+    .await;
+    assert!(granted.success, "through the node with the low disk, by the leader that has room");
+
+    // The leader crashes. Of the other two nodes, the one with free space becomes the leader. If that takes longer than an
+    // election timeout, as on a busy machine, the other one leads briefly and transfers the leadership.
+    let third = (0..3).find(|at| *at != first && *at != second).expect("there are three");
+    cluster.kill(second).await;
+    eventually("the one with room leads", async || {
+        let status = cluster.status(third);
+        (status.ready && status.leader_name == cluster.configs[third].node_name).then_some(())
+    })
+    .await;
+
+    // No node has enough space: all still serve, but refuse new locks.
+    disks.set(third, 1 << 20);
+    eventually("both are low", async || cluster.status(third).disk_low.then_some(())).await;
+    cluster.restart(second).await;
+    disks.set(second, 1 << 20);
+    eventually("all are low", async || cluster.status(second).disk_low.then_some(())).await;
+    let leader = cluster.leader().await;
+    cluster.kill(leader).await;
+    let left = (0..3).find(|at| *at != leader).expect("two are left");
+    let unlock = || UnlockRequest { resource_id: "k".into(), client_id: "a".into(), ..Default::default() };
+    let released = eventually("what is held can be given back", async || {
+        Some(cluster.client(left).await.unlock(unlock()).await.ok()?.into_inner())
+    })
+    .await;
+    assert!(released.success);
+    cluster.end().await;
+}

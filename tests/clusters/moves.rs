@@ -1,0 +1,159 @@
+//! Nodes that restart at another address. The cluster knows them by their data directory, not by their address.
+
+use std::time::Duration;
+
+use raftlock_harness::cluster::{PAUSE, TestCluster, copy_folder, eventually, soon};
+use raftlock_harness::wires::FreePorts;
+use raftlock_proto::v1::admin_client::AdminClient;
+use raftlock_proto::v1::change_members_request::Change;
+use raftlock_proto::v1::{ChangeMembersRequest, GetLockRequest, LockRequest};
+use raftlock_server::node::{Node, NodeError};
+
+fn lock(name: &str) -> LockRequest {
+    LockRequest { resource_id: name.into(), client_id: "a".into(), ttl_seconds: 600, ..Default::default() }
+}
+
+/// Gives new ports to a node that is down. They stay reserved as long as the returned value lives.
+fn relocate(cluster: &mut TestCluster, at: usize) -> FreePorts {
+    let ports = FreePorts::take(2);
+    let config = &mut cluster.configs[at];
+    (config.peer_listen, config.listen) = (ports.addresses[0].clone(), ports.addresses[1].clone());
+    ports
+}
+
+/// Waits until every running node lists every member at its current address, and every running member as alive.
+async fn all_are_found(cluster: &TestCluster) {
+    eventually("every node knows where the others are", async || {
+        let up = (0..cluster.nodes.len()).filter(|at| cluster.nodes[*at].is_some());
+        let sees = |by: usize, config: &raftlock_server::config::Config| {
+            cluster.status(by).members.iter().any(|member| {
+                let places = (&member.peer_address, &member.address);
+                member.name == config.node_name && places == (&config.peer_listen, &config.listen)
+            })
+        };
+        let mut up = up.map(|by| cluster.status(by).ready && cluster.configs.iter().all(|of| sees(by, of)));
+        up.all(|knows| knows).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_node_comes_back_at_another_address_and_the_membership_follows() {
+    let mut cluster = TestCluster::start(3).await;
+    let (leader, moved) = (cluster.leader().await, cluster.follower().await);
+    let other = 3 - leader - moved;
+    cluster.kill(moved).await;
+    let _ports = relocate(&mut cluster, moved);
+    cluster.client(leader).await.lock(lock("before")).await.expect("the others serve");
+    cluster.restart(moved).await;
+    all_are_found(&cluster).await;
+    cluster.client(moved).await.lock(lock("after")).await.expect("it reaches the leader");
+
+    // The other processes end and forget what they heard from the node. The membership keeps its new address.
+    eventually("it has the whole log", async || {
+        (cluster.status(moved).applied_index == cluster.status(leader).applied_index).then_some(())
+    })
+    .await;
+    cluster.kill(moved).await;
+    cluster.kill(other).await;
+    cluster.restart(other).await;
+    all_are_found(&cluster).await;
+
+    // A node that moved becomes the leader, and the others give its address to clients.
+    cluster.restart(moved).await;
+    cluster.kill(leader).await;
+    cluster.kill(other).await;
+    let _ports = relocate(&mut cluster, other);
+    cluster.restart(other).await;
+    let leads = cluster.leader().await;
+    for at in [moved, other] {
+        eventually("the leader's address is known", async || {
+            (cluster.status(at).leader_address == cluster.configs[leads].listen).then_some(())
+        })
+        .await;
+    }
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_node_that_names_a_wrong_address_stays_where_it_is() {
+    let mut cluster = TestCluster::start(3).await;
+    let (leader, at) = (cluster.leader().await, cluster.follower().await);
+    cluster.kill(at).await;
+    let nowhere = FreePorts::take(1);
+    cluster.configs[at].peer_advertise = Some(nowhere.addresses[0].clone());
+    cluster.restart(at).await;
+    cluster.ready().await;
+    let name = cluster.configs[at].node_name.clone();
+    let transfer = ChangeMembersRequest { change: Some(Change::TransferLeader(name.clone())), force: false };
+    for by in [leader, at] {
+        if by == at {
+            let mut admin =
+                AdminClient::connect(format!("http://{}", cluster.address(leader))).await.expect("up");
+            admin.change_members(transfer.clone()).await.expect("it leads");
+        }
+        // Longer than it takes to list a new address, or to notice that a member is missing.
+        let until = tokio::time::Instant::now() + Duration::from_secs(3);
+        while tokio::time::Instant::now() < until {
+            let status = cluster.status(leader);
+            let member = status.members.iter().find(|member| member.name == name).expect("listed");
+            assert_eq!(member.peer_address, cluster.configs[at].peer_listen);
+            assert_ne!(member.state, "dead");
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+    cluster.kill(3 - leader - at).await;
+    cluster.client(leader).await.lock(lock("k")).await.expect("two of three are enough");
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn nodes_that_all_moved_at_once_find_one_another_through_one_seed() {
+    let mut cluster = TestCluster::start(3).await;
+    let held = cluster.client(0).await.lock(lock("kept")).await.expect("granted").into_inner();
+    for at in 0..3 {
+        cluster.kill(at).await;
+    }
+    let _ports: Vec<FreePorts> = (0..3).map(|at| relocate(&mut cluster, at)).collect();
+    let seed = cluster.configs[0].peer_listen.clone();
+    for at in 0..3 {
+        cluster.configs[at].seeds = vec![seed.clone()];
+        cluster.restart(at).await;
+    }
+    all_are_found(&cluster).await;
+    for at in 0..3 {
+        let request = GetLockRequest { resource_id: "kept".into(), ..Default::default() };
+        let seen = cluster.client(at).await.get_lock(request).await.expect("answered").into_inner();
+        assert_eq!(seen.holders.first().map(|holder| holder.fencing_token), Some(held.fencing_token));
+    }
+    let next = cluster.client(1).await.lock(lock("next")).await.expect("granted").into_inner();
+    assert!(next.fencing_token > held.fencing_token);
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn an_old_copy_of_a_data_directory_does_not_take_the_place_of_its_node() {
+    let mut cluster = TestCluster::start(3).await;
+    let at = cluster.follower().await;
+    cluster.stop(at).await;
+    let mut copy = cluster.configs[at].clone();
+    copy.data_dir = copy.data_dir.with_file_name("copy");
+    copy_folder(&cluster.configs[at].data_dir, &copy.data_dir);
+    for _ in 0..2 {
+        cluster.restart(at).await;
+        all_are_found(&cluster).await;
+        cluster.stop(at).await;
+    }
+    cluster.restart(at).await;
+    all_are_found(&cluster).await;
+
+    let ports = FreePorts::take(2);
+    (copy.peer_listen, copy.listen) = (ports.addresses[0].clone(), ports.addresses[1].clone());
+    let copy = Node::start(copy, Default::default()).await.expect("it starts");
+    let why = soon("it is told", copy.failed()).await;
+    assert!(matches!(why, NodeError::StaleStorage(_)), "{why}");
+    copy.shutdown().await;
+    all_are_found(&cluster).await;
+    cluster.client(at).await.lock(lock("k")).await.expect("the real one goes on");
+    cluster.end().await;
+}

@@ -1,0 +1,329 @@
+//! The peer port: messages that are for another node, from another cluster, or from a disk that was wiped, copied or rolled
+//! back have no effect.
+
+use std::time::Duration;
+
+use raftlock_harness::cluster::{TestCluster, copy_folder, eventually, soon};
+use raftlock_proto::peer::peer_client::PeerClient;
+use raftlock_proto::peer::{self, Envelope};
+use raftlock_proto::v1::{GetLockRequest, LockRequest};
+use raftlock_server::node::{Node, NodeError};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+use tonic_types::StatusExt;
+
+fn lock(name: &str) -> LockRequest {
+    LockRequest { resource_id: name.into(), client_id: "a".into(), ttl_seconds: 60, ..Default::default() }
+}
+
+fn reason(status: &Status) -> String {
+    status.get_error_details().error_info().map(|info| info.reason.clone()).unwrap_or_default()
+}
+
+async fn peer_of(cluster: &TestCluster, at: usize) -> PeerClient<Channel> {
+    let address = format!("http://{}", cluster.configs[at].peer_listen);
+    PeerClient::connect(address).await.expect("the peer port listens")
+}
+
+fn id(cluster: &TestCluster, at: usize) -> u64 {
+    cluster.nodes[at].as_ref().expect("it is up").status().node.expect("a node").id
+}
+
+fn cluster_id(cluster: &TestCluster, at: usize) -> Vec<u8> {
+    let hex = cluster.nodes[at].as_ref().expect("it is up").status().cluster_id;
+    (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex")).collect()
+}
+
+/// A valid envelope for node `at`, from an unknown node.
+fn envelope(cluster: &TestCluster, at: usize) -> Envelope {
+    Envelope {
+        cluster_id: cluster_id(cluster, at).into(),
+        sender: 99,
+        sender_boot: 1,
+        target: id(cluster, at),
+        sender_nonce: 1,
+    }
+}
+
+async fn vote(
+    client: &mut PeerClient<Channel>,
+    envelope: Envelope,
+    term: u64,
+) -> Result<peer::VoteReply, Status> {
+    let vote = peer::Vote { term, node: envelope.sender, committed: false };
+    let asked = peer::VoteRequest {
+        envelope: Some(envelope),
+        vote: Some(vote),
+        pre_vote: true,
+        ..Default::default()
+    };
+    client.vote(asked).await.map(tonic::Response::into_inner)
+}
+
+#[tokio::test]
+async fn messages_that_are_not_meant_or_cannot_be_right() {
+    let cluster = TestCluster::start(1).await;
+    let mut client = peer_of(&cluster, 0).await;
+    let good = envelope(&cluster, 0);
+    let term = cluster.nodes[0].as_ref().expect("it is up").status().term;
+
+    let foreign = Envelope { cluster_id: vec![9; 16].into(), ..good.clone() };
+    let refused = vote(&mut client, foreign, 1).await.expect_err("another cluster");
+    assert_eq!((refused.code(), reason(&refused).as_str()), (Code::PermissionDenied, "WRONG_CLUSTER"));
+
+    let misled = Envelope { target: good.target + 1, ..good.clone() };
+    let refused = vote(&mut client, misled, 1).await.expect_err("another node");
+    assert_eq!((refused.code(), reason(&refused).as_str()), (Code::FailedPrecondition, "WRONG_NODE"));
+
+    // A sender that is not a member gets an answer. Raft decides whether its vote counts.
+    let later = Envelope { sender_boot: 5, ..good.clone() };
+    vote(&mut client, later.clone(), 1).await.expect("an answer");
+    for stale in [good.clone(), Envelope { sender_nonce: 2, ..later.clone() }] {
+        let refused = vote(&mut client, stale, 1).await.expect_err("an older start, or a clone");
+        assert_eq!((refused.code(), reason(&refused).as_str()), (Code::FailedPrecondition, "STALE_STORAGE"));
+        assert!(refused.message().contains("server rejoin"), "it says what to do: {refused}");
+    }
+
+    for absurd in [term + (1 << 21), u64::MAX] {
+        let refused = vote(&mut client, later.clone(), absurd).await.expect_err("an absurd term");
+        assert_eq!((refused.code(), reason(&refused).as_str()), (Code::FailedPrecondition, "ABSURD"));
+    }
+    let refused = vote(&mut client, Envelope { sender: 98, sender_boot: u64::MAX, ..good }, 1).await;
+    let refused = refused.expect_err("an absurd boot counter");
+    assert_eq!((refused.code(), reason(&refused).as_str()), (Code::FailedPrecondition, "ABSURD"));
+    assert_eq!(cluster.nodes[0].as_ref().expect("it is up").status().term, term, "nothing was taken over");
+    cluster.client(0).await.lock(lock("k")).await.expect("it goes on");
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_snapshot_whose_bytes_are_not_what_their_checksum_says() {
+    let cluster = TestCluster::start(1).await;
+    let mut client = peer_of(&cluster, 0).await;
+    let envelope = Some(envelope(&cluster, 0));
+    let log = |index| Some(peer::LogId { term: 1, node: 99, index });
+    let meta = peer::SnapshotMeta {
+        id: "x".into(),
+        last_log: log(9),
+        chunks: 1,
+        bytes: 3,
+        membership: Some(Default::default()),
+        ..Default::default()
+    };
+    let vote = Some(peer::Vote { term: 1, node: 99, committed: true });
+    let first =
+        peer::SnapshotRequest { envelope: envelope.clone(), vote, meta: Some(meta), ..Default::default() };
+    let chunk = peer::SnapshotRequest {
+        envelope,
+        chunk: 0,
+        data: vec![1, 2, 3].into(),
+        crc: 7,
+        ..Default::default()
+    };
+    let mut replies =
+        client.snapshot(tokio_stream::iter([first, chunk])).await.expect("a stream").into_inner();
+    let refused = loop {
+        match replies.message().await {
+            Ok(Some(reply)) => assert!(!reply.installed),
+            Ok(None) => panic!("it ended without a word"),
+            Err(status) => break status,
+        }
+    };
+    assert_eq!((refused.code(), reason(&refused).as_str()), (Code::DataLoss, "DAMAGED"));
+    // A message above the size limit of the peer port.
+    let huge = peer::Proposal { cluster_name: "x".repeat(9 << 20), ..Default::default() };
+    let huge = peer::HelloRequest { proposal: Some(huge) };
+    let refused = client.hello(huge).await.expect_err("above the cap");
+    assert!([Code::OutOfRange, Code::ResourceExhausted].contains(&refused.code()), "{refused}");
+    cluster.client(0).await.lock(lock("k")).await.expect("it goes on");
+    cluster.end().await;
+}
+
+/// A wiped node comes back with a new id. It neither votes nor acknowledges entries under its old id, although the cluster
+/// still lists that id. The cluster works without it.
+#[tokio::test]
+async fn a_wiped_node_never_answers_for_its_old_self() {
+    let mut cluster = TestCluster::start(3).await;
+    let wiped = cluster.follower().await;
+    let (old, the_cluster) = (id(&cluster, wiped), cluster_id(&cluster, wiped));
+    cluster.kill(wiped).await;
+    std::fs::remove_dir_all(&cluster.configs[wiped].data_dir).expect("its directory is emptied");
+    // The node cannot reach its seeds, so it does not rejoin under its new id.
+    cluster.configs[wiped].seeds = vec!["127.0.0.1:1".to_owned()];
+    cluster.configs[wiped].bootstrap_expect = None;
+    cluster.restart(wiped).await;
+    assert_ne!(id(&cluster, wiped), old, "another node");
+
+    let leader = cluster.leader().await;
+    let from = Envelope {
+        cluster_id: the_cluster.into(),
+        sender: id(&cluster, leader),
+        sender_boot: 1,
+        target: old,
+        sender_nonce: 0,
+    };
+    let mut client = peer_of(&cluster, wiped).await;
+    let refused = vote(&mut client, from.clone(), 1_000).await.expect_err("it is not that node any more");
+    assert_eq!((refused.code(), reason(&refused).as_str()), (Code::FailedPrecondition, "WRONG_NODE"));
+    let append = peer::AppendRequest { envelope: Some(from), ..Default::default() };
+    let refused = client.append_once(append).await.expect_err("it is not that node any more");
+    assert_eq!(reason(&refused), "WRONG_NODE");
+
+    // The wiped node and the third node are no quorum of the old membership.
+    let other = (0..3).find(|at| *at != wiped && *at != leader).expect("a third node");
+    cluster.kill(leader).await;
+    let is_ready =
+        |cluster: &TestCluster| cluster.nodes[other].as_ref().is_some_and(|node| node.status().ready);
+    eventually("the leader is missed", async || (!is_ready(&cluster)).then_some(())).await;
+    let begun = tokio::time::timeout(Duration::from_secs(4), async {
+        loop {
+            if is_ready(&cluster) {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    });
+    assert!(begun.await.is_err(), "a node led with the vote of one that was wiped");
+    cluster.restart(leader).await;
+    let view = eventually("two of the old three serve", async || {
+        cluster
+            .client(other)
+            .await
+            .get_lock(GetLockRequest { resource_id: "k".into(), ..Default::default() })
+            .await
+            .ok()
+    });
+    view.await;
+    cluster.end().await;
+}
+
+/// Starts a node on a copy of its data directory, and waits until the node fails.
+async fn restored(cluster: &mut TestCluster, at: usize, copied: &std::path::Path) -> (Node, NodeError) {
+    let dir = cluster.configs[at].data_dir.clone();
+    std::fs::remove_dir_all(&dir).expect("removed");
+    copy_folder(copied, &dir);
+    cluster.restart(at).await;
+    let node = cluster.nodes[at].take().expect("it is up");
+    let failed = soon("it is told", node.failed()).await;
+    (node, failed)
+}
+
+/// An old copy replaces the real data directory. The other nodes know of a later start. The node learns this from them, stops
+/// with an error that says what to do, and does not start again.
+#[tokio::test]
+async fn a_node_on_a_rolled_back_disk_stops_and_says_what_to_do() {
+    let mut cluster = TestCluster::start(3).await;
+    let at = cluster.follower().await;
+    cluster.stop(at).await;
+    let dir = cluster.configs[at].data_dir.clone();
+    let copied = dir.with_file_name("copy");
+    copy_folder(&dir, &copied);
+    // Two more starts than the copy knows of.
+    for _ in 0..2 {
+        cluster.restart(at).await;
+        cluster.ready().await;
+        cluster.stop(at).await;
+    }
+    let (node, failed) = restored(&mut cluster, at, &copied).await;
+    let NodeError::StaleStorage(why) = &failed else { panic!("{failed}") };
+    assert!(why.contains("was restored from a copy"), "{why}");
+    assert!(why.contains("Empty the directory and let this server rejoin"), "{why}");
+    node.shutdown().await;
+
+    let again = Node::start(cluster.configs[at].clone(), Default::default()).await;
+    assert!(matches!(again.err(), Some(NodeError::StaleStorage(_))), "a start more does not help");
+    eventually("the others go on", async || {
+        cluster.client(cluster.leader().await).await.lock(lock("k")).await.ok()
+    })
+    .await;
+    cluster.end().await;
+}
+
+/// The copy was made while the node ran, so it contains all starts of the node. It lacks the end of the log, and the leader
+/// knows that the node had it.
+#[tokio::test]
+async fn a_disk_that_lost_what_it_acknowledged_stops_its_node_and_not_the_leader() {
+    let mut cluster = TestCluster::start(3).await;
+    let (leader, at) = (cluster.leader().await, cluster.follower().await);
+    let dir = cluster.configs[at].data_dir.clone();
+    let copied = dir.with_file_name("copy");
+    copy_folder(&dir, &copied);
+    let held = cluster.client(leader).await.lock(lock("k")).await.expect("granted").into_inner();
+    let (newest, id) = (cluster.status(leader).applied_index, cluster.status(at).node.expect("a node").id);
+    eventually("the leader knows that it has the lock too", async || {
+        let members = cluster.status(leader).members;
+        members.iter().any(|member| member.id == id && member.matched_index >= Some(newest)).then_some(())
+    })
+    .await;
+    cluster.kill(at).await;
+    let (node, failed) = restored(&mut cluster, at, &copied).await;
+    assert!(matches!(&failed, NodeError::StaleStorage(_)), "{failed}");
+    node.shutdown().await;
+    assert_eq!(cluster.leader().await, leader, "it goes on");
+    let request = GetLockRequest { resource_id: "k".into(), ..Default::default() };
+    let seen = cluster.client(leader).await.get_lock(request).await.expect("answered").into_inner();
+    assert_eq!(seen.holders[0].fencing_token, held.fencing_token);
+    cluster.end().await;
+}
+
+/// Two nodes start on copies of one disk. The other nodes refuse the second one that contacts them, and it stops.
+#[tokio::test]
+async fn the_second_of_two_clones_stops() {
+    let mut cluster = TestCluster::start(3).await;
+    let at = cluster.follower().await;
+    cluster.stop(at).await;
+    let dir = cluster.configs[at].data_dir.clone();
+    let mut clone = cluster.configs[at].clone();
+    clone.data_dir = dir.with_file_name("clone");
+    copy_folder(&dir, &clone.data_dir);
+    let reserved = raftlock_harness::wires::FreePorts::take(2);
+    let ports = &reserved.addresses;
+    (clone.listen, clone.peer_listen) = (ports[0].clone(), ports[1].clone());
+    // The clone advertises the addresses of the original.
+    clone.peer_advertise = Some(cluster.configs[at].peer_listen.clone());
+    clone.advertise = Some(cluster.configs[at].listen.clone());
+    cluster.restart(at).await;
+    cluster.ready().await;
+    let second = Node::start(clone, Default::default()).await.expect("it starts");
+    let failed = soon("it is told", second.failed()).await;
+    let NodeError::StaleStorage(why) = &failed else { panic!("{failed}") };
+    assert!(why.contains("the original is in use elsewhere"), "{why}");
+    second.shutdown().await;
+    eventually("the first goes on", async || cluster.client(at).await.lock(lock("k")).await.ok()).await;
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_node_of_another_cluster_name_is_not_promised_anything() {
+    let cluster = TestCluster::start(1).await;
+    let reserved = raftlock_harness::wires::FreePorts::take(3);
+    let ports = &reserved.addresses;
+    let mut config = cluster.configs[0].clone();
+    config.data_dir = config.data_dir.with_file_name("pristine");
+    (config.listen, config.peer_listen) = (ports[0].clone(), ports[1].clone());
+    config.seeds = vec![ports[1].clone(), ports[2].clone()];
+    config.bootstrap_expect = Some(2);
+    let node = Node::start(config.clone(), Default::default()).await.expect("it starts");
+    let address = format!("http://{}", config.peer_listen);
+    let mut client = PeerClient::connect(address).await.expect("it listens");
+    let hello = client.hello(peer::HelloRequest::default()).await.expect("an answer").into_inner();
+    let me = hello.me.expect("it says who it is");
+    let asker = peer::Member { id: me.id.wrapping_add(1), node: me.node.clone() };
+    let asked = |cluster_name: &str| {
+        let proposal = peer::Proposal {
+            cluster_name: cluster_name.into(),
+            cluster_id: vec![5; 16].into(),
+            proposer: asker.id,
+            members: vec![me.clone(), asker.clone()],
+        };
+        peer::HelloRequest { proposal: Some(proposal) }
+    };
+    let refused = client.hello(asked("another")).await.expect("an answer").into_inner();
+    assert_eq!(refused.promise, None);
+    let promised = eventually("the seeds were asked", async || {
+        client.hello(asked(&config.cluster_name)).await.expect("an answer").into_inner().promise
+    });
+    assert_eq!(Some(promised.await), asked(&config.cluster_name).proposal);
+    node.shutdown().await;
+    cluster.end().await;
+}

@@ -1,0 +1,129 @@
+//! Clusters with the default timeouts on links that are slow or partly cut. The simulation covers many more such networks.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlock_harness::cluster::{TestCluster, eventually, lively, within};
+use raftlock_proto::v1::GetLockRequest;
+use raftlock_server::net::{BoxFuture, Connection, Listen, Net};
+use raftlock_server::node::Environment;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until};
+
+use crate::raw::{lock, reason};
+
+/// Delays all responses on the connections that a server dials by the current round-trip time.
+#[derive(Debug)]
+struct DelayedNet {
+    net: Arc<dyn Net>,
+    round_trip: watch::Receiver<Duration>,
+}
+
+impl Net for DelayedNet {
+    fn dial<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Connection>> {
+        Box::pin(async move {
+            let (mut from_peer, to_peer) = tokio::io::split(self.net.dial(address).await?);
+            let (delayed, mut deliver) = tokio::io::duplex(1 << 16);
+            let (send, mut in_transit) = mpsc::channel::<(Instant, Vec<u8>)>(1_024);
+            let round_trip = self.round_trip.clone();
+            tokio::spawn(async move {
+                let mut buffer = vec![0; 1 << 16];
+                while let Ok(length @ 1..) = from_peer.read(&mut buffer).await {
+                    let due = Instant::now() + *round_trip.borrow();
+                    if send.send((due, buffer[..length].to_vec())).await.is_err() {
+                        return;
+                    }
+                }
+            });
+            tokio::spawn(async move {
+                while let Some((due, bytes)) = in_transit.recv().await {
+                    sleep_until(due).await;
+                    if deliver.write_all(&bytes).await.is_err() {
+                        return;
+                    }
+                }
+            });
+            Ok(Box::new(tokio::io::join(delayed, to_peer)) as Connection)
+        })
+    }
+
+    fn listen<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Listen>>> {
+        self.net.listen(address)
+    }
+}
+
+async fn with_round_trip(round_trip: &watch::Sender<Duration>) -> TestCluster {
+    let round_trip = round_trip.subscribe();
+    TestCluster::start_on(3, lively, move |_, environment| {
+        let net = DelayedNet { net: environment.net.clone(), round_trip: round_trip.clone() };
+        Environment { net: Arc::new(net), ..environment }
+    })
+    .await
+}
+
+async fn grants_and_reads(cluster: &TestCluster, at: usize, name: &str) {
+    eventually("a grant and a read", async || {
+        let mut client = cluster.client(at).await;
+        client.lock(lock(name, "a")).await.ok()?;
+        let read = client.get_lock(GetLockRequest { resource_id: name.into(), ..Default::default() }).await;
+        (read.ok()?.into_inner().holders.len() == 1).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_round_trip_may_be_longer_than_the_heartbeat_interval() {
+    let cluster = with_round_trip(&watch::Sender::new(Duration::from_millis(100))).await;
+    grants_and_reads(&cluster, cluster.follower().await, "k").await;
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn status_shows_round_trips_and_warns_while_the_timeouts_are_too_short() {
+    let round_trip = watch::Sender::new(Duration::ZERO);
+    let cluster = with_round_trip(&round_trip).await;
+    round_trip.send_replace(Duration::from_millis(300));
+    let status = eventually("the pings are slow, and there is a warning", async || {
+        let status = cluster.status(0);
+        let slow = status.members.iter().filter(|member| member.round_trip_us >= Some(300_000));
+        (slow.count() == 2 && !status.timing_warning.is_empty()).then_some(status)
+    })
+    .await;
+    assert!(status.timing_warning.starts_with("--election-max 600ms is too short"), "{status:?}");
+    round_trip.send_replace(Duration::ZERO);
+    eventually("the warning ends", async || cluster.status(0).timing_warning.is_empty().then_some(())).await;
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_leader_without_a_quorum_does_not_keep_five_voters_from_electing_another() {
+    let mut cluster = TestCluster::start_with(5, |config| {
+        lively(config);
+        config.voters = 5;
+    })
+    .await;
+    let leader = cluster.leader().await;
+    let [dead, cut, also_cut, reached] = [1, 2, 3, 4].map(|after| (leader + after) % 5);
+    cluster.kill(dead).await;
+    cluster.cut(leader, cut);
+    cluster.cut(leader, also_cut);
+    grants_and_reads(&cluster, reached, "k").await;
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_forwarded_call_fails_as_soon_as_the_leader_is_silent() {
+    let cluster = TestCluster::start_with(3, lively).await;
+    let follower = cluster.follower().await;
+    grants_and_reads(&cluster, follower, "k").await;
+    let mut client = cluster.client(follower).await;
+    cluster.isolate(follower);
+    // A keepalive would fail the call after two seconds at the earliest.
+    let failed =
+        within(Duration::from_millis(1_900), "the call fails", client.lock(lock("other", "a"))).await;
+    let failed = failed.expect_err("it reaches no leader");
+    assert!(["OUTCOME_UNKNOWN", "NO_LEADER", "NOT_LEADER"].contains(&&*reason(&failed)), "{failed:?}");
+    cluster.end().await;
+}

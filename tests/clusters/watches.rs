@@ -1,0 +1,145 @@
+//! Watched locks on a real cluster: each watcher sees a lock's tokens only rise, and ends with what the lock table has.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use raftlock::{Client, LockInfo, Watch};
+use raftlock_harness::cluster::{PAUSE, TestCluster, eventually, lively, measured, soon};
+
+const LOCKS: usize = 20;
+
+async fn client_of(endpoints: &str) -> Client {
+    Client::builder().endpoints(endpoints).owner("a").connect().await.expect("a server answers")
+}
+
+/// Takes and releases locks, and leaves some of them held, until it is dropped.
+async fn change_locks(client: Client, first: usize) {
+    let mut held = BTreeMap::new();
+    for round in first.. {
+        let at = round % LOCKS;
+        match held.remove(&at) {
+            Some(guard) => drop(guard),
+            // A lock may be lost or refused while there is no leader.
+            None => {
+                drop(client.lock(format!("k{at}")).try_acquire().await.map(|guard| held.insert(at, guard)))
+            }
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// The newest token of each lock that is held.
+type Tokens = BTreeMap<String, u64>;
+
+/// What a watcher has been told.
+#[derive(Default)]
+struct Seen {
+    held: Tokens,
+    highest: Tokens,
+}
+
+impl Seen {
+    fn add(&mut self, lock: &LockInfo) {
+        let Some(holder) = lock.holder() else {
+            self.held.remove(&lock.name);
+            return;
+        };
+        let (name, token) = (lock.name.clone(), holder.token.get());
+        let before = self.highest.insert(name.clone(), token);
+        assert!(before <= Some(token), "{name}: token {token} came after {before:?}");
+        self.held.insert(name, token);
+    }
+
+    /// Reads states until they are those of the table.
+    async fn until_it_has(&mut self, watch: &mut Watch, table: &Tokens) {
+        while self.held != *table {
+            let what = format!("told {:?}, and the table has {table:?}", self.held);
+            self.add(&soon(&what, watch.next()).await.expect("a state"));
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watchers_of_all_nodes_end_with_the_state_of_the_table() {
+    let mut cluster = TestCluster::start(3).await;
+    let all = cluster.endpoints();
+    let mut writers = tokio::task::JoinSet::new();
+    for first in [0, 7] {
+        writers.spawn(change_locks(client_of(&all).await, first));
+    }
+    let mut watchers = tokio::task::JoinSet::new();
+    let (tables, table) = tokio::sync::watch::channel(None::<Tokens>);
+    let mut idle = client_of(&all).await.watch_all("k");
+    for at in 0..3 {
+        // Each client knows only this node, so it comes back when the node does.
+        let client = client_of(&cluster.configs[at].listen).await;
+        let mut table = table.clone();
+        watchers.spawn(async move {
+            let (mut watch, mut seen) = (client.watch_all("k"), Seen::default());
+            let all = loop {
+                tokio::select! {
+                    lock = watch.next() => seen.add(&lock.expect("a state")),
+                    all = table.wait_for(Option::is_some) => break all.expect("the test tells it").clone(),
+                }
+            };
+            seen.until_it_has(&mut watch, &all.unwrap_or_default()).await;
+            seen.highest.len()
+        });
+    }
+    let leader = cluster.leader().await;
+    let reader = client_of(&all).await;
+    let progress = async |reader: &Client| {
+        let before = cluster_token(reader).await;
+        eventually("locks are taken", async || (cluster_token(reader).await > before + 40).then_some(()))
+            .await;
+    };
+    progress(&reader).await;
+    cluster.kill(leader).await;
+    progress(&reader).await;
+    cluster.restart(leader).await;
+    cluster.ready().await;
+    progress(&reader).await;
+    // The tasks are dropped, but their guards' releases may still be on their way.
+    writers.shutdown().await;
+    let kept = reader.lock("k-last").await.expect("granted");
+    let list = async || {
+        let locks = reader.list("k").await.ok()?;
+        Some(locks.into_iter().filter_map(|lock| Some((lock.name, lock.token?.get()))).collect::<Tokens>())
+    };
+    let settled =
+        eventually("only the last lock is held", async || list().await.filter(|held| held.len() == 1)).await;
+    tables.send_replace(Some(settled.clone()));
+    while let Some(seen) = watchers.join_next().await {
+        assert_eq!(seen.expect("the watcher is right"), LOCKS + 1, "it was told of all locks");
+    }
+    Seen::default().until_it_has(&mut idle, &settled).await;
+    drop(kept);
+    cluster.end().await;
+}
+
+/// The token of a new grant.
+async fn cluster_token(client: &Client) -> u64 {
+    eventually("a grant", async || Some(client.lock("probe").await.ok()?.token().get())).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[allow(clippy::disallowed_methods, reason = "the test measures how long it takes")]
+async fn watchers_of_a_node_without_a_leader_go_on_elsewhere() {
+    let cluster = TestCluster::start_with(3, lively).await;
+    let leader = cluster.leader().await;
+    // The client prefers the leader.
+    let watching = client_of(&cluster.endpoints()).await;
+    let mut watch = watching.watch("k");
+    assert!(watch.next().await.expect("a state").is_free());
+    let others: Vec<_> =
+        (0..3).filter(|at| *at != leader).map(|at| cluster.configs[at].listen.clone()).collect();
+    let others = client_of(&others.join(",")).await;
+    cluster.isolate(leader);
+    let cut = Instant::now();
+    let guard = others.lock("k").await.expect("granted by the next leader");
+    let told = watch.next().await.expect("a state");
+    let took = cut.elapsed();
+    assert_eq!(told.holder().map(|holder| holder.token), Some(guard.token()));
+    assert!(took < measured(Duration::from_secs(3)), "{took:?}");
+    cluster.end().await;
+}

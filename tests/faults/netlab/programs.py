@@ -1,0 +1,108 @@
+"""Builds the server and the drivers of the clients, and installs the tools. This happens outside the namespaces of the cases."""
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[3]
+BUILT = ROOT / "target/debug"
+CACHE = ROOT / "target/network"
+
+#: The release whose servers and clients are compared with today's.
+RELEASE = "31d5096"
+CLIENTS = ("rust", "python", "go", "javascript", "java")
+OLD_CLIENTS = tuple(f"{language}-{RELEASE}" for language in ("go", "javascript", "java"))
+
+
+@dataclass
+class Programs:
+    server: str
+    #: The command of each client's driver.
+    clients: dict[str, list[str]] = field(default_factory=dict)
+    old_clients: dict[str, list[str]] = field(default_factory=dict)
+    released_server: str | None = None
+    etcd: str | None = None
+
+
+def build_workspace() -> None:
+    # With `--tests`, the crates have the features that `cargo test` gave them, and are not built again.
+    run("cargo", "build", "--workspace", "--locked", "--lib", "--tests")
+
+
+def build_driver(client: str, directory: Path) -> list[str]:
+    """Builds a client's driver into `directory`, and returns its command."""
+    language, _, release = client.partition("-")
+    source, output = released_source() if release else ROOT, directory / client
+    match language:
+        case "rust":
+            return [str(shutil.copy(BUILT / "driver", output))]
+        case "python":
+            shutil.copytree(source / "client/python/raftlock", output / "raftlock")
+            shutil.copy(BUILT / "lib_raftlock.so", output / "raftlock/_raftlock.abi3.so")
+            return [sys.executable, str(shutil.copy(source / "client/python/tests/driver.py", output))]
+        case "go":
+            run(find_go(), "-C", source / "client/go", "build", "-buildvcs=false", "-o", output, "./internal/driver")
+            return [str(output)]
+        case "javascript":
+            return ["node", str(source / "client/javascript/test/driver.mjs")]
+        case "java":
+            # These flags save CPU time at startup. The last one avoids a file in /tmp that is named after the process id.
+            flags = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-XX:-UsePerfData"]
+            files = [*source.glob("client/java/src/main/java/raftlock/*.java"), *source.glob("client/java/src/test/java/*.java")]
+            run("javac", *(f"-J{flag}" for flag in flags), "-d", output, *files)
+            return ["java", *flags, "-cp", str(output), "Driver"]
+    raise ValueError(f"unknown client {client}")
+
+
+def released_source() -> Path:
+    source = CACHE / RELEASE
+    if not source.exists():
+        # Renamed when complete, so that an interrupted run leaves no partial copy behind.
+        partial = CACHE / f"{RELEASE}.{os.getpid()}"
+        partial.mkdir(parents=True)
+        archive = subprocess.run(["git", "archive", RELEASE], cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout
+        subprocess.run(["tar", "-xC", partial], input=archive, check=True)
+        try:
+            partial.rename(source)
+        except OSError:
+            shutil.rmtree(partial)  # A concurrent run was faster.
+    return source
+
+
+def build_released_server() -> str:
+    source = released_source()
+    run("cargo", "build", "--locked", "--manifest-path", source / "Cargo.toml", "--target-dir", source / "target", "-p", "raftlock-cli")
+    return str(source / "target/debug/raftlock")
+
+
+def find_go() -> str:
+    """Go from where tests/conformance/run installs it, from PATH, or from conda-forge."""
+    prefix = ROOT / "target/clients/go"
+    go = shutil.which("go", path=prefix / "bin") or shutil.which("go") or from_conda_forge(prefix, "go-nocgo=1.26", "go")
+    if not go:
+        sys.exit("tests/faults: the Go client needs Go 1.24 or micromamba in PATH; --clients selects other clients")
+    return go
+
+
+def find_etcd() -> str | None:
+    prefix = CACHE / "etcd"
+    return shutil.which("etcd") or shutil.which("etcd", path=prefix / "bin") or from_conda_forge(prefix, "etcd", "etcd")
+
+
+def from_conda_forge(prefix: Path, package: str, program: str) -> str | None:
+    if shutil.which("micromamba"):
+        subprocess.run(["micromamba", "create", "-qy", "-p", prefix, "-c", "conda-forge", package], stdout=sys.stderr)
+    return shutil.which(program, path=prefix / "bin")
+
+
+def install_tools(optional: Sequence[str]) -> None:
+    run(ROOT / "tests/faults/install", *optional)
+
+
+def run(*command: str | Path) -> None:
+    if subprocess.run(command, cwd=ROOT, stdout=sys.stderr).returncode != 0:
+        sys.exit(f"tests/faults: failed: {' '.join(map(str, command))}")

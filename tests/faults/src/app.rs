@@ -1,0 +1,500 @@
+//! A client process: an application with the real SDK. It acquires locks, writes with its token to a resource that checks the
+//! token, and releases. It reports everything to the harness, and exits when the harness is gone.
+
+use std::collections::BTreeMap;
+use std::io::BufRead;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use raftlock::{Client, Error, GuardState, LockGuard, LostReason};
+use rustix::process::{Signal, getpid, kill_process};
+use tokio::sync::{mpsc, oneshot};
+
+use super::managed_work::Duty;
+use super::messages::{ClientReport, HarnessCommand, Voice, now};
+use raftlock_sim::world::lock;
+
+/// How long a client may wait for one lock in the calm phase: the longest lease of a killed process, plus the turns of all
+/// other clients.
+const CALM_WAIT: Duration = Duration::from_secs(30);
+
+/// How long a lock stays closed after finished work, in milliseconds. Short, so that others get it again.
+const KEEP_MS: std::ops::Range<u64> = 1_000..3_000;
+
+/// How long a client waits for the command that ends a hold at once.
+const REVOKE_LIMIT: Duration = Duration::from_secs(3);
+
+/// Pause between two checks of a guard while the application works.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The settings of an application.
+#[derive(clap::Args, Clone, Debug)]
+pub struct Args {
+    /// The owner of its locks
+    #[arg(long)]
+    pub(super) name: String,
+    /// The nodes
+    #[arg(long)]
+    pub(super) endpoints: String,
+    /// Its TLS folder
+    #[arg(long)]
+    pub(super) tls: Option<PathBuf>,
+    /// The seed of its random choices
+    #[arg(long)]
+    seed: u64,
+    /// How many locks there are
+    #[arg(long)]
+    locks: usize,
+    /// The shortest lease that it asks for, in milliseconds; the longest is twice as long
+    #[arg(long)]
+    ttl_ms: u64,
+    /// The longest delay of a write, in milliseconds
+    #[arg(long)]
+    write_ms: u64,
+    /// The program whose commands it uses
+    #[arg(long)]
+    pub(super) binary: PathBuf,
+    /// Whether it revokes the locks of others
+    #[arg(long)]
+    revokes: bool,
+    /// Whether its process ends right after work that is done once
+    #[arg(long)]
+    ends: bool,
+}
+
+/// Runs a client until the harness tells it to close.
+///
+/// # Errors
+/// The client could not start.
+pub fn live(args: Args) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    runtime.block_on(async {
+        let mut client = Client::builder().endpoints(args.endpoints.as_str()).owner(&args.name);
+        if let Some(folder) = &args.tls {
+            client = client.tls(folder);
+        }
+        let client = client.lazy()?;
+        let shared = Shared { args, client, voice: Arc::new(Voice::new()), writes: Arc::default() };
+        let (orders, told) = mpsc::channel(64);
+        let listener = shared.clone();
+        std::thread::spawn(move || listen(&listener, &orders));
+        App::new(shared).live(told).await;
+        Ok(())
+    })
+}
+
+/// What the application and its listener share.
+#[derive(Clone)]
+struct Shared {
+    args: Args,
+    client: Client,
+    voice: Arc<Voice>,
+    /// Writes without an answer, by number.
+    writes: Arc<Mutex<BTreeMap<u64, oneshot::Sender<bool>>>>,
+}
+
+/// Reads the messages of the harness and passes them on.
+fn listen(shared: &Shared, orders: &mpsc::Sender<HarnessCommand>) {
+    for line in std::io::stdin().lock().lines() {
+        let Ok(line) = line else { break };
+        match serde_json::from_str(&line).expect("the harness speaks as we do") {
+            HarnessCommand::Wrote { number, accepted } => {
+                if let Some(write) = lock(&shared.writes).remove(&number) {
+                    let _ = write.send(accepted);
+                }
+            }
+            other => {
+                if orders.blocking_send(other).is_err() {
+                    return;
+                }
+            }
+        }
+    }
+    // The harness has ended.
+    std::process::exit(1);
+}
+
+/// A call without an answer: its number, and when it was sent.
+#[derive(Clone, Copy)]
+pub(super) struct Ask {
+    pub(super) call: u64,
+    pub(super) asked: u64,
+}
+
+pub(super) struct App {
+    shared: Shared,
+    pub(super) rng: fastrand::Rng,
+    calls: u64,
+    holds: u64,
+    writes: u64,
+    /// All faults have ended.
+    is_calm: bool,
+    /// Locks that the client holds until it closes.
+    kept: Vec<(u64, LockGuard)>,
+}
+
+impl App {
+    fn new(shared: Shared) -> App {
+        let rng = fastrand::Rng::with_seed(shared.args.seed);
+        App { shared, rng, calls: 0, holds: 0, writes: 0, is_calm: false, kept: Vec::new() }
+    }
+
+    async fn live(mut self, mut told: mpsc::Receiver<HarnessCommand>) {
+        loop {
+            match told.try_recv() {
+                Ok(HarnessCommand::Keep { name, ttl_ms }) => {
+                    self.keep(name, Duration::from_millis(ttl_ms)).await
+                }
+                Ok(HarnessCommand::Calm) => break,
+                Ok(HarnessCommand::Close) => return self.close().await,
+                Ok(HarnessCommand::Wrote { .. }) | Err(_) => self.something().await,
+            }
+        }
+        self.calm().await;
+        while let Some(order) = told.recv().await {
+            match order {
+                HarnessCommand::Keep { name, ttl_ms } => self.keep(name, Duration::from_millis(ttl_ms)).await,
+                HarnessCommand::Close => return self.close().await,
+                HarnessCommand::Calm | HarnessCommand::Wrote { .. } => {}
+            }
+        }
+    }
+
+    pub(super) fn args(&self) -> &Args {
+        &self.shared.args
+    }
+
+    pub(super) fn say(&self, what: ClientReport) {
+        self.shared.voice.say(what);
+    }
+
+    pub(super) fn say_of(&self, at: u64, what: ClientReport) {
+        self.shared.voice.say_of(at, what);
+    }
+
+    async fn pause(&mut self, ms: std::ops::Range<u64>) {
+        tokio::time::sleep(Duration::from_millis(self.rng.u64(ms))).await;
+    }
+
+    pub(super) fn some_lock(&mut self) -> String {
+        format!("lock-{}", self.rng.usize(0..self.shared.args.locks))
+    }
+
+    fn some_ttl(&mut self) -> Duration {
+        let shortest = self.shared.args.ttl_ms;
+        Duration::from_millis(self.rng.u64(shortest..2 * shortest))
+    }
+
+    async fn something(&mut self) {
+        match self.rng.u8(0..20) {
+            0 => self.change_of_mind().await,
+            16 if self.shared.args.revokes => self.revoke().await,
+            17 => self.lead().await,
+            18 if self.closes() => self.once().await,
+            19 if self.rng.bool() => self.lock_by_command().await,
+            15 => self.lock_in_batch().await,
+            1..=4 => self.look().await,
+            5 | 6 => self.two_at_once().await,
+            kind => self.one(kind).await,
+        }
+        self.pause(1..30).await;
+    }
+
+    /// An acquire that the application drops while it waits, or just when it is granted.
+    async fn change_of_mind(&mut self) {
+        let (name, ttl) = (self.some_lock(), self.some_ttl());
+        let patience = Duration::from_millis(self.rng.u64(0..100));
+        // The outcome is ignored: the acquire stays open in the history.
+        self.asks(std::slice::from_ref(&name));
+        let acquire = self.shared.client.lock(&name).ttl(ttl).into_future();
+        let _ = tokio::time::timeout(patience, acquire).await;
+    }
+
+    async fn look(&mut self) {
+        let (name, asked) = (self.some_lock(), now());
+        match self.shared.client.get(&name).await {
+            Ok(info) => {
+                let token =
+                    info.holders.first().filter(|holder| !holder.done).map(|holder| holder.token.get());
+                self.say(ClientReport::Read { name, token, asked });
+            }
+            Err(error) => self.failed("get", &error),
+        }
+    }
+
+    fn failed(&self, what: &str, error: &Error) {
+        self.say(ClientReport::Failed {
+            what: format!("{what}: {error}"),
+            kind: format!("{:?}", error.kind()),
+        });
+    }
+
+    pub(super) fn count(&self, what: &str) {
+        self.say(ClientReport::Counted { what: what.to_owned() });
+    }
+
+    /// Revokes somebody's hold. If the lock is closed after finished work, opens it. Sometimes ends the hold at once.
+    async fn revoke(&mut self) {
+        let name = self.some_lock();
+        let Ok(info) = self.shared.client.get(&name).await else { return };
+        let Some(holder) = info.holders.first() else { return };
+        let at_once = !holder.done && self.rng.bool();
+        self.say(ClientReport::Revoking { token: holder.token.get(), at_once });
+        if at_once {
+            return self.end_at_once(&name, &holder.token.to_string()).await;
+        }
+        match self.shared.client.revoke(&name, holder.token, "it takes too long").await {
+            Ok(_) if holder.done => self.count("closed locks opened"),
+            // Zero: it was over before.
+            Ok(ends_in) if !ends_in.is_zero() => self.count("holds revoked"),
+            Ok(_) => {}
+            Err(error) => self.failed("revoke", &error),
+        }
+    }
+
+    /// The SDK cannot do this, only the command can.
+    async fn end_at_once(&self, name: &str, token: &str) {
+        let mut command = self.program(&["revoke", name, "--token", token, "--now"]);
+        // Without a success the hold may be over nevertheless: the answer can be lost.
+        let ended = tokio::time::timeout(REVOKE_LIMIT, command.status()).await;
+        if matches!(ended, Ok(Ok(status)) if status.success()) {
+            self.count("holds ended at once");
+        }
+    }
+
+    /// Stands for election, and leads until its work is done.
+    async fn lead(&mut self) {
+        let (name, ttl, client) = (self.some_lock(), self.some_ttl(), self.shared.client.clone());
+        let duty = tokio::sync::Mutex::new(Duty::new(self, &name));
+        let led = client.lock(&name).ttl(ttl).lead(async |term| duty.lock().await.run(term).await).await;
+        let ask = duty.into_inner().end().await;
+        match led {
+            Ok(_) => self.count("leaders who finished"),
+            Err(error) => self.not_granted(&error, ask),
+        }
+    }
+
+    /// Rarely true: a lock that is closed after finished work is of no use to the others, and shall be open most of the time.
+    fn closes(&mut self) -> bool {
+        self.rng.u8(0..8) == 0
+    }
+
+    /// Work that is not to be done again for some time.
+    async fn once(&mut self) {
+        let (name, client) = (self.some_lock(), self.shared.client.clone());
+        let keep = Duration::from_millis(self.rng.u64(KEEP_MS));
+        let mut duty = Duty::new(self, &name);
+        let work = async |turn: &LockGuard| Ok::<_, Error>(duty.run(turn).await);
+        let done = client.once(&name, keep, work).await;
+        let ask = duty.end().await;
+        match done {
+            Ok(Some(hold)) => {
+                self.say(ClientReport::Finished { hold, keep: keep.as_nanos() as u64 });
+                if self.shared.args.ends {
+                    // What the SDK has not sent by now, it never sends.
+                    let _ = kill_process(getpid(), Signal::KILL);
+                }
+            }
+            Ok(None) => self.count("work found done"),
+            Err(error) => self.not_granted(&error, ask),
+        }
+    }
+
+    async fn two_at_once(&mut self) {
+        let locks = self.shared.args.locks;
+        if locks < 2 {
+            return;
+        }
+        let first = self.rng.usize(0..locks - 1);
+        let names = vec![format!("lock-{first}"), format!("lock-{}", first + 1)];
+        let (ask, ttl) = (self.asks(&names), self.some_ttl());
+        let guard = self.shared.client.lock_all(names.clone()).ttl(ttl).wait(Duration::from_secs(3)).await;
+        self.hold(names, guard.map(Some), ask).await;
+    }
+
+    async fn one(&mut self, kind: u8) {
+        let (name, ttl) = (self.some_lock(), self.some_ttl());
+        let ask = self.asks(std::slice::from_ref(&name));
+        let builder = self.shared.client.lock(&name).ttl(ttl);
+        let guard = match kind {
+            7 => builder.try_acquire().await,
+            _ => builder.wait(Duration::from_secs(self.rng.u64(1..12))).await.map(Some),
+        };
+        self.hold(vec![name], guard, ask).await;
+    }
+
+    /// Reports that the client is about to request locks.
+    pub(super) fn asks(&mut self, names: &[String]) -> Ask {
+        self.calls += 1;
+        let ask = Ask { call: self.calls, asked: now() };
+        self.say(ClientReport::Asks { call: ask.call, names: names.to_vec() });
+        ask
+    }
+
+    pub(super) fn granted(&mut self, names: Vec<String>, token: u64, ask: Ask) -> u64 {
+        self.holds += 1;
+        let Ask { call, asked } = ask;
+        self.say(ClientReport::Granted { call, hold: self.holds, names, token, asked });
+        self.holds
+    }
+
+    /// Checks a guard. The timestamp is taken before the check: the client believed to hold the lock at least until then.
+    fn is_held(&self, hold: u64, guard: &LockGuard) -> bool {
+        let at = now();
+        let left = guard.remaining();
+        if !left.is_zero() {
+            self.shared.voice.say_of(at, ClientReport::Held { hold, left: left.as_nanos() as u64 });
+        }
+        !left.is_zero()
+    }
+
+    /// Works while it holds the guard, then releases it in one of several ways.
+    async fn hold(&mut self, names: Vec<String>, guard: Result<Option<LockGuard>, Error>, ask: Ask) {
+        let guard = match guard {
+            Ok(Some(guard)) => guard,
+            Ok(None) => return self.say(ClientReport::Refused { call: ask.call, names, asked: ask.asked }),
+            Err(error) => return self.not_granted(&error, ask),
+        };
+        let name = names[0].clone();
+        // In the calm phase every client wants every lock.
+        let may_close = names.len() == 1 && !self.is_calm;
+        let hold = self.granted(names, guard.token().get(), ask);
+        for _ in 0..self.rng.u8(0..3) {
+            if !self.work(hold, &guard).await {
+                let why = guard.lost().await;
+                return self.say(ClientReport::Lost { hold, why: format!("{why:?}") });
+            }
+            if self.rng.bool() {
+                self.write(&name, guard.token().get()).await;
+            }
+        }
+        if self.rng.u8(0..6) == 0 {
+            let ttl = self.some_ttl();
+            self.say(ClientReport::Extending { hold, ttl: ttl.as_nanos() as u64 });
+            if guard.extend(ttl).await.is_ok() {
+                self.say(ClientReport::Extended { hold });
+            }
+        }
+        if guard.state() == GuardState::Revoked {
+            self.count("holders told of their revocation");
+            // Some give the lock back in time. The others lose it when its lease is over.
+            if self.rng.bool() {
+                while self.work(hold, &guard).await {}
+            }
+        }
+        if self.rng.u8(0..6) == 0 && guard.annotate([("step", "2/3")]).await.is_ok() {
+            self.count("annotations");
+        }
+        if may_close && self.rng.u8(0..16) == 0 && self.closes() && self.is_held(hold, &guard) {
+            return self.finish(hold, guard).await;
+        }
+        self.give_back(hold, guard).await;
+    }
+
+    async fn finish(&mut self, hold: u64, guard: LockGuard) {
+        let keep = Duration::from_millis(self.rng.u64(KEEP_MS));
+        self.say(ClientReport::Releasing { hold });
+        match guard.finish(keep).await {
+            Ok(()) => self.say(ClientReport::Finished { hold, keep: keep.as_nanos() as u64 }),
+            Err(error) => self.failed("finish", &error),
+        }
+    }
+
+    /// Reports why an acquire ended without a grant.
+    fn not_granted(&self, error: &Error, ask: Ask) {
+        match error {
+            Error::Done(done) => self.say(ClientReport::FoundClosed {
+                call: ask.call,
+                name: done.name.clone(),
+                token: done.token.map(|token| token.get()),
+                asked: ask.asked,
+            }),
+            _ => self.failed("acquire", error),
+        }
+    }
+
+    async fn give_back(&mut self, hold: u64, guard: LockGuard) {
+        if !self.is_held(hold, &guard) {
+            let why = guard.lost().await;
+            return self.say(ClientReport::Lost { hold, why: format!("{why:?}") });
+        }
+        self.say(ClientReport::Releasing { hold });
+        match self.rng.u8(0..4) {
+            0 => drop(guard),
+            _ => match guard.release().await {
+                Ok(()) => self.say(ClientReport::Released { hold }),
+                Err(error) => self.failed("release", &error),
+            },
+        }
+    }
+
+    /// Holds the guard for some time and checks it repeatedly. Returns `false` if it was lost.
+    pub(super) async fn work(&mut self, hold: u64, guard: &LockGuard) -> bool {
+        for _ in 0..self.rng.u8(1..5) {
+            if !self.is_held(hold, guard) {
+                return false;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        self.is_held(hold, guard)
+    }
+
+    /// A write that arrives after a random delay. It is sent while the guard is held, and arrives even if the lock is lost
+    /// meanwhile.
+    async fn write(&mut self, name: &str, token: u64) {
+        self.pause(0..self.shared.args.write_ms).await;
+        self.writes += 1;
+        let (number, (written, answer)) = (self.writes, oneshot::channel());
+        lock(&self.shared.writes).insert(number, written);
+        self.say(ClientReport::Write { number, name: name.to_owned(), token });
+        let _ = answer.await;
+    }
+
+    async fn keep(&mut self, name: String, ttl: Duration) {
+        let ask = self.asks(std::slice::from_ref(&name));
+        match self.shared.client.lock(&name).ttl(ttl).wait(CALM_WAIT).await {
+            Ok(guard) => {
+                let hold = self.granted(vec![name], guard.token().get(), ask);
+                let (lost, voice) = (guard.lost(), self.shared.voice.clone());
+                tokio::spawn(async move {
+                    let why = lost.await;
+                    if why != LostReason::Released {
+                        voice.say(ClientReport::Lost { hold, why: format!("{why:?}") });
+                    }
+                });
+                self.kept.push((hold, guard));
+            }
+            Err(error) => self.failed("keep", &error),
+        }
+    }
+
+    async fn calm(&mut self) {
+        self.is_calm = true;
+        for at in 0..self.shared.args.locks {
+            let (name, ttl) = (format!("lock-{at}"), self.some_ttl());
+            let (ask, guard) = loop {
+                let ask = self.asks(std::slice::from_ref(&name));
+                match self.shared.client.lock(&name).ttl(ttl).wait(CALM_WAIT).await {
+                    // Work that was finished before: its lock opens soon.
+                    Err(error @ Error::Done(_)) => self.not_granted(&error, ask),
+                    guard => break (ask, guard),
+                }
+                self.pause(50..200).await;
+            };
+            if guard.is_err() {
+                self.say(ClientReport::Unserved { name: name.clone() });
+            }
+            self.hold(vec![name], guard.map(Some), ask).await;
+        }
+        self.say(ClientReport::Served);
+    }
+
+    async fn close(mut self) {
+        for (hold, guard) in std::mem::take(&mut self.kept) {
+            self.give_back(hold, guard).await;
+        }
+        self.shared.client.close().await;
+        self.say(ClientReport::Closed);
+    }
+}

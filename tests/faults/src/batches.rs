@@ -1,0 +1,76 @@
+//! Locks that an application takes as the Go, JavaScript and Java clients do: in `Batch` calls, relying on a grant without
+//! renewing it.
+
+use std::slice::from_ref;
+use std::time::Duration;
+
+use raftlock_proto::v1::batch_operation::Operation;
+use raftlock_proto::v1::batch_result::Outcome;
+use raftlock_proto::v1::raft_lock_client::RaftLockClient;
+use raftlock_proto::v1::{LockRequest, UnlockRequest};
+use tokio::time::timeout;
+
+use super::app::App;
+use super::messages::{ClientReport, now};
+use super::nodes::connect;
+use raftlock_harness::batch;
+
+/// Short, because nobody renews or releases the lock when the client is killed or its response is lost.
+const TTL_MS: i64 = 3_000;
+
+const WAIT_MS: i64 = 2_000;
+
+/// Limit for one call: longer than the wait.
+const LIMIT: Duration = Duration::from_secs(4);
+
+impl App {
+    /// Waits for a lock on any one server, holds it for a moment, and releases it.
+    pub(super) async fn lock_in_batch(&mut self) {
+        let endpoints: Vec<String> = self.args().endpoints.split(',').map(str::to_owned).collect();
+        let endpoint = &endpoints[self.rng.usize(0..endpoints.len())];
+        let Ok(Ok(channel)) = timeout(LIMIT, connect(endpoint, self.args().tls.as_deref())).await else {
+            return;
+        };
+        let (mut server, name) = (RaftLockClient::new(channel), self.some_lock());
+        let (client_id, request_id) = (self.args().name.clone(), self.rng.u64(..).to_string());
+        let request = LockRequest {
+            resource_id: name.clone(),
+            client_id: client_id.clone(),
+            request_id: request_id.clone(),
+            ttl_ms: TTL_MS,
+            wait_ms: WAIT_MS,
+            ..Default::default()
+        };
+        let (ask, sent) = (self.asks(from_ref(&name)), now());
+        let Ok(Ok(answer)) = timeout(LIMIT, batch::lock(&mut server, request)).await else { return };
+        if !answer.success {
+            let token = Some(answer.fencing_token).filter(|token| *token != 0);
+            return self.say(match answer.done {
+                true => ClientReport::FoundClosed { call: ask.call, name, token, asked: ask.asked },
+                false => ClientReport::Refused { call: ask.call, names: vec![name], asked: ask.asked },
+            });
+        }
+        // A tenth of the lease is for clocks that differ.
+        let lease = Duration::from_millis(answer.remaining_ms as u64 / 10 * 9);
+        let left = |at: u64| lease.saturating_sub(Duration::from_nanos(at - sent));
+        if left(now()).is_zero() {
+            return;
+        }
+        let hold = self.granted(vec![name.clone()], answer.fencing_token, ask);
+        self.count("locks taken in batches");
+        tokio::time::sleep(Duration::from_millis(self.rng.u64(0..200))).await;
+        let at = now();
+        if left(at).is_zero() {
+            return self.say(ClientReport::Lost { hold, why: "its lease is over".to_owned() });
+        }
+        self.say_of(at, ClientReport::Held { hold, left: left(at).as_nanos() as u64 });
+        self.say(ClientReport::Releasing { hold });
+        let fencing_token = answer.fencing_token;
+        let unlock = UnlockRequest { resource_id: name, client_id, request_id, fencing_token, keep_ms: 0 };
+        // Twice, as after a retry.
+        let released = timeout(LIMIT, batch::outcomes(&mut server, vec![Operation::Unlock(unlock); 2])).await;
+        if let Ok(Ok([Outcome::Unlock(_), ..])) = released.as_ref().map(|outcomes| outcomes.as_deref()) {
+            self.say(ClientReport::Released { hold });
+        }
+    }
+}

@@ -1,0 +1,495 @@
+//! The harness's side of the client processes: it starts them, reads their reports, is the resource that they write to, and
+//! records the history.
+//!
+//! A client's belief to hold a lock ends at its last successful check of the guard. So a process that was stopped, killed or
+//! not scheduled did not believe anything meanwhile, and the checks need no exception for it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
+use std::os::unix::process::ExitStatusExt;
+use std::path::{Path, PathBuf};
+use std::process::{ChildStdin, Stdio};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, ensure};
+use rustix::process::Signal;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::Child;
+use tokio::task::JoinHandle;
+
+use super::hosts::{CLIENT_PORT, Host};
+use super::messages::{ClientReport, HarnessCommand, Line, now};
+use super::nodes::{founders, signal_process, within};
+use raftlock_sim::history::{AcquireId, Answer, ExtensionId, History, HoldId};
+use raftlock_sim::tally::Tally;
+use raftlock_sim::world::lock;
+
+/// Locks that all clients share.
+pub(crate) const LOCKS: usize = 4;
+
+/// Limit for the calm phase, in which every client waits for all others, for every lock.
+const CALM_LIMIT: Duration = Duration::from_secs(60);
+
+/// The part of a reported remaining lease that is certain, if the client's clock is off by less than one percent.
+const CLOCK_OFF: f64 = 0.99;
+
+/// Between two checks, 10 ms apart, a clock that is off by half a percent causes a difference of 50 µs. A larger difference
+/// comes from a renewal, or from a thread that was not scheduled between two readings. The next pair of checks cancels the
+/// latter. In nanoseconds.
+const MOVED: i64 = 2_000_000;
+
+/// How long a client may take to release everything and exit.
+const CLOSE_LIMIT: Duration = Duration::from_secs(30);
+
+/// All clients of a run.
+pub(crate) struct Crowd {
+    seed: u64,
+    /// The shortest lease that clients request.
+    pub(crate) ttl: Duration,
+    /// The longest delay of a write.
+    pub(crate) write_time: Duration,
+    /// Whether clients revoke each other's locks.
+    pub(crate) revokes: bool,
+    /// Whether clients end right after work that is done once.
+    pub(crate) ends: bool,
+    /// The hosts that clients connect to: addresses or DNS names.
+    pub(crate) servers: Vec<String>,
+    /// All faults have ended.
+    is_calm: bool,
+    /// The release binary: clients use its commands too.
+    binary: PathBuf,
+    folder: PathBuf,
+    /// The TLS folder of all clients.
+    tls: Option<PathBuf>,
+    clients: Vec<Process>,
+    seen: Arc<Seen>,
+    /// Environment variables that override the defaults, by host.
+    environment: BTreeMap<Host, Vec<(String, String)>>,
+}
+
+/// One process. A restarted client is a new process with a new name.
+struct Process {
+    host: Host,
+    name: String,
+    child: Child,
+    input: Arc<Mutex<ChildStdin>>,
+    listener: JoinHandle<()>,
+}
+
+/// What all clients reported.
+struct Seen {
+    history: History,
+    /// The current time of the history: the timestamp of the report that is being processed.
+    clock: Arc<AtomicU64>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    tally: Tally,
+    /// By client and number.
+    calls: BTreeMap<(String, u64), AcquireId>,
+    /// By client and number.
+    holds: BTreeMap<(String, u64), Held>,
+    resources: BTreeMap<String, u64>,
+    kept: BTreeMap<String, u64>,
+    served: BTreeSet<String>,
+    unserved: Vec<String>,
+    closed: BTreeSet<String>,
+    paces: BTreeMap<String, Pace>,
+    losses: Vec<String>,
+    failures: Vec<String>,
+}
+
+struct Held {
+    ids: Vec<HoldId>,
+    /// Extensions without an answer.
+    extensions: Vec<ExtensionId>,
+    /// When the client last checked the guard and still held it.
+    believed: u64,
+    /// The remaining lease at that check, in nanoseconds, if it was reported.
+    left: Option<u64>,
+    open: bool,
+}
+
+/// How fast a client's leases run out, by its own clock and by the correct one, in nanoseconds.
+#[derive(Clone, Copy, Default)]
+struct Pace {
+    own: i64,
+    real: i64,
+}
+
+impl Pace {
+    /// Adds the time between two checks of one guard. Ignores it if the lease was renewed in between.
+    fn add(&mut self, real: u64, left_before: u64, left: u64) {
+        let (real, own) = (real as i64, left_before as i64 - left as i64);
+        if (real - own).abs() < MOVED {
+            self.real += real;
+            self.own += own;
+        }
+    }
+}
+
+impl Crowd {
+    /// Creates the harness's side, without clients.
+    pub(crate) fn new(seed: u64, ttl: Duration, binary: &Path, folder: &Path, tls: Option<PathBuf>) -> Crowd {
+        let clock = Arc::new(AtomicU64::new(0));
+        let read = clock.clone();
+        let history = History::with_clock(move || Duration::from_nanos(read.load(Ordering::Relaxed)));
+        let seen = Arc::new(Seen { history, clock, state: Mutex::default() });
+        Crowd {
+            seed,
+            ttl,
+            write_time: Duration::from_millis(150),
+            revokes: true,
+            ends: false,
+            servers: founders().map(|node| node.shared().to_string()).collect(),
+            is_calm: false,
+            binary: binary.to_owned(),
+            folder: folder.to_owned(),
+            tls,
+            clients: Vec::new(),
+            seen,
+            environment: BTreeMap::new(),
+        }
+    }
+
+    /// Starts a client on every host.
+    pub(crate) fn begin(&mut self) -> anyhow::Result<()> {
+        Host::clients().try_for_each(|host| self.add(host))
+    }
+
+    /// Sets environment variables for all later starts on this host.
+    pub(crate) fn set_environment(&mut self, host: Host, environment: &[(&str, String)]) {
+        let owned = environment.iter().map(|(name, value)| ((*name).to_owned(), value.clone()));
+        self.environment.insert(host, owned.collect());
+    }
+
+    /// Starts one more process on a host.
+    pub(crate) fn add(&mut self, host: Host) -> anyhow::Result<()> {
+        let number = self.clients.len();
+        let name = format!("{}.{number}", host.name());
+        let endpoints: Vec<String> =
+            self.servers.iter().map(|server| format!("{server}:{CLIENT_PORT}")).collect();
+        let program = std::env::current_exe().context("the path of this program")?;
+        let mut command = host.command(program.to_str().context("a path of plain letters")?);
+        command.args(["client", "--name", &name, "--endpoints", &endpoints.join(",")]);
+        command.args(self.tls.iter().flat_map(|folder| [Path::new("--tls"), folder]));
+        command.args(["--seed", &(self.seed ^ ((number as u64 + 1) << 32)).to_string()]);
+        command.args(["--locks", &LOCKS.to_string(), "--ttl-ms", &self.ttl.as_millis().to_string()]);
+        command.args(["--write-ms", &self.write_time.as_millis().to_string()]);
+        command.arg("--binary").arg(&self.binary);
+        command.args(self.revokes.then_some("--revokes"));
+        command.args(self.ends.then_some("--ends"));
+        command.envs(self.environment.get(&host).into_iter().flatten().map(|(name, value)| (name, value)));
+        let errors = std::fs::File::create(self.folder.join(format!("{name}.log")))?;
+        // The input is a blocking pipe: messages are short, and any thread sends them.
+        let mut command = tokio::process::Command::from(command);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(errors).kill_on_drop(true);
+        let mut child = command.spawn().context("ip, of iproute2")?;
+        let input = child.stdin.take().expect("it is piped").into_owned_fd()?;
+        let input = Arc::new(Mutex::new(ChildStdin::from(input)));
+        let output = BufReader::new(child.stdout.take().expect("it is piped"));
+        let (seen, client, answers) = (self.seen.clone(), name.clone(), input.clone());
+        let listener = tokio::spawn(async move {
+            let mut lines = output.lines();
+            while let Ok(Some(line)) = lines.next_line().await {
+                let line = serde_json::from_str(&line).expect("a client speaks as we do");
+                seen.hear(&client, line, &answers);
+            }
+        });
+        let client = Process { host, name, child, input, listener };
+        if self.is_calm {
+            client.tell(&HarnessCommand::Calm)?;
+        }
+        self.clients.push(client);
+        Ok(())
+    }
+
+    /// The hosts whose clients are up.
+    pub(crate) fn up(&self) -> Vec<Host> {
+        self.clients.iter().map(|client| client.host).collect()
+    }
+
+    /// The process id of the client on a host.
+    pub(crate) fn pid(&self, host: Host) -> anyhow::Result<u32> {
+        self.client(host)?.child.id().context("it is up")
+    }
+
+    /// Freezes a client for some time with SIGSTOP and SIGCONT.
+    pub(crate) async fn freeze(&self, host: Host, time: Duration) -> anyhow::Result<()> {
+        let pid = self.pid(host)?;
+        signal_process(pid, Signal::STOP)?;
+        self.seen.count("clients frozen");
+        tokio::time::sleep(time).await;
+        signal_process(pid, Signal::CONT)
+    }
+
+    /// Kills a client with `kill -9`, and starts another in its place.
+    pub(crate) async fn kill(&mut self, host: Host) -> anyhow::Result<()> {
+        let at = self.clients.iter().position(|client| client.host == host).context("no client is there")?;
+        self.clients[at].child.kill().await?;
+        self.seen.count("clients killed");
+        self.replace(at).await
+    }
+
+    /// Starts a client in the place of one whose process has ended.
+    async fn replace(&mut self, at: usize) -> anyhow::Result<()> {
+        let client = self.clients.remove(at);
+        client.listener.await?;
+        self.seen.died(&client.name);
+        self.add(client.host)
+    }
+
+    fn client(&self, host: Host) -> anyhow::Result<&Process> {
+        self.clients.iter().find(|client| client.host == host).context("no client is there")
+    }
+
+    /// Makes a client acquire one more lock and hold it until it closes. Waits until the client has the lock.
+    pub(crate) async fn keep(&self, host: Host, name: &str, ttl: Duration) -> anyhow::Result<()> {
+        let client = self.client(host)?;
+        client.tell(&HarnessCommand::Keep { name: name.to_owned(), ttl_ms: ttl.as_millis() as u64 })?;
+        let kept = within(CALM_LIMIT, async || lock(&self.seen.state).kept.contains_key(name).then_some(()));
+        kept.await.with_context(|| format!("{} did not get {name} to keep", client.name))
+    }
+
+    /// The names and tokens of the locks that clients keep.
+    pub(crate) fn kept(&self) -> BTreeMap<String, u64> {
+        lock(&self.seen.state).kept.clone()
+    }
+
+    /// Makes every client take every lock once, after all faults have ended.
+    pub(crate) async fn calm(&mut self) -> anyhow::Result<()> {
+        self.is_calm = true;
+        // One that has just ended has a successor, which is told too.
+        self.clients.iter().for_each(|client| drop(client.tell(&HarnessCommand::Calm)));
+        let all_served = within(CALM_LIMIT, async || {
+            if let Err(error) = self.check_alive().await {
+                return Some(Err(error));
+            }
+            let state = lock(&self.seen.state);
+            if !state.unserved.is_empty() {
+                return Some(Err(anyhow!("liveness: {}", state.unserved.join("; "))));
+            }
+            self.clients.iter().all(|client| state.served.contains(&client.name)).then_some(Ok(()))
+        });
+        all_served.await.unwrap_or_else(|| {
+            let state = lock(&self.seen.state);
+            let missing = self.clients.iter().filter(|client| !state.served.contains(&client.name));
+            let names: Vec<&str> = missing.map(|client| client.name.as_str()).collect();
+            Err(anyhow!("liveness: not through after {CALM_LIMIT:?} of calm: {names:?}"))
+        })
+    }
+
+    /// Makes every client release its locks, close, and exit.
+    pub(crate) async fn close(&mut self) -> anyhow::Result<()> {
+        self.clients.iter().try_for_each(|client| client.tell(&HarnessCommand::Close))?;
+        for mut client in std::mem::take(&mut self.clients) {
+            let ended = tokio::time::timeout(CLOSE_LIMIT, client.child.wait()).await;
+            let status = ended.with_context(|| format!("{} does not end", client.name))??;
+            client.listener.await?;
+            ensure!(status.success(), "{} ended with {status}", client.name);
+            ensure!(lock(&self.seen.state).closed.contains(&client.name), "{} did not close", client.name);
+        }
+        Ok(())
+    }
+
+    /// Runs every check that uses only what clients saw.
+    pub(crate) fn check(&self) -> anyhow::Result<()> {
+        self.seen.history.check().map_err(|violation| anyhow!("{violation}"))?;
+        Ok(())
+    }
+
+    /// What clients saw, as input for `tests/sim/run history`.
+    pub(crate) fn history(&self) -> String {
+        self.seen.history.lines()
+    }
+
+    /// H10: every lock that a client holds by the history is held in the cluster, with the same token, and no hold that is
+    /// over.
+    pub(crate) fn check_durable(&self, holders: &BTreeSet<(String, u64)>) -> anyhow::Result<()> {
+        self.seen.history.check_durable(holders).map_err(|violation| anyhow!("{violation}"))?;
+        Ok(())
+    }
+
+    /// Replaces the clients that ended right after their work. Fails if another one has exited by itself: it found an error.
+    pub(crate) async fn check_alive(&mut self) -> anyhow::Result<()> {
+        for host in self.up() {
+            let at = self.clients.iter().position(|client| client.host == host).context("it is up")?;
+            let client = &mut self.clients[at];
+            let Some(status) = client.child.try_wait()? else { continue };
+            let is_killed = status.signal() == Some(Signal::KILL.as_raw());
+            ensure!(self.ends && is_killed, "{} ended by itself: {status}", client.name);
+            self.seen.count("clients that ended right after their work");
+            self.replace(at).await?;
+        }
+        Ok(())
+    }
+
+    /// Guards that were lost so far, as the clients reported them.
+    pub(crate) fn losses(&self) -> Vec<String> {
+        lock(&self.seen.state).losses.clone()
+    }
+
+    /// Calls that failed so far, without wait timeouts.
+    pub(crate) fn failures(&self) -> Vec<String> {
+        lock(&self.seen.state).failures.clone()
+    }
+
+    /// How much faster than real time the leases of a host's client run out: 0.005 is half a percent.
+    pub(crate) fn pace(&self, host: Host) -> anyhow::Result<f64> {
+        let name = &self.client(host)?.name;
+        let state = lock(&self.seen.state);
+        let pace = state.paces.get(name).with_context(|| format!("{name} held nothing"))?;
+        Ok(pace.own as f64 / pace.real as f64 - 1.0)
+    }
+
+    /// The counts of the run.
+    pub(crate) fn tally(&self) -> Tally {
+        let mut tally = lock(&self.seen.state).tally.clone();
+        tally.add("unknown operations", self.seen.history.unknown() as u64);
+        tally
+    }
+}
+
+impl Process {
+    fn tell(&self, what: &HarnessCommand) -> anyhow::Result<()> {
+        tell(&self.input, what).with_context(|| format!("{} is gone", self.name))
+    }
+}
+
+fn tell(input: &Mutex<ChildStdin>, what: &HarnessCommand) -> anyhow::Result<()> {
+    let mut line = serde_json::to_vec(what)?;
+    line.push(b'\n');
+    Ok(lock(input).write_all(&line)?)
+}
+
+impl Seen {
+    fn count(&self, what: &str) {
+        lock(&self.state).tally.add(what, 1);
+    }
+
+    fn hear(&self, client: &str, line: Line, answers: &Mutex<ChildStdin>) {
+        let mut state = lock(&self.state);
+        self.clock.store(line.at, Ordering::Relaxed);
+        let key = |hold| (client.to_owned(), hold);
+        match line.what {
+            ClientReport::Asks { call, names } => {
+                state.calls.insert(key(call), self.history.asks(client, &names));
+            }
+            ClientReport::Refused { call, names, asked } => {
+                state.tally.add("refusals", 1);
+                self.history.answered(state.calls[&key(call)], Answer::Refused);
+                let asked = Duration::from_nanos(asked);
+                names.iter().for_each(|name| self.history.refused(client, name, None, asked));
+            }
+            ClientReport::Granted { call, hold, names, token, asked } => {
+                state.tally.add("grants", 1);
+                self.history.answered(state.calls[&key(call)], Answer::Granted(token));
+                let asked = Duration::from_nanos(asked);
+                let grant = |name: &String| self.history.granted(client, name, token, asked);
+                let ids = names.iter().map(grant).collect();
+                state.holds.insert(
+                    key(hold),
+                    Held { ids, extensions: Vec::new(), believed: line.at, left: None, open: true },
+                );
+                if names[0].starts_with("kept-") {
+                    state.kept.insert(names[0].clone(), token);
+                }
+            }
+            ClientReport::Held { hold, left } => {
+                let held = state.hold(key(hold));
+                let since = line.at.saturating_sub(std::mem::replace(&mut held.believed, line.at));
+                let before = held.left.replace(left);
+                // Reduced by the possible error of the client's clock.
+                let sure = Duration::from_nanos(left).mul_f64(CLOCK_OFF);
+                held.ids.iter().for_each(|id| self.history.promised(*id, sure));
+                if let Some(before) = before {
+                    state.paces.entry(client.to_owned()).or_default().add(since, before, left);
+                }
+            }
+            ClientReport::Extending { hold, ttl } => {
+                let held = state.hold(key(hold));
+                let extending = |id: &HoldId| self.history.extending(*id, Duration::from_nanos(ttl));
+                held.extensions.extend(held.ids.iter().map(extending));
+            }
+            ClientReport::Extended { hold } => {
+                let extensions = std::mem::take(&mut state.hold(key(hold)).extensions);
+                extensions.into_iter().for_each(|extension| self.history.extended(extension));
+            }
+            ClientReport::Releasing { hold } => self.end(state.hold(key(hold)), History::releasing),
+            ClientReport::Released { hold } => {
+                state.tally.add("releases answered", 1);
+                let held = state.hold(key(hold));
+                held.ids.iter().for_each(|id| self.history.released(*id));
+            }
+            ClientReport::Finished { hold, keep } => {
+                state.tally.add("work finished", 1);
+                let held = state.hold(key(hold));
+                held.ids.iter().for_each(|id| self.history.finished(*id, Duration::from_nanos(keep)));
+            }
+            ClientReport::FoundClosed { call, name, token, asked } => {
+                state.tally.add("locks found closed", 1);
+                self.history.answered(state.calls[&key(call)], Answer::Refused);
+                self.history.found_closed(client, &name, token, Duration::from_nanos(asked));
+            }
+            ClientReport::Withdrawn { call } => {
+                self.history.answered(state.calls[&key(call)], Answer::Refused);
+            }
+            ClientReport::Revoking { token, at_once } => self.history.revoking(token, at_once),
+            ClientReport::Counted { what } => state.tally.add(&what, 1),
+            ClientReport::Lost { hold, why } => {
+                state.tally.add("guards lost", 1);
+                state.losses.push(format!("{client} {hold}: {why}"));
+                self.end(state.hold(key(hold)), History::lost);
+            }
+            ClientReport::Failed { what, kind } => {
+                state.tally.add(&format!("calls that ended with {kind}"), 1);
+                if kind != "WaitTimeout" {
+                    state.failures.push(format!("{client}: {what}"));
+                }
+            }
+            ClientReport::Read { name, token, asked } => {
+                state.tally.add("reads", 1);
+                self.history.read(client, &name, token, Duration::from_nanos(asked));
+            }
+            ClientReport::Write { number, name, token } => {
+                let highest = state.resources.entry(name.clone()).or_default();
+                let accepted = token >= *highest;
+                *highest = token.max(*highest);
+                state.tally.add(if accepted { "writes accepted" } else { "stale writes refused" }, 1);
+                self.history.wrote(&name, client, token, accepted);
+                drop(state);
+                // A client that was killed meanwhile does not read the answer.
+                let _ = tell(answers, &HarnessCommand::Wrote { number, accepted });
+            }
+            ClientReport::Served => drop(state.served.insert(client.to_owned())),
+            ClientReport::Unserved { name } => state.unserved.push(format!("{client} did not get {name}")),
+            ClientReport::Closed => drop(state.closed.insert(client.to_owned())),
+        }
+    }
+
+    /// Ends a hold at the time of the last successful check.
+    fn end(&self, held: &mut Held, how: fn(&History, HoldId)) {
+        if std::mem::take(&mut held.open) {
+            self.clock.store(held.believed, Ordering::Relaxed);
+            held.ids.iter().for_each(|id| how(&self.history, *id));
+        }
+    }
+
+    /// Ends all holds of a killed process. Its locks become free when their leases end.
+    fn died(&self, client: &str) {
+        let mut state = lock(&self.state);
+        let theirs = state.holds.iter_mut().filter(|((owner, _), _)| owner == client);
+        theirs.for_each(|(_, held)| self.end(held, History::releasing));
+        self.clock.store(now(), Ordering::Relaxed);
+    }
+}
+
+impl State {
+    fn hold(&mut self, key: (String, u64)) -> &mut Held {
+        self.holds.get_mut(&key).expect("a hold begins with its grant")
+    }
+}

@@ -1,0 +1,228 @@
+//! The links between hosts. There is a proxy for every shared address, and each direction between two hosts has its own faults
+//! (`Weather`).
+//!
+//! TCP repairs the loss, duplication and reordering of packets. Programs see only delays, silence and closed connections, so
+//! the proxies create only these. A lost packet is the delay of its retransmission. Blocked data waits, as unacknowledged
+//! segments do, and continues when the link is open again.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use anyhow::Context;
+use raftlock::CancellationToken;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until};
+
+use super::hosts::{CLIENT_PORT, Host, PEER_PORT};
+use raftlock_sim::tally::Tally;
+use raftlock_sim::world::lock;
+
+/// Pieces that may be in transit in one direction of a connection. Beyond that the proxy stops reading, and the sender's window
+/// closes.
+const UNDER_WAY: usize = 64;
+
+/// Data is delayed in pieces of at most this many bytes.
+const PIECE: usize = 16 * 1024;
+
+/// The delay of a lost segment: its retransmission comes after 200 ms at the earliest, and may be lost too.
+const RETRANSMISSION_MS: RangeInclusive<u64> = 200..=1_000;
+
+/// The faults of one direction of a link.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Weather {
+    /// Nothing gets through.
+    pub blocked: bool,
+    /// The shortest and the longest delay, in milliseconds.
+    pub delay_ms: Option<(u64, u64)>,
+    /// Percentage of pieces that are lost and retransmitted.
+    pub lost_percent: u8,
+    /// Of a thousand pieces, so many never arrive: the connection ends instead.
+    pub cut_permille: u16,
+}
+
+/// The faults, by sender and receiver.
+type Sky = BTreeMap<(Host, Host), Weather>;
+
+/// All links. Clones share them.
+#[derive(Clone)]
+pub struct Links {
+    sky: Arc<watch::Sender<Sky>>,
+    tally: Arc<Mutex<Tally>>,
+    rng: Arc<Mutex<fastrand::Rng>>,
+}
+
+impl Links {
+    /// Creates links without faults, and without any proxy.
+    pub fn new(seed: u64) -> Links {
+        let rng = Arc::new(Mutex::new(fastrand::Rng::with_seed(seed)));
+        Links { sky: Arc::new(watch::Sender::new(Sky::new())), tally: Arc::default(), rng }
+    }
+
+    /// Opens the shared addresses of all nodes.
+    pub(crate) async fn open(seed: u64) -> anyhow::Result<Links> {
+        let links = Links::new(seed);
+        for host in Host::nodes() {
+            for port in [CLIENT_PORT, PEER_PORT] {
+                let address = SocketAddr::from((host.shared(), port));
+                let listener = TcpListener::bind(address).await.with_context(|| address.to_string())?;
+                tokio::spawn(links.clone().serve(listener, host, port));
+            }
+        }
+        Ok(links)
+    }
+
+    /// Sets the faults of one direction.
+    pub fn set(&self, from: Host, to: Host, weather: &Weather) {
+        self.sky.send_modify(|sky| {
+            sky.insert((from, to), weather.clone());
+        });
+    }
+
+    /// Sets the faults of both directions.
+    pub fn set_both(&self, one: Host, other: Host, weather: &Weather) {
+        self.set(one, other, weather);
+        self.set(other, one, weather);
+    }
+
+    /// Blocks all links between the two groups.
+    pub fn part(&self, some: &[Host], others: &[Host]) {
+        let blocked = Weather { blocked: true, ..Weather::default() };
+        for one in some {
+            others.iter().for_each(|other| self.set_both(*one, *other, &blocked));
+        }
+    }
+
+    /// Ends all faults.
+    pub fn heal(&self) {
+        self.sky.send_modify(Sky::clear);
+    }
+
+    /// Ends all faults and resets the counts.
+    pub(crate) fn renew(&self) {
+        self.heal();
+        *lock(&self.tally) = Tally::default();
+    }
+
+    /// Counts of what happened to connections and pieces.
+    pub fn tally(&self) -> Tally {
+        lock(&self.tally).clone()
+    }
+
+    fn count(&self, what: &str) {
+        lock(&self.tally).add(what, 1);
+    }
+
+    async fn serve(self, listener: TcpListener, to: Host, port: u16) {
+        loop {
+            // No file descriptors are left: the harness is broken, and the scenario will fail by itself.
+            let Ok((near, address)) = listener.accept().await else { continue };
+            let IpAddr::V4(address) = address.ip() else { continue };
+            let Some(from) = Host::at_address(address) else { continue };
+            tokio::spawn(self.clone().forward(near, from, to, (to.inside(), port).into()));
+        }
+    }
+
+    /// Proxies one connection of `from` to `to`, which listens at `target`, until the connection closes.
+    pub async fn forward(self, near: TcpStream, from: Host, to: Host, target: SocketAddr) {
+        self.way(from, to).open().await;
+        let Ok(far) = TcpStream::connect(target).await else { return };
+        self.way(to, from).open().await;
+        self.carry(near, far, from, to).await;
+    }
+
+    async fn carry(&self, near: TcpStream, far: TcpStream, from: Host, to: Host) {
+        let _ = (near.set_nodelay(true), far.set_nodelay(true));
+        let (near_read, near_write) = near.into_split();
+        let (far_read, far_write) = far.into_split();
+        let cut = CancellationToken::new();
+        let there = pump(near_read, far_write, self.way(from, to), cut.clone());
+        let back = pump(far_read, near_write, self.way(to, from), cut.clone());
+        tokio::select! {
+            () = cut.cancelled() => {}
+            ((), ()) = async { tokio::join!(there, back) } => {}
+        }
+    }
+
+    fn way(&self, from: Host, to: Host) -> Way {
+        Way { links: self.clone(), from, to }
+    }
+}
+
+/// One direction of a link, as a connection sees it.
+struct Way {
+    links: Links,
+    from: Host,
+    to: Host,
+}
+
+impl Way {
+    fn weather(&self) -> Weather {
+        self.links.sky.borrow().get(&(self.from, self.to)).cloned().unwrap_or_default()
+    }
+
+    /// Waits until the link is not blocked.
+    async fn open(&self) {
+        let pair = (self.from, self.to);
+        let mut sky = self.links.sky.subscribe();
+        let is_open = |sky: &Sky| !sky.get(&pair).is_some_and(|weather| weather.blocked);
+        if !is_open(&sky.borrow()) {
+            self.links.count("pieces and connections held up");
+        }
+        // `links` owns the sender, so waiting cannot fail.
+        let _ = sky.wait_for(is_open).await;
+    }
+
+    /// When a piece that is sent now arrives; `None`: never, and the connection ends.
+    fn arrival(&self) -> Option<Instant> {
+        let Weather { delay_ms, lost_percent, cut_permille, .. } = self.weather();
+        let mut rng = lock(&self.links.rng);
+        if rng.u16(0..1_000) < cut_permille {
+            self.links.count("connections cut with an answer under way");
+            return None;
+        }
+        let mut delay = delay_ms.map_or(0, |(from, to)| rng.u64(from..=to));
+        if delay > 0 {
+            self.links.count("pieces delayed");
+        }
+        while rng.u8(0..100) < lost_percent {
+            self.links.count("pieces lost and sent again");
+            delay += rng.u64(RETRANSMISSION_MS);
+        }
+        Some(Instant::now() + Duration::from_millis(delay))
+    }
+}
+
+/// Copies one direction until its sender closes it. Cancels `cut` if the whole connection must end.
+async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, way: Way, cut: CancellationToken) {
+    let (queue, mut queued) = mpsc::channel::<(Instant, Vec<u8>)>(UNDER_WAY);
+    let take_in = async {
+        let mut latest = Instant::now();
+        let mut piece = vec![0; PIECE];
+        while let Ok(size @ 1..) = from.read(&mut piece).await {
+            let Some(arrival) = way.arrival() else { return cut.cancel() };
+            latest = latest.max(arrival);
+            if queue.send((latest, piece[..size].to_vec())).await.is_err() {
+                return;
+            }
+        }
+        drop(queue);
+    };
+    let hand_out = async {
+        while let Some((arrival, piece)) = queued.recv().await {
+            sleep_until(arrival).await;
+            way.open().await;
+            if to.write_all(&piece).await.is_err() {
+                return cut.cancel();
+            }
+        }
+        way.open().await;
+        let _ = to.shutdown().await;
+    };
+    tokio::join!(take_in, hand_out);
+}

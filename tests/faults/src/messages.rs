@@ -1,0 +1,106 @@
+//! The messages between a client process and the harness: one line of JSON each, over the client's output and input.
+//!
+//! Timestamps are nanoseconds of the machine's boot-time clock. It continues during sleep, and it cannot be set. They are read
+//! with a direct system call, so that a library that fakes the clocks of the process does not change them.
+
+use std::io::Write;
+use std::sync::{Mutex, MutexGuard};
+
+use rustix::time::{ClockId, clock_gettime};
+use serde::{Deserialize, Serialize};
+
+/// One line from a client.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Line {
+    /// When it happened.
+    pub(crate) at: u64,
+    pub(crate) what: ClientReport,
+}
+
+/// An event in a client.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum ClientReport {
+    /// The client is about to request locks.
+    Asks { call: u64, names: Vec<String> },
+    /// The request failed: the locks are held, or other clients wait for them.
+    Refused { call: u64, names: Vec<String>, asked: u64 },
+    /// The client got the locks that it requested at `asked`, and has a guard.
+    Granted { call: u64, hold: u64, names: Vec<String>, token: u64, asked: u64 },
+    /// The client checked the guard: it is held for `left` more nanoseconds.
+    Held { hold: u64, left: u64 },
+    /// The client is about to request a lease of another length, in nanoseconds.
+    Extending { hold: u64, ttl: u64 },
+    /// The extension was confirmed.
+    Extended { hold: u64 },
+    /// The client is about to send its release.
+    Releasing { hold: u64 },
+    /// The release was answered.
+    Released { hold: u64 },
+    /// The release was answered: the work is finished, and the lock is closed for `keep` nanoseconds.
+    Finished { hold: u64, keep: u64 },
+    /// The client was told that the guard is lost.
+    Lost { hold: u64, why: String },
+    /// The request failed: the lock is closed, because its work was finished under `token`.
+    FoundClosed { call: u64, name: String, token: Option<u64>, asked: u64 },
+    /// The client does not request the locks of this call any more.
+    Withdrawn { call: u64 },
+    /// The client is about to revoke this token, or to open the lock that was closed under it.
+    Revoking { token: u64, at_once: bool },
+    /// Something happened that is only counted.
+    Counted { what: String },
+    /// A call ended without a grant.
+    Failed { what: String, kind: String },
+    /// The client was told who holds a lock.
+    Read { name: String, token: Option<u64>, asked: u64 },
+    /// A write arrives at the resource.
+    Write { number: u64, name: String, token: u64 },
+    /// The client got every lock in the calm phase.
+    Served,
+    /// The client did not get this lock in the calm phase.
+    Unserved { name: String },
+    /// The client has closed.
+    Closed,
+}
+
+/// A message to a client.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum HarnessCommand {
+    /// The resource accepted or refused the write.
+    Wrote { number: u64, accepted: bool },
+    /// Acquire this lock in addition, and hold it until the end.
+    Keep { name: String, ttl_ms: u64 },
+    /// All faults have ended: take every lock once.
+    Calm,
+    /// Release the kept locks, and exit.
+    Close,
+}
+
+/// The current time of the clock that the harness and all clients use.
+pub(crate) fn now() -> u64 {
+    let now = clock_gettime(ClockId::Boottime);
+    now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64
+}
+
+/// The output of a client. Each line is written as a whole.
+pub(crate) struct Voice(Mutex<std::io::Stdout>);
+
+impl Voice {
+    pub(crate) fn new() -> Voice {
+        Voice(Mutex::new(std::io::stdout()))
+    }
+
+    /// Reports an event that happened now.
+    pub(crate) fn say(&self, what: ClientReport) {
+        self.say_of(now(), what);
+    }
+
+    /// Reports an event that happened at `at`. If the harness no longer reads, the process exits.
+    pub(crate) fn say_of(&self, at: u64, what: ClientReport) {
+        let mut line = serde_json::to_vec(&Line { at, what }).expect("it is plain data");
+        line.push(b'\n');
+        let mut out: MutexGuard<'_, _> = raftlock_sim::world::lock(&self.0);
+        if out.write_all(&line).and_then(|()| out.flush()).is_err() {
+            std::process::exit(1);
+        }
+    }
+}

@@ -1,0 +1,20 @@
+//! What the Rust tests share.
+//!
+//! - [`cluster`]: starts servers in the test's process, on real ports, and kills, restarts and partitions them. It wraps the
+//!   published test kit, `raftlock_testing`.
+//! - [`batch`]: sends unary operations through `Batch`.
+//! - [`http`]: plain HTTP, for the port with probes and metrics.
+//! - [`issuer`]: signs JWTs and publishes their keys.
+//! - [`raw_codec`]: a gRPC codec that sends bytes without encoding them.
+//! - [`released`]: the interfaces and binaries of the releases.
+//! - [`manual`]: reads the manual, for the tests that keep it in step with the code.
+
+pub mod batch;
+pub mod cluster;
+pub mod http;
+pub mod issuer;
+pub mod manual;
+pub mod raw_codec;
+pub mod released;
+
+pub use raftlock_testing::wires;

@@ -1,0 +1,144 @@
+//! What programs written for a released version depend on. `tests/compat/COMMIT/` has it as lists: a line for each field, flag or
+//! function, with its number, default or type. Every line of every release must still be true. New lines are no break.
+//!
+//! `CONTRIBUTING.md` says how to freeze a new release.
+
+#[cfg(test)]
+mod helm;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+/// The released commits, oldest first.
+pub fn commits() -> impl Iterator<Item = &'static str> {
+    include_str!("../../compat/commits").lines()
+}
+
+/// The directory with a subdirectory for each of [`commits`]: its lists, and what its servers stored.
+pub fn folder() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("compat")
+}
+
+/// The release that `tests/compat/make` is freezing, whose files are to be written.
+pub fn being_frozen() -> Option<String> {
+    std::env::var("UPDATE_RELEASED").ok()
+}
+
+/// The binary of a release. `.ci/run upgrade` runs the tests that need it once for each release.
+pub fn program() -> PathBuf {
+    std::env::var_os("RELEASED_PROGRAM")
+        .expect("RELEASED_PROGRAM has the path of the released program")
+        .into()
+}
+
+/// Panics if a line of this list, in any release, is not true today. `today` has all lines that are.
+pub fn keeps(list: &str, today: impl IntoIterator<Item = impl Into<String>>) {
+    keeps_since("23e4108", list, today);
+}
+
+/// Like [`keeps`], for an interface that releases before `first` did not have.
+pub fn keeps_since(first: &str, list: &str, today: impl IntoIterator<Item = impl Into<String>>) {
+    assert!(commits().any(|commit| commit == first), "{first} is not in tests/compat/commits");
+    let today: BTreeSet<String> = today.into_iter().map(Into::into).collect();
+    if let Some(commit) = being_frozen() {
+        let lines: String = today.iter().map(|line| format!("{line}\n")).collect();
+        std::fs::write(folder().join(commit).join(list), lines).expect("a writable directory");
+    }
+    for commit in commits().skip_while(|commit| *commit != first) {
+        let path = folder().join(commit).join(list);
+        let released =
+            std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+        assert!(!released.is_empty(), "{} is empty", path.display());
+        let gone: Vec<&str> = released.lines().filter(|line| !today.contains(*line)).collect();
+        assert!(
+            gone.is_empty(),
+            "programs written for {commit} depend on this, and it is gone or different. Add the new beside the old:\n{}",
+            gone.join("\n")
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftlock::Client;
+    use serde_json::Value;
+
+    use super::*;
+
+    #[test]
+    fn the_wire_is_kept() {
+        let read =
+            |file| std::fs::read_to_string(folder().join("../../proto/src").join(file)).expect("a file");
+        let (fields, errors) = (read("gen/wire"), read("reason.rs"));
+        // Clients decide by the reasons of errors, and servers and clients by three keys of metadata.
+        let reasons =
+            errors.lines().filter_map(|line| Some(format!("reason {}", line.split_once("&str = ")?.1)));
+        let keys =
+            [raftlock_proto::CLUSTER_ID_KEY, raftlock_proto::LEADER_KEY, raftlock_proto::NO_FORWARD_KEY];
+        let keys = keys.map(|key| format!("metadata key {key}"));
+        keeps("wire", fields.lines().map(str::to_owned).chain(reasons).chain(keys));
+    }
+
+    #[test]
+    #[ignore = "needs what tests/compat/rustdoc-json writes: .ci/run api"]
+    fn the_rust_api_is_kept() {
+        let of_crate = |name| {
+            let api =
+                public_api::Builder::from_rustdoc_json(rustdoc_json(name)).omit_blanket_impls(true).build();
+            api.expect("rustdoc has described it").into_items().map(|item| item.to_string())
+        };
+        let crates = ["raftlock", "raftlock_fence", "raftlock_server", "raftlock_testing"];
+        let items: BTreeSet<String> = crates.into_iter().flat_map(of_crate).collect();
+        // The compiler implements these traits, and nobody names them.
+        let is_named =
+            |item: &&String| !["UnwindSafe", "Freeze", "Unpin"].iter().any(|name| item.contains(name));
+        // A program may name all values of an enum, unless it is `non_exhaustive`.
+        let enums = items.iter().filter_map(|item| item.strip_prefix("pub enum ")).map(|name| {
+            let start = format!("pub {name}::");
+            let values: Vec<&str> = items.iter().filter_map(|item| item.strip_prefix(&start)).collect();
+            format!("{name} has only {}", values.join(", "))
+        });
+        let client = Client::builder().endpoints("localhost:1").lazy().expect("a good endpoint");
+        let defaults = [
+            format!("a lock is, by default, {:?}", client.lock("k")),
+            format!("raftlock::DEFAULT_TTL is {:?}", raftlock::DEFAULT_TTL),
+            format!("raftlock::DEFAULT_CONNECT_TIMEOUT is {:?}", raftlock::DEFAULT_CONNECT_TIMEOUT),
+        ];
+        let literals = crates.into_iter().flat_map(|name| struct_literals(name, &items));
+        keeps(
+            "rust-api",
+            items.iter().filter(is_named).cloned().chain(enums).chain(literals).chain(defaults),
+        );
+    }
+
+    fn rustdoc_json(crate_name: &str) -> PathBuf {
+        folder().join(format!("../../target/doc/{crate_name}.json"))
+    }
+
+    /// A line for each struct that a program can write as a literal. A new field, even a private one, breaks that program.
+    fn struct_literals(crate_name: &str, public: &BTreeSet<String>) -> Vec<String> {
+        let text = std::fs::read(rustdoc_json(crate_name)).expect("rustdoc has described the crate");
+        let described: Value = serde_json::from_slice(&text).expect("JSON");
+        let index = described["index"].as_object().expect("items by id");
+        let literal = |item: &Value| {
+            let plain = &item["inner"]["struct"]["kind"]["plain"];
+            if plain["has_stripped_fields"] != false || item["attrs"].to_string().contains("non_exhaustive") {
+                return None;
+            }
+            // rustdoc also describes structs that no program can name.
+            let (start, end) =
+                (format!("pub struct {crate_name}::"), format!("::{}", item["name"].as_str()?));
+            public.iter().find(|line| line.starts_with(&start) && line.ends_with(&end))?;
+            let fields = plain["fields"].as_array()?.iter();
+            let mut names: Vec<&str> =
+                fields.filter_map(|id| index[&id.to_string()]["name"].as_str()).collect();
+            names.sort_unstable();
+            Some(format!(
+                "a literal of {crate_name}'s {} has only {}",
+                item["name"].as_str()?,
+                names.join(", ")
+            ))
+        };
+        index.values().filter_map(literal).collect()
+    }
+}

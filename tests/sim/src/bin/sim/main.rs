@@ -1,0 +1,122 @@
+//! Runs a suite of the simulator: `sim SUITE --help`.
+//!
+//! A suite prints its counts and exits with 0. Or it prints the check that failed and the command that repeats the failure, and
+//! exits with 1. `tests/sim/run` builds and runs this program.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context, anyhow};
+use clap::{Parser, Subcommand};
+use raftlock_sim::history::History;
+use raftlock_sim::tally::Tally;
+use raftlock_sim::world::Mode;
+use raftlock_sim::{clock_schedules, fuzz, schedules, table_rules};
+use tracing::Level;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
+
+mod crash;
+mod founding;
+mod jobs;
+mod process;
+mod quick;
+mod world;
+
+#[derive(Parser)]
+#[command(name = "sim", about = "Runs a suite of the RaftLock simulator", max_term_width = 100)]
+struct Cli {
+    /// Writes the counts of the suite to this file, as JSON
+    #[arg(long, global = true)]
+    tally: Option<PathBuf>,
+    #[command(subcommand)]
+    suite: Suite,
+}
+
+#[derive(Subcommand)]
+enum Suite {
+    /// Every crash point of the store
+    Crash(crash::Args),
+    /// A cluster and its clients in one thread, while faults happen
+    Safety(world::Args),
+    /// The same on slow networks and disks; only a majority is healed, and must serve
+    Liveness(world::Args),
+    /// Limits on elections and failover time at fixed latencies, in simulated time
+    Failover(world::Args),
+    /// Leadership leaves a distant last-resort server and does not flap, in simulated time
+    Placement(world::Args),
+    /// Late acknowledgements reach a deposed leader during a read, in simulated time
+    Deposed(world::Args),
+    /// New servers bootstrap a cluster while faults happen
+    Bootstrap(founding::Args),
+    /// The SDK alone, over connections that fail
+    Schedules(quick::Args),
+    /// The leader's clock under stalls and changes of leader
+    Clock(quick::Args),
+    /// Old tokens and expired sessions at the lock table
+    Table(quick::Args),
+    /// Every check that needs no log, for a saved history
+    History {
+        /// The history, as lines of JSON
+        file: PathBuf,
+    },
+    /// Damaged and forged bytes for every decoder
+    Fuzz(quick::Args),
+}
+
+fn main() -> ExitCode {
+    match run(Cli::parse()) {
+        Ok(tally) => {
+            println!("{tally}");
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            eprintln!("sim: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Prints the product's log output if `RUST_LOG` is set.
+fn show_log() -> anyhow::Result<()> {
+    if let Ok(filter) = std::env::var("RUST_LOG") {
+        let filter: Targets = filter.parse().context("RUST_LOG")?;
+        let log = tracing_subscriber::fmt().with_max_level(Level::TRACE).without_time().with_ansi(false);
+        log.with_writer(std::io::stderr).finish().with(filter).init();
+    }
+    Ok(())
+}
+
+fn run(cli: Cli) -> anyhow::Result<Tally> {
+    show_log()?;
+    let tally = match cli.suite {
+        Suite::Crash(args) => crash::run(&args),
+        Suite::Safety(args) => world::run(Mode::Healing, &args),
+        Suite::Liveness(args) => world::run(Mode::Liveness, &args),
+        Suite::Failover(args) => world::run(Mode::Failover, &args),
+        Suite::Placement(args) => world::run(Mode::Placement, &args),
+        Suite::Deposed(args) => world::run(Mode::Deposed, &args),
+        Suite::Bootstrap(args) => founding::run(&args),
+        Suite::Clock(args) => quick::run(&args, "clock", clock_schedules::run),
+        Suite::Table(args) => quick::run(&args, "table", table_rules::run),
+        Suite::History { file } => history(&file),
+        Suite::Fuzz(args) => quick::run(&args, "fuzz", fuzz::run),
+        Suite::Schedules(args) => quick::run(&args, "schedules", schedules::run),
+    }?;
+    if let Some(file) = &cli.tally {
+        std::fs::write(file, serde_json::to_string(&tally)?).context("the file for the counts")?;
+    }
+    Ok(tally)
+}
+
+fn history(file: &Path) -> anyhow::Result<Tally> {
+    let lines = std::fs::read_to_string(file).with_context(|| file.display().to_string())?;
+    let summary = History::of_lines(&lines)?.check().map_err(|violation| anyhow!("{violation}"))?;
+    let mut tally = Tally::default();
+    tally.add("grants", summary.grants as u64);
+    tally.add("writes accepted", summary.writes as u64);
+    tally.add("stale writes refused", summary.stale_writes_refused as u64);
+    tally.add("unknown operations", summary.unknown as u64);
+    Ok(tally)
+}

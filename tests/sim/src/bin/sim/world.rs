@@ -1,0 +1,231 @@
+//! Runs the simulation. Each seed has its own process: a failed run may abort its process, and no run may affect the next one.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail};
+use raftlock_sim::world::Mode;
+
+use super::jobs::{bounded, share_out};
+use super::{Tally, process};
+
+/// Seeds that reach a rare case.
+const FIXTURES: &str = include_str!("../../../seeds");
+
+#[derive(clap::Args)]
+pub struct Args {
+    /// The first seed. By default 1; `safety` then runs the seeds of tests/sim/seeds first
+    #[arg(long)]
+    from: Option<u64>,
+    /// How many
+    #[arg(long, default_value_t = 10)]
+    seeds: u64,
+    /// How many run in parallel
+    #[arg(long, default_value_t = 2)]
+    jobs: u64,
+    /// Writes all events of the run into this file; only for a single seed
+    #[arg(long)]
+    trace: Option<PathBuf>,
+}
+
+pub fn run(mode: Mode, args: &Args) -> anyhow::Result<Tally> {
+    let from = args.from.unwrap_or(1);
+    if args.seeds == 1 {
+        return one(mode, from, args.trace.as_deref());
+    }
+    let fixtures = if args.from.is_none() && mode == Mode::Healing { fixtures()? } else { Vec::new() };
+    let seeds = fixtures.into_iter().chain(from..from.saturating_add(args.seeds));
+    let suite = suite(mode);
+    repeats(suite, from)?;
+    let all = share_out(args.jobs, seeds, |seed| {
+        let again = || format!("seed {seed}; again: tests/sim/run {suite} --seeds 1 --from {seed}");
+        process::run(&[suite, "--seeds", "1", "--from", &seed.to_string()]).with_context(again)
+    })?;
+    match mode {
+        Mode::Healing => covered(&all, args.seeds)?,
+        Mode::Liveness => reached(&LIVENESS_COVERED, &all, args.seeds)?,
+        Mode::Failover | Mode::Placement | Mode::Deposed => {}
+    }
+    Ok(all)
+}
+
+/// The subcommand that runs a mode.
+fn suite(mode: Mode) -> &'static str {
+    match mode {
+        Mode::Healing => "safety",
+        Mode::Liveness => "liveness",
+        Mode::Failover => "failover",
+        Mode::Placement => "placement",
+        Mode::Deposed => "deposed",
+    }
+}
+
+/// Checks that a seed gives the same run twice. Otherwise a failure could not be repeated.
+fn repeats(suite: &str, seed: u64) -> anyhow::Result<()> {
+    let folder = tempfile::tempdir()?;
+    let file = folder.path().join("trace").display().to_string();
+    let trace = || {
+        process::run(&[suite, "--seeds", "1", "--from", &seed.to_string(), "--trace", &file])?;
+        std::fs::read_to_string(&file).with_context(|| file.clone())
+    };
+    let (first, second) = (trace()?, trace()?);
+    if first != second {
+        let parted = first.lines().zip(second.lines()).position(|(one, other)| one != other);
+        bail!("seed {seed} gave two runs, which part at line {parted:?} of their traces");
+    }
+    Ok(())
+}
+
+/// H11: a run proves nothing if its faults did not happen. These are the least counts for a hundred seeds. Events that are
+/// rarer than [`OFTEN`] are only checked in runs of at least [`RARE_SEEDS`] seeds: in a hundred seeds they may happen half as
+/// often by chance.
+const COVERED: [(&str, u64); 59] = [
+    ("acknowledgements delivered to a deposed leader during a read", 3),
+    ("acknowledgements held back", 30),
+    ("acquires dropped", 100),
+    ("acquires refused: disk low", 200),
+    ("acquires refused: no right", 10),
+    ("acquires refused: too fast", 20),
+    ("acquires without a grant", 100),
+    ("annotations", 300),
+    ("bridges", 20),
+    ("clients cut off", 20),
+    ("clients frozen", 20),
+    ("clients killed", 20),
+    ("clients that ended right after their work", 10),
+    ("closed locks opened", 50),
+    ("delay spikes", 20),
+    ("disk errors", 3),
+    ("disks low", 50),
+    ("disks stalled", 50),
+    ("disks wiped", 2),
+    ("grants", 5_000),
+    ("guards lost", 20),
+    ("guards lost to a revocation", 80),
+    ("holders told of their revocation", 80),
+    ("holds ended at once", 100),
+    ("holds revoked", 200),
+    ("kills", 20),
+    ("leader changes", 100),
+    ("leaders cut off with a minority", 20),
+    ("leaders seen gone", 20),
+    ("leaders who finished", 200),
+    ("leases ended in the calm", 100),
+    ("links held up", 20),
+    ("locks found closed", 300),
+    ("nodes stalled", 50),
+    ("nodes stopped", 50),
+    ("nodes that ended and were replaced", 5),
+    ("nodes that moved", 50),
+    ("nodes that refuse", 20),
+    ("one-way partitions", 20),
+    ("operators who hung up", 100),
+    ("partitions of two", 20),
+    ("power cuts of all nodes", 20),
+    ("power cuts, long", 20),
+    ("power cuts, short", 20),
+    ("reads", 5_000),
+    ("reads after elections", 40),
+    ("rights taken away", 3),
+    ("slow disks", 50),
+    ("snapshots installed", 50),
+    ("stale writes refused", 5),
+    ("unary callers who hung up", 20),
+    ("unary grants", 200),
+    ("unary waits repeated", 200),
+    ("unknown operations", 1_000),
+    ("work done once", 50),
+    ("work finished", 50),
+    ("work found done", 20),
+    ("work noted after a power cut of all nodes", 5),
+    ("work that failed", 20),
+];
+
+/// The same for the liveness mode.
+const LIVENESS_COVERED: [(&str, u64); 14] = [
+    ("disks stalled permanently", 5),
+    ("grants", 500),
+    ("idle periods without appends", 50),
+    ("leader changes", 50),
+    ("leaders outside the majority", 25),
+    ("runs with a slow resolver", 20),
+    ("runs with five voters", 35),
+    ("runs with round trips over 60 ms", 25),
+    ("runs with slow fsyncs", 20),
+    ("servers frozen permanently", 5),
+    ("servers killed permanently", 5),
+    ("servers powered off permanently", 5),
+    ("servers with links cut permanently", 10),
+    ("servers with one link left", 5),
+];
+
+const OFTEN: u64 = 50;
+
+const RARE_SEEDS: u64 = 500;
+
+/// Checks that every event happened often enough for this number of seeds.
+fn covered(all: &Tally, seeds: u64) -> anyhow::Result<()> {
+    reached(&COVERED, all, seeds)
+}
+
+fn reached(minimums: &[(&str, u64)], all: &Tally, seeds: u64) -> anyhow::Result<()> {
+    let hundreds = seeds / 100;
+    let mut counted = minimums.iter().filter(|(_, least)| *least >= OFTEN || seeds >= RARE_SEEDS);
+    let missing = counted.find(|(what, least)| all.get(what) < least * hundreds);
+    if let Some((what, least)) = missing {
+        bail!("H11: invalid: {what}: {}, less than {least} in a hundred seeds", all.get(what));
+    }
+    Ok(())
+}
+
+fn one(mode: Mode, seed: u64, trace: Option<&Path>) -> anyhow::Result<Tally> {
+    let suite = suite(mode);
+    let keep = |lines: &[String]| match trace {
+        Some(file) => std::fs::write(file, lines.join("\n")).with_context(|| file.display().to_string()),
+        None => Ok(()),
+    };
+    match bounded(seed, || raftlock_sim::world::run(mode, seed)) {
+        Ok(outcome) => {
+            keep(&outcome.trace)?;
+            Ok(outcome.tally)
+        }
+        Err(failure) => {
+            keep(&failure.trace)?;
+            let history = keep_history(suite, seed, &failure.history)?;
+            bail!(
+                "{}; what the clients saw: {}; again, with all that happened: tests/sim/run {suite} --seeds 1 --from {seed} \
+                 --trace FILE",
+                failure.what,
+                history.display()
+            )
+        }
+    }
+}
+
+/// Saves the history for `sim history`.
+fn keep_history(suite: &str, seed: u64, lines: &str) -> anyhow::Result<PathBuf> {
+    let folder = Path::new("target/failed");
+    std::fs::create_dir_all(folder).with_context(|| folder.display().to_string())?;
+    let file = folder.join(format!("{suite}-{seed}.jsonl"));
+    std::fs::write(&file, lines).with_context(|| file.display().to_string())?;
+    Ok(file)
+}
+
+fn fixtures() -> anyhow::Result<Vec<u64>> {
+    let lines = FIXTURES.lines().filter(|line| !line.starts_with('#') && !line.trim().is_empty());
+    let seed = |line: &str| line.split_whitespace().next().unwrap_or_default().parse();
+    lines.map(|line| seed(line).with_context(|| format!("tests/sim/seeds: {line:?}"))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_without_one_of_its_faults_is_invalid() {
+        let mut all = Tally::default();
+        COVERED.iter().for_each(|(what, least)| all.add(what, 2 * least));
+        assert!(covered(&all, 200).is_ok());
+        assert!(covered(&all, 300).is_err(), "too few for so many");
+        assert!(covered(&Tally::default(), 99).is_ok(), "a few seeds need not have everything");
+    }
+}

@@ -1,0 +1,419 @@
+//! Clients without the SDK: they wait for their locks by unary calls, as programs in other languages do, and follow the rules of
+//! `docs/guides/other-languages.md`.
+
+use std::time::Duration;
+
+use raftlock_proto::v1::raft_lock_client::RaftLockClient;
+use raftlock_proto::v1::{GetLockRequest, LockRequest, LockResponse, RenewRequest, UnlockRequest};
+use tokio::time::timeout;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Status};
+
+use super::clients::{CALM_WAIT, Shared};
+use super::freeze::Freezer;
+use super::lock;
+use super::plan::Mode;
+use super::reader::waiting_node;
+use crate::history::{Answer, HoldId};
+use raftlock_harness::batch;
+
+/// How long a client waits for a lock, in milliseconds.
+const WAIT_MS: std::ops::Range<u64> = 500..8_000;
+
+/// After how long some hang up, in milliseconds.
+const PATIENCE_MS: std::ops::Range<u64> = 0..3_000;
+
+/// Limit for a call that does not wait for a lock.
+const LIMIT: Duration = Duration::from_secs(2);
+
+/// The lease of a lock that a client waits for although it holds it. Longer than the wait.
+const OWN_TTL: Duration = Duration::from_secs(10);
+
+/// How long it waits for that lock.
+const HANGS_UP_AFTER: Duration = Duration::from_millis(500);
+
+/// How long the place of a client that has hung up may stay, if it called a follower.
+const LEFT_AFTER: Duration = Duration::from_secs(4);
+
+/// Each renewal of a hold asks for a TTL that is this much longer, so that a delayed renewal could shorten the lease.
+const TTL_STEP: Duration = Duration::from_millis(500);
+
+/// How long a long poll lasts, in milliseconds.
+const POLL_MS: std::ops::Range<i64> = 100..3_000;
+
+/// The shortest TTL whose routine renewals wait for others on the leader.
+const LINGERS_FROM: Duration = Duration::from_secs(5);
+
+/// The part of its lease on which a client relies. The rest is for clocks that differ by a percent.
+const RELIED_ON: f64 = 0.98;
+
+/// Runs the application of one host. `life` counts the starts of its process.
+pub(crate) async fn work(host: &'static str, life: u64, shared: Shared, ice: Freezer) -> turmoil::Result {
+    let mut client = UnaryClient::start(host, life, shared.clone());
+    ice.around(async move { client.work().await }).await;
+    lock(&shared.done).push(host);
+    Ok(())
+}
+
+/// One process. After a restart it is a new one, with a new name.
+struct UnaryClient {
+    shared: Shared,
+    name: String,
+    rng: fastrand::Rng,
+    /// The rate of its clock.
+    rate: f64,
+    nodes: Vec<RaftLockClient<Channel>>,
+    /// The node that gets the next call.
+    at: usize,
+    requests: u64,
+    /// From the newest response that confirmed a lease.
+    lease_version: u64,
+}
+
+/// A lock that a client holds.
+struct UnaryHold {
+    name: String,
+    token: u64,
+    ttl: Duration,
+    hold: HoldId,
+    /// When it stops relying on its lease.
+    until: Duration,
+}
+
+impl UnaryClient {
+    fn start(host: &'static str, life: u64, shared: Shared) -> UnaryClient {
+        let at = shared.plan.client_at(host);
+        let mut rng =
+            fastrand::Rng::with_seed(shared.plan.seed.wrapping_mul(37) ^ ((at as u64) << 32) ^ life);
+        let nodes =
+            shared.plan.hosts().iter().map(|node| RaftLockClient::new(waiting_node(&shared, host, node)));
+        let nodes: Vec<_> = nodes.collect();
+        let (rate, at) = (shared.plan.rates[1][at], rng.usize(0..nodes.len()));
+        UnaryClient {
+            shared,
+            name: format!("{host}.{life}"),
+            rng,
+            rate,
+            nodes,
+            at,
+            requests: 0,
+            lease_version: 0,
+        }
+    }
+
+    async fn work(&mut self) {
+        while self.now() < self.shared.plan.chaos {
+            let name = format!("lock-{}", self.rng.usize(0..self.shared.plan.locks));
+            let wait = Duration::from_millis(self.rng.u64(WAIT_MS));
+            let hangs_up = self.rng.u8(0..5) == 0;
+            let patience = if hangs_up { Duration::from_millis(self.rng.u64(PATIENCE_MS)) } else { 2 * wait };
+            self.take(&name, wait, patience).await;
+            self.pause(1..80).await;
+        }
+        for at in 0..self.shared.plan.locks {
+            let (name, began) = (format!("lock-{at}"), self.now());
+            while !self.take(&name, CALM_WAIT, 2 * CALM_WAIT).await {
+                if self.shared.is_unserved(&self.name, &name, began) {
+                    return;
+                }
+                self.pause(50..200).await;
+            }
+        }
+        // The next check needs two particular servers, which may never recover in the liveness mode.
+        if self.shared.plan.mode == Mode::Liveness {
+            return;
+        }
+        // If the leader changes just then, the place stays until its lease is over. That does not happen three times.
+        let mut stayed = 0;
+        loop {
+            match self.leaves_its_place().await {
+                Some(true) => return,
+                Some(false) => stayed += 1,
+                // All clients share one rate limit. The run's time limit ends these retries.
+                None => {}
+            }
+            assert!(stayed < 3, "{} hung up, and still waits", self.name);
+            self.pause(1_000..3_000).await;
+        }
+    }
+
+    /// Waits for a lock that it holds itself, with two copies of one call, as after a lost connection. Then hangs up. Returns whether
+    /// its place is given up soon, or `None` if it never got a place.
+    async fn leaves_its_place(&mut self) -> Option<bool> {
+        let first = self.requests + 1;
+        let name = format!("own-{}-{first}", self.name);
+        self.requests += 2;
+        let request = |number: u64, wait_ms| LockRequest {
+            resource_id: name.clone(),
+            client_id: self.name.clone(),
+            request_id: number.to_string(),
+            ttl_ms: OWN_TTL.as_millis() as i64,
+            wait_ms,
+            ..Default::default()
+        };
+        let (held, again) = (request(first, 0), request(first + 1, 60_000));
+        let (mut one, mut other) = (self.nodes[0].clone(), self.nodes[1].clone());
+        if one.lock(soon(held)).await.is_ok_and(|answer| answer.into_inner().success) {
+            let both = async { tokio::join!(one.lock(again.clone()), other.lock(again)) };
+            let is_waiting = timeout(HANGS_UP_AFTER, both).await.is_err();
+            tokio::time::sleep(LEFT_AFTER).await;
+            let request = GetLockRequest { resource_id: name.clone(), ..Default::default() };
+            let seen = self.nodes[0].get_lock(soon(request)).await;
+            let is_left = seen.is_ok_and(|seen| seen.into_inner().waiters.is_empty());
+            self.unlock(&name, &first.to_string(), 0).await;
+            return is_waiting.then_some(is_left);
+        }
+        None
+    }
+
+    fn now(&self) -> Duration {
+        self.shared.history.now()
+    }
+
+    fn say(&self, what: &str) {
+        self.shared.trace.line(self.now(), &format!("{} {what}", self.name));
+    }
+
+    async fn pause(&mut self, ms: std::ops::Range<u64>) {
+        tokio::time::sleep(Duration::from_millis(self.rng.u64(ms))).await;
+    }
+
+    /// Waits for a lock, works, and releases it. Hangs up when its patience is over. Returns whether it had the lock.
+    async fn take(&mut self, name: &str, wait: Duration, patience: Duration) -> bool {
+        let ttl = Duration::from_millis(self.rng.u64(self.shared.plan.ttl_ms.clone()));
+        self.requests += 1;
+        let request = LockRequest {
+            resource_id: name.to_owned(),
+            client_id: self.name.clone(),
+            request_id: self.requests.to_string(),
+            ttl_ms: ttl.as_millis() as i64,
+            ..Default::default()
+        };
+        let (history, asked) = (self.shared.history.clone(), self.now());
+        let acquire = history.asks(&self.name, &[name.to_owned()]);
+        let answer = timeout(patience, self.wait_for(&request, wait)).await;
+        let Ok(answer) = answer else {
+            self.shared.count("unary callers who hung up");
+            self.say(&format!("hangs up, and does not wait for {name} any more"));
+            return false;
+        };
+        let Some((answer, sent)) = answer else {
+            self.say(&format!("gives up {name}"));
+            // Some tell the cluster. The others leave it to their lease.
+            if self.rng.bool() {
+                self.unlock(name, &request.request_id, 0).await;
+            }
+            return false;
+        };
+        let token = Some(answer.fencing_token).filter(|token| *token != 0);
+        if !answer.success {
+            history.answered(acquire, Answer::Refused);
+            match answer.done {
+                true => history.found_closed(&self.name, name, token, asked),
+                false => history.refused(&self.name, name, token, asked),
+            }
+            self.say(&format!("did not get {name}: {}", answer.message));
+            return false;
+        }
+        let token = answer.fencing_token;
+        self.lease_version = answer.lease_version;
+        // Nobody knows at which moment of the wait the lease began. It counts from before the call, or before the first renewal.
+        let lease = Duration::from_millis(answer.remaining_ms as u64).min(ttl);
+        let confirmed = match self.uses_batch() && self.now() < sent + lease / 3 {
+            true => RenewAnswer::Until(sent + lease.mul_f64(RELIED_ON).div_f64(self.rate)),
+            false => self.renew(name, token, ttl).await,
+        };
+        let RenewAnswer::Until(until) = confirmed else {
+            self.unlock(name, &request.request_id, token).await;
+            return false;
+        };
+        if until <= self.now() {
+            return false;
+        }
+        history.answered(acquire, Answer::Granted(token));
+        let hold = history.granted(&self.name, name, token, asked);
+        self.shared.count("grants");
+        self.shared.count("unary grants");
+        self.say(&format!("holds {name} under {token}"));
+        self.hold(UnaryHold { name: name.to_owned(), token, ttl, hold, until }, &request.request_id).await;
+        true
+    }
+
+    /// Whether the current request travels in `Batch` calls, with long polls, as those of the Go, JavaScript and
+    /// Java clients do.
+    fn uses_batch(&self) -> bool {
+        self.requests.is_multiple_of(3)
+    }
+
+    /// Sends the call, and repeats it at another node if there is no answer: it then finds its place, or its lock. Also returns when the
+    /// last call was sent.
+    async fn wait_for(&mut self, request: &LockRequest, wait: Duration) -> Option<(LockResponse, Duration)> {
+        let end = self.now() + wait;
+        loop {
+            let left = end.checked_sub(self.now()).filter(|left| !left.is_zero())?;
+            let request = LockRequest { wait_ms: left.as_millis().max(1) as i64, ..request.clone() };
+            let sent = self.now();
+            let answer = match self.uses_batch() {
+                true => {
+                    self.shared.count("batch calls");
+                    let request = LockRequest { answer_ms: self.rng.i64(POLL_MS), ..request };
+                    batch::lock(&mut self.nodes[self.at], request).await
+                }
+                false => self.nodes[self.at].lock(request).await.map(|answer| answer.into_inner()),
+            };
+            let status = match answer {
+                Ok(answer) if answer.queued => continue,
+                Ok(answer) => return Some((answer, sent)),
+                // The cluster is still under rules 1.
+                Err(status) if status.message().contains("answerMs") => return None,
+                Err(status) => status,
+            };
+            match status.code() {
+                Code::ResourceExhausted | Code::PermissionDenied => {
+                    self.shared.count("unary calls refused");
+                    self.say(&format!("is refused: {}", status.message()));
+                    self.pause(50..500).await;
+                    return None;
+                }
+                Code::InvalidArgument | Code::FailedPrecondition => panic!("{}: {status}", self.name),
+                _ => {}
+            }
+            self.shared.count("unary waits repeated");
+            self.say(&format!("asks again: {}", status.message()));
+            self.at = (self.at + 1) % self.nodes.len();
+            self.pause(1..100).await;
+        }
+    }
+
+    /// Works, renews, and releases.
+    async fn hold(&mut self, mut held: UnaryHold, request_id: &str) {
+        let history = self.shared.history.clone();
+        history.promised(held.hold, held.until - self.now());
+        if held.ttl >= LINGERS_FROM && self.now() < self.shared.plan.chaos && self.rng.u8(0..8) == 0 {
+            let due = held.until.saturating_sub(held.ttl * 2 / 3).saturating_sub(self.now());
+            self.relying(&held, tokio::time::sleep(due)).await;
+            // Without a version, the renewal has no TTL.
+            self.lease_version = 0;
+            self.shared.count("routine unary renewals");
+            let left = held.until.saturating_sub(self.now());
+            if let Ok(RenewAnswer::Until(until)) =
+                timeout(left, self.renew(&held.name, held.token, held.ttl)).await
+                && self.now() < held.until
+            {
+                held.until = held.until.max(until);
+                history.promised(held.hold, held.until.saturating_sub(self.now()));
+            }
+        }
+        for _ in 0..self.rng.u8(0..=3) {
+            // The client has checked its lease, and then sends the write: it arrives whatever happens to the lock.
+            let arrives = Duration::from_millis(self.rng.u64(1..300));
+            self.relying(&held, tokio::time::sleep(arrives)).await;
+            self.shared.write(&held.name, &self.name, held.token);
+            if self.now() >= held.until {
+                break;
+            }
+            if self.lease_version != 0 {
+                held.ttl += TTL_STEP;
+            }
+            let (left, name) = (held.until - self.now(), held.name.clone());
+            match timeout(left, self.renew(&name, held.token, held.ttl)).await {
+                Ok(RenewAnswer::Until(until)) => {
+                    held.until = held.until.max(until);
+                    history.promised(held.hold, held.until.saturating_sub(self.now()));
+                }
+                Ok(RenewAnswer::Revoked) => break,
+                Ok(RenewAnswer::NotHeld) => {
+                    history.lost(held.hold);
+                    return self.say(&format!("does not hold {name} any more"));
+                }
+                // The lease goes on, or is over.
+                Ok(RenewAnswer::Unknown) | Err(_) => {}
+            }
+        }
+        if self.now() >= held.until {
+            history.lost(held.hold);
+            return self.say(&format!("lost {}", held.name));
+        }
+        history.releasing(held.hold);
+        if self.unlock(&held.name, request_id, held.token).await {
+            history.released(held.hold);
+        }
+        self.say(&format!("is through with {}", held.name));
+    }
+
+    /// Does `work`. Records it when the lease ends meanwhile.
+    async fn relying(&self, held: &UnaryHold, work: impl Future<Output = ()>) {
+        let mut work = std::pin::pin!(work);
+        if timeout(held.until.saturating_sub(self.now()), &mut work).await.is_err() {
+            self.shared.history.lost(held.hold);
+            work.await;
+        }
+    }
+
+    async fn renew(&mut self, name: &str, token: u64, ttl: Duration) -> RenewAnswer {
+        let asked = self.now();
+        let ttl_ms = ttl.as_millis() as i64;
+        let is_at_least = self.lease_version != 0 && self.requests.is_multiple_of(2);
+        let request = RenewRequest {
+            resource_id: name.to_owned(),
+            client_id: self.name.clone(),
+            // Without a version, a delayed TTL could shorten the lease.
+            ttl_ms: if is_at_least || self.lease_version == 0 { 0 } else { ttl_ms },
+            at_least_ms: if is_at_least { ttl_ms } else { 0 },
+            lease_version: self.lease_version,
+            fencing_token: token,
+            ..Default::default()
+        };
+        match self.nodes[self.at].renew(soon(request)).await.map(|answer| answer.into_inner()) {
+            Ok(answer) if answer.success => {
+                assert!(answer.remaining_ms >= ttl_ms, "{} asked for {ttl_ms} ms: {answer:?}", self.name);
+                self.lease_version = answer.lease_version;
+                RenewAnswer::Until(asked + ttl.mul_f64(RELIED_ON).div_f64(self.rate))
+            }
+            Ok(answer) if answer.remaining_ms > 0 => RenewAnswer::Revoked,
+            Ok(_) => RenewAnswer::NotHeld,
+            Err(status) => {
+                self.say(&format!("has no answer to its renewal: {}", status.message()));
+                self.at = (self.at + 1) % self.nodes.len();
+                RenewAnswer::Unknown
+            }
+        }
+    }
+
+    /// Releases a lock, or ends its wait if there is no token. Returns whether a server has answered.
+    async fn unlock(&mut self, name: &str, request_id: &str, token: u64) -> bool {
+        let request = UnlockRequest {
+            resource_id: name.to_owned(),
+            client_id: self.name.clone(),
+            request_id: request_id.to_owned(),
+            fencing_token: token,
+            ..Default::default()
+        };
+        for _ in 0..3 {
+            let answer: Result<_, Status> = self.nodes[self.at].unlock(soon(request.clone())).await;
+            if answer.is_ok() {
+                return true;
+            }
+            self.at = (self.at + 1) % self.nodes.len();
+            self.pause(1..100).await;
+        }
+        false
+    }
+}
+
+/// The answer to a renewal.
+enum RenewAnswer {
+    /// The client relies on its lease until then.
+    Until(Duration),
+    /// The lease is not renewed any more.
+    Revoked,
+    NotHeld,
+    Unknown,
+}
+
+/// With a limit for the answer.
+fn soon<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.set_timeout(LIMIT);
+    request
+}
