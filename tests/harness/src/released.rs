@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "needs what tests/compat/rustdoc-json writes: .ci/run api"]
+    #[ignore = "needs what tests/compat/rustdoc-json writes: .ci/run rust-api"]
     fn the_rust_api_is_kept() {
         let of_crate = |name| {
             let api =
