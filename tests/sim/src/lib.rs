@@ -3,7 +3,7 @@
 //! - [`world`]: a whole cluster in one thread, with simulated time, network and disks.
 //! - [`founders`]: simulated nodes that found a new cluster while faults happen.
 //! - [`history`]: records what clients asked, what they were answered, and which client believed to hold which lock, when and
-//!   with which token. Every run must pass its checks. They have numbers, see `tests/README.md`.
+//!   with which token. Every run must pass its checks. They have numbers, see `tests/sim/README.md`.
 //! - [`crash_points`]: makes the store's disk fail at every possible moment, and checks what is on it afterwards.
 //! - [`simdisk`]: a SQLite VFS in memory, which loses unsynced data at a power cut.
 //! - [`clock_schedules`], [`table_rules`]: rules of the leader's clock and of the lock table that need no cluster.

@@ -79,7 +79,7 @@ fn every_guarantee_names_tests_that_exist() {
     let guarantees: Vec<String> =
         guarantees.iter().filter(|(level, _)| *level == 3).map(|(_, text)| anchor(text)).collect();
     assert!(guarantees.len() > 5, "{guarantees:?}");
-    let (readme, files) = (read("tests/README.md"), text_files(""));
+    let (readme, files) = (read("tests/guarantees.md"), text_files(""));
     let exists = |test: &str| {
         files
             .iter()
@@ -90,10 +90,10 @@ fn every_guarantee_names_tests_that_exist() {
             .lines()
             .find(|line| line.starts_with("| [") && line.contains(&format!("guarantees.md#{guarantee})")));
         let spans = MarkdownPage::parse("", row.unwrap_or_default()).spans;
-        assert!(!spans.is_empty(), "tests/README.md names no test for {guarantee}");
+        assert!(!spans.is_empty(), "tests/guarantees.md names no test for {guarantee}");
         let names = spans.iter().filter_map(|span| span.rsplit("::").next());
         for test in names.filter(|name| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')) {
-            assert!(exists(test), "tests/README.md names {test}, which does not exist");
+            assert!(exists(test), "tests/guarantees.md names {test}, which does not exist");
         }
     }
 }

@@ -1,5 +1,5 @@
 //! Redis clients on two gateways and native clients contend for the same locks while servers and gateways fail. The history checks of
-//! `tests/README.md` judge what the clients observed.
+//! `tests/sim/README.md` judge what the clients observed.
 //!
 //! A round has every fault once, in an order that the seed chooses. Real processes do not repeat exactly. For a longer run:
 //!
