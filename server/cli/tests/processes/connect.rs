@@ -1,4 +1,4 @@
-//! `Watch` over Connect's streaming protocol. `tests/check-wire` also calls it with a generated client.
+//! `Watch` over Connect's streaming protocol. `tests/external/wire` also calls it with a generated client.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;

@@ -1,0 +1,84 @@
+"""The guide's examples, exactly as printed: each holds the lock in RaftLock, under the name that the guide gives, and releases it."""
+
+import json
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+from frameworks import django_app, laravel_app
+from guide import section, snippets
+from raftlock_harness import RAFTLOCK, Cluster, Service, run
+
+
+def list_command(cluster: Cluster) -> list[str]:
+    return [str(RAFTLOCK), "list", "--json", "--endpoints", cluster[0].address]
+
+
+def payment_locks(listing: str) -> list[str]:
+    names = [lock["name"] for lock in json.loads(listing)]
+    return [name for name in names if "payment:42" in name]
+
+
+def check_example(heading: str, command: Sequence[object], cluster: Cluster) -> None:
+    """Runs an example whose `charge()` prints the output of `raftlock list`."""
+    [name] = payment_locks(run(*command))
+    assert f"`{name}`" in section(heading)
+    assert payment_locks(run(*list_command(cluster))) == []
+
+
+def test_quick_start(cluster: Cluster, gateway: Service) -> None:
+    [example] = snippets("Quick start", "python", gateway)
+    charge = f"import subprocess\ndef charge(): subprocess.run({list_command(cluster)})\n"
+    check_example("Quick start", [sys.executable, "-c", charge + example], cluster)
+
+
+def test_django_lock_survives_clearing_the_cache(cluster: Cluster, gateway: Service, real_redis: Service, tmp_path: Path) -> None:
+    _, example = snippets("Django", "python", gateway)
+    charge = f"""
+def charge():
+    import subprocess
+    from django.core.cache import cache
+
+    cache.set("page", "cached")
+    assert cache.get("page") == "cached"
+    cache.clear()
+    subprocess.run({list_command(cluster)})
+"""
+    check_example("Django", [*django_app(tmp_path / "app", real_redis, gateway), charge + example], cluster)
+
+
+@pytest.mark.parametrize("client", ["phpredis", "predis"])
+def test_laravel_lock_survives_clearing_the_cache(
+    client: str, cluster: Cluster, gateway: Service, real_redis: Service, tmp_path: Path
+) -> None:
+    *_, example = snippets("Laravel", "php", gateway)
+    charge = f"""
+function charge() {{
+    Cache::put('page', 'cached');
+    Cache::get('page') === 'cached' or exit(1);
+    Cache::flush();
+    proc_close(proc_open({list_command(cluster)}, [], $pipes));
+}}
+"""
+    check_example("Laravel", [*laravel_app(tmp_path, client, real_redis, gateway), charge + example], cluster)
+
+
+@pytest.mark.parametrize("client", ["phpredis", "predis"])
+def test_laravel_does_not_mistake_a_rejection_for_a_held_lock(
+    client: str, name: str, gateway: Service, real_redis: Service, tmp_path: Path
+) -> None:
+    without_ttl = f"try {{ var_dump(Cache::lock('{name}')->get()); }} catch (Exception $error) {{ echo $error->getMessage(); }}"
+    message = run(*laravel_app(tmp_path, client, real_redis, gateway), without_ttl)
+    assert message.startswith("NOTALOCK ") and "--ttl-if-missing" in message
+
+
+def test_django_locks_with_cache_add(name: str, gateway: Service, real_redis: Service, tmp_path: Path) -> None:
+    code = f"""
+from django.core.cache import caches
+
+locks = caches["locks"]
+print(locks.add({name!r}, "locked", 600), locks.add({name!r}, "locked", 600), locks.touch({name!r}, 900))
+print(locks.delete({name!r}), locks.add({name!r}, "locked", 600))
+"""
+    assert run(*django_app(tmp_path / "app", real_redis, gateway), code).split() == ["True", "False", "True", "True", "True"]
