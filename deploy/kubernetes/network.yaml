@@ -1,4 +1,4 @@
-# Generated from deploy/helm by `UPDATE_MANIFESTS=1 tests/kubernetes/run chart`.
+# Generated from deploy/helm by `UPDATE_MANIFESTS=1 tests/external/run kubernetes -k chart`.
 ---
 # Restricts the peer port to RaftLock servers. The client port and the HTTP port (probes and metrics) stay open.
 apiVersion: networking.k8s.io/v1

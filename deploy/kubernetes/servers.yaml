@@ -1,4 +1,4 @@
-# Generated from deploy/helm by `UPDATE_MANIFESTS=1 tests/kubernetes/run chart`.
+# Generated from deploy/helm by `UPDATE_MANIFESTS=1 tests/external/run kubernetes -k chart`.
 ---
 # Lets node drains evict only one server at a time.
 apiVersion: policy/v1

@@ -1,4 +1,4 @@
-# Run by tests/check-ops: `promtool test rules`.
+# Run by tests/external/monitoring: `promtool test rules`.
 rule_files: [alerts.yml]
 evaluation_interval: 30s
 

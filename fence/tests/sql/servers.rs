@@ -1,4 +1,4 @@
-//! The statements in PostgreSQL, MariaDB and MySQL. `tests/check-sql` starts these servers, and runs these tests. A connection is
+//! The statements in PostgreSQL, MariaDB and MySQL. `tests/external/run sql` starts these servers, and runs these tests. A connection is
 //! a process of the server's command line client, so no driver is needed.
 
 use std::io::{BufRead, BufReader, PipeReader, Write, pipe};
@@ -22,7 +22,7 @@ impl Client {
     /// `variable` has the command that connects to the server.
     fn start(variable: &str, options: &[&str], end: &'static str) -> Client {
         let command =
-            std::env::var(variable).unwrap_or_else(|_| panic!("no {variable}: run tests/check-sql"));
+            std::env::var(variable).unwrap_or_else(|_| panic!("no {variable}: run tests/external/run sql"));
         let mut words = command.split_whitespace();
         let (answers, output) = pipe().expect("a pipe");
         let mut process = Command::new(words.next().expect("a command"))
@@ -95,7 +95,7 @@ fn psql(statements: &[&str]) -> Box<dyn Session> {
 }
 
 #[test]
-#[ignore = "needs a server: tests/check-sql"]
+#[ignore = "needs a server: tests/external/run sql"]
 fn postgresql() {
     const TRIGGER: [&str; 2] = [
         "CREATE FUNCTION notice() RETURNS trigger LANGUAGE plpgsql AS
@@ -145,13 +145,13 @@ fn mysql_refuses_slow_holders(variable: &str) {
 }
 
 #[test]
-#[ignore = "needs a server: tests/check-sql"]
+#[ignore = "needs a server: tests/external/run sql"]
 fn mariadb() {
     mysql_refuses_slow_holders("RAFTLOCK_MARIADB");
 }
 
 #[test]
-#[ignore = "needs a server: tests/check-sql"]
+#[ignore = "needs a server: tests/external/run sql"]
 fn mysql() {
     mysql_refuses_slow_holders("RAFTLOCK_MYSQL");
 }

@@ -1,7 +1,7 @@
 """Lock libraries that time out and retry never get two holders, and without faults nothing is rejected.
 
-redlock-py goes through 8 faults. With `--long`, so does redsync on go-redis v8 and v9, and there are 46 faults. SEED selects their order.
-$REDSYNC_DRIVER can name a binary that was already built from `redsync/`.
+redlock-py goes through 8 faults, or 46 with `--long`. With `--redsync`, so does redsync on go-redis v8 and v9. SEED selects their
+order. $REDSYNC_DRIVER can name a binary that was already built from `redsync/`.
 """
 
 import itertools
@@ -73,8 +73,8 @@ def start_contenders(library: Contenders, fault: str, gateways: list[Service], l
 
 
 @pytest.mark.timeout(1200)
-def test_no_lock_has_two_holders(rig: Rig, is_long: bool) -> None:
-    drivers, locks_per_setting = (ALL_DRIVERS, 2) if is_long else (REDLOCK_PY, 4)
+def test_no_lock_has_two_holders(rig: Rig, is_long: bool, pytestconfig: pytest.Config) -> None:
+    drivers, locks_per_setting = (ALL_DRIVERS, 2) if pytestconfig.getoption("--redsync") else (REDLOCK_PY, 4)
     faults = [*LEADER_FAULTS, "gateway freeze"] * (11 if is_long else 2) + ["long gateway freeze"] * (2 if is_long else 0)
     rng, ids = random.Random(SEED), itertools.count()
     with ExitStack() as stack:
@@ -104,7 +104,7 @@ def test_no_lock_has_two_holders(rig: Rig, is_long: bool) -> None:
     assert not any(library.overtaken() for library in libraries.values()), "a lock had two holders"
     assert all(library.count("gave-up") for library in libraries.values()), "the faults had no effect"
     if is_long:
-        assert leader_faults >= 20 and sum(library.contended_locks() for library in libraries.values()) >= 2_000
+        assert leader_faults >= 20 and sum(library.contended_locks() for library in libraries.values()) >= 667 * len(libraries)
 
 
 @pytest.mark.parametrize(("round_trip_ms", "locks"), [(0, 200), (100, 12)])

@@ -6,7 +6,7 @@ the outside, several cases can run concurrently, and the kernel removes everythi
     main         the command line; schedules the cases and prints their tables
     programs     builds the server and the drivers of the clients
     case         what a case is given, and what it reports
-    network      hosts, partitions and latency
+    network      partitions and latency between the hosts of `raftlock_harness.namespaces`
     delay        the packet delay line, which `chaos` uses too
     services     DNS servers and load balancers
     cluster      RaftLock servers

@@ -83,4 +83,4 @@ async def become_client(network: Network, conditions: set[str], command: list[st
     if "latency" in conditions:
         await network.add_latency([client, proxy], ROUND_TRIP_MS)
     os.environ["RAFTLOCK_ENDPOINTS"] = ",".join(f"{address}:{port}" for port in ports)
-    os.execvp("nsenter", [*network.command_on(client), *command])
+    os.execvp("nsenter", [*client.wrap, *command])

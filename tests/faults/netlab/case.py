@@ -1,18 +1,10 @@
 """What a case is given, and what it reports."""
 
-import asyncio
-import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from .network import Network
 from .programs import Programs
-
-T = TypeVar("T")
-
-#: Seconds for a step that no criterion limits, such as starting a JVM on a busy machine.
-PATIENCE = 60.0
 
 
 class Stuck(Exception):
@@ -54,13 +46,3 @@ class Case:
     weight: int = 1
     #: What the case needs beyond the server and today's clients: `old-clients`, `released`, `nginx`, `etcd`.
     needs: tuple[str, ...] = ()
-
-
-async def until(what: str, attempt: Callable[[], Awaitable[T | None]], limit: float = PATIENCE) -> T:
-    """Polls until `attempt` returns something true."""
-    deadline = time.monotonic() + limit
-    while not (result := await attempt()):
-        if time.monotonic() > deadline:
-            raise Stuck(f"waited {limit:.0f} s until {what}")
-        await asyncio.sleep(0.1)
-    return result

@@ -6,13 +6,14 @@ import signal
 import ssl
 import subprocess
 import uuid
-from asyncio.subprocess import Process
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from .case import Lab, until
+from raftlock_harness import Process, Rig, until_async
+from raftlock_harness.namespaces import Host
+
+from .case import Lab
 from .jsonhttp import Endpoint, Json
-from .network import Host
 
 CLIENT_PORT, PEER_PORT, HTTP_PORT = 50051, 50052, 50053
 DOMAIN = "raftlock.test"
@@ -23,6 +24,7 @@ class Cluster:
         self.network = lab.network
         self.binary = binary or lab.programs.server
         self.hosts = [lab.network.add_host(f"{prefix}{number}") for number in range(1, size + 1)]
+        self._rig = Rig(lab.network.scratch, lab.network.logs)
         self.processes: dict[Host, Process] = {}
         #: Whether servers and clients address the servers by DNS name.
         self.uses_names = False
@@ -62,37 +64,36 @@ class Cluster:
         return await self.settled()
 
     async def start(self, host: Host) -> None:
+        """A server that has run before keeps its options and its data."""
+        if host in self.processes:
+            self.processes[host].start()
+            return
         size, address = len(self.hosts), self.address(host)
         flags = {
-            "node-name": host.name,
-            "data-dir": self.network.scratch / host.name,
-            "ballast": 0,
-            "listen": f"{host.ip}:{CLIENT_PORT}",
             "advertise": f"{address}:{CLIENT_PORT}",
-            "peer-listen": f"{host.ip}:{PEER_PORT}",
             "peer-advertise": f"{address}:{PEER_PORT}",
-            "http-listen": f"{host.ip}:{HTTP_PORT}",
             "seeds": ",".join(map(self.address, self.hosts)),
             "bootstrap-expect": size,
             "voters": size,
         }
         security = f"--tls={self.certificates / address}" if self.certificates else "--insecure"
-        command = [self.binary, "serve", "--allow-volatile-data", security, *(f"--{flag}={value}" for flag, value in flags.items())]
+        options, wrap = [security, *(f"--{flag}={value}" for flag, value in flags.items())], host.wrap
         if host == self.last_resort:
-            command.append("--last-resort-leader")
+            options.append("--last-resort-leader")
         if self.fsync_delay_ms:
             # With -D the server keeps the process id, so that signals reach it. With --seccomp-bpf no other system call slows down.
             calls, trace = "fsync,fdatasync", self.network.scratch / f"{host.name}.fsyncs"
             inject = f"--inject={calls}:delay_exit={self.fsync_delay_ms}ms"
-            command = ["strace", "-Dfq", "--seccomp-bpf", f"--trace={calls}", inject, f"--output={trace}", *command]
-        self.processes[host] = await self.network.spawn(host, host.name, command)
+            wrap += ["strace", "-Dfq", "--seccomp-bpf", f"--trace={calls}", inject, f"--output={trace}"]
+        ports = CLIENT_PORT, PEER_PORT, HTTP_PORT
+        self.processes[host] = self._rig.server(*options, name=host.name, host=host.ip, ports=ports, wrap=wrap, binary=self.binary).process
 
     def delayed_fsyncs(self) -> int:
         return sum(trace.read_text().count("(DELAYED)") for trace in self.network.scratch.glob("*.fsyncs"))
 
     async def stop(self, host: Host, how: signal.Signals) -> None:
         self.processes[host].send_signal(how)
-        await self.processes[host].wait()
+        await asyncio.to_thread(self.processes[host].wait)
 
     @contextlib.contextmanager
     def frozen(self, *hosts: Host) -> Iterator[None]:
@@ -121,7 +122,7 @@ class Cluster:
             voters = [member for member in statuses[0].get("members", []) if member.get("role") in ("leader", "voter")]
             return next((host for host in self.hosts if leaders == {host.name} and len(voters) == len(self.hosts)), None)
 
-        return await until("all servers are ready and have the same leader", common_leader)
+        return await until_async("all servers are ready and have the same leader", common_leader)
 
     async def grants(self, host: Host) -> bool:
         # The lease outlasts the case: its expiry would only be another write.
@@ -143,7 +144,7 @@ class Cluster:
                     return [response]
             return None
 
-        return (await until(f"a server responds to {method}", attempt))[0]
+        return (await until_async(f"a server responds to {method}", attempt))[0]
 
     async def lock(self, name: str, among: Sequence[Host] = ()) -> int:
         """Acquires a free lock for longer than any case runs. Returns its fencing token."""

@@ -9,8 +9,10 @@ from asyncio.subprocess import Process
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from .case import PATIENCE, Lab, Stuck
-from .network import Host
+from raftlock_harness import WAIT_SECONDS
+from raftlock_harness.namespaces import Host
+
+from .case import Lab, Stuck
 
 _numbers = itertools.count(1)
 
@@ -45,12 +47,12 @@ class Driver:
         """Starts one process per client, and has each acquire a lock, so that its code is loaded and it is connected."""
         drivers = [await cls.start(lab, client, host, env) for client in clients]
         for driver in drivers:
-            deadline = time.monotonic() + PATIENCE
+            deadline = time.monotonic() + WAIT_SECONDS
             for number in itertools.count():
                 if await driver.acquires(f"warm-up-{number}", "wait=30000"):
                     break
                 if time.monotonic() > deadline:
-                    raise Stuck(f"{driver.name} acquired no lock in {PATIENCE:.0f} s")
+                    raise Stuck(f"{driver.name} acquired no lock in {WAIT_SECONDS:.0f} s")
                 await asyncio.sleep(0.5)
         return drivers
 
@@ -59,7 +61,7 @@ class Driver:
         if self._process.stdin and not self._process.stdin.is_closing():
             self._process.stdin.write(f"{task} {command}\n".encode())
 
-    async def next(self, task: str, limit: float = PATIENCE) -> Event:
+    async def next(self, task: str, limit: float = WAIT_SECONDS) -> Event:
         """The next line about the task. Its kind is `nothing` if none comes in time."""
         try:
             async with asyncio.timeout(limit):

@@ -8,9 +8,11 @@ from asyncio.subprocess import Process
 from collections.abc import Iterator
 from pathlib import Path
 
-from .case import Lab, until
+from raftlock_harness import until_async
+from raftlock_harness.namespaces import Host
+
+from .case import Lab
 from .jsonhttp import Endpoint
-from .network import Host
 
 CLIENT_PORT, PEER_PORT = 2379, 2380
 
@@ -41,7 +43,7 @@ class Etcd:
             }
             command = [self.binary, *(f"--{flag}={value}" for flag, value in flags.items())]
             self.processes[host] = await self.network.spawn(host, host.name, command)
-        return await until("etcd has a leader", self._leader)
+        return await until_async("etcd has a leader", self._leader)
 
     async def _leader(self) -> Host | None:
         for host in self.hosts:

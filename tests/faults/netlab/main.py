@@ -15,6 +15,9 @@ import tempfile
 import time
 from pathlib import Path
 
+from raftlock_harness import RAFTLOCK, environment
+from raftlock_harness.namespaces import ISOLATE
+
 from . import programs
 from .case import Case, Lab, Report, Stuck
 from .network import Network
@@ -76,7 +79,7 @@ def parse_arguments() -> argparse.Namespace:
     add("scenarios", nargs="+", choices=[*SCENARIOS, "all"], metavar="SCENARIO", help=f"{', '.join(SCENARIOS)}, or all (all but ci)")
     add("--only", default="", metavar="REGEX", help="run only the cases whose names match")
     add("--list", action="store_true", help="print the names of the cases, and run nothing")
-    add("--server", type=Path, default=programs.BUILT / "raftlock", metavar="BINARY", help="default: target/debug/raftlock")
+    add("--server", type=Path, default=RAFTLOCK, metavar="BINARY", help="default: $RAFTLOCK_PROGRAM or target/debug/raftlock")
     add("--released", type=Path, metavar="BINARY", help=f"the server of {programs.RELEASE}, in the same profile; default: build it")
     add("--clients", type=clients, default=every_client, metavar="A,B", help=f"default: {','.join(every_client)}")
     add("--no-build", action="store_true", help="use target/debug as it is, without `cargo build --workspace --lib --tests`")
@@ -122,11 +125,8 @@ async def run_all(cases: dict[str, Case], directory: Path, jobs: int) -> dict[st
 async def run_case(directory: Path, name: str) -> Report:
     logs, began = directory / name, time.monotonic()
     logs.mkdir(parents=True)
-    # If this process dies, so does `unshare`, then the case, and with the case every process in its PID namespace.
-    isolate = ["setpriv", "--pdeathsig=KILL", "unshare", "--net", "--mount", "--pid", "--kill-child", "--mount-proc"]
-    env = {key: value for key, value in os.environ.items() if not key.startswith("RAFTLOCK_") or key == "RAFTLOCK_LOG"}
-    command = [*isolate, sys.executable, sys.argv[0], INSIDE, str(directory), name]
-    process = await asyncio.create_subprocess_exec(*command, env=env, stdin=subprocess.DEVNULL, start_new_session=True)
+    command = [*ISOLATE, sys.executable, sys.argv[0], INSIDE, str(directory), name]
+    process = await asyncio.create_subprocess_exec(*command, env=environment(), stdin=subprocess.DEVNULL, start_new_session=True)
     status = await process.wait()
     report = Report(**json.loads((logs / "report.json").read_text())) if status == 0 else Report(misses=[f"exited with {status}"])
     print(f"{'FAILED' if report.misses else 'ok':6} {name} ({time.monotonic() - began:.0f} s)", flush=True)

@@ -1,4 +1,4 @@
-"""Hosts, partitions and latency.
+"""Partitions and latency.
 
 Each host is a network namespace with one link to the router, which is the namespace of the case itself. Faults apply to forwarded
 packets only, so the case reaches every host without delay at all times.
@@ -9,12 +9,13 @@ import contextlib
 import itertools
 import os
 import statistics
-import subprocess
 import sys
 from asyncio.subprocess import DEVNULL, PIPE, Process
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
+
+from raftlock_harness import run
+from raftlock_harness.namespaces import Host, Router, ip
 
 ROUTER = "10.77.0.254"
 
@@ -28,40 +29,14 @@ for _ in range(5):
 """
 
 
-@dataclass(frozen=True)
-class Host:
-    name: str
-    ip: str
-
-
-class Network:
+class Network(Router):
     def __init__(self, logs: Path) -> None:
+        super().__init__(ROUTER)
         self.logs = logs
         #: In memory, so that other users of the disk do not affect the measurements.
         self.scratch = logs / "scratch"
-        self._numbers = itertools.count(1)
-        for directory in (self.scratch, Path("/run/netns")):
-            directory.mkdir(exist_ok=True)
-            subprocess.run(["mount", "-t", "tmpfs", "none", directory], check=True)
-        Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
-        ip("link set lo up", f"addr add {ROUTER}/32 dev lo")
-
-    def add_host(self, name: str) -> Host:
-        host = Host(name, f"10.77.0.{next(self._numbers)}")
-        ip(
-            f"netns add {name}",
-            f"link add name to-{name} type veth peer name eth0 netns {name}",
-            f"addr add {ROUTER}/32 dev to-{name}",
-            f"link set to-{name} up",
-            f"route add {host.ip} dev to-{name}",
-        )
-        ip("link set lo up", f"addr add {host.ip} peer {ROUTER} dev eth0", "link set eth0 up", f"route add default via {ROUTER}", on=host)
-        return host
-
-    @staticmethod
-    def command_on(host: Host | None) -> list[str]:
-        """The prefix that runs a command on the host, in the same process. `None` is the router."""
-        return ["nsenter", f"--net=/run/netns/{host.name}"] if host else []
+        self.scratch.mkdir(exist_ok=True)
+        run("mount", "-t", "tmpfs", "none", self.scratch)
 
     async def spawn(
         self, host: Host | None, log: str, command: Sequence[str | Path], env: Mapping[str, str] | None = None, piped: bool = False
@@ -69,7 +44,7 @@ class Network:
         """Starts a process that is killed when this one exits. Its output goes to the log, except for stdout if it is `piped`."""
         with (self.logs / f"{log}.log").open("a") as file:
             return await asyncio.create_subprocess_exec(
-                *("setpriv", "--pdeathsig=KILL", *self.command_on(host)),
+                *("setpriv", "--pdeathsig=KILL", *(host.wrap if host else [])),
                 *command,
                 env={**os.environ, **(env or {})},
                 stdin=PIPE if piped else DEVNULL,
@@ -103,7 +78,3 @@ class Network:
         rules = self.cut(these, those)
         yield
         ip(*(f"rule del {rule}" for rule in rules))
-
-
-def ip(*commands: str, on: Host | None = None) -> None:
-    subprocess.run([*Network.command_on(on), "ip", "-batch", "-"], input="\n".join(commands) + "\n", text=True, check=True)

@@ -6,7 +6,7 @@ import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
 
-from .network import Host
+from raftlock_harness.namespaces import Host
 
 
 class Successes:

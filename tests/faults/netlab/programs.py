@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[3]
+from raftlock_harness import ROOT
+
 BUILT = ROOT / "target/debug"
 CACHE = ROOT / "target/network"
 

@@ -7,9 +7,11 @@ from asyncio.subprocess import Process
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from .case import until
+from raftlock_harness import until_async
+from raftlock_harness.namespaces import Host
+
 from .cluster import CLIENT_PORT, HTTP_PORT
-from .network import Host, Network
+from .network import Network
 
 
 async def start_dns(network: Network, records: Mapping[str, str]) -> list[Host]:
@@ -38,7 +40,7 @@ async def listening(ip: str, port: int) -> None:
             return False
         return True
 
-    await until(f"{ip}:{port} accepts connections", accepts)
+    await until_async(f"{ip}:{port} accepts connections", accepts)
 
 
 class Balancer:

@@ -6,10 +6,11 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from .case import until
+from raftlock_harness import until_async
+from raftlock_harness.namespaces import Host
+
 from .cluster import Cluster
 from .driver import Driver
-from .network import Host
 
 #: Seconds for an event that the cluster has already caused to reach a client.
 DELIVERY_LIMIT = 10
@@ -72,7 +73,7 @@ class Queue:
             for driver in drivers:
                 queue.waiters.append((driver, f"{name}-{number}"))
                 driver.send(f"{name}-{number}", f"lock {name}")
-                await until(f"{driver.name} waits for {name}", has_all)
+                await until_async(f"{driver.name} waits for {name}", has_all)
         return queue
 
     async def drain(self, among: Sequence[Host] = ()) -> collections.Counter[str]:

@@ -17,8 +17,8 @@ RAFTLOCK = Path(os.environ.get("RAFTLOCK_PROGRAM") or ROOT / "target/debug/raftl
 
 
 def environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:
-    """Has the binary under test in PATH, and none of the caller's RaftLock settings, which could point a test at a real cluster."""
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("RAFTLOCK_")}
+    """Has the binary under test in PATH, and only the log level of the caller's settings, which could name a real cluster."""
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("RAFTLOCK_") or name == "RAFTLOCK_LOG"}
     return {**inherited, "PATH": f"{RAFTLOCK.parent}{os.pathsep}{os.environ['PATH']}", **(extra or {})}
 
 

@@ -111,10 +111,10 @@ class Rig:
     #: The rigs that are not closed yet, so that a failed test can show their logs.
     active: ClassVar[list["Rig"]] = []
 
-    def __init__(self, logs: Path | None = None) -> None:
-        """The logs are deleted with the rig, unless they get a directory of their own."""
+    def __init__(self, parent: Path | None = None, logs: Path | None = None) -> None:
+        """`dir` is a temporary directory in `parent`. It also has the logs, unless `logs` names a directory to keep them in."""
         self._cleanup = ExitStack()
-        self.dir = Path(self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="raftlock-", dir=logs)))
+        self.dir = Path(self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="raftlock-", dir=parent)))
         self._logs = logs or self.dir
         self._processes: list[Process] = []
         Rig.active.append(self)

@@ -1,4 +1,4 @@
-//! `raftlock dashboard`: who may ask for the page, and what it gets. `tests/check-page` opens it in a browser.
+//! `raftlock dashboard`: who may ask for the page, and what it gets. `tests/external/dashboard` opens it in a browser.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

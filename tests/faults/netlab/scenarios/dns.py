@@ -11,10 +11,12 @@ import time
 from dataclasses import dataclass
 from functools import partial
 
-from ..case import PATIENCE, Case, Lab
+from raftlock_harness import WAIT_SECONDS
+from raftlock_harness.namespaces import Host
+
+from ..case import Case, Lab
 from ..cluster import Cluster
 from ..driver import Driver
-from ..network import Host
 from ..probe import Probe
 from ..services import start_dns
 from ..workloads import Holders
@@ -108,7 +110,7 @@ async def clients_start(lab: Lab) -> None:
         process = await lab.network.spawn(site.apps, name, [site.cluster.binary, name, *flags, name, "echo", "started"], env, piped=True)
         assert process.stdout
         try:
-            has_started = await asyncio.wait_for(process.stdout.readline(), PATIENCE) == b"started\n"
+            has_started = await asyncio.wait_for(process.stdout.readline(), WAIT_SECONDS) == b"started\n"
         except TimeoutError:
             has_started = False
         record(f"raftlock {name}", "wait s", began, None if has_started else "did not start its command")

@@ -13,11 +13,12 @@ import math
 import time
 from functools import partial
 
+from raftlock_harness.namespaces import Host
+
 from ..case import Case, Lab, Stuck
 from ..cluster import Cluster
 from ..driver import Driver
 from ..etcd import Etcd
-from ..network import Host
 from ..probe import Loop, Probe
 from ..workloads import Queue
 from .latency import FAILOVER_LIMIT

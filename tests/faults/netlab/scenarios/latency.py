@@ -14,10 +14,11 @@ import time
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
 
+from raftlock_harness.namespaces import Host
+
 from ..case import Case, Lab
 from ..cluster import Cluster
 from ..driver import Driver
-from ..network import Host
 from ..probe import Probe
 from ..workloads import Holders
 

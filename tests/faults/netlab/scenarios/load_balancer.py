@@ -9,10 +9,11 @@ import signal
 from dataclasses import dataclass
 from functools import partial
 
+from raftlock_harness.namespaces import Host
+
 from ..case import Case, Lab
 from ..cluster import Cluster
 from ..driver import Driver
-from ..network import Host
 from ..services import Balancer, HAProxy, Nginx, Service
 from ..workloads import Holders, Queue, Watchers
 

@@ -8,10 +8,12 @@ import asyncio
 import signal
 import time
 
-from ..case import Case, Lab, until
+from raftlock_harness import until_async
+from raftlock_harness.namespaces import Host
+
+from ..case import Case, Lab
 from ..cluster import Cluster
 from ..driver import Driver
-from ..network import Host
 from ..probe import Probe
 from ..workloads import Holders
 from .latency import FAILOVER_LIMIT, GAP_LIMIT, TTL, Calm
@@ -40,7 +42,7 @@ async def far_tiebreaker(lab: Lab) -> None:
                     return host
             return None
 
-        return await until(f"{' or '.join(host.name for host in hosts)} leads", leader)
+        return await until_async(f"{' or '.join(host.name for host in hosts)} leads", leader)
 
     await cluster.start_all()
     drivers = await Driver.start_each(lab, list(lab.programs.clients)[:1], apps, cluster.client_env())

@@ -1,0 +1,21 @@
+"""The scenarios that need a cluster. `chart` needs none."""
+
+from collections.abc import Callable
+
+from ..lab import Lab
+from . import adoption, monitoring, recovery, scaling, tokens, upgrade
+
+SCENARIOS: dict[str, Callable[[Lab], None]] = {
+    "upgrade": upgrade.with_each_server_down,
+    "scaling": scaling.up_down_and_up,
+    "adoption": adoption.of_released_manifests,
+    "monitoring": monitoring.with_cert_manager_and_prometheus,
+    "tokens": tokens.in_a_pod,
+    "rollback": upgrade.rollback_and_override,
+    "five-servers": scaling.new_cluster_of_five,
+    "guards": adoption.guards,
+    "released-servers": adoption.of_released_servers,
+    "clients": tokens.in_every_client,
+    "key-rotation": tokens.expiry_and_rotation,
+    "quorum-loss": recovery.from_quorum_loss,
+}

@@ -1,0 +1,74 @@
+"""Prometheus accepts our metrics, configuration and alert rules, and scrapes the cluster of the security tutorial."""
+
+import json
+import re
+import ssl
+import tempfile
+from pathlib import Path
+
+import pytest
+from raftlock_harness import ROOT, Rig, attempt, run
+from raftlock_harness.namespaces import private_loopback
+
+DEPLOY = ROOT / "deploy"
+
+#: Of each server. The tutorial scrapes every 5 s.
+SCRAPES = 5
+
+
+@pytest.fixture(autouse=True)
+def prometheus_in_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(ROOT / "target/external/promtool/usr/bin"), prepend=":")
+
+
+def test_the_configuration_is_valid() -> None:
+    run("promtool", "check", "config", DEPLOY / "prometheus/prometheus.yml")
+
+
+def test_every_alert_is_tested_and_documented() -> None:
+    run("promtool", "test", "rules", DEPLOY / "prometheus/alerts_test.yml")
+    alerts = set(re.findall(r" alert: (\w+)", (DEPLOY / "prometheus/alerts.yml").read_text()))
+    assert alerts
+    for file in (DEPLOY / "prometheus/alerts_test.yml", ROOT / "docs/operations/monitoring.md"):
+        assert alerts <= set(re.findall(r"\w+", file.read_text())), file
+
+
+def test_a_server_with_the_systemd_configuration_has_valid_metrics(rig: Rig) -> None:
+    run("raftlock", "cert", rig.dir / "certs", "--cluster-name", "prod", "--node", "n1")
+    options = [f"--config={DEPLOY / 'systemd/raftlock.toml'}", "--tls=certs/n1", "--seeds=", "--bootstrap-expect=1"]
+    server = rig.server(*options, tls=ssl.create_default_context(cafile=rig.dir / "certs/ca.crt"))
+    server.wait_until_ready()
+    status, metrics = server.request(server.http_port, "/metrics")
+    assert status == 200 and "raftlock_ready 1" in metrics
+    run("promtool", "check", "metrics", stdin=metrics)
+
+
+def query(expression: str) -> float | None:
+    done = attempt("promtool", "query", "instant", "--format=json", "http://127.0.0.1:15090", expression)
+    return next((float(sample["value"][1]) for sample in json.loads(done.stdout or "[]")), None)
+
+
+def test_the_secure_cluster_tutorial(rig: Rig) -> None:
+    """Runs the commands as printed. They use fixed ports, and need a data directory that is not in memory."""
+    *start, stop = re.findall(r"(?ms)^```sh\n(.*?)^```", (ROOT / "docs/operations/secure-cluster.md").read_text())
+    # A reader pauses between the steps, which gives the servers time to start.
+    pause = "until raftlock health --tls certs/oncall &> /dev/null; do sleep 0.1; done"
+    start = [f"{step}{pause}" if "raftlock serve" in step else step for step in start]
+    with private_loopback(), tempfile.TemporaryDirectory(dir=ROOT / "target") as directory:
+        script = ["set -euo pipefail", f"cd '{directory}'", *start, "until [ -e stop ]; do sleep 0.1; done", stop, "wait"]
+        # When the shell exits, the kernel kills everything in its PID namespace.
+        shell = rig.start("tutorial", "unshare", "--pid", "--kill-child", "--mount-proc", "bash", "-c", "\n".join(script))
+        shell.wait_until("Prometheus shows three ready servers", lambda: query("sum(raftlock_ready)") == 3)
+        for line in (
+            "Lock acquired: payment:42",
+            "the lock is mine",
+            'reports does not have permission to lock "payment:43"',
+            'reports does not have permission to unlock "payment:42"',
+            "exit code 77",
+            "leader",
+        ):
+            assert line in shell.output()
+        shell.wait_until("each server is scraped several times", lambda: (query("min(count_over_time(up[1h]))") or 0) >= SCRAPES)
+        assert query("min(min_over_time(up[1h]))") == 1, "a scrape failed"
+        Path(directory, "stop").touch()
+        assert shell.wait() == 0
