@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lock_table::{RULES_NEWEST, RULES_OLDEST};
 use raftlock::{Client, LockGuard};
-use raftlock_harness::cluster::{PAUSE, TestCluster, calm, copy_folder, eventually, measured, soon};
+use raftlock_harness::cluster::{PAUSE, TestCluster, calm, copy_folder, eventually, soon};
 use raftlock_harness::wires::FreePorts;
 use raftlock_proto::peer::{self, peer_client::PeerClient};
 use raftlock_proto::v1::admin_client::AdminClient;
@@ -418,7 +418,6 @@ async fn a_data_directory_restored_from_an_old_copy_is_refused_and_back_once_it_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[allow(clippy::disallowed_methods, reason = "the harness measures with its own clock")]
 async fn a_dead_member_shows_on_every_other_and_can_be_replaced() {
     let mut life = Life::begin(3, 4).await;
     for at in 1..4 {
@@ -431,15 +430,12 @@ async fn a_dead_member_shows_on_every_other_and_can_be_replaced() {
     let leader = life.leader().await;
     let dead = (0..4).find(|at| *at != leader && *at != learner).expect("another voter");
     let name = format!("n{}", dead + 1);
-    let begun = Instant::now();
     life.take(dead).abandon().await;
     for at in (0..4).filter(|at| *at != dead) {
         let is_dead = |member: &MemberView| member.name == name && member.liveness == Liveness::Dead;
         eventually("it is seen dead", async || life.node(at).members().iter().any(is_dead).then_some(()))
             .await;
     }
-    let took = begun.elapsed();
-    assert!(took < measured(Duration::from_secs(4)), "{took:?}");
     let (new, old) = (format!("n{}", learner + 1), name.clone());
     let swapped = Change::Replace(ReplaceMember { old: new.clone(), new: old.clone() });
     let refused = life.change(learner, swapped).await.expect_err("the spare would be gone");

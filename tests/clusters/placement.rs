@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use raftlock_harness::cluster::{TestCluster, eventually, late};
+use raftlock_harness::cluster::{TestCluster, eventually};
 use raftlock_proto::v1::change_members_request::Change;
 use raftlock_proto::v1::{GetLockRequest, LockRequest};
 use raftlock_server::node::{Environment, ExtraConfig, Node};
@@ -102,9 +102,7 @@ async fn a_crash_of_the_leader_elects_the_unmarked_server() {
     let (mut marked, [leader, far, near]) = MarkedCluster::start().await;
     marked.mark(far).await;
     marked.cluster.kill(leader).await;
-    if marked.cluster.leader().await != near {
-        late("the unmarked server stands for election within its head start");
-    }
+    assert_eq!(marked.cluster.leader().await, near, "the unmarked server has a head start");
     marked.cluster.end().await;
 }
 
