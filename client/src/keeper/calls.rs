@@ -23,6 +23,10 @@ const WAIT_GRACE: Duration = Duration::from_millis(500);
 /// Pause before a read without an answer is sent again.
 const READ_PAUSE: Duration = Duration::from_millis(100);
 
+/// The shortest time that one attempt of a read gets. Through a follower, a read takes up to five round trips, so a shorter limit
+/// would cancel every attempt on a slow network.
+const READ_ATTEMPT_MIN: Duration = Duration::from_millis(1_500);
+
 /// The average pause of a candidate that the cluster has no capacity for. Capacity returns when other clients release locks or an
 /// operator acts, so faster retries gain little.
 const CAPACITY_PAUSE: Duration = Duration::from_secs(1);
@@ -398,7 +402,7 @@ impl Keeper {
             let call = self.calls.get_mut(&request).map(|call| &mut call.state);
             let Some(CallState::Reading { query, task, .. }) = call else { continue };
             expects_response |= !query.is_watch();
-            let limit = if query.is_watch() { Duration::MAX } else { share };
+            let limit = if query.is_watch() { Duration::MAX } else { share.max(READ_ATTEMPT_MIN) };
             let asked = transport::read(stream.conn.clone(), cluster.clone(), query.clone());
             *task = Some(self.streams.spawn(async move {
                 let result = timeout(limit, asked).await;

@@ -84,3 +84,11 @@ async fn a_read_is_asked_again_elsewhere_and_a_refusal_is_told() {
     let error = client.get("k").await.unwrap_err();
     assert_eq!((error.kind(), error.to_string().as_str()), (ErrorKind::InvalidArgument, "name too odd"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_read_completes_with_five_endpoints() {
+    let (net, endpoints) = (Net::default(), "a:1,b:1,c:1,d:1,e:1");
+    let nodes: Vec<Node> = endpoints.split(',').map(|address| net.node(address)).collect();
+    nodes.iter().for_each(|node| node.answers.lock().unwrap().read_delay = s(1.2));
+    assert!(net.client(endpoints).get("k").await.unwrap().is_free());
+}

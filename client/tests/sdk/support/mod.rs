@@ -203,6 +203,8 @@ pub type ServedWatch = (v1::WatchRequest, mpsc::Sender<Result<v1::WatchResponse,
 /// The answers to unary calls, in order.
 #[derive(Default)]
 pub struct Answers {
+    /// How long `GetLock` takes.
+    pub read_delay: Duration,
     pub locks: VecDeque<Result<v1::GetLockResponse, Status>>,
     pub pages: VecDeque<Result<v1::ListLocksResponse, Status>>,
     pub revoked: VecDeque<Result<v1::RevokeResponse, Status>>,
@@ -299,6 +301,10 @@ impl RaftLock for Service {
         &self,
         _: Request<v1::GetLockRequest>,
     ) -> Result<Response<v1::GetLockResponse>, Status> {
+        let delay = self.answers.lock().unwrap().read_delay;
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
         let answer = self.answers.lock().unwrap().locks.pop_front();
         answer.unwrap_or_else(|| Ok(Default::default())).map(|body| named(&self.cluster, body))
     }

@@ -4,20 +4,32 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, mpsc};
 use std::time::Duration;
 
+use rustix::time::{ClockId, clock_gettime};
+
 use super::Tally;
 
-/// Longest real time for one seed. On an idle machine, the slowest takes a few seconds.
-const SEED_LIMIT: Duration = Duration::from_secs(120);
+/// The most CPU time for one seed. The slowest takes about 30 s in a debug build.
+const CPU_LIMIT: Duration = Duration::from_secs(300);
 
-/// Runs one seed in this process, and ends the process if that takes longer than [`SEED_LIMIT`]. Simulated time stands still while
-/// a task is ready, so no simulated time limit ends a task that wakes itself for ever.
+/// The most real time for one seed, in case it blocks.
+const TIME_LIMIT_S: u32 = 1_800;
+
+/// Runs one seed in this process, and exits if that exceeds a limit. Simulated time stops while a task is ready, so no simulated
+/// timeout ends a task that keeps waking itself. Counting CPU time keeps a busy machine from failing the seed.
 pub fn bounded<T>(seed: u64, run: impl FnOnce() -> T) -> T {
-    let (running, ended) = mpsc::channel::<()>();
+    let cpu_time = || Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default();
+    let (began, (running, ended)) = (cpu_time(), mpsc::channel::<()>());
     std::thread::spawn(move || {
-        if ended.recv_timeout(SEED_LIMIT) == Err(mpsc::RecvTimeoutError::Timeout) {
-            eprintln!("sim: seed {seed} does not end: a task may wake itself again and again");
-            std::process::exit(1);
+        for _ in 0..TIME_LIMIT_S {
+            if ended.recv_timeout(Duration::from_secs(1)) != Err(mpsc::RecvTimeoutError::Timeout) {
+                return;
+            }
+            if cpu_time() - began > CPU_LIMIT {
+                break;
+            }
         }
+        eprintln!("sim: seed {seed} does not end: a task may be blocked, or keep waking itself");
+        std::process::exit(1);
     });
     let result = run();
     drop(running);
