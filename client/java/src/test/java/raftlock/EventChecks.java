@@ -55,14 +55,14 @@ final class EventChecks {
 
     static void aLossIsLoggedWithTheLastErrorWhileTheHookBlocks(FakeServer server) throws Exception {
         var client = RaftLock.builder().endpoints(server.endpoint()).onEvent(event -> new CompletableFuture<Void>().join()).build();
-        // The last attempt is so short that it can time out, which then becomes the last error.
+        // The last attempt is short. If it or a probe times out, or is still pending, that becomes the last error.
         var why = "the lease was not renewed in time (" + server.endpoint() + ": ";
         var lost = fails(Kind.LOST, why, () -> client.lock("rejected").ttl(TTL).run(guard -> {
             server.on("Renew", (request, count) -> "{'code':'unauthenticated','message':'unknown auth token'}");
             untilInterrupted();
         }));
-        var lastError = lost.getMessage().contains(why + "no response within") ? "no response within" : "unknown auth token)";
-        equal(true, lost.getMessage().contains(why + lastError));
+        var lastError = lost.getMessage().contains(why + "no response") ? "no response" : "unknown auth token)";
+        if (!lost.getMessage().contains(why + lastError)) throw new AssertionError("unexpected last error: " + lost.getMessage());
         untilLogged("WARNING lock rejected was lost: " + why + lastError);
         for (int sent = 0; sent < SerialQueue.TASKS_MAX + 4; sent++) client.events.routine(new LockEvent.Skipped("a"), false);
         untilLogged("WARNING the event hook is too slow; events dropped so far: 4");
