@@ -5,44 +5,35 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import raftlock
-from servers import Servers
+from raftlock_harness import PATIENT_ELECTIONS, WAIT_SECONDS, Cluster, Rig
 
-#: Longest wait for what must happen soon.
-SOON = 20.0
+#: Outlasts every wait: no stall ends such a lease, and no test passes because one has expired.
+LONG_TTL = 600
 
-
-def eventually(holds: Callable[[], bool], within: float = SOON) -> float:
-    """Waits until this holds. Returns how many seconds it took. CI runs a test that was only `late:` once more."""
-    began = time.monotonic()
-    while not holds():
-        assert time.monotonic() < began + within, f"late: not within {within} s"
-        time.sleep(0.005)
-    return time.monotonic() - began
+#: For a lease whose end a test waits for.
+SHORT_TTL = 5
 
 
-def pytest_runtest_logreport(report: pytest.TestReport) -> None:
-    if str(report.outcome) == "rerun" and "LATE" in os.environ:
-        with open(os.environ["LATE"], "a") as late:
-            late.write(f"{report.nodeid}\n")
+def within(seconds: float) -> pytest.MarkDecorator:
+    """Runs a test with a generous `limit`, and as a performance test with this one."""
+    return pytest.mark.parametrize("limit", [WAIT_SECONDS, pytest.param(seconds, marks=pytest.mark.performance)])
 
 
 @pytest.fixture(scope="session")
-def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Servers]:
-    running = Servers(tmp_path_factory.mktemp("cluster"))
-    os.environ["RAFTLOCK_ENDPOINTS"] = ",".join(running.addresses)
-    yield running
-    running.stop()
+def servers(shared_rig: Rig) -> Cluster:
+    cluster = shared_rig.cluster(*PATIENT_ELECTIONS)
+    os.environ["RAFTLOCK_ENDPOINTS"] = cluster.endpoints
+    return cluster
 
 
 @pytest.fixture
-def client(servers: Servers) -> Iterator[raftlock.Client]:
-    with raftlock.Client(connect_timeout=SOON) as client:
+def client(servers: Cluster) -> Iterator[raftlock.Client]:
+    with raftlock.Client(connect_timeout=WAIT_SECONDS, default_ttl=LONG_TTL) as client:
         yield client
 
 
@@ -58,7 +49,9 @@ class Program:
     def __init__(self, source: str, name: str, **variables: str) -> None:
         # A shell lets its background jobs ignore Ctrl-C, and what they start too.
         start = "import raftlock, signal, sys, os, threading, time; signal.signal(signal.SIGINT, signal.default_int_handler)"
-        source = f"{start}\nclient = raftlock.Client(); name = {name!r}\n{source}"
+        # By default, a program that exits waits only a second for its releases and events.
+        start += f"; raftlock._client.EXIT_LIMIT = {WAIT_SECONDS}"
+        source = f"{start}\nclient = raftlock.Client(connect_timeout={WAIT_SECONDS}, default_ttl={LONG_TTL}); name = {name!r}\n{source}"
         self.process = subprocess.Popen(
             [sys.executable, "-c", source],
             stdin=subprocess.PIPE,
@@ -80,4 +73,4 @@ class Program:
 
     def end(self) -> str:
         """Closes its stdin, waits for its end, and returns what it wrote to stderr."""
-        return self.process.communicate(timeout=SOON)[1]
+        return self.process.communicate(timeout=WAIT_SECONDS)[1]

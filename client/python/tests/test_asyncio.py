@@ -5,38 +5,29 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import gc
-import signal
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import AsyncExitStack, asynccontextmanager
-from pathlib import Path
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from typing import Any
 
 import pytest
 import raftlock
 import uvloop
-from conftest import SOON, eventually
-from servers import Servers
+from conftest import LONG_TTL, SHORT_TTL, within
+from raftlock_harness import WAIT_SECONDS, Cluster, Rig, until, until_async
 
 Run = Callable[[Coroutine[Any, Any, None]], None]
 
 
 @pytest.fixture(params=["asyncio", "uvloop"])
-def run(request: pytest.FixtureRequest, servers: Servers) -> Run:
+def run(request: pytest.FixtureRequest, servers: Cluster) -> Run:
     return uvloop.run if request.param == "uvloop" else asyncio.run
 
 
 @asynccontextmanager
 async def connected(**settings: Any) -> AsyncIterator[raftlock.AsyncClient]:
-    async with raftlock.AsyncClient(connect_timeout=SOON, **settings) as client:
+    async with raftlock.AsyncClient(connect_timeout=WAIT_SECONDS, default_ttl=LONG_TTL, **settings) as client:
         yield client
-
-
-async def until(holds: Callable[[], Awaitable[bool]]) -> None:
-    began = time.monotonic()
-    while not await holds():
-        assert time.monotonic() < began + SOON, f"late: not within {SOON} s"
-        await asyncio.sleep(0.005)
 
 
 def test_a_hundred_tasks_take_turns(run: Run, name: str) -> None:
@@ -61,11 +52,11 @@ def test_a_cancelled_wait_leaves_the_queue(run: Run, name: str) -> None:
     async def main() -> None:
         async with connected() as client, client.lock(name):
             waiting = asyncio.create_task(client.lock(name).acquire())
-            await until(lambda: queue_length(client, name, 1))
+            await until_async("the task waits", lambda: queue_length(client, name, 1))
             waiting.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await waiting
-            await until(lambda: queue_length(client, name, 0))
+            await until_async("the queue is empty", lambda: queue_length(client, name, 0))
 
     run(main())
 
@@ -74,37 +65,34 @@ async def queue_length(client: raftlock.AsyncClient, name: str, wanted: int) -> 
     return (await client.get(name)).queue_length == wanted
 
 
-def test_a_lost_lock_cancels_its_block_before_another_can_have_it(run: Run, name: str, tmp_path: Path) -> None:
+@within(SHORT_TTL + 1)
+def test_a_lease_that_cannot_be_renewed_cancels_its_block(run: Run, name: str, rig: Rig, limit: float) -> None:
+    [server] = rig.cluster(size=1)
+
     async def main() -> None:
-        async with raftlock.AsyncClient(servers.addresses, connect_timeout=SOON) as client:
-            await client.get(name)
-            began = time.monotonic()
-            with pytest.raises(raftlock.LockLost, match="not renewed"):
-                async with client.lock(name, ttl=3) as guard:
+        async with raftlock.AsyncClient(server.address, connect_timeout=WAIT_SECONDS) as client:
+            with ExitStack() as outage, pytest.raises(raftlock.LockLost, match="not renewed"):
+                async with client.lock(name, ttl=SHORT_TTL) as guard:
                     began = time.monotonic()
-                    servers.signal(signal.SIGSTOP)
+                    outage.enter_context(server.process.frozen())
                     await guard.at_risk()
                     assert guard.state == "at_risk" and guard.held
-                    await asyncio.sleep(SOON)
-            assert time.monotonic() - began < 3 + 1
+                    await asyncio.sleep(WAIT_SECONDS)
+            assert time.monotonic() - began < limit
             assert not guard.held
             task = asyncio.current_task()
             assert task is not None and task.cancelling() == 0
-            servers.signal(signal.SIGCONT)
 
-    servers = Servers(tmp_path)
-    try:
-        run(main())
-    finally:
-        servers.stop()
+    run(main())
 
 
 def test_a_cancellation_by_others_stays_one(run: Run, name: str) -> None:
     async def main() -> None:
         async with connected() as client:
             with pytest.raises(TimeoutError):
-                async with asyncio.timeout(0.05), client.lock(name):
-                    await asyncio.sleep(SOON)
+                async with asyncio.timeout(None) as timeout, client.lock(name):
+                    timeout.reschedule(0)
+                    await asyncio.sleep(WAIT_SECONDS)
             assert (await client.get(name)).holder is None
 
     run(main())
@@ -114,10 +102,10 @@ def test_awaiting_a_lock_and_the_rest_of_its_life(run: Run, name: str) -> None:
     async def main() -> None:
         async with connected(owner="me") as client:
             assert not await client.lock(name).locked()
-            guard = await client.lock(name, ttl=5)
+            guard = await client.lock(name)
             assert await client.lock(f"{name}/free", name).locked()
-            await guard.extend(50)
-            assert guard.remaining > 40
+            await guard.extend(3 * LONG_TTL)
+            assert guard.remaining > 2 * LONG_TTL
             await guard.annotate({"done": "half"})
             [lock] = await client.list(name)
             assert lock.token == guard.token and await client.holds(name, guard.token)
@@ -185,12 +173,13 @@ def test_once_lead_watch_and_a_decorated_coroutine(run: Run, name: str) -> None:
                 ran.append(guard.token)
                 if len(ran) == 2:
                     await client.revoke(name, guard.token)
-                    await asyncio.sleep(SOON)
+                    await asyncio.sleep(WAIT_SECONDS)
+                    pytest.fail("the term was not canceled")
                 return len(ran)
 
             assert await client.once(f"{name}/once", work, keep=60)
             assert not await client.once(f"{name}/once", work, keep=60)
-            assert await client.lock(name, ttl=1).lead(work) == 3
+            assert await client.lock(name, ttl=SHORT_TTL).lead(work) == 3
 
             @client.lock(name)
             async def token() -> int | None:
@@ -231,7 +220,7 @@ def test_a_block_that_is_left_in_another_task(run: Run, name: str) -> None:
 
             async for _ in rows():
                 break
-            await client.lock(name, wait=SOON).acquire()
+            await client.lock(name, wait=WAIT_SECONDS).acquire()
 
     run(main())
 
@@ -256,7 +245,7 @@ def test_an_acquire_in_a_task_of_its_own(run: Run, name: str) -> None:
         async with connected() as client:
             lock = client.lock(name)
             for _ in range(2):
-                await asyncio.wait_for(asyncio.create_task(lock.acquire()), SOON)
+                await asyncio.wait_for(asyncio.create_task(lock.acquire()), WAIT_SECONDS)
                 await lock.release()
 
     run(main())
@@ -266,25 +255,26 @@ def test_a_lost_lock_cancels_its_block_also_when_all_other_tasks_were_cancelled(
     async def main() -> None:
         async with connected() as client:
             with pytest.raises(raftlock.LockLost, match="revoked"):
-                async with client.lock(name, ttl=1) as guard:
+                async with client.lock(name, ttl=SHORT_TTL) as guard:
                     for task in asyncio.all_tasks() - {asyncio.current_task()}:
                         task.cancel()
                     await client.revoke(name, guard.token)
-                    await asyncio.sleep(SOON)
+                    await asyncio.sleep(WAIT_SECONDS)
+                    pytest.fail("the block was not canceled")
 
     run(main())
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_a_closed_event_loop_keeps_no_locks(servers: Servers, client: raftlock.Client, name: str) -> None:
+def test_a_closed_event_loop_keeps_no_locks(servers: Cluster, client: raftlock.Client, name: str) -> None:
     def run_and_leave() -> None:
         async def main() -> None:
-            other = raftlock.AsyncClient(connect_timeout=SOON)
+            other = raftlock.AsyncClient(connect_timeout=WAIT_SECONDS, default_ttl=LONG_TTL)
 
             async def hold() -> None:
                 async with other.lock(name):
                     held.set_result(None)
-                    await asyncio.sleep(SOON)
+                    await asyncio.sleep(WAIT_SECONDS)
 
             held = asyncio.get_running_loop().create_future()
             task = asyncio.create_task(hold())
@@ -301,4 +291,4 @@ def test_a_closed_event_loop_keeps_no_locks(servers: Servers, client: raftlock.C
         gc.collect()
         return client.get(name).holder is None
 
-    eventually(is_free)
+    until("the lock is free", is_free)

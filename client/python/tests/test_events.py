@@ -9,29 +9,30 @@ import time
 
 import pytest
 import raftlock
-from conftest import SOON, Program, eventually
-from servers import Servers
+from conftest import SHORT_TTL, Program, within
+from raftlock_harness import WAIT_SECONDS, Cluster, until
 
 
-def test_the_hook_gets_every_event_before_close_returns(servers: Servers, name: str) -> None:
+def test_the_hook_gets_every_event_before_close_returns(servers: Cluster, name: str) -> None:
     events: list[raftlock.LockEvent] = []
-    with raftlock.Client(connect_timeout=SOON, on_event=events.append) as client:
+    with raftlock.Client(connect_timeout=WAIT_SECONDS, on_event=events.append) as client:
         assert [client.once(name, lambda _: None, keep=60) for _ in range(2)] == [True, False]
         guard = client.lock(f"{name}/a", f"{name}/b").acquire()
     assert [event.kind for event in events] == ["acquired", "released", "skipped", "acquired", "lost"]
     assert guard and (events[-1].names, events[-1].token, events[-1].cause) == (tuple(guard.names), guard.token, "closed")
 
 
-def test_a_loss_is_logged_with_its_cause_while_the_hook_blocks(servers: Servers, name: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_loss_is_logged_with_its_cause_while_the_hook_blocks(servers: Cluster, name: str, caplog: pytest.LogCaptureFixture) -> None:
     unblock = threading.Event()
-    with raftlock.Client(connect_timeout=SOON, on_event=lambda _: unblock.wait()) as client:
-        with pytest.raises(raftlock.LockLost, match="automatic renewal is off") as lost, client.lock(name, ttl=2, auto_renew=False):
-            eventually(lambda: f"{name}: lock lost (expired)" in caplog.text)
+    with raftlock.Client(connect_timeout=WAIT_SECONDS, on_event=lambda _: unblock.wait()) as client:
+        with pytest.raises(raftlock.LockLost, match="automatic renewal is off") as lost, client.lock(name, ttl=SHORT_TTL, auto_renew=False):
+            until("the loss is logged", lambda: f"{name}: lock lost (expired)" in caplog.text)
         assert lost.value.cause == "expired" and "automatic renewal is off" in caplog.text
         unblock.set()
 
 
-def test_a_hook_may_raise_and_close_its_client(servers: Servers, name: str, caplog: pytest.LogCaptureFixture) -> None:
+@within(0.9)
+def test_a_hook_may_raise_and_close_its_client(servers: Cluster, name: str, limit: float, caplog: pytest.LogCaptureFixture) -> None:
     took: list[float] = []
 
     def hook(event: raftlock.LockEvent) -> None:
@@ -41,25 +42,25 @@ def test_a_hook_may_raise_and_close_its_client(servers: Servers, name: str, capl
         client.close()
         took.append(time.monotonic() - began)
 
-    client = raftlock.Client(connect_timeout=SOON, on_event=hook)
+    client = raftlock.Client(connect_timeout=WAIT_SECONDS, on_event=hook)
     with client.lock(name):
         pass
-    eventually(lambda: bool(took))
+    until("the hook has closed the client", lambda: bool(took))
     assert "KeyError: 'mine'" in caplog.text
-    assert took[0] < 0.9, f"late: {took}"
+    assert took[0] < limit
 
 
-def test_debug_logs_show_each_hold(servers: Servers, name: str, caplog: pytest.LogCaptureFixture) -> None:
-    with caplog.at_level(logging.DEBUG, "raftlock"), raftlock.Client(connect_timeout=SOON) as client, client.lock(name):
+def test_debug_logs_show_each_hold(servers: Cluster, name: str, caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level(logging.DEBUG, "raftlock"), raftlock.Client(connect_timeout=WAIT_SECONDS) as client, client.lock(name):
         pass
     assert "acquired" in caplog.text and "released" in caplog.text
 
 
-def test_the_threads_of_a_forgotten_client_exit(servers: Servers, name: str) -> None:
+def test_the_threads_of_a_forgotten_client_exit(servers: Cluster, name: str) -> None:
     before = set(threading.enumerate())
-    raftlock.Client(connect_timeout=SOON, on_event=print).get(name)
+    raftlock.Client(connect_timeout=WAIT_SECONDS, on_event=print).get(name)
     gc.collect()
-    eventually(lambda: set(threading.enumerate()) <= before)
+    until("the threads exit", lambda: set(threading.enumerate()) <= before)
 
 
 @pytest.mark.parametrize("with_gevent", [False, True])
@@ -81,32 +82,31 @@ use('/parent' if child else '/child')
 if {with_gevent}: gevent.wait()
 """
     program = Program(source, name)
-    log = program.process.communicate(timeout=SOON)
+    log = program.process.communicate(timeout=WAIT_SECONDS)
     assert log[0].split() == ["/before"] * 2 + ["/child"] * 2 + ["/parent"] * 2, log
     assert log[1].count("lock lost (max_hold)") == 3 and "Traceback" not in log[1], log[1]
 
 
-def test_exit_waits_for_the_events_of_a_forgotten_client(servers: Servers, name: str) -> None:
+def test_exit_waits_for_the_events_of_a_forgotten_client(servers: Cluster, name: str) -> None:
     source = """
 def slow(event):
     time.sleep(0.05)
     print(event.kind, flush=True)
-raftlock._client.EXIT_LIMIT = 10
 raftlock.Client(on_event=slow).once(name, lambda _: None, keep=60)
 """
-    assert Program(source, name).process.communicate(timeout=SOON) == ("acquired\nreleased\n", "")
+    assert Program(source, name).process.communicate(timeout=WAIT_SECONDS) == ("acquired\nreleased\n", "")
 
 
-def test_a_hook_that_calls_exit_still_gets_later_events(servers: Servers, name: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_hook_that_calls_exit_still_gets_later_events(servers: Cluster, name: str, caplog: pytest.LogCaptureFixture) -> None:
     kinds: list[str] = []
 
     def hook(event: raftlock.LockEvent) -> None:
         kinds.append(event.kind)
         raise SystemExit(1)
 
-    with raftlock.Client(connect_timeout=SOON, on_event=hook) as client, client.lock(name):
+    with raftlock.Client(connect_timeout=WAIT_SECONDS, on_event=hook) as client, client.lock(name):
         pass
-    eventually(lambda: kinds == ["acquired", "released"], within=5)
+    until("both events arrive", lambda: kinds == ["acquired", "released"])
     assert "SystemExit: 1" in caplog.text
 
 
@@ -117,11 +117,11 @@ def test_a_coroutine_function_is_rejected_as_a_hook() -> None:
         raftlock.AsyncClient("127.0.0.1:50051", on_event=hook)
 
 
-def test_events_arrive_if_the_first_call_is_in_the_thread_pool_of_gevent(servers: Servers, name: str) -> None:
+def test_events_arrive_if_the_first_call_is_in_the_thread_pool_of_gevent(servers: Cluster, name: str) -> None:
     source = """
 import gevent.monkey; gevent.monkey.patch_all()
 client = raftlock.Client(on_event=lambda event: print(event.kind, flush=True))
 gevent.get_hub().threadpool.apply(client.get, [name])
 with client, client.lock(name): pass
 """
-    assert Program(source, name).process.communicate(timeout=SOON)[0] == "acquired\nreleased\n"
+    assert Program(source, name).process.communicate(timeout=WAIT_SECONDS)[0] == "acquired\nreleased\n"

@@ -8,12 +8,11 @@ from typing import Any
 
 import pytest
 import raftlock
-from conftest import eventually
-from servers import Servers
+from raftlock_harness import Cluster, until
 
 
 @pytest.fixture(autouse=True)
-def examples(servers: Servers, monkeypatch: pytest.MonkeyPatch) -> None:
+def examples(servers: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(Path(__file__).parent.parent / "examples"))
 
 
@@ -56,7 +55,7 @@ def test_apscheduler() -> None:
     scheduler.add_listener(lambda event: ran_here.append(getattr(event, "retval", None)), 2**12)  # EVENT_JOB_EXECUTED
     scheduler.start()
     for times in (1, 2):
-        scheduler.get_jobs()[0].modify(next_run_time=datetime.now().astimezone())
-        eventually(lambda times=times: len(ran_here) == times)  # type: ignore[misc]
+        scheduler.get_jobs()[0].modify(next_run_time=datetime.now().astimezone(), misfire_grace_time=None)
+        until("the job has run", lambda times=times: len(ran_here) == times)  # type: ignore[misc]
     scheduler.shutdown()
     assert ran_here == [True, False]

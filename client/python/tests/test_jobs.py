@@ -4,19 +4,31 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
 import raftlock
-from conftest import SOON, eventually
-from servers import Servers
+from raftlock_harness import PATIENT_ELECTIONS, WAIT_SECONDS, Rig, until
 
 # ShedLock's example: every 15 minutes, at least 14 apart, a job of 3. One minute is 100 ms here.
 PERIOD, MIN_GAP, JOB = 1.5, 1.4, 0.3
 
 
+def test_threads_and_a_task_run_a_job_once_in_its_period(client: raftlock.Client, name: str) -> None:
+    runs: list[raftlock.Guard | raftlock.AsyncGuard] = []
+
+    async def in_task() -> bool:
+        async with raftlock.AsyncClient(connect_timeout=WAIT_SECONDS) as other:
+            return await other.every(name, runs.append, period=3600, min_gap=3000)
+
+    with ThreadPoolExecutor(2) as pool:
+        threads = [pool.submit(client.every, name, runs.append, period=3600, min_gap=3000) for _ in range(2)]
+        ran = [asyncio.run(in_task()), *(thread.result() for thread in threads)]
+    assert (sum(ran), len(runs)) == (1, 1)
+
+
+@pytest.mark.performance
 def test_shedlocks_example_runs_once_in_each_of_eight_periods(client: raftlock.Client, name: str) -> None:
     """Two threads and an asyncio task compete. The asyncio task runs alone in every other period."""
     starts: list[float] = []
@@ -29,7 +41,7 @@ def test_shedlocks_example_runs_once_in_each_of_eight_periods(client: raftlock.C
         return client.every(name, job, period=PERIOD, min_gap=MIN_GAP)
 
     async def in_task() -> bool:
-        async with raftlock.AsyncClient(connect_timeout=SOON) as other:
+        async with raftlock.AsyncClient(connect_timeout=WAIT_SECONDS) as other:
             return await other.every(name, lambda guard: asyncio.to_thread(job, guard), period=PERIOD, min_gap=MIN_GAP)
 
     with ThreadPoolExecutor(2) as pool:
@@ -45,17 +57,15 @@ def test_shedlocks_example_runs_once_in_each_of_eight_periods(client: raftlock.C
 def test_a_skip_is_logged_if_the_last_run_is_old(client: raftlock.Client, name: str, caplog: pytest.LogCaptureFixture) -> None:
     hour = timedelta(hours=1)
     assert client.every(name, lambda _: None, period=hour)
-    started = time.monotonic()
     assert not client.every(name, lambda _: None, period=hour)
     assert not caplog.text
 
     # A mark without a schedule is never replaced, however slow the machine is.
     assert client.once(f"{name}:kept", lambda _: None, keep=hour)
-    eventually(lambda: not client.every(f"{name}:kept", lambda _: None, period=1) and "job skipped" in caplog.text)
+    until("the skip is logged", lambda: not client.every(f"{name}:kept", lambda _: None, period=1) and "job skipped" in caplog.text)
 
     # The first mark lasts for 50 minutes, but a shorter period makes the job due.
-    eventually(lambda: time.monotonic() > started + 1)
-    assert client.every(name, lambda _: None, period=1)
+    until("the job is due", lambda: client.every(name, lambda _: None, period=1))
 
 
 def test_an_invalid_schedule_runs_nothing(client: raftlock.Client, name: str) -> None:
@@ -66,28 +76,27 @@ def test_an_invalid_schedule_runs_nothing(client: raftlock.Client, name: str) ->
 
 
 @pytest.fixture(scope="module")
-def one_lock_only(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[str]]:
+def one_lock_only(shared_rig: Rig) -> list[str]:
     """The endpoints of a cluster with a quota of one lock."""
-    directory = tmp_path_factory.mktemp("quota")
-    (directory / "auth.toml").write_text('[anonymous]\nlock = ["*"]\nlocks = 1\n')
-    running = Servers(directory, "--auth", str(directory / "auth.toml"))
-    yield running.addresses
-    running.stop()
+    (shared_rig.dir / "auth.toml").write_text('[anonymous]\nlock = ["*"]\nlocks = 1\n')
+    return shared_rig.cluster("--auth=auth.toml", *PATIENT_ELECTIONS).addresses
 
 
 @pytest.mark.parametrize("with_asyncio", [False, True])
 def test_lead_outlasts_a_full_quota(one_lock_only: list[str], with_asyncio: bool, caplog: pytest.LogCaptureFixture) -> None:
     async def lead_in_task() -> int:
-        async with raftlock.AsyncClient(one_lock_only) as candidate:
-            return await candidate.lock("k", wait=SOON).lead(lambda _: asyncio.sleep(0, 7))
+        async with raftlock.AsyncClient(one_lock_only, connect_timeout=WAIT_SECONDS) as candidate:
+            return await candidate.lock("k", wait=WAIT_SECONDS).lead(lambda _: asyncio.sleep(0, 7))
 
-    with raftlock.Client(one_lock_only, connect_timeout=SOON) as client, ThreadPoolExecutor(1) as pool:
+    with raftlock.Client(one_lock_only, connect_timeout=WAIT_SECONDS) as client, ThreadPoolExecutor(1) as pool:
         with client.lock("other"):
             with pytest.raises(raftlock.LimitReached):
                 client.every("job", lambda _: None, period=60)
             with pytest.raises(raftlock.LimitReached):
                 client.once("job", lambda _: None, keep=60)
-            led = pool.submit(lambda: asyncio.run(lead_in_task()) if with_asyncio else client.lock("k", wait=SOON).lead(lambda _: 7))
-            eventually(lambda: "k: cannot join the election yet" in caplog.text or led.done())
+            led = pool.submit(
+                lambda: asyncio.run(lead_in_task()) if with_asyncio else client.lock("k", wait=WAIT_SECONDS).lead(lambda _: 7)
+            )
+            until("the candidate is rejected", lambda: "k: cannot join the election yet" in caplog.text or led.done())
         assert led.result() == 7
         assert "k: cannot join the election yet" in caplog.text

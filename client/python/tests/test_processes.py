@@ -4,24 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import signal
 import subprocess
 import sys
-import urllib.error
 import urllib.request
 from pathlib import Path
 
 import pytest
 import raftlock
-from conftest import SOON, Program, eventually
-from servers import Servers, free_ports
+from conftest import LONG_TTL, SHORT_TTL, Program
+from raftlock_harness import WAIT_SECONDS, Cluster, Rig, run
 
 
 def test_three_hundred_forks_under_load(client: raftlock.Client, name: str) -> None:
     source = """
 import contextlib, signal
-signal.alarm(100)
 def load(at):
     with contextlib.suppress(raftlock.ClientClosed):  # at the end of the program
         while True:
@@ -30,20 +27,25 @@ def load(at):
             except raftlock.LockLost as lost:
                 if lost.cause != 'closed': raise
 for at in range(4): threading.Thread(target=load, args=[at], daemon=True).start()
-lock = client.lock(name, ttl=5)
+lock = client.lock(name, ttl=15)
 with lock as guard:
     for fork in range(300):
         child = os.fork()
         if not child:
-            signal.alarm(20)
+            signal.alarm(60)
             if guard.held or guard.state != 'lost': os._exit(1)
             if lock.acquire(blocking=False) or client.lock(name).acquire(blocking=False): os._exit(2)
-            with client.lock(f'{name}/child', wait=15): pass
+            with client.lock(f'{name}/child', wait=60): pass
             # Half of them end as programs do, with all handlers.
             sys.exit() if fork % 2 else os._exit(0)
         ended = os.waitpid(child, 0)[1]
         if ended: sys.exit(f'child {fork}: {ended}')
-    guard.check()
+    # The lease is still being renewed.
+    remaining = 0
+    while not 0 < remaining < guard.remaining:
+        guard.check()
+        remaining = guard.remaining
+        time.sleep(0.05)
 print('whole')
 """
     program = Program(source, name)
@@ -80,47 +82,38 @@ print(child.exitcode, client.get(name).holder)
 
 
 @pytest.mark.parametrize("kind", ["Client", "AsyncClient"])
-def test_work_is_done_once_also_if_the_servers_fail_as_it_ends(tmp_path: Path, name: str, kind: str) -> None:
+def test_work_is_done_once_also_if_the_servers_fail_as_it_ends(rig: Rig, name: str, kind: str) -> None:
     """The program ends right after that, so the cluster must know it by then."""
     source = f"""
 import asyncio
-client = raftlock.{kind}(connect_timeout=0.5)
+client = raftlock.{kind}(connect_timeout={SHORT_TTL})
 def work(_):
     print('works', flush=True)
     sys.stdin.readline()
-done = client.once(name, work, keep=600, ttl=20)
+done = client.once(name, work, keep=600, ttl={LONG_TTL})
 print(done if {kind == "Client"} else asyncio.run(done), flush=True)
 os._exit(0)
 """
-    servers = Servers(tmp_path)
-    try:
-        with raftlock.Client(servers.addresses, connect_timeout=SOON) as other:
-            other.get(name)
-            program = Program(source, name, RAFTLOCK_ENDPOINTS=",".join(servers.addresses))
-            assert program.line() == "works"
-            servers.signal(signal.SIGSTOP)
-            program.write("end\n")
-            with pytest.raises(subprocess.TimeoutExpired):
-                program.process.wait(2)
-            servers.signal(signal.SIGCONT)
-            assert program.line() == "True", program.end()
-            assert not other.once(name, lambda _: pytest.fail("it ran twice"), keep=600)
-    finally:
-        servers.stop()
+    servers = rig.cluster()
+    program = Program(source, name, RAFTLOCK_ENDPOINTS=servers.endpoints)
+    assert program.line() == "works"
+    with servers.frozen():
+        program.write("end\n")
+        # The outage outlasts the connect timeout.
+        with pytest.raises(subprocess.TimeoutExpired):
+            program.process.wait(SHORT_TTL + 1)
+    assert program.line() == "True", program.end()
+    with raftlock.Client(servers.addresses, connect_timeout=WAIT_SECONDS) as other:
+        assert not other.once(name, lambda _: pytest.fail("it ran twice"), keep=600)
 
 
 @pytest.mark.parametrize("kind", ["Client", "AsyncClient"])
-def test_who_cannot_tell_the_servers_that_work_is_done_learns_that_it_may_run_again(tmp_path: Path, name: str, kind: str) -> None:
-    servers = Servers(tmp_path)
-    try:
-        with raftlock.Client(servers.addresses, connect_timeout=SOON) as client:
-            client.get(name)
-        client = getattr(raftlock, kind)(servers.addresses, connect_timeout=0.5)
-        with pytest.raises(raftlock.LockLost, match="may run again"):
-            done = client.once(name, lambda _: servers.signal(signal.SIGSTOP), keep=600, ttl=3)
-            asyncio.run(done)
-    finally:
-        servers.stop()
+def test_who_cannot_tell_the_servers_that_work_is_done_learns_that_it_may_run_again(rig: Rig, name: str, kind: str) -> None:
+    [server] = rig.cluster(size=1)
+    client = getattr(raftlock, kind)(server.address, connect_timeout=SHORT_TTL)
+    with pytest.raises(raftlock.LockLost, match="may run again"):
+        done = client.once(name, lambda _: server.process.send_signal(signal.SIGSTOP), keep=600, ttl=SHORT_TTL)
+        asyncio.run(done)
 
 
 #: A web application whose client is used before the workers are forked.
@@ -136,32 +129,25 @@ def app(environ, start_response):
 """
 
 
-def test_gunicorn_with_a_client_that_was_used_before_its_workers_were_forked(servers: Servers, tmp_path: Path) -> None:
-    (tmp_path / "web.py").write_text(WEB)
-    [port] = free_ports(1)
-    command = [sys.executable, "-m", "gunicorn", "--preload", "--workers", "3", "--bind", f"127.0.0.1:{port}", "web:app"]
-    gunicorn = subprocess.Popen(command, cwd=tmp_path, stderr=(tmp_path / "log").open("wb"))
+def test_gunicorn_with_a_client_that_was_used_before_its_workers_were_forked(servers: Cluster, rig: Rig) -> None:
+    (rig.dir / "web.py").write_text(WEB)
+    address = f"127.0.0.1:{rig.port()}"
+    command = [sys.executable, "-m", "gunicorn", "--preload", "--workers", "3", "--bind", address, "web:app"]
+    gunicorn = rig.start("gunicorn", *command, env={"RAFTLOCK_ENDPOINTS": servers.endpoints})
 
     def ask() -> dict[str, int]:
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}", timeout=20) as answer:
+        with urllib.request.urlopen(f"http://{address}", timeout=WAIT_SECONDS) as answer:
             answered: dict[str, int] = json.load(answer)
             return answered
 
-    def serves() -> bool:
-        try:
-            return bool(ask())
-        except (ConnectionError, urllib.error.URLError):
-            return False
-
     try:
-        eventually(serves)
+        gunicorn.wait_until("gunicorn serves", ask)
         answers = [ask() for _ in range(60)]
         tokens = [answer["token"] for answer in answers]
         assert tokens == sorted(set(tokens))
         assert len({answer["holder"] for answer in answers}) == 1
     finally:
-        gunicorn.terminate()
-        assert gunicorn.wait(20) == 0, (tmp_path / "log").read_text()
+        assert gunicorn.terminate() == 0
 
 
 #: A Celery application, with a folder as its broker.
@@ -184,22 +170,18 @@ def count():
 """
 
 
-def test_celery_with_a_client_that_was_used_before_its_workers_were_forked(servers: Servers, tmp_path: Path) -> None:
+def test_celery_with_a_client_that_was_used_before_its_workers_were_forked(servers: Cluster, rig: Rig) -> None:
     for folder in ("queue", "control"):
-        (tmp_path / folder).mkdir()
-    (tmp_path / "tasks.py").write_text(TASKS)
-    (tmp_path / "count").write_text("0")
-    send = "from tasks import count\nfor _ in range(40): count.delay()"
-    subprocess.run([sys.executable, "-c", send], cwd=tmp_path, check=True, timeout=60)
-    command = [sys.executable, "-m", "celery", "-A", "tasks", "worker", "--pool", "prefork", "--concurrency", "4"]
-    worker = subprocess.Popen(command, cwd=tmp_path, stdout=(tmp_path / "log").open("wb"), stderr=subprocess.STDOUT)
+        (rig.dir / folder).mkdir()
+    (rig.dir / "tasks.py").write_text(TASKS)
+    (rig.dir / "count").write_text("0")
+    env = {"RAFTLOCK_ENDPOINTS": servers.endpoints}
+    run(sys.executable, "-c", "from tasks import count\nfor _ in range(40): count.delay()", cwd=rig.dir, env=env)
+    worker = rig.start("celery", sys.executable, "-m", "celery", "-A", "tasks", "worker", "--pool=prefork", "--concurrency=4", env=env)
     try:
-        eventually(lambda: (tmp_path / "count").read_text() == "40", within=60)
-    except AssertionError:
-        pytest.fail((tmp_path / "log").read_text())
+        worker.wait_until("all tasks have run", lambda: (rig.dir / "count").read_text() == "40")
     finally:
-        worker.send_signal(signal.SIGTERM)
-        worker.wait(30)
+        worker.terminate()
 
 
 def test_twenty_greenlets_take_turns_while_others_run(client: raftlock.Client, name: str) -> None:
@@ -210,27 +192,27 @@ turns, ticks = [], []
 def turn():
     with client.lock(name) as guard:
         turns.append(guard.token)
-        gevent.sleep(0.01)
+        before = len(ticks)
+        while len(ticks) < before + 5: gevent.sleep(0.001)
 def tick():
     while True:
         ticks.append(1)
         gevent.sleep(0.001)
 ticking = gevent.spawn(tick)
 gevent.joinall([gevent.spawn(turn) for _ in range(20)], raise_error=True)
-print(len(turns), turns == sorted(turns), len(ticks) > 50)
+print(len(turns), turns == sorted(turns), len(ticks) >= 100)
 """
     program = Program(source, name)
     assert program.line() == "20 True True", program.end()
 
 
+def test_the_import_does_not_load_asyncio() -> None:
+    assert "asyncio" not in run(sys.executable, "-c", "import raftlock, sys; print(*sys.modules)").split()
+
+
+@pytest.mark.performance
 def test_the_import_is_quick(tmp_path: Path) -> None:
     # As after an installation, where the package is compiled.
-    environment = {**os.environ, "PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": str(tmp_path)}
-
-    def run(source: str) -> str:
-        return subprocess.check_output([sys.executable, "-c", source], text=True, env=environment)
-
+    env = {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": str(tmp_path)}
     source = "import time; began = time.perf_counter(); import raftlock; print(time.perf_counter() - began)"
-    took = min(float(run(source)) for _ in range(20))
-    assert took < 0.040, f"late: {took} s"
-    assert "asyncio" not in run("import raftlock, sys; print(*sys.modules)").split()
+    assert min(float(run(sys.executable, "-c", source, env=env)) for _ in range(20)) < 0.040

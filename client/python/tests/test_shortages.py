@@ -6,14 +6,14 @@ import threading
 
 import pytest
 import raftlock
-from conftest import SOON, Program, eventually
-from servers import Servers
+from conftest import SHORT_TTL, Program
+from raftlock_harness import WAIT_SECONDS, Cluster, until
 
 
-def test_a_thread_without_descriptors_learns_of_a_loss_and_can_release(servers: Servers, name: str) -> None:
-    source = """
+def test_a_thread_without_descriptors_learns_of_a_loss_and_can_release(servers: Cluster, name: str) -> None:
+    source = f"""
 import resource
-kept, expiring = client.lock(name).acquire(), client.lock(name + "/short", ttl=2, auto_renew=False).acquire()
+kept, expiring = client.lock(name).acquire(), client.lock(name + "/short", ttl={SHORT_TTL}, auto_renew=False).acquire()
 resource.setrlimit(resource.RLIMIT_NOFILE, (3, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
 is_lost = expiring.wait_until_lost()
 kept.release()
@@ -24,15 +24,15 @@ print(is_lost, not client.get(name).holders)
     program.end()
 
 
-def test_events_arrive_once_a_thread_can_be_started(servers: Servers, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_events_arrive_once_a_thread_can_be_started(servers: Cluster, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(_: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
     events: list[raftlock.LockEvent] = []
-    with raftlock.Client(connect_timeout=SOON, on_event=events.append) as client:
+    with raftlock.Client(connect_timeout=WAIT_SECONDS, on_event=events.append) as client:
         with monkeypatch.context() as shortage:
             shortage.setattr(threading.Thread, "start", fail)
             with client.lock(name):
                 pass
         client.get(name)
-        eventually(lambda: [event.kind for event in events] == ["acquired", "released"])
+        until("both events arrive", lambda: [event.kind for event in events] == ["acquired", "released"])

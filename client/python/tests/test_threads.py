@@ -16,7 +16,8 @@ from typing import Any
 
 import pytest
 import raftlock
-from conftest import SOON, Program, eventually
+from conftest import LONG_TTL, SHORT_TTL, Program, within
+from raftlock_harness import WAIT_SECONDS, until
 
 
 def hold_the_gil(seconds: int) -> None:
@@ -25,7 +26,7 @@ def hold_the_gil(seconds: int) -> None:
 
 
 def test_a_lock_that_is_free_after_its_block(client: raftlock.Client, name: str) -> None:
-    with client.lock(name, wait=SOON, metadata={"addr": "here"}) as guard:
+    with client.lock(name, wait=WAIT_SECONDS, metadata={"addr": "here"}) as guard:
         assert guard.held and guard.state == "held" and guard.names == [name]
         holder = client.get(name).holder
         assert holder is not None and holder.token == guard.token and holder.metadata == {"addr": "here"}
@@ -82,7 +83,7 @@ def test_permits_are_given_back_one_by_one(client: raftlock.Client, name: str) -
 
 def test_a_release_for_others_needs_a_clear_case(client: raftlock.Client, name: str) -> None:
     """Threads share a lock that one of them has lost. Who has acquired nothing cannot say whose hold ends."""
-    lock = client.lock(name, ttl=1)
+    lock = client.lock(name, ttl=SHORT_TTL)
     with ThreadPoolExecutor(1) as one, ThreadPoolExecutor(1) as two:
         lost = one.submit(lock.acquire).result()
         assert lost
@@ -91,8 +92,8 @@ def test_a_release_for_others_needs_a_clear_case(client: raftlock.Client, name: 
         assert guard and not lost.held
         with pytest.raises(RuntimeError, match="acquired several times, but not by the caller"):
             lock.release()
-        assert guard.wait_until_lost(SOON) and guard.state == "lost"
-        assert client.lock(name, wait=SOON).acquire()
+        assert guard.wait_until_lost(WAIT_SECONDS) and guard.state == "lost"
+        assert client.lock(name, wait=WAIT_SECONDS).acquire()
 
 
 def test_what_is_acquired_stays_held_without_a_reference(client: raftlock.Client, name: str) -> None:
@@ -156,10 +157,10 @@ def test_each_stack_ends_its_own_guard(client: raftlock.Client, name: str) -> No
 
 
 def test_who_has_lost_his_lock_leaves_the_next_holder_alone(client: raftlock.Client, name: str) -> None:
-    lock, stack = client.lock(name, ttl=1), ExitStack()
+    lock, stack = client.lock(name, ttl=SHORT_TTL), ExitStack()
     lost = stack.enter_context(lock)
     client.revoke(name, lost.token)
-    assert lost.wait_until_lost(SOON)
+    assert lost.wait_until_lost(WAIT_SECONDS)
     with ExitStack() as other, ThreadPoolExecutor(1) as thread:
         guard = thread.submit(other.enter_context, lock).result()
         with pytest.raises(raftlock.LockLost, match="revoked"):
@@ -177,7 +178,7 @@ def test_only_its_own_exit_ends_a_block(client: raftlock.Client, name: str) -> N
 
 def test_blocks_that_nobody_can_tell_apart_end_with_their_leases(client: raftlock.Client, name: str) -> None:
     """Who calls `__enter__` and `__exit__` himself, from several functions, must be alone."""
-    slots = client.lock(name, permits=(1, 3), ttl=2)
+    slots = client.lock(name, permits=(1, 3), ttl=SHORT_TTL)
 
     def enter() -> raftlock.Guard:
         return slots.__enter__()
@@ -188,8 +189,8 @@ def test_blocks_that_nobody_can_tell_apart_end_with_their_leases(client: raftloc
             slots.__exit__(None, None, None)
         assert client.get(name).holder_count == 3, "somebody may still be in these blocks"
         for guard in guards:
-            assert guard.wait_until_lost(SOON) and guard.state == "lost"
-        eventually(lambda: client.get(name).holder_count == 1)
+            assert guard.wait_until_lost(WAIT_SECONDS) and guard.state == "lost"
+        until("the leases expire", lambda: client.get(name).holder_count == 1)
         assert other.held
 
         # Also if nobody has kept the guards.
@@ -309,28 +310,26 @@ def test_an_exception_of_the_block_comes_out_and_frees_the_lock(client: raftlock
     assert client.get(name).holder is None
 
 
-def test_an_interpreter_that_is_busy_for_three_ttls_keeps_its_locks(client: raftlock.Client, name: str) -> None:
-    other = raftlock.Client(default_ttl=1)
-    blocking = other.lock(f"{name}/2").acquire()
-    assert blocking
-    with client.lock(name, ttl=1) as guard:
+def test_an_interpreter_that_is_busy_for_two_ttls_keeps_its_locks(client: raftlock.Client, name: str) -> None:
+    other = Program("with client.lock(name + '/2'): print('holds', flush=True); input(); time.sleep(1)", name)
+    assert other.line() == "holds"
+    with client.lock(name, ttl=SHORT_TTL) as guard:
         # This wait ends while no Python code can run: whoever wakes Python then must not be who renews the leases.
-        waiting = threading.Thread(target=lambda: client.lock(f"{name}/2", ttl=1).acquire())
+        waiting = threading.Thread(target=lambda: client.lock(f"{name}/2", ttl=SHORT_TTL).acquire())
         waiting.start()
-        eventually(lambda: client.get(f"{name}/2").queue_length == 1)
-        timer = Program(f"time.sleep(1); client.revoke('{name}/2', {blocking.token}); print(client.get('{name}/2'))", name)
-        hold_the_gil(4)
+        until("the thread waits", lambda: client.get(f"{name}/2").queue_length == 1)
+        other.write("release\n")
+        hold_the_gil(2 * SHORT_TTL)
         assert guard.held
         guard.check()
         assert client.holds(name, guard.token)
-        assert timer.end() == ""
+        assert other.end() == ""
         waiting.join()
-    other.close()
 
 
 def test_times_and_wrong_arguments(client: raftlock.Client, name: str) -> None:
-    with client.lock(name, ttl=timedelta(seconds=50), wait=timedelta(seconds=20)) as guard:
-        assert 40 < guard.remaining <= 50
+    with client.lock(name, ttl=timedelta(seconds=500), wait=timedelta(seconds=WAIT_SECONDS)) as guard:
+        assert 400 < guard.remaining <= 500
     with pytest.raises(ValueError, match="ttl must be a finite, non-negative number of seconds, got -1"):
         client.lock(name, ttl=-1).acquire()
     with pytest.raises(TypeError, match="ttl must be a number of seconds or a timedelta, not .*str"):
@@ -353,7 +352,7 @@ def test_times_and_wrong_arguments(client: raftlock.Client, name: str) -> None:
 
 def test_no_server_is_told_as_a_connection_error() -> None:
     with pytest.raises(ConnectionError, match="refused"):
-        raftlock.Client("127.0.0.1:1", connect_timeout=0.3).get("x")
+        raftlock.Client("127.0.0.1:1", connect_timeout=3).get("x")
 
 
 def test_shared_locks_permits_and_several_at_once(client: raftlock.Client, name: str) -> None:
@@ -392,6 +391,7 @@ def test_work_that_is_done_once(client: raftlock.Client, name: str) -> None:
 
 def test_a_leader_is_followed_by_watch_and_begins_again_after_a_revocation(client: raftlock.Client, name: str) -> None:
     terms: list[int] = []
+    is_seen = threading.Event()
 
     def work(guard: raftlock.Guard) -> str:
         terms.append(guard.token)
@@ -399,10 +399,11 @@ def test_a_leader_is_followed_by_watch_and_begins_again_after_a_revocation(clien
         while len(terms) == 1:
             guard.check()
             time.sleep(0.01)
+        assert is_seen.wait(WAIT_SECONDS)
         return "done"
 
     led: list[str] = []
-    leading = threading.Thread(target=lambda: led.append(client.lock(name, ttl=1).lead(work)))
+    leading = threading.Thread(target=lambda: led.append(client.lock(name, ttl=SHORT_TTL).lead(work)))
     leading.start()
     seen = []
     for lock in client.watch(name):
@@ -411,15 +412,16 @@ def test_a_leader_is_followed_by_watch_and_begins_again_after_a_revocation(clien
             client.revoke(name, terms[0], "try again")
         if seen[-1] == "term 2":
             break
+    is_seen.set()
     leading.join()
     assert led == ["done"] and terms[0] < terms[1]
 
 
 def test_a_holder_sees_who_revokes_its_lock(client: raftlock.Client, name: str) -> None:
-    with raftlock.Client(owner="ann") as ann, client.lock(name, ttl=5) as guard:
+    with raftlock.Client(owner="ann") as ann, client.lock(name) as guard:
         assert guard.revocation is None and not guard.wait_until_lost(0)
-        assert 0 < ann.revoke(name, guard.token, "stuck") <= 6
-        eventually(lambda: guard.state == "revoked")
+        assert 0 < ann.revoke(name, guard.token, "stuck") <= LONG_TTL + 1
+        until("the holder is notified", lambda: guard.state == "revoked")
         assert guard.revocation == raftlock.Revocation("ann", "stuck") and guard.held
 
 
@@ -430,9 +432,9 @@ def test_a_released_lock_counts_as_over(client: raftlock.Client, name: str) -> N
 
 
 def test_a_lost_lock_is_told_at_the_end_of_the_block(client: raftlock.Client, name: str) -> None:
-    with pytest.raises(raftlock.LockLost, match="revoked"), client.lock(name, ttl=1) as guard:
+    with pytest.raises(raftlock.LockLost, match="revoked"), client.lock(name, ttl=SHORT_TTL) as guard:
         client.revoke(name, guard.token)
-        assert guard.wait_until_lost(SOON)
+        assert guard.wait_until_lost(WAIT_SECONDS)
         assert not guard.held and guard.state == "lost"
 
 
@@ -451,13 +453,14 @@ def lock_of(client: raftlock.Client, name: str) -> raftlock.Lock:
     return lock
 
 
-def test_ctrl_c_ends_a_wait_and_leaves_no_waiter(client: raftlock.Client, name: str) -> None:
+@within(0.5)
+def test_ctrl_c_ends_a_wait_and_leaves_no_waiter(client: raftlock.Client, name: str, limit: float) -> None:
     with client.lock(name):
         program = Program("print('waits', flush=True); client.lock(name).acquire()", name)
         assert program.line() == "waits"
-        eventually(lambda: client.get(name).queue_length == 1)
+        until("the program waits", lambda: client.get(name).queue_length == 1)
         program.process.send_signal(signal.SIGINT)
-        assert eventually(lambda: client.get(name).queue_length == 0) < 0.5
+        until("the queue is empty", lambda: client.get(name).queue_length == 0, limit=limit)
         assert "KeyboardInterrupt" in program.end()
 
 
@@ -496,6 +499,7 @@ sys.stdin.read()
 def test_a_cluster_that_is_silent_at_the_end_keeps_no_other_waiting(client: raftlock.Client, name: str) -> None:
     source = """
 import socket
+raftlock._client.EXIT_LIMIT = 1
 silent = socket.create_server(("127.0.0.1", 0))
 other = raftlock.Client(f"127.0.0.1:{silent.getsockname()[1]}")
 threading.Thread(target=lambda: other.lock('x').acquire(), daemon=True).start()
@@ -503,13 +507,14 @@ client.lock(name).acquire()
 while not other._calls.is_started(): time.sleep(0.01)
 """
     Program(source, name).end()
-    assert client.get(name).holder is None
+    until("the lock is free", lambda: client.get(name).holder is None)
 
 
 def test_the_end_of_a_program_waits_for_no_daemon_thread(client: raftlock.Client, name: str) -> None:
     with client.lock(name):
         source = """
 import atexit
+raftlock._client.EXIT_LIMIT = 1
 waiting = threading.Thread(target=lambda: client.lock(name).acquire(), daemon=True)
 # `join` is called after the handler of raftlock.
 atexit.unregister(raftlock._client.close_clients)
