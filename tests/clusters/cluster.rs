@@ -11,7 +11,7 @@ use raftlock_server::node::Environment;
 use tonic::Code;
 
 fn lock(name: &str, owner: &str) -> LockRequest {
-    LockRequest { resource_id: name.into(), client_id: owner.into(), ttl_seconds: 30, ..Default::default() }
+    LockRequest { resource_id: name.into(), client_id: owner.into(), ttl_seconds: 600, ..Default::default() }
 }
 
 #[tokio::test]

@@ -88,7 +88,7 @@ async fn round(cluster: &TestCluster, at: usize) {
             key: 1,
             secret,
             owner,
-            ttl_ms: 1_000,
+            ttl_ms: 4_000,
             number: 1,
             attachment: 1,
             ..Default::default()

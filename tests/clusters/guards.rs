@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use raftlock::Client;
-use raftlock_harness::cluster::{PATIENCE, TestCluster, eventually, measured};
+use raftlock_harness::cluster::{PATIENCE, PAUSE, TestCluster, eventually, soon};
 
 async fn client(cluster: &TestCluster, owner: &str) -> Client {
     Client::builder().endpoints(cluster.endpoints()).owner(owner).connect().await.expect("a server answers")
@@ -15,7 +15,7 @@ async fn client(cluster: &TestCluster, owner: &str) -> Client {
 async fn a_blocked_application_keeps_its_lock() {
     let cluster = TestCluster::start(3).await;
     let watcher = client(&cluster, "watcher").await;
-    let (endpoints, ttl) = (cluster.endpoints(), Duration::from_secs(4));
+    let (endpoints, ttl) = (cluster.endpoints(), Duration::from_secs(5));
     let (taken, told) = tokio::sync::oneshot::channel();
     let (seen, done) = std::sync::mpsc::channel::<()>();
     let application = std::thread::spawn(move || {
@@ -103,7 +103,6 @@ fn child_drops_its_guard_and_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[allow(clippy::disallowed_methods, reason = "the harness measures with its own clock")]
 async fn a_program_that_ends_leaves_its_lock_free() {
     let cluster = TestCluster::start(3).await;
     let next = client(&cluster, "next").await;
@@ -116,10 +115,7 @@ async fn a_program_that_ends_leaves_its_lock_free() {
             .expect("it runs");
         let said = String::from_utf8_lossy(&ended.stdout);
         assert!(ended.status.success() && said.contains("it had the lock"), "{ends_by}: {said}");
-        let asked = Instant::now();
-        let guard = next.lock("k").wait(PATIENCE).await.expect("granted");
-        let took = asked.elapsed();
-        assert!(took < measured(Duration::from_millis(100)), "{ends_by}: {took:?}");
+        let guard = next.lock("k").wait(PATIENCE).await.expect(ends_by);
         guard.release().await.expect("released");
     }
     next.close().await;
@@ -163,27 +159,32 @@ async fn a_lock_delay_lies_between_a_loss_and_the_next_grant() {
     let (cut_off, delay) = (cluster.follower().await, Duration::from_secs(2));
     let first =
         Client::builder().endpoints(&cluster.configs[cut_off].listen).connect().await.expect("it answers");
-    let wanted = first.lock("k").ttl(Duration::from_secs(4)).lock_delay(delay);
+
     let others: Vec<_> =
         (0..3).filter(|at| *at != cut_off).map(|at| cluster.configs[at].listen.clone()).collect();
     let next = Client::connect(others.join(",")).await.expect("they answer");
 
-    let guard = wanted.clone().await.expect("granted");
+    // No test outlasts this delay, which must not follow a release.
+    let guard = first.lock("k").lock_delay(PATIENCE).await.expect("granted");
     let granted = async || {
-        let guard = next.lock("k").await.expect("granted");
+        let guard = soon("the next grant", next.lock("k").acquire()).await.expect("granted");
         (Instant::now(), guard)
     };
-    let begun = Instant::now();
-    let (released, (at, again)) = tokio::join!(guard.release(), granted());
+    let (released, (_, again)) = tokio::join!(guard.release(), granted());
     released.expect("released");
-    assert!(at - begun < measured(Duration::from_millis(100)), "a release frees at once");
+
     again.release().await.expect("released");
 
-    let guard = wanted.await.expect("granted");
+    let guard = first.lock("k").ttl(Duration::from_secs(4)).lock_delay(delay).await.expect("granted");
     cluster.isolate(cut_off);
     let lost = async {
-        guard.lost().await;
-        Instant::now()
+        // The last time at which the guard was certainly held.
+        let mut held = Instant::now();
+        while let (now, true) = (Instant::now(), guard.is_held()) {
+            held = now;
+            tokio::time::sleep(PAUSE).await;
+        }
+        held
     };
     let (lost, (at, _again)) = tokio::join!(lost, granted());
     assert!(at >= lost + delay, "lost, and granted {:?} later", at.saturating_duration_since(lost));

@@ -1,25 +1,25 @@
 //! Callers that disconnect while they wait for a lock leave no waiter behind. (For operators that disconnect see
 //! `src/world/operator.rs`.)
 
-use std::time::Duration;
-
-use raftlock_harness::cluster::{TestCluster, eventually, within};
+use raftlock_harness::cluster::{TestCluster, eventually};
+use raftlock_harness::http::metric;
 use raftlock_proto::v1::*;
+use raftlock_server::config::HttpListen;
 
 use crate::raw::{lock, patient, reason};
 
-/// If a node stops renewing a waiting call, the wait ends after ten seconds. A cancelled wait ends much earlier.
-const AT_ONCE: Duration = Duration::from_secs(5);
-
 #[tokio::test]
 async fn who_hangs_up_while_waiting_leaves_no_wait_behind_on_any_node() {
-    let cluster = TestCluster::start(3).await;
+    let cluster =
+        TestCluster::start_with(3, |config| config.http_listen = HttpListen::At("127.0.0.1:0".to_owned()))
+            .await;
     let leader = cluster.leader().await;
     let waiters = |wanted: u64| {
         let cluster = &cluster;
         async move || (cluster.status(leader).waiters == wanted).then_some(())
     };
-    let held = cluster.client(leader).await.lock(lock("k", "holder")).await.expect("answered").into_inner();
+    let holder = LockRequest { ttl_seconds: 600, ..lock("k", "holder") };
+    let held = cluster.client(leader).await.lock(holder).await.expect("answered").into_inner();
     assert!(held.success);
     for node in 0..3 {
         let mut client = cluster.client(node).await;
@@ -27,8 +27,11 @@ async fn who_hangs_up_while_waiting_leaves_no_wait_behind_on_any_node() {
         let waiting = tokio::spawn(async move { client.lock(patient(request)).await });
         eventually("it waits", waiters(1)).await;
         waiting.abort();
-        within(AT_ONCE, "it leaves at once", eventually("it does not wait any more", waiters(0))).await;
+        eventually("it does not wait any more", waiters(0)).await;
     }
+    // If a node only stopped renewing a waiting call, the wait would expire after ten seconds.
+    let port = cluster.node(leader).http_address().expect("it has the port");
+    assert_eq!(metric(port, "raftlock_session_ends_total{cause=\"expired\"}").await, 0);
     cluster.end().await;
 }
 

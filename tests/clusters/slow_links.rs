@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlock_harness::cluster::{TestCluster, eventually, lively, within};
+use raftlock_harness::cluster::{TestCluster, eventually, lively};
 use raftlock_proto::v1::GetLockRequest;
 use raftlock_server::net::{BoxFuture, Connection, Listen, Net};
 use raftlock_server::node::Environment;
@@ -116,14 +116,17 @@ async fn a_leader_without_a_quorum_does_not_keep_five_voters_from_electing_anoth
 #[tokio::test]
 async fn a_forwarded_call_fails_as_soon_as_the_leader_is_silent() {
     let cluster = TestCluster::start_with(3, lively).await;
-    let follower = cluster.follower().await;
-    grants_and_reads(&cluster, follower, "k").await;
-    let mut client = cluster.client(follower).await;
-    cluster.isolate(follower);
-    // A keepalive would fail the call after two seconds at the earliest.
-    let failed =
-        within(Duration::from_millis(1_900), "the call fails", client.lock(lock("other", "a"))).await;
-    let failed = failed.expect_err("it reaches no leader");
-    assert!(["OUTCOME_UNKNOWN", "NO_LEADER", "NOT_LEADER"].contains(&&*reason(&failed)), "{failed:?}");
+    // A keepalive fails the call after two seconds at the earliest. A faster failure can still be delayed.
+    eventually("the call fails before a keepalive does", async || {
+        cluster.heal();
+        let follower = cluster.follower().await;
+        grants_and_reads(&cluster, follower, "k").await;
+        let (mut client, cut) = (cluster.client(follower).await, Instant::now());
+        cluster.isolate(follower);
+        let failed = client.lock(lock("other", "a")).await.expect_err("it reaches no leader");
+        assert!(["OUTCOME_UNKNOWN", "NO_LEADER", "NOT_LEADER"].contains(&&*reason(&failed)), "{failed:?}");
+        (cut.elapsed() < Duration::from_millis(1_900)).then_some(())
+    })
+    .await;
     cluster.end().await;
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use raftlock_harness::cluster::{TestCluster, calm, eventually, lively};
@@ -18,9 +18,6 @@ const METADATA_BYTES: usize = 4_000;
 /// Number of locks in the table. Its snapshot has about 6 MB: many chunks, but small enough for a debug build, which checks the
 /// table after each batch.
 const LOCKS: usize = 1_500;
-
-/// The longest time for an answer. If heartbeats were late by this much, they would cause several elections.
-const SLOWEST: Duration = Duration::from_secs(3);
 
 fn heavy(number: usize) -> LockRequest {
     let metadata = BTreeMap::from([("m".to_owned(), "x".repeat(METADATA_BYTES))]);
@@ -68,22 +65,19 @@ async fn load(client: &RaftLockClient<Channel>, count: usize) {
     calls.buffer_unordered(64).for_each(async |_| {}).await;
 }
 
-/// Makes one call after another, and measures the longest.
+/// Makes one call after another.
 struct Prober {
     stop: Arc<AtomicBool>,
     answered: Arc<AtomicU64>,
-    task: tokio::task::JoinHandle<Duration>,
+    task: tokio::task::JoinHandle<()>,
 }
 
 impl Prober {
-    #[allow(clippy::disallowed_methods, reason = "the test measures how long answers take")]
     fn start(mut client: RaftLockClient<Channel>) -> Prober {
         let (stop, answered) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let (stopped, count) = (stop.clone(), answered.clone());
         let task = tokio::spawn(async move {
-            let mut slowest = Duration::ZERO;
             while !stopped.load(Ordering::Relaxed) {
-                let asked = Instant::now();
                 let name = "probe".to_owned();
                 let lock = LockRequest {
                     resource_id: name.clone(),
@@ -94,10 +88,8 @@ impl Prober {
                 let unlock =
                     UnlockRequest { resource_id: name, client_id: "prober".into(), ..Default::default() };
                 assert!(client.unlock(unlock).await.expect("released").into_inner().success);
-                slowest = slowest.max(asked.elapsed());
                 count.fetch_add(1, Ordering::Relaxed);
             }
-            slowest
         });
         Prober { stop, answered, task }
     }
@@ -106,9 +98,9 @@ impl Prober {
         self.answered.load(Ordering::Relaxed)
     }
 
-    async fn slowest(self) -> Duration {
+    async fn stop(self) {
         self.stop.store(true, Ordering::Relaxed);
-        self.task.await.expect("every call was answered")
+        self.task.await.expect("every call was answered");
     }
 }
 
@@ -175,10 +167,9 @@ async fn commits_go_on_while_large_snapshots_are_taken_and_travel() {
     cluster.restart(down).await;
     caught_up(&cluster, down, applied).await;
     let while_travelling = prober.answered() - while_taken;
-    let slowest = prober.slowest().await;
-    println!("answered {while_taken} while taken, {while_travelling} while travelling; slowest {slowest:?}");
+    prober.stop().await;
+    println!("answered {while_taken} while taken, {while_travelling} while travelling");
     assert!(while_travelling > 0, "nobody was answered while the snapshot travelled");
-    assert!(slowest < SLOWEST, "somebody waited {slowest:?}");
     assert_eq!(cluster.status(leader).term, term, "no election for it");
     cluster.end().await;
 }

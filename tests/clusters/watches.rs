@@ -1,10 +1,9 @@
 //! Watched locks on a real cluster: each watcher sees a lock's tokens only rise, and ends with what the lock table has.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
 
 use raftlock::{Client, LockInfo, Watch};
-use raftlock_harness::cluster::{PAUSE, TestCluster, eventually, lively, measured, soon};
+use raftlock_harness::cluster::{PAUSE, TestCluster, eventually, lively, soon};
 
 const LOCKS: usize = 20;
 
@@ -123,7 +122,6 @@ async fn cluster_token(client: &Client) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[allow(clippy::disallowed_methods, reason = "the test measures how long it takes")]
 async fn watchers_of_a_node_without_a_leader_go_on_elsewhere() {
     let cluster = TestCluster::start_with(3, lively).await;
     let leader = cluster.leader().await;
@@ -135,11 +133,8 @@ async fn watchers_of_a_node_without_a_leader_go_on_elsewhere() {
         (0..3).filter(|at| *at != leader).map(|at| cluster.configs[at].listen.clone()).collect();
     let others = client_of(&others.join(",")).await;
     cluster.isolate(leader);
-    let cut = Instant::now();
     let guard = others.lock("k").await.expect("granted by the next leader");
-    let told = watch.next().await.expect("a state");
-    let took = cut.elapsed();
+    let told = soon("the next state", watch.next()).await.expect("a state");
     assert_eq!(told.holder().map(|holder| holder.token), Some(guard.token()));
-    assert!(took < measured(Duration::from_secs(3)), "{took:?}");
     cluster.end().await;
 }

@@ -2,9 +2,11 @@
 
 use std::sync::{Arc, OnceLock, mpsc};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use raftlock::{Client, EventFilter, EventReceiver, LockEvent, LostReason};
 use raftlock_proto::v1::{self, ticket_outcome::Outcome};
+use raftlock_testing::wait::eventually;
 use raftlock_testing::{Cluster, PATIENCE};
 
 use crate::support::*;
@@ -107,6 +109,13 @@ async fn a_hook_that_panics_gets_all_events_before_close_returns() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hook_can_close_its_client() {
+    // A `close` that waits for the hook always takes a second, and one that does not can still be delayed.
+    eventually("it does not wait for itself", async || (close_from_the_hook().await < s(1.0)).then_some(()))
+        .await;
+}
+
+/// Returns how long `close` took.
+async fn close_from_the_hook() -> Duration {
     let (own, (sender, closed)) = (Arc::new(OnceLock::<Client>::new()), mpsc::channel());
     let (runtime, in_hook) = (tokio::runtime::Handle::current(), own.clone());
     let hook = move |_: &LockEvent| {
@@ -116,9 +125,5 @@ async fn a_hook_can_close_its_client() {
     };
     let stub = raftlock_testing::Stub::with(Client::builder().on_event(hook)).unwrap();
     let _guard = own.get_or_init(|| stub.client()).lock("k").await;
-    raftlock_testing::wait::at_most(
-        "it does not wait for itself",
-        closed.recv_timeout(PATIENCE).unwrap(),
-        s(0.9),
-    );
+    closed.recv_timeout(PATIENCE).unwrap()
 }

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
 use raftlock::{Client, Error};
-use raftlock_testing::{Cluster, wait};
+use raftlock_testing::{Cluster, PATIENCE, wait};
 
 use crate::support::s;
 
@@ -25,7 +25,7 @@ async fn a_done_mark_outlasts_an_outage_and_a_try_says_why_it_failed() {
     tokio::time::sleep(s(2.0)).await;
     cluster.restart(0).await;
     wait::eventually("the process exits", async || child.try_wait().unwrap()).await;
-    assert!(matches!(cluster.connect().await.lock("job").wait(s(5.0)).await, Err(Error::Done(_))));
+    assert!(matches!(cluster.connect().await.lock("job").wait(PATIENCE).await, Err(Error::Done(_))));
 }
 
 #[tokio::test]

@@ -42,9 +42,9 @@ async fn scoped_calls_and_time_limits_work_as_usual() {
     };
     assert_eq!(client.lock("leader").lead(term).await.unwrap(), 4);
 
-    let renewed = client.lock("renewed").ttl(s(1.0)).await.unwrap();
+    let renewed = client.lock("renewed").ttl(s(4.0)).await.unwrap();
     let limited = client.lock("limited").max_hold(s(0.5)).await.unwrap();
-    let manual = client.lock("manual").ttl(s(1.0)).auto_renew(false).await.unwrap();
+    let manual = client.lock("manual").ttl(s(4.0)).auto_renew(false).await.unwrap();
     assert_eq!(soon("the limit", limited.lost()).await, LostReason::MaxHold);
     assert_eq!(soon("the TTL", manual.lost()).await, LostReason::Expired);
     assert!(renewed.is_held());

@@ -1,11 +1,10 @@
 //! Tests with the keeper on its own thread and in real time: an application that blocks its runtime loses no lock. The server
 //! has its own thread.
 
-use std::time::{Duration, Instant};
-
 use crate::support::table::Table;
 use crate::support::*;
 use raftlock::Client;
+use raftlock_testing::wait::until;
 
 fn cluster() -> (Net, Table, Client) {
     let (net, table) = (Net::default(), Table::default());
@@ -18,26 +17,15 @@ fn app() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
 }
 
-/// Waits until `is_so` is true. The limit is far above the usual time. `tests/again` knows the word `late:`.
-#[allow(clippy::disallowed_methods, reason = "a test's patience, not the code's clock")]
-fn wait_until(what: &str, is_so: impl Fn() -> bool) {
-    let started = Instant::now();
-    while !is_so() {
-        assert!(started.elapsed() < Duration::from_secs(20), "late: {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
-
 #[test]
 fn a_blocked_application_keeps_its_lock() {
     let (_net, table, client) = cluster();
     app().block_on(async {
-        let guard = client.lock("k").ttl(s(1.0)).await.unwrap();
+        let guard = client.lock("k").ttl(s(4.0)).await.unwrap();
         let before = table.renewals();
-        // Block the only thread of the application's runtime for three TTLs.
-        std::thread::sleep(s(3.0));
+        // Block the only thread of the application's runtime for longer than the TTL.
+        until("the lease is renewed four times", || table.renewals() >= before + 4);
         assert!(guard.is_held());
-        assert!(table.renewals() >= before + 6, "{} renewals", table.renewals() - before);
         guard.release().await.unwrap();
         client.close().await;
     });
@@ -52,7 +40,7 @@ fn a_guard_outlives_its_runtime_and_releases_without_one() {
     drop(runtime);
     assert!(guard.is_held());
     drop(guard);
-    wait_until("the lock is free", || table.is_free("k"));
+    until("the lock is free", || table.is_free("k"));
 }
 
 #[test]
@@ -66,7 +54,7 @@ fn a_panic_releases_the_lock() {
         })
     };
     assert!(working.join().is_err());
-    wait_until("the lock is free", || table.is_free("k"));
+    until("the lock is free", || table.is_free("k"));
 }
 
 #[test]
@@ -80,7 +68,7 @@ fn a_task_that_is_dropped_with_its_runtime_leaves_the_queue() {
     });
     drop((waiting, runtime));
     drop(first);
-    wait_until("nobody is granted the lock for good", || table.is_free("k"));
+    until("nobody is granted the lock for good", || table.is_free("k"));
 }
 
 #[test]
@@ -88,7 +76,7 @@ fn dropping_everything_closes_the_session() {
     let (_net, table, client) = cluster();
     let guard = app().block_on(client.lock("k").into_future()).unwrap();
     drop((client, guard));
-    wait_until("the session is closed", || table.closed() == 1);
+    until("the session is closed", || table.closed() == 1);
     assert!(table.is_free("k"));
 }
 

@@ -5,6 +5,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use raftlock::{Client, Error};
+use raftlock_harness::http::metric;
+use raftlock_server::config::HttpListen;
 use raftlock_testing::{Cluster, wait};
 
 use crate::run::built;
@@ -20,8 +22,8 @@ async fn terminate_twice(program: &Child) {
 
 /// Returns what it has printed, after the signal has ended it.
 async fn output(program: Child) -> String {
-    let ended = tokio::task::spawn_blocking(|| program.wait_with_output()).await;
-    let ended = wait::soon("the program ends", async { ended.expect("no panic").expect("ours") }).await;
+    let ended = tokio::task::spawn_blocking(|| program.wait_with_output());
+    let ended = wait::soon("the program ends", ended).await.expect("no panic").expect("ours");
     assert_eq!(ended.status.signal(), Some(libc::SIGTERM), "{ended:?}");
     String::from_utf8(ended.stdout).expect("text")
 }
@@ -29,7 +31,8 @@ async fn output(program: Child) -> String {
 /// Three candidates in one process; the second gets no turn.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_work_of_the_leader_ends_before_the_next_one_leads() {
-    let cluster = Cluster::start(1).await;
+    let cluster =
+        Cluster::start_with(1, |config| config.http_listen = HttpListen::At("127.0.0.1:0".to_owned())).await;
     let client = cluster.connect().await;
     let mut command = Command::new(built("leader_election"));
     let program = command.arg(format!("--endpoints={}", cluster.endpoints())).stdout(Stdio::piped()).spawn();
@@ -38,9 +41,11 @@ async fn the_work_of_the_leader_ends_before_the_next_one_leads() {
     let first = wait::eventually("one leads", leads).await;
     terminate_twice(&program).await;
 
-    // Its TTL is 30 s.
-    let next = wait::within(Duration::from_secs(5), "the next one leads", client.lock("scheduler").acquire());
+    let next = wait::soon("the next one leads", client.lock("scheduler").acquire());
     assert!(next.await.expect("granted").token() > first);
+    let expired = "raftlock_session_ends_total{cause=\"expired\"}";
+    let port = cluster.node(0).http_address().expect("it has the port");
+    assert_eq!(metric(port, expired).await, 0, "the lock was not released");
     let output = output(program).await;
     assert_eq!(
         (output.matches(" is the leader,").count(), output.matches(" finished its work").count()),

@@ -6,11 +6,10 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
-use chrono::Local;
+use chrono::{DateTime, Local, SubsecRound};
 
 use crate::run;
 use raftlock_testing::PATIENCE;
-use raftlock_testing::wait::late;
 use raftlock_testing::wires::FreePorts;
 
 /// How the three nodes form a cluster.
@@ -33,6 +32,8 @@ struct Line {
 struct Terminals {
     processes: Vec<Option<Child>>,
     names: Vec<String>,
+    /// When all of them ask for the lock.
+    start: DateTime<Local>,
     lines: Receiver<Line>,
     /// All lines so far, for the message of a failed test.
     heard: Vec<String>,
@@ -44,17 +45,26 @@ impl Terminals {
     fn start(how: How, order: [usize; 3], flags: &[&str]) -> Terminals {
         let ports = FreePorts::take(3);
         let names = ports.addresses.clone();
-        let start = (Local::now() + Duration::from_secs(5)).format("%T").to_string();
+        let start = (Local::now() + Duration::from_secs(5)).trunc_subsecs(0);
         let (hear, lines) = channel();
-        let mut terminals =
-            Terminals { processes: vec![None, None, None], names, lines, heard: Vec::new(), _ports: ports };
+        let mut terminals = Terminals {
+            processes: vec![None, None, None],
+            names,
+            start,
+            lines,
+            heard: Vec::new(),
+            _ports: ports,
+        };
         for who in order {
             let mut command = Command::new(run::built("simultaneous"));
             let seeds = match how {
                 How::Joining => terminals.names[0].clone(),
                 How::Together => terminals.names.join(","),
             };
-            command.args([&terminals.names[who], &seeds, &start]).args(flags).stdout(Stdio::piped());
+            command
+                .args([&terminals.names[who], &seeds, &start.format("%T").to_string()])
+                .args(flags)
+                .stdout(Stdio::piped());
             if how == How::Together {
                 command.arg("--bootstrap-expect=3");
             }
@@ -73,7 +83,7 @@ impl Terminals {
         loop {
             let left = PATIENCE.saturating_sub(begun.elapsed());
             let Ok(line) = self.lines.recv_timeout(left) else {
-                late(format_args!("{what}; heard\n{}", self.heard.join("\n")))
+                panic!("timed out: {what}; heard\n{}", self.heard.join("\n"))
             };
             self.heard.push(line.text.clone());
             if let Some(told) = tells(&line) {
@@ -140,22 +150,19 @@ fn read(who: usize, output: impl BufRead + Send + 'static, hear: Sender<Line>) {
     });
 }
 
-/// One process gets the lock, renews it, and leaves. The next one gets it long before the TTL ends.
-#[allow(clippy::disallowed_methods, reason = "the test measures with its own clock")]
+/// One process gets the lock, renews it, and leaves. The next one gets it although no test outlasts the TTL.
 fn passes_on(how: How, order: [usize; 3]) {
-    let ttl = Duration::from_secs(120);
-    let mut three = Terminals::start(how, order, &["--renew-after=3", "--every=1"]);
+    let mut three = Terminals::start(how, order, &["--ttl=600", "--renew-after=3", "--every=1"]);
     let (winner, token) = three.winner();
     let others: Vec<usize> = (0..3).filter(|who| *who != winner).collect();
     let names = three.names.clone();
     three.wait_for_waiters(winner, &[&names[others[0]], &names[others[1]]]);
     three.wait_for_line(winner, "renewed example-key");
 
-    let begun = Instant::now();
     three.leaves(winner);
     let (next, higher) = three.winner();
     assert!(next != winner && higher > token);
-    assert!(begun.elapsed() < ttl / 2, "it passed on because it was released");
+
     // The third still waits, and is the last to win.
     let last = 3 - winner - next;
     three.wait_for_waiters(next, &[&names[last]]);
@@ -165,26 +172,19 @@ fn passes_on(how: How, order: [usize; 3]) {
     three.leaves(last);
 }
 
-/// One process gets the lock and is killed. The next one gets it when the lease ends, not earlier, and not
-/// much later.
-#[allow(clippy::disallowed_methods, reason = "the test measures with its own clock")]
+/// One process gets the lock and is killed. The next one gets it when the lease ends, and not earlier.
 fn is_followed_when_killed(how: How) {
     let ttl = Duration::from_secs(6);
     let mut three = Terminals::start(how, [0, 1, 2], &["--ttl=6", "--renew-after=3600", "--every=1"]);
     let (winner, token) = three.winner();
-    let won = Instant::now();
     let names = three.names.clone();
     let others: Vec<&str> = (0..3).filter(|who| *who != winner).map(|who| names[who].as_str()).collect();
     three.wait_for_waiters(winner, &others);
     three.signal(winner, libc::SIGKILL);
     let (next, higher) = three.winner();
-    let waited = won.elapsed();
+    let waited = (Local::now() - three.start).to_std().expect("they have started");
     assert!(next != winner && higher > token);
-    // The test read the winner's line shortly after the grant.
-    assert!(waited > ttl - Duration::from_millis(500), "{waited:?}: a lease never ends early");
-    // Allows for two ticks and, if the winner was the leader, an election. The rest is for a busy machine.
-    let limit = ttl + Duration::from_millis(400) + Duration::from_secs(2) + Duration::from_secs(6);
-    assert!(waited < limit, "{waited:?}");
+    assert!(waited > ttl, "{waited:?}: a lease never ends early");
 }
 
 #[test]

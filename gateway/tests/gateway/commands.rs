@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use raftlock_server::clock::DT_MAX;
 use raftlock_testing::Cluster;
-use raftlock_testing::wait::{eventually, late};
+use raftlock_testing::wait::eventually;
 use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 
@@ -87,15 +88,16 @@ async fn a_lease_is_never_shortened_or_overstated_in_any_state_machine_version()
         let token = redis.number("FENCINGTOKEN k v").await;
         assert_eq!(redis.eval(RENEW, "1 k v 600000").await, "1");
         assert_eq!(redis.eval(RENEW, "1 k v 1000").await, "1");
-        let renewed = Instant::now();
-        while renewed.elapsed() < Duration::from_millis(500) {
-            let at_most = 600_000 - i64::try_from(renewed.elapsed().as_millis()).expect("small");
-            let remaining = redis.number("PTTL k").await;
-            assert!(remaining >= 500_000, "version {rules}: {remaining}");
-            if remaining > at_most {
-                // The servers' clock advances with commits, so a stall delays it.
-                late(format!("version {rules}: the lease is overstated: {remaining} of {at_most}"));
-            }
+        // The servers count a lease in cluster time, which is up to `DT_MAX` behind. `PTTL` must allow for that.
+        let client = cluster.connect().await;
+        for _ in 0..20 {
+            let on_server = client.get("k").await.expect("a response").holders[0].remaining;
+            let at_most = on_server.min(Duration::from_secs(600)) - DT_MAX;
+            let remaining = Duration::from_millis(redis.number("PTTL k").await.cast_unsigned());
+            assert!(
+                (Duration::from_secs(500)..=at_most).contains(&remaining),
+                "version {rules}: {remaining:?} of {on_server:?}"
+            );
         }
         assert_eq!(redis.number("FENCINGTOKEN k v").await, token, "version {rules}");
         assert_eq!(redis.eval(RELEASE, "1 k v").await, "1");

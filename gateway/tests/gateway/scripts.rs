@@ -1,11 +1,8 @@
 //! Lua scripts: their values, several keys, and the sandbox.
 
-use std::time::Duration;
-
 use futures_util::future::join_all;
-use raftlock_testing::wait::within;
 
-use crate::support::{RELEASE, Redis, assert_script_returns, assert_starts, simple};
+use crate::support::{RELEASE, Redis, assert_starts, simple};
 
 /// Scripts that would take unbounded time or memory.
 const GREEDY: [&str; 12] = [
@@ -111,11 +108,11 @@ async fn several_keys_are_acquired_together_or_not_at_all() {
     redis.check("EXISTS a b c => 1").await;
 
     let keys = |count| (0..count).fold(count.to_string(), |text, key| format!("{text} k{key}")) + " v";
-    assert_script_returns(
-        &redis.eval(acquire, &keys(65)).await,
+    assert_starts(
+        &redis.eval_in_budget(acquire, &keys(65)).await,
         "-REFUSED a command or script may use at most 64 keys",
     );
-    assert_script_returns(&redis.eval(acquire, &keys(64)).await, "1");
+    assert_eq!(redis.eval_in_budget(acquire, &keys(64)).await, "1");
 }
 
 #[tokio::test]
@@ -185,30 +182,30 @@ async fn running_out_of_memory_at_any_point_is_an_error() {
 }
 
 #[tokio::test]
-async fn greedy_scripts_fail_quickly_and_delay_no_other_connection() {
+async fn greedy_scripts_fail_and_a_flood_of_them_is_shed() {
     let (_cluster, address, mut redis) = simple().await;
     for script in GREEDY {
-        let reply = within(Duration::from_secs(5), script, redis.eval(script, "0")).await;
+        let reply = redis.eval(script, "0").await;
         assert!(reply.starts_with("-REFUSED the script exceeded"), "{script}: {reply}");
     }
     // One after the other with their full budgets, a round of these would take about ten seconds.
     let flood = join_all(GREEDY.iter().cycle().take(240).map(async |script| {
         let mut greedy = Redis::connect(&address).await;
-        for _ in 0..2 {
-            assert_starts(&greedy.eval(script, "0").await, "-REFUSED");
-        }
+        [greedy.eval(script, "0").await, greedy.eval(script, "0").await]
     }));
     let locks = async {
         loop {
-            let pair = async {
-                redis.check("SET k v NX EX 600 => OK").await;
-                assert_script_returns(&redis.eval(RELEASE, "1 k v").await, "1");
-            };
-            within(Duration::from_secs(4), "a lock is acquired and released", pair).await;
+            redis.check("SET k v NX EX 600 => OK").await;
+            assert_eq!(redis.eval_in_budget(RELEASE, "1 k v").await, "1");
         }
     };
-    tokio::select! {
-        _ = flood => {}
-        () = locks => {}
-    }
+    let replies = tokio::select! {
+    replies = flood => replies.concat(),
+    never = locks => never,
+    };
+    replies.iter().for_each(|reply| assert_starts(reply, "-REFUSED"));
+    assert!(
+        replies.iter().any(|reply| reply.starts_with("-REFUSED too many long scripts")),
+        "all of them ran"
+    );
 }

@@ -2,7 +2,7 @@
 
 use raftlock_redis::{Gateway, Settings};
 use raftlock_testing::Cluster;
-use raftlock_testing::wait::{late, soon};
+use raftlock_testing::wait::{eventually, soon};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
@@ -67,6 +67,17 @@ impl Redis {
         self.call(&["EVAL", script].into_iter().chain(rest.split(' ')).collect::<Vec<_>>()).await
     }
 
+    /// Like [`eval`](Self::eval), for a script that is within its budget. The budget includes elapsed time, so a stall can exceed it. The
+    /// script has then changed nothing, and is sent again.
+    pub async fn eval_in_budget(&mut self, script: &str, rest: &str) -> String {
+        let over_budget = ["-REFUSED the script exceeded", "-REFUSED too many long scripts"];
+        eventually("the script stays within its budget", async || {
+            Some(self.eval(script, rest).await)
+                .filter(|reply| !over_budget.iter().any(|start| reply.starts_with(start)))
+        })
+        .await
+    }
+
     pub async fn number(&mut self, line: &str) -> i64 {
         let reply = self.ask(line).await;
         reply.parse().unwrap_or_else(|_| panic!("{line}: {reply}"))
@@ -90,12 +101,11 @@ impl Redis {
         reply
     }
 
-    /// `NOLEADER` means that the servers took longer than the gateway waits.
+    /// Fails on `NOLEADER`, which no test expects unless it calls [`unanswered`](Self::unanswered).
     pub async fn reply(&mut self) -> String {
-        match self.any_reply().await {
-            reply if reply.starts_with("-NOLEADER") => late(reply),
-            reply => reply,
-        }
+        let reply = self.any_reply().await;
+        assert!(!reply.starts_with("-NOLEADER"), "{reply}");
+        reply
     }
 
     async fn any_reply(&mut self) -> String {
@@ -121,18 +131,6 @@ impl Redis {
             _ => line.trim_end().to_owned(),
         }
     }
-}
-
-/// Checks the reply to a script that is within its budget, unless the machine stalls: the budget includes elapsed time.
-#[track_caller]
-pub fn assert_script_returns(reply: &str, expected: &str) {
-    if ["-REFUSED the script exceeded", "-REFUSED too many long scripts"]
-        .iter()
-        .any(|start| reply.starts_with(start))
-    {
-        late(reply);
-    }
-    assert_starts(reply, expected);
 }
 
 #[track_caller]

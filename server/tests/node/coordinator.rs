@@ -10,7 +10,7 @@ use raftlock_server::{Coordinator, CoordinatorError, Node, NodeBuilder, NodeErro
 use raftlock_sim::simdisk::{self, Disk};
 
 const LONG: Duration = Duration::from_secs(600);
-const SHORT: Duration = Duration::from_secs(1);
+const SHORT: Duration = Duration::from_secs(4);
 
 fn config(dir: &std::path::Path) -> NodeBuilder {
     Node::builder().data_dir(dir).allow_volatile_data(true).ballast_bytes(0).name("me")

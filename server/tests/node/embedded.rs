@@ -171,8 +171,8 @@ async fn a_failed_node_says_why_and_its_guards_are_lost() {
 async fn an_application_that_blocks_its_thread_keeps_its_lock() {
     let dir = tempfile::tempdir().expect("a folder");
     let node = alone(dir.path()).await;
-    let guard = node.client().lock("k").ttl(Duration::from_secs(2)).await.expect("granted");
-    std::thread::sleep(Duration::from_secs(5));
+    let guard = node.client().lock("k").ttl(Duration::from_secs(5)).await.expect("granted");
+    std::thread::sleep(Duration::from_secs(6));
     assert!(guard.is_held(), "{:?}", guard.state());
     guard.release().await.expect("released");
     node.shutdown().await;

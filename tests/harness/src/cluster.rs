@@ -9,7 +9,7 @@ use raftlock_server::config::Config;
 use raftlock_server::node::Environment;
 use raftlock_testing::Cluster;
 pub use raftlock_testing::PATIENCE;
-pub use raftlock_testing::wait::{at_most, eventually, late, soon, until, within};
+pub use raftlock_testing::wait::{eventually, soon, until};
 use tonic::transport::Channel;
 
 /// Nodes in one process. Their long election timeouts prevent unplanned elections on a busy machine: see [`calm`].
@@ -86,12 +86,6 @@ pub fn lively(config: &mut Config) {
     let usual = Config::new(&config.node_name, &config.data_dir);
     (config.heartbeat, config.election_min, config.election_max) =
         (usual.heartbeat, usual.election_min, usual.election_max);
-}
-
-/// A limit for a duration. It applies in a release build, where `.ci/run measured` runs a list of these tests one at a time. In
-/// a debug build the tests run in parallel and slow each other down, so the limit is [`PATIENCE`].
-pub const fn measured(bound: Duration) -> Duration {
-    if cfg!(debug_assertions) { PATIENCE } else { bound }
 }
 
 /// Pause between two calls of a client that creates load. Without it the clients take the CPU from the nodes under test.

@@ -18,3 +18,10 @@ pub async fn ask(mut stream: impl AsyncRead + AsyncWrite + Unpin, method: &str, 
     let code = head.split(' ').nth(1).and_then(|code| code.parse().ok());
     (code.expect("a status code"), text.to_owned())
 }
+
+/// The value of one series on the metrics page.
+pub async fn metric(address: &str, series: &str) -> u64 {
+    let (_, page) = get(address, "/metrics").await;
+    let value = page.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' ')?.parse().ok());
+    value.unwrap_or_else(|| panic!("no {series} in {page}"))
+}

@@ -1,5 +1,4 @@
-//! How tests wait: for a condition, and never for ever. A test that fails only because something took longer panics with the word
-//! `late:`. `tests/again` runs such a test once more, alone, because a busy machine or a slow disk explains it.
+//! How tests wait: for a condition, and for at most [`PATIENCE`]. Reaching that limit fails the test.
 
 use std::fmt::Display;
 use std::future::Future;
@@ -10,30 +9,17 @@ use crate::PATIENCE;
 /// Pause between two looks at a condition.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Panics because this took longer than the test waits for it.
-#[track_caller]
-pub fn late(what: impl Display) -> ! {
-    panic!("late: {what}")
-}
-
-/// Panics if something that took `took` had a limit below that.
+/// Asserts a bound on real time, which only the performance suite may do. The SDK tests of release b0a9be4 also call it.
 #[track_caller]
 pub fn at_most(what: impl Display, took: Duration, limit: Duration) {
-    if took >= limit {
-        late(format_args!("{what}, after {took:?} instead of {limit:?}"));
-    }
-}
-
-/// Waits for `future`, at most for `limit`.
-pub async fn within<T>(limit: Duration, what: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(limit, future)
-        .await
-        .unwrap_or_else(|_| late(format_args!("{what}, after {limit:?}")))
+    assert!(took < limit, "{what}: {took:?}, but the limit is {limit:?}");
 }
 
 /// Waits for `future`, at most for [`PATIENCE`].
 pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
-    within(PATIENCE, what, future).await
+    tokio::time::timeout(PATIENCE, future)
+        .await
+        .unwrap_or_else(|_| panic!("timed out after {PATIENCE:?}: {what}"))
 }
 
 /// Repeats `ask` until it returns an answer, at most for [`PATIENCE`].
@@ -55,7 +41,7 @@ pub async fn eventually<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) 
 pub fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     let start = Instant::now();
     while !is_so() {
-        at_most(what, start.elapsed(), PATIENCE);
+        assert!(start.elapsed() < PATIENCE, "timed out after {PATIENCE:?}: {what}");
         std::thread::sleep(PAUSE);
     }
 }

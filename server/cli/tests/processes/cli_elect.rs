@@ -7,9 +7,7 @@ use std::fs;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use raftlock_harness::cluster::measured;
-
-use crate::cli_held::{Held, PATIENT, STUBBORN, WHO_LIVES, kill, parent};
+use crate::cli_held::{Held, KILLED_BY_LEASE, PATIENT, STUBBORN, WHO_LIVES, kill, parent};
 use crate::cli_support::{Server, finish, raftlock, until};
 use crate::support::Processes;
 
@@ -38,6 +36,11 @@ fn of_three_hosts_one_leads() {
 
 #[test]
 fn when_its_command_dies_the_next_host_leads_at_once() {
+    kill_the_command();
+}
+
+/// Returns how long the next command took to start. No test outlasts the lease, so only a release can free the lock.
+pub fn kill_the_command() -> Duration {
     let server = Server::start();
     let mut first = Held::start(elect(&server, &["--ttl", "1h"], PATIENT));
     let leading = first.process("child");
@@ -47,14 +50,15 @@ fn when_its_command_dies_the_next_host_leads_at_once() {
     kill(leading);
     second.process("child");
     let after = killed.elapsed();
-    assert!(after < measured(Duration::from_secs(1)), "{after:?}");
+
     assert_eq!(first.run.wait().code(), Some(137), "the code of its command");
+    after
 }
 
 #[test]
 fn a_frozen_leader_has_no_command_when_the_next_one_starts_and_stands_again() {
     let server = Server::start();
-    let first = Held::start(elect(&server, &["--ttl", "2s"], STUBBORN));
+    let first = Held::start(elect(&server, KILLED_BY_LEASE, STUBBORN));
     let all = first.all_three().map(|process| process.to_string());
     first.run.signal(libc::SIGSTOP);
     let mut second = elect(&server, &[], &format!("({WHO_LIVES}) > living; {PATIENT}"));
@@ -75,7 +79,7 @@ fn a_frozen_leader_has_no_command_when_the_next_one_starts_and_stands_again() {
 #[test]
 fn a_leader_without_servers_ends_its_command_and_leads_again_later() {
     let server = Server::start();
-    let first = Held::start(elect(&server, &["--ttl", "1s"], PATIENT));
+    let first = Held::start(elect(&server, &["--ttl", "5s"], PATIENT));
     let before = first.process("child");
     server.node.signal(libc::SIGSTOP);
     first.run.line(|line| line.contains("waiting for the lock again").then_some(()));
@@ -85,7 +89,12 @@ fn a_leader_without_servers_ends_its_command_and_leads_again_later() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_a_long_outage_it_does_not_wait_for_its_own_old_lease() {
+async fn after_an_outage_longer_than_its_lease_it_leads_again() {
+    outlast_an_outage().await;
+}
+
+/// Returns how long the command took to start again once the server was ready. The TTL is 6 s.
+pub async fn outlast_an_outage() -> Duration {
     const TTL: Duration = Duration::from_secs(6);
     let mut processes = Processes::start(1, &[]).await;
     let endpoint = processes.nodes[0].listen.clone();
@@ -101,8 +110,7 @@ async fn after_a_long_outage_it_does_not_wait_for_its_own_old_lease() {
     processes.ready().await;
     let ready = Instant::now();
     leader.process("child");
-    let after = ready.elapsed();
-    assert!(after < measured(TTL / 3), "{after:?}");
+    ready.elapsed()
 }
 
 #[test]
@@ -119,7 +127,7 @@ fn a_signal_ends_the_command_and_releases_the_lock() {
 fn a_signal_also_ends_a_host_that_is_losing_the_lock() {
     let server = Server::start();
     let script = format!("trap 'touch asked' TERM; {PATIENT}");
-    let mut held = Held::start(elect(&server, &["--kill-after", "1s"], &script));
+    let mut held = Held::start(elect(&server, &["--kill-after", "5s"], &script));
     held.process("child");
     server.run(["revoke", "k"]).exits(0);
     until("its command is asked to end", || held.has("asked"));

@@ -25,6 +25,10 @@ pub const PATIENT: &str = "echo $$ > child.new; mv child.new child; while :; do 
 /// A command that prints which of the processes in its arguments are alive.
 pub const WHO_LIVES: &str = r#"for process; do grep -Hs "^State:.[^ZX]" /proc/$process/status; done; exit 0"#;
 
+/// Flags with which only the end of the lease makes `raftlock` kill [`STUBBORN`]. The margin grows with the TTL, and is at its maximum
+/// here: SIGKILL comes a second before the lease ends, or half a second from the watchdog.
+pub const KILLED_BY_LEASE: &[&str] = &["--ttl=20s", "--kill-after=1h"];
+
 /// A `raftlock` that runs a script, in a folder of its own.
 pub struct Held {
     pub run: Running,

@@ -3,9 +3,9 @@
 #![cfg(target_os = "linux")]
 
 use std::path::Path;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
-use raftlock_harness::cluster::eventually;
+use raftlock_harness::cluster::{PATIENCE, eventually};
 use rusqlite::Connection;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -14,7 +14,7 @@ use crate::cli_support::{Done, Server, finish, raftlock, until};
 use crate::support::Processes;
 
 #[allow(clippy::disallowed_methods, reason = "the history has wall clock times")]
-fn unix_ms() -> i64 {
+pub fn unix_ms() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as i64
 }
 
@@ -127,7 +127,7 @@ fn fill(file: &Path, filled: i64, owner_bytes: usize) -> i64 {
 }
 
 /// Starts a server without a temporary directory on a full history, and waits until it has dropped the oldest part and written on.
-fn server_with_full_history(filled: i64, owner_bytes: usize) -> (Server, i64) {
+pub fn server_with_full_history(filled: i64, owner_bytes: usize) -> (Server, i64) {
     let mut empty = Server::with(|serve| {
         serve.arg("--history=1GiB");
     });
@@ -142,8 +142,8 @@ fn server_with_full_history(filled: i64, owner_bytes: usize) -> (Server, i64) {
     });
     let db = Connection::open(server.data.path().join("history.db")).expect("a SQLite file");
     let is_so = |sql: &str| db.query_row(sql, [], |row| row.get(0)).unwrap_or(false);
-    // The server first checks the whole file, at the lowest priority.
-    let deadline = Instant::now() + Duration::from_secs(30 * filled.unsigned_abs());
+    // The server first checks the whole file, at the lowest priority. On busy cores, that thread gets about 1% of the CPU.
+    let deadline = Instant::now() + 5 * PATIENCE * u32::try_from(filled).expect("a count");
     while !is_so("SELECT min(number) > 1 FROM part") {
         assert!(Instant::now() < deadline, "the oldest part was not dropped");
         server.run(["run", "first", "--", "sleep", "0.1"]).exits(0);
@@ -158,32 +158,4 @@ fn a_full_history_needs_no_temporary_directory() {
     let (server, _) = server_with_full_history(1, 800);
     let found = server.run(["history", "--since=1m", "--limit=1", "--json"]).exits(0).json();
     assert_eq!(found["holds"][0]["name"], "job");
-}
-
-/// `cargo test --workspace --test processes a_gigabyte -- --ignored --nocapture`
-#[test]
-#[ignore = "writes 1 GiB"]
-fn a_gigabyte_of_history_is_written_and_searched() {
-    let (server, first_ms) = server_with_full_history(15, 20);
-    // The median of five runs of the whole command.
-    let search = |flags: &[&str]| {
-        let mut runs = [(); 5].map(|()| {
-            let began = Instant::now();
-            let done = server.run([&["history", "--json"], flags].concat()).exits(0);
-            (began.elapsed(), done.json())
-        });
-        runs.sort_by_key(|(took, _)| *took);
-        let [_, _, (took, found), ..] = runs;
-        let count = found["holds"].as_array().expect("an array").len();
-        println!("history {flags:?}: {took:?}, {count} holds, timed out: {}", found["timed_out"]);
-        (took, count, found["timed_out"] == true)
-    };
-    let (took, count, timed_out) = search(&["--since=1m"]);
-    assert!(took < Duration::from_millis(100) && count == 100 && !timed_out);
-    let early = format!("--at={}s", (unix_ms() - first_ms) * 4 / 5 / 1_000);
-    assert!(matches!(search(&[&early]), (_, 21, false)));
-    assert!(matches!(search(&["--prefix=job"]), (_, 1, false)));
-    assert!(matches!(search(&["--prefix=payment:"]), (_, 100, false)));
-    assert!(matches!(search(&["--holder=nobody", "--since=1m"]), (_, 0, false)));
-    assert!(search(&["--holder=nobody"]).0 < Duration::from_secs(2));
 }

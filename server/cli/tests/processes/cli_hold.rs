@@ -5,10 +5,11 @@
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use raftlock_harness::cluster::measured;
+use raftlock_harness::proxy::Proxy;
 use serde_json::{Value, json};
 
 use crate::cli_support::{Running, Server, until};
+use crate::support::until_idle;
 
 /// Starts `hold` as a program does: with two pipes.
 fn hold(server: &Server, arguments: &[&str]) -> Running {
@@ -73,6 +74,11 @@ fn a_line_on_stdin_releases_the_lock_too() {
 
 #[test]
 fn when_its_program_is_killed_the_lock_is_free() {
+    kill_the_program();
+}
+
+/// Returns how long `hold` took to release the lock and exit.
+pub fn kill_the_program() -> Duration {
     let server = Server::start();
     let mut program = Command::new("sleep").arg("600").stdout(Stdio::piped()).spawn().expect("sleep");
     let mut command = server.command(["hold", "x", "--ttl", "1h"]);
@@ -84,22 +90,25 @@ fn when_its_program_is_killed_the_lock_is_free() {
     program.wait().expect("our child");
     assert_eq!(held.wait().code(), Some(0));
     let after = killed.elapsed();
-    assert!(after < measured(Duration::from_secs(1)), "{after:?}");
     assert_eq!(lock(&server, "x")["free"], true);
+    after
 }
 
 #[test]
-fn it_tells_in_time_that_the_lock_is_lost() {
-    let server = Server::start();
-    let mut held = hold(&server, &["x", "--ttl", "2s"]);
-    next(&held);
-    let frozen = Instant::now();
-    server.node.signal(libc::SIGSTOP);
-    assert_eq!(next(&held), json!({ "lost": "its lease was not renewed in time" }));
-    let after = frozen.elapsed();
-    assert!(after < measured(Duration::from_secs(2)), "{after:?}");
+fn it_tells_of_the_loss_before_the_next_holder_begins() {
+    let (server, output) = (Server::start(), tempfile::NamedTempFile::new().expect("a file"));
+    let proxy = Proxy::to(&server.address);
+    let mut command = server.command(["hold", "x", "--ttl", "10s", "--endpoints", &proxy.address]);
+    command.stdin(Stdio::piped()).stdout(output.reopen().expect("a file"));
+    let mut held = Running::start(command);
+    let printed = || std::fs::read_to_string(output.path()).expect("a file");
+    until("it holds the lock", || printed().contains("token"));
+
+    proxy.cut();
+    server.run(["lock", "x", "--wait", "60s"]).exits(0);
+    until_idle(held.id());
+    assert_eq!(printed().lines().nth(1), Some(r#"{"lost":"its lease was not renewed in time"}"#));
     assert_eq!(held.wait().code(), Some(76));
-    server.node.signal(libc::SIGCONT);
 }
 
 /// `hold` sees the loss and the end of stdin at once, and may take either first. So this needs several tries.

@@ -1,6 +1,7 @@
 //! Client commands while a server is frozen, and behind a proxy.
 
 use std::process::Stdio;
+use std::time::Duration;
 
 use raftlock_harness::cluster::eventually;
 
@@ -9,6 +10,11 @@ use crate::support::{CALM, Processes};
 
 #[tokio::test]
 async fn a_waiting_lock_command_leaves_a_frozen_follower_and_keeps_its_place() {
+    wait_through_a_frozen_follower().await;
+}
+
+/// Returns how long after the release the waiter reported its grant.
+pub async fn wait_through_a_frozen_follower() -> Duration {
     let nodes = Processes::start(3, CALM).await;
     let leader = nodes.leader().await;
     let follower = (leader + 1) % 3;
@@ -33,8 +39,7 @@ async fn a_waiting_lock_command_leaves_a_frozen_follower_and_keeps_its_place() {
     run(&["unlock", "k"]);
     let frozen = tokio::time::Instant::now();
     first.line(|line| line.starts_with("Lock acquired: k by first").then_some(()));
-    // Without health checks, the command notices the frozen server when a ping times out, after about 4 s.
-    raftlock_harness::cluster::at_most("the retry", frozen.elapsed(), std::time::Duration::from_secs(3));
+    frozen.elapsed()
 }
 
 #[tokio::test(flavor = "multi_thread")]

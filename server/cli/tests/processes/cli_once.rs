@@ -3,13 +3,11 @@
 #![cfg(target_os = "linux")]
 
 use std::fs;
-use std::io::{Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+
+use raftlock_harness::proxy::Proxy;
 
 use crate::cli_held::{Held, PATIENT, STUBBORN, WHO_LIVES, is_dead, state};
 use crate::cli_support::{Running, Server, finish, raftlock, until};
@@ -138,7 +136,7 @@ fn a_command_that_was_asked_to_stop_together_with_once_is_not_done() {
 #[test]
 fn the_command_of_a_killed_once_is_dead_before_the_next_host_runs_it() {
     let server = Server::start();
-    let mut first = Held::start(once(&server, &["--ttl", "2s"], STUBBORN));
+    let mut first = Held::start(once(&server, &["--ttl", "5s"], STUBBORN));
     let all = first.all_three().map(|process| process.to_string());
     first.run.signal(libc::SIGKILL);
     first.run.wait();
@@ -205,71 +203,25 @@ fn after_a_revocation_it_can_run_again() {
     assert_eq!((run().as_str(), run().as_str()), ("ran\n", ""));
 }
 
-/// The way from a client to a cluster. When it is cut, the client gets no answers of the leader any more.
-struct Way {
-    leader: String,
-    is_cut: AtomicBool,
-    /// Where new connections go after the leader's death.
-    next: OnceLock<String>,
-}
-
-impl Way {
-    /// Returns the address at which the way begins.
-    fn open(leader: &str) -> (Arc<Way>, String) {
-        let port = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let address = port.local_addr().expect("bound").to_string();
-        let way = Arc::new(Way {
-            leader: leader.to_owned(),
-            is_cut: AtomicBool::new(false),
-            next: OnceLock::new(),
-        });
-        let its = way.clone();
-        std::thread::spawn(move || port.incoming().flatten().for_each(|client| its.pass(client)));
-        (way, address)
-    }
-
-    fn is_cut(&self) -> bool {
-        self.is_cut.load(Ordering::SeqCst)
-    }
-
-    fn pass(self: &Arc<Way>, mut client: TcpStream) {
-        let to_leader = !self.is_cut();
-        let server = if to_leader { Some(&self.leader) } else { self.next.get() };
-        // Without a server, the connection is closed.
-        let Some(mut server) = server.and_then(|server| TcpStream::connect(server).ok()) else { return };
-        let (mut from, mut to) = (client.try_clone().expect("open"), server.try_clone().expect("open"));
-        std::thread::spawn(move || std::io::copy(&mut from, &mut to));
-        let way = self.clone();
-        std::thread::spawn(move || {
-            let mut bytes = [0; 4096];
-            while let Ok(count @ 1..) = server.read(&mut bytes) {
-                if !(to_leader && way.is_cut()) && client.write_all(&bytes[..count]).is_err() {
-                    break;
-                }
-            }
-            let _ = client.shutdown(Shutdown::Both);
-        });
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_dies_before_it_confirms_the_end_does_not_make_it_run_twice() {
     let mut processes = Processes::start(3, &[]).await;
     let leader = processes.leader().await;
     let survivor = processes.nodes[(leader + 1) % 3].listen.clone();
-    let (way, address) = Way::open(&processes.nodes[leader].listen);
+    let proxy = Proxy::to(&processes.nodes[leader].listen);
     let at = |endpoint: &str| raftlock(["once", "job", "--keep", "1h", "--endpoints", endpoint, "--"]);
-    let mut command = at(&address);
+    let mut command = at(&proxy.address);
     command.args(["sh", "-c", WORK]);
     let mut first = Held::start(command);
     until("it runs", || first.has("started"));
 
-    way.is_cut.store(true, Ordering::SeqCst);
+    proxy.drop_responses();
     fs::write(first.folder.path().join("end"), "").expect("a file");
     let get = || finish(raftlock(["get", "job", "--json", "--endpoints", &survivor])).exits(0).json();
     until("the cluster knows that it is done", || get()["holders"][0]["done"] == true);
     processes.kill(leader);
-    way.next.set(survivor.clone()).expect("set once");
+    proxy.redirect(&survivor);
+    proxy.heal();
 
     assert_eq!(first.run.wait().code(), Some(0));
     assert_eq!(starts(first.folder.path()), 1);

@@ -6,12 +6,11 @@ use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use raftlock::tls::TlsFiles;
 use raftlock_harness::issuer::{ISSUER, SigningKey, claims, replace_file, sleep_until_unix, unix_now};
-use raftlock_testing::wait::{late, until};
+use raftlock_harness::proxy::Proxy;
+use raftlock_testing::wait::until;
 use tokio_rustls::rustls::{ClientConnection, StreamOwned};
 
 use crate::cli_dashboard::{call, with_page};
@@ -41,9 +40,7 @@ pub fn send(stream: &mut impl Write, words: &[&str]) {
 fn reply(stream: &mut impl Read) -> String {
     let mut line = String::new();
     BufReader::new(stream).read_line(&mut line).expect("the gateway replies");
-    if line.starts_with("-NOLEADER") {
-        late(line);
-    }
+
     line.trim_end().to_owned()
 }
 
@@ -204,18 +201,10 @@ async fn an_expired_jwt_affects_only_the_client_that_sent_it() {
 async fn a_clients_expired_jwt_does_not_close_the_shared_connection() {
     let key = SigningKey::p256();
     let files = IssuerFiles::new(ISSUER, &[&key]);
-    let (nodes, connections) = (files.start(1).await, Arc::new(AtomicUsize::new(0)));
-    let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let endpoint = proxy.local_addr().expect("bound").to_string();
-    let (server, counted) = (nodes.endpoints(), connections.clone());
-    tokio::spawn(async move {
-        while let Ok((mut near, _)) = proxy.accept().await {
-            counted.fetch_add(1, Ordering::SeqCst);
-            let mut far = tokio::net::TcpStream::connect(&server).await.expect("the server listens");
-            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
-        }
-    });
-    let (_gateway, address) = gateway(raftlock(["redis", "--listen=127.0.0.1:0", "--endpoints", &endpoint]));
+    let nodes = files.start(1).await;
+    let proxy = Proxy::to(&nodes.endpoints());
+    let (_gateway, address) =
+        gateway(raftlock(["redis", "--listen=127.0.0.1:0", "--endpoints", &proxy.address]));
     let [mut expired, mut other] = [(); 2].map(|()| connect(&address));
     assert_eq!(ask(&mut other, "SET job v NX EX 600"), "+OK");
 
@@ -225,7 +214,7 @@ async fn a_clients_expired_jwt_does_not_close_the_shared_connection() {
     // A server keeps every connection for at least a second.
     sleep_until_unix(exp + 3).await;
     assert_eq!(ask(&mut other, "DEL job"), ":1");
-    assert_eq!(connections.load(Ordering::SeqCst), 1);
+    assert_eq!(proxy.connections(), 1);
 }
 
 #[cfg(target_os = "linux")]

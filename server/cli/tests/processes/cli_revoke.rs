@@ -6,9 +6,7 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use raftlock_harness::cluster::measured;
-
-use crate::cli_held::{Held, PATIENT, STUBBORN, WHO_LIVES};
+use crate::cli_held::{Held, KILLED_BY_LEASE, PATIENT, STUBBORN, WHO_LIVES};
 use crate::cli_support::{Server, finish, raftlock, until};
 use crate::support::{CALM, Processes};
 
@@ -31,7 +29,7 @@ fn is_free(server: &Server) -> bool {
 #[test]
 fn a_command_that_ignores_it_is_dead_before_the_next_one_starts() {
     let server = Server::start();
-    let mut first = Held::start(run(&server, &["--ttl", "2s"], STUBBORN));
+    let mut first = Held::start(run(&server, KILLED_BY_LEASE, STUBBORN));
     let all = first.all_three().map(|process| process.to_string());
     server.run(["revoke", "k"]).exits(0);
     let mut second = run(&server, &[], WHO_LIVES);
@@ -42,15 +40,21 @@ fn a_command_that_ignores_it_is_dead_before_the_next_one_starts() {
 
 #[test]
 fn a_polite_command_lets_go_at_once() {
+    revoke_a_polite_command();
+}
+
+/// Returns how long the revocation and the next command took. No test outlasts the lease, so only a release can free the lock.
+pub fn revoke_a_polite_command() -> Duration {
     let server = Server::start();
     let first = Held::start(run(&server, &["--ttl", "1h", "--id", "a"], PATIENT));
     first.process("child");
     let asked = Instant::now();
     let told = server.run(["revoke", "k"]).exits(0).stdout;
-    finish(run(&server, &[], "exit 0")).exits(0);
+    finish(run(&server, &["--wait", "60s"], "exit 0")).exits(0);
     let after = asked.elapsed();
-    assert!(after < measured(Duration::from_secs(1)), "{after:?}");
+
     assert!(told.starts_with("revoked \"k\": it will be free when a releases it, or in "), "{told}");
+    after
 }
 
 #[test]
@@ -112,7 +116,7 @@ fn with_now_the_lock_is_free_before_its_lease_is_over() {
 #[test]
 fn a_revoked_lock_is_not_renewed_and_renew_says_so() {
     let server = Server::start();
-    take(&server, &["--ttl", "2s"]);
+    take(&server, &["--ttl", "8s"]);
     server.run(["revoke", "k", "--id", "ann", "--reason", "why"]).exits(0);
     server
         .run(["renew", "k", "--ttl", "1h"])

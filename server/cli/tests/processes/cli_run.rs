@@ -1,16 +1,16 @@
 //! `raftlock run`: exit codes, signals, and that the command is dead before another client can get the lock.
 
 #![cfg(target_os = "linux")]
-#![allow(clippy::disallowed_methods, reason = "tests measure how long things take")]
 
 use std::fs;
 use std::io::{self, Read};
 use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
-use crate::cli_held::{Held, PATIENT, STUBBORN, is_dead, kill, parent, state};
+use raftlock_harness::proxy::Proxy;
+
+use crate::cli_held::{Held, KILLED_BY_LEASE, PATIENT, STUBBORN, WHO_LIVES, is_dead, kill, parent, state};
 use crate::cli_support::{Running, Server, dead_endpoint, finish, raftlock, until};
 
 fn run_shell(server: &Server, flags: &[&str], script: &str) -> Command {
@@ -127,7 +127,7 @@ fn commands_of_one_lock_never_run_at_once() {
     let server = Server::start();
     let folder = tempfile::tempdir().expect("a folder");
     let start = |number: usize| {
-        let mut command = server.command(["run", "k", "--ttl", "3s", "--wait", "10m", "--"]);
+        let mut command = server.command(["run", "k", "--ttl", "5s", "--wait", "10m", "--"]);
         let refused = TWO_AT_ONCE.to_string();
         command.args(["flock", "--nonblock", "--conflict-exit-code", &refused, "only-one", "sh", "-c"]);
         command.arg(format!("echo {number} >> began; sleep 0.3")).current_dir(folder.path());
@@ -237,16 +237,18 @@ fn a_stderr_that_nobody_reads_delays_no_release() {
     assert_eq!(server.run(["get", "k"]).exits(0).stdout, "k is free\n");
 }
 
-/// The last process of a shell pipeline still has a line to write.
+/// The last process of a shell pipeline may still have a line to write.
 #[test]
-fn what_ends_by_itself_is_not_cut_off() {
+fn what_the_command_leaves_behind_gets_a_second_to_exit() {
     let server = Server::start();
+    let script = "(trap 'date +%s%3N; exit' TERM; touch ready; while :; do sleep 0.05; done) & \
+                  until [ -e ready ]; do sleep 0.01; done; date +%s%3N";
     let folder = tempfile::tempdir().expect("a folder");
-    let script = "(sleep 0.3; echo last > new; mv new log) & exit 0";
     let mut command = run_shell(&server, &[], script);
     command.current_dir(folder.path());
-    finish(command).exits(0);
-    assert_eq!(fs::read_to_string(folder.path().join("log")).expect("written"), "last\n");
+    let printed = finish(command).exits(0).stdout;
+    let times_ms: Vec<u64> = printed.lines().map(|line| line.parse().expect("a time")).collect();
+    assert!(matches!(times_ms[..], [exit, sigterm] if sigterm >= exit + 1_000), "{times_ms:?}");
 }
 
 #[test]
@@ -299,7 +301,7 @@ fn the_lock_stays_held_while_somebody_lives_who_cannot_be_killed() {
     let folder = tempfile::tempdir().expect("a folder");
     let script = "sh -c 'echo $$ > left.new; mv left.new left; while [ -e left ]; do sleep 0.05; done' & \
                   echo $$ > child.new; mv child.new child; while [ -e child ]; do sleep 0.01; done; exit 4";
-    let mut command = run_shell(&server, &["--kill-after", "0", "--ttl", "2s"], script);
+    let mut command = run_shell(&server, &["--kill-after", "0", "--ttl", "5s"], script);
     command.current_dir(folder.path());
     with_signals_refused(&mut command);
     let mut held = Held { run: Running::start(command), folder };
@@ -313,6 +315,8 @@ fn the_lock_stays_held_while_somebody_lives_who_cannot_be_killed() {
     fs::remove_file(held.folder.path().join("child")).expect("it is there");
     says(&held.run, &format!("cannot kill {left} (sh)"));
     let is_free = || server.run(["get", "k", "--json"]).exits(0).json()["free"] == true;
+    let held_ms = || server.run(["get", "k", "--json"]).exits(0).json()["holders"][0]["held_ms"].as_u64();
+    until("the lock has outlasted its TTL", || held_ms() > Some(6_000));
     assert!(!is_free() && !is_dead(left));
     kill(left);
     assert_eq!(held.run.wait().code(), Some(4));
@@ -323,7 +327,7 @@ fn the_lock_stays_held_while_somebody_lives_who_cannot_be_killed() {
 fn a_lost_lock_ends_run_though_somebody_lives_who_cannot_be_killed() {
     let server = Server::start();
     let folder = tempfile::tempdir().expect("a folder");
-    let mut command = run_shell(&server, &["--ttl", "1s"], PATIENT);
+    let mut command = run_shell(&server, &["--ttl", "5s"], PATIENT);
     command.current_dir(folder.path());
     with_signals_refused(&mut command);
     let mut held = Held { run: Running::start(command), folder };
@@ -372,7 +376,7 @@ fn a_watchdog_that_was_killed_during_the_wait_leaves_the_lock_free() {
 fn a_signal_at_the_same_time_does_not_free_that_lock() {
     let server = Server::start();
     let start = |name: String| {
-        let mut command = server.command(["run", "--ttl", "60s", &name, "--", "sh", "-c", PATIENT]);
+        let mut command = server.command(["run", "--ttl", "1h", &name, "--", "sh", "-c", PATIENT]);
         command.stdin(Stdio::null());
         (name, Held::start(command))
     };
@@ -402,34 +406,33 @@ fn killing_run_kills_all_that_the_command_started() {
     until("all are dead", || all.into_iter().all(is_dead));
 }
 
+/// Waits for the lock, and returns which of these processes were alive when its next command started.
+fn alive_for_the_next_holder(server: &Server, processes: [i32; 3]) -> String {
+    let mut next = run_shell(server, &["--wait", "60s"], WHO_LIVES);
+    next.arg("sh").args(processes.map(|process| process.to_string()));
+    finish(next).exits(0).stdout
+}
+
 #[test]
-fn all_are_dead_before_a_lost_lease_is_over() {
-    const TTL: Duration = Duration::from_secs(3);
+fn all_are_dead_before_the_next_holder_starts_though_run_is_partitioned() {
     let server = Server::start();
-    let mut held = hold(&server, &["--ttl", "3s"], STUBBORN);
+    let proxy = Proxy::to(&server.address);
+    let mut held = hold(&server, &[KILLED_BY_LEASE, &["--endpoints", &proxy.address]].concat(), STUBBORN);
     let all = held.all_three();
-    // The last renewal that the cluster can apply was sent before this moment.
-    let frozen = Instant::now();
-    server.node.signal(libc::SIGSTOP);
-    until("all are dead", || all.into_iter().all(is_dead));
-    let lived = frozen.elapsed();
-    assert!(lived < TTL, "{lived:?}");
+    proxy.cut();
+    assert_eq!(alive_for_the_next_holder(&server, all), "");
     assert_eq!(held.run.wait().code(), Some(76));
     let said = held.run.rest();
     assert!(said.contains("could not be renewed") && said.contains("the lock k was lost"), "{said}");
 }
 
 #[test]
-fn all_are_dead_before_the_lease_is_over_though_run_is_frozen() {
-    const TTL: Duration = Duration::from_secs(2);
+fn all_are_dead_before_the_next_holder_starts_though_run_is_frozen() {
     let server = Server::start();
-    let mut held = hold(&server, &["--ttl", "2s"], STUBBORN);
+    let mut held = hold(&server, KILLED_BY_LEASE, STUBBORN);
     let all = held.all_three();
-    let frozen = Instant::now();
     held.run.signal(libc::SIGSTOP);
-    until("all are dead", || all.into_iter().all(is_dead));
-    let lived = frozen.elapsed();
-    assert!(lived < TTL, "{lived:?}");
+    assert_eq!(alive_for_the_next_holder(&server, all), "");
     held.run.signal(libc::SIGCONT);
     assert_eq!(held.run.wait().code(), Some(76));
 }
@@ -454,7 +457,7 @@ fn a_command_whose_lease_ended_while_suspended_is_not_continued() {
     let server = Server::start();
     let mut held = hold(
         &server,
-        &["--ttl", "1s"],
+        &["--ttl", "5s"],
         "echo $$ > child.new; mv child.new child; \
         while :; do date +%s%N > beat; sleep 0.01; done",
     );

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::{fs, io};
 
 use crate::cli_support::{self, Running, Server, finish, raftlock, serve, until};
-use raftlock_harness::cluster::{PATIENCE, late};
+use raftlock_harness::cluster::PATIENCE;
 use raftlock_harness::wires::FreePorts;
 
 #[test]
@@ -195,7 +195,7 @@ fn systemd_learns_when_it_has_started_and_when_it_stops() {
         systemd.set_read_timeout(Some(PATIENCE)).expect("set");
         let hears = |expected: &str| {
             let mut message = [0; 100];
-            let length = systemd.recv(&mut message).unwrap_or_else(|error| late(error));
+            let length = systemd.recv(&mut message).expect("a notification");
             assert_eq!(String::from_utf8_lossy(&message[..length]), expected, "{name}");
         };
         let mut server = Server::with(|serve| {

@@ -7,18 +7,22 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 
+use raftlock_harness::cluster::PATIENCE;
 pub use raftlock_harness::cluster::until;
-use raftlock_harness::cluster::{PATIENCE, late};
+
 use raftlock_harness::wires::FreePorts;
 use serde_json::Value;
 use tempfile::TempDir;
+use tokio::time::Instant;
 
 /// The binary, without variables that the owner of this machine may have set for it.
 pub fn raftlock<I: AsRef<OsStr>>(arguments: impl IntoIterator<Item = I>) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_raftlock"));
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
-        if text.starts_with("RAFTLOCK_") || text == "NODE_ID" || text == "CLUSTER_NODES" {
+        let is_setting = text.starts_with("RAFTLOCK_") || text == "NODE_ID" || text == "CLUSTER_NODES";
+        // That variable selects a bug in the build of `tests/injected-bugs`.
+        if is_setting && text != "RAFTLOCK_INJECTED" {
             command.env_remove(name);
         }
     }
@@ -54,12 +58,9 @@ impl Done {
         serde_json::from_str(&self.stdout).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
-    /// Asserts the exit code. 69 in place of another one: no leader answered within the command's five seconds, as on a busy machine.
+    /// Asserts the exit code.
     #[track_caller]
     pub fn exits(self, code: i32) -> Done {
-        if self.code == Some(69) && code != 69 {
-            late(format_args!("a leader answers: {self:?}"));
-        }
         assert_eq!(self.code, Some(code), "{self:?}");
         self
     }
@@ -150,21 +151,28 @@ impl Running {
     /// The next line for which `pick` returns a value.
     #[track_caller]
     pub fn line<T>(&self, pick: impl Fn(&str) -> Option<T>) -> T {
-        loop {
-            let line = match self.lines.recv_timeout(PATIENCE) {
-                Ok(line) => line,
-                Err(RecvTimeoutError::Timeout) => late("a line"),
-                Err(RecvTimeoutError::Disconnected) => panic!("it ended without the line"),
-            };
-            if let Some(picked) = pick(&line) {
-                return picked;
-            }
-        }
+        let picked = self.lines().find_map(|line| pick(&line));
+        picked.expect("the process closed its output without the line")
     }
 
     /// The rest of stderr, after the process has exited.
     pub fn rest(&self) -> String {
-        self.lines.iter().collect::<Vec<_>>().join("\n")
+        self.lines().collect::<Vec<_>>().join("\n")
+    }
+
+    /// The unread lines, until the output is closed. Panics after [`PATIENCE`].
+    fn lines(&self) -> impl Iterator<Item = String> {
+        let deadline = Instant::now() + PATIENCE;
+        std::iter::from_fn(move || {
+            let line = self.lines.recv_timeout(deadline - Instant::now());
+            assert_ne!(
+                line,
+                Err(RecvTimeoutError::Timeout),
+                "waiting for the output of process {}",
+                self.id()
+            );
+            line.ok()
+        })
     }
 }
 

@@ -9,9 +9,11 @@ use crate::support::{Processes, peak_memory};
 use bytes::{BufMut, Bytes, BytesMut};
 use flate2::Compression;
 use flate2::read::GzEncoder;
+use futures_util::StreamExt;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use prost::Message;
-use raftlock_harness::cluster::{PATIENCE, late, measured, soon, within};
+use raftlock_harness::cluster::{PATIENCE, soon};
 use raftlock_proto::v1::session_op::Op;
 use raftlock_proto::v1::{LockRequest, OpenSession, SessionOp, SessionRequest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -28,14 +30,13 @@ async fn dial(address: &str, from: [u8; 4]) -> TcpStream {
     socket.connect(address.parse().expect("an address")).await.expect("it listens")
 }
 
-/// Whether the node closes the connection within `limit`, whatever it sends first.
-async fn is_shut(stream: &mut TcpStream, limit: Duration) -> bool {
-    timeout(limit, stream.read_to_end(&mut Vec::new())).await.is_ok()
-}
-
-async fn count_shut(streams: &mut [TcpStream], limit: Duration) -> usize {
-    let shut = join_all(streams.iter_mut().map(|stream| is_shut(stream, limit))).await;
-    shut.into_iter().filter(|shut| *shut).count()
+/// Waits until the node has closed `count` of the connections, whatever it sends first. Returns their positions.
+async fn first_closed(streams: &mut [TcpStream], count: usize) -> Vec<usize> {
+    let closed = streams.iter_mut().enumerate().map(async |(at, stream)| {
+        let _ = stream.read_to_end(&mut Vec::new()).await;
+        at
+    });
+    soon("the node closes connections", FuturesUnordered::from_iter(closed).take(count).collect()).await
 }
 
 /// The most memory for one open stream. Measured without optimisation: 8 kB for a call, 14 kB for a session stream.
@@ -116,11 +117,10 @@ async fn call(stream: TcpStream, path: &str, headers: &[(&str, &str)], body: Byt
 
 const GRPC: [(&str, &str); 2] = [("content-type", "application/grpc"), ("te", "trailers")];
 
-/// Checks that a lock is granted to a client with its own address. Who is slow to greet, as on a busy machine, is shown out.
+/// Checks that a lock is granted to a client with its own address.
 async fn serves(address: &str, from: [u8; 4], name: &str) {
     let answer = call(dial(address, from).await, LOCK, &GRPC, lock_message(name, false)).await;
-    let answer = answer.unwrap_or_else(|cause| late(format_args!("{name} is served: {cause}")));
-    assert_eq!(answer, (200, Some("0".to_owned())), "{name}");
+    assert_eq!(answer.expect(name), (200, Some("0".to_owned())), "{name}");
 }
 
 #[tokio::test]
@@ -136,10 +136,10 @@ async fn who_only_connects_takes_nobody_elses_place_and_is_shown_out() {
     for _ in 0..400 {
         crowd.push(dial(&address, HOME).await);
     }
-    let shut = count_shut(&mut crowd, Duration::from_secs(2)).await;
-    assert!((320..400).contains(&shut), "{shut} of 400");
+    // Without that limit, the oldest connection would be the first to time out.
+    assert!(!first_closed(&mut crowd, 320).await.contains(&0), "the newest ones are rejected");
     serves(&address, [127, 0, 0, 2], "meanwhile").await;
-    assert_eq!(count_shut(&mut crowd, PATIENCE).await, 400, "nobody stands in the door for ever");
+    first_closed(&mut crowd, 400).await;
     serves(&address, HOME, "afterwards").await;
     let told = node.log(0).matches("rejecting connections from this address").count();
     assert_eq!(told, 1, "an operator reads of it once");
@@ -149,20 +149,25 @@ async fn who_only_connects_takes_nobody_elses_place_and_is_shown_out() {
     for _ in 0..100 {
         crowd.push(dial(&peer, HOME).await);
     }
-    let shut = count_shut(&mut crowd, Duration::from_secs(2)).await;
-    assert!((68..100).contains(&shut), "{shut} of 100");
+    assert!(!first_closed(&mut crowd, 68).await.contains(&0), "the newest ones are rejected");
     serves(&address, HOME, "the other port is not theirs").await;
 }
 
 #[tokio::test]
 async fn a_connection_whose_other_end_is_gone_is_closed() {
+    ignore_pings().await;
+}
+
+/// Returns how long the connection lasted.
+pub async fn ignore_pings() -> Duration {
     let node = Processes::start(1, &[]).await;
-    let mut raw = Raw::greet(&node.nodes[0].listen).await;
     let begun = tokio::time::Instant::now();
+    let mut raw = Raw::greet(&node.nodes[0].listen).await;
     // The client reads, but answers no ping.
-    while raw.hear().await.is_some() {}
+    soon("the node closes it", async { while raw.hear().await.is_some() {} }).await;
     let took = begun.elapsed();
-    assert!(took > Duration::from_secs(9) && took < measured(Duration::from_secs(25)), "{took:?}");
+    assert!(took > Duration::from_secs(9), "{took:?}");
+    took
 }
 
 #[tokio::test]
@@ -214,9 +219,9 @@ async fn what_is_no_call_of_ours_gets_an_answer_that_says_so() {
     let mut plain = dial(&address, HOME).await;
     plain.write_all(b"GET / HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").await.expect("it is open");
     let mut heard = Vec::new();
-    let ended = timeout(Duration::from_secs(4), plain.read_to_end(&mut heard)).await;
+    let _ = soon("the response ends", plain.read_to_end(&mut heard)).await;
     let heard = String::from_utf8_lossy(&heard);
-    assert!(ended.is_ok() && heard.starts_with("HTTP/1.1 405") && heard.contains("gRPC"), "{heard}");
+    assert!(heard.starts_with("HTTP/1.1 405") && heard.contains("gRPC"), "{heard}");
 
     // HTTP/1 has no flow control: the server must not keep what never ends.
     let mut endless = dial(&address, HOME).await;
@@ -228,7 +233,7 @@ async fn what_is_no_call_of_ours_gets_an_answer_that_says_so() {
         }
         written
     };
-    let written = within(Duration::from_secs(4), "endless headers", written).await;
+    let written = soon("endless headers", written).await;
     assert!(written < 10_000_000, "the server has read {written} bytes of headers");
     serves(&address, HOME, "k").await;
 }
@@ -447,6 +452,11 @@ fn many_refused() -> Bytes {
 
 #[tokio::test]
 async fn who_does_not_read_is_cut_off_and_holds_nobody_up() {
+    flood_without_reading().await;
+}
+
+/// Returns the longest time that another client waited for a lock meanwhile.
+pub async fn flood_without_reading() -> Duration {
     let node = Processes::start(1, &[]).await;
     let address = node.nodes[0].listen.clone();
     let before = peak_memory(node.pid(0));
@@ -461,7 +471,7 @@ async fn who_does_not_read_is_cut_off_and_holds_nobody_up() {
     let (response, mut send) =
         client.ready().await.expect("it is open").send_request(request, false).expect("a stream");
     // Send many times more than may wait for one client, and read no answer.
-    let message = many_refused();
+    let (message, mut longest) = (many_refused(), Duration::ZERO);
     for at in 0..100 {
         send.reserve_capacity(message.len());
         while send.capacity() < message.len() {
@@ -476,8 +486,7 @@ async fn who_does_not_read_is_cut_off_and_holds_nobody_up() {
         if at % 10 == 0 {
             let begun = tokio::time::Instant::now();
             serves(&address, HOME, &format!("lock-{at}")).await;
-            let took = begun.elapsed();
-            assert!(took < measured(Duration::from_secs(2)), "others are held up: {took:?}");
+            longest = longest.max(begun.elapsed());
         }
     }
     assert_grew_less(node.pid(0), before, SLOW_CONSUMER_BYTES);
@@ -494,4 +503,5 @@ async fn who_does_not_read_is_cut_off_and_holds_nobody_up() {
     );
     assert_grew_less(node.pid(0), before, SLOW_CONSUMER_BYTES);
     connection.abort();
+    longest
 }

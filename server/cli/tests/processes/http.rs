@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use raftlock::Client;
-use raftlock_harness::cluster::eventually;
+use raftlock_harness::cluster::{eventually, soon};
 use raftlock_harness::http::{ask, get};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -99,10 +99,15 @@ async fn a_taken_port_is_an_error_only_if_it_was_asked_for() {
 
 #[tokio::test]
 async fn clients_that_send_nothing_or_too_slowly_are_closed() {
+    send_too_slowly().await;
+}
+
+/// Returns how long the longer of two such connections lasted.
+pub async fn send_too_slowly() -> Duration {
     let server = ready().await;
     let closed_after = async |pause: Option<Duration>| {
-        let mut stream = TcpStream::connect(&server.http).await.expect("it listens");
         let began = Instant::now();
+        let mut stream = TcpStream::connect(&server.http).await.expect("it listens");
         let (mut answers, mut requests) = stream.split();
         let writes = async {
             for byte in b"GET /livez HTTP/1.1\r\nHost: slow\r\n\r\n" {
@@ -118,16 +123,15 @@ async fn clients_that_send_nothing_or_too_slowly_are_closed() {
         };
         let mut answer = Vec::new();
         tokio::select! {
-            _ = answers.read_to_end(&mut answer) => {}
+            _ = soon("the server closes it", answers.read_to_end(&mut answer)) => {}
             () = writes => {}
         }
         assert_eq!(String::from_utf8_lossy(&answer), "");
         began.elapsed()
     };
     let (silent, slow) = tokio::join!(closed_after(None), closed_after(Some(Duration::from_secs(1))));
-    for took in [silent, slow] {
-        assert!((4..15).contains(&took.as_secs()), "{took:?}");
-    }
+    assert!(silent.min(slow) >= Duration::from_secs(4), "{silent:?} and {slow:?}");
+    silent.max(slow)
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raftlock_testing::wait::{at_most, eventually, soon};
+use raftlock_testing::wait::{eventually, soon};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::TcpStream;
@@ -101,6 +101,7 @@ async fn a_place_is_kept_for_ten_seconds_after_its_last_part() {
     assert_eq!(call(at, "Lock", part("gone", 2_000)).await["queued"], true);
     eventually("it is forgotten", async || (nodes.status(0).await?.waiters == 0).then_some(())).await;
     assert!(began.elapsed() > Duration::from_millis(11_900), "{:?}", began.elapsed());
+    assert_eq!(nodes.expired_sessions(0).await, 1);
 }
 
 /// Starts a long poll that stays open, and waits until the only server has proposed it.
@@ -124,12 +125,12 @@ async fn a_stale_poll_ends(headers: &str, end: impl AsyncFnOnce(Call)) {
     assert_eq!(call(at, "Lock", part("third", 3_000)).await["queued"], true);
     assert_eq!(waiters(at).await[0]["owner"], "first");
 
-    // The lock table knows the request by the stale poll. Without an abandon of that poll, the place would last for 7 to 10 s.
+    // The lock table knows the request by the stale poll. Without an abandon of that poll, the place would last until it expires.
     let began = Instant::now();
     drop(live);
     eventually("the place is free", async || (waiters(at).await[0]["owner"] == "second").then_some(())).await;
     assert!(began.elapsed() >= Duration::from_secs(2), "the client has time for its next poll");
-    at_most("the place is free", began.elapsed(), Duration::from_secs(6));
+    assert_eq!(nodes.expired_sessions(0).await, 0);
 }
 
 #[tokio::test]
@@ -140,7 +141,7 @@ async fn the_cancellation_of_a_stale_poll_keeps_the_place() {
 #[tokio::test]
 async fn the_deadline_of_a_stale_poll_keeps_the_place() {
     let times_out = async |mut stale: Call| assert!(stale.next().await["code"].is_string());
-    a_stale_poll_ends("connect-timeout-ms: 1000\r\n", times_out).await;
+    a_stale_poll_ends("connect-timeout-ms: 3000\r\n", times_out).await;
 }
 
 #[tokio::test]

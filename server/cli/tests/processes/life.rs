@@ -7,15 +7,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::cli_support::{Running, finish};
-use crate::support::{CALM, Processes};
-use raftlock::{Client, LockGuard};
-use raftlock_harness::cluster::{PAUSE, at_most, eventually, measured};
+use crate::support::Processes;
+use raftlock::Client;
+use raftlock_harness::cluster::{PAUSE, eventually};
 use raftlock_harness::released;
 use raftlock_sim::history::History;
 
 const ROUNDS: usize = 3;
 
-async fn client(processes: &Processes, owner: &str) -> Client {
+pub async fn client(processes: &Processes, owner: &str) -> Client {
     Client::builder().endpoints(processes.endpoints()).owner(owner).connect().await.expect("a server answers")
 }
 
@@ -167,19 +167,17 @@ async fn servers_of_two_versions_are_one_cluster() {
     }
 }
 
-/// The kernel closes the connections of a killed leader, so no follower waits for the election timeout, which is 20 s here.
+/// The kernel closes the connections of a killed leader, so no follower waits for the election timeout, which no test outlasts.
 /// From the second kill on, one of the followers has just restarted, and may have received only heartbeats from the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[allow(clippy::disallowed_methods, reason = "the harness measures with its own clock")]
 async fn a_killed_leader_is_followed_at_once() {
-    let mut processes = Processes::start(3, CALM).await;
+    let mut processes =
+        Processes::start(3, &["--heartbeat=1s", "--election-min=5m", "--election-max=6m"]).await;
     for _ in 0..ROUNDS {
         let victim = processes.leader().await;
-        let begun = Instant::now();
         processes.kill(victim);
         let next = processes.leader().await;
-        println!("n{} killed; n{} leads after {:?}", victim + 1, next + 1, begun.elapsed());
-        at_most("another leads", begun.elapsed(), Duration::from_secs(10));
+
         let client = client(&processes, "after").await;
         client.lock("free").await.expect("granted").release().await.expect("released");
         processes.spawn(victim);
@@ -188,31 +186,17 @@ async fn a_killed_leader_is_followed_at_once() {
     }
 }
 
-/// If a follower contacts a new leader before it serves, the leader lets the follower wait. Otherwise the follower would try
-/// again after 50 ms. The best of several transfers shows this, even on a slow machine.
-#[cfg_attr(debug_assertions, ignore = "measures a release build: .ci/run measured")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_planned_hand_over_is_hardly_noticed() {
-    let processes = Processes::start(3, &[]).await;
-    let mut best = Duration::MAX;
-    for _ in 0..2 * ROUNDS {
-        let load = Load::start(&processes, 1).await;
-        load.goes_on().await;
-        let leader = processes.leader().await;
-        processes.hand_over(leader).await;
-        load.goes_on().await;
-        let gap = load.end().await;
-        println!("n{} hands over: a client went {gap:?} without a grant", leader + 1);
-        best = best.min(gap);
-    }
-    assert!(best < Duration::from_millis(50), "{best:?}");
+async fn every_other_server_reports_a_killed_member_as_dead() {
+    kill_members().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+/// Returns the longest time that a server took to report a death.
 #[allow(clippy::disallowed_methods, reason = "the harness measures with its own clock")]
-async fn a_killed_member_is_dead_on_every_other_within_two_seconds() {
+pub async fn kill_members() -> Duration {
     let mut processes = Processes::start(3, &[]).await;
     processes.votes(0, "n3", 3).await;
+    let mut longest = Duration::ZERO;
     for victim in [processes.leader().await, (processes.leader().await + 1) % 3] {
         let name = format!("n{}", victim + 1);
         let begun = Instant::now();
@@ -223,62 +207,11 @@ async fn a_killed_member_is_dead_on_every_other_within_two_seconds() {
                 members.iter().any(|member| member.name == name && member.state == "dead").then_some(())
             })
             .await;
-            println!("{name} killed; n{} saw it dead after {:?}", other + 1, begun.elapsed());
-            at_most("it is seen dead", begun.elapsed(), measured(Duration::from_secs(2)));
+            longest = longest.max(begun.elapsed());
         }
         processes.spawn(victim);
         processes.ready().await;
         processes.votes((victim + 1) % 3, &name, 3).await;
     }
-}
-
-/// Takes so many locks, for an hour, by four clients. They are named `held-CLIENT-NUMBER`.
-#[allow(clippy::disallowed_methods, reason = "the harness measures with its own clock")]
-pub async fn hold_many(processes: &Processes, locks: usize) -> (Vec<LockGuard>, Vec<Client>) {
-    use futures_util::StreamExt;
-    const HOLDERS: usize = 4;
-    let begun = Instant::now();
-    let mut guards = Vec::with_capacity(locks);
-    let mut holders = Vec::new();
-    for at in 0..HOLDERS {
-        let holder = client(processes, &format!("holder-{at}")).await;
-        let asked = (0..locks / HOLDERS).map(|number| {
-            let holder = holder.clone();
-            async move {
-                let lock = holder.lock(format!("held-{at}-{number}")).ttl(Duration::from_secs(3600));
-                lock.await.expect("granted")
-            }
-        });
-        guards.extend(futures_util::stream::iter(asked).buffer_unordered(1_024).collect::<Vec<_>>().await);
-        holders.push(holder);
-    }
-    println!("{locks} locks held after {:?}", begun.elapsed());
-    (guards, holders)
-}
-
-#[cfg_attr(debug_assertions, ignore = "measures a release build: .ci/run measured")]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[allow(clippy::disallowed_methods, reason = "the harness measures with its own clock")]
-async fn a_node_joins_a_cluster_of_a_million_locks_under_load() {
-    const LOCKS: usize = 1_000_000;
-    let mut processes = Processes::start(2, &[]).await;
-    let (guards, _holders) = hold_many(&processes, LOCKS).await;
-    let load = Load::start(&processes, 4).await;
-    load.goes_on().await;
-    let begun = Instant::now();
-    let new = processes.add(0);
-    processes.votes(0, "n3", 3).await;
-    let took = begun.elapsed();
-    processes.ready().await;
-    let longest = load.end().await;
-    println!("a voter {took:?} after its start; longest gap between two grants of a client {longest:?}");
-    assert!(took < Duration::from_secs(15), "{took:?}");
-    assert!(guards.iter().all(LockGuard::is_held), "no lease was lost");
-    // A voter has the log on its disk, but may still be applying it.
-    eventually("it knows every lock", async || {
-        (processes.status(new).await?.locks >= LOCKS as u64).then_some(())
-    })
-    .await;
-    // Skip a million releases, which this test does not measure.
-    std::mem::forget(guards);
+    longest
 }

@@ -19,7 +19,7 @@ fn times(file: &Path) -> Vec<u128> {
 /// Writes the time to a file, under the lock of that name.
 fn worker(name: &str, file: &Path, again: &str, endpoints: &str) -> Command {
     let script = format!("while :; do date +%s%N >> {}; {again}; done", file.display());
-    let mut run = raftlock(["run", name, "--ttl=4s", "--endpoints", endpoints, "--", "sh", "-c", &script]);
+    let mut run = raftlock(["run", name, "--ttl=8s", "--endpoints", endpoints, "--", "sh", "-c", &script]);
     run.stderr(std::process::Stdio::null());
     run
 }
@@ -65,7 +65,7 @@ async fn a_new_cluster_grants_no_lock_while_its_old_holder_may_work() {
 
     // On new machines, so that the old clients do not learn of it. All servers begin with the flags that were printed.
     let (_, flags) = known.stderr.trim_end().rsplit_once("with: ").expect("what to do");
-    assert!(flags.starts_with("--grant-after 4s --token-floor "), "{known:?}");
+    assert!(flags.starts_with("--grant-after 8s --token-floor "), "{known:?}");
     let mut new = Processes::of(3, &flags.split(' ').collect::<Vec<_>>());
     (0..3).for_each(|at| new.spawn(at));
     let endpoints = new.endpoints();

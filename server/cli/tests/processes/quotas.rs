@@ -3,19 +3,17 @@
 
 #![cfg(target_os = "linux")]
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use raftlock::environment::{ClientEnvironment, ConnectTarget};
 use raftlock::{Client, ServerChannel};
-use raftlock_harness::cluster::{eventually, within};
+use raftlock_harness::cluster::{eventually, soon};
+use raftlock_harness::proxy::Proxy;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::{NO_FORWARD_KEY, v1};
 use tempfile::TempDir;
-use tokio::net::{TcpListener, TcpStream};
 use tonic::{Code, Request};
 
 use crate::cli_support::{Running, Server, finish, raftlock};
@@ -69,8 +67,7 @@ async fn streams_counts_exactly_the_calls_that_wait() {
         assert!(call(Request::new(lock("k1", "holder", 60_000))).await.expect("a retry").success);
         server.run(["unlock", "k0", "--id", "holder"]).exits(0);
     };
-    let (granted, ()) =
-        within(Duration::from_secs(30), "both finish", async { tokio::join!(waits, others) }).await;
+    let (granted, ()) = soon("both finish", async { tokio::join!(waits, others) }).await;
     assert!(granted.expect("it has kept its place").success);
 }
 
@@ -107,24 +104,8 @@ async fn a_watch_survives_the_rotation_of_its_auth_token() {
     })
     .await;
     server.run(["lock", "k"]).exits(0);
-    let next = within(Duration::from_secs(20), "the watch reconnects", watch.next()).await;
+    let next = soon("the watch reconnects", watch.next()).await;
     assert!(!next.expect("it has the new auth token").is_free());
-}
-
-/// Forwards connections to the server, and counts them.
-async fn counting_proxy(server: &Server) -> (String, Arc<AtomicUsize>) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let (address, count) = (listener.local_addr().expect("bound").to_string(), Arc::new(AtomicUsize::new(0)));
-    let (to, counted) = (server.address.clone(), count.clone());
-    tokio::spawn(async move {
-        while let Ok((mut client, _)) = listener.accept().await {
-            counted.fetch_add(1, Ordering::Relaxed);
-            let Ok(mut server) = TcpStream::connect(&to).await else { return };
-            let _ = (client.set_nodelay(true), server.set_nodelay(true));
-            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
-        }
-    });
-    (address, count)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -136,10 +117,11 @@ async fn a_bulk_revocation_says_why_it_waits_and_blocks_no_other_holder() {
     stream::iter(0..4_097).map(take).buffer_unordered(200).count().await;
     server.run(["lock", "deploy", "--id", "other", "--ttl=1h"]).exits(0);
 
-    let (proxy, connections) = counting_proxy(&server).await;
-    let mut bulk = Running::start(raftlock(["revoke", "--holder", "dead", "--yes", "--endpoints", &proxy]));
+    let proxy = Proxy::to(&server.address);
+    let mut bulk =
+        Running::start(raftlock(["revoke", "--holder", "dead", "--yes", "--endpoints", &proxy.address]));
     bulk.line(|line| line.ends_with("waiting for revoked leases to expire").then_some(()));
-    let connections = connections.load(Ordering::Relaxed);
+    let connections = proxy.connections();
     assert!(connections < 400, "{connections} connections for 4,096 locks");
     server.run(["revoke", "deploy"]).exits(0);
     server.run(["unlock", "r0", "--id", "dead"]).exits(0);

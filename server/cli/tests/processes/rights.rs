@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use raftlock::environment::{ClientEnvironment, ConnectTarget};
 use raftlock::tls::{self, TlsFiles, TlsFolder};
 use raftlock::{Client, ErrorKind, ServerChannel};
-use raftlock_harness::cluster::{eventually, within};
+use raftlock_harness::cluster::{eventually, soon};
 use raftlock_proto::v1::admin_client::AdminClient;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::session_event::Event;
@@ -375,7 +375,7 @@ async fn a_token_that_is_taken_out_of_the_file_ends_its_clients() {
 
     let replaced = finish(raftlock(["token", "worker"])).exits(0);
     file.write(&rights(&replaced.stderr));
-    within(Duration::from_secs(20), "within 5 s, and its TTL", guard.lost()).await;
+    soon("the holder loses its lock", guard.lost()).await;
     let refused = builder.clone().auth_token(token).connect().await.expect_err("it is old");
     assert_eq!(
         (refused.kind(), refused.to_string()),

@@ -10,8 +10,8 @@ use std::time::Duration;
 use raftlock::ServerChannel;
 use raftlock::environment::{ClientEnvironment, ConnectTarget, Dial};
 use raftlock::tls::{self, TlsFiles, TlsFolder};
-use raftlock_harness::cluster::eventually;
-use raftlock_harness::http::ask;
+use raftlock_harness::cluster::{eventually, until};
+use raftlock_harness::http::{ask, metric};
 use raftlock_harness::released;
 use raftlock_harness::wires::FreePorts;
 use raftlock_proto::v1::admin_client::AdminClient;
@@ -316,6 +316,11 @@ impl Processes {
         ask(stream, "GET", path).await
     }
 
+    /// How many sessions a node without TLS has expired as the leader. A waiting call is a session too.
+    pub async fn expired_sessions(&self, at: usize) -> u64 {
+        metric(&self.http(at), "raftlock_session_ends_total{cause=\"expired\"}").await
+    }
+
     /// A TLS folder without a certificate.
     pub fn ca_only(&self) -> tempfile::TempDir {
         let folder = tempfile::tempdir().expect("a folder");
@@ -387,6 +392,19 @@ pub fn signal_process(pid: u32, signal: i32) {
     // SAFETY: kill takes two integers and touches no memory of ours; the pid is that of a child not yet waited for.
     let sent = unsafe { libc::kill(pid as libc::pid_t, signal) };
     assert_eq!(sent, 0, "signal {signal} to process {pid}");
+}
+
+/// Waits until no thread of the process is runnable. It has then done everything that was due, however busy the machine is.
+pub fn until_idle(pid: i32) {
+    // A status includes the thread's context switches, so two equal readings show that no thread ran in between.
+    let threads = || -> String {
+        let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("it is not reaped").flatten();
+        threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok()).collect()
+    };
+    until("the process is idle", || {
+        let before = threads();
+        !before.contains("State:\tR") && !before.contains("State:\tD") && threads() == before
+    });
 }
 
 /// Processor time that a process has used, in seconds.

@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use raftlock::environment::Connection;
 use raftlock::tls::TlsFiles;
 use raftlock::{Client, LockGuard};
-use raftlock_harness::cluster::{at_most, eventually, within};
+use raftlock_harness::cluster::{eventually, soon};
 use raftlock_server::Node;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose,
@@ -29,7 +29,7 @@ use crate::cli_support::{Done, Server, finish, raftlock};
 use crate::support::Processes;
 
 /// A client of the SDK with this TLS folder.
-async fn client(nodes: &Processes, folder: &Path) -> Result<Client, raftlock::Error> {
+pub async fn client(nodes: &Processes, folder: &Path) -> Result<Client, raftlock::Error> {
     Client::builder().endpoints(nodes.endpoints()).tls(folder).connect().await
 }
 
@@ -294,15 +294,14 @@ async fn a_node_without_a_certificate_does_not_join() {
 async fn who_is_wrong_about_tls_is_told_at_once() {
     let nodes = Processes::start_with_tls(1, &[]).await;
     let plain = Server::start();
-    let began = tokio::time::Instant::now();
+    // A command that has retried says for how long: "within 5s".
     let mut lock = raftlock(["lock", "x", "--endpoints", &plain.address, "--tls"]);
     lock.arg(nodes.tls("client"));
     let told = finish(lock).exits(69).complains(&["remote host is not using TLS", "nothing was done"]);
-    assert!(!told.stderr.contains("unknown"), "{told:?}");
+    assert!(!told.stderr.contains("unknown") && !told.stderr.contains("within"), "{told:?}");
     let lock = raftlock(["lock", "x", "--endpoints", &nodes.nodes[0].listen]);
     let told = finish(lock).exits(69).complains(&["the server requires TLS", "nothing was done"]);
-    assert!(!told.stderr.contains("unknown"), "{told:?}");
-    at_most("they are told", began.elapsed(), Duration::from_secs(2));
+    assert!(!told.stderr.contains("unknown") && !told.stderr.contains("within"), "{told:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -357,13 +356,13 @@ async fn the_end_of_a_clients_certificate_is_told_before_it_comes() {
 }
 
 /// Makes handshakes as the client with this folder.
-struct Dialer {
+pub struct Dialer {
     config: Arc<ClientConfig>,
     address: String,
 }
 
 impl Dialer {
-    fn new(folder: &Path, address: &str) -> Dialer {
+    pub fn new(folder: &Path, address: &str) -> Dialer {
         let config = TlsFiles::read(folder).and_then(|files| files.client_config()).expect("sound files");
         Dialer { config, address: address.to_owned() }
     }
@@ -377,7 +376,7 @@ impl Dialer {
     }
 
     /// Fails if the server closes the connection.
-    async fn secure(&self) -> io::Result<Connection> {
+    pub async fn secure(&self) -> io::Result<Connection> {
         raftlock::tls::connect(self.plain().await, self.config.clone(), Dialer::name()).await
     }
 
@@ -392,43 +391,39 @@ impl Dialer {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_that_stop_before_a_call_are_closed_and_delay_nobody() {
+    stop_before_a_call().await;
+}
+
+/// Returns how long a client took to connect beside such connections, and how long the server then took to close them.
+pub async fn stop_before_a_call() -> (Duration, Duration) {
     const OF_EACH_KIND: usize = 100;
     let nodes = Processes::start_with_tls(1, &[]).await;
     let dialer = Dialer::new(&nodes.tls("client"), &nodes.nodes[0].listen);
     let hello = dialer.hello();
     let mut silent = Vec::new();
-    for _ in 0..OF_EACH_KIND {
-        for sent in [0, hello.len() / 2, hello.len()] {
-            let mut connection = dialer.plain().await;
-            connection.write_all(&hello[..sent]).await.expect("it is open");
-            silent.push(connection);
+    // A server that waited for each handshake to time out would take 25 minutes.
+    let open = async {
+        for _ in 0..OF_EACH_KIND {
+            for sent in [0, hello.len() / 2, hello.len()] {
+                let mut connection = dialer.plain().await;
+                connection.write_all(&hello[..sent]).await.expect("it is open");
+                silent.push(connection);
+            }
+            silent.push(dialer.secure().await.expect("accepted"));
         }
-        silent.push(dialer.secure().await.expect("accepted"));
-    }
-    let folder = nodes.tls("client");
-    let connected = within(Duration::from_secs(1), "a client connects", client(&nodes, &folder)).await;
+    };
+    soon("all are accepted", open).await;
+    let began = tokio::time::Instant::now();
+    let connected = client(&nodes, &nodes.tls("client")).await;
+    let connecting = began.elapsed();
     let guard = connected.expect("accepted").lock("a").await.expect("granted");
     let closed = silent.iter_mut().map(|connection| async {
         // The server's part of the handshake comes first.
         let _ = connection.read_to_end(&mut Vec::new()).await;
     });
-    within(Duration::from_secs(10), "all are closed", join_all(closed)).await;
+    soon("all are closed", join_all(closed)).await;
     assert!(guard.is_held());
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(debug_assertions, ignore = "measures a release build: .ci/run measured")]
-async fn a_crowd_of_handshakes_costs_no_election() {
-    const CROWD: usize = 2_000;
-    let nodes = Processes::start_with_tls(3, &[]).await;
-    let leader = nodes.leader().await;
-    let term = nodes.status(leader).await.expect("it serves").term;
-    let guard = hold(&client(&nodes, &nodes.tls("client")).await.expect("accepted"), "a").await;
-    let dialer = Dialer::new(&nodes.tls("client"), &nodes.nodes[leader].listen);
-    let connected = join_all((0..CROWD).map(|_| dialer.secure())).await;
-    assert!(connected.iter().any(Result::is_ok));
-    assert_eq!(nodes.status(leader).await.expect("it serves").term, term);
-    assert!(guard.is_held());
+    (connecting, began.elapsed() - connecting)
 }
 
 /// Takes and releases locks until the test ends. The task fails if a call does.
@@ -526,9 +521,7 @@ async fn a_folder_is_replaced_at_once_and_files_that_do_not_fit_change_nothing()
     // Certificates of a later second end later.
     fs::remove_file(&folder).expect("a link");
     nodes.certify("");
-    let replaced = tokio::time::Instant::now();
     eventually("the new certificate is in use", async || (metric(end).await != before.0).then_some(())).await;
-    at_most("it is replaced", replaced.elapsed(), Duration::from_secs(10));
     assert_eq!(metric(failed).await, "0");
 }
 

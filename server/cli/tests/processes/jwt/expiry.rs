@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::stream;
 use raftlock::Client;
-use raftlock_harness::cluster::{PATIENCE, eventually, late, within};
+use raftlock_harness::cluster::{eventually, soon};
 use raftlock_harness::issuer::{ISSUER, SigningKey, claims, replace_file, sleep_until_unix, unix_now};
 use raftlock_proto::v1::watch_request::What;
 use raftlock_proto::v1::{LockRequest, SessionRequest, WatchRequest};
@@ -27,7 +27,7 @@ fn assert_expired(status: &Status) {
 
 async fn end_of<T>(mut stream: Streaming<T>) -> Status {
     loop {
-        match within(PATIENCE, "the stream ends", stream.message()).await {
+        match soon("the stream ends", stream.message()).await {
             Ok(message) => assert!(message.is_some(), "the stream ended without an error"),
             Err(status) => return status,
         }
@@ -59,6 +59,12 @@ async fn streams_end_with_unavailable_and_their_connection_closes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_sdk_sends_no_expired_token_on_its_standby_connection() {
+    // The expired token always adds a verification. So can a slow standby server, because the SDK then also dials the leader.
+    let is_one = async || (verifications_of_a_reconnect().await == 1).then_some(());
+    eventually("only the new token is verified", is_one).await;
+}
+
+async fn verifications_of_a_reconnect() -> u64 {
     let key = SigningKey::p256();
     let files = IssuerFiles::new(ISSUER, &[&key]);
     let (nodes, token_file) = (files.start(3).await, files.path("token"));
@@ -78,10 +84,7 @@ async fn the_sdk_sends_no_expired_token_on_its_standby_connection() {
 
     eventually("the SDK reconnects", async || (verifications(&nodes).await > before).then_some(())).await;
     assert!(sdk.holds("job", held.token()).await.expect("it serves"));
-    if verifications(&nodes).await != before + 1 {
-        // A slow standby server has the same effect: the SDK also dials the leader.
-        late("only the new token is verified, and not the expired one");
-    }
+    verifications(&nodes).await - before
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -109,18 +112,12 @@ async fn a_waiting_call_keeps_its_place_for_a_retry_with_a_new_token() {
         let second = tokio::spawn(sdk.lock(&name).into_future());
         has_waiters(&sdk, &name, 2).await;
 
-        assert_expired(
-            &within(PATIENCE, "the call ends", first).await.expect("no panic").expect_err("expired"),
-        );
+        assert_expired(&soon("the call ends", first).await.expect("no panic").expect_err("expired"));
         tokio::time::sleep(AWAY).await;
         let mut client = connect(address, &lasting_token(&key)).await;
         let waiters = get(&mut client, &name).await.expect("accepted").waiters;
-        if waiters[0].owner != "payments/first" {
-            // The server has a second for the commit that keeps the place.
-            late(format!("{name}: the call keeps its place"));
-        }
-        let (granted, released) =
-            tokio::join!(within(PATIENCE, "the retry", client.lock(request)), held.release());
+        assert_eq!(waiters[0].owner, "payments/first", "{name}");
+        let (granted, released) = tokio::join!(soon("the retry", client.lock(request)), held.release());
         released.expect("released");
         assert!(granted.expect("accepted").into_inner().success && !second.is_finished(), "{name}");
         second.abort();

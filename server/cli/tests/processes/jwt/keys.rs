@@ -5,7 +5,7 @@ use raftlock_harness::issuer::{ISSUER, SigningKey, claims, publish, replace_file
 use serde_json::json;
 use tonic::Code;
 
-use super::{IssuerFiles, assert_reloaded, connect, get, lasting_token, metric, verifications};
+use super::{IssuerFiles, connect, get, lasting_token, metric, reloading, verifications};
 use crate::cli_support::{finish, raftlock};
 
 const RELOAD_FAILED: &str = "raftlock_reload_failed{file=\"jwks\"}";
@@ -25,8 +25,7 @@ async fn a_server_starts_without_keys_and_an_invalid_file_keeps_the_previous_one
 
     publish(&files.jwks(), &[&key]);
     let mut client = connect(&address, &lasting_token(&key)).await;
-    let is_reloaded = |status: &tonic::Status| assert_reloaded(status.message());
-    get(&mut client, "job").await.inspect_err(is_reloaded).expect("the unknown key causes a reload");
+    reloading(async || get(&mut client, "job").await).await.expect("the unknown key causes a reload");
     assert_eq!(metric(&nodes, 0, RELOAD_FAILED).await, 0);
 
     replace_file(&files.jwks(), "{\"keys\": [");
@@ -38,10 +37,8 @@ async fn a_server_starts_without_keys_and_an_invalid_file_keeps_the_previous_one
     get(&mut connect(&address, &uncached).await, "job").await.expect("a new token of the previous key");
 
     publish(&files.jwks(), &[&key, &next]);
-    get(&mut connect(&address, &lasting_token(&next)).await, "job")
-        .await
-        .inspect_err(is_reloaded)
-        .expect("the next key");
+    let mut client = connect(&address, &lasting_token(&next)).await;
+    reloading(async || get(&mut client, "job").await).await.expect("the next key");
 }
 
 #[tokio::test(flavor = "multi_thread")]

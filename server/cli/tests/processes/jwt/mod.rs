@@ -6,6 +6,7 @@ mod rejections;
 mod released;
 pub mod rotation;
 
+use std::fmt::Debug;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -13,12 +14,13 @@ use futures_util::future::join_all;
 use raftlock::ServerChannel;
 use raftlock::auth_token::{AuthToken, TokenSource};
 use raftlock::environment::{ClientEnvironment, ConnectTarget};
-use raftlock_harness::cluster::late;
+use raftlock_harness::cluster::eventually;
 use raftlock_harness::http;
 use raftlock_harness::issuer::{ISSUER, SigningKey, acl_rule, claims, publish, replace_file, unix_now};
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{GetLockRequest, GetLockResponse};
 use tempfile::TempDir;
+use tokio::time::Instant;
 use tonic::Status;
 
 use crate::support::{CALM, Processes};
@@ -85,18 +87,19 @@ async fn get(client: &mut RaftLockClient<ServerChannel>, name: &str) -> Result<G
     Ok(client.get_lock(request).await?.into_inner())
 }
 
-/// Fails as late if the server gave up waiting for a read of its valid JWKS file.
-#[track_caller]
-fn assert_reloaded(response: &str) {
-    if response.contains("failed to load the JWKS file") {
-        late(response);
-    }
+/// Makes a call that causes a read of the JWKS file. Retries only if the server waited its full second for that read, and gave up.
+async fn reloading<T: Debug>(mut call: impl AsyncFnMut() -> T) -> T {
+    eventually("the server reads the JWKS file", async || {
+        let (began, response) = (Instant::now(), call().await);
+        let gave_up = began.elapsed() >= Duration::from_secs(1)
+            && format!("{response:?}").contains("failed to load the JWKS file");
+        (!gave_up).then_some(response)
+    })
+    .await
 }
 
 async fn metric(nodes: &Processes, at: usize, name: &str) -> u64 {
-    let (_, page) = http::get(&nodes.http(at), "/metrics").await;
-    let value = page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
-    value.unwrap_or_else(|| panic!("no {name} in {page}"))
+    http::metric(&nodes.http(at), name).await
 }
 
 /// How many signatures all servers have checked.

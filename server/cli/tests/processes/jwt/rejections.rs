@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::Code;
 
-use super::{IssuerFiles, assert_reloaded, connect, get, lasting_token};
+use super::{IssuerFiles, connect, get, lasting_token, reloading};
 use crate::cli_support::{finish, raftlock};
 
 const OTHER_ISSUER: &str = "https://other.example.com";
@@ -103,12 +103,11 @@ async fn invalid_tokens_are_rejected_with_their_cause_and_no_token_is_logged() {
     let invalid =
         invalid_tokens(&key, &foreign, &format!("http://{}/keys", bait.local_addr().expect("bound")));
     for (token, cause) in &invalid {
-        let rejection = get(&mut connect(&address, token).await, "job").await.expect_err(cause);
-        assert_reloaded(rejection.message());
+        let rejection =
+            reloading(async || get(&mut connect(&address, token).await, "job").await).await.expect_err(cause);
         assert_eq!(rejection.code(), Code::Unauthenticated, "{cause}: {rejection}");
         assert!(rejection.message().contains(cause), "{cause}: {rejection}");
-        let response = get_as_json(&address, token).await;
-        assert_reloaded(&response);
+        let response = reloading(async || get_as_json(&address, token).await).await;
         assert!(response.starts_with("HTTP/1.1 401"), "{cause}: {response}");
         assert_not_logged(&response, token);
     }

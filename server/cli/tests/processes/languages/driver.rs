@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
 
 use raftlock::Client;
-use raftlock_harness::cluster::{PATIENCE, eventually, within};
+use raftlock_harness::cluster::{eventually, soon};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -63,7 +63,7 @@ impl Driver {
                     line.strip_prefix(words).unwrap_or_else(|| panic!("{id}: {line:?}, not {words:?}"));
                 return (rest.trim().to_owned(), at);
             }
-            let next = within(PATIENCE, &format!("{id} says {words:?}"), self.lines.recv()).await;
+            let next = soon(&format!("{id} says {words:?}"), self.lines.recv()).await;
             let (line, at) = next.expect("the driver runs");
             let (of, line) = line.split_once(' ').expect("an id, and more");
             self.unread.entry(of.to_owned()).or_default().push_back((line.to_owned(), at));
@@ -78,11 +78,14 @@ impl Driver {
 
     /// Skips lines for `id` until one begins with these words. Returns the rest of that line.
     pub async fn eventually_says(&mut self, id: &str, words: &str) -> String {
-        loop {
-            if let Some(rest) = self.says(id, "").await.0.strip_prefix(words) {
-                return rest.trim().to_owned();
+        let said = async {
+            loop {
+                if let Some(rest) = self.says(id, "").await.0.strip_prefix(words) {
+                    return rest.trim().to_owned();
+                }
             }
-        }
+        };
+        soon(&format!("{id} says {words:?}"), said).await
     }
 
     /// Expects an answer of these words and a number, and returns the number.

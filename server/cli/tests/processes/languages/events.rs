@@ -1,6 +1,6 @@
 //! The event hook and the log report what happens to each lock, and why. Neither can harm a lock.
 
-use raftlock_testing::wait::late;
+use raftlock_testing::wait::eventually;
 
 use super::driver::{Driver, sdk, waiters};
 use super::failures::are_renewed;
@@ -82,18 +82,21 @@ async fn a_loss_names_the_rejected_auth_token_without_revealing_it() {
         .expect("written");
     };
     let (token, hash) = raftlock_server::rights::new_token();
-    admit(&hash);
-    let nodes = Processes::start(1, &[&format!("--auth={}", acl.display())]).await;
-    let variables = [("DRIVER_EVENTS", "print"), ("RAFTLOCK_AUTH_TOKEN", &token)];
-    let mut driver = Driver::configured(&nodes.endpoints(), &variables).await;
-    driver.ask("1", "lock job ttl=4000", "held").await;
-    admit(&raftlock_server::rights::new_token().1);
-    driver.says("1", "lost expired").await;
-    let why = driver.eventually_says("event", "lost job").await;
-    assert!(why.contains(&nodes.endpoints()) && !why.contains(&token), "{why}");
-    if !why.contains("token") {
-        late(format!("the last renewal is rejected within its short timeout: {why}"));
-    }
+    // The last renewal has little time left. If it times out instead of being rejected, that is the cause to report.
+    eventually("a loss names the auth token", async || {
+        admit(&hash);
+        let nodes = Processes::start(1, &[&format!("--auth={}", acl.display())]).await;
+        let variables = [("DRIVER_EVENTS", "print"), ("RAFTLOCK_AUTH_TOKEN", &token)];
+        let mut driver = Driver::configured(&nodes.endpoints(), &variables).await;
+        driver.ask("1", "lock job ttl=4000", "held").await;
+        admit(&raftlock_server::rights::new_token().1);
+        driver.says("1", "lost expired").await;
+        let why = driver.eventually_says("event", "lost job").await;
+        assert!(why.contains(&nodes.endpoints()) && !why.contains(&token), "{why}");
+        println!("{why}");
+        why.contains("token").then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

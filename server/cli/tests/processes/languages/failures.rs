@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raftlock::Client;
-use raftlock_testing::wait::{at_most, eventually, late, soon};
+use raftlock_testing::wait::{at_most, eventually, soon};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::driver::{Driver, sdk, start, waiters};
@@ -138,6 +138,7 @@ async fn sixteen_workers_are_never_two_inside_while_ten_leaders_die() {
     }
 }
 
+/// Belongs to the performance suite, but needs a client. Run it alone: a debug server needs most of a core for these renewals.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn ten_thousand_locks_take_less_than_a_fifth_of_a_core() {
@@ -153,13 +154,8 @@ async fn ten_thousand_locks_take_less_than_a_fifth_of_a_core() {
     let (used, server) = (after[0] - before[0], after[1] - before[1]);
     let percent = |time: Duration| 100.0 * time.div_duration_f64(took);
     println!("10,000 locks: {:.1} % of a core, and {:.1} % in the server", percent(used), percent(server));
-    // A debug server needs most of a core for these renewals, and falls behind if other tests take that core.
-    for (name, _) in &held {
-        if driver.ask(name, "check", "").await != "valid" {
-            late(format_args!("{name} is renewed before its lease expires"));
-        }
-    }
+    driver.still_holds(&held).await;
     assert_eq!(eventually("it answers", async || nodes.status(0).await).await.locks, 10_000);
     // On a slow machine the released clients need more than a fifth too. There, the server's work for the same renewals is the yardstick.
-    at_most("the processor has renewed them", used, (took / 5).max(server * 2 / 3));
+    at_most("CPU time of the client", used, (took / 5).max(server * 2 / 3));
 }

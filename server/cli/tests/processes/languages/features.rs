@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use raftlock::{Client, Error};
-use raftlock_testing::wait::{at_most, soon};
+use raftlock_testing::PATIENCE;
+use raftlock_testing::wait::{eventually, soon};
 use tokio::time::Instant;
 
 use super::driver::{Driver, sdk, start, waiters};
@@ -84,14 +85,15 @@ async fn a_lease_is_extended_and_its_remaining_time_is_known() {
 #[ignore = "needs a client: tests/conformance/run"]
 async fn a_lock_without_renewal_expires_and_is_never_reacquired() {
     let (_nodes, mut driver, sdk) = start(1).await;
-    driver.ask("1", "lock job ttl=5000 renew=0", "held").await;
+    // The lock delay gives the driver time to report: Rust and Python end this lease only 50 ms before the cluster does.
+    driver.ask("1", "lock job ttl=5000 renew=0 delay=2000", "held").await;
     let began = acquired_at(&sdk, "job").await;
     assert!(driver.says("1", "lost expired").await.1 < began);
     driver.ask("1", "remaining", "remaining 0").await;
     for command in ["extend 60000", "annotate step:2", "mark 60000"] {
         driver.ask("1", command, "error lost").await;
     }
-    sdk.lock("job").wait(Duration::from_secs(5)).await.expect("free").release().await.expect("released");
+    sdk.lock("job").wait(PATIENCE).await.expect("free").release().await.expect("released");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -121,10 +123,11 @@ async fn a_lock_delay_follows_a_loss_but_not_a_release() {
     driver.ask("1", "release", "released").await;
     assert!(sdk.get("job").await.expect("a response").is_free());
 
+    let asked = Instant::now();
     driver.ask("2", "lock job ttl=2000 delay=4000 renew=0", "held").await;
-    let told = driver.says("2", "lost expired").await.1;
+    driver.says("2", "lost expired").await;
     driver.ask("2", "release", "released").await;
-    assert!(acquired_at(&sdk, "job").await - told > Duration::from_secs(3));
+    assert!(acquired_at(&sdk, "job").await - asked > Duration::from_secs(6));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -141,9 +144,12 @@ async fn client_wide_defaults_apply() {
     driver.ask("own", "check", "valid").await;
 
     let mut driver = Driver::configured(&dead_endpoint(), &[("DRIVER_CONNECT_TIMEOUT", "500")]).await;
-    let began = Instant::now();
-    driver.ask("1", "get job", "error unavailable").await;
-    at_most("the timeout is not the default of 5 s", began.elapsed(), Duration::from_secs(4));
+    eventually("a call fails sooner than the default timeout of 5 s allows", async || {
+        let began = Instant::now();
+        driver.ask("1", "get job", "error unavailable").await;
+        (began.elapsed() < Duration::from_secs(4)).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -183,7 +189,7 @@ async fn work_that_ignores_its_maximum_hold_time_keeps_others_out_until_the_leas
     assert!(told - asked >= Duration::from_millis(6_900));
     driver.ask("1", "check", "invalid").await;
     // The last renewal was at most a third of the TTL earlier.
-    assert!(acquired_at(&sdk, "job").await - told > Duration::from_secs(3));
+    assert!(acquired_at(&sdk, "job").await - asked > Duration::from_millis(9_900));
     are_renewed(&sdk, &other).await;
     driver.still_holds(&other).await;
 }

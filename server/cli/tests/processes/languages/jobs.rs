@@ -8,21 +8,21 @@ use tokio::time::sleep_until;
 use super::driver::{Driver, start, waiters};
 use crate::support::Processes;
 
-/// ShedLock's standard example, at 100 ms a minute: every 15 minutes, at least 14 apart, a job of 3.
+/// ShedLock's standard example, at 300 ms a minute: every 15 minutes, at least 14 apart, a job of 3.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn a_periodic_job_runs_once_in_each_period() {
-    const PERIOD: Duration = Duration::from_millis(1500);
-    const JOB: Duration = Duration::from_millis(300);
+    const PERIOD: Duration = Duration::from_millis(4500);
+    const JOB: Duration = Duration::from_millis(900);
     let (nodes, mut a, _) = start(1).await;
     let mut b = Driver::start(&nodes.endpoints()).await;
     for host in [&mut a, &mut b] {
         host.ask("connect", "get report", "state").await;
     }
-    for round in 0..8 {
+    for round in 0..3 {
         let id = round.to_string();
         for host in [&mut a, &mut b] {
-            host.tell(&id, "every report period=1500 gap=1400");
+            host.tell(&id, "every report period=4500 gap=4200");
         }
         let (a_runs, started) = tokio::select! {
             (_, at) = a.says(&id, "working") => (true, at),

@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use raftlock::Client;
-use raftlock_testing::wait::{at_most, soon};
+use raftlock_harness::proxy::Proxy;
+use raftlock_testing::wait::soon;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::driver::{Driver, sdk, start, waiters};
-use super::line::Line;
 use crate::cli_support::{finish, raftlock};
 use crate::support::{Processes, signal_process};
 
 /// A holder is told a tenth of it early. That must be more than a busy machine needs to pass a line on.
-pub const TTL: &str = "ttl=5000";
+const TTL: &str = "ttl=10000";
 
 /// The SDK waits for each lock. Each task returns when it got its lock, with a higher token.
 pub async fn successors(nodes: &Processes, sdk: &Client, held: &[(String, u64)]) -> Vec<JoinHandle<Instant>> {
@@ -45,19 +45,22 @@ async fn is_told_first(driver: &mut Driver, held: &[(String, u64)], successors: 
 #[ignore = "needs a client: tests/conformance/run"]
 async fn a_holder_that_is_cut_off_is_told_first_and_its_release_does_not_block() {
     let nodes = Processes::start(3, &[]).await;
-    let line = Line::to(&nodes).await;
-    let (mut driver, sdk) = (Driver::start(&line.endpoints).await, sdk(&nodes).await);
+    let proxies = [0, 1, 2].map(|at| Proxy::to(&nodes.nodes[at].listen));
+    let endpoints = proxies.each_ref().map(|proxy| proxy.address.as_str()).join(",");
+    let (mut driver, sdk) = (Driver::start(&endpoints).await, sdk(&nodes).await);
     let held = driver.hold(200, TTL).await;
     let next = successors(&nodes, &sdk, &held).await;
     driver.still_holds(&held).await;
-    line.cut();
+    proxies.iter().for_each(Proxy::cut);
     is_told_first(&mut driver, &held, next).await;
-    let began = Instant::now();
-    for (name, _) in &held {
-        driver.ask(name, "release", "released").await;
-        at_most("all releases return", began.elapsed(), Duration::from_secs(2));
-    }
-    line.mend();
+    // If each release waited for a server, these would take many minutes.
+    let releases = async {
+        for (name, _) in &held {
+            driver.ask(name, "release", "released").await;
+        }
+    };
+    soon("all releases return", releases).await;
+    proxies.iter().for_each(Proxy::heal);
     driver.ask("again", "lock lock-0", "held").await;
 }
 
@@ -128,7 +131,7 @@ async fn a_program_that_ends_leaves_nothing_and_one_that_is_killed_only_its_leas
     }
 
     let mut driver = Driver::start(&nodes.endpoints()).await;
-    let next = successors(&nodes, &sdk, &driver.hold(20, TTL).await).await;
+    let next = successors(&nodes, &sdk, &driver.hold(20, "ttl=5000").await).await;
     drop(driver);
     for next in next {
         next.await.expect("no panic");

@@ -2,7 +2,6 @@
 //! this file says what it does. `tests/conformance/run` runs the suite for each language. The Rust SDK is the one who waits.
 
 mod driver;
-mod line;
 
 mod events;
 mod failures;

@@ -5,14 +5,17 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use raftlock_harness::cluster::{PATIENCE, within};
+use raftlock_harness::cluster::soon;
+use raftlock_harness::proxy::Proxy;
 use tempfile::TempDir;
 
 use super::driver::{Driver, sdk};
 use super::failures::are_renewed;
-use super::line::Line;
-use super::losses::{TTL, successors};
+use super::losses::successors;
 use crate::support::Processes;
+
+/// The lock delay gives the driver time to report a loss: Rust and Python end this lease only 50 ms before the cluster does.
+const LEASE: &str = "ttl=5000 delay=2000";
 
 #[derive(Clone, Copy, PartialEq)]
 enum Resource {
@@ -72,18 +75,18 @@ impl Shortage {
 /// Tries until an acquire succeeds: the client may still be pausing after its last failure.
 async fn works_again(driver: &mut Driver) {
     let acquired = async { while !driver.ask("again", "lock again", "").await.starts_with("held") {} };
-    within(PATIENCE, "the client works again", acquired).await;
+    soon("the client works again", acquired).await;
     driver.ask("again", "release", "released").await;
     driver.ask("watch", "watch again", "state").await;
 }
 
 async fn holders_are_told_first(resource: Resource) {
     let nodes = Processes::start(1, &[]).await;
-    let (line, sdk) = (Line::to(&nodes).await, sdk(&nodes).await);
-    let (shortage, mut driver) = Shortage::start_driver(resource, &line.endpoints).await;
+    let (proxy, sdk) = (Proxy::to(&nodes.endpoints()), sdk(&nodes).await);
+    let (shortage, mut driver) = Shortage::start_driver(resource, &proxy.address).await;
     let _busy = sdk.lock("busy").await.expect("free");
-    let mut held = driver.hold(1, TTL).await;
-    held.push(("leader".into(), driver.number("leader", &format!("lead leader {TTL}"), "working").await));
+    let mut held = driver.hold(1, LEASE).await;
+    held.push(("leader".into(), driver.number("leader", &format!("lead leader {LEASE}"), "working").await));
     let next = successors(&nodes, &sdk, &held).await;
 
     shortage.begin();
@@ -96,14 +99,14 @@ async fn holders_are_told_first(resource: Resource) {
     if resource == Resource::Threads {
         are_renewed(&sdk, &held).await;
     }
-    line.cut();
+    proxy.cut();
     for ((name, _), next) in held.iter().zip(next) {
         let (told, began) = (driver.says(name, "lost").await.1, next.await.expect("no panic"));
         assert!(told < began, "{name}: two holders for {:?}", told - began);
     }
 
     shortage.end();
-    line.mend();
+    proxy.heal();
     driver.says("leader", "working").await;
     works_again(&mut driver).await;
 }

@@ -2,9 +2,6 @@
 
 use std::time::Duration;
 
-use raftlock_testing::wait::at_most;
-use tokio::time::Instant;
-
 use super::driver::{Driver, start, waiters};
 use crate::cli_support::{dead_endpoint, finish, raftlock};
 use crate::support::Processes;
@@ -47,10 +44,9 @@ async fn a_cancelled_wait_leaves_the_queue() {
     let _busy = sdk.lock("busy").await.expect("free");
     driver.tell("1", "lock busy");
     waiters(&nodes, 1).await;
-    let began = Instant::now();
     driver.ask("1", "cancel", "cancelled").await;
     waiters(&nodes, 0).await;
-    at_most("it has left, and not only expired", began.elapsed(), Duration::from_secs(5));
+    assert_eq!(nodes.expired_sessions(0).await, 0, "the waiter expired instead of leaving");
 }
 
 #[tokio::test(flavor = "multi_thread")]

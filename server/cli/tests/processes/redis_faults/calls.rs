@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use raftlock::{Client, Holder};
-use raftlock_harness::cluster::{eventually, late, soon};
+use raftlock_harness::cluster::{eventually, soon};
 
 use super::gateway::GatewayProcess;
 use super::interceptor::{CaughtCall, Interceptor};
@@ -106,10 +106,9 @@ pub(super) async fn call(connection: &mut RedisConnection, command: &[&str]) -> 
 }
 
 pub(super) async fn receive(connection: &mut RedisConnection) -> Reply {
-    match soon("the gateway replies", connection.receive()).await.expect("the gateway is up") {
-        Reply::Error(error) if error.starts_with("NOLEADER") => late(error),
-        reply => reply,
-    }
+    let reply = soon("the gateway replies", connection.receive()).await.expect("the gateway is up");
+    assert!(!matches!(&reply, Reply::Error(error) if error.starts_with("NOLEADER")), "{reply:?}");
+    reply
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -284,9 +283,11 @@ async fn a_response_that_arrives_after_the_lease_is_not_reported_as_success() {
     assert_eq!(rig.intercept(SET_NX_BRIEFLY, "Lock", respond_late).await.0, Reply::Nil);
     assert_eq!(rig.bob(DEL).await, Reply::Integer(1));
 
-    if rig.bob(SET_NX_BRIEFLY).await != Reply::Okay {
-        late("the gateway confirms a lease of a second");
-    }
+    // A grant that takes longer than its lease is not reported either.
+    eventually("Bob acquires the lock", async || {
+        (rig.bob(SET_NX_BRIEFLY).await == Reply::Okay).then_some(())
+    })
+    .await;
     let extend = ["EVAL", EXTEND, "1", "job", "1", "1000"];
     assert_eq!(rig.intercept(&extend, "Renew", respond_late).await.0, Reply::Integer(0));
     rig.assert_held().await;

@@ -7,15 +7,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use raftlock::{Client, LockGuard};
-use raftlock_harness::cluster::{at_most, eventually};
+use raftlock_harness::cluster::eventually;
+use raftlock_testing::wait::at_most;
 
+use super::cluster::hold_many;
 use crate::cli_support::{finish, raftlock};
-use crate::life::{Load, hold_many};
+use crate::life::Load;
 use crate::support::Processes;
 
-#[cfg_attr(debug_assertions, ignore = "measures a release build: .ci/run measured")]
+#[ignore = "performance suite"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[allow(clippy::disallowed_methods, reason = "the harness measures with its own clock")]
 async fn the_locks_that_hang_are_found_among_a_million() {
     const WANTED: usize = 300;
     let processes = Processes::start(3, &["--history=64MiB"]).await;
@@ -144,7 +145,7 @@ fn use_one_core() {
     }
 }
 
-#[cfg_attr(debug_assertions, ignore = "measures a release build: .ci/run measured")]
+#[ignore = "performance suite"]
 #[tokio::test]
 async fn a_team_that_takes_all_it_can_is_stopped_and_slows_no_other_one() {
     let files = tempfile::tempdir().expect("a folder");

@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use h2::client::SendRequest;
 use prost::Message;
 use raftlock_proto::v1::{LockRequest, UnlockRequest};
+use raftlock_testing::wait::at_most;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
@@ -49,7 +50,7 @@ async fn cost(nodes: &Processes, pair: impl AsyncFn(&str)) -> f64 {
 }
 
 #[tokio::test]
-#[cfg_attr(debug_assertions, ignore = "measured: needs a release build")]
+#[ignore = "performance suite"]
 async fn unary_calls_cost_little_more_than_empty_ones() {
     let nodes = Processes::start(3, CALM).await;
     let leader = &nodes.nodes[nodes.leader().await].listen;
@@ -92,6 +93,6 @@ async fn unary_calls_cost_little_more_than_empty_ones() {
     let [.., beside_json, json] = middle(|[.., grpc, json]| json / grpc);
     println!("SDK {sdk:?}, two empty calls {empty:?}, gRPC {grpc:?}; JSON {json:?}, beside {beside_json:?}");
     // On top of the SDK's cost, a unary pair costs up to 2.6 times as much as two empty calls, depending on the machine.
-    raftlock_testing::wait::at_most("gRPC", grpc, sdk + 3 * empty);
-    raftlock_testing::wait::at_most("JSON", json, beside_json * 3 / 2);
+    at_most("gRPC", grpc, sdk + 3 * empty);
+    at_most("JSON", json, beside_json * 3 / 2);
 }

@@ -1,0 +1,175 @@
+//! How quickly servers start, join, hand over and notice failures.
+
+use std::time::{Duration, Instant};
+
+use raftlock::{Client, LockGuard};
+use raftlock_harness::cluster::{TestCluster, eventually};
+use raftlock_testing::wait::at_most;
+
+use crate::cli_support::dead_endpoint;
+use crate::life::{self, Load, client};
+use crate::support::{Processes, cpu_seconds};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "performance suite"]
+async fn a_killed_member_is_reported_within_two_seconds() {
+    at_most("the report", life::kill_members().await, Duration::from_secs(2));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "performance suite"]
+async fn stopping_the_leader_delays_no_call_by_half_a_second() {
+    let mut processes = Processes::start(3, &[]).await;
+    let load = Load::start(&processes, 4).await;
+    load.goes_on().await;
+    assert_eq!(processes.terminate(processes.leader().await).await, Some(0));
+    load.goes_on().await;
+    at_most("the longest gap", load.end().await, Duration::from_millis(500));
+}
+
+/// If a follower contacts a new leader before it serves, the leader lets the follower wait. Otherwise the follower would try
+/// again after 50 ms. The best of several transfers shows this, even on a slow machine.
+#[ignore = "performance suite"]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_planned_hand_over_is_hardly_noticed() {
+    let processes = Processes::start(3, &[]).await;
+    let mut best = Duration::MAX;
+    for _ in 0..6 {
+        let load = Load::start(&processes, 1).await;
+        load.goes_on().await;
+        let leader = processes.leader().await;
+        processes.hand_over(leader).await;
+        load.goes_on().await;
+        let gap = load.end().await;
+        println!("n{} hands over: a client went {gap:?} without a grant", leader + 1);
+        best = best.min(gap);
+    }
+    assert!(best < Duration::from_millis(50), "{best:?}");
+}
+
+#[ignore = "performance suite"]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dead_peer_costs_the_leader_next_to_nothing() {
+    let mut processes = Processes::start(3, &[]).await;
+    let leader = processes.leader().await;
+    let used = async |processes: &Processes| {
+        let (before, span) = (cpu_seconds(processes.pid(leader)), 5.0);
+        tokio::time::sleep(Duration::from_secs_f64(span)).await;
+        100.0 * (cpu_seconds(processes.pid(leader)) - before) / span
+    };
+    let alone = used(&processes).await;
+    processes.kill((leader + 1) % 3);
+    // Wait until the first connection attempts and back-offs are over.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    let beside = used(&processes).await;
+    println!("the leader used {alone:.1} % of a core, and {beside:.1} % beside a dead peer");
+    assert!(beside < alone + 2.0, "{alone:.1} % of a core became {beside:.1} %");
+}
+
+/// A ping is due after the shortest election timeout, here 2 s, and its response may take as long.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "performance suite"]
+async fn a_link_that_is_silent_one_way_is_replaced_within_nine_seconds() {
+    let cluster = TestCluster::start(3).await;
+    let (leader, follower, peers) = (cluster.leader().await, cluster.follower().await, cluster.peers());
+    let dials = || cluster.switchboard.dials(&peers[leader], &peers[follower]);
+    let client = Client::connect(cluster.address(leader)).await.expect("it serves");
+    for (from, to) in [(leader, follower), (follower, leader)] {
+        let (before, muted) = (dials(), Instant::now());
+        cluster.switchboard.mute(&peers[from], &peers[to]);
+        eventually("the leader dials again", async || (dials() > before + 1).then_some(())).await;
+        at_most("noticing", muted.elapsed(), Duration::from_secs(9));
+
+        client.lock("k").await.expect("granted").release().await.expect("released");
+        let (applied, healed) = (cluster.status(leader).applied_index, Instant::now());
+        cluster.heal();
+        let has_caught_up = async || (cluster.status(follower).applied_index >= applied).then_some(());
+        eventually("the follower catches up", has_caught_up).await;
+        at_most("catching up", healed.elapsed(), Duration::from_secs(9));
+    }
+    cluster.end().await;
+}
+
+/// Restarts a server that ran alone, with itself and `seed` as its seeds.
+async fn restart_with_seed(server: &mut Processes, seed: &str) {
+    assert_eq!(server.terminate(0).await, Some(0));
+    let node = &mut server.nodes[0];
+    let seeds = node.args.iter().position(|arg| arg == "--seeds").expect("servers have seeds") + 1;
+    node.args[seeds] = format!("{},{seed}", node.peer);
+    server.spawn(0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "performance suite"]
+async fn a_server_that_ran_alone_serves_within_ten_seconds_whatever_its_seeds_do() {
+    let (mut one, mut other) = (Processes::start(1, &[]).await, Processes::start(1, &[]).await);
+    let stranger = Processes::start(1, &["--cluster-name=another"]).await;
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    for (what, seed, seconds) in [
+        ("another cluster", stranger.nodes[0].peer.clone(), 4),
+        ("a closed port", dead_endpoint(), 10),
+        ("a silent port", silent.local_addr().expect("bound").to_string(), 10),
+    ] {
+        restart_with_seed(&mut one, &seed).await;
+        let began = Instant::now();
+        one.ready().await;
+        at_most(what, began.elapsed(), Duration::from_secs(seconds));
+    }
+
+    restart_with_seed(&mut one, &other.nodes[0].peer).await;
+    restart_with_seed(&mut other, &one.nodes[0].peer).await;
+    let began = Instant::now();
+    let serves = async |server: &Processes| server.status(0).await.filter(|status| status.ready);
+    eventually("one serves", async || serves(&one).await.or(serves(&other).await)).await;
+    at_most("another server that ran alone", began.elapsed(), Duration::from_secs(10));
+}
+
+/// Takes so many locks, for an hour, by four clients. They are named `held-CLIENT-NUMBER`.
+pub async fn hold_many(processes: &Processes, locks: usize) -> (Vec<LockGuard>, Vec<Client>) {
+    use futures_util::StreamExt;
+    const HOLDERS: usize = 4;
+    let begun = Instant::now();
+    let mut guards = Vec::with_capacity(locks);
+    let mut holders = Vec::new();
+    for at in 0..HOLDERS {
+        let holder = client(processes, &format!("holder-{at}")).await;
+        let asked = (0..locks / HOLDERS).map(|number| {
+            let holder = holder.clone();
+            async move {
+                let lock = holder.lock(format!("held-{at}-{number}")).ttl(Duration::from_secs(3600));
+                lock.await.expect("granted")
+            }
+        });
+        guards.extend(futures_util::stream::iter(asked).buffer_unordered(1_024).collect::<Vec<_>>().await);
+        holders.push(holder);
+    }
+    println!("{locks} locks held after {:?}", begun.elapsed());
+    (guards, holders)
+}
+
+#[ignore = "performance suite"]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_joins_a_cluster_of_a_million_locks_under_load() {
+    const LOCKS: usize = 1_000_000;
+    let mut processes = Processes::start(2, &[]).await;
+    let (guards, _holders) = hold_many(&processes, LOCKS).await;
+    let load = Load::start(&processes, 4).await;
+    load.goes_on().await;
+    let begun = Instant::now();
+    let new = processes.add(0);
+    processes.votes(0, "n3", 3).await;
+    let took = begun.elapsed();
+    processes.ready().await;
+    let longest = load.end().await;
+    println!("a voter {took:?} after its start; longest gap between two grants of a client {longest:?}");
+    at_most("joining", took, Duration::from_secs(15));
+    at_most("the longest gap while the snapshot is sent", longest, Duration::from_secs(3));
+    assert!(guards.iter().all(LockGuard::is_held), "no lease was lost");
+    // A voter has the log on its disk, but may still be applying it.
+    eventually("it knows every lock", async || {
+        (processes.status(new).await?.locks >= LOCKS as u64).then_some(())
+    })
+    .await;
+    // Skip a million releases, which this test does not measure.
+    std::mem::forget(guards);
+}

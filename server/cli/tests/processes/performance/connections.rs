@@ -1,0 +1,86 @@
+//! How quickly servers and gateways get rid of bad clients, and how little those delay the others.
+
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use raftlock_testing::wait::{at_most, soon};
+
+use crate::cli_redis::gateway;
+use crate::cli_support::Server;
+use crate::redis_faults::redis::{RedisConnection, Reply};
+use crate::support::Processes;
+use crate::tls::{self, Dialer, client};
+use crate::{floods, http};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "performance suite"]
+async fn dead_and_slow_connections_are_closed_in_time() {
+    at_most("a client that ignores pings", floods::ignore_pings().await, Duration::from_secs(25));
+    at_most("a slow client of the HTTP port", http::send_too_slowly().await, Duration::from_secs(15));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "performance suite"]
+async fn a_client_that_does_not_read_delays_no_other_by_two_seconds() {
+    at_most("another client", floods::flood_without_reading().await, Duration::from_secs(2));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "performance suite"]
+async fn stalled_handshakes_delay_no_client_by_a_second() {
+    let (connecting, closing) = tls::stop_before_a_call().await;
+    at_most("connecting", connecting, Duration::from_secs(1));
+    at_most("closing them", closing, Duration::from_secs(10));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "performance suite"]
+async fn a_crowd_of_handshakes_costs_no_election() {
+    const CROWD: usize = 2_000;
+    let nodes = Processes::start_with_tls(3, &[]).await;
+    let leader = nodes.leader().await;
+    let term = nodes.status(leader).await.expect("it serves").term;
+    let guard =
+        client(&nodes, &nodes.tls("client")).await.expect("accepted").lock("a").await.expect("granted");
+    let dialer = Dialer::new(&nodes.tls("client"), &nodes.nodes[leader].listen);
+    let connected = join_all((0..CROWD).map(|_| dialer.secure())).await;
+    assert!(connected.iter().any(Result::is_ok));
+    assert_eq!(nodes.status(leader).await.expect("it serves").term, term);
+    assert!(guard.is_held());
+}
+
+/// Scripts with slow instructions, which only the time budget stops quickly.
+const GREEDY: [&str; 2] = [
+    "local s = '\\0' for i = 1, 17 do s = s .. s end local t = s .. 'x' while s < t do end",
+    "local s = ' ' for i = 1, 18 do s = s .. s end while true do tonumber(s) end",
+];
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "performance suite"]
+async fn greedy_scripts_fail_quickly_and_delay_no_other_connection() {
+    let server = Server::start();
+    let (_gateway, address) = gateway(server.command(["redis", "--listen=127.0.0.1:0"]));
+    let call = async |words: &[&str]| {
+        let mut redis = RedisConnection::open(&address).await.expect("the gateway listens");
+        soon("a reply", redis.call(words)).await.expect("the gateway is up")
+    };
+    let is_rejected = async |script: &str| {
+        let began = Instant::now();
+        let reply = call(&["EVAL", script, "0"]).await;
+        assert!(matches!(&reply, Reply::Error(error) if error.starts_with("REFUSED")), "{reply:?}");
+        at_most(script, began.elapsed(), Duration::from_secs(5));
+    };
+    let locks = async {
+        loop {
+            let began = Instant::now();
+            assert_eq!(call(&["SET", "k", "v", "NX", "EX", "600"]).await, Reply::Okay);
+            assert_eq!(call(&["DEL", "k"]).await, Reply::Integer(1));
+            at_most("a lock and its release", began.elapsed(), Duration::from_secs(4));
+        }
+    };
+    // One after the other with their full budgets, these would take 24 s.
+    tokio::select! {
+    _ = join_all(GREEDY.into_iter().cycle().take(240).map(is_rejected)) => {}
+    () = locks => {}
+    }
+}

@@ -1,0 +1,15 @@
+//! Every bound on real time. These tests need an optimized build and an otherwise idle machine:
+//!
+//! ```sh
+//! cargo test --profile sim --workspace --test processes -- --ignored --test-threads 1 performance::
+//! ```
+//!
+//! Many of them time a scenario that an ordinary test runs without a bound.
+
+#![allow(clippy::disallowed_methods, reason = "these tests measure real time")]
+
+mod clients;
+mod cluster;
+mod connections;
+mod costs;
+mod crowded;
