@@ -1,17 +1,18 @@
 //! Servers that ran alone, each as a cluster of its own, and that later find each other at their seeds.
 
 use std::io;
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Duration;
 
 use raftlock::Client;
-use raftlock_harness::cluster::{copy_folder, eventually, soon};
-use raftlock_harness::wires::{FreePorts, Switchboard, WiredNet};
+use raftlock_harness::cluster::{TestCluster, copy_folder, eventually, soon};
+use raftlock_harness::wires::FreePorts;
 use raftlock_proto::v1::LockRequest;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_server::config::Config;
 use raftlock_server::net::{BoxFuture, Connection, Listen, Net, TcpNet};
-use raftlock_server::node::{Environment, Node};
+use raftlock_server::node::Environment;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
@@ -23,16 +24,28 @@ const TTL: Duration = Duration::from_secs(3);
 
 /// Servers whose seeds are all of them.
 struct Hosts {
-    configs: Vec<Config>,
-    nodes: Vec<Option<Node>>,
-    wires: Arc<Switchboard>,
+    cluster: TestCluster,
     _dir: tempfile::TempDir,
     /// Keeps the ports reserved while a server is down.
     _ports: FreePorts,
 }
 
+impl Deref for Hosts {
+    type Target = TestCluster;
+
+    fn deref(&self) -> &TestCluster {
+        &self.cluster
+    }
+}
+
+impl DerefMut for Hosts {
+    fn deref_mut(&mut self) -> &mut TestCluster {
+        &mut self.cluster
+    }
+}
+
 impl Hosts {
-    fn new(count: usize) -> Hosts {
+    async fn new(count: usize) -> Hosts {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let ports = FreePorts::take(2 * count);
         let configs = (0..count).map(|at| {
@@ -44,35 +57,20 @@ impl Hosts {
             (config.allow_volatile_data, config.ballast_bytes) = (true, 0);
             config
         });
-        let configs = configs.collect();
-        let nodes = (0..count).map(|_| None).collect();
-        Hosts { configs, nodes, wires: Arc::default(), _dir: dir, _ports: ports }
+        let cluster = TestCluster::of(configs.collect(), |_, environment| environment).await;
+        Hosts { cluster, _dir: dir, _ports: ports }
     }
 
     /// Runs a server without seeds, and grants so many locks there.
     async fn ran_alone(&mut self, at: usize, locks: usize) {
         let config = Config { seeds: Vec::new(), ..self.configs[at].clone() };
-        let node = Node::start(config, Environment::default()).await.expect("it starts");
+        let mut alone = TestCluster::launch(config).await;
+        let node = alone.node(0);
         node.ready().await;
         for lock in 0..locks {
             node.client().lock(format!("lock-{lock}")).await.expect("granted").release().await.expect("held");
         }
-        node.shutdown().await;
-    }
-
-    async fn start(&mut self, at: usize) {
-        let (me, switchboard) = (self.configs[at].peer_listen.clone(), self.wires.clone());
-        let net = WiredNet { me, switchboard };
-        let environment = Environment { net: Arc::new(net), ..Environment::default() };
-        self.nodes[at] = Some(Node::start(self.configs[at].clone(), environment).await.expect("it starts"));
-    }
-
-    async fn stop(&mut self, at: usize) {
-        self.nodes[at].take().expect("it is up").shutdown().await;
-    }
-
-    fn node(&self, at: usize) -> &Node {
-        self.nodes[at].as_ref().expect("it is up")
+        alone.stop(0).await;
     }
 
     fn wipe(&self, at: usize) {
@@ -126,7 +124,7 @@ impl Hosts {
         for at in (0..self.nodes.len()).filter(|at| *at != first) {
             self.stop(at).await;
             self.wipe(at);
-            self.start(at).await;
+            self.restart(at).await;
         }
         let cluster = self.node(first).status().cluster_id;
         eventually("one cluster", async || {
@@ -140,20 +138,18 @@ impl Hosts {
         .await;
     }
 
-    async fn end(mut self) {
-        for node in self.nodes.iter_mut().filter_map(Option::take) {
-            node.abandon().await;
-        }
+    async fn end(self) {
+        self.cluster.end().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn of_two_servers_that_ran_alone_the_one_with_the_longer_log_serves() {
-    let mut hosts = Hosts::new(2);
+    let mut hosts = Hosts::new(2).await;
     hosts.ran_alone(0, 1).await;
     hosts.ran_alone(1, 30).await;
     for at in 0..2 {
-        hosts.start(at).await;
+        hosts.restart(at).await;
     }
     assert_eq!(hosts.one_serves().await, 1);
     hosts.do_what_they_say(1).await;
@@ -170,13 +166,13 @@ async fn of_two_servers_that_ran_alone_the_one_with_the_longer_log_serves() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn of_three_copies_of_one_server_one_serves() {
-    let mut hosts = Hosts::new(3);
+    let mut hosts = Hosts::new(3).await;
     hosts.ran_alone(0, 1).await;
     for at in 1..3 {
         copy_folder(&hosts.configs[0].data_dir, &hosts.configs[at].data_dir);
     }
     for at in 0..3 {
-        hosts.start(at).await;
+        hosts.restart(at).await;
     }
     let first = hosts.one_serves().await;
     hosts.do_what_they_say(first).await;
@@ -186,21 +182,22 @@ async fn of_three_copies_of_one_server_one_serves() {
 /// n1 serves, and n2 has given way. n2 has the data of an older version, in which `cron` holds the lock `nightly`. Returns the fencing
 /// token of the newest grant at n1, which is above all tokens of n2.
 async fn split_brain() -> (Hosts, u64) {
-    let mut hosts = Hosts::new(2);
+    let mut hosts = Hosts::new(2).await;
     let config = Config { seeds: Vec::new(), ..hosts.configs[1].clone() };
-    let kept =
-        Node::start(config, Environment { rules: 2, ..Environment::default() }).await.expect("it starts");
+    let mut kept =
+        TestCluster::of(vec![config], |_, environment| Environment { rules: 2, ..environment }).await;
+    kept.restart(0).await;
     kept.ready().await;
     for lock in 0..30 {
         hosts.token_at(1, &format!("lock-{lock}"), "cron").await;
     }
     let nightly = hosts.token_at(1, "nightly", "cron").await;
-    kept.abandon().await;
+    kept.end().await;
     hosts.configs[0].token_floor = nightly + 1_000;
     hosts.ran_alone(0, 1).await;
-    hosts.start(0).await;
+    hosts.restart(0).await;
     hosts.node(0).ready().await;
-    hosts.start(1).await;
+    hosts.restart(1).await;
     assert_eq!(hosts.one_serves().await, 0, "a server that starts gives way, however long its log is");
     let token = hosts.token_at(0, "pay", "ann").await;
     (hosts, token)
@@ -211,14 +208,14 @@ async fn takes_over(hosts: &mut Hosts) -> u64 {
     hosts.says(1, "with --grant-after").await;
     // Neither a restart nor the loss of the other cluster erases the record.
     hosts.stop(1).await;
-    hosts.start(1).await;
+    hosts.restart(1).await;
     hosts.says(1, "with --grant-after").await;
     assert!(hosts.node(1).status().rules < 3, "a downgrade is still possible");
 
     hosts.stop(1).await;
     hosts.configs[1].grant_after = TTL;
     let began = Instant::now();
-    hosts.start(1).await;
+    hosts.restart(1).await;
     soon("n2 takes over", hosts.node(1).ready()).await;
     assert!(began.elapsed() >= TTL, "the other cluster's leases have not expired");
     let status = hosts.node(1).status();
@@ -230,12 +227,12 @@ async fn takes_over(hosts: &mut Hosts) -> u64 {
 async fn after_the_other_server_was_emptied_a_takeover_waits_for_its_leases_and_exceeds_its_tokens() {
     let (mut hosts, theirs) = split_brain().await;
     hosts.stop(0).await;
-    hosts.start(0).await;
+    hosts.restart(0).await;
     assert_eq!(hosts.one_serves().await, 0, "a restart of the other server is no loss");
     hosts.stop(0).await;
     hosts.wipe(0);
     hosts.configs[0].token_floor = 0;
-    hosts.start(0).await;
+    hosts.restart(0).await;
     assert!(takes_over(&mut hosts).await > theirs);
     eventually("both are one cluster", async || (hosts.serving() == [0, 1]).then_some(())).await;
     assert_eq!(hosts.node(0).status().cluster_id, hosts.node(1).status().cluster_id);
@@ -248,7 +245,7 @@ async fn after_the_other_seed_was_removed_a_takeover_waits_too_and_later_restart
     // The power fails, and one host is up before the other: clients may hold locks there.
     hosts.stop(0).await;
     hosts.stop(1).await;
-    hosts.start(1).await;
+    hosts.restart(1).await;
     eventually("it knows to whom it gave way", async || {
         hosts.node(1).status().other_cluster.contains("(n1)").then_some(())
     })
@@ -256,24 +253,24 @@ async fn after_the_other_seed_was_removed_a_takeover_waits_too_and_later_restart
     hosts.stop(1).await;
     hosts.configs[1].seeds.remove(0);
     hosts.configs[1].token_floor = 1 << 60;
-    hosts.start(1).await;
+    hosts.restart(1).await;
     assert!(takes_over(&mut hosts).await > 1 << 60);
 
     hosts.stop(1).await;
     hosts.configs[1].grant_after = Duration::from_secs(3_600);
-    hosts.start(1).await;
+    hosts.restart(1).await;
     soon("an ordinary restart", hosts.node(1).ready()).await;
     hosts.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_is_alone_serves_whatever_its_seeds_do() {
-    let mut hosts = Hosts::new(3);
+    let mut hosts = Hosts::new(3).await;
     hosts.ran_alone(0, 1).await;
     let (stranger, nobody) = (1, 2);
     hosts.configs[stranger].cluster_name = "another".to_owned();
     hosts.configs[stranger].seeds.clear();
-    hosts.start(stranger).await;
+    hosts.restart(stranger).await;
     hosts.node(stranger).ready().await;
     // It takes connections, reads, and answers nothing.
     let silent = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
@@ -290,7 +287,7 @@ async fn a_server_that_is_alone_serves_whatever_its_seeds_do() {
     let mut start_with = async |seeds: &[String]| {
         hosts.configs[0].seeds = seeds.to_vec();
         let began = Instant::now();
-        hosts.start(0).await;
+        hosts.restart(0).await;
         soon("it serves", hosts.node(0).ready()).await;
         let took = began.elapsed();
         assert_eq!(hosts.node(0).status().other_cluster, "");
@@ -331,30 +328,29 @@ impl Net for SlowResolver {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_seed_is_silent_only_after_its_lookup() {
-    let mut hosts = Hosts::new(2);
+    let mut hosts = Hosts::new(2).await;
     hosts.ran_alone(0, 1).await;
     let seeds = vec![hosts.configs[1].peer_listen.replace("127.0.0.1", "seed.test")];
     let resolved = Instant::now() + Duration::from_secs(3);
-    let environment = Environment { net: Arc::new(SlowResolver(resolved)), ..Environment::default() };
-    let node =
-        Node::start(Config { seeds, ..hosts.configs[0].clone() }, environment).await.expect("it starts");
-    soon("it serves", node.ready()).await;
+    let environment =
+        move |_, environment| Environment { net: Arc::new(SlowResolver(resolved)), ..environment };
+    let mut slow = TestCluster::of(vec![Config { seeds, ..hosts.configs[0].clone() }], environment).await;
+    slow.restart(0).await;
+    slow.ready().await;
     assert!(resolved.elapsed() >= Duration::from_secs(4), "{:?}", resolved.elapsed());
-    node.abandon().await;
+    slow.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_that_could_not_reach_each_other_say_that_two_clusters_serve() {
-    let mut hosts = Hosts::new(2);
-    let peers = hosts.configs[0].seeds.clone();
-    hosts.wires.isolate(&peers[0], &peers);
+    let mut hosts = Hosts::new(2).await;
+    hosts.isolate(0);
     for at in 0..2 {
         hosts.ran_alone(at, 1).await;
-        hosts.start(at).await;
+        hosts.restart(at).await;
     }
     eventually("both serve", async || (hosts.serving() == [0, 1]).then_some(())).await;
-    hosts.wires.mend(&peers[0], &peers[1]);
-    hosts.wires.mend(&peers[1], &peers[0]);
+    hosts.heal();
     for (at, other) in [(0, "(n2)"), (1, "(n1)")] {
         eventually("it finds the other one", async || {
             hosts.node(at).status().other_cluster.contains(other).then_some(())
@@ -367,22 +363,22 @@ async fn servers_that_could_not_reach_each_other_say_that_two_clusters_serve() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_goes_on_when_another_one_has_the_address_of_a_seed() {
-    let mut hosts = Hosts::new(4);
+    let mut hosts = Hosts::new(4).await;
     let stranger = hosts.configs[3].peer_listen.clone();
     for config in &mut hosts.configs[..3] {
         config.bootstrap_expect = Some(3);
     }
     for at in 0..3 {
-        hosts.start(at).await;
+        hosts.restart(at).await;
     }
     eventually("all serve", async || (hosts.serving() == [0, 1, 2]).then_some(())).await;
     hosts.configs[3].seeds.clear();
-    hosts.start(3).await;
+    hosts.restart(3).await;
     hosts.node(3).ready().await;
     for at in 0..3 {
         assert!(hosts.configs[at].seeds.contains(&stranger));
         hosts.stop(at).await;
-        hosts.start(at).await;
+        hosts.restart(at).await;
         eventually("it serves again", async || hosts.serving().contains(&at).then_some(())).await;
     }
     assert_eq!(hosts.node(0).status().members.len(), 3);

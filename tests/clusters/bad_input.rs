@@ -519,13 +519,12 @@ async fn a_node_that_has_no_cluster_yet_is_not_serving() {
     (config.listen, config.peer_listen) = (ports[0].clone(), ports[1].clone());
     config.seeds = vec![ports[2].clone()];
     config.bootstrap_expect = None;
-    let node = raftlock_server::node::Node::start(config, Default::default()).await.expect("it starts");
-    let address = format!("http://{}", node.client_address());
-    let mut client = raft_lock_client::RaftLockClient::connect(address).await.expect("it listens");
+    let alone = TestCluster::launch(config).await;
+    let mut client = alone.client(0).await;
     let status = client.lock(good("k")).await.expect_err("no cluster");
     assert_eq!((status.code(), reason(&status).as_str()), (Code::Unavailable, "NOT_SERVING"));
-    assert!(!node.status().ready);
-    node.shutdown().await;
+    assert!(!alone.status(0).ready);
+    alone.end().await;
     cluster.end().await;
 }
 

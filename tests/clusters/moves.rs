@@ -7,7 +7,7 @@ use raftlock_harness::wires::FreePorts;
 use raftlock_proto::v1::admin_client::AdminClient;
 use raftlock_proto::v1::change_members_request::Change;
 use raftlock_proto::v1::{ChangeMembersRequest, GetLockRequest, LockRequest};
-use raftlock_server::node::{Node, NodeError};
+use raftlock_server::node::NodeError;
 
 fn lock(name: &str) -> LockRequest {
     LockRequest { resource_id: name.into(), client_id: "a".into(), ttl_seconds: 600, ..Default::default() }
@@ -149,10 +149,10 @@ async fn an_old_copy_of_a_data_directory_does_not_take_the_place_of_its_node() {
 
     let ports = FreePorts::take(2);
     (copy.peer_listen, copy.listen) = (ports.addresses[0].clone(), ports.addresses[1].clone());
-    let copy = Node::start(copy, Default::default()).await.expect("it starts");
-    let why = soon("it is told", copy.failed()).await;
+    let mut copy = TestCluster::launch(copy).await;
+    let why = soon("it is told", copy.node(0).failed()).await;
     assert!(matches!(why, NodeError::StaleStorage(_)), "{why}");
-    copy.shutdown().await;
+    copy.stop(0).await;
     all_are_found(&cluster).await;
     cluster.client(at).await.lock(lock("k")).await.expect("the real one goes on");
     cluster.end().await;

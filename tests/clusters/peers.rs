@@ -284,11 +284,11 @@ async fn the_second_of_two_clones_stops() {
     clone.advertise = Some(cluster.configs[at].listen.clone());
     cluster.restart(at).await;
     cluster.ready().await;
-    let second = Node::start(clone, Default::default()).await.expect("it starts");
-    let failed = soon("it is told", second.failed()).await;
+    let mut second = TestCluster::launch(clone).await;
+    let failed = soon("it is told", second.node(0).failed()).await;
     let NodeError::StaleStorage(why) = &failed else { panic!("{failed}") };
     assert!(why.contains("the original is in use elsewhere"), "{why}");
-    second.shutdown().await;
+    second.stop(0).await;
     eventually("the first goes on", async || cluster.client(at).await.lock(lock("k")).await.ok()).await;
     cluster.end().await;
 }
@@ -303,9 +303,8 @@ async fn a_node_of_another_cluster_name_is_not_promised_anything() {
     (config.listen, config.peer_listen) = (ports[0].clone(), ports[1].clone());
     config.seeds = vec![ports[1].clone(), ports[2].clone()];
     config.bootstrap_expect = Some(2);
-    let node = Node::start(config.clone(), Default::default()).await.expect("it starts");
-    let address = format!("http://{}", config.peer_listen);
-    let mut client = PeerClient::connect(address).await.expect("it listens");
+    let mut pristine = TestCluster::launch(config.clone()).await;
+    let mut client = peer_of(&pristine, 0).await;
     let hello = client.hello(peer::HelloRequest::default()).await.expect("an answer").into_inner();
     let me = hello.me.expect("it says who it is");
     let asker = peer::Member { id: me.id.wrapping_add(1), node: me.node.clone() };
@@ -324,6 +323,6 @@ async fn a_node_of_another_cluster_name_is_not_promised_anything() {
         client.hello(asked(&config.cluster_name)).await.expect("an answer").into_inner().promise
     });
     assert_eq!(Some(promised.await), asked(&config.cluster_name).proposal);
-    node.shutdown().await;
+    pristine.stop(0).await;
     cluster.end().await;
 }

@@ -13,7 +13,7 @@ const LONG: Duration = Duration::from_secs(600);
 const SHORT: Duration = Duration::from_secs(4);
 
 fn config(dir: &std::path::Path) -> NodeBuilder {
-    Node::builder().data_dir(dir).allow_volatile_data(true).ballast_bytes(0).name("me")
+    crate::embedded::embedded(dir).name("me")
 }
 
 /// A coordinator whose node is a cluster of one node.

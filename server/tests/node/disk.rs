@@ -7,24 +7,13 @@ use prost::Message;
 use raftlock_harness::cluster::{TestCluster, eventually, soon};
 use raftlock_proto::peer::{Entry, entry::Payload};
 use raftlock_proto::v1::LockRequest;
-use raftlock_proto::v1::raft_lock_client::RaftLockClient;
-use raftlock_server::config::Config;
 use raftlock_server::node::{Environment, Node, NodeError};
 use rusqlite::Connection;
 
-fn config(dir: &std::path::Path) -> Config {
-    let mut config = Config::new("n1", dir);
-    (config.listen, config.peer_listen) = ("127.0.0.1:0".into(), "127.0.0.1:0".into());
-    (config.allow_volatile_data, config.ballast_bytes, config.snapshot_log_bytes) = (true, 0, 5_000);
-    config
-}
-
 /// Runs a node until it has a log, a vote and a snapshot, then stops it.
-async fn lived(dir: &std::path::Path) {
-    let node = Node::start(config(dir), Environment::default()).await.expect("it starts");
-    node.ready().await;
-    let mut client =
-        RaftLockClient::connect(format!("http://{}", node.client_address())).await.expect("it listens");
+async fn lived() -> TestCluster {
+    let mut cluster = TestCluster::start_with(1, |config| config.snapshot_log_bytes = 5_000).await;
+    let mut client = cluster.client(0).await;
     let mut count = 0;
     eventually("a snapshot was taken", async || {
         count += 1;
@@ -34,10 +23,11 @@ async fn lived(dir: &std::path::Path) {
             ..Default::default()
         };
         client.lock(request).await.expect("granted");
-        (node.status().snapshot_index > 0).then_some(())
+        (cluster.status(0).snapshot_index > 0).then_some(())
     })
     .await;
-    node.shutdown().await;
+    cluster.stop(0).await;
+    cluster
 }
 
 fn count(file: &std::path::Path, sql: &str) -> i64 {
@@ -47,9 +37,9 @@ fn count(file: &std::path::Path, sql: &str) -> i64 {
 
 #[tokio::test]
 async fn log_vote_and_snapshot_are_rows_of_the_sqlite_files() {
-    let dir = tempfile::tempdir().expect("a folder");
-    lived(dir.path()).await;
-    let (raft, snapshots) = (dir.path().join("raft.db"), dir.path().join("snapshots.db"));
+    let cluster = lived().await;
+    let config = &cluster.configs[0];
+    let (raft, snapshots) = (config.data_dir.join("raft.db"), config.data_dir.join("snapshots.db"));
     assert!(count(&raft, "SELECT count(*) FROM log") > 0);
     assert_eq!(count(&raft, "SELECT count(*) FROM value WHERE name = 'raft/vote'"), 1);
     assert_eq!(count(&raft, "SELECT count(*) FROM value WHERE name = 'raft/snapshot'"), 1);
@@ -58,9 +48,9 @@ async fn log_vote_and_snapshot_are_rows_of_the_sqlite_files() {
 
 #[tokio::test]
 async fn one_flipped_byte_in_a_log_row_keeps_the_node_from_starting() {
-    let dir = tempfile::tempdir().expect("a folder");
-    lived(dir.path()).await;
-    let raft = dir.path().join("raft.db");
+    let cluster = lived().await;
+    let config = &cluster.configs[0];
+    let raft = config.data_dir.join("raft.db");
     let row = count(&raft, "SELECT max(idx) FROM log");
     {
         let connection = Connection::open(&raft).expect("a SQLite file");
@@ -70,7 +60,7 @@ async fn one_flipped_byte_in_a_log_row_keeps_the_node_from_starting() {
         data[middle] ^= 1;
         connection.execute("UPDATE log SET data = ?1 WHERE idx = ?2", (data, row)).expect("changed");
     }
-    let error = Node::start(config(dir.path()), Environment::default()).await.err().expect("it refuses");
+    let error = Node::start(config.clone(), Environment::default()).await.err().expect("it refuses");
     assert!(matches!(error, NodeError::Store(_)), "{error}");
     let said = error.to_string();
     assert!(said.contains("raft.db") && said.contains(&row.to_string()), "{said}");
@@ -79,17 +69,15 @@ async fn one_flipped_byte_in_a_log_row_keeps_the_node_from_starting() {
 
 #[tokio::test]
 async fn a_restarted_node_has_its_locks_and_its_identity() {
-    let dir = tempfile::tempdir().expect("a folder");
-    lived(dir.path()).await;
-    let node = Node::start(config(dir.path()), Environment::default()).await.expect("it starts");
-    node.ready().await;
-    let status = node.status();
+    let mut cluster = lived().await;
+    cluster.restart(0).await;
+    cluster.ready().await;
+    let status = cluster.status(0);
     assert!(status.locks > 0, "{status:?}");
-    let id = status.node.expect("itself").id;
-    node.shutdown().await;
-    let node = Node::start(config(dir.path()), Environment::default()).await.expect("it starts");
-    assert_eq!(node.status().node.expect("itself").id, id);
-    node.shutdown().await;
+    cluster.stop(0).await;
+    cluster.restart(0).await;
+    assert_eq!(cluster.status(0).node.expect("itself").id, status.node.expect("itself").id);
+    cluster.end().await;
 }
 
 /// Changes the newest batch in a stopped node's log for which `change` returns a new one, and corrects the row's checksum.

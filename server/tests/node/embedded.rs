@@ -1,6 +1,5 @@
 //! Nodes inside an application: the client on each, what happens to its guards, and how a node ends.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use raftlock::{Client, LostReason};
@@ -8,61 +7,13 @@ use raftlock_harness::cluster::eventually;
 use raftlock_server::NodeBuilder;
 use raftlock_server::members::MemberEvent;
 use raftlock_server::node::{Environment, Node, NodeError};
-use raftlock_testing::wires::{FreePorts, Switchboard, WiredNet};
+use raftlock_testing::Cluster;
 
 use crate::coordinator::in_time;
 use raftlock_sim::simdisk::{self, Disk};
 
-/// Three nodes that found a cluster together.
-struct Trio {
-    nodes: Vec<Option<Node>>,
-    peers: Vec<String>,
-    switchboard: Arc<Switchboard>,
-    _ports: FreePorts,
-    _dir: tempfile::TempDir,
-}
-
-impl Trio {
-    async fn start() -> Trio {
-        let dir = tempfile::tempdir().expect("a folder");
-        let ports = FreePorts::take(3);
-        let peers = ports.addresses.clone();
-        let switchboard = Arc::new(Switchboard::default());
-        let mut nodes = Vec::new();
-        for bind in &peers {
-            let net = WiredNet { me: bind.clone(), switchboard: switchboard.clone() };
-            let node =
-                embedded(&dir.path().join(bind)).bind(bind).seeds(&peers).bootstrap_expect(3).name(bind);
-            let node = node.environment(Environment { net: Arc::new(net), ..Environment::default() });
-            nodes.push(Some(node.start().await.expect("it starts")));
-        }
-        let trio = Trio { nodes, peers, switchboard, _ports: ports, _dir: dir };
-        for at in 0..3 {
-            in_time(trio.node(at).ready()).await;
-        }
-        trio
-    }
-
-    fn node(&self, at: usize) -> &Node {
-        self.nodes[at].as_ref().expect("it is up")
-    }
-
-    async fn leader(&self) -> usize {
-        let leads = |node: &Node| node.status().node.is_some_and(|node| node.role == "leader");
-        eventually("somebody leads", async || {
-            self.nodes.iter().position(|node| node.as_ref().is_some_and(leads))
-        })
-        .await
-    }
-
-    async fn end(mut self) {
-        for node in self.nodes.iter_mut().filter_map(Option::take) {
-            node.shutdown().await;
-        }
-    }
-}
-
-fn embedded(dir: &std::path::Path) -> NodeBuilder {
+/// The settings that every test of the embedding API uses.
+pub fn embedded(dir: &std::path::Path) -> NodeBuilder {
     Node::builder().data_dir(dir).allow_volatile_data(true).ballast_bytes(0)
 }
 
@@ -77,7 +28,7 @@ const LONG: Duration = Duration::from_secs(600);
 
 #[tokio::test]
 async fn guards_outlive_the_leaders_node_and_those_of_its_own_client_are_lost_in_time() {
-    let mut trio = Trio::start().await;
+    let mut trio = Cluster::start(3).await;
     let clients: Vec<Client> = (0..3).map(|at| trio.node(at).client()).collect();
     let leader = trio.leader().await;
     let mut guards = Vec::new();
@@ -85,7 +36,7 @@ async fn guards_outlive_the_leaders_node_and_those_of_its_own_client_are_lost_in
         let ttl = if at == leader { Duration::from_secs(3) } else { LONG };
         guards.push(in_time(client.lock(format!("of-{at}")).ttl(ttl).into_future()).await.expect("granted"));
     }
-    trio.nodes[leader].take().expect("it is up").abandon().await;
+    trio.kill(leader).await;
 
     let orphan = guards.remove(leader);
     let survivor = (leader + 1) % 3;
@@ -104,7 +55,7 @@ async fn guards_outlive_the_leaders_node_and_those_of_its_own_client_are_lost_in
 
 #[tokio::test]
 async fn a_node_that_shuts_down_hands_its_locks_on() {
-    let mut trio = Trio::start().await;
+    let mut trio = Cluster::start(3).await;
     let leaving = trio.leader().await;
     let staying = (leaving + 1) % 3;
     let guard = trio.node(leaving).client().lock("k").ttl(LONG).await.expect("granted");
@@ -124,16 +75,16 @@ async fn a_node_that_shuts_down_hands_its_locks_on() {
 
 #[tokio::test]
 async fn a_node_that_is_cut_off_loses_its_guards_before_another_is_granted_them() {
-    let trio = Trio::start().await;
+    let trio = Cluster::start(3).await;
     let cut_off = trio.leader().await;
     let guard = trio.node(cut_off).client().lock("k").ttl(Duration::from_secs(2)).await.expect("granted");
-    trio.switchboard.isolate(&trio.peers[cut_off], &trio.peers);
+    trio.isolate(cut_off);
     let other = trio.node((cut_off + 1) % 3).client();
     let next = in_time(other.lock("k").ttl(LONG).into_future()).await.expect("granted");
     assert!(!guard.is_held());
     assert_eq!(guard.lost().await, LostReason::Expired);
     assert!(next.token() > guard.token());
-    trio.switchboard.heal();
+    trio.heal();
     // The client still works after it has lost its guard.
     let late = in_time(trio.node(cut_off).client().lock("late").into_future()).await.expect("granted");
     drop((late, next));
@@ -197,7 +148,7 @@ async fn there_is_a_port_for_other_processes_only_if_one_is_asked_for() {
 
 #[tokio::test]
 async fn members_and_their_changes_are_told() {
-    let mut trio = Trio::start().await;
+    let mut trio = Cluster::start(3).await;
     let leader = trio.leader().await;
     let other = (leader + 1) % 3;
     let mut events = trio.node(other).member_events();
@@ -208,22 +159,21 @@ async fn members_and_their_changes_are_told() {
         }
     }
     joined.sort();
-    let mut names = trio.peers.clone();
-    names.sort();
+    let names = ["n1", "n2", "n3"];
     assert_eq!(joined, names);
     eventually("one leads, and all vote", async || {
         let members = trio.node(other).members();
         let leaders: Vec<&str> =
             members.iter().filter(|member| member.leader).map(|m| m.name.as_str()).collect();
-        (leaders == [&trio.peers[leader]] && members.iter().all(|member| member.voter)).then_some(())
+        (leaders == [names[leader]] && members.iter().all(|member| member.voter)).then_some(())
     })
     .await;
 
-    trio.nodes[leader].take().expect("it is up").abandon().await;
+    trio.kill(leader).await;
     let successor = async {
         loop {
             match events.next().await.expect("the node is up") {
-                MemberEvent::LeaderChanged(Some(member)) if member.name != trio.peers[leader] => {
+                MemberEvent::LeaderChanged(Some(member)) if member.name != names[leader] => {
                     return member.name;
                 }
                 _ => {}
@@ -231,8 +181,8 @@ async fn members_and_their_changes_are_told() {
         }
     };
     let successor = in_time(successor).await;
-    assert!(trio.peers.contains(&successor));
-    trio.nodes[other].take().expect("it is up").shutdown().await;
+    assert!(names.contains(&successor.as_str()));
+    trio.stop(other).await;
     in_time(async { while events.next().await.is_some() {} }).await;
     trio.end().await;
 }

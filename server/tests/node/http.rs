@@ -40,12 +40,13 @@ async fn a_node_without_a_quorum_is_alive_and_not_ready() {
 #[tokio::test]
 async fn a_failed_node_is_alive_and_says_why_it_is_not_ready() {
     let disk = simdisk::mount("http-fails", Disk::new());
-    let mut config = Config::new("n1", "http-fails");
-    (config.listen, config.peer_listen) = ("127.0.0.1:0".into(), "127.0.0.1:0".into());
-    (config.allow_volatile_data, config.ballast_bytes) = (true, 0);
-    with_port(&mut config);
-    let environment = Environment { vfs: Some(simdisk::VFS.to_owned()), ..Environment::default() };
-    let mut node = Node::start(config, environment).await.expect("it starts");
+    let change = |config: &mut Config| {
+        config.data_dir = "http-fails".into();
+        with_port(config);
+    };
+    let simulated = |_, environment| Environment { vfs: Some(simdisk::VFS.to_owned()), ..environment };
+    let mut cluster = TestCluster::start_on(1, change, simulated).await;
+    let mut node = cluster.nodes[0].take().expect("it is up");
     let port = port(&node);
     answers("it is ready", &port, "/readyz", 200).await;
 

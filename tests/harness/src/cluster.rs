@@ -46,6 +46,24 @@ impl TestCluster {
         TestCluster(cluster)
     }
 
+    /// Nodes with these configurations, which are down until `restart` starts them. For tests of how nodes find or reject each other.
+    pub async fn of(
+        configs: Vec<Config>,
+        environment: impl Fn(usize, Environment) -> Environment + Send + Sync + 'static,
+    ) -> TestCluster {
+        let mut cluster = Cluster::start_on(0, |_| {}, environment).await;
+        cluster.nodes.resize_with(configs.len(), || None);
+        cluster.configs = configs;
+        TestCluster(cluster)
+    }
+
+    /// Starts one node with this configuration, and does not wait until it serves.
+    pub async fn launch(config: Config) -> TestCluster {
+        let mut cluster = TestCluster::of(vec![config], |_, environment| environment).await;
+        cluster.restart(0).await;
+        cluster
+    }
+
     /// A raw client of one node.
     pub async fn client(&self, at: usize) -> RaftLockClient<Channel> {
         RaftLockClient::connect(format!("http://{}", self.address(at))).await.expect("the node listens")

@@ -81,10 +81,10 @@ fn a_leader_without_servers_ends_its_command_and_leads_again_later() {
     let server = Server::start();
     let first = Held::start(elect(&server, &["--ttl", "5s"], PATIENT));
     let before = first.process("child");
-    server.node.signal(libc::SIGSTOP);
+    server.signal(libc::SIGSTOP);
     first.run.line(|line| line.contains("waiting for the lock again").then_some(()));
     fs::remove_file(first.folder.path().join("child")).expect("it is there");
-    server.node.signal(libc::SIGCONT);
+    server.signal(libc::SIGCONT);
     assert_ne!(first.process("child"), before);
 }
 

@@ -56,8 +56,7 @@ fn a_shortened_period_replaces_a_periodic_mark_but_not_one_of_keep() {
 fn the_restore_script_keeps_the_start_of_a_periodic_run() {
     let mut old = Server::start();
     every(&old, "1d --min-gap 22h --started-at 13h");
-    old.node.signal(libc::SIGTERM);
-    old.node.wait();
+    old.stop(libc::SIGTERM);
     let script = list_stopped(&old, &["--commands"]).stdout;
     assert!(script.contains("--every 1day --min-gap 22h --started-at 2"), "{script}");
 

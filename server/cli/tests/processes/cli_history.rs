@@ -128,19 +128,15 @@ fn fill(file: &Path, filled: i64, owner_bytes: usize) -> i64 {
 
 /// Starts a server without a temporary directory on a full history, and waits until it has dropped the oldest part and written on.
 pub fn server_with_full_history(filled: i64, owner_bytes: usize) -> (Server, i64) {
-    let mut empty = Server::with(|serve| {
+    let mut server = Server::with(|serve| {
         serve.arg("--history=1GiB");
     });
-    empty.node.signal(libc::SIGTERM);
-    assert!(empty.node.wait().success());
-    let first_ms = fill(&empty.data.path().join("history.db"), filled, owner_bytes);
-    let server = Server::with(|serve| {
-        let data = Path::new(serve.get_args().last().expect("the data directory"));
-        std::fs::rename(empty.data.path().join("history.db"), data.join("history.db"))
-            .expect("one file system");
+    server.stop(libc::SIGTERM);
+    let first_ms = fill(&server.data.join("history.db"), filled, owner_bytes);
+    server.start_with(|serve| {
         serve.arg("--history=1GiB").env("SQLITE_TMPDIR", NO_TEMP_FILES);
     });
-    let db = Connection::open(server.data.path().join("history.db")).expect("a SQLite file");
+    let db = Connection::open(server.data.join("history.db")).expect("a SQLite file");
     let is_so = |sql: &str| db.query_row(sql, [], |row| row.get(0)).unwrap_or(false);
     // The server first checks the whole file, at the lowest priority. On busy cores, that thread gets about 1% of the CPU.
     let deadline = Instant::now() + 5 * PATIENCE * u32::try_from(filled).expect("a count");

@@ -29,8 +29,7 @@ fn names(server: &Server, flags: &[&str]) -> Vec<String> {
 }
 
 pub fn list_stopped(server: &Server, flags: &[&str]) -> Done {
-    finish(raftlock([&["list", "--stopped", server.data.path().to_str().expect("ASCII")], flags].concat()))
-        .exits(0)
+    finish(raftlock([&["list", "--stopped", server.data.to_str().expect("ASCII")], flags].concat())).exits(0)
 }
 
 #[test]
@@ -126,8 +125,7 @@ fn the_restore_script_keeps_done_marks_under_any_limits() {
     };
     let before = mark(&old);
 
-    old.node.signal(libc::SIGTERM);
-    old.node.wait();
+    old.stop(libc::SIGTERM);
     let script = list_stopped(&old, &["--commands"]).stdout;
     let new = Server::start();
     assert_eq!(paste(&script, &new).exits(0).stderr, "");
@@ -143,8 +141,7 @@ fn the_restore_script_keeps_done_marks_under_any_limits() {
 #[test]
 fn a_server_accepts_the_longest_delay_that_is_suggested() {
     let mut old = Server::start();
-    old.node.signal(libc::SIGTERM);
-    old.node.wait();
+    old.stop(libc::SIGTERM);
     let advice = list_stopped(&old, &[]).stderr;
     let delay =
         advice.rsplit("--grant-after ").next().and_then(|rest| rest.split(' ').next()).expect("a delay");

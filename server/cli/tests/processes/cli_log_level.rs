@@ -2,23 +2,19 @@
 
 use crate::cli_support::{Server, dead_endpoint, finish, raftlock};
 
-/// Returns the next log line that contains `text` or reports a `ListLocks` call. The test only lists while the level is `info`.
-fn next_line(server: &Server, text: &str) -> String {
-    server.node.line(|line| (line.contains("ListLocks") || line.contains(text)).then(|| line.to_owned()))
-}
-
 #[test]
 fn debug_logging_starts_and_stops_without_a_restart() {
     let server = Server::start();
     server.run(["list"]).exits(0);
     assert!(server.run(["log-level", "DEBUG"]).exits(0).stdout.contains("log level is debug for 15m"));
     server.run(["get", "a"]);
-    assert!(next_line(&server, "GetLock").contains("GetLock"));
+    server.logs("GetLock");
 
     server.run(["log-level", "reset"]).exits(0);
     server.run(["list"]).exits(0);
     server.run(["log-level", "debug", "--for", "1s"]).exits(0);
-    assert!(next_line(&server, "log level expired").contains("log level expired"));
+    let log = server.logs("log level expired");
+    assert!(!log.contains("ListLocks"), "the test lists only while the level is info: {log}");
 }
 
 #[test]

@@ -289,7 +289,7 @@ fn a_release_that_no_server_answers_is_said() {
     let script = "echo $$ > new; mv new child; while [ -e child ]; do sleep 0.01; done";
     let mut held = hold(&server, &["--ttl", "60s"], script);
     held.process("child");
-    server.node.signal(libc::SIGKILL);
+    server.signal(libc::SIGKILL);
     fs::remove_file(held.folder.path().join("child")).expect("it is there");
     held.run.line(|line| line.contains("may stay held until its lease expires").then_some(()));
     assert_eq!(held.run.wait().code(), Some(0), "the command has succeeded");
@@ -332,7 +332,7 @@ fn a_lost_lock_ends_run_though_somebody_lives_who_cannot_be_killed() {
     with_signals_refused(&mut command);
     let mut held = Held { run: Running::start(command), folder };
     held.process("child");
-    server.node.signal(libc::SIGSTOP);
+    server.signal(libc::SIGSTOP);
     assert_eq!(held.run.wait().code(), Some(76));
     let said = held.run.rest();
     assert!(said.contains("cannot kill") && said.contains("The lock k is lost, but"), "{said}");

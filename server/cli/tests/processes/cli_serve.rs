@@ -158,11 +158,10 @@ fn flags_for_clients_are_refused() {
 #[test]
 fn a_server_without_a_terminal_goes_on_after_sighup() {
     let mut server = Server::start();
-    server.node.signal(libc::SIGHUP);
+    server.signal(libc::SIGHUP);
     let lock = raftlock(["lock", "after", "--endpoints", &server.address]);
     finish(lock).exits(0);
-    server.node.signal(libc::SIGTERM);
-    assert_eq!(server.node.wait().code(), Some(0), "SIGHUP did not end it");
+    server.stop(libc::SIGTERM);
 }
 
 #[test]
@@ -171,14 +170,11 @@ fn a_signal_ends_it_in_order_and_its_data_outlives_it() {
         let mut server = Server::start();
         let token =
             server.run(["lock", "a", "--ttl", "1h", "--json"]).exits(0).json()["fencing_token"].clone();
-        server.node.signal(signal);
-        assert_eq!(server.node.wait().code(), Some(0));
-        assert!(server.node.rest().contains("server stopped"));
+        server.stop(signal);
+        server.logs("server stopped");
 
-        let again = Server::with(|serve| {
-            serve.arg("--data-dir").arg(server.data.path());
-        });
-        let held = again.run(["get", "a", "--json"]).exits(0).json();
+        server.start_with(|_| {});
+        let held = server.run(["get", "a", "--json"]).exits(0).json();
         assert_eq!(held["holders"][0]["fencing_token"], token);
     }
 }
@@ -202,16 +198,15 @@ fn systemd_learns_when_it_has_started_and_when_it_stops() {
             serve.env("NOTIFY_SOCKET", &name);
         });
         hears("READY=1");
-        server.node.signal(libc::SIGTERM);
+        server.stop(libc::SIGTERM);
         hears("STOPPING=1");
-        assert!(server.node.wait().success());
     }
 }
 
 #[test]
 fn a_data_folder_in_use_is_refused() {
     let server = Server::start();
-    finish(serve(server.data.path())).exits(1).complains(&["error:", "in use by another process"]);
+    finish(serve(&server.data)).exits(1).complains(&["error:", "in use by another process"]);
     server.run(["health"]).exits(0);
 }
 
@@ -219,10 +214,10 @@ fn a_data_folder_in_use_is_refused() {
 fn a_server_whose_data_somebody_deletes_takes_no_new_locks_and_says_so() {
     let server = Server::start();
     server.run(["lock", "a", "--ttl=1h"]).exits(0);
-    for file in fs::read_dir(server.data.path()).expect("its folder") {
+    for file in fs::read_dir(&server.data).expect("its folder") {
         fs::remove_file(file.expect("a file").path()).expect("deleted");
     }
-    server.node.line(|line| line.contains("the data directory was emptied").then_some(()));
+    server.logs("the data directory was emptied");
     until("it takes no new lock", || server.run(["lock", "b"]).code == Some(1));
     server.run(["unlock", "a"]).exits(0);
 }
@@ -231,13 +226,12 @@ fn a_server_whose_data_somebody_deletes_takes_no_new_locks_and_says_so() {
 fn a_disk_that_does_not_hold_what_it_was_given_is_74() {
     let mut server = Server::start();
     server.run(["lock", "a"]).exits(0);
-    server.node.signal(libc::SIGTERM);
-    assert!(server.node.wait().success());
-    let file = rusqlite::Connection::open(server.data.path().join("raft.db")).expect("a SQLite file");
+    server.stop(libc::SIGTERM);
+    let file = rusqlite::Connection::open(server.data.join("raft.db")).expect("a SQLite file");
     let damage = "UPDATE log SET data = zeroblob(length(data)) WHERE idx = (SELECT max(idx) FROM log)";
     assert_eq!(file.execute(damage, ()).expect("written"), 1);
     drop(file);
-    finish(serve(server.data.path())).exits(74).complains(&["raft.db", "replace"]);
+    finish(serve(&server.data)).exits(74).complains(&["raft.db", "replace"]);
 }
 
 #[test]

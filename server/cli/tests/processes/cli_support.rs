@@ -1,4 +1,4 @@
-//! Runs the binary as a user does: starts and stops servers, runs commands, and reads their output.
+//! Runs the binary as a user does: runs commands, and reads their output.
 
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -12,17 +12,21 @@ pub use raftlock_harness::cluster::until;
 
 use raftlock_harness::wires::FreePorts;
 use serde_json::Value;
-use tempfile::TempDir;
 use tokio::time::Instant;
+
+use crate::support::{Processes, SERVE};
 
 /// The binary, without variables that the owner of this machine may have set for it.
 pub fn raftlock<I: AsRef<OsStr>>(arguments: impl IntoIterator<Item = I>) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_raftlock"));
+    clean_command(env!("CARGO_BIN_EXE_raftlock").as_ref(), arguments)
+}
+
+/// The same for any program.
+pub fn clean_command<I: AsRef<OsStr>>(program: &Path, arguments: impl IntoIterator<Item = I>) -> Command {
+    let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
-        let is_setting = text.starts_with("RAFTLOCK_") || text == "NODE_ID" || text == "CLUSTER_NODES";
-        // That variable selects a bug in the build of `tests/injected-bugs`.
-        if is_setting && text != "RAFTLOCK_INJECTED" {
+        if text.starts_with("RAFTLOCK_") || text == "NODE_ID" || text == "CLUSTER_NODES" {
             command.env_remove(name);
         }
     }
@@ -195,14 +199,14 @@ fn lines_of(output: impl Read + Send + 'static) -> Receiver<String> {
     lines
 }
 
-/// A running node.
+/// [`Processes`] with one server that has no seeds, for tests that block and mostly run commands.
 pub struct Server {
-    pub node: Running,
+    processes: Processes,
     pub address: String,
     /// Its port for probes and metrics.
     pub http: String,
-    pub data: TempDir,
-    /// The TLS folder of the node and of the commands.
+    pub data: PathBuf,
+    /// The certificate directory of the server and of the commands.
     tls: Option<PathBuf>,
 }
 
@@ -211,7 +215,7 @@ impl Server {
         Server::with(|_| {})
     }
 
-    /// Starts a node with other flags or another environment.
+    /// Starts a server with other flags or another environment.
     pub fn with(change: impl FnOnce(&mut Command)) -> Server {
         Server::of(None, change)
     }
@@ -223,18 +227,38 @@ impl Server {
     }
 
     pub fn of(tls: Option<PathBuf>, change: impl FnOnce(&mut Command)) -> Server {
-        let data = tempfile::tempdir().expect("a folder");
-        let mut command = serve(data.path());
-        change(&mut command);
-        let node = Running::start(command);
-        let (address, http) = node.line(|line| {
-            let line: Value = serde_json::from_str(line).ok()?;
-            let address = |field| Some(line.get(field)?.as_str()?.to_owned());
-            Some((address("listen")?, address("http")?))
-        });
-        let server = Server { node, address, http, data, tls };
-        until("the node serves", || server.run(["health"]).code == Some(0));
+        let processes = Processes::alone();
+        let (address, data) = (processes.nodes[0].listen.clone(), processes.nodes[0].data.clone());
+        let mut server = Server { processes, address, http: String::new(), data, tls };
+        server.start_with(change);
         server
+    }
+
+    /// Starts the server while it is down, and waits until it serves. Earlier changes no longer apply.
+    pub fn start_with(&mut self, change: impl FnOnce(&mut Command)) {
+        self.processes.spawn_with(0, change);
+        self.logs("http=\"");
+        self.http = self.processes.http(0);
+        until("the server is healthy", || self.run(["health"]).code == Some(0));
+    }
+
+    pub fn signal(&self, signal: i32) {
+        self.processes.signal(0, signal);
+    }
+
+    /// Sends a signal, and expects a graceful shutdown.
+    pub fn stop(&mut self, signal: i32) {
+        self.signal(signal);
+        until("the server exits", || self.processes.ended(0).is_some());
+        assert_eq!(self.processes.ended(0), Some(Some(0)));
+        self.processes.kill(0);
+    }
+
+    /// Waits until the log contains `text`, and returns the log.
+    #[track_caller]
+    pub fn logs(&self, text: &str) -> String {
+        until(&format!("the server logs {text:?}"), || self.processes.log(0).contains(text));
+        self.processes.log(0)
     }
 
     /// A command that uses this server.
@@ -251,10 +275,11 @@ impl Server {
     }
 }
 
-/// A node on free ports.
+/// `raftlock serve` on free ports, for tests of how that command starts or refuses to.
 pub fn serve(data: &Path) -> Command {
-    let ports = ["--listen=127.0.0.1:0", "--peer-listen=127.0.0.1:0", "--http-listen=127.0.0.1:0"];
-    let mut command = raftlock(["serve"].iter().chain(&ports));
-    command.args(["--log-format=json", "--allow-volatile-data", "--ballast=0", "--data-dir"]).arg(data);
+    let mut command = raftlock(SERVE);
+    command
+        .args(["--listen=127.0.0.1:0", "--peer-listen=127.0.0.1:0", "--log-format=json", "--data-dir"])
+        .arg(data);
     command
 }

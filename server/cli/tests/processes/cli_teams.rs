@@ -290,36 +290,18 @@ fn whoever_asks_is_told_when_nobody_gets_a_lock() {
 
 #[test]
 fn a_history_survives_a_restart_without_a_gap() {
-    let data = tempfile::tempdir().expect("a folder");
-    let start = || {
-        let mut command = crate::cli_support::serve(data.path());
-        command.arg("--history=1MiB");
-        Running::start(command)
+    let with_history = |serve: &mut Command| {
+        serve.arg("--history=1MiB");
     };
-    let address = |node: &Running| {
-        node.line(|line| {
-            Some(serde_json::from_str::<serde_json::Value>(line).ok()?.get("listen")?.as_str()?.to_owned())
-        })
-    };
-    let run = |address: &str, arguments: &[&str]| {
-        let mut command = raftlock(arguments);
-        command.env("RAFTLOCK_ENDPOINTS", address);
-        finish(command)
-    };
-    let mut node = start();
-    let first = address(&node);
-    until("it serves", || run(&first, &["health"]).code == Some(0));
-    run(&first, &["run", "backup", "--id", "host1", "--", "true"]).exits(0);
-    node.signal(libc::SIGTERM);
-    assert!(node.wait().success());
+    let mut server = Server::with(with_history);
+    server.run(["run", "backup", "--id", "host1", "--", "true"]).exits(0);
+    server.stop(libc::SIGTERM);
 
-    let node = start();
-    let second = address(&node);
-    until("it serves again", || run(&second, &["health"]).code == Some(0));
-    run(&second, &["run", "backup", "--id", "host2", "--", "true"]).exits(0);
-    until("both are written", || run(&second, &["history", "backup"]).stdout.contains("host2"));
-    let history = run(&second, &["history", "backup"]).exits(0).stdout;
+    server.start_with(with_history);
+    server.run(["run", "backup", "--id", "host2", "--", "true"]).exits(0);
+    until("both are written", || server.run(["history", "backup"]).stdout.contains("host2"));
+    let history = server.run(["history", "backup"]).exits(0).stdout;
     assert!(history.contains("host1") && !history.contains("None of these servers has history"), "{history}");
-    let earlier = run(&second, &["history", "backup", "--at", "2020-01-01 00:00"]).exits(0).stdout;
+    let earlier = server.run(["history", "backup", "--at", "2020-01-01 00:00"]).exits(0).stdout;
     assert!(earlier.starts_with("Unknown: "), "{earlier}");
 }

@@ -84,7 +84,7 @@ fn a_watch_streams_envelopes_and_the_last_one_has_the_error() {
     let is_held = |state: WatchResponse| state.locks.iter().any(|lock| !lock.holders.is_empty());
     while !is_held(WatchResponse::decode(&*in_protobuf.next().1).expect("protobuf")) {}
 
-    server.node.signal(libc::SIGTERM);
+    server.signal(libc::SIGTERM);
     assert_eq!([in_json.error(), in_protobuf.error()], ["unavailable"; 2]);
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use raftlock_proto::v1::{ChangeMembersRequest, MemberStatus, StatusRequest, Stat
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use crate::cli_support::{finish, raftlock};
+use crate::cli_support::{clean_command, finish, raftlock};
 
 /// A cluster of processes. Dropping it kills the processes that still run, by id.
 pub struct Processes {
@@ -45,6 +45,9 @@ pub struct NodeProcess {
     child: Option<Child>,
     starts: usize,
 }
+
+/// How the command line of every test server begins.
+pub const SERVE: [&str; 4] = ["serve", "--allow-volatile-data", "--ballast=0", "--http-listen=127.0.0.1:0"];
 
 /// For tests that need no election: on a busy machine, a leader may be late by more than the default timeout.
 pub const CALM: &[&str] = &["--heartbeat=1s", "--election-min=20s", "--election-max=30s"];
@@ -121,6 +124,14 @@ impl Processes {
         Processes { nodes: nodes.collect(), dir, ports: vec![ports] }
     }
 
+    /// One node that is not started yet. It has no seeds and the default name, so that a test can set them in any way.
+    pub fn alone() -> Processes {
+        let mut processes = Processes::of(1, &[]);
+        let node = &mut processes.nodes[0];
+        node.args.truncate(node.args.iter().position(|arg| arg == "--node-name").expect("it has a name"));
+        processes
+    }
+
     async fn spawn_all(&mut self) {
         for at in 0..self.nodes.len() {
             self.spawn(at);
@@ -178,23 +189,29 @@ impl Processes {
 
     /// Starts a node that is down.
     pub fn spawn(&mut self, at: usize) {
+        self.spawn_with(at, |_| {});
+    }
+
+    /// The same; `change` adds flags or variables for this start.
+    pub fn spawn_with(&mut self, at: usize, change: impl FnOnce(&mut Command)) {
         let dir = self.dir.path().to_owned();
         let node = &mut self.nodes[at];
         assert!(node.child.is_none(), "{} is up", node.name);
         node.starts += 1;
         let log = File::create(dir.join(format!("{}.{}.log", node.name, node.starts))).expect("a log file");
-        let binary = node.binary();
         let mut command = match node.descriptors_max {
-            None => Command::new(binary),
+            None => clean_command(node.binary(), &node.args),
             Some(most) => {
-                let mut shell = Command::new("sh");
-                shell.args(["-c", "ulimit -n \"$0\" && exec \"$@\"", &most.to_string()]).arg(binary);
+                let mut shell = clean_command(
+                    "sh".as_ref(),
+                    ["-c", "ulimit -n \"$0\" && exec \"$@\"", &most.to_string()],
+                );
+                shell.arg(node.binary()).args(&node.args);
                 shell
             }
         };
+        change(&mut command);
         let child = command
-            .args(&node.args)
-            .stdin(Stdio::null())
             .stdout(log.try_clone().expect("a log file"))
             .stderr(log)
             .spawn()
@@ -344,17 +361,13 @@ impl NodeProcess {
     fn new(name: String, listen: &str, peer: &str, folder: &Path, flags: &[&str]) -> NodeProcess {
         let data = folder.join(&name);
         let own = [
-            ("--node-name", name.as_str()),
             ("--listen", listen),
             ("--peer-listen", peer),
             ("--data-dir", data.to_str().expect("a path of ASCII letters")),
-            ("--ballast", "0"),
+            ("--node-name", &name),
         ];
         let own = own.into_iter().flat_map(|(flag, value)| [flag, value]);
-        let all = ["serve", "--allow-volatile-data", "--http-listen=127.0.0.1:0"]
-            .into_iter()
-            .chain(own)
-            .chain(flags.iter().copied());
+        let all = SERVE.into_iter().chain(own).chain(flags.iter().copied());
         let args = all.map(str::to_owned).collect();
         let (listen, peer) = (listen.to_owned(), peer.to_owned());
         let dial = ClientEnvironment::production().dial;

@@ -94,9 +94,9 @@ async fn invalid_tokens_are_rejected_with_their_cause_and_no_token_is_logged() {
     let mut nodes = files.servers(1);
     let node = &mut nodes.nodes[0];
     node.args.push(format!("--jwks={OTHER_ISSUER}={}", files.path("other.json").display()));
-    let traced = ["RAFTLOCK_LOG=trace,openraft=warn".to_owned(), node.binary().display().to_string()];
-    (node.args, node.program) = ([&traced[..], &node.args[..]].concat(), Some("env".into()));
-    nodes.spawn(0);
+    nodes.spawn_with(0, |serve| {
+        serve.env("RAFTLOCK_LOG", "trace,openraft=warn");
+    });
     nodes.ready().await;
 
     let (address, bait) = (nodes.endpoints(), TcpListener::bind("127.0.0.1:0").expect("a free port"));

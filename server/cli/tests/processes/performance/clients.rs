@@ -41,7 +41,7 @@ fn hold_reports_a_loss_within_its_ttl() {
     let held = Running::printing(command);
     held.line(|line| line.contains("token").then_some(()));
     let frozen = Instant::now();
-    server.node.signal(libc::SIGSTOP);
+    server.signal(libc::SIGSTOP);
     held.line(|line| line.contains("lost").then_some(()));
     at_most("the report", frozen.elapsed(), Duration::from_secs(2));
 }
