@@ -1,5 +1,7 @@
 //! Many requests at once through a follower: locks of one session, and calls that wait.
 
+use std::collections::BTreeSet;
+
 use crate::raw::{Stream, acquire, lock, patient, reason};
 use raftlock_harness::cluster::{TestCluster, eventually, soon};
 use raftlock_proto::v1::session_event::Event;
@@ -18,9 +20,22 @@ async fn a_session_with_many_locks_resumes_through_a_follower() {
     let mut stream = Stream::open(&cluster, follower).await;
     let session = stream.session().await;
     for first in (1..=LOCKS).step_by(A_MESSAGE as usize) {
-        let tickets = first..first + A_MESSAGE;
-        stream.say(tickets.clone().map(|ticket| acquire(session, ticket, format!("n{ticket}")))).await;
-        stream.granted(tickets.end - 1).await;
+        let mut missing: BTreeSet<u64> = (first..first + A_MESSAGE).collect();
+        // A leader whose commits are slow rejects some, and the client sends those again.
+        eventually("all are granted", async || {
+            stream.say(missing.iter().map(|ticket| acquire(session, *ticket, format!("n{ticket}")))).await;
+            for _ in 0..missing.len() {
+                let outcome = |event| if let Event::Outcome(outcome) = event { Some(outcome) } else { None };
+                let TicketOutcome { ticket, outcome, .. } = stream.until(outcome).await;
+                match outcome {
+                    Some(ticket_outcome::Outcome::Granted(_)) => assert!(missing.remove(&ticket)),
+                    Some(ticket_outcome::Outcome::Error(error)) if error.reason == "QUEUE_BUSY" => {}
+                    other => panic!("{other:?}"),
+                }
+            }
+            missing.is_empty().then_some(())
+        })
+        .await;
     }
     let mut again = Stream::open(&cluster, follower).await;
     let held = again.resume(session).await;
