@@ -1,8 +1,9 @@
 //! Lua scripts: their values, several keys, and the sandbox.
 
 use futures_util::future::join_all;
+use raftlock_testing::wait::eventually;
 
-use crate::support::{RELEASE, Redis, assert_starts, simple};
+use crate::support::{RELEASE, Redis, assert_starts, request, simple};
 
 /// Scripts that would take unbounded time or memory.
 const GREEDY: [&str; 12] = [
@@ -112,7 +113,19 @@ async fn several_keys_are_acquired_together_or_not_at_all() {
         &redis.eval_in_budget(acquire, &keys(65)).await,
         "-REFUSED a command or script may use at most 64 keys",
     );
-    assert_eq!(redis.eval_in_budget(acquire, &keys(64)).await, "1");
+
+    // On a busy machine, 64 commits in a row can exceed the gateway's 5 s. That outcome is unknown, so each attempt has its own keys.
+    let mut attempt = 0;
+    let reply = eventually("the script finishes in time", async || {
+        attempt += 1;
+        let keys = keys(64).replace('k', &format!("{attempt}:"));
+        redis.write(&request(&Vec::from_iter(["EVAL", acquire].into_iter().chain(keys.split(' '))))).await;
+        let is_slow =
+            |reply: &str| reply.starts_with("-NOLEADER") || reply.starts_with("-REFUSED the script exceeded");
+        Some(redis.any_reply().await).filter(|reply| !is_slow(reply))
+    })
+    .await;
+    assert_eq!(reply, "1");
 }
 
 #[tokio::test]

@@ -108,7 +108,7 @@ impl Redis {
         reply
     }
 
-    async fn any_reply(&mut self) -> String {
+    pub async fn any_reply(&mut self) -> String {
         let mut line = String::new();
         if !soon("a reply", self.0.read_line(&mut line)).await.is_ok_and(|count| count > 0) {
             return "closed".to_owned();

@@ -94,8 +94,11 @@ async fn a_link_that_is_silent_one_way_is_replaced_within_nine_seconds() {
 async fn restart_with_seed(server: &mut Processes, seed: &str) {
     assert_eq!(server.terminate(0).await, Some(0));
     let node = &mut server.nodes[0];
-    let seeds = node.args.iter().position(|arg| arg == "--seeds").expect("servers have seeds") + 1;
-    node.args[seeds] = format!("{},{seed}", node.peer);
+    if let Some(seeds) = node.args.iter().position(|arg| arg.starts_with("--seeds")) {
+        // With `--bootstrap-expect`, which comes after it.
+        node.args.truncate(seeds);
+    }
+    node.args.push(format!("--seeds={},{seed}", node.peer));
     server.spawn(0);
 }
 
