@@ -13,20 +13,22 @@
 //! forgets after that, no protocol can see (`bootstrap` in the server says more). A wipe may come when all promises of a
 //! round are given and the cluster is not seen yet: then one of its founders is forgotten, and the schedule ends there.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::simdisk;
-use raftlock_server::config::Config;
-use raftlock_server::node::Node;
+use raftlock_server::node::ExtraConfig;
 use tracing::Level;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 
 use crate::tally::Tally;
-use crate::world::hosts::{Moved, Nodes, PEER_PORT, Refusing, config, environment};
+use crate::world::hosts::{
+    Ended, Moved, Nodes, PEER_PORT, Refusing, ServiceManager, config, environment, serve,
+};
 use crate::world::{align_task_ids, lock};
 
 /// How long things go wrong, unless a cluster serves before.
@@ -113,6 +115,7 @@ struct Run<'a> {
     rng: fastrand::Rng,
     sim: turmoil::Sim<'a>,
     nodes: Nodes,
+    ended: Ended,
     log: Log,
     /// What is down, and when it starts again; for good without a time.
     down: BTreeMap<&'static str, Option<Duration>>,
@@ -145,7 +148,7 @@ impl Run<'_> {
         // The smallest name proposes, so names are dealt out.
         let mut names = ["a", "b", "c", "d", "e"];
         rng.shuffle(&mut names);
-        let nodes: Nodes = Arc::default();
+        let (nodes, ended) = (Nodes::default(), Ended::default());
         for (host, name) in HOSTS.into_iter().zip(names) {
             let fitting: Vec<_> = lists.iter().filter(|list| list.contains(&host)).collect();
             let seeds = fitting[rng.usize(0..fitting.len())];
@@ -156,11 +159,29 @@ impl Run<'_> {
             (config.election_min, config.election_max) =
                 (Duration::from_millis(750), Duration::from_millis(1_500));
             simdisk::mount(&disk_id(seed, host), simdisk::Disk::new());
-            let (nodes, delay) = (nodes.clone(), Mutex::new(Some(Duration::from_millis(rng.u64(0..2_000)))));
-            sim.host(host, move || serve(host, config.clone(), nodes.clone(), lock(&delay).take()));
+            let (nodes, ended) = (nodes.clone(), ended.clone());
+            let first_delay = Cell::new(Duration::from_millis(rng.u64(0..2_000)));
+            sim.host(host, move || {
+                let (config, nodes, ended, delay) =
+                    (config.clone(), nodes.clone(), ended.clone(), first_delay.take());
+                async move {
+                    tokio::time::sleep(delay).await;
+                    let environment = environment(1.0, None, Refusing::default(), Moved::default());
+                    serve(
+                        host,
+                        config,
+                        ExtraConfig::default(),
+                        environment,
+                        nodes,
+                        ended,
+                        ServiceManager::default(),
+                    )
+                    .await
+                }
+            });
         }
         let (down, clusters, wiped, serving, steps, outcome) = Default::default();
-        Run { seed, rng, sim, nodes, log, down, lists, clusters, wiped, serving, steps, outcome }
+        Run { seed, rng, sim, nodes, ended, log, down, lists, clusters, wiped, serving, steps, outcome }
     }
 
     fn run(mut self) -> Outcome {
@@ -290,6 +311,9 @@ impl Run<'_> {
         if let Err(error) = self.sim.step() {
             panic!("{}", self.failure(&format!("the simulation ends: {error}")));
         }
+        if let Some((host, why)) = lock(&self.ended).first_key_value() {
+            panic!("{}", self.failure(&format!("{host} exited: {why}")));
+        }
         let now = self.sim.elapsed();
         let due: Vec<_> = self.down.iter().filter(|(_, at)| at.is_some_and(|at| at <= now)).collect();
         let due: Vec<&'static str> = due.into_iter().map(|(host, _)| *host).collect();
@@ -375,14 +399,6 @@ impl Run<'_> {
 
 fn disk_id(seed: u64, host: &str) -> String {
     format!("founding-{seed}-{host}")
-}
-
-async fn serve(host: &'static str, config: Config, nodes: Nodes, delay: Option<Duration>) -> turmoil::Result {
-    tokio::time::sleep(delay.unwrap_or_default()).await;
-    let node =
-        Arc::new(Node::start(config, environment(1.0, None, Refusing::default(), Moved::default())).await?);
-    lock(&nodes).insert(host, node.clone());
-    Err(format!("{host}: {}", node.failed().await).into())
 }
 
 /// What the nodes log, each line with the host that said it.
