@@ -43,21 +43,6 @@ async fn still_serves(cluster: &TestCluster) {
     assert!(client.unlock(unlock).await.expect("it serves").into_inner().success);
 }
 
-impl Stream {
-    async fn outcome(&mut self) -> Outcome {
-        loop {
-            if let Event::Outcome(outcome) = self.hear().await {
-                return outcome.outcome.expect("an outcome");
-            }
-        }
-    }
-
-    async fn acquire(&mut self, session: u64, ticket: u64, names: &[&str]) -> Outcome {
-        self.say([Op::Acquire(acquire(session, ticket, names))]).await;
-        self.outcome().await
-    }
-}
-
 fn acquire(session: u64, ticket: u64, names: &[&str]) -> Acquire {
     let names = names.iter().map(|name| (*name).to_owned()).collect();
     Acquire { session, ticket, names, ..Default::default() }

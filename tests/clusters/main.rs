@@ -1,6 +1,6 @@
 //! Clusters of three and more nodes in this process, each node with its own ports and disk, and clients of every kind.
 
-mod raw;
+use raftlock_harness::raw;
 
 mod alone;
 mod annotations;
@@ -19,7 +19,6 @@ mod members;
 mod moves;
 mod partitions;
 mod peers;
-mod placement;
 mod retire;
 mod slow_links;
 mod snapshots;

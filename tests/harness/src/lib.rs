@@ -6,6 +6,7 @@
 //! - [`http`]: plain HTTP, for the port with probes and metrics.
 //! - [`issuer`]: signs JWTs and publishes their keys.
 //! - [`proxy`]: a link between a client and a server that a test can cut.
+//! - [`raw`]: unary calls and session streams without the SDK.
 //! - [`raw_codec`]: a gRPC codec that sends bytes without encoding them.
 //! - [`released`]: the interfaces and binaries of the releases.
 //! - [`manual`]: reads the manual, for the tests that keep it in step with the code.
@@ -16,6 +17,7 @@ pub mod http;
 pub mod issuer;
 pub mod manual;
 pub mod proxy;
+pub mod raw;
 pub mod raw_codec;
 pub mod released;
 

@@ -1,6 +1,7 @@
 //! Deterministic simulation: the same seed produces the same run.
 //!
 //! - [`world`]: a whole cluster in one thread, with simulated time, network and disks.
+//! - [`world::scenario`]: scripted tests in that world, such as those in `tests/sim/tests/scenarios`.
 //! - [`founders`]: simulated nodes that found a new cluster while faults happen.
 //! - [`history`]: records what clients asked, what they were answered, and which client believed to hold which lock, when and
 //!   with which token. Every run must pass its checks. They have numbers, see `tests/sim/README.md`.

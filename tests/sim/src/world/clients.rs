@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use raftlock::{Client, Error, LockBuilder, LockGuard, LostReason};
+use raftlock::{Client, ClientBuilder, Error, LockBuilder, LockGuard, LostReason};
 use raftlock_proto::reason;
 
 use super::freeze::Freezer;
@@ -136,8 +136,22 @@ pub(super) fn sdk_client(
     ice: Freezer,
     seed: u64,
 ) -> Result<Client, Error> {
-    let network = shared.network.clone();
-    let endpoints = shared.plan.hosts().iter().map(|node| format!("http://{node}:{CLIENT_PORT}"));
+    sdk_builder(shared.network.clone(), shared.plan.hosts(), host, rate, ice, seed)
+        .owner(name)
+        .default_ttl(Duration::from_millis(shared.plan.ttl_ms.start))
+        .lazy()
+}
+
+/// A builder of SDK clients on the simulated network and clock, with `servers` as their endpoints.
+pub(super) fn sdk_builder(
+    network: Network,
+    servers: &[&str],
+    host: &'static str,
+    rate: f64,
+    ice: Freezer,
+    seed: u64,
+) -> ClientBuilder {
+    let endpoints = servers.iter().map(|node| format!("http://{node}:{CLIENT_PORT}"));
     let environment = raftlock::environment::ClientEnvironment {
         clock: Arc::new(move || turmoil::sim_elapsed().unwrap_or_default().mul_f64(rate)),
         executor: raftlock::environment::Executor::Given(Arc::new(move |keeper| {
@@ -148,12 +162,7 @@ pub(super) fn sdk_client(
         auth_token: None,
         seed: Some(seed),
     };
-    Client::builder()
-        .endpoints(endpoints.collect::<Vec<_>>())
-        .owner(name)
-        .default_ttl(Duration::from_millis(shared.plan.ttl_ms.start))
-        .environment(environment)
-        .lazy()
+    Client::builder().endpoints(endpoints.collect::<Vec<_>>()).environment(environment)
 }
 
 impl Process {

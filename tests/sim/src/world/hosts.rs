@@ -36,6 +36,8 @@ pub(crate) type Managers = Arc<Mutex<BTreeMap<&'static str, ServiceManager>>>;
 #[derive(Clone, Default)]
 pub(crate) struct ServiceManager {
     pub(crate) stop: Arc<Notify>,
+    /// The node leaves its cluster before it stops.
+    pub(crate) leaves: Arc<AtomicBool>,
     /// The node has stopped.
     pub(crate) has_stopped: Arc<AtomicBool>,
 }
@@ -104,7 +106,11 @@ pub(crate) async fn serve(
             };
             lock(&nodes).remove(host);
             let Some(why) = why else {
-                Arc::into_inner(node).expect("nobody else uses it while it runs").shutdown().await;
+                let node = Arc::into_inner(node).expect("nobody else uses it while it runs");
+                match manager.leaves.load(Ordering::Relaxed) {
+                    true => node.leave().await?,
+                    false => node.shutdown().await,
+                }
                 manager.has_stopped.store(true, Ordering::Relaxed);
                 return std::future::pending().await;
             };
@@ -118,6 +124,25 @@ pub(crate) async fn serve(
     };
     lock(&ended).insert(host, why);
     std::future::pending().await
+}
+
+/// The state of every node, for the message of a failed check.
+pub(crate) fn describe(nodes: &Nodes, ended: &Ended) -> String {
+    let nodes = lock(nodes);
+    let views = nodes.iter().map(|(host, node)| {
+        let seen = node.status();
+        let role = seen.node.map(|node| node.role).unwrap_or_default();
+        let members: Vec<String> = seen
+            .members
+            .iter()
+            .map(|member| format!("{}:{}:{}", member.name, member.role, member.state))
+            .collect();
+        format!(
+            "{host} {role} term {} applied {} of {}, {} sessions, {} locks, {} waiters, members {members:?}",
+            seen.term, seen.applied_index, seen.last_log_index, seen.sessions, seen.locks, seen.waiters
+        )
+    });
+    format!("{}; ended {:?}", views.collect::<Vec<_>>().join("; "), *lock(ended))
 }
 
 #[derive(Debug)]

@@ -25,6 +25,7 @@
 //! failover the failover script: limits on elections and gaps with default settings
 //! placement the placement script: leadership leaves a distant last-resort server, and does not flap
 //! deposed  the script for stale reads: late acknowledgements reach a deposed leader during a read
+//! scenario tests that script their own servers, faults and clients
 //! ```
 
 mod clients;
@@ -44,6 +45,7 @@ mod probe;
 mod reader;
 mod rights;
 pub mod run;
+pub mod scenario;
 mod unary;
 mod watch;
 

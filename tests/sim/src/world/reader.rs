@@ -11,6 +11,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::clients::Shared;
 use super::hosts::CLIENT_PORT;
+use super::network::Network;
 use super::watch::Watch;
 use crate::history::Answer;
 
@@ -46,26 +47,28 @@ pub(crate) async fn read(shared: Shared, log: Watch) -> turmoil::Result {
 
 /// A connection from the host `from` to a node's client port. It is opened at the first call.
 pub(crate) fn node(shared: &Shared, from: &'static str, host: &'static str) -> Channel {
-    connect(shared, from, host, |endpoint| endpoint.timeout(LIMIT))
+    connect(&shared.network, from, host, CLIENT_PORT, |endpoint| endpoint.timeout(LIMIT))
 }
 
 /// The same, for calls that may take longer.
 pub(super) fn waiting_node(shared: &Shared, from: &'static str, host: &'static str) -> Channel {
-    connect(shared, from, host, |endpoint| endpoint)
+    connect(&shared.network, from, host, CLIENT_PORT, |endpoint| endpoint)
 }
 
-fn connect(
-    shared: &Shared,
+/// A connection from the host `from` to any port of a node.
+pub(super) fn connect(
+    network: &Network,
     from: &'static str,
     host: &'static str,
+    port: u16,
     limited: impl Fn(Endpoint) -> Endpoint,
 ) -> Channel {
-    let network = shared.network.clone();
+    let network = network.clone();
     let dial = tower::service_fn(move |_| {
-        let dial = network.clone().dial(from, format!("{host}:{CLIENT_PORT}"));
+        let dial = network.clone().dial(from, format!("{host}:{port}"));
         async move { dial.await.map(TokioIo::new) }
     });
-    let endpoint = Endpoint::from_shared(format!("http://{host}:{CLIENT_PORT}")).expect("a good address");
+    let endpoint = Endpoint::from_shared(format!("http://{host}:{port}")).expect("a good address");
     // turmoil does not retransmit lost data, so a connection that lost some must be closed.
     let endpoint = endpoint.http2_keep_alive_interval(LIMIT).keep_alive_timeout(LIMIT);
     let endpoint = endpoint.connect_timeout(LIMIT);

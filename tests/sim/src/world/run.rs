@@ -15,7 +15,8 @@ use super::clients::{CALM_WAIT, Shared, work};
 use super::faults::Faults;
 use super::freeze::Freezer;
 use super::hosts::{
-    Ended, LowDisks, Managers, Nodes, PEER_PORT, ServiceManager, SimSpace, Valves, config, environment, serve,
+    Ended, LowDisks, Managers, Nodes, PEER_PORT, ServiceManager, SimSpace, Valves, config, describe,
+    environment, serve,
 };
 use super::network::Network;
 use super::operator::{OPERATOR, operate};
@@ -28,7 +29,7 @@ use super::{align_task_ids, lock, unary};
 use crate::tally::Tally;
 
 /// One step of the simulation. A message takes at least two steps, so a commit is slower than on a real network.
-const TICK: Duration = Duration::from_millis(5);
+pub(super) const TICK: Duration = Duration::from_millis(5);
 
 /// Limit for the whole calm phase, in which several waits follow each other.
 pub(super) const CALM_LIMIT: Duration = Duration::from_secs(3 * CALM_WAIT.as_secs());
@@ -335,19 +336,7 @@ impl World {
     }
 
     pub(super) fn scene(&self) -> String {
-        let nodes = lock(&self.nodes);
-        let views = nodes.iter().map(|(host, node)| {
-            let seen = node.status();
-            let role = seen.node.map(|node| node.role).unwrap_or_default();
-            let members: Vec<String> =
-                seen.members.iter().map(|member| format!("{}:{}:{}", member.name, member.role, member.state)).collect();
-            format!(
-                "{host} {role} term {} applied {} of {}, {} sessions, {} locks, {} waiters, members {members:?}",
-                seen.term, seen.applied_index, seen.last_log_index, seen.sessions, seen.locks, seen.waiters
-            )
-        });
-        let views = views.collect::<Vec<_>>().join("; ");
-        format!("{views}; ended {:?}; done {:?}", *lock(&self.ended), *lock(&self.shared.done))
+        format!("{}; done {:?}", describe(&self.nodes, &self.ended), *lock(&self.shared.done))
     }
 
     fn verdict(&self, faults: &Faults) -> Result<Tally, String> {

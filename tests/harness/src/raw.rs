@@ -2,15 +2,18 @@
 
 use std::collections::VecDeque;
 
-use raftlock_harness::cluster::{PATIENCE, TestCluster, soon};
+use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::session_event::Event;
 use raftlock_proto::v1::session_op::Op;
 use raftlock_proto::v1::ticket_outcome::Outcome;
 use raftlock_proto::v1::*;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
 use tonic::{Request, Status};
 use tonic_types::StatusExt;
+
+use crate::cluster::{PATIENCE, TestCluster, soon};
 
 pub fn lock(name: &str, owner: &str) -> LockRequest {
     LockRequest { resource_id: name.into(), client_id: owner.into(), ttl_seconds: 60, ..Default::default() }
@@ -36,9 +39,12 @@ pub struct Stream {
 
 impl Stream {
     pub async fn open(cluster: &TestCluster, at: usize) -> Stream {
+        Stream::over(cluster.client(at).await).await
+    }
+
+    pub async fn over(mut client: RaftLockClient<Channel>) -> Stream {
         let (send, requests) = mpsc::channel(1_024);
-        let receive =
-            cluster.client(at).await.session(ReceiverStream::new(requests)).await.expect("a stream");
+        let receive = client.session(ReceiverStream::new(requests)).await.expect("a stream");
         Stream { send, receive: receive.into_inner(), waiting: VecDeque::new() }
     }
 
@@ -112,6 +118,21 @@ impl Stream {
         })
         .await;
         held
+    }
+
+    /// The next outcome of any request.
+    pub async fn outcome(&mut self) -> Outcome {
+        loop {
+            if let Event::Outcome(outcome) = self.hear().await {
+                return outcome.outcome.expect("an outcome");
+            }
+        }
+    }
+
+    pub async fn acquire(&mut self, session: u64, ticket: u64, names: &[&str]) -> Outcome {
+        let names = names.iter().map(|name| (*name).to_owned()).collect();
+        self.say([Op::Acquire(Acquire { session, ticket, names, ..Default::default() })]).await;
+        self.outcome().await
     }
 
     pub async fn granted(&mut self, ticket: u64) -> u64 {

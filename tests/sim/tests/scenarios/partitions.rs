@@ -1,0 +1,183 @@
+//! Three servers whose links are cut: every caller gets a response, no caller waits at a server that cannot help, and every pending
+//! request is executed at most once.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raftlock_harness::raw::{Stream, acquire, lock, patient, reason};
+use raftlock_proto::v1::session_event::Event;
+use raftlock_proto::v1::{GetLockRequest, LockRequest};
+use raftlock_sim::world::scenario::{Cluster, Server, assert_elapsed, now, scenario};
+use tokio::time::{sleep, timeout};
+use tonic::{Code, Status};
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_client::HealthClient;
+
+#[test]
+fn a_partitioned_leader_responds_to_every_call() {
+    const CALLS: u32 = 40;
+    scenario(async |cluster| {
+        let [old, ..] = cluster.bootstrap::<3>().await;
+        let mut client = cluster.raw_client(old);
+        let mut stream = Stream::over(client.clone()).await;
+        let session = stream.session().await;
+        assert!(client.lock(lock("held", "a")).await.expect("granted").into_inner().success);
+        let lock_after = |delay: Duration, request: LockRequest| {
+            let mut client = client.clone();
+            tokio::spawn(async move {
+                sleep(delay).await;
+                client.lock(patient(request)).await
+            })
+        };
+        let parked = lock_after(Duration::ZERO, LockRequest { wait_ms: 600_000, ..lock("held", "b") });
+        cluster.until("the call is parked", || cluster.status(old).waiters == 1).await;
+
+        cluster.isolate(old);
+        let isolated = now();
+        // The old leader appends some of these calls and only queues others. Some arrive when it no longer serves.
+        stream.say([acquire(session, 1, "s".into())]).await;
+        let call = |at: u32| lock_after(at * Duration::from_millis(60), lock(&format!("x-{at}"), "a"));
+        let calls: Vec<_> = (0..CALLS).map(call).chain([parked]).collect();
+        let mut reasons = BTreeSet::new();
+        for call in calls {
+            let status = call.await.expect("no panic").expect_err("nothing is granted without a quorum");
+            assert_explains(&status);
+            reasons.insert(reason(&status));
+        }
+        assert!(reasons.contains("OUTCOME_UNKNOWN") && reasons.contains("NO_LEADER"), "{reasons:?}");
+        stream.hear_draining().await;
+        assert_elapsed(isolated, ..=6_000);
+
+        cluster.heal();
+        stream.hear_moved().await;
+        assert_granted_once(&mut stream, session).await;
+        assert_eq!(holders(cluster, old, "s").await.len(), 1);
+        for name in (0..CALLS).map(|at| format!("x-{at}")) {
+            let retry = client.lock(lock(&name, "a")).await.expect("the old leader follows").into_inner();
+            assert!(retry.success, "{retry:?}");
+            assert_eq!(holders(cluster, old, &name).await, [retry.fencing_token]);
+        }
+    });
+}
+
+#[test]
+fn a_leader_whose_quorum_returns_serves_again() {
+    scenario(async |cluster| {
+        // These two do not stand for election during the scenario.
+        for server in ["n2", "n3"] {
+            cluster.configure(server, |settings| {
+                settings.config.election_min = Duration::from_secs(30);
+                settings.config.election_max = Duration::from_secs(60);
+            });
+        }
+        let [leader, ..] = cluster.bootstrap::<3>().await;
+        assert_eq!(leader, "n1");
+        let term = cluster.status(leader).term;
+        let mut client = cluster.raw_client(leader);
+        let mut stream = Stream::over(client.clone()).await;
+        let session = stream.session().await;
+
+        cluster.isolate(leader);
+        assert_explains(&client.lock(patient(lock("k", "a"))).await.expect_err("there is no quorum"));
+        stream.hear_draining().await;
+        assert!(!cluster.status(leader).ready);
+
+        cluster.heal();
+        stream.hear_moved().await;
+        assert_eq!(stream.resume(session).await, []);
+        stream.say([acquire(session, 1, "s".into())]).await;
+        stream.granted(1).await;
+        let granted = client.lock(lock("k", "a")).await.expect("it serves again").into_inner();
+        assert!(granted.success, "{granted:?}");
+        assert_eq!(holders(cluster, leader, "k").await, [granted.fencing_token]);
+        let status = cluster.status(leader);
+        assert_eq!((status.term, status.ready), (term, true), "there was no election");
+        let later = status.cluster_time_ms + 1_000;
+        cluster.until("cluster time advances", || cluster.status(leader).cluster_time_ms > later).await;
+    });
+}
+
+#[test]
+fn an_idle_leader_keeps_serving() {
+    scenario(async |cluster| {
+        let [leader, ..] = cluster.bootstrap::<3>().await;
+        let mut stream = Stream::over(cluster.raw_client(leader)).await;
+        // There is no session, so nothing is proposed, and followers respond only to heartbeats. The wait is much longer than a leader
+        // may go without responses.
+        let event = timeout(Duration::from_secs(10), stream.hear()).await;
+        assert!(event.is_err(), "the stream received {event:?}");
+    });
+}
+
+#[test]
+fn a_follower_that_loses_its_leader_sends_its_clients_away_once() {
+    scenario(async |cluster| {
+        let [leader, follower, third] = cluster.bootstrap().await;
+        let mut stream = Stream::over(cluster.raw_client(follower)).await;
+        let session = stream.session().await;
+        // The third server reaches both others, so the leader stays the leader, and the follower finds no other one.
+        cluster.cut(follower, leader);
+        stream.say([acquire(session, 1, "s".into())]).await;
+        stream.hear_draining().await;
+        assert_granted_once(&mut Stream::over(cluster.raw_client(third)).await, session).await;
+        sleep(Duration::from_secs(5)).await;
+
+        // A client that stayed keeps its stream.
+        cluster.heal();
+        let moved = stream.until(|event| {
+            assert!(!matches!(event, Event::Draining(_)), "a second notice in one outage");
+            matches!(event, Event::Moved(_)).then_some(())
+        });
+        moved.await;
+    });
+}
+
+#[test]
+fn a_partitioned_leader_fails_health_checks_before_it_stops_serving() {
+    scenario(async |cluster| {
+        let [leader, ..] = cluster.bootstrap::<3>().await;
+        let mut health = HealthClient::new(cluster.channel(leader));
+        let mut check = async || {
+            health.check(HealthCheckRequest::default()).await.expect("a response").get_ref().status()
+        };
+        assert_eq!(check().await, ServingStatus::Serving);
+
+        cluster.isolate(leader);
+        let isolated = now();
+        cluster
+            .eventually("the check fails", async || {
+                (check().await == ServingStatus::NotServing).then_some(())
+            })
+            .await;
+        // One longest election timeout, and then three. Both count from the last acknowledged heartbeat.
+        assert_elapsed(isolated, 500..=650);
+        cluster.until("the leader stops serving", || !cluster.status(leader).ready).await;
+        assert_elapsed(isolated, 1_700..=1_850);
+    });
+}
+
+/// The fencing tokens of a lock's holders, read at `server`.
+pub async fn holders(cluster: &Cluster, server: Server, name: &str) -> Vec<u64> {
+    let request = GetLockRequest { resource_id: name.into(), ..Default::default() };
+    let lock = cluster.raw_client(server).get_lock(request).await.expect("the server reads");
+    lock.into_inner().holders.iter().map(|holder| holder.fencing_token).collect()
+}
+
+/// Resumes a session on `stream`, and retries its acquire of `s`.
+async fn assert_granted_once(stream: &mut Stream, session: u64) {
+    let held = stream.resume(session).await;
+    stream.say([acquire(session, 1, "s".into())]).await;
+    let token = stream.granted(1).await;
+    assert!(held.iter().all(|held| held.token == token), "granted twice: {held:?} and {token}");
+}
+
+/// Asserts that the error says that the call was not executed, or that its outcome is unknown.
+#[track_caller]
+fn assert_explains(status: &Status) {
+    let explains = matches!(
+        (status.code(), reason(status).as_str()),
+        (Code::Unavailable, "NO_LEADER" | "NOT_LEADER") | (Code::DeadlineExceeded, "OUTCOME_UNKNOWN")
+    );
+    assert!(explains, "{status:?}");
+}
