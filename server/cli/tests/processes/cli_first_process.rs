@@ -18,6 +18,7 @@ impl Container {
     fn start(command: &Command) -> Option<Container> {
         let flags = ["--pid", "--fork", "--kill-child", "--mount-proc"];
         if !Command::new("unshare").args(flags).arg("true").status().is_ok_and(|status| status.success()) {
+            assert!(std::env::var_os("CI").is_none(), "CI must be allowed to create PID namespaces");
             eprintln!("this user may make no PID namespace: nothing is tested");
             return None;
         }
