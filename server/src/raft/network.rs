@@ -488,7 +488,7 @@ fn refused(why: Malformed) -> RPCError<Types> {
 
 #[cfg(test)]
 mod tests {
-    use raftlock_harness::cluster::within;
+    use raftlock_harness::cluster::soon;
 
     use super::*;
     use crate::net::TcpNet;
@@ -545,7 +545,7 @@ mod tests {
         let given_up = replies.expect("the stream is open").next().await;
         assert!(matches!(given_up, Some(Err(RPCError::Timeout(_)))), "{given_up:?}");
         // The connection stays open, but new requests are meant for the next stream.
-        within(Duration::from_secs(10), "the stream of requests ends", send.closed()).await;
+        soon("the stream of requests ends", send.closed()).await;
     }
 
     #[test]

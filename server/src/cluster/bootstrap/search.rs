@@ -267,7 +267,7 @@ mod tests {
     use std::collections::BTreeSet;
     use std::sync::Arc;
 
-    use raftlock_harness::cluster::within;
+    use raftlock_harness::cluster::soon;
     use raftlock_proto::peer::peer_server::PeerServer;
     use tokio::task::JoinSet;
     use tokio_util::sync::CancellationToken;
@@ -279,8 +279,6 @@ mod tests {
     use crate::raft::Member;
     use crate::store::test_store;
     use crate::system::clock::SystemClock;
-
-    const PATIENCE: Duration = Duration::from_secs(30);
 
     /// A node that only founds: its promises, its peer port, and no Raft.
     struct Founder {
@@ -355,7 +353,7 @@ mod tests {
                     } => {}
                 }
             };
-            within(PATIENCE, "the search ends", search).await;
+            soon("the search ends", search).await;
             assert!(done(&self.founding), "it found {:?}", self.founding.cluster());
         }
     }
@@ -388,7 +386,7 @@ mod tests {
         let (links, clock) = (links(), SystemClock::shared());
         let founded = async {
             let found = [&one, &other].map(|node| node.founding.find(&plan, &links, &*clock));
-            let found = within(PATIENCE, "they found one", join_all(found)).await;
+            let found = soon("they found one", join_all(found)).await;
             found.into_iter().map(|founded| founded.expect("the disk is well").cluster).collect::<Vec<_>>()
         };
         let gone = async {
@@ -518,12 +516,8 @@ mod tests {
         let addresses = vec![silent, maker.address(), one.address(), other.address()];
         let plan = FoundingPlan { seeds: vec!["all:1".to_owned()], expect: Some(3), ..Default::default() };
         let links = PeerLinks::new(Arc::new(OneName(addresses)), Duration::from_secs(1));
-        let found = within(
-            PATIENCE,
-            "it finds the others",
-            maker.founding.find(&plan, &links, &*SystemClock::shared()),
-        )
-        .await;
+        let found =
+            soon("it finds the others", maker.founding.find(&plan, &links, &*SystemClock::shared())).await;
         let founded = found.expect("the disk is well");
         assert_eq!(founded.initialise.map(|members| members.into_keys().collect()), Some(vec![1, 2, 3]));
     }
