@@ -160,8 +160,7 @@ impl RelayLink {
         let response = self.abandoned.run_until_cancelled(call(peer.channel.clone(), request)).await;
         match response.ok_or_else(no_answer)? {
             Ok(answer) => Ok(answer.into_inner()),
-            // Only an answer of the leader's service has this key.
-            Err(status) if status.metadata().contains_key(CLUSTER_ID_KEY) => Err(bare(&status)),
+            Err(status) if is_from_leader(&status) => Err(bare(&status)),
             // The caller's deadline is over. That says nothing about the connection, which other calls use.
             Err(status) if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) => {
                 Err(no_answer())
@@ -232,7 +231,47 @@ impl RelayLink {
     }
 }
 
+/// Whether the leader's service returned `status`. Only that service sends the cluster ID. But if the connection breaks after the
+/// response headers, tonic adds those headers to its own error, which has a source.
+fn is_from_leader(status: &Status) -> bool {
+    status.metadata().contains_key(CLUSTER_ID_KEY) && std::error::Error::source(status).is_none()
+}
+
 /// The status without the metadata of the answer that brought it.
 fn bare(status: &Status) -> Status {
     Status::with_details(status.code(), status.message(), status.details().to_vec().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use bytes::Bytes;
+    use http_body::Frame;
+    use http_body_util::StreamBody;
+
+    use super::*;
+
+    /// The error of a `Lock` call whose response has the leader's headers, and then `frame`.
+    async fn error_after_headers(frame: fn() -> io::Result<Frame<Bytes>>) -> Status {
+        let leader = tower::service_fn(async move |_: http::Request<tonic::body::Body>| {
+            let body = StreamBody::new(futures_util::stream::iter([frame()]));
+            http::Response::builder().header(CLUSTER_ID_KEY, "1").body(body)
+        });
+        let request = raftlock_proto::v1::LockRequest::default();
+        RaftLockClient::new(leader).lock(request).await.expect_err("the response has no message")
+    }
+
+    #[tokio::test]
+    async fn a_connection_that_breaks_after_the_headers_is_not_a_response_of_the_leader() {
+        let broken = error_after_headers(|| Err(io::ErrorKind::ConnectionReset.into())).await;
+        assert!(broken.metadata().contains_key(CLUSTER_ID_KEY) && !is_from_leader(&broken), "{broken:?}");
+
+        let trailers = || {
+            let mut trailers = http::HeaderMap::new();
+            Status::invalid_argument("ttl_ms").add_header(&mut trailers).expect("a valid status");
+            Ok(Frame::trailers(trailers))
+        };
+        assert!(is_from_leader(&error_after_headers(trailers).await));
+    }
 }
