@@ -94,6 +94,20 @@ async fn rolling_restarts_fail_no_call() {
     println!("{ROUNDS} rolling restarts: longest gap between two grants of a client {:?}", load.end().await);
 }
 
+/// Waits until the leader has pinged a restarted server and replicated to it. Older releases reject a transfer before that.
+async fn leader_has_reconnected(processes: &Processes, at: usize) {
+    let (restarted, leader) = (tokio::time::Instant::now(), processes.leader().await);
+    let index = eventually("a status", async || processes.status(leader).await).await.applied_index;
+    eventually("the leader reaches the restarted server", async || {
+        let since_restart = restarted.elapsed().as_millis() as u64;
+        let members = processes.status(processes.leader().await).await?.members;
+        let member = members.into_iter().find(|member| member.name == processes.nodes[at].name)?;
+        (member.leader || (member.matched_index? > index && member.last_contact_ms? < since_restart))
+            .then_some(())
+    })
+    .await;
+}
+
 /// A rolling upgrade of a released cluster, then a downgrade. Clients of both versions hold, renew and take locks all the time. In each
 /// mixed cluster both versions lead once, and each version starts from a snapshot and a `history.db` that the other has written.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -138,6 +152,7 @@ async fn servers_of_two_versions_are_one_cluster() {
             })
             .await;
             processes.restart_with(at, next.clone()).await;
+            leader_has_reconnected(&processes, at).await;
             for leader in [at, (at + 1) % 3] {
                 if processes.leader().await != leader {
                     succeeds(today, &format!("transfer-leader {}", processes.nodes[leader].name));
