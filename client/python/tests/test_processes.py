@@ -16,7 +16,8 @@ from conftest import LONG_TTL, SHORT_TTL, Program
 from raftlock_harness import WAIT_SECONDS, Cluster, Rig, run
 
 
-def test_three_hundred_forks_under_load(client: raftlock.Client, name: str) -> None:
+@pytest.mark.parametrize("forks", [40, pytest.param(300, marks=pytest.mark.performance)])
+def test_forks_under_load(client: raftlock.Client, name: str, forks: int) -> None:
     source = """
 import contextlib, signal
 def load(at):
@@ -29,7 +30,7 @@ def load(at):
 for at in range(4): threading.Thread(target=load, args=[at], daemon=True).start()
 lock = client.lock(name, ttl=15)
 with lock as guard:
-    for fork in range(300):
+    for fork in range(forks):
         child = os.fork()
         if not child:
             signal.alarm(60)
@@ -48,7 +49,7 @@ with lock as guard:
         time.sleep(0.05)
 print('whole')
 """
-    program = Program(source, name)
+    program = Program(f"forks = {forks}{source}", name)
     assert program.line() == "whole", program.end()
     assert program.end() == ""
 

@@ -16,23 +16,13 @@ fn a_killed_leader_is_replaced_within_a_second() {
     });
 }
 
-/// Runs the script with three servers, and with five.
+/// Runs the script with three servers, and with five. The full run has every setup.
 fn stays_available(round_trip_ms: u64, fsync_ms: u64) {
     let seeds = [3, 5].map(|voters| {
         let setup = Setup { voters, round_trip_ms, fsync_ms };
         1 + SETUPS.iter().position(|known| *known == setup).expect("a setup of the suite") as u64
     });
     run_seeds(Mode::Failover, &seeds);
-}
-
-#[test]
-fn at_a_round_trip_of_20_ms() {
-    stays_available(20, 0);
-}
-
-#[test]
-fn at_a_round_trip_of_45_ms() {
-    stays_available(45, 0);
 }
 
 #[test]
