@@ -254,7 +254,7 @@ mod tests {
 
     /// The error of a `Lock` call whose response has the leader's headers, and then `frame`.
     async fn error_after_headers(frame: fn() -> io::Result<Frame<Bytes>>) -> Status {
-        let leader = tower::service_fn(async move |_: http::Request<tonic::body::Body>| {
+        let leader = tower::service_fn(move |_: http::Request<tonic::body::Body>| async move {
             let body = StreamBody::new(futures_util::stream::iter([frame()]));
             http::Response::builder().header(CLUSTER_ID_KEY, "1").body(body)
         });
