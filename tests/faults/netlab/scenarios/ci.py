@@ -1,4 +1,4 @@
-"""What CI runs: a minute at 100 ms, and the cases whose limits leave room for a slow machine."""
+"""A short selection: a minute at 100 ms, and the cases whose limits leave room for a slow machine."""
 
 from functools import partial
 
