@@ -7,7 +7,7 @@ the outside, several cases can run concurrently, and the kernel removes everythi
     programs     builds the server and the drivers of the clients
     case         what a case is given, and what it reports
     network      partitions and latency between the hosts of `raftlock_harness.namespaces`
-    delay        the packet delay line, which `chaos` uses too
+    delay        the packet delay line
     services     DNS servers and load balancers
     cluster      RaftLock servers
     etcd         etcd servers, for comparison

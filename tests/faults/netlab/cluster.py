@@ -2,11 +2,13 @@
 
 import asyncio
 import contextlib
+import enum
 import signal
 import ssl
 import subprocess
+import time
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 
 from raftlock_harness import Process, Rig, until_async
@@ -17,6 +19,13 @@ from .jsonhttp import Endpoint, Json
 
 CLIENT_PORT, PEER_PORT, HTTP_PORT = 50051, 50052, 50053
 DOMAIN = "raftlock.test"
+
+
+class Fault(enum.StrEnum):
+    KILLED = enum.auto()
+    FROZEN = enum.auto()
+    #: From the other servers. Clients still reach the server.
+    PARTITIONED = enum.auto()
 
 
 class Cluster:
@@ -102,6 +111,18 @@ class Cluster:
         yield
         for host in hosts:
             self.processes[host].send_signal(signal.SIGCONT)
+
+    @contextlib.asynccontextmanager
+    async def failed(self, host: Host, fault: Fault) -> AsyncIterator[float]:
+        """The server fails for the duration of the block. Yields the time of the fault."""
+        if fault == Fault.KILLED:
+            began = time.monotonic()
+            await self.stop(host, signal.SIGKILL)
+            yield began
+            await self.start(host)
+        else:
+            with self.frozen(host) if fault == Fault.FROZEN else self.network.partitioned([host], self.others(host)):
+                yield time.monotonic()
 
     async def call(self, host: Host, method: str, request: Json, limit: float = 5) -> Json | None:
         return await self._endpoints[host].post(f"/raftlock.v1.RaftLock/{method}", request, limit)

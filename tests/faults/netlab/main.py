@@ -37,7 +37,7 @@ def main() -> int:
     if sys.argv[1:2] == [INSIDE]:
         asyncio.run(run_inside(Path(sys.argv[2]), sys.argv[3]))
     arguments = parse_arguments()
-    scenarios = [name for name in SCENARIOS if name != "ci"] if "all" in arguments.scenarios else arguments.scenarios
+    scenarios = SCENARIOS if "all" in arguments.scenarios else arguments.scenarios
     cases = {name: case for name, case in CASES.items() if name.split("/")[0] in scenarios and re.search(arguments.only, name)}
     if arguments.list:
         print("\n".join(cases))
@@ -76,11 +76,11 @@ def parse_arguments() -> argparse.Namespace:
     every_client = [*CLIENTS, *OLD_CLIENTS]
     parser = argparse.ArgumentParser(prog="tests/faults/network", description="Tests servers and clients on slow and faulty networks.")
     add = parser.add_argument
-    add("scenarios", nargs="+", choices=[*SCENARIOS, "all"], metavar="SCENARIO", help=f"{', '.join(SCENARIOS)}, or all (all but ci)")
+    add("scenarios", nargs="+", choices=[*SCENARIOS, "all"], metavar="SCENARIO", help=f"{', '.join(SCENARIOS)}, or all")
     add("--only", default="", metavar="REGEX", help="run only the cases whose names match")
     add("--list", action="store_true", help="print the names of the cases, and run nothing")
     add("--server", type=Path, default=RAFTLOCK, metavar="BINARY", help="default: $RAFTLOCK_PROGRAM or target/debug/raftlock")
-    add("--released", type=Path, metavar="BINARY", help=f"the server of {programs.RELEASE}, in the same profile; default: build it")
+    add("--released", type=Path, metavar="BINARY", help=f"the server of {programs.RELEASE}; default: tests/compat/build")
     add("--clients", type=clients, default=every_client, metavar="A,B", help=f"default: {','.join(every_client)}")
     add("--no-build", action="store_true", help="use target/debug as it is, without `cargo build --workspace --lib --tests`")
     add("--jobs", type=int, default=2 * len(os.sched_getaffinity(0)), metavar="N", help="concurrent cases; default: two per CPU")

@@ -75,9 +75,7 @@ def released_source() -> Path:
 
 
 def build_released_server() -> str:
-    source = released_source()
-    run("cargo", "build", "--locked", "--manifest-path", source / "Cargo.toml", "--target-dir", source / "target", "-p", "raftlock-cli")
-    return str(source / "target/debug/raftlock")
+    return subprocess.run([ROOT / "tests/compat/build", RELEASE], check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
 
 
 def find_go() -> str:

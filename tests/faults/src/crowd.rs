@@ -54,8 +54,6 @@ pub(crate) struct Crowd {
     pub(crate) revokes: bool,
     /// Whether clients end right after work that is done once.
     pub(crate) ends: bool,
-    /// The hosts that clients connect to: addresses or DNS names.
-    pub(crate) servers: Vec<String>,
     /// All faults have ended.
     is_calm: bool,
     /// The release binary: clients use its commands too.
@@ -145,7 +143,6 @@ impl Crowd {
             write_time: Duration::from_millis(150),
             revokes: true,
             ends: false,
-            servers: founders().map(|node| node.shared().to_string()).collect(),
             is_calm: false,
             binary: binary.to_owned(),
             folder: folder.to_owned(),
@@ -172,7 +169,7 @@ impl Crowd {
         let number = self.clients.len();
         let name = format!("{}.{number}", host.name());
         let endpoints: Vec<String> =
-            self.servers.iter().map(|server| format!("{server}:{CLIENT_PORT}")).collect();
+            founders().map(|server| format!("{}:{CLIENT_PORT}", server.shared())).collect();
         let program = std::env::current_exe().context("the path of this program")?;
         let mut command = host.command(program.to_str().context("a path of plain letters")?);
         command.args(["client", "--name", &name, "--endpoints", &endpoints.join(",")]);

@@ -17,13 +17,6 @@ use anyhow::{Context, bail, ensure};
 pub(crate) const CLIENT_PORT: u16 = 50051;
 pub(crate) const PEER_PORT: u16 = 50052;
 
-/// The addresses of the services that the harness runs for some scenarios.
-pub(crate) const BALANCER: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 50);
-pub(crate) const DNS_SERVERS: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 77, 0, 53), Ipv4Addr::new(10, 77, 0, 54)];
-
-/// The routing table that all packets to and from shared addresses consult first. It is empty unless a scenario adds latency.
-pub(crate) const DELAY_TABLE: u8 = 200;
-
 /// The most nodes and clients in a run.
 pub(crate) const NODES: usize = 5;
 pub(crate) const CLIENTS: usize = 6;
@@ -68,11 +61,6 @@ impl Host {
     /// The name of the host and of its namespace, such as `n1` or `c1`.
     pub(crate) fn name(self) -> String {
         format!("{}{}", if self.is_node() { 'n' } else { 'c' }, self.at() + 1)
-    }
-
-    /// The name that DNS servers resolve to its shared address.
-    pub(crate) fn dns_name(self) -> String {
-        format!("{}.raftlock.test", self.name())
     }
 
     /// The address inside its namespace.
@@ -136,18 +124,14 @@ fn make_hosts() -> anyhow::Result<()> {
     std::fs::create_dir_all("/run/netns").context("/run/netns")?;
     run(Command::new("mount").args(["-t", "tmpfs", "none", "/run/netns"]))?;
     let mut hub = String::from("link set lo up\n");
-    for address in Host::nodes().map(Host::shared).chain(DNS_SERVERS).chain([BALANCER]) {
+    for address in Host::nodes().map(Host::shared) {
         hub += &format!("addr add {address}/32 dev lo\n");
     }
-    // By default local delivery precedes all other rules, which then could neither delay nor drop packets to shared addresses.
-    hub += "rule add pref 300 lookup local\nrule del pref 0\n";
-    hub += &format!("rule add pref 200 iif lo from 10.77.0.0/24 lookup {DELAY_TABLE}\n");
     for host in Host::nodes().chain(Host::clients()) {
         let (name, number, inside) = (host.name(), host.0, host.inside());
         run(Command::new("ip").args(["netns", "add", &name]))?;
         hub += &format!("link add h{number} type veth peer name eth netns {name}\n");
         hub += &format!("addr add 10.77.{number}.1/24 dev h{number}\nlink set h{number} up\n");
-        hub += &format!("rule add pref 200 iif h{number} to 10.77.0.0/24 lookup {DELAY_TABLE}\n");
         batch(&[], &hub)?;
         hub.clear();
         let own = format!(
@@ -159,7 +143,7 @@ fn make_hosts() -> anyhow::Result<()> {
 }
 
 /// Runs `ip` with one command per line.
-pub(crate) fn batch(options: &[&str], lines: &str) -> anyhow::Result<()> {
+fn batch(options: &[&str], lines: &str) -> anyhow::Result<()> {
     let mut ip = Command::new("ip");
     let mut ip =
         ip.args(options).args(["-batch", "-"]).stdin(Stdio::piped()).spawn().context("ip, of iproute2")?;

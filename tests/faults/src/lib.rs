@@ -1,4 +1,4 @@
-//! Runs processes of the release binary on a real network and disk, and injects faults: scenarios P1 to P21.
+//! Runs processes of the release binary on a real network and disk, and injects faults: scenarios P1 to P18.
 //!
 //! Every node and every client is a process in its own network namespace. All their traffic goes through proxies of the
 //! harness, which can block, delay and cut each direction. Clients report to the harness what they see, with timestamps of a
@@ -16,15 +16,13 @@
 //! messages   what it tells the harness
 //! crowd      the harness's side of it: the resource and the history
 //! tools      strace and libfaketime: disks that fail and clocks that lie
-//! site       latency, DNS servers and a load balancer
 //! stage      a scenario from its beginning to the verdict
 //! scenarios  what goes wrong
 //! ```
 //!
 //! Half of the scenarios run with TLS and a rights file, and the other half with the next seed.
 //!
-//! The suite needs root, `ip`, `unshare`, `strace`, libfaketime, Python, dnsmasq and HAProxy (`tests/faults/install` installs
-//! them), and fails without them.
+//! The suite needs root, `ip`, `unshare`, `strace` and libfaketime (`tests/faults/install` installs them), and fails without them.
 
 pub mod app;
 mod batches;
@@ -36,7 +34,6 @@ mod managed_work;
 mod messages;
 mod nodes;
 mod scenarios;
-mod site;
 mod stage;
 mod tools;
 

@@ -14,7 +14,7 @@ use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{GetLockRequest, StatusRequest, StatusResponse};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::hosts::{BALANCER, CLIENT_PORT, Host, PEER_PORT, run};
+use super::hosts::{CLIENT_PORT, Host, PEER_PORT, run};
 
 /// Number of nodes that found the cluster.
 pub(crate) const FOUNDERS: usize = 3;
@@ -43,8 +43,6 @@ pub(crate) struct Nodes {
     folder: PathBuf,
     tls: Option<Tls>,
     nodes: Vec<Node>,
-    /// Whether nodes advertise DNS names, and have them as seeds.
-    pub(crate) uses_names: bool,
 }
 
 /// The files of a cluster with TLS and rights.
@@ -61,9 +59,8 @@ impl Tls {
     /// Makes the files in `folder`.
     pub(crate) fn new(binary: &Path, folder: &Path) -> anyhow::Result<Tls> {
         let folder = folder.join("tls");
-        let addresses = Host::nodes()
-            .flat_map(|host| [host.inside().to_string(), host.shared().to_string(), host.dns_name()]);
-        let addresses: Vec<String> = addresses.chain([BALANCER.to_string()]).collect();
+        let addresses = Host::nodes().flat_map(|host| [host.inside(), host.shared()]);
+        let addresses: Vec<String> = addresses.map(|address| address.to_string()).collect();
         let mut cert = Command::new(binary);
         cert.arg("cert").arg(&folder).args([
             "--node",
@@ -104,7 +101,6 @@ impl Nodes {
             folder: folder.to_owned(),
             tls,
             nodes: Host::nodes().map(node).collect(),
-            uses_names: false,
         }
     }
 
@@ -132,9 +128,8 @@ impl Nodes {
 
     /// Starts a node that is down.
     pub(crate) fn start(&mut self, host: Host) -> anyhow::Result<()> {
-        let address = |host: Host| if self.uses_names { host.dns_name() } else { host.shared().to_string() };
-        let founders: Vec<String> = founders().map(|host| format!("{}:{PEER_PORT}", address(host))).collect();
-        let advertised = address(host);
+        let founders: Vec<String> = founders().map(|host| format!("{}:{PEER_PORT}", host.shared())).collect();
+        let advertised = host.shared();
         let node = &mut self.nodes[host.at()];
         ensure!(node.child.is_none(), "{} is up", host.name());
         std::fs::create_dir_all(&node.data)?;

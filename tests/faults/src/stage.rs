@@ -11,7 +11,6 @@ use super::crowd::{Crowd, LOCKS};
 use super::hosts::Host;
 use super::links::Links;
 use super::nodes::{Nodes, PATIENCE, Tls, founders, within};
-use super::site::Site;
 use raftlock_sim::tally::Tally;
 
 /// The shortest lease that clients request. The longest is twice as long.
@@ -48,7 +47,6 @@ pub(crate) struct Stage {
     pub(crate) nodes: Nodes,
     pub(crate) links: Links,
     pub(crate) crowd: Crowd,
-    pub(crate) site: Site,
     pub(crate) rng: fastrand::Rng,
     pub(crate) folder: PathBuf,
     /// The hosts whose nodes must be up at the end.
@@ -78,7 +76,6 @@ impl Scenario {
             nodes: Nodes::new(binary, folder.path(), tls),
             links: links.clone(),
             crowd: Crowd::new(seed, TTL, binary, folder.path(), client_tls),
-            site: Site::default(),
             rng: fastrand::Rng::with_seed(seed),
             folder: folder.path().to_owned(),
             members: founders().collect(),

@@ -1,13 +1,14 @@
 """Servers and clients use DNS names, and resolv.conf lists two DNS servers.
 
-With the first DNS server dead, and with both dead after startup, the cluster survives a leader crash. With the first one dead it also
-survives a rolling restart, and `run`, `once`, `elect` and all clients start and work. To survive means that the cluster grants locks
-again within 4 s, and that no client loses a lock with a TTL of 10 s.
+With the first DNS server dead, and with both dead after startup, the cluster survives a killed, frozen or partitioned leader. With
+the first one dead it also survives a rolling restart, and `run`, `once`, `elect` and all clients start and work. To survive means that the
+cluster grants locks again within 4 s, and that no client loses a lock with a TTL of 10 s.
 """
 
 import asyncio
 import signal
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -15,7 +16,7 @@ from raftlock_harness import WAIT_SECONDS
 from raftlock_harness.namespaces import Host
 
 from ..case import Case, Lab
-from ..cluster import Cluster
+from ..cluster import Cluster, Fault
 from ..driver import Driver
 from ..probe import Probe
 from ..services import start_dns
@@ -46,13 +47,13 @@ class Site:
         env = self.cluster.client_env(first=await self.cluster.settled())
         return await Holders.start(self.cluster, await Driver.start_each(self.lab, self.lab.programs.clients, self.apps, env), TTL)
 
-    async def check_survival(self, holders: Holders, gap: float) -> None:
+    async def check_survival(self, holders: Holders, gap: float, among: Sequence[Host] = ()) -> None:
         self.lab.report.at_most("", "gap s", gap, FAILOVER_LIMIT)
-        lost = await holders.lost()
+        lost = await holders.lost(among)
         self.lab.report.check("", "locks lost", f"{lost.total()}/{len(holders.tokens)} {' '.join(lost)}".strip(), not lost, "none")
 
 
-async def leader_crash(lab: Lab, dead: int) -> None:
+async def leader_fails(lab: Lab, how: Fault, dead: int) -> None:
     site = await Site.create(lab)
     cluster = site.cluster
     await cluster.start_all()
@@ -62,10 +63,10 @@ async def leader_crash(lab: Lab, dead: int) -> None:
     await asyncio.sleep(31)
 
     leader = await cluster.settled()
-    grants, began = Probe(cluster.grants, cluster.others(leader), PROBE_INTERVAL), time.monotonic()
-    await cluster.stop(leader, signal.SIGKILL)
-    await asyncio.sleep(TTL + 2)
-    await site.check_survival(holders, grants.longest_gap(began, time.monotonic()))
+    grants = Probe(cluster.grants, cluster.others(leader), PROBE_INTERVAL)
+    async with cluster.failed(leader, how) as began:
+        await asyncio.sleep(TTL + 2)
+        await site.check_survival(holders, grants.longest_gap(began, time.monotonic()), cluster.others(leader))
 
 
 async def rolling_restart(lab: Lab) -> None:
@@ -145,8 +146,8 @@ async def clients_start(lab: Lab) -> None:
 
 
 CASES = [
-    Case("leader-crash-first-dead", partial(leader_crash, dead=1)),
-    Case("leader-crash-both-dead", partial(leader_crash, dead=2)),
+    Case("leader-killed-first-dead", partial(leader_fails, how=Fault.KILLED, dead=1)),
+    *(Case(f"leader-{how}-both-dead", partial(leader_fails, how=how, dead=2)) for how in Fault),
     Case("rolling-restart-first-dead", rolling_restart),
     Case("bootstrap-first-dead", bootstrap),
     Case("clients/first-dead", clients_start),

@@ -1,6 +1,6 @@
 """Three and five servers with default settings and TLS, far apart or with slow disks.
 
-Each case starts cold, idles for 30 s with no lock held, and ends one leader with SIGKILL and one with SIGSTOP. Between faults there is
+Each case starts cold, idles for 30 s with no lock held, and then kills, freezes and partitions one leader each. Between faults there is
 no election and no 2 s without a grant or a read. A failover takes at most 4 s. No lock with a TTL of 10 s is lost.
 
 On a fast network, failover is no slower than with the released server, and a pause of 500 ms causes no election.
@@ -8,7 +8,6 @@ On a fast network, failover is no slower than with the released server, and a pa
 
 import asyncio
 import contextlib
-import signal
 import statistics
 import time
 from collections.abc import AsyncIterator, Sequence
@@ -17,7 +16,7 @@ from functools import partial
 from raftlock_harness.namespaces import Host
 
 from ..case import Case, Lab
-from ..cluster import Cluster
+from ..cluster import Cluster, Fault
 from ..driver import Driver
 from ..probe import Probe
 from ..workloads import Holders
@@ -51,19 +50,6 @@ class Calm:
         self.elections += await self.cluster.term() - term
 
 
-@contextlib.asynccontextmanager
-async def leader_ended(cluster: Cluster, leader: Host, how: signal.Signals) -> AsyncIterator[float]:
-    """Kills or freezes the leader for the duration of the block. Yields the time of the fault."""
-    if how == signal.SIGKILL:
-        began = time.monotonic()
-        await cluster.stop(leader, how)
-        yield began
-        await cluster.start(leader)
-    else:
-        with cluster.frozen(leader):
-            yield time.monotonic()
-
-
 async def slow_cluster(lab: Lab, size: int, round_trip_ms: int = 0, fsync_ms: int = 0) -> None:
     cluster, apps, report = Cluster(lab, size), lab.network.add_host("apps"), lab.report
     cluster.use_tls()
@@ -90,10 +76,10 @@ async def slow_cluster(lab: Lab, size: int, round_trip_ms: int = 0, fsync_ms: in
     async with calm.period(reads, grants):
         drivers = await Driver.start_each(lab, lab.programs.clients, apps, cluster.client_env(first=await cluster.settled()))
         holders = await Holders.start(cluster, drivers, TTL)
-    for how in (signal.SIGKILL, signal.SIGSTOP):
-        async with leader_ended(cluster, await cluster.settled(), how) as fault:
+    for how in Fault:
+        async with cluster.failed(await cluster.settled(), how) as fault:
             recovered = max([await probe.recovered(fault, TTL) for probe in (grants, reads)])
-            report.at_most("", f"{how.name} s", recovered - fault, FAILOVER_LIMIT)
+            report.at_most("", f"{how} s", recovered - fault, FAILOVER_LIMIT)
             # The old leader stays away until every lease that was not renewed through the new leader has expired.
             async with calm.period(reads, grants):
                 await asyncio.sleep(fault + TTL + 1 - time.monotonic())
@@ -110,7 +96,7 @@ async def slow_cluster(lab: Lab, size: int, round_trip_ms: int = 0, fsync_ms: in
         report.check("", "slow fsyncs", cluster.delayed_fsyncs(), cluster.delayed_fsyncs() > 0, "some")
 
 
-async def fast_failover(lab: Lab, how: signal.Signals) -> None:
+async def fast_failover(lab: Lab, how: Fault) -> None:
     async def median_failover(cluster: Cluster) -> float:
         cluster.use_tls()
         await cluster.start_all()
@@ -118,7 +104,7 @@ async def fast_failover(lab: Lab, how: signal.Signals) -> None:
         for _ in range(FAST_ROUNDS):
             leader = await cluster.settled()
             await asyncio.sleep(1.5)
-            async with leader_ended(cluster, leader, how) as fault:
+            async with cluster.failed(leader, how) as fault:
                 probe = Probe(cluster.grants, cluster.others(leader), 0.05)
                 seconds.append(await probe.recovered(fault, TTL) - fault)
                 probe.stop()
@@ -156,6 +142,6 @@ async def pauses(lab: Lab) -> None:
 CASES = [
     *(Case(f"{size}-servers-{ms}ms", partial(slow_cluster, size=size, round_trip_ms=ms)) for ms in (20, 45, 100, 200) for size in (3, 5)),
     *(Case(f"{size}-servers-fsync-100ms", partial(slow_cluster, size=size, fsync_ms=100)) for size in (3, 5)),
-    *(Case(f"fast/{how.name}", partial(fast_failover, how=how), needs=("released",)) for how in (signal.SIGKILL, signal.SIGSTOP)),
+    *(Case(f"fast/{how}", partial(fast_failover, how=how), needs=("released",)) for how in (Fault.KILLED, Fault.FROZEN)),
     Case("pause/500ms", pauses),
 ]

@@ -1,7 +1,8 @@
 """Clients know only the address of a TCP load balancer, with or without health checks.
 
-While the server that they are connected to is partitioned from its peers, all clients keep their locks (TTL 30 s), their places in a
-queue and their watches. The released Go, JavaScript and Java clients keep their locks. An outage of all servers for 10 s loses no lock.
+While the server that they are connected to is killed, frozen or partitioned from its peers, all clients keep their locks (TTL 30 s),
+their places in a queue and their watches. The released Go, JavaScript and Java clients keep their locks through a partition. An outage of
+all servers for 10 s loses no lock.
 """
 
 import asyncio
@@ -12,7 +13,7 @@ from functools import partial
 from raftlock_harness.namespaces import Host
 
 from ..case import Case, Lab
-from ..cluster import Cluster
+from ..cluster import Cluster, Fault
 from ..driver import Driver
 from ..services import Balancer, HAProxy, Nginx, Service
 from ..workloads import Holders, Queue, Watchers
@@ -51,7 +52,7 @@ class Site:
         return await Driver.start_each(lab, clients, self.apps, self.cluster.client_env(through=self.balancer.host))
 
 
-async def partition(lab: Lab, kind: str, role: str) -> None:
+async def server_fails(lab: Lab, kind: str, role: str, how: Fault = Fault.PARTITIONED) -> None:
     # The clients use other transports with TLS than without, so each role covers one of the two.
     site = await Site.start(lab, kind, uses_tls=role == "leader")
     cluster = site.cluster
@@ -69,11 +70,11 @@ async def partition(lab: Lab, kind: str, role: str) -> None:
     await site.balancer.route_to(cluster.hosts)
     await asyncio.sleep(1)
 
-    lab.network.cut([server], majority)
-    await asyncio.sleep(OBSERVATION)
-    lost = await holders.lost(majority)
-    displaced, watching = await asyncio.gather(queue.drain(majority), watchers.see_a_change(majority))
-    for driver in drivers:
+    async with cluster.failed(server, how):
+        await asyncio.sleep(OBSERVATION)
+        lost = await holders.lost(majority)
+        displaced, watching = await asyncio.gather(queue.drain(majority), watchers.see_a_change(majority))
+    for driver in drivers if how == Fault.PARTITIONED else current:
         client = driver.client
         lab.report.at_most(client, "locks lost", lost[client], 0)
         if driver in current:
@@ -113,9 +114,10 @@ OUTAGES = [("service", "killed"), ("service", "no-quorum"), ("haproxy", "no-quor
 
 CASES = [
     *(
-        Case(f"partition/{kind}-{role}", partial(partition, kind=kind, role=role), needs=needs(kind))
+        Case(f"partition/{kind}-{role}", partial(server_fails, kind=kind, role=role), needs=needs(kind))
         for kind in ("haproxy-checks", "haproxy", "nginx")
         for role in ("leader", "follower")
     ),
+    *(Case(f"leader/{how}", partial(server_fails, kind="haproxy", role="leader", how=how)) for how in (Fault.KILLED, Fault.FROZEN)),
     *(Case(f"outage/{kind}-{cause}", partial(outage, kind=kind, cause=cause), needs=needs(kind)) for kind, cause in OUTAGES),
 ]

@@ -1,4 +1,4 @@
-//! The scenarios: P1 to P21.
+//! The scenarios: P1 to P18.
 
 mod clocks;
 mod disks;
@@ -6,7 +6,6 @@ mod everything;
 mod kills;
 mod members;
 mod network_faults;
-mod sites;
 mod stops;
 
 use std::time::Duration;
@@ -16,7 +15,7 @@ use tokio::time::Instant;
 use super::stage::{Scenario, Stage};
 
 /// All scenarios, in order.
-pub(crate) const ALL: [Scenario; 21] = [
+pub(crate) const ALL: [Scenario; 18] = [
     kills::ONE,
     kills::ALL_AT_ONCE,
     stops::LEADER,
@@ -35,9 +34,6 @@ pub(crate) const ALL: [Scenario; 21] = [
     members::ROLLING,
     everything::AT_ONCE,
     clocks::SLEWED,
-    sites::FAR,
-    sites::NAMED,
-    sites::BALANCED,
 ];
 
 /// For scenarios that need no preparation.
