@@ -73,6 +73,8 @@ mod info;
 mod keeper;
 mod lease;
 mod limits;
+#[doc(hidden)]
+pub mod listen;
 mod lock;
 mod locker;
 #[doc(hidden)]

@@ -5,14 +5,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use raftlock::environment::{Connection, look_up};
+use raftlock::listen::listen;
 use raftlock::tls::{self, TlsFiles};
-use tokio::net::{TcpListener, TcpSocket};
+use tokio::net::TcpListener;
 use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{ClientConfig, ServerConfig};
-
-/// Connections that wait to be accepted, as when all workers of an application start together.
-const BACKLOG: u32 = 1_024;
 
 /// A connection, and for TCP its local and remote addresses.
 pub type Accepted = io::Result<(Connection, Option<(SocketAddr, SocketAddr)>)>;
@@ -35,16 +33,9 @@ impl Listener {
         let hint = |error| {
             io::Error::other(format!("{error}; expected HOST:PORT, or a socket path such as ./redis.sock"))
         };
-        let address =
-            *look_up(address).await.map_err(hint)?.first().ok_or(io::ErrorKind::AddrNotAvailable)?;
-        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-        #[cfg(unix)]
-        socket.set_reuseaddr(true)?;
-        // Connections inherit this, so those of vanished machines do not count toward the limit forever.
-        socket.set_keepalive(true)?;
-        socket.bind(address)?;
-        let address = socket.local_addr()?;
-        Ok(Listener::Tcp(socket.listen(BACKLOG)?, address))
+        let listener = listen(&look_up(address).await.map_err(hint)?)?;
+        let address = listener.local_addr()?;
+        Ok(Listener::Tcp(listener, address))
     }
 
     pub fn address(&self) -> String {

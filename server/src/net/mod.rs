@@ -87,7 +87,7 @@ impl Net for TcpNet {
 
     fn listen<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Listen>>> {
         Box::pin(async move {
-            let listener = TcpListener::bind(&*look_up(address).await?).await?;
+            let listener = raftlock::listen::listen(&look_up(address).await?)?;
             let address = listener.local_addr()?.to_string();
             Ok(Box::new(TcpPort { listener, address }) as Box<dyn Listen>)
         })

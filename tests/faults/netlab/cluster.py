@@ -29,26 +29,29 @@ class Fault(enum.StrEnum):
 
 
 class Cluster:
-    def __init__(self, lab: Lab, size: int = 3, *, prefix: str = "n", binary: str | None = None) -> None:
+    def __init__(self, lab: Lab, size: int = 3, *, prefix: str = "n", binary: str | None = None, ipv6: bool = False) -> None:
         self.network = lab.network
         self.binary = binary or lab.programs.server
-        self.hosts = [lab.network.add_host(f"{prefix}{number}") for number in range(1, size + 1)]
+        self.hosts = [lab.network.add_host(f"{prefix}{number}", ipv6) for number in range(1, size + 1)]
         self._rig = Rig(lab.network.scratch, lab.network.logs)
         self.processes: dict[Host, Process] = {}
         #: Whether servers and clients address the servers by DNS name.
         self.uses_names = False
+        #: Where the servers listen, if not on their own addresses.
+        self.listen_host: str | None = None
         self.fsync_delay_ms = 0
         self.last_resort: Host | None = None
         self.certificates: Path | None = None
         self._endpoints = {host: Endpoint(host.ip, CLIENT_PORT) for host in self.hosts}
 
     def address(self, host: Host) -> str:
-        return f"{host.name}.{DOMAIN}" if self.uses_names else host.ip
+        return f"{host.name}.{DOMAIN}" if self.uses_names else host.literal
 
     def use_tls(self, also: Sequence[Host] = ()) -> None:
         """Creates certificates that are also valid for the addresses of these hosts."""
         self.certificates = self.network.scratch / f"certificates-{self.hosts[0].name}"
-        nodes, others = ",".join(map(self.address, self.hosts)), ",".join(host.ip for host in (*self.hosts, *also))
+        nodes = ",".join(self.address(host).strip("[]") for host in self.hosts)
+        others = ",".join(host.ip for host in (*self.hosts, *also))
         command = [self.binary, "cert", str(self.certificates), "--node", nodes, "--also", others, "--client", "app"]
         subprocess.run(command, check=True, capture_output=True)
         context = ssl.create_default_context(cafile=self.certificates / "app/ca.crt")
@@ -85,7 +88,7 @@ class Cluster:
             "bootstrap-expect": size,
             "voters": size,
         }
-        security = f"--tls={self.certificates / address}" if self.certificates else "--insecure"
+        security = f"--tls={self.certificates / address.strip('[]')}" if self.certificates else "--insecure"
         options, wrap = [security, *(f"--{flag}={value}" for flag, value in flags.items())], host.wrap
         if host == self.last_resort:
             options.append("--last-resort-leader")
@@ -94,8 +97,8 @@ class Cluster:
             calls, trace = "fsync,fdatasync", self.network.scratch / f"{host.name}.fsyncs"
             inject = f"--inject={calls}:delay_exit={self.fsync_delay_ms}ms"
             wrap += ["strace", "-Dfq", "--seccomp-bpf", f"--trace={calls}", inject, f"--output={trace}"]
-        ports = CLIENT_PORT, PEER_PORT, HTTP_PORT
-        self.processes[host] = self._rig.server(*options, name=host.name, host=host.ip, ports=ports, wrap=wrap, binary=self.binary).process
+        ports, listen = (CLIENT_PORT, PEER_PORT, HTTP_PORT), self.listen_host or host.literal
+        self.processes[host] = self._rig.server(*options, name=host.name, host=listen, ports=ports, wrap=wrap, binary=self.binary).process
 
     def delayed_fsyncs(self) -> int:
         return sum(trace.read_text().count("(DELAYED)") for trace in self.network.scratch.glob("*.fsyncs"))

@@ -20,7 +20,8 @@ class Endpoint:
             async with asyncio.timeout(limit):
                 reader, writer = await self._connection()
                 body = json.dumps(request)
-                headers = f"host: {self.ip}:{self.port}\r\ncontent-type: application/json\r\ncontent-length: {len(body)}"
+                host = f"[{self.ip}]" if ":" in self.ip else self.ip
+                headers = f"host: {host}:{self.port}\r\ncontent-type: application/json\r\ncontent-length: {len(body)}"
                 writer.write(f"POST {path} HTTP/1.1\r\n{headers}\r\n\r\n{body}".encode())
                 status, content = await read_response(reader)
             self._idle.append((reader, writer))

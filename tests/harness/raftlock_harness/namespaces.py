@@ -25,6 +25,11 @@ class Host:
     ip: str
 
     @property
+    def literal(self) -> str:
+        """The IP address as it is written before a port."""
+        return f"[{self.ip}]" if ":" in self.ip else self.ip
+
+    @property
     def path(self) -> str:
         return f"/run/netns/{self.name}"
 
@@ -47,17 +52,29 @@ class Router:
         Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
         ip("link set lo up", f"addr add {address}/32 dev lo")
 
-    def add_host(self, name: str) -> Host:
-        """The router's end of the link is `to-NAME`."""
-        host, router = Host(name, next(self._free_addresses)), self.address
+    def add_host(self, name: str, ipv6: bool = False) -> Host:
+        """The router's end of the link is `to-NAME`. With `ipv6`, the host has no IPv4 address, not even on loopback."""
+        address, router, options = next(self._free_addresses), self.address, ""
+        if ipv6:
+            Path("/proc/sys/net/ipv6/conf/all/forwarding").write_text("1")
+            address, router, options = f"fd77::{address.rpartition('.')[2]}", "fd77::ffff", "nodad"
+        host = Host(name, address)
         ip(
             f"netns add {name}",
             f"link add name to-{name} type veth peer name eth0 netns {name}",
-            f"addr add {router}/32 dev to-{name}",
+            f"addr add {router} dev to-{name} {options}",
             f"link set to-{name} up",
             f"route add {host.ip} dev to-{name}",
         )
-        ip("link set lo up", f"addr add {host.ip} peer {router} dev eth0", "link set eth0 up", f"route add default via {router}", on=host)
+        ip(
+            "link set lo up",
+            "link set eth0 up",
+            f"addr add {host.ip} dev eth0 {options}",
+            f"route add {router} dev eth0",
+            f"route add default via {router}",
+            *(["addr del 127.0.0.1/8 dev lo"] if ipv6 else []),
+            on=host,
+        )
         return host
 
     def remove_host(self, host: Host) -> None:

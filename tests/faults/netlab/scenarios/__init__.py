@@ -1,7 +1,7 @@
 """The scenarios. The first lines of each file state what must hold."""
 
 from ..case import Case
-from . import dns, failover, latency, load_balancer, placement
+from . import dns, failover, ipv6, latency, load_balancer, placement
 
 SCENARIOS: dict[str, list[Case]] = {
     "latency": latency.CASES,
@@ -9,4 +9,5 @@ SCENARIOS: dict[str, list[Case]] = {
     "load-balancer": load_balancer.CASES,
     "failover": failover.CASES,
     "placement": placement.CASES,
+    "ipv6": ipv6.CASES,
 }

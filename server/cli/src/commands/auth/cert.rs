@@ -101,7 +101,8 @@ pub fn execute(args: Args) -> Result<(), Failure> {
 /// Names become parts of host names and of paths.
 fn check(flag: &str, name: &str) -> Result<(), Failure> {
     if flag != "--client" && name.contains(':') && name.parse::<std::net::Ipv6Addr>().is_err() {
-        return Err(Failure::Usage(format!("{flag}: expected a host without a port, got {name:?}")));
+        let hint = if name.starts_with('[') { "; write an IPv6 address without brackets" } else { "" };
+        return Err(Failure::Usage(format!("{flag}: expected a host without a port, got {name:?}{hint}")));
     }
     let is_sound = |c: char| c.is_ascii_alphanumeric() || ".-_:".contains(c);
     if name.is_empty() || name.starts_with('.') || !name.chars().all(is_sound) {

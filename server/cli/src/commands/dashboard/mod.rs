@@ -4,7 +4,7 @@
 //!
 //! | danger | answer |
 //! |---|---|
-//! | other machines | it listens on 127.0.0.1 only |
+//! | other machines | it listens on loopback only |
 //! | other users of this machine | each call needs a key, which is new at each start |
 //! | the key in logs and screenshots | it is behind the `#` of the address, which no browser sends, and the page removes it |
 //! | pages of others | a call must be JSON with the header `authorization`, from this page's own address |
@@ -16,7 +16,8 @@ mod past;
 mod quotas;
 
 use std::convert::Infallible;
-use std::net::Ipv4Addr;
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -45,7 +46,7 @@ const EXAMPLES: &str = "Examples:
 /// Inspect and revoke locks in a web dashboard.
 ///
 /// Serves a dashboard that shows holders, waiters, deadlocks and cluster health, and prints its URL. The dashboard listens on
-/// 127.0.0.1 only. The URL contains an access key: anyone on this machine who has the URL can act with your permissions. Press Ctrl-C
+/// loopback only. The URL contains an access key: anyone on this machine who has the URL can act with your permissions. Press Ctrl-C
 /// to stop.
 ///
 /// For remote access, start the dashboard on HOST with --page-port 29100, and run `ssh -L 8080:127.0.0.1:29100 HOST` on your own
@@ -105,14 +106,20 @@ pub async fn serve_with(addition: PageAddition<'_>, port: u16, target: &Target) 
 
 async fn serve(port: u16, answers: Answers<'_>, addition: Option<PageAddition<'_>>) -> Result<(), Failure> {
     let failed = |error: std::io::Error| Failure::Other(format!("--page-port {port}: {error}"));
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(failed)?;
-    let port = listener.local_addr().map_err(failed)?.port();
+    let listener = match TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await {
+        Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {
+            TcpListener::bind((Ipv6Addr::LOCALHOST, port)).await
+        }
+        listener => listener,
+    };
+    let listener = listener.map_err(failed)?;
+    let address = listener.local_addr().map_err(failed)?;
     let key: String = rand::random::<[u8; 24]>().iter().map(|byte| format!("{byte:02x}")).collect();
     print::line(match addition {
         Some(_) => "Started three servers and three workers. Open this URL in your browser:",
         None => "Open this URL in your browser. Keep it private: it grants access with your permissions.",
     })?;
-    print::line(format_args!("  http://127.0.0.1:{port}/#key={key}"))?;
+    print::line(format_args!("  http://{address}/#key={key}"))?;
     print::line("Press Ctrl-C to stop.")?;
     let page = DashboardPage { key, answers, addition };
     let mut connections = FuturesUnordered::new();
