@@ -39,6 +39,11 @@ pub struct Args {
     /// every other voter. Endpoints that are not voters may be down.
     #[arg(long)]
     before_restart: bool,
+    /// With --before-restart: the name of the server that restarts first, which may be down.
+    ///
+    /// Use this to roll back an upgrade that failed on its first server. Restart no other server until this one is ready.
+    #[arg(long, value_name = "NAME", requires = "before_restart")]
+    restart_first: Option<String>,
     /// Print this text after the reasons if the check fails, such as a link to your runbook.
     #[arg(long, value_name = "TEXT")]
     hint: Option<String>,
@@ -68,7 +73,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         print::aside(format_args!("warning: {address}: {warning}"));
     }
     let mut sick = if args.before_restart {
-        restart_check::objections(&asked)
+        restart_check::objections(&asked, args.restart_first.as_deref())
     } else {
         let unhealthy = asked.iter().filter(|asked| !is_healthy(asked)).map(in_words);
         unhealthy.chain(status::several_clusters(&asked)).collect()

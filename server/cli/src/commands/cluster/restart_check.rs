@@ -13,12 +13,19 @@ use super::status::{self, ServerStatus};
 const VOTERS_MIN: usize = 3;
 
 /// Returns the reasons against a rolling restart: none if it is safe.
-pub fn objections(asked: &[ServerStatus]) -> Vec<String> {
+///
+/// The voter named `first` need not be ready. It restarts first, and the next restart waits until it is ready.
+pub fn objections(asked: &[ServerStatus], first: Option<&str>) -> Vec<String> {
     let Some(view) = newest_view(asked) else { return asked.iter().map(in_words).collect() };
     let mut voters: Vec<_> = view.members.iter().filter(|member| member.role == "voter").collect();
     voters.sort_by_key(|voter| &voter.name);
+    // A first server that is ready must pass every check, because its restart would not repair a broken link.
+    let is_excused = |voter: &MemberStatus| {
+        first == Some(&voter.name) && own_status(voter, asked).is_some_and(|own| !is_healthy(own))
+    };
     let mut objections: Vec<_> = voters
         .iter()
+        .filter(|voter| !is_excused(voter))
         .filter_map(|voter| objection(voter, asked).or_else(|| broken_links(voter, &voters, asked)))
         .collect();
     if voters.len() < VOTERS_MIN {
@@ -41,14 +48,18 @@ fn is_from(status: &StatusResponse, id: u64) -> bool {
     status.node.as_ref().is_some_and(|node| node.id == id)
 }
 
-fn objection(voter: &MemberStatus, asked: &[ServerStatus]) -> Option<String> {
-    let MemberStatus { name, id, address, state, lag, .. } = voter;
-    let own = asked.iter().find(|(endpoint, answer)| match answer {
-        Ok(status) => is_from(status, *id),
+/// What the voter's own endpoint returned. `None` if the voter is not among the endpoints.
+fn own_status<'a>(voter: &MemberStatus, asked: &'a [ServerStatus]) -> Option<&'a ServerStatus> {
+    asked.iter().find(|(endpoint, answer)| match answer {
+        Ok(status) => is_from(status, voter.id),
         // An endpoint with a DNS name is followed by the address that it resolved to.
-        Err(_) => endpoint.split(' ').next() == Some(address.as_str()),
-    });
-    match own {
+        Err(_) => endpoint.split(' ').next() == Some(voter.address.as_str()),
+    })
+}
+
+fn objection(voter: &MemberStatus, asked: &[ServerStatus]) -> Option<String> {
+    let MemberStatus { name, state, lag, .. } = voter;
+    match own_status(voter, asked) {
         Some(own) if !is_healthy(own) => Some(format!("voter {name} is not ready: {}", in_words(own))),
         _ if state == "dead" => Some(format!("voter {name} is not ready: it is down; restart or replace it")),
         Some(_) => lag
@@ -89,6 +100,10 @@ mod tests {
     /// `v1` is a voter and `l2` a learner; `!` is dead and `-` lags. In `endpoints`, `3!` is unreachable and `3?` is not ready,
     /// and `3x2` sees member 2 as dead. Member 1 leads.
     fn check(members: &str, endpoints: &str) -> String {
+        check_with_first(members, endpoints, None)
+    }
+
+    fn check_with_first(members: &str, endpoints: &str, first: Option<&str>) -> String {
         let member = |word: &str| MemberStatus {
             id: word[1..2].parse().expect("a digit"),
             name: format!("n{}", &word[1..2]),
@@ -116,7 +131,7 @@ mod tests {
                 if word.ends_with('!') { Err(Failure::NoLeader("refused".to_owned())) } else { Ok(status) };
             (format!("n{0}:1 (10.0.0.{0}:1)", &word[..1]), answer)
         };
-        objections(&endpoints.split(' ').map(ask).collect::<Vec<_>>()).join("\n")
+        objections(&endpoints.split(' ').map(ask).collect::<Vec<_>>(), first).join("\n")
     }
 
     #[test]
@@ -148,6 +163,18 @@ mod tests {
         );
         assert!(check("v1 v2 v3", "1 2x3 3").starts_with("voter n3 is unreachable from n2;"));
         assert_eq!(check("v1 v2 v3 l4", "1 2x4 3 4x2"), "");
+    }
+
+    #[test]
+    fn only_the_voter_that_restarts_first_may_be_down() {
+        let check = |members, endpoints| check_with_first(members, endpoints, Some("n3"));
+        assert_eq!(check("v1 v2 v3!", "1 2 3!"), "");
+        assert_eq!(check("v1 v2 v3", "1 2 3?"), "");
+        assert!(check("v1 v2! v3", "1 2! 3").starts_with("voter n2 is not ready"));
+        assert!(check("v1 v2 v3! v4 v5!", "1 2 3! 4 5!").starts_with("voter n5 is not ready"));
+        assert!(check("v1 v2 v3! v4 v5", "1 2x4 3! 4 5").starts_with("voter n4 is unreachable"));
+        assert!(check("v1 v2 v3", "1 2x3 3").starts_with("voter n3 is unreachable"));
+        assert!(check("v1 v2 v3!", "1 2").starts_with("voter n3 is not ready"));
     }
 
     #[test]
