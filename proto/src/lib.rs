@@ -69,7 +69,7 @@ pub const LEADER_KEY: &str = "raftlock-leader";
 pub const NO_FORWARD_KEY: &str = "raftlock-no-forward";
 
 /// Request metadata key of a proxy that sends many clients' auth tokens over one connection. The server does not close the connection when
-/// this request's JWT expires, and rejects an expired JWT with `UNAUTHENTICATED` immediately.
+/// this request's JWT expires, and rejects an expired JWT or an unknown key with `UNAUTHENTICATED` immediately.
 pub const SHARED_CONNECTION_KEY: &str = "raftlock-shared-connection";
 
 /// Maximum encoded size of a `SessionRequest`, in bytes. One log batch has room for 16 requests of this size.

@@ -79,11 +79,11 @@ fn identified(
     requester: Result<Requester, AccessRefused>,
 ) -> Result<Request<Body>, AccessRefused> {
     ConnectionJwt::note(&request, &requester);
+    // A proxy would take `UNAVAILABLE` for a failure of this server, and drop the connection that its other clients use.
+    let is_shared = || request.headers().contains_key(SHARED_CONNECTION_KEY);
     let requester = requester.map_err(|refused| match refused {
-        // A proxy has no newer token to retry with, and would take `UNAVAILABLE` for a failure of this server.
-        AccessRefused::Expiring(why) if request.headers().contains_key(SHARED_CONNECTION_KEY) => {
-            AccessRefused::Expired(why)
-        }
+        AccessRefused::Expiring(why) if is_shared() => AccessRefused::Expired(why),
+        AccessRefused::KeysUnavailable(why) if is_shared() => AccessRefused::Unknown(why),
         other => other,
     })?;
     request.extensions_mut().insert(requester);

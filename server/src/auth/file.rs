@@ -192,6 +192,19 @@ impl RightsFile {
         ends
     }
 
+    /// Describes each `jwt` entry that looks like a pattern. Treating one as a pattern would grant permissions that released servers do
+    /// not, and rejecting it would keep upgraded servers from starting.
+    pub fn warnings(&self) -> impl Iterator<Item = String> {
+        self.principals().flat_map(|principal| {
+            let claims = principal.table().jwt.iter().flat_map(|rule| {
+                [("issuer", &rule.issuer), ("audience", &rule.audience), ("subject", &rule.subject)]
+            });
+            claims.filter(|(_, text)| text.contains('*')).map(move |(key, text)| {
+                format!("[{principal}] {key} = {text:?}: `*` is not a wildcard here; add a `jwt` entry for each {key}")
+            })
+        })
+    }
+
     /// All principals, and last the clients that it does not name.
     pub fn principals(&self) -> impl Iterator<Item = &Arc<Principal>> {
         self.by_name.values().chain(&self.anonymous)

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::jwt::cache::JwtCache;
+use super::jwt::unknown_keys::NEW_KEY_GRACE;
 use super::jwt::{CLOCK_SKEW_MAX, GRACE};
 use super::{AccessRefused, READ_INTERVAL, Requester, Rights};
 use crate::config::{Config, IssuerKeys};
@@ -163,7 +164,8 @@ async fn only_the_removal_of_its_own_key_ends_a_token() {
     sleep(GRACE).await;
     assert!(matches!(server.rejection(&token), AccessRefused::Expired(_)));
     sleep(2 * READ_INTERVAL).await;
-    assert!(matches!(server.rejection(&token), AccessRefused::UnknownKey { .. }));
+    let rejection = server.identify_after_reload(&token).await.err();
+    assert!(matches!(rejection, Some(AccessRefused::UnknownKey { .. })), "a retired key is not new");
 
     publish(&server.jwks, &[&old]);
     assert!(server.identify_after_reload(&token).await.is_ok(), "a key can be added again");
@@ -176,7 +178,7 @@ async fn unknown_keys_share_rate_limited_reloads_and_delay_no_new_key() {
     let forged = unknown.sign(&claims(ISSUER, EXP));
     for _ in 0..3 {
         let answers = join_all((0..100).map(|_| server.identify_after_reload(&forged))).await;
-        assert!(answers.iter().all(|answer| matches!(answer, Err(AccessRefused::UnknownKey { .. }))));
+        assert!(answers.iter().all(|answer| matches!(answer, Err(AccessRefused::KeysUnavailable(_)))));
     }
     publish(&server.jwks, &[&old, &new]);
     assert!(server.identify_after_reload(&new.sign(&claims(ISSUER, EXP))).await.is_ok());
@@ -237,4 +239,40 @@ async fn a_new_key_causes_a_reload_even_if_the_token_has_no_key_id() {
     publish(&server.jwks, &[&old, &new]);
     assert!(matches!(server.rejection(&token), AccessRefused::UnknownKey { .. }));
     assert!(server.identify_after_reload(&token).await.is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unknown_key_id_is_retryable_for_two_minutes_and_a_bad_signature_never() {
+    let (trusted, unknown) = (SigningKey::ed25519(), SigningKey::ed25519());
+    let server = Verifying::with(&[&trusted]);
+    let reason =
+        async |token: &str| server.identify_after_reload(token).await.err().expect("rejected").reason();
+    let forged = unknown.sign_with(&json!({ "alg": "EdDSA", "kid": trusted.id() }), &claims(ISSUER, EXP));
+    assert_eq!(reason(&forged).await, "UNAUTHENTICATED");
+
+    sleep(2 * NEW_KEY_GRACE).await;
+    let token = unknown.sign(&claims(ISSUER, EXP));
+    assert_eq!(reason(&token).await, "NOT_SERVING");
+    sleep(NEW_KEY_GRACE - Duration::from_secs(2)).await;
+    assert_eq!(reason(&token).await, "NOT_SERVING");
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(reason(&token).await, "UNAUTHENTICATED");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_malformed_key_raises_the_alert_and_does_not_block_a_rotation() {
+    let [retired, damaged, new] = [(); 3].map(|()| SigningKey::ed25519());
+    let server = Verifying::with(&[&retired, &damaged]);
+    let mut malformed = damaged.jwk();
+    malformed["x"] = "truncated".into();
+    replace_file(&server.jwks, &json!({ "keys": [malformed, new.jwk()] }).to_string());
+    sleep(4 * READ_INTERVAL).await;
+    let is_accepted = |key: &SigningKey| server.identify(&key.sign(&claims(ISSUER, EXP))).is_ok();
+    assert_eq!([&retired, &damaged, &new].map(is_accepted), [false, true, true]);
+    assert_eq!(server.rights.jwts.is_file_wrong(), Some(true));
+
+    publish(&server.jwks, &[&new]);
+    sleep(2 * READ_INTERVAL).await;
+    assert!(!is_accepted(&damaged));
+    assert_eq!(server.rights.jwts.is_file_wrong(), Some(false));
 }

@@ -72,10 +72,11 @@ pub enum AccessRefused {
     /// The same, but so long ago that the requester has no current token.
     #[error("{0}")]
     Expired(String),
-    /// The requester's JWT names a key that this server does not have.
+    /// The requester's JWT is signed with a key that this server does not have. `may_be_new` if its key ID is absent from the JWKS file,
+    /// and was first seen recently.
     #[error("{problem}")]
-    UnknownKey { issuer: String, problem: String },
-    /// The same, but the issuer's JWKS file is invalid on this server. Another server may have the key.
+    UnknownKey { issuer: String, problem: String, may_be_new: bool },
+    /// The same, but a retry may succeed: this server's JWKS file is invalid, or may soon list the key.
     #[error("{0}")]
     KeysUnavailable(String),
     /// The requester has no right to do this.
@@ -152,6 +153,7 @@ impl Rights {
             None if needs_certificate => RightsFile::none(&config.cluster_name),
             None => return Ok(None),
         };
+        log_warnings(&file);
         Ok(Some(Arc::new(Rights {
             path: config.auth.clone(),
             cluster_name: config.cluster_name.clone(),
@@ -222,6 +224,7 @@ impl Rights {
                         if self.read(path, inline).await.map(|again| again.hash) != Ok(new.hash) {
                             continue;
                         }
+                        log_warnings(&new);
                         self.current.send_replace(Arc::new(new));
                         tracing::info!(target: AUDIT, file = %path.display(), "a new rights file is in use");
                     }
@@ -235,6 +238,12 @@ impl Rights {
             self.is_file_wrong.store(error.is_some(), Ordering::Relaxed);
             last_error = error;
         }
+    }
+}
+
+fn log_warnings(file: &RightsFile) {
+    for warning in file.warnings() {
+        tracing::warn!(target: AUDIT, warning, "the ACL file has an entry that probably matches nothing");
     }
 }
 

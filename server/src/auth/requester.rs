@@ -83,9 +83,15 @@ impl Requester {
     ) -> Result<Requester, AccessRefused> {
         rights.jwts.reload(issuer).await?;
         let address = remote.address;
-        Requester::identify(rights, remote, authorization).inspect_err(|refused| {
+        Requester::identify(rights, remote, authorization).map_err(|refused| {
             if let AccessRefused::UnknownKey { .. } = refused {
-                note_stranger(rights, address, refused);
+                note_stranger(rights, address, &refused);
+            }
+            match refused {
+                AccessRefused::UnknownKey { problem, may_be_new: true, .. } => {
+                    AccessRefused::KeysUnavailable(format!("{problem}; if the key is new, retry"))
+                }
+                other => other,
             }
         })
     }

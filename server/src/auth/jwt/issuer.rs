@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::GRACE;
 use super::jwks::{KeySet, PublishedKey};
+use super::unknown_keys::UnknownKeys;
 use crate::auth::table::Sha256;
 use crate::auth::{AUDIT, READ_INTERVAL};
 use crate::config::IssuerKeys;
@@ -64,6 +65,9 @@ struct IssuerState {
     keys: Vec<(Option<String>, Arc<IssuerKey>)>,
     /// Why the last read failed.
     error: Option<String>,
+    /// Describes the first malformed key of the file that is in use.
+    malformed: Option<String>,
+    unknown: UnknownKeys,
 }
 
 impl Issuer {
@@ -89,8 +93,19 @@ impl Issuer {
         matching.map(|(_, key)| key.clone()).collect()
     }
 
-    pub fn is_file_wrong(&self) -> bool {
+    /// Whether a key that the file lacks may just have been published.
+    pub fn may_be_new(&self, id: &str) -> bool {
+        lock(&self.state).unknown.may_be_new(id)
+    }
+
+    pub fn has_failed_to_load(&self) -> bool {
         lock(&self.state).error.is_some()
+    }
+
+    /// Whether the file needs an operator's attention.
+    pub fn is_file_wrong(&self) -> bool {
+        let state = lock(&self.state);
+        state.error.is_some() || state.malformed.is_some()
     }
 
     /// Waits for a read of the file that starts after this call. Returns false if that takes too long. Cancel safe.
@@ -124,12 +139,17 @@ impl Issuer {
         let mut state = lock(&self.state);
         state.keys.retain(|(_, key)| key.removed_for().is_none_or(|since| since < GRACE));
         match read {
-            Ok(KeySet { keys, skipped }) => {
+            Ok(KeySet { keys, skipped, malformed, malformed_ids }) => {
                 let (count, was_wrong) = (keys.len(), state.error.take().is_some());
-                if state.replace(keys) || was_wrong {
-                    let skipped = skipped.len();
+                if state.replace(keys, &malformed_ids) || was_wrong {
+                    let skipped = skipped.len() + malformed.len();
                     tracing::info!(target: AUDIT, issuer, %file, keys = count, skipped, "loaded the JWKS file");
                 }
+                let malformed = malformed.into_iter().next();
+                if let Some(error) = malformed.as_ref().filter(|_| malformed != state.malformed) {
+                    tracing::error!(target: AUDIT, issuer, %file, error, "skipped a malformed key in the JWKS file");
+                }
+                state.malformed = malformed;
             }
             Err(error) if state.error.as_ref() == Some(&error) => {}
             Err(error) => {
@@ -145,8 +165,8 @@ impl Issuer {
 }
 
 impl IssuerState {
-    /// Returns whether a key was added or removed.
-    fn replace(&mut self, published: Vec<PublishedKey>) -> bool {
+    /// Returns whether a key was added or removed. A trusted key stays if the only entry with its ID is malformed.
+    fn replace(&mut self, published: Vec<PublishedKey>, malformed_ids: &[String]) -> bool {
         let old = std::mem::take(&mut self.keys);
         let mut has_changed = false;
         for new in published {
@@ -156,11 +176,19 @@ impl IssuerState {
             has_changed |= same.is_none();
             self.keys.push((new.id.clone(), same.unwrap_or_else(|| IssuerKey::new(new))));
         }
+        let is_only_malformed = |id: &String| {
+            malformed_ids.contains(id) && !self.keys.iter().any(|(listed, _)| listed.as_ref() == Some(id))
+        };
+        let trusted = old.iter().filter(|(_, key)| key.removed_for().is_none());
+        let kept: Vec<_> =
+            trusted.filter(|(id, _)| id.as_ref().is_some_and(is_only_malformed)).cloned().collect();
+        self.keys.extend(kept);
         let count = self.keys.len();
         for (id, key) in old {
             if !self.keys[..count].iter().any(|(_, kept)| Arc::ptr_eq(kept, &key)) {
                 has_changed |= key.removed_at.set(Instant::now()).is_ok();
                 key.removed.cancel();
+                id.iter().for_each(|id| self.unknown.retire(id));
                 self.keys.push((id, key));
             }
         }

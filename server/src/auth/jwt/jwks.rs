@@ -1,12 +1,13 @@
 //! Parses a JWKS file (RFC 7517): the public keys of one issuer.
 //!
-//! Issuers also publish encryption keys and key types that are not supported here, so such keys are skipped. A supported key that is
-//! damaged makes the whole file invalid: skipping it would reject every token that it has signed.
+//! Issuers also publish encryption keys and key types that are not supported here, so such keys are skipped. So is a malformed key
+//! (RFC 7517, section 5): otherwise a retired key would stay trusted, and a new one would fail. But it is reported as an error.
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey};
 use serde::Deserialize;
+use serde_json::Value;
 
 use crate::auth::table::{Sha256, sha256_of_parts};
 
@@ -20,8 +21,12 @@ const RSA_BYTES: std::ops::RangeInclusive<usize> = 256..=1024;
 pub struct KeySet {
     /// Never empty.
     pub(super) keys: Vec<PublishedKey>,
-    /// Describes each key that was skipped.
+    /// Describes each key that was skipped as unsupported.
     pub skipped: Vec<String>,
+    /// Describes each key that was skipped as malformed.
+    pub malformed: Vec<String>,
+    /// The IDs of those keys, where they are readable.
+    pub(super) malformed_ids: Vec<String>,
 }
 
 /// A key that verifies signatures of one algorithm.
@@ -35,7 +40,7 @@ pub(super) struct PublishedKey {
 
 #[derive(Deserialize)]
 struct JwksJson {
-    keys: Vec<JwkJson>,
+    keys: Vec<Value>,
 }
 
 #[derive(Default, Deserialize)]
@@ -68,17 +73,25 @@ impl KeySet {
             let (line, column) = (error.line(), error.column());
             format!("line {line}, column {column}: {problem}; expected a JWKS document, {{\"keys\": [...]}}")
         })?;
-        let mut set = KeySet { keys: Vec::new(), skipped: Vec::new() };
+        let mut set = KeySet { keys: vec![], skipped: vec![], malformed: vec![], malformed_ids: vec![] };
         for (number, jwk) in (1..).zip(json.keys) {
-            match jwk.into_key() {
+            match JwkJson::read(&jwk).and_then(JwkJson::into_key) {
                 Ok(key) => set.keys.push(key),
                 Err(UnusableKey::Unsupported(why)) => set.skipped.push(format!("key {number} {why}")),
-                Err(UnusableKey::Damaged(why)) => return Err(format!("key {number}: {why}")),
+                Err(UnusableKey::Damaged(why)) => {
+                    set.malformed.push(format!("key {number} is malformed: {why}"));
+                    set.malformed_ids.extend(jwk["kid"].as_str().map(str::to_owned));
+                }
             }
         }
         match set.keys.len() {
             0 => {
-                let example = set.skipped.first().map(|why| format!(" ({why})")).unwrap_or_default();
+                let example = set
+                    .malformed
+                    .first()
+                    .or(set.skipped.first())
+                    .map(|why| format!(" ({why})"))
+                    .unwrap_or_default();
                 Err(format!("the file contains no usable signing key{example}"))
             }
             count @ 1.. if count > KEYS_MAX => {
@@ -95,6 +108,14 @@ impl KeySet {
 }
 
 impl JwkJson {
+    /// A `kid` of the wrong type must not count as absent: a key without an ID verifies tokens with any ID.
+    fn read(jwk: &Value) -> Result<JwkJson, UnusableKey> {
+        let read = JwkJson::deserialize(jwk).ok().filter(|_| jwk.is_object());
+        read.ok_or_else(|| {
+            UnusableKey::Damaged("not a JSON object whose members have the standard types".to_owned())
+        })
+    }
+
     fn into_key(self) -> Result<PublishedKey, UnusableKey> {
         let algorithm = self.algorithm()?;
         let [n, e, x, y] = [&self.n, &self.e, &self.x, &self.y]
@@ -207,6 +228,22 @@ mod tests {
     }
 
     #[test]
+    fn malformed_keys_are_skipped_and_reported() {
+        let set = parse(json!([
+            { "kid": "good", "kty": "OKP", "crv": "Ed25519", "x": bytes(32) },
+            { "kid": "short", "kty": "OKP", "crv": "Ed25519", "x": bytes(31) },
+            { "kid": "typed", "kty": "RSA", "n": ["secret"], "e": "AQAB" },
+            { "kid": 7, "kty": "OKP", "crv": "Ed25519", "x": bytes(32) },
+            "secret",
+            null,
+        ]))
+        .expect("one key is usable");
+        assert_eq!((set.count(), set.malformed.len()), (1, 5));
+        assert_eq!(set.malformed_ids, ["short", "typed"]);
+        assert!(!set.malformed.concat().contains("secret"));
+    }
+
+    #[test]
     fn an_error_names_the_cause_and_quotes_nothing() {
         let good = json!({ "kty": "OKP", "crv": "Ed25519", "x": bytes(32) });
         for (result, cause) in [
@@ -214,7 +251,7 @@ mod tests {
             (KeySet::parse("{\"keys\": \"secret\"}"), "unexpected structure"),
             (parse(json!([])), "no usable signing key"),
             (parse(json!([{ "kty": "oct", "k": "secret" }])), "key 1 is a symmetric key"),
-            (parse(json!([good, { "kty": "RSA", "n": "secret!", "e": "AQAB" }])), "key 2: `n`"),
+            (parse(json!([{ "kty": "RSA", "n": "secret!", "e": "AQAB" }])), "key 1 is malformed: `n`"),
             (parse(json!([{ "kty": "EC", "crv": "P-256", "x": bytes(31) }])), "`x` must have 32 bytes"),
             (parse(json!(vec![&good; KEYS_MAX + 1])), "the limit is 64"),
         ] {

@@ -1,11 +1,12 @@
 //! JWTs as auth tokens: Kubernetes service account tokens and OIDC tokens.
 //!
 //! ```text
-//! jwks       parses a JWKS file
-//! issuer     keeps one issuer's keys current
-//! signature  verifies a token's signature
-//! verified   a verified token, and how long it stays valid
-//! cache      accepted tokens, so that each is verified once
+//! jwks          parses a JWKS file
+//! issuer        keeps one issuer's keys current
+//! unknown_keys  how long a key that the file lacks may still be new
+//! signature     verifies a token's signature
+//! verified      a verified token, and how long it stays valid
+//! cache         accepted tokens, so that each is verified once
 //! ```
 //!
 //! Each request maps its token to a principal again, so changes to the ACL file apply to cached tokens. The wall clock decides only
@@ -15,6 +16,7 @@ pub(super) mod cache;
 mod issuer;
 mod jwks;
 mod signature;
+pub(super) mod unknown_keys;
 mod verified;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,6 +25,7 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use jsonwebtoken::crypto::{CryptoProvider, aws_lc};
+use raftlock::auth_token::TOKEN_BYTES_MAX;
 
 use self::cache::JwtCache;
 use self::issuer::{Issuer, IssuerKey};
@@ -42,9 +45,6 @@ pub(super) const GRACE: Duration = Duration::from_secs(5);
 
 /// How far the issuer's clock may be ahead of this server's, for `nbf`.
 pub(super) const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
-
-/// Half of the limit for all headers of a request. A service account token has about 1 KiB.
-const TOKEN_BYTES_MAX: usize = 8 * 1024;
 
 /// Bounds the size of a cache entry, and the lookups for each request.
 const AUDIENCES_MAX: usize = 32;
@@ -74,7 +74,7 @@ impl JwtVerifier {
         }
     }
 
-    /// Whether any JWKS file is invalid. `None` without issuers.
+    /// Whether any JWKS file is invalid or has a malformed key. `None` without issuers.
     pub fn is_file_wrong(&self) -> Option<bool> {
         (!self.issuers.is_empty()).then(|| self.issuers.iter().any(Issuer::is_file_wrong))
     }
@@ -107,9 +107,11 @@ impl JwtVerifier {
         let keys = self.keys_for(&unverified)?;
         self.verifications.fetch_add(1, Ordering::Relaxed);
         // The key may still be new: key IDs are optional, and some issuers reuse them.
-        let (claims, key) = unverified
-            .verify(keys)
-            .map_err(|problem| AccessRefused::UnknownKey { issuer: unverified.issuer.clone(), problem })?;
+        let (claims, key) = unverified.verify(keys).map_err(|problem| AccessRefused::UnknownKey {
+            issuer: unverified.issuer.clone(),
+            problem,
+            may_be_new: false,
+        })?;
         let verified = self.check_claims(&unverified.issuer, &claims, key).map_err(AccessRefused::Unknown)?;
         let principal = file.by_jwt(verified.identities()).map_err(|problem| {
             let (issuer, audience) = (quoted(&unverified.issuer), quoted(&claims.audiences().join(", ")));
@@ -139,7 +141,8 @@ impl JwtVerifier {
         if keys.is_empty() {
             let id = quoted(token.key_id.as_deref().unwrap_or_default());
             let problem = format!("the auth token's key {id} is not in the JWKS file of issuer {name}");
-            return Err(AccessRefused::UnknownKey { issuer: issuer.name.clone(), problem });
+            let may_be_new = token.key_id.as_ref().is_some_and(|id| issuer.may_be_new(id));
+            return Err(AccessRefused::UnknownKey { issuer: issuer.name.clone(), problem, may_be_new });
         }
         Ok(keys)
     }
@@ -181,7 +184,7 @@ impl JwtVerifier {
     /// The file is invalid or unreadable, so this server cannot tell whether the key exists.
     pub(super) async fn reload(&self, name: &str) -> Result<(), AccessRefused> {
         match self.issuer(name) {
-            Some(issuer) if !issuer.reload().await || issuer.is_file_wrong() => {
+            Some(issuer) if !issuer.reload().await || issuer.has_failed_to_load() => {
                 Err(AccessRefused::KeysUnavailable(format!(
                     "this server cannot verify the auth token, because it failed to load the JWKS file of issuer {name:?}"
                 )))

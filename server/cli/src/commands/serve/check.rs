@@ -46,6 +46,7 @@ pub fn execute(args: Args) -> Result<(), Failure> {
     if text.trim_start_matches('\u{feff}').trim_start().starts_with('{') && args.may.is_empty() {
         let keys = KeySet::parse(&text).map_err(wrong)?;
         keys.skipped.iter().for_each(|why| print::aside(format_args!("note: {why}, so servers skip it")));
+        keys.malformed.iter().for_each(|why| print::aside(format_args!("warning: {why}; servers skip it")));
         return print::line(format_args!("{path} is a valid JWKS file (signing keys: {})", keys.count()));
     }
     // All that a rights file has are tables.
@@ -76,6 +77,7 @@ pub fn execute(args: Args) -> Result<(), Failure> {
             "note: every server needs `--jwks {issuer}=FILE`; older servers reject the key `jwt`, so upgrade all servers first"
         ));
     }
+    file.warnings().for_each(|warning| print::aside(format_args!("warning: {warning}")));
     let clients = file.principals().count();
     print::line(format_args!("{path} is a valid ACL file (principals: {clients})"))
 }

@@ -1,12 +1,14 @@
 //! JWKS files that are missing, invalid or replaced.
 
+use std::time::Duration;
+
 use raftlock_harness::cluster::eventually;
-use raftlock_harness::issuer::{ISSUER, SigningKey, claims, publish, replace_file};
+use raftlock_harness::issuer::{AUDIENCE, ISSUER, SigningKey, claims, publish, replace_file};
 use serde_json::json;
 use tonic::Code;
 
 use super::{IssuerFiles, connect, get, lasting_token, metric, reloading, verifications};
-use crate::cli_support::{finish, raftlock};
+use crate::cli_support::{Running, finish, raftlock};
 
 const RELOAD_FAILED: &str = "raftlock_reload_failed{file=\"jwks\"}";
 
@@ -66,6 +68,42 @@ fn check_validates_jwks_files_and_names_the_issuers_of_an_acl_file() {
     replace_file(&files.jwks(), &format!("\u{feff}{}\r\n", json!({ "keys": [key.jwk(), symmetric] })));
     let checked = check("jwks.json").exits(0).complains(&["key 2 is a symmetric key"]);
     assert!(checked.stdout.contains("valid JWKS file (signing keys: 1)"), "{}", checked.stdout);
+    replace_file(&files.jwks(), &json!({ "keys": [{ "kid": 1 }, key.jwk()] }).to_string());
+    check("jwks.json").exits(0).complains(&["warning: key 1 is malformed"]);
     replace_file(&files.jwks(), "{\"keys\": []}");
     check("jwks.json").exits(2).complains(&["no usable signing key"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wildcard_subject_grants_nothing_and_gets_a_warning() {
+    let key = SigningKey::p256();
+    let files = IssuerFiles::new(ISSUER, &[&key]);
+    let rule = format!("jwt = [{{ issuer = '{ISSUER}', audience = '{AUDIENCE}', subject = '*' }}]");
+    replace_file(
+        &files.path("auth.toml"),
+        &format!("[anonymous]\nobserve = true\n[all]\nlock = ['*']\n{rule}"),
+    );
+    let warning = "`*` is not a wildcard here";
+    finish(raftlock(["check".into(), files.path("auth.toml")]))
+        .exits(0)
+        .complains(&["[all] subject", warning]);
+    let nodes = files.start(1).await;
+    eventually("the server warns", async || nodes.log(0).contains(warning).then_some(())).await;
+    let rejection = get(&mut connect(&nodes.endpoints(), &lasting_token(&key)).await, "job").await;
+    assert_eq!(rejection.expect_err("no principal matches").code(), Code::Unauthenticated);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn elect_waits_for_a_key_that_is_not_in_the_file_yet() {
+    let (old, new) = (SigningKey::p256(), SigningKey::p256());
+    let files = IssuerFiles::new(ISSUER, &[&old]);
+    let nodes = files.start(1).await;
+    let mut elect = raftlock(["elect", "job", "--endpoints", &nodes.endpoints(), "--", "echo", "elected"]);
+    elect.env("RAFTLOCK_AUTH_TOKEN", lasting_token(&new));
+    let elect = Running::printing(elect);
+    // Longer than any limit for the first connection.
+    tokio::time::sleep(Duration::from_secs(12)).await;
+    assert!(nodes.log(0).contains("is not in the JWKS file"));
+    publish(&files.jwks(), &[&old, &new]);
+    elect.line(|line| (line == "elected").then_some(()));
 }

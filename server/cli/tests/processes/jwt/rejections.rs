@@ -43,7 +43,6 @@ fn invalid_tokens(key: &SigningKey, foreign: &SigningKey, url: &str) -> Vec<(Str
         (with("aud", json!(vec!["raftlock"; 33])), "33 audiences"),
         (with("sub", json!("nobody\nINFO forged line")), "subject \"nobody\\nINFO"),
         (with("iss", json!("https://unknown.example.com")), "no keys for the auth token's issuer"),
-        (with("padding", json!("x".repeat(7_000))), "the limit is 8192"),
         (key.sign_with(&header("none"), &valid), "unsigned"),
         (key.sign_with(&header("HS256"), &valid), "symmetric algorithm"),
         (key.sign_with(&header("RS384"), &valid), "not its key's algorithm"),
@@ -105,10 +104,13 @@ async fn invalid_tokens_are_rejected_with_their_cause_and_no_token_is_logged() {
     for (token, cause) in &invalid {
         let rejection =
             reloading(async || get(&mut connect(&address, token).await, "job").await).await.expect_err(cause);
-        assert_eq!(rejection.code(), Code::Unauthenticated, "{cause}: {rejection}");
+        // An unknown key ID may be new.
+        let may_be_new = *cause == "is not in the JWKS file";
+        let (code, status) = if may_be_new { (Code::Unavailable, 503) } else { (Code::Unauthenticated, 401) };
+        assert_eq!(rejection.code(), code, "{cause}: {rejection}");
         assert!(rejection.message().contains(cause), "{cause}: {rejection}");
         let response = reloading(async || get_as_json(&address, token).await).await;
-        assert!(response.starts_with("HTTP/1.1 401"), "{cause}: {response}");
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{cause}: {response}");
         assert_not_logged(&response, token);
     }
     bait.set_nonblocking(true).expect("a socket");
@@ -116,6 +118,15 @@ async fn invalid_tokens_are_rejected_with_their_cause_and_no_token_is_logged() {
 
     let valid = lasting_token(&key);
     assert!(get_as_json(&address, &valid).await.starts_with("HTTP/1.1 200"));
+    let padded = |bytes| {
+        let mut claims = claims(ISSUER, unix_now() + 3_600);
+        claims["groups"] = "x".repeat(bytes).into();
+        key.sign(&claims)
+    };
+    let (with_200_groups, oversized) = (padded(10_500), padded(11_300));
+    get(&mut connect(&address, &with_200_groups).await, "job").await.expect("as large as Entra ID's tokens");
+    assert!(get_as_json(&address, &with_200_groups).await.starts_with("HTTP/1.1 200"));
+    assert!(get_as_json(&address, &oversized).await.contains("the limit is 15360"));
     // Go and Node do not mark the header as sensitive.
     let mut plain = tonic::Request::new(ListLocksRequest::default());
     plain.metadata_mut().insert("authorization", format!("Bearer {valid}").parse().expect("ASCII"));

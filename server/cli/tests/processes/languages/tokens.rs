@@ -62,13 +62,15 @@ async fn invalid_tokens_are_denied_with_their_cause() {
     let (key, untrusted) = (SigningKey::p256(), SigningKey::p256());
     let files = IssuerFiles::new(ISSUER, &[&key]);
     let (nodes, exp) = (files.start(1).await, unix_now() + 3_600);
-    let mut oversized = claims(ISSUER, exp);
-    oversized["padding"] = "x".repeat(7_000).into();
+    let header = serde_json::json!({ "alg": "ES256", "kid": key.id() });
+    // As large as Entra ID's tokens. The error shows that the server has read all of it.
+    let mut large = claims(ISSUER, exp);
+    (large["groups"], large["sub"]) = ("x".repeat(10_500).into(), "nobody".into());
     for (token, cause) in [
         (key.sign(&claims(ISSUER, unix_now() - 60)), "expired"),
-        (untrusted.sign(&claims(ISSUER, exp)), "not in the JWKS file"),
+        (untrusted.sign_with(&header, &claims(ISSUER, exp)), "signature is not valid"),
         (key.sign(&claims("https://other.example.com", exp)), "no keys for the auth token's issuer"),
-        (key.sign(&oversized), "the limit is 8192"),
+        (key.sign(&large), "matches no principal"),
     ] {
         let mut driver = Driver::configured(&nodes.endpoints(), &[("RAFTLOCK_AUTH_TOKEN", &token)]).await;
         let error = driver.ask("1", "lock job", "error denied").await;
