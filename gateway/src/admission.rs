@@ -16,7 +16,7 @@ const RUNNING_KEYS_MAX: usize = 256;
 /// How long an acquire waits. Longer than an election, and leaves most of the command's time for the cluster.
 const WAIT_LIMIT: Duration = Duration::from_secs(2);
 
-/// Only acquires wait, in FIFO order, and each connection has at most one.
+/// Only acquires wait, in FIFO order.
 pub struct Admission(Semaphore);
 
 /// A running command's share of the limit.
@@ -27,7 +27,7 @@ impl Admission {
         Admission(Semaphore::new(RUNNING_KEYS_MAX))
     }
 
-    pub async fn admit(&self, work: &Work<'_>) -> Result<Admitted<'_>, Rejection> {
+    pub async fn admit(&self, work: &Work) -> Result<Admitted<'_>, Rejection> {
         let keys = u32::try_from(work.declared_keys().clamp(1, RUNNING_KEYS_MAX)).expect("it was clamped");
         // Recognizing an acquire takes an extra run of a script, so every command counts while there is room.
         if let Ok(permit) = self.0.try_acquire_many(keys) {
@@ -42,6 +42,11 @@ impl Admission {
 }
 
 impl Admitted<'_> {
+    /// A command that waits for its connection must not keep other clients waiting.
+    pub fn release(&mut self) {
+        self.0 = None;
+    }
+
     /// Keys are read concurrently, but changed one at a time.
     pub fn finish_reading(&mut self) {
         if let Some(permit) = self.0.as_mut().filter(|permit| permit.num_permits() > 1) {

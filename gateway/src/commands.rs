@@ -31,6 +31,7 @@ pub fn run(draft: &mut Draft, command: &str, arguments: &[Word]) -> Result<Reply
         }
         ("expire" | "pexpire", [key, ttl]) => count(expire(draft, key, ttl, command)?),
         ("expire" | "pexpire", [_, _, option, ..]) => return Err(unsupported(command, option).into()),
+        ("persist", [key]) => count(draft.key(key)?.persist()),
         ("del" | "unlink", [_, ..]) | ("delex", [_]) => {
             draft.need(arguments.iter())?;
             let deleted = arguments.iter().map(|key| Ok(i64::from(draft.key(key)?.delete())));
@@ -72,9 +73,9 @@ pub fn run(draft: &mut Draft, command: &str, arguments: &[Word]) -> Result<Reply
             Reply::ok()
         }
         (
-            "set" | "setnx" | "setex" | "psetex" | "mset" | "msetnx" | "expire" | "pexpire" | "del"
-            | "unlink" | "delex" | "delifeq" | "get" | "mget" | "getrange" | "exists" | "type" | "pttl"
-            | "ttl" | "fencingtoken" | "select",
+            "set" | "setnx" | "setex" | "psetex" | "mset" | "msetnx" | "expire" | "pexpire" | "persist"
+            | "del" | "unlink" | "delex" | "delifeq" | "get" | "mget" | "getrange" | "exists" | "type"
+            | "pttl" | "ttl" | "fencingtoken" | "select",
             _,
         ) => return Err(Rejection::arity(command).into()),
         ("keys" | "scan" | "dbsize", _) => {
@@ -91,8 +92,11 @@ pub fn run(draft: &mut Draft, command: &str, arguments: &[Word]) -> Result<Reply
 
 /// The key of a `SET NX` whose reply does not depend on the current value, so that a `Lock` call alone can execute it.
 pub fn blind_acquire<'a>(command: &str, arguments: &'a [Word]) -> Option<&'a Word> {
-    let ("set", [key, _, options @ ..]) = (command, arguments) else { return None };
-    let options = SetOptions::parse(options).ok()?;
+    let (key, options) = match (command, arguments) {
+        ("setnx", [key, _]) => return Some(key),
+        ("set", [key, _, options @ ..]) => (key, SetOptions::parse(options).ok()?),
+        _ => return None,
+    };
     (options.condition == Condition::Absent && !options.returns_old).then_some(key)
 }
 

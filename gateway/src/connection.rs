@@ -1,100 +1,166 @@
-//! Executes a client's requests and writes the replies, one at a time. Reading continues meanwhile, so that each request has its own
-//! arrival time.
+//! The loop of one Redis client: reads requests, starts their commands, and writes the replies in order. Reading continues throughout, so
+//! that each request has its own arrival time.
 
+use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use raftlock::environment::Connection;
-use tokio::io::{AsyncWriteExt, WriteHalf};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::arrival::ArrivalClock;
 use crate::cluster::PATIENCE;
 use crate::inbox::{Inbox, RedisRequest};
+use crate::outbox::Outbox;
 use crate::rejection::Rejection;
-use crate::resp::{Protocol, REQUEST_BYTES_MAX, Reply};
-use crate::session::Session;
+use crate::resp::REQUEST_BYTES_MAX;
+use crate::session::{Handled, KeyCommand, Session};
+use crate::window::Window;
 
 /// How long a client has for the TLS handshake, and then to authenticate.
 pub const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
 
 /// The largest request before authentication: `HELLO` with a JWT.
-const ANONYMOUS_REQUEST_BYTES_MAX: usize = 10 << 10;
-
-/// How long a client may leave a reply unread once the socket's buffers are full.
-const WRITE_LIMIT: Duration = Duration::from_secs(10);
+const ANONYMOUS_REQUEST_BYTES_MAX: usize = raftlock::auth_token::TOKEN_BYTES_MAX + (2 << 10);
 
 /// How long input is discarded after the last reply. Closing a socket with unread input resets it, which can destroy that reply.
 const LINGER: Duration = Duration::from_secs(1);
+
+struct ClientLoop<'a> {
+    session: Session,
+    inbox: Inbox,
+    /// The first request that has not started.
+    waiting: Option<NextRequest>,
+    window: Window,
+    outbox: Outbox,
+    anonymous_since: Option<Instant>,
+    stop: &'a CancellationToken,
+}
+
+enum NextRequest {
+    Concurrent(KeyCommand),
+    /// May change the session, so it waits until all earlier replies are written. An error closes the connection.
+    Serial(Result<RedisRequest, Rejection>),
+}
 
 /// Serves one client until it leaves, or until `stop`. A command that has started is always finished.
 ///
 /// A client may send a release and close the connection without waiting. So buffered commands, except acquires, still start for
 /// [`PATIENCE`] after a reply could not be written.
-pub async fn serve(stream: Connection, clock: ArrivalClock, mut session: Session, stop: &CancellationToken) {
-    let (input, mut output) = tokio::io::split(stream);
-    let (mut inbox, has_hung_up) = (Inbox::new(input, clock), AtomicBool::new(false));
-    let (mut stopped, mut anonymous_since) = (pin!(stop.cancelled()), None);
-    let mut unwritable_since: Option<Instant> = None;
-    while !session.is_over && unwritable_since.is_none_or(|since| since.elapsed() < PATIENCE) {
-        anonymous_since = (!session.is_authenticated()).then(|| anonymous_since.unwrap_or_else(Instant::now));
-        let request = tokio::select! {
-            biased;
-            () = &mut stopped => break,
-            request = next_request(&mut inbox, anonymous_since) => request,
-            () = std::future::ready(()), if unwritable_since.is_some() => return,
-        };
-        let Some(request) = request.transpose() else { return };
-        let respond = pin!(async {
-            let reply = match &request {
-                Ok(request) => session.execute(request, &has_hung_up).await,
-                Err(rejection) => {
-                    session.is_over = true;
-                    session.reject(rejection)
-                }
-            };
-            if unwritable_since.is_none() && !send(&mut output, reply, session.protocol).await {
-                unwritable_since = Some(Instant::now());
-                has_hung_up.store(true, Ordering::Relaxed);
-            }
-            // A pipeline of commands that need no I/O must not keep the thread.
-            tokio::task::yield_now().await;
-        });
-        inbox.read_during(&has_hung_up, respond).await;
-    }
+pub async fn serve(stream: Connection, clock: ArrivalClock, session: Session, stop: &CancellationToken) {
+    let (input, output) = tokio::io::split(stream);
+    let mut client = ClientLoop {
+        inbox: Inbox::new(input, clock),
+        waiting: None,
+        window: session.window(),
+        outbox: Outbox::new(output),
+        anonymous_since: None,
+        session,
+        stop,
+    };
+    client.run().await;
     let close = async {
-        let _ = output.shutdown().await;
-        inbox.drain().await;
+        client.outbox.close().await;
+        client.inbox.drain().await;
     };
     let _ = timeout(LINGER, close).await;
 }
 
-/// Returns `None` if the client has closed the connection.
-async fn next_request(
-    inbox: &mut Inbox,
-    anonymous_since: Option<Instant>,
-) -> Result<Option<RedisRequest>, Rejection> {
-    let Some(since) = anonymous_since else { return inbox.request(REQUEST_BYTES_MAX).await };
-    let late = || Rejection::NoAuth(format!("the client did not authenticate within {HANDSHAKE_LIMIT:?}"));
-    // A timeout never fires while requests keep coming.
-    if since.elapsed() >= HANDSHAKE_LIMIT {
-        return Err(late());
+impl ClientLoop<'_> {
+    async fn run(&mut self) {
+        let mut stopped = pin!(self.stop.cancelled());
+        loop {
+            while self.is_open() && self.start_next().await {}
+            let is_open = self.is_open();
+            let is_idle = self.window.is_empty() && self.outbox.is_empty();
+            if is_idle && (!is_open || self.inbox.has_ended()) {
+                return;
+            }
+            let unwritable_until = self.outbox.failed_at.map(|since| since + PATIENCE);
+            let idle_until = unwritable_until.or(self.anonymous_since.map(|since| since + HANDSHAKE_LIMIT));
+            let can_reply = self.outbox.is_empty();
+            // Input comes first, so that an acquire sees that its client has already left.
+            tokio::select! {
+                biased;
+                () = self.inbox.read() => {}
+                is_written = self.outbox.flush(), if !can_reply => {
+                    if !is_written {
+                        self.session.hang_up();
+                    }
+                }
+                results = poll_fn(|context| self.window.poll_results(context, can_reply)) => {
+                    for result in results {
+                        let reply = self.session.conclude(result);
+                        self.outbox.push(&reply, self.session.protocol);
+                    }
+                }
+                () = &mut stopped, if is_idle => {}
+                () = async { sleep_until(idle_until.expect("the precondition")).await }, if is_idle && idle_until.is_some() => {}
+            }
+            if self.inbox.has_ended() {
+                self.session.hang_up();
+            }
+        }
     }
-    timeout_at(since + HANDSHAKE_LIMIT, inbox.request(ANONYMOUS_REQUEST_BYTES_MAX))
-        .await
-        .map_err(|_| late())?
-}
 
-/// Returns whether the reply was written.
-async fn send(output: &mut WriteHalf<Connection>, reply: Reply, protocol: Protocol) -> bool {
-    let mut bytes = Vec::new();
-    reply.encode(protocol, &mut bytes);
-    drop(reply);
-    let write = async {
-        output.write_all(&bytes).await?;
-        output.flush().await
-    };
-    matches!(timeout(WRITE_LIMIT, write).await, Ok(Ok(())))
+    /// Whether further commands may start.
+    fn is_open(&self) -> bool {
+        !self.session.is_over
+            && !self.stop.is_cancelled()
+            && self.outbox.failed_at.is_none_or(|since| since.elapsed() < PATIENCE)
+    }
+
+    /// Returns false if there is no request, or if it must wait.
+    async fn start_next(&mut self) -> bool {
+        match self.waiting.take().or_else(|| self.next_request()) {
+            Some(NextRequest::Concurrent(command)) => match self.window.vacancy(&command.scope) {
+                Some(vacancy) => self.session.start(command, &mut self.window, vacancy),
+                None => self.waiting = Some(NextRequest::Concurrent(command)),
+            },
+            Some(NextRequest::Serial(request)) if self.window.is_empty() && self.outbox.is_empty() => {
+                // Boxed, or every connection's task would have room for this future.
+                Box::pin(self.execute_serial(request)).await;
+                return true;
+            }
+            waiting @ Some(_) => self.waiting = waiting,
+            None => return false,
+        }
+        self.waiting.is_none()
+    }
+
+    fn next_request(&mut self) -> Option<NextRequest> {
+        let is_anonymous = !self.session.is_authenticated();
+        self.anonymous_since = is_anonymous.then(|| self.anonymous_since.unwrap_or_else(Instant::now));
+        let request = match self.anonymous_since {
+            None => self.inbox.request(REQUEST_BYTES_MAX),
+            Some(since) if since.elapsed() < HANDSHAKE_LIMIT => {
+                self.inbox.request(ANONYMOUS_REQUEST_BYTES_MAX)
+            }
+            Some(_) => {
+                Err(Rejection::NoAuth(format!("the client did not authenticate within {HANDSHAKE_LIMIT:?}")))
+            }
+        };
+        let request = request.transpose()?;
+        let command = request.as_ref().ok().and_then(|request| self.session.key_command(request));
+        Some(command.map_or(NextRequest::Serial(request), NextRequest::Concurrent))
+    }
+
+    async fn execute_serial(&mut self, request: Result<RedisRequest, Rejection>) {
+        self.session.is_over = request.is_err();
+        let execute = async {
+            let handled = async { self.session.execute(&request?).await }.await;
+            // A pipeline of commands that need no I/O must not keep the thread.
+            tokio::task::yield_now().await;
+            handled
+        };
+        match self.inbox.read_during(execute).await {
+            Ok(Handled::Replied(reply)) => self.outbox.push(&reply, self.session.protocol),
+            Ok(Handled::Prepared(command)) => self.waiting = Some(NextRequest::Concurrent(command)),
+            Err(rejection) => self.outbox.push(&self.session.reject(&rejection), self.session.protocol),
+        }
+        if self.inbox.has_ended() {
+            self.session.hang_up();
+        }
+    }
 }

@@ -56,8 +56,17 @@ pub enum Expiry {
 pub enum Changes {
     Nothing,
     Acquire(Vec<Acquisition>),
-    /// Each hold is a Redis client's. `Some` renews it for at least that long, and `None` releases it.
-    Update(Vec<(String, Hold, Option<Duration>)>),
+    /// Each hold is a Redis client's.
+    Update(Vec<(String, Hold, HoldUpdate)>),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum HoldUpdate {
+    Release,
+    /// Makes the lease last at least this long.
+    Extend(Duration),
+    /// Extends or shortens the lease.
+    SetTtl(Duration),
 }
 
 pub struct Acquisition {
@@ -137,12 +146,15 @@ impl Draft {
                         "is not held by a Redis client; only its holder or `raftlock revoke` can change it";
                     return Err(Rejection::NotALock(format!("{name:?} {why}")));
                 }
-                (Some(hold), None) => updates.push((name, hold, None)),
+                (Some(hold), None) => updates.push((name, hold, HoldUpdate::Release)),
                 (Some(hold), Some(value)) if value == hold.value => {
-                    // PTTL understates. A script that adds to it must not get a shorter lease than it would from Redis.
-                    let margin = if key.has_shown_lease { CLOCK_LAG } else { Duration::ZERO };
-                    let ttl = (ttl()? + margin).min(TTL_MAX);
-                    updates.push((name, hold, Some(ttl)));
+                    let update = match key.expiry {
+                        // PTTL understates. A script that adds to it must not get a shorter lease than it would from Redis.
+                        _ if key.has_shown_lease => HoldUpdate::Extend((ttl()? + CLOCK_LAG).min(TTL_MAX)),
+                        Expiry::After(_) => HoldUpdate::SetTtl(ttl()?),
+                        Expiry::Never | Expiry::Unchanged => HoldUpdate::Extend(ttl()?),
+                    };
+                    updates.push((name, hold, update));
                 }
                 (Some(_), Some(_)) => {
                     let why = "is held with another value, and a lock's value cannot change; release the lock first";
@@ -150,7 +162,7 @@ impl Draft {
                 }
             }
         }
-        let renewals = updates.iter().filter(|(_, _, ttl)| ttl.is_some()).count();
+        let renewals = updates.iter().filter(|(_, _, update)| *update != HoldUpdate::Release).count();
         match acquisitions.len() {
             0 if updates.is_empty() => Ok(Changes::Nothing),
             0 if renewals == 0 || renewals == used => Ok(Changes::Update(updates)),
@@ -180,6 +192,16 @@ impl Key {
     pub fn delete(&mut self) -> bool {
         self.expiry = Expiry::Never;
         self.value.take().is_some()
+    }
+
+    /// Returns whether the key had a TTL.
+    pub fn persist(&mut self) -> bool {
+        let had_ttl = match std::mem::replace(&mut self.expiry, Expiry::Never) {
+            Expiry::After(_) => true,
+            Expiry::Unchanged => self.hold.as_ref().is_some_and(|hold| !hold.has_default_ttl()),
+            Expiry::Never => false,
+        };
+        had_ttl && self.value.is_some()
     }
 
     /// The reply to `PTTL`.

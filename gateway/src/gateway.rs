@@ -9,6 +9,7 @@ use futures_util::FutureExt;
 use raftlock::environment::Connection;
 use raftlock::tls::{self, TlsFiles, TlsFolder};
 use tokio::io::AsyncWriteExt;
+use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, coop};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
@@ -18,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::admission::Admission;
 use crate::arrival::{ArrivalClock, Watermark};
-use crate::cluster::{Dialer, PATIENCE, Releaser, Servers};
+use crate::cluster::{Dialer, Health, PATIENCE, Releaser, Servers};
 use crate::connection::{self, HANDSHAKE_LIMIT};
 use crate::listener::{Accepted, Listener, ca_only_config, server_config};
 use crate::recent::RecentGrants;
@@ -26,6 +27,7 @@ use crate::rejection::{Rejection, RejectionLog};
 use crate::script::Scripts;
 use crate::session::{Session, Shared};
 use crate::settings::{Settings, StartError};
+use crate::window::PIPELINED_COMMANDS_MAX;
 
 /// The pause after `accept` fails, usually for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -75,14 +77,17 @@ impl Gateway {
             servers.check_acl_files().await?;
         }
         let shared = Arc::new(Shared {
+            health: Health::new(servers.clone()),
             servers,
-            scripts: Scripts::new(),
+            scripts: Arc::new(Scripts::new()),
+            pipelined: Arc::new(Semaphore::new(PIPELINED_COMMANDS_MAX)),
             admission: Admission::new(),
             releaser: Releaser::new(),
             grants: RecentGrants::default(),
             log: RejectionLog::default(),
             ttl_if_missing: settings.ttl_if_missing,
             is_public,
+            is_sentinel: false.into(),
         });
         Ok(Gateway { listener, watermark, tls, connections_max: settings.connections_max, shared })
     }
@@ -166,13 +171,16 @@ async fn serve_client(
     mut stream: Connection,
     clock: ArrivalClock,
     tls: Option<Arc<TlsFolder<ServerConfig>>>,
-    session: Session,
+    mut session: Session,
     stop: CancellationToken,
 ) {
     if let Some(folder) = tls {
         let handshake = timeout(HANDSHAKE_LIMIT, TlsAcceptor::from(folder.current().await).accept(stream));
         stream = match Box::pin(handshake).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-            Ok(stream) => Box::new(stream),
+            Ok(stream) => {
+                session.tls_name = stream.get_ref().1.server_name().map(str::to_owned);
+                Box::new(stream)
+            }
             // Port checks connect and leave.
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return,
             Err(error) => {

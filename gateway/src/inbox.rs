@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::future::pending;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::pin::pin;
 
 use bytes::BytesMut;
 use raftlock::environment::Connection;
@@ -35,51 +35,69 @@ pub struct Inbox {
     read_bytes: u64,
     /// When the buffered input arrived, up to each value of `read_bytes`. The last entry covers the last byte.
     arrivals: VecDeque<(u64, Instant)>,
+    /// The buffered input is known to be less than one request.
+    is_incomplete: bool,
+    has_ended: bool,
 }
 
 impl Inbox {
     pub fn new(stream: ReadHalf<Connection>, clock: ArrivalClock) -> Inbox {
         let (input, framer) = (BytesMut::new(), Framer::default());
-        Inbox { stream, input, framer, clock, read_bytes: 0, arrivals: VecDeque::new() }
-    }
-
-    /// Returns the next request, or `None` at the end of the input. Cancel safe.
-    pub async fn request(&mut self, bytes_max: usize) -> Result<Option<RedisRequest>, Rejection> {
-        loop {
-            if let Some(words) = self.framer.next(&mut self.input, bytes_max)? {
-                let end = self.read_bytes - self.input.len() as u64;
-                while self.arrivals.pop_front_if(|(until, _)| *until < end).is_some() {}
-                let (_, arrived) = *self.arrivals.front().expect("the last entry covers the last byte");
-                return Ok(Some(RedisRequest { words, arrived }));
-            }
-            self.arrivals.clear();
-            if !self.fill().await {
-                return Ok(None);
-            }
+        Inbox {
+            stream,
+            input,
+            framer,
+            clock,
+            read_bytes: 0,
+            arrivals: VecDeque::new(),
+            is_incomplete: false,
+            has_ended: false,
         }
     }
 
-    /// Keeps reading until `work` is done. Sets `has_hung_up` at the end of the input, before `work` continues.
-    pub async fn read_during<T>(&mut self, has_hung_up: &AtomicBool, work: impl Future<Output = T>) -> T {
-        let read_ahead = async {
-            while !has_hung_up.load(Ordering::Relaxed) {
-                if self.input.len() >= REQUEST_BYTES_MAX {
-                    self.clock.pause();
-                    break;
-                }
-                has_hung_up.store(!self.fill().await, Ordering::Relaxed);
-            }
-            pending().await
+    /// Returns the next request, if all of it has been read.
+    pub fn request(&mut self, bytes_max: usize) -> Result<Option<RedisRequest>, Rejection> {
+        let words = self.framer.next(&mut self.input, bytes_max)?;
+        self.is_incomplete = words.is_none();
+        let Some(words) = words else {
+            self.arrivals.clear();
+            return Ok(None);
         };
-        tokio::select! {
-            biased;
-            never = read_ahead => never,
-            done = work => done,
+        let end = self.read_bytes - self.input.len() as u64;
+        while self.arrivals.pop_front_if(|(until, _)| *until < end).is_some() {}
+        let (_, arrived) = *self.arrivals.front().expect("the last entry covers the last byte");
+        Ok(Some(RedisRequest { words, arrived }))
+    }
+
+    /// Whether the client has closed the connection. Requests may still be buffered.
+    pub fn has_ended(&self) -> bool {
+        self.has_ended
+    }
+
+    /// Reads once. Never completes if the buffer is full, or after the end of the input. Cancel safe.
+    pub async fn read(&mut self) {
+        if self.has_ended || self.input.len() >= REQUEST_BYTES_MAX && !self.is_incomplete {
+            self.clock.pause();
+            return pending().await;
+        }
+        self.has_ended = !self.fill().await;
+        self.is_incomplete = false;
+    }
+
+    /// Keeps reading until `work` is done.
+    pub async fn read_during<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        loop {
+            tokio::select! {
+                biased;
+                () = self.read() => {}
+                done = &mut work => return done,
+            }
         }
     }
 
     /// Discards the input up to its end.
-    pub async fn drain(mut self) {
+    pub async fn drain(&mut self) {
         while self.fill().await {
             self.input.clear();
         }

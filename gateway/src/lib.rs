@@ -19,13 +19,15 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `gateway`, `listener` | startup checks, accepting clients, TLS, shutdown |
-//! | `connection` | executes requests and writes replies, within limits |
-//! | `session` | authentication, and the commands that are not about keys |
-//! | `inbox`, `arrival` | reads requests, and bounds when each arrived |
+//! | `connection` | the loop of one client |
+//! | `session`, `sentinel` | authentication, and the commands that are not about keys |
+//! | `inbox`, `arrival`, `outbox` | reads requests, bounds when each arrived, and writes replies |
 //! | `transaction` | reads locks, runs a command or script on the copies, and commits its changes |
+//! | `window` | runs a connection's commands concurrently, and keeps their order |
 //! | `admission` | makes a flood of acquires wait, so that renewals and releases do not |
-//! | `work`, `recent` | what a command or script would do to given locks; the grants whose release needs no read |
-//! | `cluster` | unary calls with retries, over one shared connection to the leader |
+//! | `work` | what a command or script would do to given locks |
+//! | `recent`, `contention` | what the gateway remembers of recent grants, and of failed acquires |
+//! | `cluster` | unary calls with retries, over one shared connection to the leader; health |
 //! | `script` | the script cache and the Lua sandbox |
 //! | `commands`, `draft` | the commands on keys, and the lock operations that their writes amount to; no I/O |
 //! | `hold` | a lock as a key |
@@ -38,18 +40,22 @@ mod arrival;
 mod cluster;
 mod commands;
 mod connection;
+mod contention;
 mod draft;
 mod gateway;
 mod hold;
 mod inbox;
 mod listener;
+mod outbox;
 mod recent;
 mod rejection;
 mod resp;
 mod script;
+mod sentinel;
 mod session;
 mod settings;
 mod transaction;
+mod window;
 mod work;
 
 pub use gateway::Gateway;

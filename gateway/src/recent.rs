@@ -1,12 +1,13 @@
 //! Remembers the locks that were acquired through this gateway, so that their release needs no read, and knows exactly how old they are.
-//! Only a hint: the release is still conditional on the fencing token.
+//! Also remembers each lease's last version, with which a command can shorten the lease however slow the cluster is. Only hints: the
+//! calls are still conditional on the fencing token and the version.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::time::Instant;
 
-use crate::cluster::Credentials;
+use crate::cluster::{Credentials, IssuedVersion, Lease};
 use crate::hold::Hold;
 
 /// The most grants that are remembered. Locks that expire leave their entries behind, so a full map is cleared.
@@ -23,24 +24,49 @@ pub struct RecentGrants(Mutex<HashMap<String, Remembered>>);
 pub struct Grant {
     pub granted_by: Instant,
     pub connection: i64,
-    token: u64,
 }
 
+#[derive(Default)]
 struct Remembered {
-    grant: Grant,
+    token: u64,
+    /// `None` if the lock was only renewed through this gateway.
+    grant: Option<Grant>,
+    version: Option<IssuedVersion>,
     /// The hold and the credentials that acquired it, unless its value is too long.
     hold: Option<(Credentials, Hold)>,
 }
 
 impl RecentGrants {
-    pub fn insert(&self, name: String, connection: i64, credentials: &Credentials, hold: Hold) {
-        let mut grants = self.grants();
-        if grants.len() >= GRANTS_MAX {
-            grants.clear();
-        }
-        let grant = Grant { granted_by: hold.granted_by, connection, token: hold.token };
+    pub fn insert(&self, lease: Lease, value: Vec<u8>, connection: i64, credentials: &Credentials) {
+        let (name, version) = (lease.name.clone(), lease.version);
+        let hold = lease.into_hold(value);
+        let (token, grant) = (hold.token, Some(Grant { granted_by: hold.granted_by, connection }));
         let hold = (hold.value.len() <= VALUE_BYTES_MAX).then(|| (credentials.clone(), hold));
-        grants.insert(name, Remembered { grant, hold });
+        insert(&mut self.grants(), name, Remembered { token, grant, version, hold });
+    }
+
+    pub fn note_renewal(&self, Lease { name, token, version, .. }: &Lease) {
+        let mut grants = self.grants();
+        match grants.get_mut(name) {
+            Some(known) if known.token == *token => known.version = *version,
+            Some(known) if known.token > *token => {}
+            _ => insert(
+                &mut grants,
+                name.clone(),
+                Remembered { token: *token, version: *version, ..Default::default() },
+            ),
+        }
+    }
+
+    /// Notes that the lease may end as early as `end`.
+    pub fn note_shortening(&self, name: &str, end: Instant) {
+        if let Some((_, hold)) = self.grants().get_mut(name).and_then(|known| known.hold.as_mut()) {
+            hold.lasts_until = hold.lasts_until.min(end);
+        }
+    }
+
+    pub fn version(&self, name: &str, token: u64) -> Option<IssuedVersion> {
+        self.grants().get(name).filter(|known| known.token == token)?.version
     }
 
     /// Returns a hold only for the credentials that acquired it: others may lack the permission to read it.
@@ -51,12 +77,12 @@ impl RecentGrants {
     }
 
     pub fn grant(&self, name: &str, token: u64) -> Option<Grant> {
-        self.grants().get(name).map(|remembered| remembered.grant).filter(|grant| grant.token == token)
+        self.grants().get(name).filter(|known| known.token == token)?.grant
     }
 
     pub fn remove(&self, name: &str, token: u64) {
         let mut grants = self.grants();
-        if grants.get(name).is_some_and(|remembered| remembered.grant.token == token) {
+        if grants.get(name).is_some_and(|known| known.token == token) {
             grants.remove(name);
         }
     }
@@ -64,4 +90,11 @@ impl RecentGrants {
     fn grants(&self) -> MutexGuard<'_, HashMap<String, Remembered>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn insert(grants: &mut HashMap<String, Remembered>, name: String, remembered: Remembered) {
+    if grants.len() >= GRANTS_MAX {
+        grants.clear();
+    }
+    grants.insert(name, remembered);
 }

@@ -55,6 +55,10 @@ impl Rejection {
         Rejection::Refused("the client closed the connection, so its acquire was canceled".to_owned())
     }
 
+    pub fn unknown_subcommand(subcommand: &str) -> Rejection {
+        Rejection::Malformed(format!("unknown subcommand or wrong number of arguments for '{subcommand}'"))
+    }
+
     pub fn arity(command: &str) -> Rejection {
         Rejection::Malformed(format!("wrong number of arguments for '{command}' command"))
     }

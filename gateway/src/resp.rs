@@ -1,8 +1,8 @@
 //! The Redis protocol: requests are arrays of bulk strings, and replies are RESP2 or RESP3.
 //!
 //! redis-protocol's decoder recurses into nested arrays, trusts declared lengths and rescans incomplete input. So [`Framer`] first finds
-//! the end of a request in one pass, and the decoder sees only complete, flat requests. Inline commands are rejected, so that a web page
-//! cannot send commands to the port.
+//! the end of a request in one pass, and the decoder sees only complete, flat requests. The only inline commands are those of health
+//! checks. Any other line closes the connection, so that a web page cannot send commands to the port.
 
 use bytes::{Buf, BytesMut};
 use redis_protocol::resp2::types::{BorrowedFrame, OwnedFrame};
@@ -21,6 +21,9 @@ const DIGITS_MAX: usize = 9;
 
 /// Room for the type, the length or number, and the line ends of one encoded value.
 const ENVELOPE_BYTES: usize = 32;
+
+/// What load balancers and scripts send as a plain line.
+const INLINE_COMMANDS: [&[u8]; 4] = [b"ping", b"auth", b"info", b"quit"];
 
 /// A command or one of its arguments.
 pub type Word = Vec<u8>;
@@ -127,6 +130,9 @@ impl Framer {
     /// # Errors
     /// The input is malformed, or declares more than `bytes_max` bytes. The connection cannot be used any further.
     pub fn next(&mut self, input: &mut BytesMut, bytes_max: usize) -> Result<Option<Vec<Word>>, Rejection> {
+        if input.first().is_some_and(|first| *first != b'*') {
+            return self.next_inline(input, bytes_max);
+        }
         while self.missing != Some(0) {
             let marker = if self.missing.is_none() { b'*' } else { b'$' };
             let Some((length, header_bytes)) = header(&input[self.scanned..], marker)? else {
@@ -160,6 +166,26 @@ impl Framer {
         input.advance(length);
         let word = |frame| if let OwnedFrame::BulkString(word) = frame { Ok(word) } else { Err(malformed()) };
         frames.into_iter().map(word).collect::<Result<_, _>>().map(Some)
+    }
+
+    fn next_inline(
+        &mut self,
+        input: &mut BytesMut,
+        bytes_max: usize,
+    ) -> Result<Option<Vec<Word>>, Rejection> {
+        let may_be =
+            |name: &&[u8]| name.iter().zip(input.iter()).all(|(one, other)| one.eq_ignore_ascii_case(other));
+        if !INLINE_COMMANDS.iter().any(may_be) {
+            return Err(malformed());
+        }
+        let unscanned = input.get(self.scanned..input.len().min(bytes_max)).unwrap_or_default();
+        let Some(end) = unscanned.iter().position(|byte| *byte == b'\n') else {
+            self.scanned += unscanned.len();
+            return if self.scanned < bytes_max { Ok(None) } else { Err(malformed()) };
+        };
+        let line = input.split_to(std::mem::take(self).scanned + end + 1);
+        let words = line[..].split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
+        Ok(Some(words.take(WORDS_MAX).map(<[u8]>::to_vec).collect()))
     }
 }
 
@@ -264,11 +290,21 @@ mod tests {
             "*1\r\n$-",
             "*1\r\n$999\r\n",
             "*1\r\n$9999999999",
-            "P",
+            "PO",
+            "GET /",
             "*\r\n",
         ] {
             assert_eq!(parse(input.as_bytes(), || 1), (Vec::new(), true), "{input:?}");
         }
+    }
+
+    #[test]
+    fn only_health_checks_can_be_inline() {
+        let input =
+            [&b"PING\r\ninfo  replication\n"[..], &request(&[b"x".to_vec()]), b"SET k v\r\n"].concat();
+        let words = |line: &str| line.split(' ').map(Word::from).collect::<Vec<_>>();
+        assert_eq!(parse(&input, || 1), (["PING", "info replication", "x"].map(words).to_vec(), true));
+        assert_eq!(parse(&b"ping".repeat(300), || 7), (Vec::new(), true));
     }
 
     #[test]

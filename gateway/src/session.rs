@@ -2,27 +2,27 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::admission::Admission;
-use crate::cluster::{Caller, Credentials, PATIENCE, Releaser, Servers};
+use crate::cluster::{Caller, Credentials, Health, PATIENCE, Releaser, Servers};
 use crate::commands;
 use crate::inbox::RedisRequest;
 use crate::recent::RecentGrants;
 use crate::rejection::{Rejection, RejectionLog};
 use crate::resp::{Protocol, Reply, Word, integer, keyword};
 use crate::script::{Invocation, Script, Scripts};
+use crate::sentinel::{Primary, own_host};
 use crate::transaction::{CommandOrigin, Transaction};
+use crate::window::{Executed, Scope, Vacancy, Window};
 use crate::work::{Program, Work};
 
-/// The version that libraries see. Some choose their commands by it.
-const REDIS_VERSION: &str = "7.0.0";
-
-/// The name of the primary in `SENTINEL MASTERS`: the default of Redis and its clients.
-const PRIMARY_NAME: &str = "mymaster";
+/// The version that libraries see. Below 8.4, StackExchange.Redis uses a transaction instead of `DELEX` and `SET IFEQ`.
+const REDIS_VERSION: &str = "8.4.0";
 
 /// How much of a client's name goes into the owner of its locks, which has at most 256 bytes.
 const NAME_BYTES_MAX: usize = 100;
@@ -33,21 +33,42 @@ const PASSWORD_TRUST: Duration = Duration::from_secs(1);
 /// What all connections of a gateway share.
 pub struct Shared {
     pub servers: Arc<Servers>,
-    pub scripts: Scripts,
+    pub health: Health,
+    pub scripts: Arc<Scripts>,
     pub admission: Admission,
+    /// Room for the commands that run while an earlier one of their connection does.
+    pub pipelined: Arc<Semaphore>,
     pub releaser: Releaser,
     pub grants: RecentGrants,
     pub log: RejectionLog,
     pub ttl_if_missing: Option<Duration>,
     /// Whether every client must authenticate.
     pub is_public: bool,
+    /// Whether any client has used the gateway as its sentinel.
+    pub is_sentinel: AtomicBool,
+}
+
+/// A command or script on locks, which is ready to start.
+pub struct KeyCommand {
+    pub scope: Scope,
+    work: Work,
+    credentials: Credentials,
+    arrived: Instant,
+}
+
+pub enum Handled {
+    Replied(Reply),
+    /// The script is loaded, and the password is checked.
+    Prepared(KeyCommand),
 }
 
 pub struct Session {
     shared: Arc<Shared>,
-    id: i64,
+    origin: Arc<CommandOrigin>,
     /// The gateway's address as the client reached it, and the client's. `None` on a Unix socket.
     addresses: Option<(SocketAddr, SocketAddr)>,
+    /// The name that the client has used for the gateway in its TLS handshake.
+    pub tls_name: Option<String>,
     /// From `CLIENT SETNAME`.
     name: Option<String>,
     /// The name, or else the address.
@@ -56,7 +77,8 @@ pub struct Session {
     credentials: Option<Credentials>,
     password_trusted_until: Instant,
     database: u16,
-    contended: Option<(String, Instant)>,
+    /// Whether the last command got no response from the cluster.
+    has_timed_out: bool,
     pub protocol: Protocol,
     /// The connection closes after this reply.
     pub is_over: bool,
@@ -67,13 +89,14 @@ impl Session {
         Session {
             credentials: (!shared.is_public).then_some(Credentials::Gateway),
             shared,
-            id,
+            origin: Arc::new(CommandOrigin { connection: id, ..Default::default() }),
             addresses,
+            tls_name: None,
             name: None,
             label: address_label(addresses),
             password_trusted_until: Instant::now(),
             database: 0,
-            contended: None,
+            has_timed_out: false,
             protocol: Protocol::Resp2,
             is_over: false,
         }
@@ -83,14 +106,54 @@ impl Session {
         self.credentials.is_some()
     }
 
-    /// Executes one request.
+    pub fn window(&self) -> Window {
+        Window::new(self.shared.pipelined.clone())
+    }
+
+    /// Cancels the client's acquires.
+    pub fn hang_up(&self) {
+        self.origin.has_hung_up.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns `None` if the request needs [`execute`](Self::execute).
+    pub fn key_command(&self, RedisRequest { words, arrived }: &RedisRequest) -> Option<KeyCommand> {
+        let (command, arguments) = words.split_first()?;
+        let (command, scripts) = (keyword(command), &self.shared.scripts);
+        let program = match (command.as_str(), arguments) {
+            ("eval" | "evalsha", _) if self.needs_password_check() => return None,
+            ("eval", [source, count, rest @ ..]) => {
+                script_program(scripts, scripts.get_by_source(source)?, split_keys(count, rest).ok()?)
+            }
+            ("evalsha", [digest, count, rest @ ..]) => {
+                script_program(scripts, scripts.get(digest)?, split_keys(count, rest).ok()?)
+            }
+            _ => Program::Command(command, arguments.to_vec()),
+        };
+        Some(self.prepare(program, self.credentials.clone()?, *arrived))
+            .filter(|it| !it.scope.names.is_empty())
+    }
+
+    pub fn start(&self, command: KeyCommand, window: &mut Window, vacancy: Vacancy) {
+        let KeyCommand { scope, work, credentials, arrived } = command;
+        let (shared, origin, client) = (self.shared.clone(), self.origin.clone(), self.label.clone());
+        let caller =
+            Caller { servers: shared.servers.clone(), credentials, deadline: self.deadline(arrived) };
+        window.start(vacancy, scope, move |position| async move {
+            let admitted = shared.admission.admit(&work).await?;
+            let (releaser, grants, client, origin) = (&shared.releaser, &shared.grants, &*client, &*origin);
+            Transaction { work, caller, admitted, releaser, grants, client, origin, arrived, position }
+                .execute()
+                .await
+        });
+    }
+
+    /// Executes a request while no other command of the connection is running.
     pub async fn execute(
         &mut self,
         RedisRequest { words, arrived }: &RedisRequest,
-        has_hung_up: &AtomicBool,
-    ) -> Reply {
+    ) -> Result<Handled, Rejection> {
         let command = words.first().map(|word| keyword(word)).unwrap_or_default();
-        let (arguments, deadline) = (words.get(1..).unwrap_or_default(), Instant::now() + PATIENCE);
+        let (arguments, deadline) = (words.get(1..).unwrap_or_default(), self.deadline(*arrived));
         let reply = match (command.as_str(), arguments) {
             ("quit", _) => {
                 self.is_over = true;
@@ -102,15 +165,50 @@ impl Session {
             ("auth", _) => Err(Rejection::arity("auth")),
             ("hello", _) => self.hello(arguments, deadline).await,
             _ => {
-                let origin = CommandOrigin { connection: self.id, arrived: *arrived, has_hung_up };
-                let reply = self.execute_authenticated(&command, arguments, deadline, origin).await;
-                if self.shared.is_public && matches!(reply, Err(Rejection::NoAuth(_))) {
-                    self.credentials = None;
-                }
-                reply
+                let handled = self.execute_authenticated(command, arguments, *arrived).await;
+                return handled.inspect_err(|rejection| self.note(rejection));
             }
         };
-        reply.unwrap_or_else(|rejection| self.reject(&rejection))
+        reply.map(Handled::Replied)
+    }
+
+    /// Returns the reply to a [`KeyCommand`].
+    pub fn conclude(&mut self, result: Executed) -> Reply {
+        self.has_timed_out = matches!(result, Err(Rejection::NoLeader(_)));
+        if self.has_timed_out
+            && let Some(credentials) = &self.credentials
+        {
+            // Sentinel clients look for another primary only when their connection closes.
+            let is_cut_off = self.shared.health.check(credentials, PATIENCE).is_err();
+            self.is_over |= is_cut_off && self.shared.is_sentinel.load(Ordering::Relaxed);
+        }
+        result.unwrap_or_else(|rejection| {
+            self.note(&rejection);
+            self.reject(&rejection)
+        })
+    }
+
+    /// A client whose password is no longer valid must authenticate again.
+    fn note(&mut self, rejection: &Rejection) {
+        if self.shared.is_public && matches!(rejection, Rejection::NoAuth(_)) {
+            self.credentials = None;
+        }
+    }
+
+    /// In an outage, pipelined commands fail together. Otherwise, the time in a long pipeline does not count.
+    fn deadline(&self, arrived: Instant) -> Instant {
+        let start = if self.has_timed_out { arrived } else { Instant::now() };
+        start + PATIENCE
+    }
+
+    fn needs_password_check(&self) -> bool {
+        self.shared.is_public && self.password_trusted_until <= Instant::now()
+    }
+
+    fn prepare(&self, program: Program, credentials: Credentials, arrived: Instant) -> KeyCommand {
+        let work = Work { program, database: self.database, ttl_if_missing: self.shared.ttl_if_missing };
+        let scope = Scope { names: work.declared_names(), is_open: work.may_use_undeclared_keys() };
+        KeyCommand { scope, work, credentials, arrived }
     }
 
     pub fn reject(&self, rejection: &Rejection) -> Reply {
@@ -127,23 +225,22 @@ impl Session {
 
     async fn execute_authenticated(
         &mut self,
-        command: &str,
+        command: String,
         arguments: &[Word],
-        deadline: Instant,
-        origin: CommandOrigin<'_>,
-    ) -> Result<Reply, Rejection> {
+        arrived: Instant,
+    ) -> Result<Handled, Rejection> {
         let Some(credentials) = self.credentials.clone() else {
             return Err(Rejection::NoAuth(
                 "Authentication required. Use a RaftLock auth token as the password".to_owned(),
             ));
         };
         let shared = self.shared.clone();
-        let caller = Caller { servers: shared.servers.clone(), credentials, deadline };
-        let is_about_scripts = matches!(command, "eval" | "evalsha" | "script");
-        if is_about_scripts && shared.is_public && self.password_trusted_until <= Instant::now() {
+        let caller =
+            Caller { servers: shared.servers.clone(), credentials, deadline: self.deadline(arrived) };
+        if matches!(command.as_str(), "eval" | "evalsha" | "script") && self.needs_password_check() {
             self.check_password(&caller).await?;
         }
-        let program = match (command, arguments) {
+        let program = match (command.as_str(), arguments) {
             ("eval", [source, count, rest @ ..]) => {
                 let input = split_keys(count, rest)?;
                 script_program(&shared.scripts, shared.scripts.load(source).await?, input)
@@ -153,31 +250,32 @@ impl Session {
                 script_program(&shared.scripts, shared.scripts.get(digest).ok_or(Rejection::NoScript)?, input)
             }
             ("script", [subcommand, rest @ ..]) => {
-                return script(&shared.scripts, &keyword(subcommand), rest).await;
+                return script(&shared.scripts, &keyword(subcommand), rest).await.map(Handled::Replied);
             }
-            _ => match self.connection_command(command, arguments)? {
-                Some(reply) => return Ok(reply),
-                None => Program::Command(command, arguments),
+            ("ping", [] | [_]) => {
+                shared.health.check(&caller.credentials, Duration::ZERO)?;
+                let pong = arguments.first().cloned().map_or(Reply::Status("PONG".to_owned()), Reply::Bulk);
+                return Ok(Handled::Replied(pong));
+            }
+            ("sentinel", [subcommand, rest @ ..]) => {
+                return self
+                    .primary(&caller)
+                    .await?
+                    .look_up(&keyword(subcommand), rest)
+                    .map(Handled::Replied);
+            }
+            _ => match self.connection_command(&command, arguments)? {
+                Some(reply) => return Ok(Handled::Replied(reply)),
+                None => Program::Command(command, arguments.to_vec()),
             },
         };
-        let transaction = Transaction {
-            work: Work { program, database: self.database, ttl_if_missing: shared.ttl_if_missing },
-            caller,
-            admission: &shared.admission,
-            releaser: &shared.releaser,
-            grants: &shared.grants,
-            contended: &mut self.contended,
-            client: &self.label,
-            origin,
-        };
-        transaction.execute().await
+        Ok(Handled::Prepared(self.prepare(program, caller.credentials, arrived)))
     }
 
     /// Returns `None` for any other command.
     fn connection_command(&mut self, command: &str, arguments: &[Word]) -> Result<Option<Reply>, Rejection> {
         Ok(Some(match (command, arguments) {
-            ("ping", []) => Reply::Status("PONG".to_owned()),
-            ("ping" | "echo", [text]) => Reply::Bulk(text.clone()),
+            ("echo", [text]) => Reply::Bulk(text.clone()),
             ("select", [index]) => {
                 self.database = commands::database(index)?;
                 Reply::ok()
@@ -195,10 +293,9 @@ impl Session {
                 ("setname", [name]) => self.set_name(name).map(|()| Reply::ok())?,
                 ("getname", []) => self.name.as_ref().map_or(Reply::Nil, Reply::text),
                 ("setinfo", [_, _]) => Reply::ok(),
-                ("id", []) => Reply::Integer(self.id),
-                (other, _) => return Err(unknown_subcommand(other)),
+                ("id", []) => Reply::Integer(self.origin.connection),
+                (other, _) => return Err(Rejection::unknown_subcommand(other)),
             },
-            ("sentinel", [subcommand, rest @ ..]) => self.sentinel(&keyword(subcommand), rest)?,
             // The commands that follow would run immediately, while their client takes them for queued.
             ("multi", _) => {
                 self.is_over = true;
@@ -227,8 +324,9 @@ impl Session {
 
     async fn check_password(&mut self, caller: &Caller) -> Result<(), Rejection> {
         let sent = Instant::now();
-        // Boxed, or every connection's task would have room for this future.
-        Box::pin(caller.authenticate()).await?;
+        let checked = caller.authenticate().await;
+        self.has_timed_out = matches!(checked, Err(Rejection::NoLeader(_)));
+        checked?;
         self.password_trusted_until = sent + PASSWORD_TRUST;
         Ok(())
     }
@@ -257,7 +355,7 @@ impl Session {
             ("server", Reply::text("raftlock")),
             ("version", Reply::text(REDIS_VERSION)),
             ("proto", Reply::Integer(protocol as i64)),
-            ("id", Reply::Integer(self.id)),
+            ("id", Reply::Integer(self.origin.connection)),
             ("mode", Reply::text("standalone")),
             ("role", Reply::text("master")),
             ("modules", Reply::Array(Vec::new())),
@@ -275,31 +373,16 @@ impl Session {
         Ok(())
     }
 
-    /// Each gateway names itself as the primary, so a client with a list of sentinels uses the first gateway that responds.
-    fn sentinel(&self, subcommand: &str, arguments: &[Word]) -> Result<Reply, Rejection> {
+    async fn primary(&self, caller: &Caller) -> Result<Primary, Rejection> {
         let Some((address, _)) = self.addresses else {
             return Err(Rejection::Refused(
                 "SENTINEL needs TCP; connect to the Unix socket directly, without Sentinel".to_owned(),
             ));
         };
-        let (ip, port) =
-            (Reply::text(address.ip().to_canonical().to_string()), Reply::text(address.port().to_string()));
-        let primary = |name| {
-            Reply::Map(vec![
-                ("name", name),
-                ("ip", ip.clone()),
-                ("port", port.clone()),
-                ("flags", Reply::text("master")),
-                ("num-other-sentinels", Reply::text("2")),
-            ])
-        };
-        Ok(match (subcommand, arguments) {
-            ("get-master-addr-by-name", [_]) => Reply::Array(vec![ip, port]),
-            ("master", [name]) => primary(Reply::Bulk(name.clone())),
-            ("masters", []) => Reply::Array(vec![primary(Reply::text(PRIMARY_NAME))]),
-            ("sentinels" | "replicas" | "slaves", [_]) => Reply::Array(Vec::new()),
-            _ => return Err(unknown_subcommand(subcommand)),
-        })
+        self.shared.is_sentinel.store(true, Ordering::Relaxed);
+        let is_down = self.shared.health.check(&caller.credentials, Duration::ZERO).is_err();
+        let host = own_host(address, self.tls_name.as_deref(), caller.deadline).await;
+        Ok(Primary { host, port: address.port(), is_down })
     }
 }
 
@@ -313,12 +396,12 @@ async fn script(scripts: &Scripts, subcommand: &str, arguments: &[Word]) -> Resu
             scripts.flush();
             Reply::ok()
         }
-        _ => return Err(unknown_subcommand(subcommand)),
+        _ => return Err(Rejection::unknown_subcommand(subcommand)),
     })
 }
 
-fn script_program(scripts: &Scripts, script: Arc<Script>, input: (Vec<Word>, Vec<Word>)) -> Program<'_> {
-    Program::Script(scripts, Arc::new(Invocation { script, input: Some(input) }))
+fn script_program(scripts: &Arc<Scripts>, script: Arc<Script>, input: (Vec<Word>, Vec<Word>)) -> Program {
+    Program::Script(scripts.clone(), Arc::new(Invocation { script, input: Some(input) }))
 }
 
 /// Returns `KEYS` and `ARGV`.
@@ -332,8 +415,4 @@ fn split_keys(count: &[u8], words: &[Word]) -> Result<(Vec<Word>, Vec<Word>), Re
 
 fn address_label(addresses: Option<(SocketAddr, SocketAddr)>) -> String {
     addresses.map_or("redis-client".to_owned(), |(_, client)| format!("redis-client@{client}"))
-}
-
-fn unknown_subcommand(subcommand: &str) -> Rejection {
-    Rejection::Malformed(format!("unknown subcommand or wrong number of arguments for '{subcommand}'"))
 }

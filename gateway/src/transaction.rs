@@ -6,7 +6,9 @@
 //!   expired, and the lock is never read again: that could free the next holder's lock.
 //! - A release frees only a hold that is older than the command. Redlock libraries use one value for all tries, and release after each
 //!   failed try. A release that its client has given up on must not free the hold of the next try.
-//! - Success is reported only while every lease that it promises is running. Most libraries do not time their calls.
+//! - Likewise, a shorter TTL replaces only renewals that are older than the command.
+//! - Success is reported only while every lease that it promises is running. Most libraries do not time their calls. A reply can wait
+//!   behind others on its connection, so this is checked when the reply is next.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,45 +18,45 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
-use crate::admission::Admission;
-use crate::cluster::{Acquired, Caller, Lease, Releaser, Updated};
-use crate::draft::{Acquisition, Changes, Snapshot, Stop, check_key_count};
+use crate::admission::Admitted;
+use crate::cluster::{Acquired, Caller, IssuedVersion, Lease, Releaser, Updated};
+use crate::contention::ContendedLocks;
+use crate::draft::{Acquisition, Changes, HoldUpdate, Snapshot, Stop, check_key_count};
 use crate::hold::{Claim, Hold};
 use crate::recent::{Grant, RecentGrants};
 use crate::rejection::Rejection;
 use crate::resp::Reply;
+use crate::script::KeyUse;
+use crate::window::Position;
 use crate::work::{Plan, Work};
 
 /// How often an acquire may find a lock taken that it had read as free.
 const CONFLICTS_MAX: u32 = 16;
 
-/// How long after a failed `SET NX` the next one for that lock reads first. Waiting libraries poll, and a read costs no log entry.
-const CONTENTION_MEMORY: Duration = Duration::from_secs(1);
-
-/// How much newer than a release its hold may seem. Neither time is known exactly, and a client can release right after the grant.
+/// How much newer than a release its hold may seem, or than a shorter TTL the renewal that it replaces. Neither time is known exactly, and a client can release right after the grant.
 /// Shorter than a library takes to give up on a release, pause, and acquire again.
 const RELEASE_TOLERANCE: Duration = Duration::from_millis(100);
 
-/// Where and when a command arrived.
-#[derive(Clone, Copy)]
-pub struct CommandOrigin<'a> {
+/// What the commands of one connection share.
+#[derive(Default)]
+pub struct CommandOrigin {
     pub connection: i64,
-    /// The command arrived no earlier than this.
-    pub arrived: Instant,
-    pub has_hung_up: &'a AtomicBool,
+    pub has_hung_up: AtomicBool,
+    pub contended: ContendedLocks,
 }
 
 pub struct Transaction<'a> {
-    pub work: Work<'a>,
+    pub work: Work,
     pub caller: Caller,
-    pub admission: &'a Admission,
+    pub admitted: Admitted<'a>,
     pub releaser: &'a Releaser,
     pub grants: &'a RecentGrants,
-    /// The last lock that the connection failed to acquire, and until when to read that lock first.
-    pub contended: &'a mut Option<(String, Instant)>,
     /// The client's name or address.
     pub client: &'a str,
-    pub origin: CommandOrigin<'a>,
+    pub origin: &'a CommandOrigin,
+    /// The command arrived no earlier than this.
+    pub arrived: Instant,
+    pub position: Position,
 }
 
 /// What a transaction knows about the locks.
@@ -82,6 +84,14 @@ impl Knowledge {
         self.learn(name, None);
     }
 
+    /// Whether the run only read, and has seen a Redis client's lease that may have expired since.
+    fn may_be_outdated(&self) -> bool {
+        let mut holds = self.snapshot.values().flatten().filter(|hold| hold.claim.is_some());
+        self.settled.is_empty()
+            && self.released.is_empty()
+            && holds.any(|hold| hold.lasts_until <= Instant::now())
+    }
+
     /// An acquire found `hold` in its way.
     fn conflict(&mut self, name: &str, hold: Hold) {
         match self.settled.contains(name) {
@@ -93,30 +103,43 @@ impl Knowledge {
 
 impl Transaction<'_> {
     pub async fn execute(mut self) -> Result<Reply, Rejection> {
-        let admission = self.admission;
-        let mut admitted = admission.admit(&self.work).await?;
-        let mut known = Knowledge::new(self.origin.arrived + RELEASE_TOLERANCE);
-        if let Some(name) = self.work.blind_acquire().filter(|name| !self.is_polling(name)) {
-            known.settle_as_free(name);
+        let reply = self.run().await?;
+        self.work.note(KeyUse::Declared);
+        Ok(reply)
+    }
+
+    async fn run(&mut self) -> Result<Reply, Rejection> {
+        let mut known = Knowledge::new(self.arrived + RELEASE_TOLERANCE);
+        if let Some(name) = self.work.blind_acquire() {
+            known.settled.insert(name.clone());
+            if !self.origin.contended.is_polling(&name) {
+                known.learn(name, None);
+            }
         } else if let Some(reply) = self.release_without_read(&mut known).await? {
             return Ok(reply);
         }
         let mut conflicts = 0;
-        while conflicts < CONFLICTS_MAX {
+        while conflicts <= CONFLICTS_MAX {
             let Plan { reply, changes, .. } = match self.work.plan(known.snapshot.clone()).await {
                 Ok(plan) => plan,
                 Err(Stop::Rejected(rejection)) => return Err(rejection),
                 Err(Stop::Unread(names)) => {
-                    check_key_count(known.snapshot.len() + names.len())?;
-                    let holds = try_join_all(names.iter().map(|name| self.caller.read(name))).await?;
-                    names.into_iter().zip(holds).for_each(|(name, hold)| known.learn(name, hold));
+                    self.read(names, &mut known).await?;
                     continue;
                 }
             };
-            admitted.finish_reading();
+            self.admitted.finish_reading();
             let is_committed = match changes {
-                Changes::Nothing => true,
-                Changes::Acquire(locks) => self.acquire(&locks, &reply, &mut known).await?,
+                Changes::Nothing => self.confirm_reads(&mut known).await,
+                Changes::Acquire(locks) => {
+                    // On a hot lock, the last attempt accepts "taken" as the answer if the reply does not depend on who holds the lock.
+                    if conflicts + 1 == CONFLICTS_MAX
+                        && !Box::pin(self.work.is_reentrant(&locks, &reply, known.snapshot.clone())).await
+                    {
+                        known.settled.extend(locks.iter().map(|lock| lock.name.clone()));
+                    }
+                    self.acquire(&locks, &reply, &mut known).await?
+                }
                 Changes::Update(holds) => self.update(holds, &mut known).await?,
             };
             if is_committed {
@@ -129,10 +152,35 @@ impl Transaction<'_> {
         )))
     }
 
-    fn is_polling(&mut self, name: &str) -> bool {
-        let now = Instant::now();
-        let polled = self.contended.as_mut().filter(|(contended, until)| contended == name && now < *until);
-        polled.map(|(_, until)| *until = now + CONTENTION_MEMORY).is_some()
+    async fn read(&mut self, names: Vec<String>, known: &mut Knowledge) -> Result<(), Rejection> {
+        check_key_count(known.snapshot.len() + names.len())?;
+        if !self.position.covers(&names) {
+            self.work.note(KeyUse::Undeclared);
+            self.position.widen(&names)?;
+            self.turn().await;
+        }
+        let holds = try_join_all(names.iter().map(|name| self.caller.read(name))).await?;
+        names.into_iter().zip(holds).for_each(|(name, hold)| known.learn(name, hold));
+        Ok(())
+    }
+
+    /// Waits until the command's reply is the next on its connection. Returns false if it already was.
+    async fn turn(&mut self) -> bool {
+        if self.position.is_first() {
+            return false;
+        }
+        self.admitted.release();
+        self.position.turn().await;
+        true
+    }
+
+    /// A library can take its own value in a reply for a running lease. Returns false if the locks must be read again.
+    async fn confirm_reads(&mut self, known: &mut Knowledge) -> bool {
+        let is_outdated = self.turn().await && known.may_be_outdated();
+        if is_outdated {
+            known.snapshot = Arc::default();
+        }
+        !is_outdated
     }
 
     /// Executes the work if it only releases a lock that was acquired through this gateway.
@@ -144,7 +192,7 @@ impl Transaction<'_> {
         let Ok(Plan { reply, changes: Changes::Update(holds), has_shown_lease: false }) = plan else {
             return Ok(None);
         };
-        if !matches!(holds[..], [(_, _, None)]) {
+        if !matches!(holds[..], [(_, _, HoldUpdate::Release)]) {
             return Ok(None);
         }
         if self.update(holds, known).await? {
@@ -166,7 +214,7 @@ impl Transaction<'_> {
         let (mut leases, mut doubtful, mut obstacle) = (Vec::new(), Vec::new(), Ok(None));
         for Acquisition { name, value, ttl, is_default_ttl } in locks {
             let claim = Claim::new(self.client, value, is_default_ttl.then_some(*ttl));
-            let called = self.caller.acquire(name, &claim, *ttl, self.origin.has_hung_up).await;
+            let called = self.caller.acquire(name, &claim, *ttl, &self.origin.has_hung_up).await;
             obstacle = match called.response {
                 Ok(Acquired::Granted(lease)) => {
                     leases.push(lease);
@@ -180,20 +228,21 @@ impl Transaction<'_> {
         }
         let was_granted = leases.len() == locks.len();
         if was_granted {
+            self.turn().await;
             let lost = self.caller.confirm(&mut leases).await;
             obstacle = lost.map(|lost| lost.map(|name| (name, Hold::opaque("", 0))));
         }
         let is_held = matches!(obstacle, Ok(None));
         if is_held && !self.origin.has_hung_up.load(Ordering::Relaxed) {
             for (lease, lock) in leases.into_iter().zip(locks) {
+                self.origin.contended.remove(&lock.name);
                 self.grants.insert(
-                    lock.name.clone(),
+                    lease,
+                    lock.value.clone(),
                     self.origin.connection,
                     &self.caller.credentials,
-                    lease.into_hold(lock.value.clone()),
                 );
             }
-            *self.contended = None;
             return Ok(true);
         }
         // The client's retry, through any gateway, may be using the locks by now. Releasing them would allow a second holder.
@@ -207,7 +256,7 @@ impl Transaction<'_> {
             None => Err(Rejection::hung_up()),
             Some((name, hold)) => {
                 known.conflict(&name, hold);
-                *self.contended = Some((name, Instant::now() + CONTENTION_MEMORY));
+                self.origin.contended.insert(name);
                 Ok(false)
             }
         }
@@ -226,19 +275,26 @@ impl Transaction<'_> {
     /// Releases or renews the holds. Returns false if one is gone.
     async fn update(
         &mut self,
-        holds: Vec<(String, Hold, Option<Duration>)>,
+        holds: Vec<(String, Hold, HoldUpdate)>,
         known: &mut Knowledge,
     ) -> Result<bool, Rejection> {
-        for (name, hold, _) in holds.iter().filter(|(_, _, ttl)| ttl.is_none()) {
+        for (name, hold, _) in holds.iter().filter(|(_, _, update)| *update == HoldUpdate::Release) {
             if !known.released.contains(&hold.token) {
                 self.check_age(name, hold, known.cutoff).await?;
             }
         }
         let (mut leases, mut gone) = (Vec::new(), Vec::new());
-        for (name, Hold { claim, token, lasts_until, .. }, ttl) in holds {
+        for (name, Hold { claim, token, lasts_until, .. }, update) in holds {
             let Some(claim) = claim.filter(|_| !known.released.contains(&token)) else { continue };
-            if let Some(ttl) = ttl {
-                leases.push(Lease::unconfirmed(name, claim, token, ttl));
+            if let HoldUpdate::Extend(ttl) | HoldUpdate::SetTtl(ttl) = update {
+                let mut lease = Lease::unconfirmed(name, claim, token, ttl);
+                if update == HoldUpdate::SetTtl(ttl)
+                    && self.set_ttl(&mut lease, ttl, known.cutoff).await? == Updated::Gone
+                {
+                    known.settle_as_free(lease.name);
+                    return Ok(false);
+                }
+                leases.push(lease);
                 continue;
             }
             let updated = self.caller.release(&name, &claim, token, lasts_until).await?;
@@ -250,9 +306,40 @@ impl Transaction<'_> {
             }
         }
         gone.extend(self.caller.confirm(&mut leases).await?);
+        if gone.is_empty() && !leases.is_empty() && self.turn().await {
+            gone.extend(self.caller.confirm(&mut leases).await?);
+        }
+        leases.iter().for_each(|lease| self.grants.note_renewal(lease));
         let is_complete = gone.is_empty();
         gone.into_iter().for_each(|name| known.settle_as_free(name));
         Ok(is_complete)
+    }
+
+    /// Extends or shortens a lease. The client may have given up on this command and renewed the lease since, through any gateway. So
+    /// a shorter TTL needs a lease version that is older than `cutoff`, or that came with the grant to an earlier command of this connection.
+    async fn set_ttl(&self, lease: &mut Lease, ttl: Duration, cutoff: Instant) -> Result<Updated, Rejection> {
+        let grant = self.grants.grant(&lease.name, lease.token);
+        let is_own_grant = grant.is_some_and(|grant| grant.connection == self.origin.connection);
+        let is_older =
+            |version: &IssuedVersion| version.received <= cutoff || version.is_initial && is_own_grant;
+        self.grants.note_shortening(&lease.name, Instant::now() + ttl);
+        let remembered = self.grants.version(&lease.name, lease.token).filter(is_older);
+        let mut updated = self.caller.renew(lease, remembered).await?;
+        if updated == Updated::Done
+            && lease.needs_shortening()
+            && let Some(current) = lease.version.filter(is_older)
+        {
+            updated = self.caller.renew(lease, Some(current)).await?;
+        }
+        if updated == Updated::Gone || !lease.needs_shortening() {
+            return Ok(updated);
+        }
+        // With this version, a new command succeeds.
+        self.grants.note_renewal(lease);
+        Err(Rejection::Refused(format!(
+            "the TTL of {:?} was not shortened, because the lock may have been renewed after this command arrived; send the command again",
+            lease.name
+        )))
     }
 
     /// Fails unless the hold was granted by `cutoff`, or to an earlier command of this connection.

@@ -10,17 +10,17 @@ use crate::commands;
 use crate::draft::{Acquisition, Changes, Draft, Snapshot, Stop, check_key_count, lock_name};
 use crate::hold::{Claim, Hold};
 use crate::resp::{Reply, Word};
-use crate::script::{Invocation, Scripts};
+use crate::script::{Invocation, KeyUse, Scripts};
 
-pub struct Work<'a> {
-    pub program: Program<'a>,
+pub struct Work {
+    pub program: Program,
     pub database: u16,
     pub ttl_if_missing: Option<Duration>,
 }
 
-pub enum Program<'a> {
-    Command(&'a str, &'a [Word]),
-    Script(&'a Scripts, Arc<Invocation>),
+pub enum Program {
+    Command(String, Vec<Word>),
+    Script(Arc<Scripts>, Arc<Invocation>),
 }
 
 /// The result of a run. The reply is valid once the changes are committed.
@@ -31,7 +31,7 @@ pub struct Plan {
     pub has_shown_lease: bool,
 }
 
-impl Work<'_> {
+impl Work {
     pub async fn plan(&self, snapshot: Arc<Snapshot>) -> Result<Plan, Stop> {
         let mut draft = Draft::new(snapshot, self.database);
         let (reply, draft) = match &self.program {
@@ -40,6 +40,32 @@ impl Work<'_> {
         };
         let has_shown_lease = draft.has_shown_lease();
         Ok(Plan { reply, changes: draft.into_changes(self.ttl_if_missing)?, has_shown_lease })
+    }
+
+    /// The locks that a command uses, or that a script declares. None for a command that is invalid.
+    pub fn declared_names(&self) -> Vec<String> {
+        match &self.program {
+            Program::Command(command, arguments) => {
+                match commands::run(&mut Draft::new(Arc::default(), self.database), command, arguments) {
+                    Err(Stop::Unread(names)) => names,
+                    _ => Vec::new(),
+                }
+            }
+            Program::Script(_, invocation) => {
+                let keys = invocation.input.iter().flat_map(|(keys, _)| keys);
+                keys.filter_map(|key| lock_name(key, self.database).ok()).collect()
+            }
+        }
+    }
+
+    pub fn may_use_undeclared_keys(&self) -> bool {
+        matches!(&self.program, Program::Script(_, invocation) if !invocation.script.declares_its_keys())
+    }
+
+    pub fn note(&self, key_use: KeyUse) {
+        if let Program::Script(_, invocation) = &self.program {
+            invocation.script.note(key_use);
+        }
     }
 
     /// How many keys a script declares. A command counts as one.
@@ -76,15 +102,17 @@ impl Work<'_> {
 
     /// The lock of a `SET NX` that needs no read.
     pub fn blind_acquire(&self) -> Option<String> {
-        let Program::Command(command, arguments) = self.program else { return None };
+        let Program::Command(command, arguments) = &self.program else { return None };
         lock_name(commands::blind_acquire(command, arguments)?, self.database).ok()
     }
 
     /// The lock that the work may release if the lock has a certain value.
     pub fn conditional_release(&self) -> Option<String> {
         let key = match &self.program {
-            Program::Command("delex", [key, _, _]) | Program::Command("delifeq", [key, _]) => key,
-            Program::Command(..) => return None,
+            Program::Command(command, arguments) => match (command.as_str(), arguments.as_slice()) {
+                ("delex", [key, _, _]) | ("delifeq", [key, _]) => key,
+                _ => return None,
+            },
             Program::Script(_, invocation) => invocation.input.as_ref()?.0.first()?,
         };
         lock_name(key, self.database).ok()

@@ -95,6 +95,10 @@ impl Caller {
         // How many attempts in a row have found the leader busy.
         let mut busy_count = 0;
         let attempts = async {
+            // A call that would be abandoned immediately is not sent.
+            if self.deadline <= Instant::now() {
+                std::future::pending::<()>().await;
+            }
             loop {
                 let link = servers.link(&self.credentials).await?;
                 if purpose.is_abandoned() {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream;
-use raftlock::auth_token::is_this_machine;
+use raftlock::auth_token::{TOKEN_BYTES_MAX, is_this_machine};
 use raftlock::environment::{ClientEnvironment, ConnectTarget, DIAL_LIMIT};
 use raftlock_proto::v1::SessionRequest;
 use raftlock_proto::{SHARED_CONNECTION_KEY, reason};
@@ -22,9 +22,6 @@ pub const ATTEMPT_LIMIT: Duration = Duration::from_secs(2);
 /// The interval and the timeout of HTTP/2 pings.
 const PING: Duration = Duration::from_secs(5);
 
-/// The longest password: the limit for a JWT. With a longer one, the server could reject the headers of the call.
-const PASSWORD_BYTES_MAX: usize = 8 << 10;
-
 pub type LockClient = Arc<Batcher>;
 
 /// Who makes a call.
@@ -39,7 +36,7 @@ pub enum Credentials {
 impl Credentials {
     pub fn password(password: &[u8]) -> Result<Credentials, Rejection> {
         let token = str::from_utf8(password).ok().map(str::trim);
-        let token = token.filter(|token| (1..=PASSWORD_BYTES_MAX).contains(&token.len()));
+        let token = token.filter(|token| (1..=TOKEN_BYTES_MAX).contains(&token.len()));
         token.and_then(|token| header(&format!("Bearer {token}"))).map(Credentials::Client).ok_or_else(|| {
             Rejection::NoAuth("the password must be an auth token from the servers' ACL file".to_owned())
         })

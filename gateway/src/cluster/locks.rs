@@ -48,11 +48,45 @@ pub struct Lease {
     confirmed: Option<Instant>,
     /// Whether a slow response has already made it necessary to confirm the lease again.
     is_reconfirmed: bool,
+    /// From the last response. `None` before state machine version 3.
+    pub version: Option<IssuedVersion>,
+    /// Whether that response showed a lease that is clearly longer than `ttl`.
+    is_longer: bool,
+}
+
+/// A lease version. A `Renew` that names it can shorten the lease, unless another call has confirmed the lease since.
+#[derive(Clone, Copy)]
+pub struct IssuedVersion {
+    number: u64,
+    /// Every call that the version supersedes was sent before this.
+    pub received: Instant,
+    /// The version came with the grant, so it supersedes no other call.
+    pub is_initial: bool,
+}
+
+impl IssuedVersion {
+    fn new(number: u64, is_initial: bool) -> Option<IssuedVersion> {
+        (number != 0).then(|| IssuedVersion { number, received: Instant::now(), is_initial })
+    }
 }
 
 impl Lease {
     pub fn unconfirmed(name: String, claim: Claim, token: u64, ttl: Duration) -> Lease {
-        Lease { name, claim, token, ttl, confirmed: None, is_reconfirmed: false }
+        Lease {
+            name,
+            claim,
+            token,
+            ttl,
+            confirmed: None,
+            is_reconfirmed: false,
+            version: None,
+            is_longer: false,
+        }
+    }
+
+    /// Whether the lease is longer than its TTL, and the cluster could shorten it.
+    pub fn needs_shortening(&self) -> bool {
+        self.is_longer && self.version.is_some()
     }
 
     pub fn into_hold(self, value: Vec<u8>) -> Hold {
@@ -120,7 +154,9 @@ impl Caller {
         let response = response.map(|lock| match lock.success {
             true => {
                 let lease = Lease::unconfirmed(name.to_owned(), claim.clone(), lock.fencing_token, ttl);
-                Acquired::Granted(Lease { confirmed: Some(sent), ..lease })
+                // After a lost attempt, the response may be to a repeated `Lock`.
+                let version = IssuedVersion::new(lock.lease_version, !has_lost_attempt);
+                Acquired::Granted(Lease { confirmed: Some(sent), version, ..lease })
             }
             false => Acquired::Taken(Hold::opaque(&lock.holder, lock.fencing_token)),
         });
@@ -130,11 +166,10 @@ impl Caller {
     /// Renews leases until all are known to be running at the same time. Returns the name of a lock whose hold is gone.
     pub async fn confirm(&self, leases: &mut [Lease]) -> Result<Option<String>, Rejection> {
         while let Some(lease) = leases.iter_mut().find(|lease| lease.is_due()) {
-            let sent = Instant::now();
-            if self.renew(&lease.name, &lease.claim, lease.token, lease.ttl).await? == Updated::Gone {
+            lease.is_reconfirmed = lease.confirmed.is_some();
+            if self.renew(lease, None).await? == Updated::Gone {
                 return Ok(Some(lease.name.clone()));
             }
-            lease.is_reconfirmed = lease.confirmed.replace(sent).is_some();
         }
         Ok(None)
     }
@@ -162,21 +197,25 @@ impl Caller {
         self.unlock(name, claim, token).await.response.map(drop)
     }
 
-    /// Makes the lease last at least `ttl`. Never shortens it: a delayed renewal would undo a later, longer one.
-    async fn renew(
+    /// Makes the lease last at least its TTL. Shortens it only if `version` is still current: a delayed renewal must not undo a later,
+    /// longer one.
+    pub async fn renew(
         &self,
-        name: &str,
-        claim: &Claim,
-        token: u64,
-        ttl: Duration,
+        lease: &mut Lease,
+        version: Option<IssuedVersion>,
     ) -> Result<Updated, Rejection> {
-        let request = RenewRequest {
-            resource_id: name.to_owned(),
+        let Lease { name, claim, token, ttl, .. } = &*lease;
+        let (token, ttl, sent) = (*token, *ttl, Instant::now());
+        let mut request = RenewRequest {
+            resource_id: name.clone(),
             client_id: claim.client_id.clone(),
             fencing_token: token,
-            at_least_ms: milliseconds(ttl),
             ..Default::default()
         };
+        match version {
+            Some(version) => (request.ttl_ms, request.lease_version) = (milliseconds(ttl), version.number),
+            None => request.at_least_ms = milliseconds(ttl),
+        }
         let renewed = self.call(request, Batcher::renew).await.response?;
         if !renewed.success {
             if renewed.revoked_by.is_empty() {
@@ -184,11 +223,18 @@ impl Caller {
             }
             return Ok(Updated::Gone);
         }
-        if renewed.remaining_ms >= milliseconds(ttl) {
-            return Ok(Updated::Done);
+        if renewed.remaining_ms < milliseconds(ttl) && self.repeat_lock(lease).await? == Updated::Gone {
+            return Ok(Updated::Gone);
         }
-        // State machine versions 1 and 2 ignore `at_least_ms`. A repeated `Lock` also only extends a lease, but if the hold has just
-        // ended, it starts a new one.
+        (lease.confirmed, lease.version) = (Some(sent), IssuedVersion::new(renewed.lease_version, false));
+        lease.is_longer = renewed.remaining_ms > milliseconds(ttl + CLOCK_LAG);
+        Ok(Updated::Done)
+    }
+
+    /// State machine versions 1 and 2 ignore `at_least_ms`. A repeated `Lock` also only extends a lease, but if the hold has just ended, it
+    /// starts a new one.
+    async fn repeat_lock(&self, lease: &Lease) -> Result<Updated, Rejection> {
+        let Lease { ref name, ref claim, token, ttl, .. } = *lease;
         let repeated =
             self.call(lock_request(name, &claim.renewing(token), ttl), Batcher::lock).await.response?;
         if repeated.success && repeated.fencing_token == token {

@@ -1,5 +1,6 @@
 //! The gateway as a client of the cluster. Each file uses only those below it:
 //!
+//! - `health`: whether any leader has responded recently.
 //! - `locks`: read, acquire, renew and release, as unary calls.
 //! - `caller`: retries a call until a deadline.
 //! - `servers`: finds the leader, and keeps the connections.
@@ -8,11 +9,13 @@
 
 mod batch;
 mod caller;
+mod health;
 mod link;
 mod locks;
 mod servers;
 
 pub use caller::{Caller, PATIENCE};
+pub use health::Health;
 pub use link::{Credentials, Dialer};
-pub use locks::{Acquired, Lease, Releaser, Updated};
+pub use locks::{Acquired, IssuedVersion, Lease, Releaser, Updated};
 pub use servers::Servers;

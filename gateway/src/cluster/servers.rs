@@ -50,6 +50,8 @@ struct ServersState {
     links: Vec<Arc<Link>>,
     /// The ID of the first cluster that responded. Another cluster would grant the same locks again.
     cluster: Option<AsciiMetadataValue>,
+    /// When a server of that cluster last responded on behalf of a leader.
+    last_response: Option<Instant>,
     /// The last failure of each endpoint.
     problems: BTreeMap<String, String>,
     next_check: Option<Instant>,
@@ -114,12 +116,19 @@ impl Servers {
         let id = response
             .get(CLUSTER_ID_KEY)
             .ok_or("the response has no cluster ID; is this a RaftLock server?")?;
-        match self.state().cluster.get_or_insert_with(|| id.clone()) {
-            first if first == id => Ok(()),
-            first => Err(format!(
+        let mut state = self.state();
+        let first = state.cluster.get_or_insert_with(|| id.clone());
+        if first != id {
+            return Err(format!(
                 "belongs to cluster {id:?}, not {first:?}; restart the gateway to use a new cluster"
-            )),
+            ));
         }
+        state.last_response = Some(Instant::now());
+        Ok(())
+    }
+
+    pub(super) fn last_response(&self) -> Option<Instant> {
+        self.state().last_response
     }
 
     pub(super) fn problems(&self) -> String {

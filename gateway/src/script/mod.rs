@@ -9,13 +9,14 @@ mod values;
 
 use std::cell::Cell;
 use std::collections::{HashMap, VecDeque};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::task::coop::consume_budget;
+use tokio::time::{Instant, timeout};
 
 use crate::draft::{Draft, Stop};
 use crate::hold::hex;
@@ -31,6 +32,9 @@ const CACHED_MAX: usize = 256;
 
 /// A lock script takes a few dozen instructions for each key.
 const INLINE: Budget = Budget { instructions: 1_000, memory_bytes: 64 << 10, time: Duration::from_millis(1) };
+
+/// A connection runs many scripts in one task. Charging their time to tokio's budget of 128 units makes that task yield every millisecond.
+const BUDGET_UNIT_MICROS: u128 = 8;
 
 /// Compiling cannot be interrupted, so a longer script does not run inline.
 const INLINE_SOURCE_BYTES_MAX: usize = 4 << 10;
@@ -54,6 +58,26 @@ pub struct Script {
     source: Vec<u8>,
     /// Whether a run has shown that the script acquires locks.
     pub is_acquire: AtomicBool,
+    /// The greatest [`KeyUse`] of any run, or 0.
+    key_use: AtomicU8,
+}
+
+/// Which keys a run has used.
+#[derive(Clone, Copy)]
+pub enum KeyUse {
+    Declared = 1,
+    Undeclared = 2,
+}
+
+impl Script {
+    pub fn note(&self, key_use: KeyUse) {
+        self.key_use.fetch_max(key_use as u8, Ordering::Relaxed);
+    }
+
+    /// Whether the script has run, and never with a key that is not in `KEYS`.
+    pub fn declares_its_keys(&self) -> bool {
+        self.key_use.load(Ordering::Relaxed) == KeyUse::Declared as u8
+    }
 }
 
 pub struct Invocation {
@@ -82,6 +106,10 @@ impl Scripts {
         self.cache().by_digest.get(&digest.to_ascii_lowercase()).cloned()
     }
 
+    pub fn get_by_source(&self, source: &[u8]) -> Option<Arc<Script>> {
+        self.get(digest_of(source).as_bytes())
+    }
+
     pub fn flush(&self) {
         *self.cache() = ScriptCache::default();
     }
@@ -92,13 +120,18 @@ impl Scripts {
             let why = format!("a script may have at most {SOURCE_BYTES_MAX} bytes, got {}", source.len());
             return Err(Rejection::Refused(why));
         }
-        let digest = hex(digest(&SHA1_FOR_LEGACY_USE_ONLY, source).as_ref());
+        let digest = digest_of(source);
         if let Some(script) = self.get(digest.as_bytes()) {
             return Ok(script);
         }
         let (key, script) = (
             digest.clone().into_bytes(),
-            Arc::new(Script { digest, source: source.to_vec(), is_acquire: AtomicBool::new(false) }),
+            Arc::new(Script {
+                digest,
+                source: source.to_vec(),
+                is_acquire: AtomicBool::new(false),
+                key_use: AtomicU8::new(0),
+            }),
         );
         let compile = Arc::new(Invocation { script: script.clone(), input: None });
         if let Err(Stop::Rejected(rejection)) = self.run(&compile, Draft::new(Arc::default(), 0)).await {
@@ -117,7 +150,13 @@ impl Scripts {
     }
 
     pub async fn run(&self, invocation: &Arc<Invocation>, draft: Draft) -> Ran {
-        if let Ok(ran) = run_inline(invocation, draft.clone()) {
+        consume_budget().await;
+        let started = Instant::now();
+        let inline = run_inline(invocation, draft.clone());
+        for _ in 0..started.elapsed().min(INLINE.time).as_micros() / BUDGET_UNIT_MICROS {
+            consume_budget().await;
+        }
+        if let Ok(ran) = inline {
             return ran;
         }
         let Ok(Ok(turn)) = timeout(QUEUE_LIMIT, self.background.clone().acquire_owned()).await else {
@@ -140,6 +179,10 @@ impl Scripts {
     fn cache(&self) -> MutexGuard<'_, ScriptCache> {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn digest_of(source: &[u8]) -> String {
+    hex(digest(&SHA1_FOR_LEGACY_USE_ONLY, source).as_ref())
 }
 
 fn run_inline(invocation: &Invocation, draft: Draft) -> Result<Ran, OverBudget> {

@@ -66,6 +66,7 @@ async fn whatever_is_not_a_lock_is_rejected_without_effect() {
             GET k => nil
             SET k v NX EX 600 => OK
             SET k w XX EX 600 => -NOTALOCK "k" is held with another value
+            PERSIST k => -NOTALOCK "k" would never expire
             EXPIRE k 9 GT => -NOTALOCK EXPIRE with GT
             MULTI => -NOTALOCK MULTI"#,
         )
@@ -74,7 +75,7 @@ async fn whatever_is_not_a_lock_is_rejected_without_effect() {
 }
 
 #[tokio::test]
-async fn a_lease_is_never_shortened_or_overstated_in_any_state_machine_version() {
+async fn a_lease_is_never_overstated_and_is_shortened_from_state_machine_version_3() {
     for rules in 1..=3 {
         let cluster = Cluster::start_on(
             1,
@@ -87,7 +88,8 @@ async fn a_lease_is_never_shortened_or_overstated_in_any_state_machine_version()
         assert_eq!(cluster.status(0).rules, rules);
         let token = redis.number("FENCINGTOKEN k v").await;
         assert_eq!(redis.eval(RENEW, "1 k v 600000").await, "1");
-        assert_eq!(redis.eval(RENEW, "1 k v 1000").await, "1");
+        let after_pttl = "redis.call('pttl', KEYS[1]) return redis.call('pexpire', KEYS[1], 1000)";
+        assert_eq!(redis.eval(after_pttl, "1 k").await, "1");
         // The servers count a lease in cluster time, which is up to `DT_MAX` behind. `PTTL` must allow for that.
         let client = cluster.connect().await;
         for _ in 0..20 {
@@ -99,6 +101,9 @@ async fn a_lease_is_never_shortened_or_overstated_in_any_state_machine_version()
                 "version {rules}: {remaining:?} of {on_server:?}"
             );
         }
+        assert_eq!(redis.eval(RENEW, "1 k v 200000").await, "1");
+        let remaining = client.get("k").await.expect("a response").holders[0].remaining;
+        assert_eq!(remaining <= Duration::from_secs(200), rules >= 3, "version {rules}: {remaining:?}");
         assert_eq!(redis.number("FENCINGTOKEN k v").await, token, "version {rules}");
         assert_eq!(redis.eval(RELEASE, "1 k v").await, "1");
         assert_eq!(redis.eval(RENEW, "1 k v 600000").await, "0");
@@ -139,6 +144,10 @@ async fn a_lock_without_a_ttl_gets_the_configured_one() {
     assert!((500..=600).contains(&remaining.as_secs()), "{remaining:?}");
     redis.check("EXPIRE k 900 => 1").await;
     assert!(redis.number("TTL k").await > 800);
+
+    redis.check("SETNX short v => 1\n PERSIST short => 0\n EXPIRE short 100 => 1").await;
+    assert!((1..=100).contains(&redis.number("TTL short").await));
+    redis.check("PERSIST short => 1\n TTL short => -1\n PERSIST free => 0").await;
 }
 
 #[tokio::test]
@@ -192,6 +201,8 @@ async fn the_handshake_and_the_sentinel_lookup_name_the_gateway() {
         format!(r#"["127.0.0.1", "{port}"]"#)
     );
     assert!(redis.ask("HELLO 3 SETNAME worker").await.contains(r#""proto", 3"#));
+    redis.write(b"PING\r\n").await;
+    assert_eq!(redis.reply().await, "PONG");
     redis.check("HELLO 4 => -NOPROTO\n CLIENT GETNAME => \"worker\"\n PING => PONG\n QUIT => OK").await;
     assert_eq!(redis.reply().await, "closed");
 }

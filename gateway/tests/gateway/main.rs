@@ -5,5 +5,6 @@ mod support;
 mod access;
 mod commands;
 mod input;
+mod pipelines;
 mod scripts;
 mod servers;

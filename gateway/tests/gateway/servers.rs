@@ -153,3 +153,29 @@ async fn the_gateway_never_switches_to_another_cluster() {
     assert!(reply.contains("restart the gateway"), "{reply}");
     assert!(second.connect().await.get("k").await.expect("a response").holders.is_empty());
 }
+
+#[tokio::test]
+async fn a_gateway_that_is_cut_off_fails_health_checks_and_recovers() {
+    let cluster = Cluster::start(1).await;
+    let mut settings = settings(&cluster);
+    let tap = tap(&mut settings);
+    let address = start(settings).await;
+    let (mut checker, mut client) = (Redis::connect(&address).await, Redis::connect(&address).await);
+    client.check("GET k => nil").await;
+    tap.drops_responses.store(true, Ordering::SeqCst);
+    // As during an election.
+    checker.check("PING => PONG").await;
+    let mut ping = async || {
+        checker.write(b"PING\r\n").await;
+        checker.any_reply().await
+    };
+    eventually("PING fails", async || ping().await.starts_with("-NOLEADER").then_some(())).await;
+    client.check("SENTINEL get-master-addr-by-name mymaster => nil").await;
+    assert!(client.ask("SENTINEL masters").await.contains("s_down"));
+    client.unanswered(&["GET", "k"]).await;
+    assert_eq!(client.reply().await, "closed", "a Sentinel client must look for another primary");
+
+    tap.drops_responses.store(false, Ordering::SeqCst);
+    eventually("PING succeeds", async || (ping().await == "PONG").then_some(())).await;
+    assert!(!checker.ask("SENTINEL masters").await.contains("s_down"));
+}

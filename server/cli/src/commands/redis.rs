@@ -34,7 +34,7 @@ const DESCRIPTORS_RESERVED: usize = 64;
 /// Speaks the lock subset of the Redis protocol, so applications that use Redis locks only need a new address. A key is
 /// a lock, and its time to live is the lease. The gateway stores nothing, so any number of gateways can serve the same locks.
 ///
-/// Supports SET with NX, XX or IFEQ and a TTL in EX or PX; EXPIRE and PEXPIRE without options; DEL, GET and PTTL; and Lua scripts that use
+/// Supports SET with NX, XX or IFEQ and a TTL in EX or PX; EXPIRE and PEXPIRE without options; PERSIST, DEL, GET and PTTL; and Lua scripts that use
 /// these commands. Commands that store data are rejected, so give your locks their own connection, separate from the cache.
 ///
 /// On a loopback address or a Unix socket, clients act with the gateway's credentials unless they send a password. On any other address,

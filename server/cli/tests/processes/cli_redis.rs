@@ -169,6 +169,10 @@ fn with_tls_a_public_gateway_never_lends_its_certificate() {
         let reply = ask(&mut redis, command);
         assert!(reply.starts_with(start), "{command}: {reply}");
     }
+    send(&mut redis, &["SENTINEL", "get-master-addr-by-name", "mymaster"]);
+    let mut host = [0; "*2\r\n$9\r\nlocalhost".len()];
+    redis.read_exact(&mut host).expect("a reply");
+    assert_eq!(&host, b"*2\r\n$9\r\nlocalhost", "a certificate need not cover the IP address");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -195,6 +199,8 @@ async fn an_expired_jwt_affects_only_the_client_that_sent_it() {
     assert_eq!(ask(&mut other, "SET job v NX EX 600"), "+OK");
     assert_eq!(ask(&mut expiring, &format!("AUTH {lasting}")), "+OK");
     assert_eq!(ask(&mut expiring, "DEL job"), ":1");
+    let reply = ask(&mut expiring, &format!("AUTH {}", SigningKey::p256().sign(&claims(ISSUER, exp + 3_600))));
+    assert!(reply.starts_with("-NOAUTH") && reply.contains("JWKS file"), "not a failure of the server: {reply}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -110,13 +110,68 @@ async fn a_slow_release_frees_an_older_hold_and_one_of_its_own_pipeline() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_abandoned_shorter_ttl_does_not_undo_a_later_renewal() {
+    let mut rig = Rig::start().await;
+    for (slow, acquirer, renewer) in
+        [("GetLock", 0, 0), ("GetLock", 0, 1), ("GetLock", 1, 1), ("Renew", 0, 1), ("Renew", 1, 1)]
+    {
+        assert_eq!(call(&mut connect(&rig.gateways[acquirer]).await, SET_NX).await, Reply::Okay);
+        let mut leaver = connect(&rig.gateways[0]).await;
+        let mut trap = rig.interceptor.trap(slow);
+        send(&mut leaver, &[&["PEXPIRE", "job", "60000"]]).await;
+        let mut caught = trap.next().await;
+        // Later calls pass, while the first stays in the network.
+        drop(trap);
+        sleep(TIMEOUT).await;
+        let renewed = call(&mut connect(&rig.gateways[renewer]).await, &["PEXPIRE", "job", "3600000"]).await;
+        assert_eq!(renewed, Reply::Integer(1));
+        let response = caught.execute().await;
+        caught.respond(response);
+        // After a stall, the gateway's retry can be executed before the renewal, and succeed.
+        let reply = receive(&mut leaver).await;
+        let remaining = rig.holder().await.expect("held").remaining;
+        assert!(remaining > Duration::from_secs(3_000), "{slow}: {reply:?}, and {remaining:?} is left");
+        assert_eq!(rig.bob(DEL).await, Reply::Integer(1));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_slow_cluster_shortens_this_gateways_hold_and_any_other_at_the_second_try() {
+    let mut rig = Rig::start().await;
+    for acquirer in [0, 1] {
+        assert_eq!(call(&mut connect(&rig.gateways[acquirer]).await, SET_NX).await, Reply::Okay);
+        let mut replies = Vec::new();
+        for _ in 0..=acquirer {
+            // So that the version of the previous command is clearly older, even if the gateway stalls.
+            sleep(TIMEOUT).await;
+            let mut trap = rig.interceptor.trap("GetLock");
+            send(&mut rig.ann, &[&["PEXPIRE", "job", "60000"]]).await;
+            let mut read = trap.next().await;
+            sleep(TIMEOUT).await;
+            drop(trap);
+            read.fail();
+            replies.push(receive(&mut rig.ann).await);
+        }
+        assert_eq!(replies.pop(), Some(Reply::Integer(1)));
+        assert!(
+            replies
+                .iter()
+                .all(|reply| matches!(reply, Reply::Error(error) if error.contains("was not shortened")))
+        );
+        assert!(rig.holder().await.expect("held").remaining <= Duration::from_secs(60));
+        assert_eq!(rig.ann(DEL).await, Reply::Integer(1));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_closed_connections_release_is_executed_and_its_acquires_are_not() {
     let mut rig = Rig::start().await;
     assert_eq!(rig.ann(SET_NX).await, Reply::Okay);
     let token = rig.holder().await.expect("held").token.get();
     let mut leaver = connect(&rig.gateways[0]).await;
     let mut trap = rig.interceptor.trap("GetLock");
-    let acquire: &[&str] = &["SET", "task", "1", "NX", "EX", "600"];
+    // On the lock of the slow read, so that it is still buffered when the client leaves.
+    let acquire: &[&str] = &["SET", "other", "1", "NX", "EX", "600"];
     send(&mut leaver, &[SLOW_READ, acquire, SLOW_READ, acquire, RELEASES[0]]).await;
     let mut read = trap.next().await;
     drop((leaver, trap));

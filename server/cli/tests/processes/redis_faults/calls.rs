@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use raftlock::{Client, Holder};
 use raftlock_harness::cluster::{eventually, soon};
+use raftlock_harness::http::metric;
 
 use super::gateway::GatewayProcess;
 use super::interceptor::{CaughtCall, Interceptor};
@@ -14,7 +15,7 @@ use crate::cli_support::Server;
 
 /// No test lasts as long as this lease of ten minutes.
 pub(super) const SET_NX: &[&str] = &["SET", "job", "1", "NX", "PX", "600000"];
-const SET_NX_BRIEFLY: &[&str] = &["SET", "job", "1", "NX", "PX", "1000"];
+pub(super) const SET_NX_BRIEFLY: &[&str] = &["SET", "job", "1", "NX", "PX", "1000"];
 const ACQUIRES: [&[&str]; 2] = [SET_NX, &["EVAL", ACQUIRE, "1", "job", "1", "600000"]];
 pub(super) const DEL: &[&str] = &["DEL", "job"];
 pub(super) const RELEASES: [&[&str]; 3] =
@@ -30,7 +31,7 @@ pub(super) struct Rig {
     observer: Client,
     pub interceptor: Interceptor,
     pub gateways: [GatewayProcess; 2],
-    _server: Server,
+    server: Server,
 }
 
 impl Rig {
@@ -42,7 +43,7 @@ impl Rig {
         gateways.iter().for_each(GatewayProcess::wait_until_listening);
         let observer = Client::connect(server.address.as_str()).await.expect("the server is up");
         let (ann, bob) = (connect(&gateways[0]).await, connect(&gateways[1]).await);
-        Rig { ann, bob, observer, interceptor, gateways, _server: server }
+        Rig { ann, bob, observer, interceptor, gateways, server }
     }
 
     pub async fn ann(&mut self, command: &[&str]) -> Reply {
@@ -72,6 +73,12 @@ impl Rig {
 
     pub async fn holder(&self) -> Option<Holder> {
         self.observer.get("job").await.expect("the server is up").holders.into_iter().next()
+    }
+
+    /// Waits until the server has granted so many locks in total, even if they have expired since.
+    pub async fn wait_for_grants(&self, count: u64) {
+        let granted = async || metric(&self.server.http, "raftlock_grants_total").await;
+        eventually("the lock is granted", async || (granted().await >= count).then_some(())).await;
     }
 
     /// Waits until the lock is free, and lets Bob acquire it.
@@ -418,5 +425,27 @@ async fn concurrent_acquires_survive_a_lost_batch_response_and_a_server_without_
         let count = |wanted: Reply| replies.iter().filter(|reply| **reply == wanted).count();
         assert_eq!((count(Reply::Okay), count(Reply::Nil)), (1, 7), "{replies:?}");
         rig.assert_held().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_acquire_of_a_lock_that_keeps_changing_hands_gets_nil() {
+    let mut rig = Rig::start().await;
+    assert_eq!(rig.bob(SET_NX).await, Reply::Okay);
+    // From now on, Ann's `SET NX` reads first.
+    assert_eq!(rig.ann(SET_NX).await, Reply::Nil);
+    for acquire in ACQUIRES {
+        // One recorded response shows the lock as free to every read.
+        let (_, free) = rig.intercept(&["GET", "free"], "GetLock", async |_, _| {}).await;
+        let mut trap = rig.interceptor.trap("GetLock");
+        let mislead = async {
+            loop {
+                trap.next().await.respond(free.execute().await);
+            }
+        };
+        tokio::select! {
+            reply = rig.ann(acquire) => assert_eq!(reply, Reply::Nil),
+            () = mislead => {}
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Redis clients and native clients that contend for the same locks, and record what they observe in one history.
 //!
-//! A Redis client behaves like a lock library: a unique value for each acquisition, conditional extension and release, and a lease that
+//! A Redis client behaves like a lock library: a unique value for each acquisition, conditional renewal and release, and a lease that
 //! it counts from before it sent the command. It gets no loss signal, so it believes that it holds the lock until that lease is over.
 
 use std::ops::Range;
@@ -274,20 +274,26 @@ impl RedisContender {
 
     async fn work(&mut self, home: usize, tenure: &mut Tenure, value: &str) {
         sleep(self.contender.any_duration(WORK_MS)).await;
+        // As in Redis, a command without a reply may still be on its way to a gateway, and shorten the lease later.
+        let mut shortest_unanswered = Duration::MAX;
         while self.contender.rng.random_ratio(1, 3) {
-            let (sent, ttl) = (Instant::now(), self.contender.any_duration(TTL_MS));
+            let longer = self.contender.rng.random_range(1..=2);
+            let (sent, ttl) = (Instant::now(), longer * self.contender.any_duration(TTL_MS));
+            let reliable = ttl.min(shortest_unanswered).mul_f64(self.reliance);
+            tenure.deadline = tenure.deadline.min(sent + reliable);
             let command = ["EVAL", EXTEND, "1", &tenure.lock, value, &ttl.as_millis().to_string()];
             let gateway = self.any_gateway(home);
             match self.call(gateway, &command).await {
                 // A confirmed extension proves that the lock was held throughout, even if the confirmation came late.
                 Some(Reply::Integer(1)) => {
-                    tenure.deadline = tenure.deadline.max(sent + ttl.mul_f64(self.reliance));
+                    tenure.deadline = sent + reliable;
                     self.contender.count("extensions");
                 }
                 Some(reply) if Instant::now() < tenure.deadline => {
                     self.wrong("an extension within the lease", &tenure.lock, &reply);
                 }
-                _ => {}
+                Some(_) => {}
+                None => shortest_unanswered = shortest_unanswered.min(ttl),
             }
             sleep(self.contender.any_duration(WORK_MS)).await;
         }
@@ -311,13 +317,21 @@ impl RedisContender {
     /// Returns `None` if the outcome is unknown.
     async fn call(&mut self, gateway: usize, command: &[&str]) -> Option<Reply> {
         let limit = REPLY_TIMEOUTS_MS[self.contender.rng.random_range(0..REPLY_TIMEOUTS_MS.len())];
+        // As on a connection that several callers share.
+        let ahead = self.contender.rng.random_ratio(1, 3).then(|| self.contender.any_lock());
         let (address, idle) = &mut self.gateways[gateway];
         let exchange = async {
             let mut connection = match idle.take() {
                 Some(connection) => connection,
                 None => RedisConnection::open(address).await.ok()?,
             };
-            let reply = connection.call(command).await.ok()?;
+            if let Some(lock) = &ahead {
+                connection.send(&["GET", lock]).await.ok()?;
+            }
+            let mut reply = connection.call(command).await.ok()?;
+            if ahead.is_some() {
+                reply = connection.receive().await.ok()?;
+            }
             *idle = Some(connection);
             Some(reply)
         };
@@ -328,8 +342,10 @@ impl RedisContender {
             Some(Reply::Error(error)) if error.starts_with("TRYAGAIN") => {
                 self.contender.count("TRYAGAIN replies")
             }
-            Some(Reply::Error(error)) if error.contains("was not released") => {
-                self.contender.count("releases that were too late")
+            Some(Reply::Error(error))
+                if error.contains("was not released") || error.contains("was not shortened") =>
+            {
+                self.contender.count("commands that were too late")
             }
             Some(reply @ Reply::Error(_)) => self.wrong(command[0], &command[1..].join(" "), &reply),
             Some(reply) => return Some(reply),

@@ -3,6 +3,7 @@
 //! ```text
 //! calls        one lost, late or repeated call per test
 //! abandoned    commands whose client has given up
+//! pipelined    replies that wait behind a slow command
 //! interceptor  the proxy that loses, delays and repeats those calls
 //! chaos        random faults under contention, judged by the history checks
 //! contenders   its Redis clients and native clients
@@ -21,4 +22,5 @@ mod contenders;
 mod deployment;
 mod gateway;
 mod interceptor;
+mod pipelined;
 pub mod redis;
