@@ -32,11 +32,12 @@ FROM scratch
 COPY --from=build /image /
 # The UID is fixed, because volumes retain it. A bind-mounted host directory must be owned by this UID.
 COPY --from=build --chown=10001:10001 /data /var/lib
-# A container's loopback address is unreachable from outside, so the server listens on all interfaces.
+# A container's loopback address is unreachable from outside, so the server listens on all interfaces. [::] accepts both
+# IPv6 and IPv4, and falls back to 0.0.0.0 on a host without IPv6.
 ENV PATH=/usr/local/bin \
-    RAFTLOCK_LISTEN=0.0.0.0:50051 \
-    RAFTLOCK_PEER_LISTEN=0.0.0.0:50052 \
-    RAFTLOCK_HTTP_LISTEN=0.0.0.0:50053 \
+    RAFTLOCK_LISTEN=[::]:50051 \
+    RAFTLOCK_PEER_LISTEN=[::]:50052 \
+    RAFTLOCK_HTTP_LISTEN=[::]:50053 \
     RAFTLOCK_DATA_DIR=/var/lib/raftlock
 # Numeric, so that an orchestrator can verify that the user is not root.
 USER 10001:10001
