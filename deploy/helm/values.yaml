@@ -1,4 +1,7 @@
 # See docs/operations/kubernetes.md. Changing a value that affects the servers' pods triggers a rolling restart, unless noted otherwise.
+#
+# An umbrella chart can also set `enabled`, for the `condition` of its dependency, and `global.imageRegistry`, which is prepended to
+# every image that names no registry.
 
 image:
   # The image in your registry, built from the Dockerfile.
@@ -7,16 +10,26 @@ image:
   tag: ""
   # Secret names, such as [registry-login].
   pullSecrets: []
+  # Always, IfNotPresent or Never. Default: Kubernetes decides by the tag.
+  pullPolicy: ""
 
 # 3 or 5. Changing this restarts no server. Follow "Scale" in the documentation.
+# 1 is for development: every restart is an outage, and the cluster cannot be scaled.
 replicas: 3
 
 # The servers' --cluster-name. Pass the same name to `raftlock cert`. Cannot be changed after installation.
 clusterName: raftlock
 
+# The DNS domain of the Kubernetes cluster, for the Service's fully qualified name in the certificate.
+clusterDomain: cluster.local
+
 tls:
   # The Secret with ca.crt, tls.crt and tls.key. Servers reload it without a restart.
   secretName: raftlock-tls
+  # A ConfigMap with the CAs to trust instead of the Secret's ca.crt. See "Renew the CA" in the documentation.
+  caBundle:
+    configMap: ""
+    key: ca.crt
   # Have cert-manager create and renew that Secret.
   certManager:
     enabled: false
@@ -31,6 +44,8 @@ tls:
 # The contents of the ACL file, with permissions and quotas: `--set-file acl=auth.toml`. Setting it for the first time restarts the
 # servers; later changes do not. Without an ACL file, every client with a certificate can use every lock.
 acl: ""
+# Reject an empty `acl`. Set this with --set-file, because the chart cannot tell an empty file from no file.
+aclRequired: false
 
 # Accept the cluster's service account tokens as auth tokens. Requires `acl`.
 serviceAccountTokens:
@@ -55,6 +70,9 @@ history: ""
 extraArgs: []
 # Additional environment variables, such as [{name: RAFTLOCK_LOG, value: debug}].
 extraEnv: []
+# Additional volumes for the servers' pods, and their mounts in the server's container.
+extraVolumes: []
+extraVolumeMounts: []
 
 # The volume claim of each server. Kubernetes does not allow changing these after installation.
 storage:
@@ -74,23 +92,88 @@ zones:
   # Leave a pod pending rather than spread the servers unevenly. Every eligible node then needs the label above.
   required: false
 
-# These four apply to the servers and to the upgrade check's pod.
+# nodeAffinity applies to all pods, and the other keys to the servers. podAntiAffinity replaces the default of one server per node, so
+# {podAntiAffinity: {}} lets servers share a node.
+affinity: {}
+
+# Labels for all objects and pods, except volume claims. The label `app` is reserved.
+commonLabels: {}
+
+# These apply to all pods: the servers, the upgrade check, the gateway and the dashboard.
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
 podAnnotations: {}
+podLabels: {}
+# Overrides fields of the pods' security context, such as {runAsUser: 2000, fsGroup: 2000}. Choose the user before installing, because
+# it owns the data directories.
+podSecurityContext: {}
+# Set no user or group IDs, so that OpenShift can assign them.
+openshift: false
+
+# The pods' service account, which needs no permissions. The upgrade check runs before Helm creates objects, so with `create` it uses
+# the namespace's default account.
+serviceAccount:
+  create: false
+  # Default: raftlock with `create`, otherwise the namespace's default account.
+  name: ""
+  annotations: {}
+
+# The Service for clients. Changing it restarts no server.
+service:
+  # ClusterIP, NodePort or LoadBalancer. Add external names to the servers' certificate.
+  type: ClusterIP
+  annotations: {}
+  # PreferDualStack or RequireDualStack. Default: the cluster's primary IP family only.
+  ipFamilyPolicy: ""
 
 # Restrict the peer port to the servers.
 networkPolicy:
   enabled: true
+  # Who may connect to the client port, the metrics port and the gateway. Each is the `from` list of an ingress rule, such as
+  # [{namespaceSelector: {matchLabels: {team: payments}}}]. Default: everyone. The chart's own pods can always reach the client port.
+  clientsFrom: []
+  metricsFrom: []
+  gatewayFrom: []
+
+# The Redis gateway, at raftlock-redis:6380. Requires `acl`, because each client sends its auth token as the password.
+gateway:
+  enabled: false
+  replicas: 2
+  # The Secret with the gateway's ca.crt, tls.crt and tls.key. Never use the servers' Secret, which gives full control of the cluster.
+  secretName: raftlock-redis-tls
+  # Serve without TLS and without that Secret, if a service mesh encrypts the traffic. Clients still need a password.
+  insecure: false
+  # Additional flags for `raftlock redis`, such as [--ttl-if-missing=24h].
+  extraArgs: []
+  # The same keys as `service` above.
+  service: {}
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+    limits: {memory: 512Mi}
+
+# The web dashboard. It has no Service: use `kubectl port-forward`. For Grafana, see `monitoring`.
+dashboard:
+  enabled: false
+  # The Secret with a client certificate, tls.crt and tls.key. The dashboard has that client's permissions.
+  secretName: raftlock-dashboard-tls
+  # Set to false to allow revoking locks.
+  readOnly: true
+  resources:
+    requests: {cpu: 10m, memory: 64Mi}
+    limits: {memory: 256Mi}
 
 # A hook that refuses an upgrade, rollback or adoption if a voter is not ready, a voter's pod would be deleted, or `acl` is invalid.
+# A rollback may proceed if only the pod with the highest ordinal is not ready.
 upgradeCheck:
   # Set to false for a single upgrade to override a refusal, at the risk of quorum loss. This also skips the checks for leftover volume
   # claims, a missing TLS Secret and a dropped `acl`.
   enabled: true
   # Default: the servers' image. The image must have `raftlock health --before-restart`, so set this when the servers run an older one.
   image: ""
+  # For the hook's pod only, such as {sidecar.istio.io/inject: "false"}. These override podLabels and podAnnotations.
+  podLabels: {}
+  podAnnotations: {}
 
 monitoring:
   # These two need the Prometheus Operator. Set the labels that your Prometheus selects, such as {release: kube-prometheus-stack}.

@@ -1,6 +1,6 @@
 # Generated from deploy/helm by `UPDATE_MANIFESTS=1 tests/external/run kubernetes -k chart`.
 ---
-# Restricts the peer port to RaftLock servers. The client port and the HTTP port (probes and metrics) stay open.
+# Restricts the peer port to RaftLock servers. By default, the client port and the HTTP port (probes and metrics) stay open.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -41,3 +41,5 @@ spec:
   selector: {app: raftlock}
   ports:
     - {name: peers, port: 50052}
+    # A service mesh routes only the declared ports of a headless Service.
+    - {name: clients, port: 50051}

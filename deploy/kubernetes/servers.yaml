@@ -32,10 +32,12 @@ spec:
     matchLabels: {app: raftlock}
   template:
     metadata:
-      labels: {app: raftlock}
+      labels:
+        app: raftlock
     spec:
-      # One server per Kubernetes node, so that a node failure takes down only one server.
+      automountServiceAccountToken: false
       affinity:
+        # One server per Kubernetes node, so that a node failure takes down only one server.
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
@@ -49,14 +51,13 @@ spec:
             matchLabels: {app: raftlock}
       # A graceful shutdown, including the leadership transfer, takes at most 10 seconds.
       terminationGracePeriodSeconds: 15
-      automountServiceAccountToken: false
+      # Change ownership only on a new volume. Otherwise every start would make the data directory accessible to the group.
       securityContext:
-        runAsNonRoot: true
-        # The group of the image's user, which needs to write to the volume and read the certificates.
         fsGroup: 10001
-        # Change ownership only on a new volume. Otherwise every start would make the data directory accessible to the group.
         fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+        runAsNonRoot: true
+        seccompProfile:
+          type: RuntimeDefault
       containers:
         - name: raftlock
           image: "raftlock:0.1.2"

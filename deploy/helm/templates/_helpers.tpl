@@ -1,11 +1,10 @@
 {{/*
 Object names, the selector and the claim template are fixed, and do not depend on the release name. They identify the servers' volumes
 and addresses, so other names would bootstrap a second cluster. A namespace therefore holds one cluster.
-*/}}
 
-{{- define "raftlock.image" -}}
-{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
-{{- end }}
+`helm upgrade --reuse-values` replaces values.yaml with that of the installed chart. A value that an earlier chart lacks can therefore be
+missing, along with its parent: read it as (.Values.parent).child, and repeat its default.
+*/}}
 
 {{/* The Prometheus job, by which the alerts and the dashboard tell clusters apart. */}}
 {{- define "raftlock.job" -}}
@@ -25,65 +24,41 @@ and addresses, so other names would bootstrap a second cluster. A namespace ther
 {{- end }}
 {{- end }}
 
+{{- define "raftlock.labels" -}}
+{{- with .Values.commonLabels }}
+  labels: {{ toJson . }}
+{{- end }}
+{{- end }}
+
 {{/*
-Metadata for the objects that the servers need. Uninstalling a refused adoption, which --atomic does by itself, must not delete the
-running cluster.
+Labels and annotations for the objects that the servers need. Takes the root context, and optionally annotations. Uninstalling a refused
+adoption, which --atomic does by itself, must not delete the running cluster.
 */}}
-{{- define "raftlock.keep" -}}
-{{- if include "raftlock.adopting" . }}
-  annotations: {helm.sh/resource-policy: keep}
+{{- define "raftlock.metadata" -}}
+{{- include "raftlock.labels" (first .) }}
+{{- $annotations := deepCopy (first (rest .) | default dict) }}
+{{- if include "raftlock.adopting" (first .) }}{{ $_ := set $annotations "helm.sh/resource-policy" "keep" }}{{ end }}
+{{- with $annotations }}
+  annotations: {{ toJson . }}
 {{- end }}
 {{- end }}
 
-{{/* Pod settings that the servers and the hook share. */}}
-{{- define "raftlock.placement" -}}
-{{- with .Values.image.pullSecrets }}
-      imagePullSecrets:
-        {{- range . }}
-        - name: {{ quote . }}
-        {{- end }}
+{{/* The configurable part of a Service's spec. Takes `service` or `gateway.service`. */}}
+{{- define "raftlock.serviceSpec" -}}
+{{- if ne (.type | default "ClusterIP") "ClusterIP" }}
+  type: {{ .type }}
 {{- end }}
-{{- with .Values.nodeSelector }}
-      nodeSelector: {{ toJson . }}
-{{- end }}
-{{- with .Values.tolerations }}
-      tolerations: {{ toJson . }}
-{{- end }}
-{{- with .Values.priorityClassName }}
-      priorityClassName: {{ quote . }}
+{{- with .ipFamilyPolicy }}
+  ipFamilyPolicy: {{ . }}
 {{- end }}
 {{- end }}
 
-{{/* Settings that the hook's containers share. */}}
-{{- define "raftlock.checkContainer" }}
-          terminationMessagePolicy: FallbackToLogsOnError
-          resources:
-            requests: {cpu: 10m, memory: 64Mi}
-            limits: {memory: 64Mi}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+{{/* The client address of every server that this revision keeps. */}}
+{{- define "raftlock.endpoints" -}}
+{{- range until (int .Values.replicas) }}{{ if . }},{{ end }}raftlock-{{ . }}.raftlock-peers.{{ $.Release.Namespace }}.svc:50051{{ end }}
 {{- end }}
 
-{{/* The part that the init container and the sidecar for the API server's keys share. */}}
-{{- define "raftlock.fetchKeys" -}}
-image: {{ quote .Values.serviceAccountTokens.image }}
-command:
-  - sh
-  - -c
-  - |
-    {{- .Files.Get "files/fetch-keys.sh" | replace "\r" "" | trim | nindent 4 }}
-  - fetch-keys
-resources: {{ toJson .Values.serviceAccountTokens.resources }}
-securityContext:
-  # Numeric, because the kubelet cannot verify that an image's named user is not root.
-  runAsUser: 10001
-  runAsGroup: 10001
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: {drop: [ALL]}
-volumeMounts:
-  - {name: api, mountPath: /api, readOnly: true}
-  - {name: api-keys, mountPath: /keys}
+{{/* The ConfigMap with the trusted CAs and its key, or nothing if they come from the servers' Secret. */}}
+{{- define "raftlock.caBundle" -}}
+{{- with (.Values.tls.caBundle).configMap }}{name: {{ quote . }}, key: {{ $.Values.tls.caBundle.key | default "ca.crt" | quote }}}{{ end }}
 {{- end }}

@@ -4,7 +4,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: raftlock-acl
-  {{- include "raftlock.keep" . }}
+  {{- include "raftlock.metadata" (list .) }}
 data:
   auth.toml: {{ toJson .Values.acl }}
 {{- end }}

@@ -5,7 +5,7 @@ apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
   name: raftlock
-  {{- include "raftlock.keep" $ }}
+  {{- include "raftlock.metadata" (list $) }}
 spec:
   secretName: {{ quote $.Values.tls.secretName }}
   issuerRef: {{ toJson .issuerRef }}
@@ -17,7 +17,9 @@ spec:
   dnsNames:
     - peer.{{ $.Values.clusterName }}.raftlock
     - raftlock
+    - raftlock.{{ $.Release.Namespace }}
     - raftlock.{{ $.Release.Namespace }}.svc
+    - raftlock.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain | default "cluster.local" }}
     - "*.raftlock-peers.{{ $.Release.Namespace }}.svc"
     - localhost
     {{- range .extraDnsNames }}

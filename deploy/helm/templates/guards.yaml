@@ -3,6 +3,28 @@
 {{- if and (or .Values.serviceAccountTokens.enabled .Values.oidcIssuers) (not .Values.acl) }}
   {{- fail "serviceAccountTokens and oidcIssuers require acl, which maps tokens to principals: add --set-file acl=auth.toml" }}
 {{- end }}
+{{- if and (or .Values.aclRequired .Values.acl) (not (trim (.Values.acl | default ""))) }}
+  {{- fail "acl is empty: pass an ACL file that defines a principal, with --set-file acl=auth.toml" }}
+{{- end }}
+{{- if and (.Values.gateway).enabled (not .Values.acl) }}
+  {{- fail "gateway.enabled requires acl, because Redis clients send an auth token as their password: add --set-file acl=auth.toml" }}
+{{- end }}
+{{- range list "gateway" "dashboard" }}
+  {{- $part := get $.Values . | default dict }}
+  {{- if and $part.enabled (eq ($part.secretName | default "") $.Values.tls.secretName) }}
+    {{- fail (printf "%s.secretName must not be %s, whose certificate gives full control of the cluster: issue a separate one" . $part.secretName) }}
+  {{- end }}
+{{- end }}
+{{- range list .Values.commonLabels .Values.podLabels .Values.upgradeCheck.podLabels }}
+  {{- if hasKey (. | default dict) "app" }}
+    {{- fail "commonLabels and podLabels must not contain the label app, which the chart's selectors use: try app.kubernetes.io/name" }}
+  {{- end }}
+{{- end }}
+{{- with .Values.networkPolicy }}
+  {{- if and (not .enabled) (or .clientsFrom .metricsFrom .gatewayFrom) }}
+    {{- fail "clientsFrom, metricsFrom and gatewayFrom require networkPolicy.enabled" }}
+  {{- end }}
+{{- end }}
 {{- if regexMatch `^[^\s\[=#]+$` (.Values.acl | default "") }}
   {{- fail "acl must be the contents of the ACL file, not its name: use --set-file acl=auth.toml" }}
 {{- end }}
@@ -36,6 +58,10 @@
 {{- range (lookup "v1" "PersistentVolumeClaim" $namespace "").items }}
   {{- if regexMatch "^data-raftlock-[0-9]+$" .metadata.name }}
     {{- $claims = append $claims .metadata.name }}
+    {{- $wasSingle := hasKey (.metadata.labels | default dict) "raftlock/single-server" }}
+    {{- if ne $wasSingle (eq (int $.Values.replicas) 1) }}
+      {{- fail (printf "replicas cannot change to or from 1: volume claim %s belongs to %s, got replicas=%d. To start over and lose all locks, uninstall the release and run `kubectl -n %s delete pvc -l app=raftlock`" .metadata.name (ternary "a single server" "a cluster of several servers" $wasSingle) (int $.Values.replicas) $namespace) }}
+    {{- end }}
   {{- else if and $.Release.IsInstall (eq (dig "metadata" "labels" "app" "" .) "raftlock") }}
     {{- fail (printf "volume claim %s belongs to a RaftLock installation with other names. %s" .metadata.name $second) }}
   {{- end }}
@@ -74,6 +100,13 @@
   {{- /* Otherwise the hook's pod would wait for its volume until the deadline, and print nothing. */}}
   {{- if and $.Values.upgradeCheck.enabled (not (lookup "v1" "Secret" $namespace $.Values.tls.secretName)) }}
     {{- fail (printf "the upgrade check needs Secret %s, which does not exist in namespace %s. Create it first. If cert-manager will create it during this upgrade, check that all servers are ready, then add --set upgradeCheck.enabled=false" $.Values.tls.secretName $namespace) }}
+  {{- end }}
+
+  {{- with ($.Values.tls.caBundle).configMap }}
+    {{- $key := (include "raftlock.caBundle" $ | fromYaml).key }}
+    {{- if and $.Values.upgradeCheck.enabled (not (dig "data" $key "" (lookup "v1" "ConfigMap" $namespace .))) }}
+      {{- fail (printf "tls.caBundle needs ConfigMap %s with the key %s in namespace %s. Create it first" . $key $namespace) }}
+    {{- end }}
   {{- end }}
 
   {{- if and $.Values.upgradeCheck.enabled (eq (int .spec.replicas) 3) (eq (int $.Values.replicas) 5) }}

@@ -7,7 +7,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
   name: raftlock
-  labels: {{ toJson .labels }}
+  labels: {{ mergeOverwrite dict ($.Values.commonLabels | default dict) .labels | toJson }}
 spec:
   selector:
     matchLabels: {app: raftlock}
@@ -20,7 +20,11 @@ spec:
         # Prometheus connects to pod addresses, which are not in the certificate.
         serverName: raftlock.{{ $.Release.Namespace }}.svc
         ca:
+          {{- with include "raftlock.caBundle" $ }}
+          configMap: {{ . }}
+          {{- else }}
           secret: {name: {{ quote $.Values.tls.secretName }}, key: ca.crt}
+          {{- end }}
       relabelings:
         - {action: replace, targetLabel: job, replacement: {{ quote $job }}}
         # A pod keeps its name when it is replaced, but not its address.
@@ -42,7 +46,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: raftlock
-  labels: {{ toJson .labels }}
+  labels: {{ mergeOverwrite dict ($.Values.commonLabels | default dict) .labels | toJson }}
 spec:
   {{- toYaml $rules | nindent 2 }}
 {{- end }}
@@ -54,7 +58,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: raftlock-dashboard
-  labels: {{ toJson .labels }}
+  labels: {{ mergeOverwrite dict ($.Values.commonLabels | default dict) .labels | toJson }}
 data:
   raftlock.json: {{ include "raftlock.linkedFile" (list $ "dashboard.json") | mustFromJson | toJson | quote }}
 {{- end }}

@@ -3,8 +3,9 @@ apiVersion: v1
 kind: Service
 metadata:
   name: raftlock
-  {{- include "raftlock.keep" . }}
+  {{- include "raftlock.metadata" (list . (.Values.service).annotations) }}
 spec:
+  {{- include "raftlock.serviceSpec" (.Values.service | default dict) }}
   selector: {app: raftlock}
   ports:
     - {name: clients, port: 50051}
@@ -14,7 +15,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: raftlock-peers
-  {{- include "raftlock.keep" . }}
+  {{- include "raftlock.metadata" (list .) }}
 spec:
   clusterIP: None
   # Servers must discover each other before any of them can become ready.
@@ -22,14 +23,16 @@ spec:
   selector: {app: raftlock}
   ports:
     - {name: peers, port: 50052}
+    # A service mesh routes only the declared ports of a headless Service.
+    - {name: clients, port: 50051}
 {{- if .Values.networkPolicy.enabled }}
 ---
-# Restricts the peer port to RaftLock servers. The client port and the HTTP port (probes and metrics) stay open.
+# Restricts the peer port to RaftLock servers. By default, the client port and the HTTP port (probes and metrics) stay open.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: raftlock
-  {{- include "raftlock.keep" . }}
+  {{- include "raftlock.metadata" (list .) }}
 spec:
   podSelector:
     matchLabels: {app: raftlock}
@@ -40,7 +43,26 @@ spec:
             matchLabels: {app: raftlock}
       ports:
         - port: 50052
+    {{- with .Values.networkPolicy }}
+    {{- if or .clientsFrom .metricsFrom }}
+    - ports:
+        - port: 50051
+      {{- with .clientsFrom }}
+      from:
+        - podSelector:
+            matchExpressions:
+              - {key: app, operator: In, values: [raftlock, raftlock-upgrade-check, raftlock-redis, raftlock-dashboard]}
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+    - ports:
+        - port: 50053
+      {{- with .metricsFrom }}
+      from: {{ toJson . }}
+      {{- end }}
+    {{- else }}
     - ports:
         - port: 50051
         - port: 50053
+    {{- end }}
+    {{- end }}
 {{- end }}

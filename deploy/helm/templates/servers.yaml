@@ -1,17 +1,28 @@
+{{- $isSingle := eq (int .Values.replicas) 1 }}
+{{- if not $isSingle }}
 # The size of a new cluster; servers that belong to a cluster ignore it. It is outside the pod template so that scaling restarts no server.
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: raftlock-bootstrap
-  {{- include "raftlock.keep" . }}
+  {{- include "raftlock.metadata" (list .) }}
 data:
   servers: {{ quote .Values.replicas }}
 ---
+{{- end }}
+{{- if (.Values.serviceAccount).create }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ .Values.serviceAccount.name | default "raftlock" | quote }}
+  {{- include "raftlock.metadata" (list . .Values.serviceAccount.annotations) }}
+---
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: raftlock
-  {{- include "raftlock.keep" . }}
+  {{- include "raftlock.metadata" (list .) }}
 spec:
   serviceName: raftlock-peers
   replicas: {{ .Values.replicas }}
@@ -22,23 +33,24 @@ spec:
     matchLabels: {app: raftlock}
   template:
     metadata:
-      labels: {app: raftlock}
-      {{- $annotations := deepCopy (.Values.podAnnotations | default dict) }}
+      {{- $annotations := dict }}
       {{- if .Values.serviceAccountTokens.enabled }}
       {{- $_ := set $annotations "kubectl.kubernetes.io/default-container" "raftlock" }}
       {{- end }}
-      {{- with $annotations }}
-      annotations: {{ toJson . }}
-      {{- end }}
+      {{- include "raftlock.podMetadata" (list . "raftlock" (dict "podAnnotations" $annotations)) }}
     spec:
-      {{- include "raftlock.placement" . }}
-      # One server per Kubernetes node, so that a node failure takes down only one server.
+      {{- include "raftlock.podSpec" . }}
+      {{- include "raftlock.serviceAccount" . }}
       affinity:
+        {{- with .Values.affinity }}{{ toYaml . | nindent 8 }}{{ end }}
+        {{- if not (hasKey (.Values.affinity | default dict) "podAntiAffinity") }}
+        # One server per Kubernetes node, so that a node failure takes down only one server.
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels: {app: raftlock}
+        {{- end }}
       topologySpreadConstraints:
         - topologyKey: {{ .Values.zones.topologyKey }}
           maxSkew: 1
@@ -47,23 +59,17 @@ spec:
             matchLabels: {app: raftlock}
       # A graceful shutdown, including the leadership transfer, takes at most 10 seconds.
       terminationGracePeriodSeconds: 15
-      automountServiceAccountToken: false
-      securityContext:
-        runAsNonRoot: true
-        # The group of the image's user, which needs to write to the volume and read the certificates.
-        fsGroup: 10001
-        # Change ownership only on a new volume. Otherwise every start would make the data directory accessible to the group.
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+      # Change ownership only on a new volume. Otherwise every start would make the data directory accessible to the group.
+      {{- include "raftlock.podSecurityContext" (list . (dict "fsGroupChangePolicy" "OnRootMismatch")) }}
       {{- if .Values.serviceAccountTokens.enabled }}
       # Without keys, a server would become ready but reject every service account token.
       initContainers:
         - name: fetch-keys
-          {{- include "raftlock.fetchKeys" . | nindent 10 }}
+          {{- include "raftlock.fetchKeys" . }}
       {{- end }}
       containers:
         - name: raftlock
-          image: {{ include "raftlock.image" . | quote }}
+          {{- include "raftlock.image" (list . "") }}
           args:
             - serve
             - --seeds=raftlock-peers
@@ -98,10 +104,14 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: POD_NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-            - name: RAFTLOCK_BOOTSTRAP_EXPECT
+            {{- range list "RAFTLOCK_BOOTSTRAP_EXPECT" "RAFTLOCK_VOTERS" }}
+            - name: {{ . }}
+              {{- if $isSingle }}
+              value: "1"
+              {{- else }}
               valueFrom: {configMapKeyRef: {name: raftlock-bootstrap, key: servers}}
-            - name: RAFTLOCK_VOTERS
-              valueFrom: {configMapKeyRef: {name: raftlock-bootstrap, key: servers}}
+              {{- end }}
+            {{- end }}
             {{- range .Values.extraEnv }}
             - {{ toJson . }}
             {{- end }}
@@ -125,10 +135,7 @@ spec:
           # lowering `table_bytes_max` with `raftlock limits`. There is no CPU limit, because a throttled leader loses leadership.
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+          {{- include "raftlock.containerSecurityContext" . }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/raftlock}
             # Mount the whole directory: with `subPath`, the server would not see rotated certificates.
@@ -139,15 +146,17 @@ spec:
             {{- range $index, $_ := .Values.oidcIssuers }}
             - {name: oidc-{{ $index }}, mountPath: /etc/raftlock/oidc-{{ $index }}, readOnly: true}
             {{- end }}
+            {{- range .Values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
         {{- if .Values.serviceAccountTokens.enabled }}
             - {name: api-keys, mountPath: /etc/raftlock/api-keys, readOnly: true}
         - name: refresh-keys
-          {{- include "raftlock.fetchKeys" . | nindent 10 }}
+          {{- include "raftlock.fetchKeys" . }}
           args: [{{ quote .Values.serviceAccountTokens.refreshSeconds }}]
         {{- end }}
       volumes:
-        - name: tls
-          secret: {secretName: {{ quote .Values.tls.secretName }}, defaultMode: 0440}
+        {{- include "raftlock.tlsVolume" (list . .Values.tls.secretName) }}
         {{- if .Values.acl }}
         - name: acl
           configMap: {name: raftlock-acl}
@@ -166,10 +175,17 @@ spec:
               - serviceAccountToken: {path: token}
               - configMap: {name: kube-root-ca.crt}
         {{- end }}
+        {{- range .Values.extraVolumes }}
+        - {{ toJson . }}
+        {{- end }}
   # Use a local disk or block storage, not NFS. Sized for the log plus snapshots of a full lock table.
   volumeClaimTemplates:
     - metadata:
         name: data
+        {{- if $isSingle }}
+        # A single server has no quorum check. This template is immutable, so the API server itself refuses to turn a cluster into one.
+        labels: {raftlock/single-server: "true"}
+        {{- end }}
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.storage.className }}
@@ -183,7 +199,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: raftlock
-  {{- include "raftlock.keep" . }}
+  {{- include "raftlock.metadata" (list .) }}
 spec:
   maxUnavailable: 1
   selector:
