@@ -7,7 +7,7 @@ import traceback
 from pathlib import Path
 
 from .lab import Lab
-from .scenarios import SCENARIOS
+from .scenarios import IPV6_ONLY, SCENARIOS
 from .tools import Programs
 
 if os.getpid() != 1:
@@ -15,7 +15,7 @@ if os.getpid() != 1:
 directory, name = Path(sys.argv[1]), sys.argv[2]
 # On exit, the kernel kills the other processes.
 try:
-    lab = Lab(Programs(**json.loads((directory / "programs.json").read_text())), directory / name)
+    lab = Lab(Programs(**json.loads((directory / "programs.json").read_text())), directory / name, is_ipv6=name in IPV6_ONLY)
     SCENARIOS[name](lab)
     lab.step("passed")
 except Exception:  # noqa: BLE001

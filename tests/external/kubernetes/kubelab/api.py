@@ -10,6 +10,8 @@ from .support import PATIENCE, Failed, Json, in_background
 
 #: The scenario's own address, where the API server, DNS and the kubelet listen.
 HOST = "10.88.0.1"
+#: The same for the pods of an IPv6-only cluster.
+HOST_IPV6 = "fd00:88::1"
 NAMESPACE = "locks"
 IN_NAMESPACE = f"/api/v1/namespaces/{NAMESPACE}"
 TOKEN = "admin"

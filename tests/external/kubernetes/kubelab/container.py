@@ -4,6 +4,7 @@ import contextlib
 import os
 import re
 import shlex
+import socket
 import subprocess
 import time
 from dataclasses import dataclass
@@ -101,10 +102,14 @@ class Container:
         if not probe or time.monotonic() < self._due.get(kind, 0):
             return None
         self._due[kind] = time.monotonic() + probe["periodSeconds"]
-        get = probe["httpGet"]
-        port = next(port["containerPort"] for port in self.spec["ports"] if port["name"] == get["port"])
+        action, address = probe.get("httpGet") or probe["tcpSocket"], self._around.sandbox.ip
+        port = next(port["containerPort"] for port in self.spec["ports"] if port["name"] == action["port"])
         try:
-            OPENER.open(f"{get['scheme']}://{self._around.sandbox.ip}:{port}{get['path']}", timeout=probe["timeoutSeconds"]).close()
+            if "httpGet" in probe:
+                host = f"[{address}]" if ":" in address else address
+                OPENER.open(f"{action['scheme']}://{host}:{port}{action['path']}", timeout=probe["timeoutSeconds"]).close()
+            else:
+                socket.create_connection((address, port), probe["timeoutSeconds"]).close()
             self._failures[kind] = 0
         except OSError:
             self._failures[kind] = self._failures.get(kind, 0) + 1

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from . import api
 from .api import HOST, NAMESPACE, TOKEN
+from .network import SERVICES, SERVICES_IPV6
 from .support import run, spawn, until
 from .tools import BIN
 
@@ -15,7 +16,7 @@ KUBELET_PORT = 10250
 #: The zone of each node. Most nodes are in one zone, so that the scheduler does not spread the servers by chance.
 ZONES = {f"node-{number}": zone for number, zone in enumerate("aaaaaabbcc")}
 
-CONTROLLERS = "statefulset,job,disruption,garbagecollector,serviceaccount,root-ca-cert-publisher,pvc-protection"
+CONTROLLERS = "statefulset,deployment,replicaset,job,disruption,garbagecollector,serviceaccount,root-ca-cert-publisher,pvc-protection"
 
 
 class ControlPlane:
@@ -25,14 +26,15 @@ class ControlPlane:
         self.certificate, self.key = directory / "apiserver.crt", directory / "apiserver.key"
         self.kubeconfig = directory / "kubeconfig"
 
-    def start(self) -> None:
+    def start(self, is_ipv6: bool) -> None:
+        address, services = ("::", SERVICES_IPV6) if is_ipv6 else (HOST, SERVICES)
         self._write_credentials()
         self._spawn("etcd", "--data-dir", self.directory / "etcd", "--unsafe-no-fsync")
         self._spawn(
-            "kube-apiserver", "--etcd-servers=http://127.0.0.1:2379", f"--bind-address={HOST}", f"--advertise-address={HOST}",
+            "kube-apiserver", "--etcd-servers=http://127.0.0.1:2379", f"--bind-address={address}", f"--advertise-address={HOST}",
             "--secure-port=443", "--cert-dir", self.directory, "--token-auth-file", self.directory / "tokens", "--authorization-mode=RBAC",
             "--service-account-key-file", self.signing_key, "--service-account-signing-key-file", self.signing_key,
-            f"--service-account-issuer={ISSUER}", "--service-cluster-ip-range=10.89.0.0/24", "--endpoint-reconciler-type=none",
+            f"--service-account-issuer={ISSUER}", f"--service-cluster-ip-range={services}", "--endpoint-reconciler-type=none",
             "--disable-admission-plugins=TaintNodesByCondition", "--watch-cache=false", "--enable-priority-and-fairness=false",
         )  # fmt: skip
         until("the API server is ready", api.is_ready)

@@ -1,28 +1,29 @@
-"""Cluster DNS: the A records of Services and of the pods behind headless Services."""
+"""Cluster DNS: the A or AAAA records of Services and of the pods behind headless Services."""
 
 import socket
 import struct
 
-from .api import HOST, NAMESPACE, Mirror, endpoints
-from .network import DOMAIN
+from .api import NAMESPACE, Mirror, endpoints
+from .network import DOMAIN, Network
 from .support import in_background
 
 HEADER_BYTES = 12
-TYPE_A = 1
+TYPE_A, TYPE_AAAA = 1, 28
 NXDOMAIN = 3
 
 
 class Dns:
-    def __init__(self, services: Mirror, pods: Mirror) -> None:
-        self._services, self._pods = services, pods
+    def __init__(self, services: Mirror, pods: Mirror, network: Network) -> None:
+        self._services, self._pods, self._address = services, pods, network.gateway
+        self._family, self._type = (socket.AF_INET6, TYPE_AAAA) if network.is_ipv6 else (socket.AF_INET, TYPE_A)
         #: Names that do not resolve for now.
         self.hidden: set[str] = set()
-        self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        self._socket.bind((HOST, 53))
+        self._socket = socket.socket(self._family, socket.SOCK_DGRAM)
+        self._socket.bind((self._address, 53))
         in_background(self._serve)
 
     def _records(self) -> dict[str, list[str]]:
-        records = {f"kubernetes.default.{DOMAIN}": [HOST]}
+        records = {f"kubernetes.default.{DOMAIN}": [self._address]}
         for name, service in self._services.objects.items():
             domain = f"{name}.{NAMESPACE}.{DOMAIN}"
             if service["spec"]["clusterIP"] != "None":
@@ -49,8 +50,8 @@ class Dns:
             at += 1 + length
         (kind,) = struct.unpack_from("!H", query, at + 1)
         addresses = self._records().get(".".join(labels).lower())
-        answers = (addresses or []) if kind == TYPE_A else []
+        answers = [socket.inet_pton(self._family, address) for address in addresses or [] if kind == self._type]
         header = query[:2] + struct.pack("!5H", 0x8580 | (0 if addresses else NXDOMAIN), 1, len(answers), 0, 0)
         # 0xC00C points to the name in the question.
-        records = (struct.pack("!3HIH", 0xC00C, TYPE_A, 1, 5, 4) + socket.inet_aton(address) for address in answers)
+        records = (struct.pack("!3HIH", 0xC00C, kind, 1, 5, len(answer)) + answer for answer in answers)
         return header + query[HEADER_BYTES : at + 5] + b"".join(records)

@@ -29,7 +29,7 @@ class Kubelet:
         directory = control_plane.directory
         self.scheduled, services = Mirror("pods"), Mirror("services")
         self.node = Node(directory, images, network, Sources(directory), services, self._note_stop)
-        self.dns = Dns(services, self.scheduled)
+        self.dns = Dns(services, self.scheduled, network)
         #: The newest pod of each name.
         self.pods: dict[str, Pod] = {}
         self.stops: list[Stop] = []

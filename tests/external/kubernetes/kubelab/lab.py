@@ -11,7 +11,7 @@ from .api import IN_NAMESPACE, NAMESPACE
 from .control_plane import ControlPlane
 from .driver import Driver
 from .kubelet import Kubelet
-from .network import Network
+from .network import DOMAIN, Network
 from .support import Json, check, refused, run, same, until
 from .tools import BIN, CHART, HELMS, REPOSITORY, Programs
 
@@ -47,14 +47,15 @@ def define_kinds(group: str, *kinds: str) -> None:
 
 
 class Lab:
-    def __init__(self, programs: Programs, directory: Path) -> None:
+    def __init__(self, programs: Programs, directory: Path, is_ipv6: bool) -> None:
         self.programs, self.directory = programs, directory
         self.certs = directory / "certs"
         self._began = time.monotonic()
-        network = Network(directory)
+        network = Network(directory, is_ipv6)
         self.control_plane = ControlPlane(directory)
-        self.control_plane.start()
+        self.control_plane.start(is_ipv6)
         self.kubelet = Kubelet(self.control_plane, network, Path(programs.images))
+        self.chart = CHART
         #: The chart's values, in the syntax of `--set`.
         self.values = {"image.repository": REPOSITORY, "image.tag": "first"}
         self._holder: Driver | None = None
@@ -65,7 +66,7 @@ class Lab:
 
     def issue_certificates(self) -> None:
         """Creates or renews the Secret as the documentation does."""
-        names = f"raftlock.{NAMESPACE}.svc,*.raftlock-peers.{NAMESPACE}.svc"
+        names = f"raftlock.{NAMESPACE},raftlock.{NAMESPACE}.svc,raftlock.{NAMESPACE}.{DOMAIN},*.raftlock-peers.{NAMESPACE}.svc"
         run(self.programs.raftlock, "cert", self.certs, "--node", "raftlock", "--also", names, "--client", "app")
         self.store_secret("raftlock-tls", self.certs / "raftlock")
 
@@ -78,9 +79,14 @@ class Lab:
         """Helm 4 applies on the server side, where it needs this flag for fields that kubectl has set."""
         return ["--force-conflicts"] if self.programs.helm == str(HELMS["4"]) else []
 
+    @property
+    def atomic(self) -> str:
+        """Helm 4 renamed this flag."""
+        return "--rollback-on-failure" if self.programs.helm == str(HELMS["4"]) else "--atomic"
+
     def upgrade_command(self, *flags: str) -> list[str | Path]:
         values = [f"--set={key}={value}" for key, value in self.values.items()]
-        return [self.programs.helm, "upgrade", "--install", "raftlock", CHART, *values, *flags]
+        return [self.programs.helm, "upgrade", "--install", "raftlock", self.chart, *values, *flags]
 
     def upgrade(self, *flags: str) -> str:
         """Installs or upgrades the release, and waits for the rollout. Returns Helm's output."""
@@ -114,7 +120,10 @@ class Lab:
         until("every pod is ready on the new revision", is_done)
 
     def server_pods(self) -> dict[str, Json]:
-        return {pod["metadata"]["name"]: pod for pod in api.call(f"{IN_NAMESPACE}/pods?labelSelector=app%3Draftlock")["items"]}
+        return self.pods("raftlock")
+
+    def pods(self, app: str) -> dict[str, Json]:
+        return {pod["metadata"]["name"]: pod for pod in api.call(f"{IN_NAMESPACE}/pods?labelSelector=app%3D{app}")["items"]}
 
     def in_pod(self, *arguments: str, pod: str = "raftlock-0") -> str:
         """Like `kubectl exec POD -- raftlock ARGUMENTS`."""

@@ -1,5 +1,6 @@
 """The life of one pod: volumes, init containers, restarts, status and termination."""
 
+import copy
 import signal
 import time
 from collections.abc import Callable
@@ -11,7 +12,7 @@ from . import api
 from .api import IN_NAMESPACE, Mirror
 from .container import Container, Image, Surroundings, expand
 from .network import Network
-from .support import Json, in_background
+from .support import Json, in_background, same
 from .volumes import Missing, Sources, Volumes
 
 TICK_SECONDS = 0.1
@@ -35,18 +36,31 @@ class Node:
     down: set[str] = field(default_factory=set)
     #: Pods whose containers ignored SIGTERM for the whole grace period.
     killed: list[str] = field(default_factory=list)
+    #: The user and group ID that every pod gets, as on OpenShift.
+    assigned_id: int | None = None
+
+
+def with_assigned_id(pod: Json, number: int) -> Json:
+    """Like OpenShift's `restricted-v2`: rejects a pod that chooses its own IDs, and otherwise assigns them."""
+    pod = copy.deepcopy(pod)
+    spec = pod["spec"]
+    for part in [spec, *spec.get("initContainers", []), *spec["containers"]]:
+        same({"runAsUser", "runAsGroup", "fsGroup"} & part["securityContext"].keys(), set(), f"the IDs that {pod['metadata']['name']} sets")
+    spec["securityContext"] |= {"runAsUser": number, "fsGroup": number}
+    return pod
 
 
 class Pod:
     def __init__(self, pod: Json, node: Node) -> None:
+        pod = with_assigned_id(pod, node.assigned_id) if node.assigned_id else pod
         self._pod, self._node = pod, node
         self.name: str = pod["metadata"]["name"]
         self._uid = pod["metadata"]["uid"]
         self._directory = node.directory / "pods" / f"{self.name}-{self._uid[:8]}"
         self._directory.mkdir(parents=True)
         self._volumes = Volumes(pod, self._directory / "volumes", node.sources)
-        self._sandbox = node.network.add_sandbox()
-        (self._directory / "hosts").write_text(f"127.0.0.1 localhost\n{self._sandbox.ip} {self.name}\n")
+        self.sandbox = node.network.add_sandbox()
+        (self._directory / "hosts").write_text(f"127.0.0.1 localhost\n{self.sandbox.ip} {self.name}\n")
         self._reported: Json = {}
         self._restart_at: dict[str, float] = {}
         self.containers: dict[str, Container] = {}
@@ -72,7 +86,7 @@ class Pod:
             time.sleep(TICK_SECONDS)
         self._terminate()
         self._report()
-        self._node.network.remove_host(self._sandbox)
+        self._node.network.remove_host(self.sandbox)
         api.call(f"{IN_NAMESPACE}/pods/{self.name}", "DELETE", {"gracePeriodSeconds": 0, "preconditions": {"uid": self._uid}})
 
     def _tend_containers(self) -> None:
@@ -98,7 +112,7 @@ class Pod:
                 container.signal(signal.SIGKILL)
         elif not container or (self._pod["spec"]["restartPolicy"] == "Always" and now >= self._restart_at[name]):
             etc = [self._node.network.resolv_conf, self._directory / "hosts"]
-            around = Surroundings(self._pod, self._sandbox, self._volumes.paths, etc)
+            around = Surroundings(self._pod, self.sandbox, self._volumes.paths, etc)
             self.containers[name] = Container(spec, Image.pull(self._node.images, spec["image"]), around, self._env(spec), self.log(name))
             self._restart_at[name] = now + RESTART_SECONDS
 
@@ -148,8 +162,8 @@ class Pod:
         now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         status = {
             "phase": state["phase"],
-            "podIP": self._sandbox.ip,
-            "podIPs": [{"ip": self._sandbox.ip}],
+            "podIP": self.sandbox.ip,
+            "podIPs": [{"ip": self.sandbox.ip}],
             "conditions": [{"type": "Ready", "status": str(state["ready"]), "lastTransitionTime": now}],
         }
         api.call(f"{IN_NAMESPACE}/pods/{self.name}/status", "PATCH", {"metadata": {"uid": self._uid}, "status": status})

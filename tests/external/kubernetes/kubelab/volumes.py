@@ -61,9 +61,9 @@ class Volumes:
     def _files(self, volume: str, part: Json) -> dict[str, bytes]:
         if secret := part.get("secret"):
             data = self._sources.get("secrets", secret.get("secretName") or secret["name"])["data"]
-            return {key: base64.b64decode(value) for key, value in data.items()}
+            return select(secret, {key: base64.b64decode(value) for key, value in data.items()})
         if config := part.get("configMap"):
-            return {key: value.encode() for key, value in self._sources.get("configmaps", config["name"])["data"].items()}
+            return select(config, {key: value.encode() for key, value in self._sources.get("configmaps", config["name"])["data"].items()})
         if token := part.get("serviceAccountToken"):
             if volume not in self._tokens:
                 self._tokens[volume] = self._request_token(token)
@@ -94,3 +94,11 @@ class Volumes:
         for name in files:
             if not (volume / name).is_symlink():
                 (volume / name).symlink_to(f"..data/{name}")
+
+
+def select(source: Json, data: dict[str, bytes]) -> dict[str, bytes]:
+    """The files for the `items` of a Secret or ConfigMap, by default all keys."""
+    items = source.get("items") or [{"key": key, "path": key} for key in data]
+    if not source.get("optional") and any(item["key"] not in data for item in items):
+        raise Missing(f"a key of {source}")
+    return {item["path"]: data[item["key"]] for item in items if item["key"] in data}

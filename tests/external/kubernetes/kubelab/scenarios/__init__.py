@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from ..lab import Lab
-from . import adoption, monitoring, recovery, scaling, tokens, upgrade
+from . import adoption, authority, monitoring, platforms, recovery, scaling, tokens, upgrade
 
 SCENARIOS: dict[str, Callable[[Lab], None]] = {
     "upgrade": upgrade.with_each_server_down,
@@ -18,4 +18,13 @@ SCENARIOS: dict[str, Callable[[Lab], None]] = {
     "clients": tokens.in_every_client,
     "key-rotation": tokens.expiry_and_rotation,
     "quorum-loss": recovery.from_quorum_loss,
+    "automatic-rollback": upgrade.automatic_rollback,
+    "one-node": platforms.one_node,
+    "umbrella": platforms.umbrella_chart,
+    "openshift": platforms.arbitrary_user_id,
+    "ipv6": platforms.ipv6_only,
+    "ca-renewal": authority.renewal_with_a_new_key,
 }
+
+#: The scenarios whose pods and Services have only IPv6 addresses.
+IPV6_ONLY = {"ipv6"}

@@ -7,7 +7,7 @@ from raftlock_harness import ROOT
 from .. import api
 from ..lab import STATEFUL_SET, Lab, kubectl, servers
 from ..support import mentions, refused, run, same, until
-from ..tools import HELMS, RELEASE, REPOSITORY
+from ..tools import RELEASE, REPOSITORY
 from .tokens import INVALID_ACL, INVALID_ACL_ERROR, set_acl
 from .upgrade import OVERRIDE, check_image
 
@@ -34,7 +34,7 @@ def adopt(lab: Lab, plain: Path) -> None:
     lab.step("adoption is refused without --take-ownership, with an invalid ACL file, and while a server is down")
     mentions(lab.refused_upgrade(), "invalid ownership metadata")
     # With this flag, Helm uninstalls the failed release. That must not delete the running cluster.
-    undo = "--atomic" if lab.programs.helm == str(HELMS["3"]) else "--rollback-on-failure"
+    undo = lab.atomic
     mentions(lab.refused_upgrade(*adoption_flags(lab), undo, set_acl(lab, INVALID_ACL)), INVALID_ACL_ERROR)
     with lab.down("raftlock-0"):
         mentions(lab.refused_upgrade(*adoption_flags(lab), undo), "voter raftlock-0 is not ready")

@@ -24,6 +24,16 @@ EVERYTHING = [
     "monitoring.podMonitor.enabled=true,monitoring.alerts.enabled=true,monitoring.dashboard.enabled=true",
 ]
 
+#: The values that the chart of b0a9be4 lacks.
+ADDITIONS = [
+    "gateway.enabled=true,dashboard.enabled=true,tls.caBundle.configMap=bundle,aclRequired=true,image.pullPolicy=Always",
+    "commonLabels.team=locks,podLabels.tier=core,serviceAccount.create=true,service.type=LoadBalancer,service.annotations.a=b",
+    "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms[0].matchExpressions[0].key=pool",
+    "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms[0].matchExpressions[0].operator=Exists",
+    "extraVolumes[0].name=extra,extraVolumes[0].secret.secretName=extra,extraVolumeMounts[0].name=extra,extraVolumeMounts[0].mountPath=/extra",
+    *(f"networkPolicy.{port}From[0].podSelector.matchLabels.may={port}" for port in ("clients", "metrics", "gateway")),
+]
+
 #: Invalid values, and a word that the error must contain.
 INVALID = {
     "replicas=4": "replicas",
@@ -37,19 +47,27 @@ INVALID = {
     "extraEnv[0].name=RAFTLOCK_DATA_DIR,extraEnv[0].value=/var/lib/raftlock": "must not contain RAFTLOCK_DATA_DIR",
     "extraEnv[0].name=RAFTLOCK_DEFAULT_TTL,extraEnv[0].value=60": "extraEnv",
     "acl=auth.toml": "--set-file",
+    "aclRequired=true": "acl is empty",
+    "gateway.enabled=true": "requires acl",
+    "acl=[app],gateway.enabled=true,gateway.secretName=raftlock-tls": "full control",
+    "dashboard.enabled=true,dashboard.secretName=raftlock-tls": "full control",
+    "commonLabels.app=locks": "label app",
+    "networkPolicy.enabled=false,networkPolicy.clientsFrom[0].podSelector.matchLabels.a=b": "require networkPolicy.enabled",
 }
 
 #: Helm deletes a value that is null, as `tolerations:` is in a values file.
 OPTIONAL = [
     *("image.tag", "image.pullSecrets", "acl", "oidcIssuers", "history", "extraArgs", "extraEnv"),
     *("nodeSelector", "tolerations", "priorityClassName", "podAnnotations"),
+    *("affinity", "commonLabels", "podLabels", "podSecurityContext", "extraVolumes", "extraVolumeMounts", "service", "serviceAccount"),
+    *("gateway", "dashboard", "tls.caBundle"),
 ]
 
 
 def check_chart() -> None:
     for helm in HELMS.values():
         run(helm, "lint", "--strict", CHART)
-        run(helm, "lint", "--strict", CHART, *(f"--set={values}" for values in EVERYTHING))
+        run(helm, "lint", "--strict", CHART, *(f"--set={values}" for values in EVERYTHING + ADDITIONS))
         nulls = [f"--set={name}=null" for name in OPTIONAL]
         same(run(helm, "template", CHART, *nulls), run(helm, "template", CHART), "the chart with null values")
     for values, word in INVALID.items():

@@ -26,7 +26,7 @@ def with_cert_manager_and_prometheus(lab: Lab) -> None:
     lab.values["monitoring.podMonitor.interval"] = "3s"
     run(*lab.upgrade_command())
     run(lab.programs.raftlock, "cert", lab.certs, "--cluster-name", "prod", "--client", "app")
-    issue(lab, days=90)
+    issue(lab, lab.certs, days=90)
     lab.await_rollout()
     lab.hold_lock()
     lab.check_lock()
@@ -45,7 +45,7 @@ def with_cert_manager_and_prometheus(lab: Lab) -> None:
 
     lab.step("a renewed certificate is loaded without a restart, and passes the hook")
     with lab.no_restart():
-        issue(lab, days=10)
+        issue(lab, lab.certs, days=10)
         until("the servers have the new certificate", lambda: alerts().count(("RaftLockCertificateEnds", JOB, "firing")) == 3)
         lab.upgrade()
     lab.check_lock()
@@ -57,7 +57,7 @@ def with_cert_manager_and_prometheus(lab: Lab) -> None:
     until("only the unready server reports", lambda: values(f'raftlock_ready{{job="{JOB}"}}') == {"raftlock-0": 0})
 
 
-def issue(lab: Lab, days: int) -> None:
+def issue(lab: Lab, ca: Path, days: int) -> None:
     """Writes the Secret with exactly the key type, names and usages that the Certificate requests."""
     spec, directory = get("certificate", "raftlock")["spec"], lab.directory / f"issued-{days}"
     directory.mkdir()
@@ -66,13 +66,13 @@ def issue(lab: Lab, days: int) -> None:
     extended = [usage.replace(" auth", "Auth") for usage in spec["usages"] if usage.endswith(" auth")]
     check("digital signature" in spec["usages"], "TLS 1.3 requires the usage `digital signature`")
     run(
-        "openssl", "req", "-x509", "-config", "/dev/null", "-CA", lab.certs / "ca.crt", "-CAkey", lab.certs / "ca.key", "-days", str(days),
+        "openssl", "req", "-x509", "-config", "/dev/null", "-CA", ca / "ca.crt", "-CAkey", ca / "ca.key", "-days", str(days),
         "-newkey", "ec", "-pkeyopt", f"ec_paramgen_curve:P-{spec['privateKey']['size']}", "-noenc", "-subj", f"/CN={spec['commonName']}",
         "-addext", f"subjectAltName={','.join(names)}", "-addext", f"extendedKeyUsage={','.join(extended)}",
         "-addext", "keyUsage=critical,digitalSignature", "-addext", "basicConstraints=critical,CA:FALSE",
         "-keyout", directory / "tls.key", "-out", directory / "tls.crt",
     )  # fmt: skip
-    shutil.copy(lab.certs / "ca.crt", directory)
+    shutil.copy(ca / "ca.crt", directory)
     lab.store_secret(spec["secretName"], directory)
 
 

@@ -1,9 +1,8 @@
 """Upgrades and rollbacks, with and without a server down."""
 
-from .. import api
 from ..control_plane import ZONES
-from ..lab import STATEFUL_SET, Lab, get, kubectl, servers
-from ..support import check, mentions, run, same, until
+from ..lab import Lab, get, kubectl, servers
+from ..support import check, mentions, refused, run, same, until
 from ..tools import REPOSITORY
 
 OVERRIDE = "--set upgradeCheck.enabled=false"
@@ -16,8 +15,12 @@ def install(lab: Lab) -> None:
     lab.hold_lock()
 
 
+def images(lab: Lab) -> dict[str, str]:
+    return {name: pod["spec"]["containers"][0]["image"] for name, pod in lab.server_pods().items()}
+
+
 def check_image(lab: Lab, tag: str) -> None:
-    same({pod["spec"]["containers"][0]["image"] for pod in lab.server_pods().values()}, {f"{REPOSITORY}:{tag}"}, "the pods' images")
+    same(set(images(lab).values()), {f"{REPOSITORY}:{tag}"}, "the pods' images")
 
 
 def zones(lab: Lab) -> list[str]:
@@ -71,13 +74,41 @@ def rollback_and_override(lab: Lab) -> None:
     check_image(lab, "first")
     lab.check_lock()
 
-    lab.step("a rollout that stalls on its first pod is rolled back without stopping another")
+    lab.step("--no-hooks overrides the check of a rollback")
+    with lab.no_restart(), lab.down("raftlock-1"):
+        run(*rollback, "1", "--no-hooks")
+    lab.check_lock()
+
+
+def automatic_rollback(lab: Lab) -> None:
+    install(lab)
+    rollback = [lab.programs.helm, "rollback", "raftlock", "1"]
+
+    lab.step("a rollout that fails on its first pod is rolled back without stopping another")
     with lab.stops(["raftlock-2", "raftlock-2"]):
-        run(*lab.upgrade_command("--set=extraArgs={--no-such-flag}"))
-        until("the new raftlock-2 fails", lambda: has_logged(lab, "raftlock-2", "--no-such-flag"))
-        check(api.call(STATEFUL_SET)["status"]["updatedReplicas"] == 1, "the rollout should have stalled")
-        run(*rollback, overridden, "--no-hooks")
+        # The timeout is how Helm notices the failure. It also limits the hooks and the rollback.
+        output = refused(*lab.upgrade_command("--set=extraArgs={--no-such-flag}", lab.atomic, "--timeout=60s"))
+        mentions(output, "has been rolled back")
         lab.await_rollout()
+    check(
+        any("--no-such-flag" in log.read_text() for log in lab.directory.glob("pods/raftlock-2-*/*.log")), "raftlock-2 should have failed"
+    )
+    lab.await_voters(3)
+    lab.check_lock()
+
+    lab.step("a rollback that would stop a second server is refused")
+    with lab.stops(servers(3)):
+        lab.upgrade("--set=image.tag=second")
+    for name in ("raftlock-0", "raftlock-1"):
+        with lab.down(name):
+            mentions(lab.refused_without_effect(*rollback), f"voter {name} is not ready")
+
+    lab.step("a rollback waits for raftlock-2 before it stops another server")
+    with lab.stops(["raftlock-2", "raftlock-1", "raftlock-0"]), lab.down("raftlock-2"):
+        run(*rollback)
+        until("raftlock-2 is replaced", lambda: images(lab).get("raftlock-2") == f"{REPOSITORY}:first")
+        lab.check_lock()
+    check_image(lab, "first")
     lab.check_lock()
 
 
