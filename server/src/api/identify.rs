@@ -7,12 +7,13 @@ use futures_util::FutureExt;
 use futures_util::future::{Either, ready};
 use http::header::AUTHORIZATION;
 use http::{Request, Response};
-use raftlock_proto::SHARED_CONNECTION_KEY;
+use raftlock_proto::{CLUSTER_ID_KEY, SHARED_CONNECTION_KEY};
 use tokio::time::timeout;
 use tonic::body::Body;
 use tower::ServiceExt;
 
 use super::connection_jwt::ConnectionJwt;
+use super::edge::Edge;
 use super::middleware::{Answer, Inner, Step};
 use crate::auth::{AccessRefused, Requester, Rights};
 use crate::leader::status;
@@ -29,6 +30,7 @@ const HEALTH_LIMIT: Duration = Duration::from_secs(5);
 pub struct Identify {
     /// `None`: everybody who can connect may do everything.
     pub rights: Option<Arc<Rights>>,
+    pub edge: Arc<Edge>,
 }
 
 impl Step for Identify {
@@ -42,8 +44,9 @@ impl Step for Identify {
             }
             Some(rights) => match Requester::identify(rights, remote(&request), authorization(&request)) {
                 Err(AccessRefused::UnknownKey { issuer, .. }) => {
-                    let (rights, inner) = (rights.clone(), inner.clone());
-                    let answer = async move { Ok(after_reload(&rights, &issuer, inner, request).await) };
+                    let (rights, edge, inner) = (rights.clone(), self.edge.clone(), inner.clone());
+                    let answer =
+                        async move { Ok(after_reload(&rights, &edge, &issuer, inner, request).await) };
                     return Either::Left(answer.boxed());
                 }
                 requester => requester,
@@ -59,6 +62,7 @@ impl Step for Identify {
 /// Serves a request whose JWT names a key that `issuer` may have just published.
 async fn after_reload(
     rights: &Arc<Rights>,
+    edge: &Edge,
     issuer: &str,
     inner: impl Inner,
     request: Request<Body>,
@@ -70,7 +74,14 @@ async fn after_reload(
             let Ok(response) = inner.oneshot(request).await;
             response
         }
-        Err(refused) => status::access_refused(&refused).into_http(),
+        Err(refused) => {
+            let mut status = status::access_refused(&refused);
+            // A new client keeps retrying only once it knows that it has reached a cluster.
+            if let (AccessRefused::KeysUnavailable(_), Some(cluster)) = (&refused, edge.cluster()) {
+                status.metadata_mut().insert(CLUSTER_ID_KEY, cluster.clone());
+            }
+            status.into_http()
+        }
     }
 }
 

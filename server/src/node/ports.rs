@@ -97,7 +97,7 @@ pub async fn serve_public(
         .layer(Around(Json { advertised }))
         .layer(Around(CountCalls(calls)))
         .layer(Around(serve::Corrected))
-        .layer(Around(Identify { rights }))
+        .layer(Around(Identify { rights, edge: admin.edge.clone() }))
         .service(routes.prepare());
     let server = serve::builder(STREAMS_PER_CONNECTION_MAX)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)

@@ -199,8 +199,12 @@ async fn an_expired_jwt_affects_only_the_client_that_sent_it() {
     assert_eq!(ask(&mut other, "SET job v NX EX 600"), "+OK");
     assert_eq!(ask(&mut expiring, &format!("AUTH {lasting}")), "+OK");
     assert_eq!(ask(&mut expiring, "DEL job"), ":1");
-    let reply = ask(&mut expiring, &format!("AUTH {}", SigningKey::p256().sign(&claims(ISSUER, exp + 3_600))));
-    assert!(reply.starts_with("-NOAUTH") && reply.contains("JWKS file"), "not a failure of the server: {reply}");
+    let reply =
+        ask(&mut expiring, &format!("AUTH {}", SigningKey::p256().sign(&claims(ISSUER, exp + 3_600))));
+    assert!(
+        reply.starts_with("-NOAUTH") && reply.contains("JWKS file"),
+        "not a failure of the server: {reply}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -16,33 +16,30 @@ fn a_killed_leader_is_replaced_within_a_second() {
     });
 }
 
-/// Runs the script with three servers, and with five. The full run has every setup.
-fn stays_available(round_trip_ms: u64, fsync_ms: u64) {
-    let seeds = [3, 5].map(|voters| {
-        let setup = Setup { voters, round_trip_ms, fsync_ms };
-        1 + SETUPS.iter().position(|known| *known == setup).expect("a setup of the suite") as u64
-    });
-    run_seeds(Mode::Failover, &seeds);
+/// The full run has every setup.
+fn stays_available(setup: Setup) {
+    let position = SETUPS.iter().position(|known| *known == setup).expect("a setup of the suite");
+    run_seeds(Mode::Failover, &[1 + position as u64]);
 }
 
 #[test]
 fn at_a_round_trip_of_100_ms() {
-    stays_available(100, 0);
+    stays_available(Setup { voters: 3, round_trip_ms: 100, fsync_ms: 0 });
 }
 
 #[test]
 fn at_a_round_trip_of_200_ms() {
-    stays_available(200, 0);
+    stays_available(Setup { voters: 5, round_trip_ms: 200, fsync_ms: 0 });
 }
 
 #[test]
 fn with_fsyncs_of_100_ms() {
-    stays_available(2, 100);
+    stays_available(Setup { voters: 3, round_trip_ms: 2, fsync_ms: 100 });
 }
 
 #[test]
 fn on_a_fast_network_with_pauses_of_500_ms() {
-    stays_available(2, 0);
+    stays_available(Setup { voters: 3, round_trip_ms: 2, fsync_ms: 0 });
 }
 
 #[test]

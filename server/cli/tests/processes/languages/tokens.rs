@@ -5,7 +5,7 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 
 use raftlock_harness::cluster::eventually;
-use raftlock_harness::issuer::{ISSUER, SigningKey, claims, unix_now};
+use raftlock_harness::issuer::{ISSUER, SigningKey, claims, publish, unix_now};
 
 use super::driver::{Driver, sdk, waiters};
 use super::failures::are_renewed;
@@ -76,6 +76,25 @@ async fn invalid_tokens_are_denied_with_their_cause() {
         let error = driver.ask("1", "lock job", "error denied").await;
         assert!(error.contains(cause) && !error.contains(&token), "{error}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/conformance/run"]
+async fn a_new_client_waits_for_a_key_that_is_not_in_the_file_yet() {
+    let (old, new) = (SigningKey::p256(), SigningKey::p256());
+    let files = IssuerFiles::new(ISSUER, &[&old]);
+    let (nodes, token) = (files.start(1).await, new.sign(&claims(ISSUER, unix_now() + 3_600)));
+    let mut driver = Driver::configured(&nodes.endpoints(), &[("RAFTLOCK_AUTH_TOKEN", &token)]).await;
+    let publish_late = async {
+        eventually("the client has tried", async || {
+            nodes.log(0).contains("not in the JWKS file").then_some(())
+        })
+        .await;
+        // Longer than a new client looks for a cluster.
+        tokio::time::sleep(std::time::Duration::from_secs(7)).await;
+        publish(&files.jwks(), &[&old, &new]);
+    };
+    tokio::join!(driver.ask("1", "lock job", "held"), publish_late);
 }
 
 /// A server cannot explain this rejection, because its HTTP/2 library discards such a request. Released clients do not check it.
