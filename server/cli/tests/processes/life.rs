@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::cli_support::{Running, finish};
-use crate::support::Processes;
+use crate::support::{PATIENT, Processes};
 use raftlock::Client;
 use raftlock_harness::cluster::{PAUSE, eventually};
 use raftlock_harness::released;
@@ -81,7 +81,7 @@ impl Load {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolling_restarts_fail_no_call() {
-    let mut processes = Processes::start(3, &[]).await;
+    let mut processes = Processes::start(3, PATIENT).await;
     let load = Load::start(&processes, 4).await;
     for round in 0..ROUNDS {
         for at in 0..3 {
@@ -117,7 +117,7 @@ async fn servers_of_two_versions_are_one_cluster() {
     help.args(["serve", "--help"]);
     let has_history = finish(help).exits(0).stdout.contains("--history");
     // A token floor that was left in the settings must not prevent the downgrade.
-    let mut flags = vec!["--snapshot-log-bytes=4096", "--token-floor=1000"];
+    let mut flags = [PATIENT, &["--snapshot-log-bytes=4096", "--token-floor=1000"]].concat();
     flags.extend(has_history.then_some("--history=64MiB"));
     let mut processes = Processes::start_released(3, &flags).await;
     let programs = [None, Some(released::program())];

@@ -9,7 +9,7 @@ use raftlock_proto::v1::{LockRequest, RenewRequest};
 use raftlock_testing::wait::eventually;
 
 use crate::cli_support::{Done, finish, raftlock};
-use crate::support::Processes;
+use crate::support::{PATIENT, Processes};
 
 const MINUTE_MS: i64 = 60_000;
 const FLOOR: u64 = 1 << 60;
@@ -87,8 +87,7 @@ async fn batches(processes: &Processes, at: usize, name: &str, has_batch: bool) 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the released program: .ci/run upgrade"]
 async fn servers_of_two_versions_use_rules_3_only_if_both_have_them() {
-    let mut processes =
-        Processes::start_released(3, &["--heartbeat=300ms", "--election-min=3s", "--election-max=4s"]).await;
+    let mut processes = Processes::start_released(3, PATIENT).await;
     // The release that added rules 3 also added `Batch`.
     let has_rules_3 = eventually("a status", async || processes.status(0).await).await.rules >= 3;
     processes.nodes[0].args.push(format!("--token-floor={FLOOR}"));

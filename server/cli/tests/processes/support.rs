@@ -52,6 +52,10 @@ pub const SERVE: [&str; 4] = ["serve", "--allow-volatile-data", "--ballast=0", "
 /// For tests that need no election: on a busy machine, a leader may be late by more than the default timeout.
 pub const CALM: &[&str] = &["--heartbeat=1s", "--election-min=20s", "--election-max=30s"];
 
+/// For tests that transfer leadership or restart servers. A leader gives up a transfer if its target has not caught up within
+/// `--election-max`, and on a busy machine a server that has just restarted needs longer than the default.
+pub const PATIENT: &[&str] = &["--heartbeat=300ms", "--election-min=3s", "--election-max=5s"];
+
 impl Processes {
     /// Starts `count` nodes that found one cluster, with additional `flags`, and waits until all serve.
     pub async fn start(count: usize, flags: &[&str]) -> Processes {

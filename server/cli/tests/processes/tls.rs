@@ -26,7 +26,7 @@ use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, Server
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::cli_support::{Done, Server, finish, raftlock};
-use crate::support::Processes;
+use crate::support::{PATIENT, Processes};
 
 /// A client of the SDK with this TLS folder.
 pub async fn client(nodes: &Processes, folder: &Path) -> Result<Client, raftlock::Error> {
@@ -452,7 +452,7 @@ fn trust(nodes: &Processes, cas: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_ca_takes_over_without_a_restart() {
-    let nodes = Processes::start_with_tls(3, &[]).await;
+    let nodes = Processes::start_with_tls(3, PATIENT).await;
     let old = nodes.tls("old-client");
     fs::create_dir(&old).expect("a folder");
     for file in ["ca.crt", "tls.crt", "tls.key"] {

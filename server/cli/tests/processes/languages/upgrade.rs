@@ -5,12 +5,12 @@ use raftlock_harness::released;
 
 use super::driver::{Driver, sdk, waiters};
 use super::failures::are_renewed;
-use crate::support::Processes;
+use crate::support::{PATIENT, Processes};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client and a released binary: .ci/run upgrade"]
 async fn released_servers_are_upgraded_and_downgraded() {
-    let mut nodes = Processes::start_released(3, &[]).await;
+    let mut nodes = Processes::start_released(3, PATIENT).await;
     let (mut driver, sdk) = (Driver::start(&nodes.endpoints()).await, sdk(&nodes).await);
     let held = driver.hold(5, "ttl=10000").await;
     driver.ask("watch", "watch busy", "state").await;
