@@ -20,6 +20,10 @@ from .tools import RELEASE, REPOSITORY
 #: Debug builds share the machine with several control planes. With the default timing, a stall would cause an election.
 CALM = {"RAFTLOCK_HEARTBEAT": "300ms", "RAFTLOCK_ELECTION_MIN": "1500ms", "RAFTLOCK_ELECTION_MAX": "2500ms"}
 
+#: Stands in for a container's cgroup: Linux shares the CPUs by session first, and then by priority. Helm and the control plane must not
+#: stall the servers, and the servers must not stall a hook or a command in their pod.
+CPU_REQUEST = ("setsid", "--wait", "nice", "-n", "-10")
+
 
 @dataclass(frozen=True)
 class Image:
@@ -62,8 +66,7 @@ class Container:
         self._due: dict[str, float] = {}
         self._failures: dict[str, int] = {}
         command = [expand(word, env) for word in [*spec.get("command", image.entrypoint), *spec.get("args", [])]]
-        # The priority stands in for the CPU request: starting Helm or a control plane must not stall the servers.
-        isolate = ["nice", "-n", "-10", "nsenter", f"--net={around.sandbox.path}", "unshare", "--mount", "--uts", "--pid", "--fork"]
+        isolate = [*CPU_REQUEST, "nsenter", f"--net={around.sandbox.path}", "unshare", "--mount", "--uts", "--pid", "--fork"]
         self._process = spawn(log, *isolate, "sh", "-ec", "\n".join(map(shlex.join, [*self._setup(), ["exec", *self._enter(), *command]])))
 
     @property
@@ -83,7 +86,7 @@ class Container:
         """The prefix that runs a command as `kubectl exec` would."""
         pids = self._pids()
         check(pids, f"container {self.spec['name']} is not running")
-        return ["nsenter", f"--net={self._around.sandbox.path}", f"--mount=/proc/{pids[0]}/ns/mnt", *self._enter()]
+        return [*CPU_REQUEST, "nsenter", f"--net={self._around.sandbox.path}", f"--mount=/proc/{pids[0]}/ns/mnt", *self._enter()]
 
     def probe(self) -> bool:
         """Runs the probes that are due. Returns false if the container must be killed."""
