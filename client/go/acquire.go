@@ -202,7 +202,7 @@ func (q *acquisition) askForLock(e *exchange, conn *connection, l *lease, waits 
 		Mode: q.mode(), Permits: q.permits, Capacity: q.capacity, Metadata: q.metadata,
 	}
 	if !waits {
-		return q.ask(e, conn, attemptLimit, r)
+		return q.ask(e, conn, e.attemptLimit, r)
 	}
 	s := conn.server
 	for {
@@ -239,13 +239,13 @@ func (q *acquisition) askToWait(e *exchange, conn *connection, r request, most t
 	if hasPassed(&s.noPartsUntil) {
 		part := r
 		part.AnswerMs = min(waitPart, most/2).Milliseconds() // the next part must come before the wait ends
-		a, err := q.ask(e, conn, min(rest, waitPart)+attemptLimit, part)
+		a, err := q.ask(e, conn, min(rest, waitPart)+e.attemptLimit, part)
 		if !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "answerMs") {
 			return a, err
 		}
 		s.noPartsUntil.Store(int64(now() + noPartsPause))
 	}
-	return q.ask(e, conn, rest+attemptLimit, r)
+	return q.ask(e, conn, rest+e.attemptLimit, r)
 }
 
 // ask sends r with the current schedule, if there is one, and again without it if the server does not know the field.

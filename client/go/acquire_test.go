@@ -89,7 +89,7 @@ func TestCancelGivesThePlaceBackBeforeCloseReturns(t *testing.T) {
 func TestLateGrantThatIsGoneIsNotReturned(t *testing.T) {
 	t.Parallel()
 	f := serve(t, script{
-		"Lock": inTurn(late(400*time.Millisecond, `{"success":true,"fencingToken":"1"}`), say(granted)),
+		"Lock": inTurn(late(shortTTL/3+100*time.Millisecond, `{"success":true,"fencingToken":"1"}`), say(granted)),
 		"Renew": func(c call) string {
 			if c.Token == 1 {
 				return `{}`
@@ -97,7 +97,7 @@ func TestLateGrantThatIsGoneIsNotReturned(t *testing.T) {
 			return success
 		},
 	})
-	want(t, mustLock(t, connect(t, f), TTL(time.Second)).Token(), math.MaxUint64)
+	want(t, mustLock(t, connect(t, f), short).Token(), math.MaxUint64)
 	want(t, next(t, f.seen["Lock"]).ID == next(t, f.seen["Lock"]).ID, false)
 }
 
@@ -138,7 +138,7 @@ func TestClusterChangesOnlyWithoutLocksAndWithANewRequestID(t *testing.T) {
 func TestEndlessWaitFailsIfNoServerWasEverReached(t *testing.T) {
 	t.Parallel()
 	f := serve(t, script{"Lock": from("", "<html>"), "probe": never})
-	_, err := connect(t, f).Lock(t.Context(), "a")
+	_, err := configure(t, Config{Endpoints: f.URL, ConnectTimeout: patience}).Lock(t.Context(), "a")
 	wantError(t, err, ErrUnavailable, f.Listener.Addr().String(), "not a RaftLock response")
 }
 

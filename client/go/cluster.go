@@ -36,9 +36,10 @@ type cluster struct {
 	failedAt       atomic.Int64 // when the server in use last failed, by awake
 
 	// Only tests change these.
-	graceMin, staggerDelay time.Duration
-	resolve                func(ctx context.Context, network, host string) ([]netip.Addr, error)
-	dialTCP                func(ctx context.Context, network, address string) (net.Conn, error)
+	graceMin, staggerDelay     time.Duration
+	attemptLimit, silenceLimit time.Duration
+	resolve                    func(ctx context.Context, network, host string) ([]netip.Addr, error)
+	dialTCP                    func(ctx context.Context, network, address string) (net.Conn, error)
 
 	mu      sync.Mutex
 	names   []*dnsName
@@ -72,7 +73,8 @@ type dnsName struct {
 }
 
 func newCluster(endpoints []endpoint, credentials credentials) *cluster {
-	c := &cluster{credentials: credentials, graceMin: graceMin, staggerDelay: staggerDelay, changed: make(chan struct{})}
+	c := &cluster{credentials: credentials, changed: make(chan struct{})}
+	c.graceMin, c.staggerDelay, c.attemptLimit, c.silenceLimit = graceMin, staggerDelay, attemptLimit, silenceLimit
 	c.resolve, c.dialTCP = net.DefaultResolver.LookupNetIP, new(net.Dialer).DialContext
 	c.connected, c.disconnect = context.WithCancel(context.Background())
 	for _, e := range endpoints {

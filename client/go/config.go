@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"net/netip"
 	"net/url"
 	"os"
 	"slices"
@@ -16,8 +17,8 @@ import (
 
 // Config configures a [Client]. Empty fields default to environment variables.
 type Config struct {
-	// Endpoints is a comma-separated list of servers, such as "n1:50051,n2:50051". Each address that a DNS name resolves
-	// to counts as one server. For a slice, use [Endpoints]. Defaults to RAFTLOCK_ENDPOINTS.
+	// Endpoints is a comma-separated list of servers, such as "n1:50051,[fd00::2]:50051". Each address that a DNS name
+	// resolves to counts as one server. For a slice, use [Endpoints]. Defaults to RAFTLOCK_ENDPOINTS.
 	Endpoints string
 	// TLS is the path of a certificate directory containing ca.crt, and optionally tls.crt and tls.key (for mTLS) and
 	// crl.pem. New connections pick up changed files. Defaults to RAFTLOCK_TLS, unless TLSConfig is set.
@@ -112,25 +113,35 @@ func (c Config) endpoint(text string) (endpoint, error) {
 	if strings.Contains(text, "@") { // not quoted: it may have a password
 		return endpoint{}, invalid("endpoints must not contain credentials (@); use host:port")
 	}
+	const malformed = "is not a valid address; use host:port or [IPv6 address]:port, and separate endpoints with commas"
 	wrong := func(why string) (endpoint, error) { return endpoint{}, invalid("endpoint %q %s", text, why) }
 	link := strings.TrimSuffix(text, "/")
 	if !strings.Contains(link, "://") {
 		link = "//" + link
 	}
+	if !strings.Contains(link, "%25") {
+		link = strings.Replace(link, "%", "%25", 1) // a URL escapes the sign before an IPv6 zone
+	}
 	u, err := url.Parse(link)
 	if err != nil || u.Hostname() == "" || u.Path+u.RawQuery+u.Fragment != "" || !slices.Contains([]string{"", "http", "https"}, u.Scheme) {
-		return wrong("is not a valid address; use host:port, and separate endpoints with commas")
+		return wrong(malformed)
 	}
-	host := strings.ToLower(u.Hostname())
+	host := u.Hostname()
+	address, notAddress := netip.ParseAddr(host)
+	if notAddress != nil { // a zone is case-sensitive
+		host = strings.ToLower(host)
+	}
 	port, err := strconv.ParseUint(u.Port(), 10, 16)
 	switch {
+	case notAddress != nil && strings.ContainsAny(host, ":%"):
+		return wrong(malformed)
 	case err != nil || port == 0:
-		return wrong("has no valid port; use host:port")
+		return wrong("has no valid port; use host:port or [IPv6 address]:port")
 	case u.Scheme == "http" && c.hasTLS():
 		return wrong("uses http://, but TLS is configured; use https:// or omit the scheme")
 	case u.Scheme == "https" && !c.hasTLS():
 		return wrong("requires TLS; set Config.TLS or RAFTLOCK_TLS to a directory containing ca.crt, or set Config.TLSConfig")
-	case c.hasToken() && !c.hasTLS() && host != "localhost" && !net.ParseIP(host).IsLoopback():
+	case c.hasToken() && !c.hasTLS() && host != "localhost" && !address.IsLoopback():
 		return wrong("is not a loopback address, so the auth token requires TLS; set Config.TLS or RAFTLOCK_TLS")
 	}
 	return endpoint{host, uint16(port)}, nil

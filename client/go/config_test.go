@@ -77,7 +77,8 @@ func TestClientWideDefaults(t *testing.T) {
 	want(t, mustLock(t, client).Remaining() <= time.Minute, true)
 	want(t, next(t, f.seen["Lock"]).TTLMs, 3_600_000)
 	want(t, mustLock(t, client, MaxHold(0)).Remaining() > time.Minute, true)
-	_, err := client.Get(within(t, patience-time.Second), "a")
+	want(t, client.cluster.connectTimeout, config.ConnectTimeout)
+	_, err := client.Get(within(t, long), "a")
 	wantError(t, err, ErrUnavailable)
 }
 
@@ -106,6 +107,15 @@ func TestTokenFileWinsAndIsReadAgain(t *testing.T) {
 	want(t, shown(), "Bearer one")
 	save(t, file, []byte("two\n"))
 	eventually(t, func() bool { return shown() == "Bearer two" })
+}
+
+func TestTokenMayHave16KiB(t *testing.T) {
+	t.Parallel()
+	f, token := serve(t, nil), strings.Repeat("x", 16<<10)
+	mustLock(t, configure(t, Config{Endpoints: f.URL, AuthToken: token}))
+	want(t, next(t, f.seen["Lock"]).http.Header.Get("Authorization") == "Bearer "+token, true)
+	_, err := New(Config{Endpoints: f.URL, AuthToken: token + "x"})
+	wantError(t, err, ErrInvalid, "is too long: 16385 bytes", "16384")
 }
 
 func TestTLSChecksTheNameAndANewRevocationList(t *testing.T) {

@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/tls"
 	"net"
+	"strings"
 	"sync"
 	"time"
 )
@@ -57,7 +58,8 @@ func (c *cluster) dialOnce(ctx context.Context, conn *connection) (net.Conn, err
 		return plain, nil
 	}
 	config := c.tls().Clone()
-	config.ServerName = cmp.Or(config.ServerName, conn.server.endpoint.host)
+	host, _, _ := strings.Cut(conn.server.endpoint.host, "%") // certificates have no IPv6 zones
+	config.ServerName = cmp.Or(config.ServerName, host)
 	secure := tls.Client(plain, config)
 	if err := secure.HandshakeContext(ctx); err != nil {
 		plain.Close()

@@ -34,6 +34,15 @@ func TestErrorsForMocks(t *testing.T) {
 	wantError(t, NewLostError("a", CauseExpired), ErrLost, "expired")
 }
 
+func TestUnavailableIsRetriedWhateverItsReasonAndItsMessageIsReported(t *testing.T) {
+	t.Parallel()
+	const message = "the auth token's key ID is not in the JWKS file"
+	unknownKey := refuse("unavailable", "SOME_NEW_REASON", message, "")
+	client := connect(t, serve(t, script{"Batch": inTurn(unknownKey, unknownKey, call.split), "GetLock": unknownKey}))
+	mustLock(t, client)
+	eventually(t, func() bool { return strings.Contains(causes(t, client).Error(), message) })
+}
+
 func TestHintFitsTheFailure(t *testing.T) {
 	t.Parallel()
 	servers := map[string]*fake{

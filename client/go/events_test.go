@@ -82,20 +82,20 @@ func TestBlockedHookDelaysNoLossAndItsOverflowIsLogged(t *testing.T) {
 
 func TestHookMayPanicAndClose(t *testing.T) {
 	t.Parallel()
-	log, took := make(logLines, 100), make(chan time.Duration, 1)
+	log, closed := make(logLines, 100), make(chan struct{})
 	var client *Client
 	hook := HookFunc(func(e Event) {
 		if e.Kind == EventAcquired {
 			panic("oh")
 		}
-		began := time.Now()
 		client.Close()
-		took <- time.Since(began)
+		client.events.flush(off) // the part of Close that could wait for this hook
+		close(closed)
 	})
 	client = configure(t, Config{Endpoints: serve(t, nil).URL, Hook: hook, Logger: log.logger(slog.LevelWarn)})
 	wantError(t, mustLock(t, client).Release(), nil)
 	wantLine(t, log, "panic=oh")
-	want(t, next(t, took) < patience-time.Second, true)
+	next(t, closed)
 }
 
 func TestEventsContinueAfterTheHookExitsItsGoroutine(t *testing.T) {

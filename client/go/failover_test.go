@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net"
 	"net/netip"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -35,23 +36,40 @@ func to(f *fake) dialer {
 	}
 }
 
-func blackHole(ctx context.Context) (net.Conn, error) { <-ctx.Done(); return nil, ctx.Err() }
+// blackHole ignores the dial's timeout, so that a client gets past it only by dialing again meanwhile.
+func blackHole(t *testing.T) dialer {
+	return func(context.Context) (net.Conn, error) { <-t.Context().Done(); return nil, t.Context().Err() }
+}
 
 // balanced makes a client of one address, whose connections reach one backend after the other. The last one gets the rest.
-func balanced(t *testing.T, backends ...dialer) (_ *Client, dials *atomic.Int32) {
+func balanced(t *testing.T, backends ...dialer) *Client {
 	client, dials := prompt(configure(t, Config{Endpoints: "127.0.0.1:1"})), new(atomic.Int32)
 	client.cluster.staggerDelay = staggerDelay
 	client.cluster.dialTCP = func(ctx context.Context, _, _ string) (net.Conn, error) {
 		return backends[min(int(dials.Add(1)), len(backends))-1](ctx)
 	}
-	return client, dials
+	return client
 }
 
-// within returns a context that ends before a timeout of the client could make the test pass.
+// within returns a context that ends after limit.
 func within(t *testing.T, limit time.Duration) context.Context {
 	ctx, cancel := context.WithTimeout(t.Context(), limit)
 	t.Cleanup(cancel)
 	return ctx
+}
+
+// waitUntil keeps count calls waiting for a lock until the condition holds.
+func waitUntil(t *testing.T, client *Client, count int, holds func() bool) {
+	t.Helper()
+	ctx, cancel := context.WithCancel(t.Context())
+	var waits sync.WaitGroup
+	defer waits.Wait()
+	defer cancel()
+	for range count {
+		waits.Add(1)
+		go func() { defer waits.Done(); client.Lock(ctx, "a") }()
+	}
+	eventually(t, holds)
 }
 
 func TestSlowLookupIsNotTheSilenceOfAServer(t *testing.T) {
@@ -60,10 +78,11 @@ func TestSlowLookupIsNotTheSilenceOfAServer(t *testing.T) {
 	_, port, _ := net.SplitHostPort(f.Listener.Addr().String())
 	gone := serve(t, nil)
 	gone.Close()
+	const timeout = 2 * patience
 	slow := func(endpoints string) *Client {
-		client := configure(t, Config{Endpoints: endpoints})
+		client := configure(t, Config{Endpoints: endpoints, ConnectTimeout: timeout})
 		client.cluster.resolve = func(ctx context.Context, _, _ string) ([]netip.Addr, error) {
-			sleep(ctx, patience+time.Second)
+			sleep(ctx, timeout+time.Second)
 			return []netip.Addr{netip.MustParseAddr("127.0.0.1")}, ctx.Err()
 		}
 		return client
@@ -92,12 +111,12 @@ func TestCallsLeaveABadServerBehindOneAddress(t *testing.T) {
 			return err
 		},
 	}
-	for fault, bad := range map[string]dialer{"leaderless": to(leaderless(t)), "frozen": to(frozen(t)), "black hole": blackHole} {
+	for fault, bad := range map[string]dialer{"leaderless": to(leaderless(t)), "frozen": to(frozen(t)), "black hole": blackHole(t)} {
 		for name, use := range uses {
 			t.Run(fault+"/"+name, func(t *testing.T) {
 				t.Parallel()
-				client, _ := balanced(t, bad, to(serve(t, script{"Watch": say(`{"locks":[{}]}`)})))
-				wantError(t, use(within(t, dialLimit), client), nil)
+				client := balanced(t, bad, to(serve(t, script{"Watch": say(`{"locks":[{}]}`)})))
+				wantError(t, use(within(t, long), client), nil)
 			})
 		}
 	}
@@ -108,18 +127,25 @@ func TestOldConnectionOutlastsAnOutageInWhichNewOnesFail(t *testing.T) {
 	for name, broken := range map[string]dialer{
 		"refused":    func(context.Context) (net.Conn, error) { return nil, errors.New("connection refused") },
 		"closed":     func(context.Context) (net.Conn, error) { near, far := net.Pipe(); return near, far.Close() },
-		"black hole": blackHole,
+		"black hole": blackHole(t),
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			var client *Client
-			var dials *atomic.Int32
-			client, dials = balanced(t, to(serve(t, script{"Lock": func(c call) string {
-				if dials.Load() < 3 {
+			var failed atomic.Int32
+			f := serve(t, script{"Lock": func(c call) string {
+				if failed.Load() < 2 {
 					return noLeader(c)
 				}
 				return granted
-			}})), broken)
+			}})
+			client := balanced(t, func(ctx context.Context) (net.Conn, error) {
+				if len(f.seen["Lock"]) == 0 {
+					return to(f)(ctx)
+				}
+				failed.Add(1)
+				return broken(ctx)
+			})
+			client.cluster.graceMin = off
 			mustLock(t, client)
 		})
 	}
@@ -129,25 +155,23 @@ func TestReconnectsArePacedAndOldConnectionsClose(t *testing.T) {
 	t.Parallel()
 	f := leaderless(t)
 	client, began := prompt(connect(t, f)), time.Now()
-	ctx := within(t, 2*time.Second)
-	together(50, func(int) error { _, err := client.Lock(ctx, "a"); return err })
-	sockets := int(f.sockets.Load())
-	want(t, sockets > 1 && sockets <= int(laneCount)*(1+int(time.Since(began)/reconnectPause)), true)
+	waitUntil(t, client, 50, func() bool { return f.sockets.Load() >= 4 })
+	want(t, int(f.sockets.Load()) <= int(laneCount)*(1+int(time.Since(began)/reconnectPause)), true)
 	eventually(t, func() bool { return f.closed.Load() > 0 && f.sockets.Load()-f.closed.Load() <= 2*int32(laneCount) })
 }
 
 func TestBlackHoledFirstEndpointIsPassedOver(t *testing.T) {
 	t.Parallel()
 	f := serve(t, nil)
-	client := prompt(configure(t, Config{Endpoints: "127.0.0.1:1," + f.URL}))
+	client := configure(t, Config{Endpoints: "127.0.0.1:1," + f.URL})
 	client.cluster.staggerDelay = staggerDelay
 	client.cluster.dialTCP = func(ctx context.Context, _, address string) (net.Conn, error) {
 		if address == "127.0.0.1:1" {
-			return blackHole(ctx)
+			return blackHole(t)(ctx)
 		}
 		return to(f)(ctx)
 	}
-	_, err := client.TryLock(within(t, attemptLimit), "a")
+	_, err := client.TryLock(within(t, long), "a")
 	wantError(t, err, nil)
 }
 
@@ -163,7 +187,7 @@ func TestWaitLeavesASilentServerWithoutCancellingItsCall(t *testing.T) {
 		return granted
 	})})
 	go func() { first = <-one.seen["Lock"]; close(seen) }()
-	_, err := prompt(connect(t, one, two)).Lock(within(t, waitPart+attemptLimit), "a")
+	_, err := prompt(connect(t, one, two)).Lock(within(t, long), "a")
 	wantError(t, err, nil)
 	want(t, wasCancelled.Load(), false)
 	want(t, next(t, two.seen["Lock"]).ID, first.ID)
@@ -196,21 +220,33 @@ func TestWaitersShareProbesAndAnIdleClientSendsNone(t *testing.T) {
 	t.Parallel()
 	f := serve(t, script{"Lock": never, "probe": refuse("permission_denied", "", "", "")})
 	client, began := prompt(connect(t, f)), time.Now()
-	ctx := within(t, 2*time.Second)
-	together(20, func(int) error { _, err := client.Lock(ctx, "a"); return err })
+	waitUntil(t, client, 20, func() bool { return len(f.seen["probe"]) >= 2 })
 	want(t, len(f.seen["probe"]) <= 1+int(time.Since(began)/graceMin), true)
 	want(t, next(t, f.seen["probe"]).Name, "a")
-	time.Sleep(3 * graceMin)
-	probes := len(f.seen["probe"])
-	time.Sleep(3 * graceMin)
-	want(t, len(f.seen["probe"]), probes)
+	eventually(t, func() bool {
+		probes := len(f.seen["probe"])
+		time.Sleep(3 * graceMin)
+		return len(f.seen["probe"]) == probes
+	})
 }
 
 func TestProbesAdaptToASlowNetwork(t *testing.T) {
 	t.Parallel()
-	slow := late(900*time.Millisecond, `{}`)
-	_, err := prompt(connect(t, serve(t, script{"GetLock": slow, "probe": slow}))).Get(t.Context(), "a")
-	wantError(t, err, nil)
+	slow := late(1500*time.Millisecond, success)
+	// An update is canceled when a probe fails, so it succeeds only with a longer grace.
+	client := prompt(connect(t, serve(t, script{"Annotate": slow, "probe": slow})))
+	wantError(t, mustLock(t, client, TTL(time.Hour)).Annotate(within(t, long), nil), nil)
+}
+
+func TestReadOutlastsAFailedProbe(t *testing.T) {
+	t.Parallel()
+	retried := make(chan struct{})
+	f := serve(t, script{"probe": never, "GetLock": inTurn(
+		func(call) string { <-retried; return `{"queueLength":7}` },
+		func(c call) string { close(retried); return never(c) },
+		never)})
+	info, err := prompt(connect(t, f)).Get(t.Context(), "a")
+	want(t, [2]any{info.Waiters, err}, [2]any{7, nil})
 }
 
 // mutable is a socket whose writes can be made to vanish.
@@ -234,11 +270,12 @@ func TestPingsEndAWatchAtAFrozenServer(t *testing.T) {
 		return never(c)
 	}})
 	isMuted := new(atomic.Bool)
-	client, _ := balanced(t, func(ctx context.Context) (net.Conn, error) {
+	client := balanced(t, func(ctx context.Context) (net.Conn, error) {
 		socket, err := to(one)(ctx)
 		return mutable{socket, isMuted}, err
 	}, to(serve(t, script{"Watch": say(`{"locks":[{"queueLength":1}]}`)})))
-	for info, err := range client.Watch(within(t, silenceLimit), "a") {
+	client.cluster.silenceLimit = off
+	for info, err := range client.Watch(within(t, long), "a") {
 		wantError(t, err, nil)
 		if isMuted.Store(true); info.Waiters == 1 {
 			break

@@ -1,6 +1,7 @@
 package raftlock
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"encoding/json"
@@ -25,6 +26,8 @@ const (
 	success = `{"success":true,"remainingMs":"86400000"}`
 	// long is reached only by a test that fails.
 	long = 30 * time.Second
+	// off is a timeout that no test reaches.
+	off = time.Hour
 )
 
 func TestMain(m *testing.M) {
@@ -60,6 +63,12 @@ type call struct {
 func serve(t *testing.T, answers script) *fake { return serveTLS(t, answers, nil) }
 
 func serveTLS(t *testing.T, answers script, config *tls.Config) *fake {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	wantError(t, err, nil)
+	return serveOn(t, listener, answers, config)
+}
+
+func serveOn(t *testing.T, listener net.Listener, answers script, config *tls.Config) *fake {
 	f, counts := &fake{seen: map[string]chan call{}}, map[string]*atomic.Int32{}
 	for _, method := range []string{"Lock", "Renew", "Unlock", "GetLock", "Watch", "probe", "Batch", "Annotate", "ListLocks", "Revoke"} {
 		f.seen[method], counts[method] = make(chan call, 100), new(atomic.Int32)
@@ -78,7 +87,7 @@ func serveTLS(t *testing.T, answers script, config *tls.Config) *fake {
 		}
 		return granted
 	}
-	f.Server = httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		method := path.Base(r.URL.Path)
 		c := call{http: r, writer: w, respond: respond}
 		json.NewDecoder(r.Body).Decode(&c)
@@ -86,8 +95,8 @@ func serveTLS(t *testing.T, answers script, config *tls.Config) *fake {
 			method = "probe"
 		}
 		io.WriteString(w, respond(method, c))
-	}))
-	f.Config.ErrorLog = log.New(io.Discard, "", 0)
+	})
+	f.Server = &httptest.Server{Listener: listener, Config: &http.Server{Handler: handler, ErrorLog: log.New(io.Discard, "", 0)}}
 	f.Config.ConnState = func(_ net.Conn, state http.ConnState) {
 		switch state {
 		case http.StateNew:
@@ -182,11 +191,13 @@ func connect(t *testing.T, servers ...*fake) *Client {
 
 func configure(t *testing.T, config Config) *Client {
 	t.Helper()
+	config.ConnectTimeout = cmp.Or(config.ConnectTimeout, long)
 	client, err := New(config)
 	wantError(t, err, nil)
 	t.Cleanup(func() { client.Close() })
-	// Scripts count their calls, so a busy machine must cause no failover.
-	client.cluster.graceMin, client.cluster.staggerDelay = attemptLimit, attemptLimit
+	// Scripts count their calls, so a busy machine must cause no retry. A test of failover turns on only the timeout that
+	// it is about, and so needs no bound on the duration.
+	client.cluster.graceMin, client.cluster.staggerDelay, client.cluster.attemptLimit = off, off, off
 	return client
 }
 

@@ -27,8 +27,16 @@ var briefly = MaxHold(50 * time.Millisecond)
 func TestExpiryNamesTheLastErrorOfEachServer(t *testing.T) {
 	t.Parallel()
 	one, two := serve(t, script{"Renew": refuse("unauthenticated", "", "unknown auth token", "")}), serve(t, script{"Renew": full("RATE_LIMITED")})
-	// The first server gets one attempt, whose timeout is a sixth of the TTL.
-	awaitLoss(t, mustLock(t, connect(t, one, two), TTL(9*time.Second)), CauseExpired, one.Listener.Addr().String(), "unknown auth token", "no room")
+	// The first server gets one attempt, whose timeout is a sixth of the lease.
+	lock := mustLock(t, connect(t, one, two), TTL(time.Hour))
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	go lock.client.renew(ctx, &lease{name: "a", length: time.Hour})
+	eventually(t, func() bool { return len(two.seen["Renew"]) >= 2 })
+	lock.mu.Lock()
+	lock.leases[0].end = now()
+	lock.mu.Unlock()
+	awaitLoss(t, lock, CauseExpired, one.Listener.Addr().String(), "unknown auth token", "no room")
 }
 
 func TestLockWithoutAutoRenewalExpires(t *testing.T) {
@@ -96,7 +104,7 @@ func TestMaxHoldFailsAJobAndEndsATerm(t *testing.T) {
 	}
 	_, err := client.Once(t.Context(), "a", time.Hour, work, briefly)
 	wantLoss(t, err, CauseMaxHold)
-	wantError(t, client.Lead(t.Context(), "a", work, MaxHold(time.Second)), nil)
+	wantError(t, client.Lead(t.Context(), "a", work, MaxHold(shortTTL/2)), nil)
 	want(t, runs, 3)
 	want(t, next(t, f.seen["Unlock"]).KeepMs, 0)
 }

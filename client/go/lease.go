@@ -88,7 +88,7 @@ func (c *Client) renew(ctx context.Context, l *lease) (_ answer, answered bool) 
 	// Without a TTL: it would be refused if the limit ttl_ms_max was lowered since the grant.
 	r := request{Name: l.name, Owner: c.owner, Token: l.token}
 	a, err := e.run(min(pauseMax, l.length/20), func(conn *connection) (answer, error) {
-		a, err := e.ask(conn, min(attemptLimit, l.length/6), r)
+		a, err := e.ask(conn, min(e.attemptLimit, l.length/6), r)
 		if isFinal(err) {
 			err = errors.New(err.Error()) // not final here: rights or the token may be mended in time
 		}
@@ -104,12 +104,12 @@ func (c *Client) unlock(ctx context.Context, l *lease, keep time.Duration) error
 	defer e.close()
 	var isRepeat bool
 	// A short lease must leave time for a second server.
-	limit := min(attemptLimit, l.ttl/3)
+	limit := min(e.attemptLimit, l.ttl/3)
 	a, err := e.run(min(pauseMax, l.ttl/20), func(conn *connection) (answer, error) {
 		a, err := e.ask(conn, limit, r)
 		isRepeat = isRepeat || mayHaveRun(err)
 		if err == errSilent {
-			limit = min(attemptLimit, 2*limit)
+			limit = min(e.attemptLimit, 2*limit)
 		}
 		return a, err
 	})

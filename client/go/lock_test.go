@@ -8,8 +8,10 @@ import (
 	"time"
 )
 
-// short leaves a busy machine more than a second for a renewal.
-var short = TTL(3 * time.Second)
+// shortTTL leaves a stalled machine more than six seconds for a renewal.
+const shortTTL = 12 * time.Second
+
+var short = TTL(shortTTL)
 
 func TestLossIsToldWhileARenewalHangs(t *testing.T) {
 	t.Parallel()
@@ -46,7 +48,7 @@ func TestRenewalGetsThrough(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			client := connect(t, serve(t, scripts[0]), serve(t, scripts[1]))
-			ctx, cancel := context.WithTimeout(t.Context(), patience)
+			ctx, cancel := context.WithTimeout(t.Context(), long)
 			defer cancel()
 			a, _ := client.renew(ctx, &lease{name: "a", ttl: time.Second, length: time.Second})
 			want(t, a.Success, true)
@@ -101,7 +103,7 @@ func TestCloseLeavesTheLockToRunningWork(t *testing.T) {
 		next(t, f.seen["Renew"])
 		want(t, len(f.seen["Unlock"]), 0)
 		return nil
-	}, TTL(6*time.Second))
+	}, short)
 	wantError(t, err, nil)
 	want(t, next(t, f.seen["Unlock"]).KeepMs, 60_000)
 	next(t, client.cluster.connected.Done())

@@ -26,7 +26,7 @@ type health struct {
 
 // grace is how long a healthy server may take to respond.
 func (c *cluster) grace() time.Duration {
-	return min(max(3*time.Duration(c.latency.Load()), c.graceMin), attemptLimit)
+	return min(max(3*time.Duration(c.latency.Load()), c.graceMin), c.attemptLimit)
 }
 
 // measured takes the duration of a request without a wait. The estimate falls at once, so that one stall does not slow the next failover.

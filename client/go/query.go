@@ -5,6 +5,7 @@ package raftlock
 import (
 	"context"
 	"slices"
+	"sync/atomic"
 	"time"
 	"unicode/utf8"
 )
@@ -73,12 +74,34 @@ func (c *Client) Revoke(ctx context.Context, name string, token uint64, reason s
 }
 
 // query makes a unary call that is safe to retry. If checked, the result of argument validation, is not nil, query returns it.
-func query[T any](ctx context.Context, c *Client, checked error, method string, r request) (response T, _ error) {
-	err := c.read(ctx, checked, c.cluster.connectTimeout, func(ctx context.Context, conn *connection) (err error) {
-		response, err = fetch[T](ctx, c.cluster, conn, method, r)
-		return err
+//
+// After a failed probe, an attempt stays open beside the next one, and the first response counts: the network may only be slow.
+func query[T any](ctx context.Context, c *Client, checked error, method string, r request) (none T, _ error) {
+	ctx, finish := context.WithCancel(ctx)
+	defer finish()
+	var first atomic.Pointer[T]
+	err := c.read(ctx, checked, c.cluster.connectTimeout, func(ctx context.Context, conn *connection) error {
+		distrusted, outcome := conn.trust().Done(), make(chan error, 1)
+		conn.use()
+		go func() {
+			defer conn.leave()
+			response, err := fetch[T](ctx, c.cluster, conn, method, r)
+			if err == nil && first.CompareAndSwap(nil, &response) {
+				finish()
+			}
+			outcome <- err
+		}()
+		select {
+		case err := <-outcome:
+			return err
+		case <-distrusted:
+			return errSilent
+		}
 	})
-	return response, err
+	if response := first.Load(); response != nil {
+		return *response, nil
+	}
+	return none, err
 }
 
 // read retries attempt for up to limit. If checked is not nil, read returns it instead.

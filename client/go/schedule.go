@@ -50,6 +50,11 @@ func (r *scheduledRun) keep() time.Duration {
 	return max(cmp.Or(r.minGap, r.period*5/6)-(now()-r.began), r.period/12, time.Second)
 }
 
+// isUnexpectedSkip reports whether a period may be missed. Within half a period, the last run was the same one on another host.
+func (r *scheduledRun) isUnexpectedSkip(sinceLastRun time.Duration) bool {
+	return r != nil && sinceLastRun > r.period/2
+}
+
 // isUnknownSchedule reports whether err comes from a 0.1.0 or early 0.1.1 server, which does not know the field.
 func isUnknownSchedule(err error) bool {
 	return errors.Is(err, ErrInvalid) && strings.Contains(err.Error(), "unrecognized field name 'schedule'")

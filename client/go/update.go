@@ -88,7 +88,7 @@ func (l *Lock) update(ctx context.Context, method string, r request, apply func(
 func (c *Client) update(ctx context.Context, method string, r request) (a answer, _ error) {
 	attempt := func(conn *connection, r request) (err error) {
 		sent := now()
-		a, err = fetch[answer](ctx, c.cluster, conn, method, r)
+		a, err = fetchWhileTrusted[answer](ctx, c.cluster, conn, method, r)
 		a.sent = sent
 		return err
 	}

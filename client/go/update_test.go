@@ -123,7 +123,7 @@ func TestReleaseDoesNotWaitOutAPendingFinish(t *testing.T) {
 	f, proceed := slowReleases(t)
 	lock := mustLock(t, connect(t, f), TTL(time.Hour))
 	wantError(t, lock.Finish(within(t, 0), time.Hour), ErrMayRunAgain)
-	err := lock.ReleaseContext(within(t, 2*patience))
+	err := lock.ReleaseContext(within(t, long))
 	close(proceed)
 	wantError(t, err, ErrUnavailable)
 	wantError(t, lock.Finish(t.Context(), time.Hour), nil)

@@ -190,14 +190,14 @@ func (c *Client) stream(ctx context.Context, conn *connection, r request, seen *
 		} else if goesOn, err := receive(line); !goesOn {
 			return err
 		}
-		silence.Reset(silenceLimit)
+		silence.Reset(c.cluster.silenceLimit)
 	}
 	return cmp.Or(lines.Err(), io.ErrUnexpectedEOF)
 }
 
 func (c *Client) poll(ctx context.Context, conn *connection, name string, tell func(Info) bool) error {
 	for {
-		if info, err := fetch[Info](ctx, c.cluster, conn, "GetLock", request{Name: name}); err != nil || !tell(info) {
+		if info, err := fetchWhileTrusted[Info](ctx, c.cluster, conn, "GetLock", request{Name: name}); err != nil || !tell(info) {
 			return err
 		}
 		sleep(ctx, pollInterval)

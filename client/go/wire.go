@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"net/netip"
 	"net/url"
 	"time"
 )
@@ -101,11 +102,18 @@ func (c *cluster) call(ctx context.Context, conn *connection, limit time.Duratio
 	return a, err
 }
 
-// fetch makes one unary attempt, and cancels it after attemptLimit or when a probe of conn fails.
-func fetch[T any](ctx context.Context, c *cluster, conn *connection, method string, r request) (response T, _ error) {
-	ctx, cancel := context.WithTimeout(ctx, attemptLimit)
+// fetchWhileTrusted is like fetch, but also cancels the attempt when a probe of conn fails.
+func fetchWhileTrusted[T any](ctx context.Context, c *cluster, conn *connection, method string, r request) (T, error) {
+	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(conn.trust(), cancel)()
+	return fetch[T](ctx, c, conn, method, r)
+}
+
+// fetch makes one unary attempt, and cancels it after attemptLimit.
+func fetch[T any](ctx context.Context, c *cluster, conn *connection, method string, r request) (response T, _ error) {
+	ctx, cancel := context.WithTimeout(ctx, c.attemptLimit)
+	defer cancel()
 	body, err := c.post(ctx, conn, method, r)
 	if err == nil {
 		err = decode(body, &response)
@@ -138,8 +146,9 @@ func (c *cluster) send(ctx context.Context, conn *connection, method string, r r
 // sendJSON is like send. It also returns the HTTP status, or 0 if there is no response or it is from another cluster.
 func (c *cluster) sendJSON(ctx context.Context, conn *connection, method string, content []byte) (_ io.ReadCloser, status int, _ error) {
 	s := conn.server
-	// The address and not the name: servers refuse host names that they do not know.
-	link := url.URL{Scheme: "http", Host: s.address.String(), Path: "/raftlock.v1.RaftLock/" + method}
+	// The address and not the name: servers refuse host names that they do not know. A zone has meaning only on this host.
+	host := netip.AddrPortFrom(s.address.Addr().WithZone(""), s.address.Port())
+	link := url.URL{Scheme: "http", Host: host.String(), Path: "/raftlock.v1.RaftLock/" + method}
 	if c.tls != nil {
 		link.Scheme = "https"
 	}

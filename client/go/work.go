@@ -44,7 +44,8 @@ func (c *Client) Once(ctx context.Context, name string, keep time.Duration, work
 
 // Every runs one period of a periodic job. Call it on every host each time the job is scheduled; it starts no timer.
 // The job is due if the last successful run started at least the minimum gap ([MinGap]) before this call, however long
-// that run took. period must be between 1 second and 366 days.
+// that run took. period must be between 1 second and 366 days. A skip is logged as a warning if the last run started more
+// than half a period ago.
 //
 // In all other respects, including its results, Every is like [Client.Once].
 func (c *Client) Every(ctx context.Context, name string, period time.Duration, work Work, options ...Option) (ran bool, err error) {
@@ -63,6 +64,10 @@ func (c *Client) runUnlessDone(ctx context.Context, t terms, work Work, keep fun
 	var busy *BusyError
 	if errors.As(err, &busy) && busy.kind == ErrDone {
 		c.events.report(Event{Kind: EventSkipped, Names: t.names}, c.events.isVerbose())
+		if t.run.isUnexpectedSkip(busy.sinceLastRun) {
+			c.events.logger().Warn("raftlock: job skipped, although its last run is over half a period old; if runs start late, lower MinGap",
+				"lock", busy.Name, "owner", busy.Holder, "last_run", busy.sinceLastRun)
+		}
 		if t.onSkip != nil {
 			t.onSkip(busy.sinceLastRun)
 		}

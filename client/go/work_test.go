@@ -109,6 +109,19 @@ func TestEveryReportsASkipAndRejectsInvalidValues(t *testing.T) {
 	wantError(t, err, ErrInvalid, "Every")
 }
 
+func TestSkipAfterHalfAPeriodIsAWarning(t *testing.T) {
+	t.Parallel()
+	f := serve(t, script{"Lock": inTurn(say(`{"done":true,"lastRunMs":"1800000"}`), say(`{"done":true,"holder":"ann","lastRunMs":"1860000"}`))})
+	log := make(logLines, 100)
+	client := configure(t, Config{Endpoints: f.URL, Logger: log.logger(slog.LevelWarn)})
+	client.Every(t.Context(), "a", time.Hour, nil)
+	client.Once(t.Context(), "a", time.Hour, nil)
+	want(t, len(log), 0)
+	client.Every(t.Context(), "a", time.Hour, nil)
+	want(t, len(log), 1)
+	wantLine(t, log, `lower MinGap" lock=a owner=ann last_run=31m0s`)
+}
+
 func full(reason string) func(call) string {
 	return refuse("resource_exhausted", reason, "no room", "")
 }

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"os"
 	"os/exec"
 	"slices"
@@ -19,6 +20,9 @@ import (
 
 // startLimit is generous, because test machines are often overloaded.
 const startLimit = time.Minute
+
+// loopbacks has IPv6 for hosts without IPv4. Only tests change it.
+var loopbacks = []string{"127.0.0.1:0", "[::1]:0"}
 
 // Server is a single `raftlock serve` process on loopback, with its data in a temporary directory.
 type Server struct {
@@ -61,7 +65,10 @@ func (s *Server) Close() error {
 }
 
 func (s *Server) start(ctx context.Context, program string) error {
-	const anyPort = "127.0.0.1:0"
+	anyPort, err := loopback()
+	if err != nil {
+		return err
+	}
 	command := exec.Command(program, "serve", "--data-dir", s.directory, "--allow-volatile-data", "--ballast", "0",
 		"--log-format", "json", "--listen", anyPort, "--peer-listen", anyPort, "--http-listen", anyPort)
 	// The application's settings must not make this server join a real cluster.
@@ -95,6 +102,19 @@ func (s *Server) start(ctx context.Context, program string) error {
 	}
 	s.Endpoint = endpoint
 	return s.awaitLeader(ctx)
+}
+
+// loopback returns the first of loopbacks on which this host can listen.
+func loopback() (string, error) {
+	var failures error
+	for _, address := range loopbacks {
+		listener, err := net.Listen("tcp", address)
+		if err == nil {
+			return address, listener.Close()
+		}
+		failures = errors.Join(failures, err)
+	}
+	return "", failures
 }
 
 // readEndpoint reads the server's log up to the line with its client address.
