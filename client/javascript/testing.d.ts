@@ -6,6 +6,8 @@ import { Client, ClientOptions, LossReason } from "./types.js";
  *
  * It grants every request that is not denied, with increasing fencing tokens, even if the lock is already held. It has no queue, keeps no
  * done marks or metadata, and does not support `watchAll`. Use `startServer` to test contention.
+ *
+ * Leases and `maxHold` run on the real clock, so fake timers do not advance them reliably. To simulate an expired lease, call `lose`.
  */
 export class StubClient extends Client {
   /** Ignores the connection options and the environment. */

@@ -253,6 +253,8 @@ export interface LockClient {
   /**
    * Runs one period of a periodic job. Call it on every host each time the job is scheduled; it starts no timer. The job is due if the last
    * successful run started at least `minGap` before this call, however long that run took. In all other respects, it is like `once`.
+   *
+   * If the last run started more than half a period ago, a skip causes a warning: in the `logger`, or else a process warning.
    */
   every(name: string, options: EveryOptions, work: HeldWork<unknown>): Promise<boolean>;
 
@@ -307,7 +309,8 @@ export interface Client extends LockClient {}
 export class Client {
   /**
    * Creates a client that connects on first use. Throws `InvalidArgument` if a setting is invalid.
-   * @param endpoints The servers as `host:port`, in an array or a comma-separated string. Default: `RAFTLOCK_ENDPOINTS`.
+   * @param endpoints The servers as `host:port` or `[IPv6 address]:port`, in an array or a comma-separated string.
+   *   Default: `RAFTLOCK_ENDPOINTS`.
    */
   constructor(endpoints?: string | readonly string[], options?: ClientOptions);
 

@@ -3,9 +3,9 @@
 const { isOutOfCapacity } = require("./capacity.js");
 const { Claim } = require("./claim.js");
 const { now } = require("./clock.js");
-const { ATTEMPT_LIMIT } = require("./cluster.js");
 const { AlreadyDone, NotAcquired, Unavailable } = require("./errors.js");
 const { leaseEnd } = require("./lease.js");
+const { timing } = require("./timing.js");
 const { backoff, within } = require("./waiting.js");
 
 /** The longest pause before a new round. It parts clients that take each other's names. */
@@ -22,7 +22,7 @@ const PAUSE_MAX = 200;
 async function acquire(cluster, { names, wait, fields, lockDelay, signal, scheduled, candidate }, began) {
   const end = began + wait;
   await cluster.endpoints.awaitAddress(signal);
-  const bounds = { signal, until: Math.max(wait > 0 ? end + ATTEMPT_LIMIT : 0, now() + cluster.connectTimeout) };
+  const bounds = { signal, until: Math.max(wait > 0 ? end + timing.attemptLimit : 0, now() + cluster.connectTimeout) };
   // Clients with the same names meet in the same queue.
   let [first] = [...names].sort();
   for (let round = 1; ; round++) {
@@ -41,7 +41,7 @@ async function acquire(cluster, { names, wait, fields, lockDelay, signal, schedu
     const hasGrant = claims.some(({ token }) => token);
     const abandoned = Promise.all(claims.map((claim) => claim.abandon()));
     // Else the next try could fail on this client's own grant.
-    if (hasGrant) await within(ATTEMPT_LIMIT, signal, abandoned);
+    if (hasGrant) await within(timing.attemptLimit, signal, abandoned);
 
     const obstacle = answers.find((answer) => answer?.done) ?? answers.find((answer) => answer && !answer.success);
     if (obstacle) first = claims[answers.indexOf(obstacle)].name;

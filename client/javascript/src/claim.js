@@ -2,9 +2,10 @@
 "use strict";
 const { randomUUID } = require("./builtins.js").crypto;
 const { now } = require("./clock.js");
-const { ATTEMPT_LIMIT, CALL_LIMIT, PAUSE_MAX, TRIES_MAX } = require("./cluster.js");
+const { CALL_LIMIT, PAUSE_MAX, TRIES_MAX } = require("./cluster.js");
 const { InvalidArgument, Unavailable } = require("./errors.js");
 const { LateAttempts } = require("./late.js");
+const { timing } = require("./timing.js");
 const { within } = require("./waiting.js");
 const { NEEDS_VERSION_3, refusalOf } = require("./wire.js");
 
@@ -186,7 +187,7 @@ class Claim {
   #callAsHolder(call, fields) {
     const key = { resourceId: this.name, clientId: this.#key.clientId, fencingToken: String(this.token) };
     // Neither a frozen server nor the pauses may use up the lease.
-    const [limit, pauseMax] = [Math.min(ATTEMPT_LIMIT, this.length / 6), Math.min(PAUSE_MAX, this.length / 20)];
+    const [limit, pauseMax] = [Math.min(timing.attemptLimit, this.length / 6), Math.min(PAUSE_MAX, this.length / 20)];
     return this.#cluster.call({ ...call, pauseMax, prepare: () => ({ request: { ...key, ...fields() }, limit }) });
   }
 
@@ -211,7 +212,7 @@ class Claim {
     this.#isOver = true;
     const { resourceId, clientId, requestId } = this.#key;
     const request = { resourceId, clientId, requestId, fencingToken: this.token ? String(this.token) : undefined, keepMs };
-    const limit = Math.min(ATTEMPT_LIMIT, this.ttl / 3);
+    const limit = Math.min(timing.attemptLimit, this.ttl / 3);
     let isSure = true;
     const call = this.#cluster.call({ method: "Unlock", prepare: () => ({ request, limit }), until, onUnsure: () => (isSure = false) });
     const { success, message } = (await this.#cluster.track(call)).answer;
@@ -231,7 +232,7 @@ class Claim {
    */
   #undo(route, request) {
     const attempt = route.server.send(route, "Unlock", request);
-    this.#cluster.track(within(ATTEMPT_LIMIT, undefined, attempt.outcome).finally(attempt.cancel));
+    this.#cluster.track(within(timing.attemptLimit, undefined, attempt.outcome).finally(attempt.cancel));
   }
 
   /**
@@ -254,10 +255,10 @@ class Claim {
     if (waitEnd === undefined) return { request };
     // Never 0: that would not end the wait of an earlier part.
     request.waitMs = Math.max(1, Math.min(server.waitMax, Math.ceil(waitEnd - now())));
-    if (now() < server.refusesPartsUntil) return { request, limit: request.waitMs + ATTEMPT_LIMIT };
+    if (now() < server.refusesPartsUntil) return { request, limit: request.waitMs + timing.attemptLimit };
     // The next part must come before the wait ends.
     request.answerMs = Math.min(PART, Math.floor(server.waitMax / 2));
-    return { request, limit: Math.min(request.waitMs, PART) + ATTEMPT_LIMIT };
+    return { request, limit: Math.min(request.waitMs, PART) + timing.attemptLimit };
   }
 }
 

@@ -221,7 +221,12 @@ class Client {
     }, (error) => {
       if (!(error instanceof AlreadyDone)) throw error;
       this.#reporter.emit(() => ({ type: "skipped", name: terms.names[0] }));
-      terms.onSkip?.(Object(error).sinceLastRun);
+      const { sinceLastRun, holder } = Object(error);
+      if (terms.scheduled?.isUnexpectedSkip(sinceLastRun)) {
+        const why = `its last run, by ${holder}, started ${sinceLastRun} ms ago, which is over half a period`;
+        this.#reporter.warn(`skipped ${terms.names[0]}, although ${why}; if runs start late, lower minGap`);
+      }
+      terms.onSkip?.(sinceLastRun);
       return false;
     }));
   }

@@ -5,11 +5,10 @@ const { Endpoints } = require("./endpoints.js");
 const { Unavailable } = require("./errors.js");
 const { LateAttempts } = require("./late.js");
 const { Prober } = require("./probe.js");
+const { timing } = require("./timing.js");
 const { Gate, backoff, patiently, within } = require("./waiting.js");
 const { PORT_HINT, isPassing, isRefusal, toError, unavailable } = require("./wire.js");
 
-/** How long one server has for an answer that needs no wait. */
-const ATTEMPT_LIMIT = 2000;
 /** How long a release or a cleanup looks for a server. That is enough for an election. */
 const CALL_LIMIT = 5000;
 /** The longest pause between rounds. The end of an outage must be noticed well within a second. */
@@ -20,8 +19,8 @@ const TRIES_MAX = 128;
 const RATE_PAUSE = 200;
 /** An attempt is over its limit. */
 const SILENCE = unavailable("timed out waiting for a response");
-/** An attempt of one of these can be canceled without losing anything. */
-const READS = ["GetLock", "ListLocks", "Watch"];
+/** Any late response to one of these ends the call. For the others, only a success does: the next attempt may have succeeded. */
+const ALWAYS_DECISIVE = ["Renew", "Annotate", "GetLock", "ListLocks"];
 
 /** @typedef {import("./server.js").Server} Server */
 /** @typedef {import("./server.js").Outcome} Outcome */
@@ -154,20 +153,20 @@ class Cluster {
   }
 
   /**
-   * Without an outcome, no connection was established within `ATTEMPT_LIMIT`. The dials continue then.
+   * Without an outcome, no connection was established within the limit of an attempt. The dials continue then.
    * @param {Call} call
    * @param {import("./endpoints.js").Preference} preference
    * @param {LateAttempts} late
    * @returns {Promise<{ outcome?: Outcome, request: object }>}
    */
   async #connectAndAttempt(call, preference, late) {
-    const end = Math.min(now() + ATTEMPT_LIMIT, call.until);
+    const end = Math.min(now() + timing.attemptLimit, call.until);
     for (;;) {
       const { route, again, isFull } = this.endpoints.race(call.method, preference);
       if (isFull) throw toError({ code: "resource_exhausted", message: "this client has too many calls in flight" });
       if (route) {
         // No await before the request is sent: other calls would take the room on this connection.
-        const { request, limit = ATTEMPT_LIMIT } = call.prepare(route.server);
+        const { request, limit = timing.attemptLimit } = call.prepare(route.server);
         return { request, outcome: await this.#attempt(call, { route, request, limit: Math.min(limit, call.until - now()) }, late) };
       }
       if (again === undefined || now() >= end) return { request: {} };
@@ -177,7 +176,8 @@ class Cluster {
   }
 
   /**
-   * The outcome of one more attempt, or an answer to an earlier one. A write that has no response yet stays open in `late`.
+   * The outcome of one more attempt, or a response to an earlier one.
+   * Except for a Watch, an attempt without a response stays open in `late`.
    * @param {Call} call
    * @param {{ route: Route, request: object, limit: number }} what
    * @param {LateAttempts} late
@@ -206,17 +206,17 @@ class Cluster {
     /** @type {Outcome | undefined} */
     let outcome;
     try {
-      outcome = await wait(Math.min(limit, ATTEMPT_LIMIT), call.signal, settled, ...late.answers());
+      outcome = await wait(Math.min(limit, timing.attemptLimit), call.signal, settled, ...late.answers());
       // The limit counts from the attempt's turn. Else, in a burst, requests would be retried just after they have left.
       const rest = outcome ? 0 : Math.min(attempt.sent() + limit, call.until) - now();
       if (rest > 0) outcome = await within(rest, call.signal, settled, ...late.answers());
-      return outcome ?? silence();
+      // An attempt that the call's deadline cut short must not replace the error that the server gave before.
+      const isCutShort = limit < timing.attemptLimit && now() >= call.until - 1 && server.trouble;
+      return outcome ?? (isCutShort ? { route, sent: 0, answer: {}, failure: SILENCE } : silence());
     } finally {
       isOver = true;
-      if (!isAnswered && attempt.mayHaveArrived() && !READS.includes(method)) {
-        // A late refusal decides nothing: the next attempt may have been granted.
-        const isAboutLease = method === "Renew" || method === "Annotate";
-        const decisive = own.then((it) => (it.answer.success || (isAboutLease && !it.failure) ? it : undefined));
+      if (!isAnswered && attempt.mayHaveArrived() && method !== "Watch") {
+        const decisive = own.then((it) => (it.answer.success || (ALWAYS_DECISIVE.includes(method) && !it.failure) ? it : undefined));
         late.add(attempt, decisive, attempt.sent() + limit - now());
       } else if (!isAnswered || !outcome || outcome.failure) {
         attempt.cancel();
@@ -248,4 +248,4 @@ class Cluster {
   }
 }
 
-module.exports = { ATTEMPT_LIMIT, CALL_LIMIT, Cluster, PAUSE_MAX, TRIES_MAX };
+module.exports = { CALL_LIMIT, Cluster, PAUSE_MAX, TRIES_MAX };

@@ -31,6 +31,15 @@ class Reporter {
   }
 
   /**
+   * Reports a problem that would otherwise go unnoticed, so it is a process warning if the application has set no logger.
+   * @param {string} message
+   */
+  warn(message) {
+    if (this.#logger) this.#log("warn", message);
+    else process.emitWarning(message, "RaftLockWarning");
+  }
+
+  /**
    * Calls one of the application's callbacks, and logs its failure. A promise that it returns is not awaited.
    * @template T
    * @param {string} name

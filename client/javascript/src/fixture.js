@@ -2,6 +2,7 @@
 "use strict";
 const { spawn } = require("./builtins.js").childProcess;
 const { mkdtempSync, rmSync } = require("./builtins.js").fs;
+const { createServer, isIPv6 } = require("./builtins.js").net;
 const { tmpdir } = require("./builtins.js").os;
 const { join } = require("./builtins.js").path;
 const { createInterface } = require("./builtins.js").readline;
@@ -13,7 +14,8 @@ const { within } = require("./waiting.js");
 const START_LIMIT = 60_000;
 /** How much of the server's log an error quotes. */
 const LOG_LINES_MAX = 10;
-const ANY_PORT = "127.0.0.1:0";
+/** IPv6 is for hosts without IPv4. Only tests change this. */
+const LOOPBACKS = ["127.0.0.1", "::1"];
 
 /** @type {Set<() => void>} Cleans up after the servers that are still running when the process exits. */
 const running = new Set();
@@ -21,10 +23,11 @@ process.on("exit", () => running.forEach((cleanUp) => cleanUp()));
 
 async function startServer() {
   const program = process.env.RAFTLOCK_PROGRAM || "raftlock";
+  const anyPort = await loopback();
   const directory = mkdtempSync(join(tmpdir(), "raftlock-"));
   const child = spawn(program, [
     "serve", "--data-dir", join(directory, "data"), "--allow-volatile-data", "--ballast", "0", "--log-format", "json",
-    "--listen", ANY_PORT, "--peer-listen", ANY_PORT, "--http-listen", ANY_PORT,
+    "--listen", anyPort, "--peer-listen", anyPort, "--http-listen", anyPort,
   ], { env: environment(), stdio: ["ignore", "ignore", "pipe"] });
   /** @type {Promise<string>} */
   const exited = new Promise((resolve) => {
@@ -53,6 +56,19 @@ async function startServer() {
     await stop();
     throw new RaftLockError([`cannot start ${program}: ${Object(error).message}`, ...log.tail].join("\n"));
   }
+}
+
+/** Any port of the first loopback address on which this host can listen. */
+async function loopback() {
+  for (const host of LOOPBACKS) {
+    const server = createServer();
+    const listens = await new Promise((resolve) => {
+      server.on("error", () => resolve(false)).listen({ host, port: 0, exclusive: true }, () => resolve(true));
+    });
+    server.close();
+    if (listens) return isIPv6(host) ? `[${host}]:0` : `${host}:0`;
+  }
+  throw new RaftLockError(`cannot start a server: this host cannot listen on ${LOOPBACKS.join(" or ")}`);
 }
 
 /** The application's settings are meant for another cluster. */
@@ -91,4 +107,4 @@ async function untilServing(listening, exited) {
   return endpoint;
 }
 
-module.exports = { startServer };
+module.exports = { LOOPBACKS, startServer };

@@ -1,4 +1,4 @@
-// The attempts of one Lock, Renew or Unlock request that stay open although the next attempt has started.
+// The attempts of one request that stay open although the next attempt has started.
 //
 // Their responses still count. And cancelling the Lock call that reached the leader last would give up the place or the grant. Once any
 // attempt has returned a grant, cancelling the others has no effect.

@@ -1,8 +1,8 @@
 // Renews one granted name, and reports when its lease expires.
 "use strict";
 const { now } = require("./clock.js");
-const { ATTEMPT_LIMIT } = require("./cluster.js");
 const { InvalidArgument, LockLost } = require("./errors.js");
+const { timing } = require("./timing.js");
 const { NEEDS_VERSION_3, toRevocation } = require("./wire.js");
 
 // A renewal takes up to three turns of the event loop. Between long synchronous steps, a lease therefore renews at every
@@ -115,7 +115,7 @@ class Lease {
 
   /** A loss aborts the call first. The time limit applies only if background renewals succeed while this call keeps failing. */
   #boundsOfChange() {
-    return { until: this.end + ATTEMPT_LIMIT, signal: this.#signal };
+    return { until: this.end + timing.attemptLimit, signal: this.#signal };
   }
 
   #followClaim() {

@@ -1,6 +1,6 @@
 // Checks what callers pass, and fills in the defaults. The lengths of names and metadata are checked by the servers.
 "use strict";
-const { isIPv4, isIPv6 } = require("./builtins.js").net;
+const { SocketAddress, isIPv4, isIPv6 } = require("./builtins.js").net;
 const { hostname } = require("./builtins.js").os;
 const { inspect } = require("./builtins.js").util;
 const { InvalidArgument } = require("./errors.js");
@@ -212,15 +212,18 @@ function demand(condition, rule) {
 function endpoint(text, isSecure) {
   demand(!text.includes("@"), "endpoints must not contain credentials (@); use host:port");
   const [, scheme = "", name, v6, host, port] = /^(?:(https?):\/\/)?((?:\[(.+)\]|([\w.-]+)):(\d+))\/?$/i.exec(text) ?? [];
-  demand(Number(port) >= 1 && Number(port) <= 65_535 && (!v6 || isIPv6(v6)), `endpoint "${text}" must be host:port`);
+  const isValid = Number(port) >= 1 && Number(port) <= 65_535 && (!v6 || isIPv6(v6));
+  demand(isValid, `endpoint "${text}" must be host:port or [IPv6 address]:port`);
   if (isSecure) demand(scheme.toLowerCase() !== "http", `endpoint "${text}" uses http://, but TLS is configured; use https://`);
   else demand(scheme.toLowerCase() !== "https", `endpoint "${text}" requires TLS; set the tls option or RAFTLOCK_TLS`);
-  return { name, host: (v6 ?? host).toLowerCase(), port: Number(port) };
+  // The zone of an IPv6 address is case-sensitive.
+  return { name, host: v6 ?? host.toLowerCase(), port: Number(port) };
 }
 
 /** @param {string} host */
 function isThisMachine(host) {
-  return host === "localhost" || host === "::1" || (isIPv4(host) && host.startsWith("127."));
+  if (isIPv6(host)) return new SocketAddress({ address: host.split("%")[0], family: "ipv6" }).address === "::1";
+  return host === "localhost" || (isIPv4(host) && host.startsWith("127."));
 }
 
 /** @param {unknown} value */

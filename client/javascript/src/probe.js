@@ -6,8 +6,6 @@ const { timing } = require("./timing.js");
 const { within } = require("./waiting.js");
 const { isPassing, unavailable } = require("./wire.js");
 
-/** The limit of an attempt without a wait. */
-const GRACE_MAX = 2000;
 /** The response is awaited in steps: a blocked event loop uses up only one, so it does not look like a silent server. */
 const STEPS = 5;
 /** A probe that has failed stays open for so long: a late response measures a slow network. */
@@ -77,7 +75,7 @@ class Prober {
 
   /** How long a healthy server may take to respond. */
   get #grace() {
-    return Math.min(Math.max(3 * this.#latency, timing.graceMin), GRACE_MAX);
+    return Math.min(Math.max(3 * this.#latency, timing.graceMin), timing.attemptLimit);
   }
 
   /**

@@ -38,6 +38,14 @@ class ScheduledRun {
     return isUnknown;
   }
 
+  /**
+   * Whether a period may be missed. Within half a period, the last run was the same one on another host.
+   * @param {number} sinceLastRun
+   */
+  isUnexpectedSkip(sinceLastRun) {
+    return sinceLastRun > this.#period / 2;
+  }
+
   /** The retention period for a run that finishes now. It is all that older servers and clients go by. */
   keep() {
     const rest = (this.#minGap ?? this.#period * 5 / 6) - (now() - this.#began);

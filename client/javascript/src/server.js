@@ -157,7 +157,13 @@ class Server {
   /** @param {string} method */
   #headers(method) {
     const authorization = this.#credentials.authorization();
-    return { ":method": "POST", ":path": `/raftlock.v1.RaftLock/${method}`, "content-type": "application/json", authorization };
+    return {
+      ":method": "POST",
+      ":authority": this.authority, // Node's default drops the brackets of an IPv6 address
+      ":path": `/raftlock.v1.RaftLock/${method}`,
+      "content-type": "application/json",
+      authorization,
+    };
   }
 
   /** @param {(connection: Connection) => void} onChange */

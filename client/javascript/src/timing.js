@@ -6,6 +6,10 @@ const timing = {
   graceMin: 500,
   /** A dial that takes longer is joined by one to the next server, as in RFC 8305. */
   staggerDelay: 250,
+  /** How long one server has for a response that needs no wait. */
+  attemptLimit: 2000,
+  /** After which a watch is reopened. A server sends a line every 5 s. */
+  watchSilence: 12_000,
 };
 
 module.exports = { timing };

@@ -1,11 +1,9 @@
 // Reads one Watch call as its lines arrive, and keeps only the newest state of each lock for the consumer.
 "use strict";
 const { cancel } = require("./connection.js");
+const { timing } = require("./timing.js");
 const { onAbort, within } = require("./waiting.js");
 const { MESSAGE_MAX, isFree, parse, toFailure, toLockInfo, unavailable } = require("./wire.js");
-
-/** A server sends a line every 5 s. */
-const SILENCE_MAX = 12_000;
 
 /** @typedef {import("../types.js").LockInfo} LockInfo */
 
@@ -48,7 +46,7 @@ class WatchStream {
   async next() {
     while (!(this.#isCurrent && this.#pending.size > 0) && !this.#isClosed) {
       const woken = new Promise((resolve) => (this.#wake = () => resolve(true)));
-      if (!await within(SILENCE_MAX, this.#signal, woken)) this.close();
+      if (!await within(timing.watchSilence, this.#signal, woken)) this.close();
     }
     this.#signal.throwIfAborted();
     const [state] = this.#isCurrent ? this.#pending.values() : [];

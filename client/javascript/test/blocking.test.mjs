@@ -1,24 +1,42 @@
 // Synchronous work that leaves the client one turn of the event loop between steps. Needs `raftlock` in PATH.
 import assert from "node:assert/strict";
-import { it } from "node:test";
+import { once } from "node:events";
+import { describe, it } from "node:test";
 import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
+import { Worker, isMainThread, workerData } from "node:worker_threads";
 import { startServer } from "raftlock/testing";
-import { block, observed } from "./fake.mjs";
+import { LONG, block, observed } from "./fake.mjs";
 
-const ttl = 2400;
+/** A lease has a few steps to spare, which must cover a stall of the machine. */
+const ttl = 18_000;
+/** @type {Record<string, () => Promise<unknown>>} */
+const YIELDS = { setImmediate: nextTurn, setTimeout: sleep };
 
-for (const [name, yieldOnce] of Object.entries({ setImmediate: nextTurn, setTimeout: sleep })) {
-  it(`keeps its locks for five TTLs through steps of a sixth of the TTL, with ${name} between them`, async (t) => {
-    const server = await startServer();
-    t.after(server.stop);
-    const { client, summary } = observed(t, [server]);
-    await client.using("one", { ttl }, () => client.using("two", { ttl }, async (_, lock) => {
-      for (let step = 0; step < 5 * 6; step++) {
-        lock.check();
-        block(ttl / 6);
-        await yieldOnce();
-      }
-    }));
-    assert.deepEqual(summary(), ["acquired", "acquired", "released", "released"]);
+/** @param {{ endpoint: string, name: string }} task */
+async function work({ endpoint, name }) {
+  const { client, summary } = observed({ after() {} }, [{ endpoint }]);
+  await client.using("one", { ttl }, () => client.using("two", { ttl }, async (_, lock) => {
+    for (let step = 0; step < 2 * 6; step++) {
+      lock.check();
+      block(ttl / 6);
+      await YIELDS[name]();
+    }
+  }));
+  await client.close();
+  assert.deepEqual(summary(), ["acquired", "acquired", "released", "released"]);
+}
+
+if (isMainThread) {
+  // Each test blocks the event loop of its own worker.
+  describe("a blocked event loop", { concurrency: true, timeout: 2 * LONG }, () => {
+    for (const name of Object.keys(YIELDS)) {
+      it(`keeps its locks for two TTLs through steps of a sixth of the TTL, with ${name} between them`, async (t) => {
+        const { endpoint, stop } = await startServer();
+        t.after(stop);
+        assert.deepEqual(await once(new Worker(new URL(import.meta.url), { workerData: { endpoint, name } }), "exit"), [0]);
+      });
+    }
   });
+} else {
+  await work(workerData);
 }

@@ -5,7 +5,7 @@ import { connect, createServer } from "node:net";
 import { describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { AlreadyDone, InvalidArgument, LimitReached, PermissionDenied } from "raftlock";
-import { BUSY, GRANT, HANG_UP, NEVER, NO_BATCH, TOGETHER, TOKEN, clientOf, fake, listen, refusal } from "./fake.mjs";
+import { BUSY, GRANT, HANG_UP, NEVER, NO_BATCH, TOGETHER, TOKEN, clientOf, fake, listen, observed, refusal } from "./fake.mjs";
 
 const NO_PARTS = { code: "invalid_argument", message: "unrecognized field name 'answerMs'" };
 const state = (/** @type {number} */ queueLength, remainingMs = "9") => ({ queueLength, holders: [{ fencingToken: "1", remainingMs }] });
@@ -31,7 +31,7 @@ describe("calls", TOGETHER, () => {
 
   it("says that the port may be wrong", async (t) => {
     const endpoint = await listen(createHttpServer((_, response) => response.writeHead(415).end()));
-    await assert.rejects(clientOf(t, { endpoint }).lock("a"), /415.*client port/);
+    await assert.rejects(observed(t, [{ endpoint }], { connectTimeout: 8000 }).client.lock("a"), /415.*client port/);
   });
 
   it("remembers a refusal of answerMs", async (t) => {
@@ -84,6 +84,17 @@ describe("calls", TOGETHER, () => {
     assert.equal(a.calls.Lock.at(-1)?.resourceId, "b");
   });
 
+  it("retries UNAVAILABLE whatever its reason, and reports its message even if the last attempt is cut short", async (t) => {
+    const unknownKey = { ...refusal("unavailable", "SOME_NEW_REASON"), message: "the auth token's key ID is not in the JWKS file" };
+    const server = await fake(t, {
+      Batch: (_, count) => (count < 3 ? { status: 503, body: unknownKey } : undefined),
+      GetLock: (_, count) => (count === 1 ? unknownKey : NEVER),
+      probe: () => ({ ...unknownKey, code: "permission_denied" }), // neither clears the error nor moves the call
+    });
+    await server.client.lock("a");
+    await assert.rejects(observed(t, [server], { connectTimeout: 7000 }).client.get("a"), { name: "Unavailable", message: /JWKS file$/ });
+  });
+
   it("tells refusals apart", async (t) => {
     const { client } = await fake(t, { Lock: ({ resourceId }) => Object({ busy: BUSY, done: { done: true } })[resourceId] });
     await assert.rejects(client.lock("busy", { wait: 1 }), { name: "NotAcquired", holder: "ann", message: /waited 1 ms/ });
@@ -95,7 +106,8 @@ describe("calls", TOGETHER, () => {
   });
 
   it("does not wait for ever if it never reached a server", async (t) => {
-    const { client, endpoint } = await fake(t, {}, "");
+    const { endpoint } = await fake(t, {}, "");
+    const { client } = observed(t, [{ endpoint }], { connectTimeout: 1000 });
     await assert.rejects(client.watch("a").next(), { name: "Unavailable", message: new RegExp(`${endpoint}: `) });
   });
 
@@ -146,10 +158,14 @@ describe("calls", TOGETHER, () => {
 
 // Not together with the others, whose timers it would hold up.
 it("gives a release its whole time after the wait for its turn", async (t) => {
-  const { client, calls } = await fake(t, { Batch: () => NO_BATCH, Unlock: () => sleep(1100) });
-  const locks = await Promise.all(Array.from({ length: 257 }, (_, index) => client.lock(String(index))));
-  await Promise.all(locks.map((lock) => lock.release()));
-  assert.equal(calls.Unlock.filter(({ resourceId }) => resourceId === "256").length, 1);
+  // The last release waits for most of an attempt's limit, and its response comes after that limit.
+  const { client, calls } = await fake(t, { Batch: () => NO_BATCH, Unlock: (_, count) => sleep(count <= 256 ? 7000 : 2000) });
+  const locks = await Promise.all(Array.from({ length: 257 }, (_, index) => client.lock(String(index), { ttl: 3_600_000 })));
+  // Unlike `release`, `finish` may take as long as the lease.
+  await Promise.all(locks.map((lock) => lock.finish(5000)));
+  const names = calls.Unlock.map(({ resourceId }) => resourceId);
+  const last = [...new Set(names)][256]; // a stall can cause retries of the others
+  assert.equal(names.filter((name) => name === last).length, 1);
 });
 
 it("paces a burst by the answers of a slow server, and lets all of it wait", async (t) => {

@@ -3,11 +3,9 @@ import assert from "node:assert/strict";
 import { describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { InvalidArgument, LimitReached, MayRunAgain } from "raftlock";
-import { GONE, GRANT, NEVER, TOGETHER, TOKEN, aborted, block, deferred, fake, refusal } from "./fake.mjs";
+import { GONE, GRANT, NEVER, SHORT_TTL as ttl, TOGETHER, TOKEN, aborted, block, deferred, fake, refusal } from "./fake.mjs";
 
 const HOUR = 3_600_000;
-/** Long enough for a busy machine. */
-const ttl = 4500;
 const lost = (/** @type {string} */ reason) => ({ name: "LockLost", reason });
 const renewed = (/** @type {number} */ remainingMs, leaseVersion = 0) => ({ success: true, remainingMs, leaseVersion });
 const needsVersion3 = { name: "InvalidArgument", message: /state machine version 3/ };
@@ -35,13 +33,13 @@ describe("extend", TOGETHER, () => {
   });
 
   it("follows the newest lease version in either direction", async (t) => {
-    const answers = [renewed(HOUR, 5), renewed(9000, 4), renewed(9000, 6)];
+    const answers = [renewed(HOUR, 5), renewed(60_000, 4), renewed(60_000, 6)];
     const lock = await (await fake(t, { Renew: (_, count) => answers[count - 1] })).client.lock("a");
     await lock.extend(HOUR);
-    await lock.extend(9000);
-    assert.ok(lock.remaining() > 9000);
-    await lock.extend(9000);
-    assert.ok(lock.remaining() < 9000);
+    await lock.extend(60_000);
+    assert.ok(lock.remaining() > 60_000);
+    await lock.extend(60_000);
+    assert.ok(lock.remaining() < 60_000);
   });
 
   it("leaves a revoked lock its grace period, which no late response raises", async (t) => {
@@ -158,8 +156,8 @@ it("reports whichever came first after a blocked event loop", async (t) => {
 
 it("batches most early renewals when many locks notice a blocked event loop", async (t) => {
   const { client, calls, called } = await fake(t);
-  await Promise.all(Array.from({ length: 200 }, (_, index) => client.lock(`lock${index}`, { ttl: 9000 })));
-  block(1500);
+  await Promise.all(Array.from({ length: 200 }, (_, index) => client.lock(`lock${index}`, { ttl })));
+  block(ttl / 6);
   await called("Renew", 200);
   const unary = calls.Renew.slice(0, 200).filter(({ headers }) => headers[":path"].endsWith("Renew"));
   assert.ok(unary.length < 100, `${unary.length} unary renewals`);

@@ -3,9 +3,8 @@ import assert from "node:assert/strict";
 import { subscribe } from "node:diagnostics_channel";
 import { describe, it } from "node:test";
 import { LockLost, NotAcquired } from "raftlock";
-import { GONE, GRANT, HANG_UP, TOGETHER, TOKEN, aborted, fake, observed, refusal } from "./fake.mjs";
+import { GONE, GRANT, HANG_UP, SHORT_TTL as ttl, TOGETHER, TOKEN, aborted, fake, observed, refusal } from "./fake.mjs";
 
-const ttl = 4500;
 const json = (/** @type {unknown} */ value) => JSON.parse(JSON.stringify(value));
 
 describe("events", TOGETHER, () => {

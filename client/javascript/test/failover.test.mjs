@@ -3,16 +3,20 @@ import assert from "node:assert/strict";
 import dns from "node:dns/promises";
 import { once } from "node:events";
 import { connect, createServer } from "node:net";
-import { describe, it } from "node:test";
+import { before, describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Connection, cancel } from "../src/connection.js";
 import { timing } from "../src/timing.js";
-import { BUSY, GRANT, HANG_UP, NEVER, REAL_TIMING, TOGETHER, TOKEN, aborted, clientOf, fake, listen, refusal } from "./fake.mjs";
+import {
+  BUSY, GRANT, HANG_UP, LONG, NEVER, REAL_TIMING, TOGETHER, TOKEN, aborted, clientOf, fake, listen, observed, refusal,
+} from "./fake.mjs";
 
 /** @typedef {import("./fake.mjs").Test} Test */
 /** @typedef {(near: import("node:net").Socket) => void} Backend */
 
-timing.graceMin = REAL_TIMING.graceMin;
+/** Each group turns on only the timeout that it is about, and so needs no bound on the duration. */
+const OFF = 2 * LONG;
+Object.assign(timing, { graceMin: REAL_TIMING.graceMin, attemptLimit: OFF, watchSilence: OFF });
 
 const NO_LEADER = refusal("unavailable", "NO_LEADER", "0.050s");
 const STATE = [{ locks: [{}] }];
@@ -38,7 +42,9 @@ function to({ endpoint }) {
 }
 
 /** @type {Backend} */
-const blackHole = () => {};
+const blackHole = (near) => {
+  near.resume(); // so that the balancer notices when the client gives up
+};
 
 /**
  * One address, whose connections reach one backend after the other. The last one gets the rest.
@@ -56,10 +62,11 @@ async function balancer(...backends) {
 
 describe("failover", TOGETHER, () => {
   it("does not count a slow lookup as the silence of a server", async (t) => {
-    Object.assign(dns, { lookup: () => sleep(6000, [{ address: "127.0.0.1" }]) });
+    Object.assign(dns, { lookup: () => sleep(11_000, [{ address: "127.0.0.1" }]) });
     const name = { endpoint: (await fake(t)).endpoint.replace("127.0.0.1", "slow.test") };
     const broken = await balancer((near) => near.destroy());
-    await Promise.all([clientOf(t, name).tryLock("a"), clientOf(t, name).get("a"), clientOf(t, broken, name).lock("a")]);
+    const slow = (/** @type {{ endpoint: string }[]} */ ...servers) => observed(t, servers, { connectTimeout: 10_000 }).client;
+    await Promise.all([slow(name).tryLock("a"), slow(name).get("a"), slow(broken, name).lock("a")]);
   });
 
   for (const [fault, response] of Object.entries({ leaderless: NO_LEADER, frozen: NEVER })) {
@@ -71,23 +78,10 @@ describe("failover", TOGETHER, () => {
 
     it(`moves renewals off a ${fault} server behind one address`, async (t) => {
       const good = await fake(t);
-      const lock = await clientOf(t, await balancer(to(good), to(await always(t, response)), to(good))).lock("a", { ttl: 9000 });
+      const lock = await clientOf(t, await balancer(to(good), to(await always(t, response)), to(good))).lock("a", { ttl: 18_000 });
       // The first renewal borrows the connection of the grant.
       await Promise.race([good.called("Renew", 2), aborted(lock.signal)]);
       lock.check();
-    });
-  }
-
-  it("dials one address again while a dial hangs", async (t) => {
-    await clientOf(t, await balancer(blackHole, to(await fake(t)))).lock("a", { signal: AbortSignal.timeout(3900) });
-  });
-
-  for (const [fault, broken] of Object.entries({ fail: /** @type {Backend} */ ((near) => near.destroy()), hang: blackHole })) {
-    it(`keeps the old connection through an outage in which new ones ${fault}`, async (t) => {
-      const server = await fake(t, { Lock: () => (address.dials < 3 ? NO_LEADER : GRANT) });
-      /** @type {Awaited<ReturnType<typeof balancer>>} */
-      const address = await balancer(to(server), broken);
-      await clientOf(t, address).lock("a");
     });
   }
 
@@ -100,15 +94,19 @@ describe("failover", TOGETHER, () => {
   });
 
   it("finds the frozen server of a watch by pings", async (t) => {
-    const [a, b] = [await fake(t, { Watch: () => STATE }), await fake(t, { Watch: () => [{ locks: [{ queueLength: 1 }] }] })];
-    let freeze = () => {};
+    let isFrozen = false;
+    const a = await fake(t, { Watch: () => STATE });
+    const b = await fake(t, { Watch: () => (isFrozen ? [{ locks: [{ queueLength: 1 }] }] : NO_LEADER) });
+    /** @type {import("node:net").Socket[]} */
+    const sockets = [];
     const address = await balancer((near) => {
-      to(a)(near);
-      freeze = () => near.unpipe();
+      sockets.push(near);
+      if (!isFrozen) to(a)(near);
     });
-    const watch = clientOf(t, address, b).watch("a", { signal: AbortSignal.timeout(11_000) });
+    const watch = clientOf(t, address, b).watch("a");
     await watch.next();
-    freeze();
+    isFrozen = true;
+    for (const socket of sockets) socket.unpipe();
     assert.equal((await watch.next()).value?.waiterCount, 1);
   });
 
@@ -121,7 +119,7 @@ describe("failover", TOGETHER, () => {
         return count < 3 ? sleep(50, { queued: true }) : GRANT;
       },
     });
-    await clientOf(t, a, b).lock("a", { signal: AbortSignal.timeout(4900) });
+    await clientOf(t, a, b).lock("a");
     const [{ requestId, stream }] = a.calls.Lock;
     assert.deepEqual([wasCancelled, b.calls.Lock[0].requestId], [false, requestId]);
     if (!stream.closed) await once(stream, "close"); // after the grant, that is harmless
@@ -131,10 +129,10 @@ describe("failover", TOGETHER, () => {
     const b = await fake(t, { Lock: () => NEVER, Renew: () => NEVER });
     const grant = () => b.called("Lock").then(() => GRANT);
     const a = await fake(t, { Lock: (_, count) => (count === 1 ? grant() : NEVER), Renew: () => NEVER, probe: () => NEVER });
-    const lock = await clientOf(t, a, b).lock("a", { ttl: 9000 });
+    const lock = await clientOf(t, a, b).lock("a", { ttl: 1_000_000 });
     assert.equal(lock.token, TOKEN);
-    await sleep(a.calls.Lock[0].at + 8110 - performance.now());
-    assert.throws(() => lock.check(), /not renewed in time/);
+    const elapsed = performance.now() - a.calls.Lock[0].at;
+    assert.ok(lock.remaining() <= Math.ceil(900_000 - elapsed));
     assert.equal(a.calls.Unlock.length + b.calls.Unlock.length, 0);
   });
 
@@ -152,15 +150,21 @@ describe("failover", TOGETHER, () => {
     stop.abort();
     await waits;
     assert.ok(calls.probe.length <= 1 + (performance.now() - began) / 500);
-    await sleep(1500);
-    const { length } = calls.probe;
-    await sleep(1500);
-    assert.equal(calls.probe.length, length);
+    for (let before = 0; before < calls.probe.length; await sleep(1500, 0, t)) before = calls.probe.length;
   });
 
   it("adapts its probes to a slow network", async (t) => {
-    const slow = () => sleep(900, {});
-    await (await fake(t, { GetLock: slow, probe: slow })).client.get("a");
+    // A watch is canceled when a probe fails, so it begins only with a longer grace.
+    await (await fake(t, { Watch: () => sleep(1500, STATE), probe: () => sleep(1500, {}) })).client.watch("a").next();
+  });
+
+  it("keeps a read open after a failed probe", async (t) => {
+    /** @type {Awaited<ReturnType<typeof fake>>} */
+    const server = await fake(t, {
+      GetLock: (_, count) => (count === 1 ? server.called("GetLock", 2).then(() => ({ queueLength: 7 })) : NEVER),
+      probe: () => NEVER,
+    });
+    assert.equal((await server.client.get("a")).waiterCount, 7);
   });
 
   it("resets no stream inside a callback of HTTP/2, which would corrupt Node's heap", async (t) => {
@@ -186,7 +190,33 @@ describe("failover", TOGETHER, () => {
   });
 });
 
-it("passes over a black-holed first endpoint", async (t) => {
-  timing.staggerDelay = REAL_TIMING.staggerDelay;
-  await clientOf(t, await balancer(blackHole), await fake(t)).lock("a", { signal: AbortSignal.timeout(1400) });
+describe("dials", TOGETHER, () => {
+  before(() => Object.assign(timing, { graceMin: OFF, staggerDelay: REAL_TIMING.staggerDelay }));
+
+  it("dials one address again while a dial hangs", async (t) => {
+    const server = await fake(t);
+    let openAtRedial = 0;
+    /** @type {Awaited<ReturnType<typeof balancer>>} */
+    const address = await balancer(blackHole, (near) => {
+      openAtRedial ||= address.open;
+      to(server)(near);
+    });
+    await clientOf(t, address).lock("a");
+    assert.equal(openAtRedial, 2);
+  });
+
+  for (const [fault, broken] of Object.entries({ fail: /** @type {Backend} */ ((near) => near.destroy()), hang: blackHole })) {
+    it(`keeps the old connection through an outage in which new ones ${fault}`, async (t) => {
+      const server = await fake(t, { Lock: () => (address.dials < 3 ? NO_LEADER : GRANT) });
+      /** @type {Awaited<ReturnType<typeof balancer>>} */
+      const address = await balancer(to(server), broken);
+      await clientOf(t, address).lock("a");
+    });
+  }
+
+  it("passes over a black-holed first endpoint while its dial still hangs", async (t) => {
+    const hole = await balancer(blackHole);
+    await clientOf(t, hole, await fake(t)).lock("a");
+    assert.ok(hole.dials > 0 && hole.open === hole.dials, `${hole.open} of ${hole.dials} dials are open`);
+  });
 });

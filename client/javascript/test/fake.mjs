@@ -7,9 +7,13 @@ import { timing } from "../src/timing.js";
 // Tests name all their settings.
 for (const name of Object.keys(process.env)) if (name.startsWith("RAFTLOCK_")) delete process.env[name];
 
-/** Tests of failover restore these. Other scripts count their calls, so a busy machine must cause no failover. */
+/** Tests of failover restore these. Other scripts count their calls, so a stall of several seconds must cause no retry. */
 export const REAL_TIMING = { ...timing };
-Object.assign(timing, { graceMin: 2000, staggerDelay: 1500 });
+Object.assign(timing, { graceMin: 8000, staggerDelay: 8000, attemptLimit: 8000 });
+/** Only a test that fails waits so long. */
+export const LONG = 60_000;
+/** Leaves a stalled machine more than six seconds for a renewal. */
+export const SHORT_TTL = 12_000;
 
 /** Too large for a `number`. */
 export const TOKEN = 2n ** 63n + 1n;
@@ -24,7 +28,7 @@ export const RAW = {};
 /** How released servers respond to a Batch. */
 export const NO_BATCH = { status: 404, body: { code: "unimplemented", message: "no such method" } };
 /** The tests of a file mostly wait, so they run together. */
-export const TOGETHER = { concurrency: true, timeout: 60_000 };
+export const TOGETHER = { concurrency: true, timeout: LONG };
 
 /** @typedef {Record<string, any>} Json */
 /** @typedef {{ after: (hook: () => unknown) => void }} Test */
@@ -104,7 +108,7 @@ export async function fake(test, script = {}, cluster = "ours") {
     });
   });
   state.endpoint = await listen(server);
-  const client = new Client(state.endpoint);
+  const client = new Client(state.endpoint, { connectTimeout: LONG });
   test.after(() => client.close());
   return Object.assign(state, { client });
 }
@@ -119,10 +123,10 @@ function toBatchError({ code, message, details = [] }) {
  * Listens on a free port until the process ends.
  * @param {import("node:net").Server} server
  */
-export async function listen(server) {
-  await once(server.listen(0, "127.0.0.1"), "listening");
+export async function listen(server, host = "127.0.0.1") {
+  await once(server.listen(0, host), "listening");
   server.unref().on("connection", (socket) => socket.on("error", () => {}).unref());
-  return `127.0.0.1:${Object(server.address()).port}`;
+  return `${host.includes(":") ? `[${host}]` : host}:${Object(server.address()).port}`;
 }
 
 /**
@@ -131,7 +135,7 @@ export async function listen(server) {
  * @param {{ endpoint: string }[]} servers
  */
 export function clientOf(test, ...servers) {
-  const client = new Client(servers.map(({ endpoint }) => endpoint));
+  const client = new Client(servers.map(({ endpoint }) => endpoint), { connectTimeout: LONG });
   test.after(() => client.close());
   return client;
 }
@@ -146,7 +150,9 @@ export function observed(test, servers, options) {
   /** @type {{ events: Json[], warnings: string[] }} */
   const { events, warnings } = { events: [], warnings: [] };
   const logger = { debug() {}, info() {}, warn: (/** @type {string} */ message) => warnings.push(message) };
-  const client = new Client(servers.map(({ endpoint }) => endpoint), { onEvent: (event) => events.push(event), logger, ...options });
+  const client = new Client(servers.map(({ endpoint }) => endpoint), {
+    connectTimeout: LONG, onEvent: (event) => events.push(event), logger, ...options,
+  });
   test.after(() => client.close());
   return { client, events, warnings, summary: () => events.map(({ type, reason }) => reason ?? type) };
 }

@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { ClientClosed, InvalidArgument, LimitReached, MayRunAgain } from "raftlock";
-import { GRANT, TOGETHER, fake, refusal } from "./fake.mjs";
+import { GRANT, TOGETHER, fake, observed, refusal } from "./fake.mjs";
 
 const HOUR = 3_600_000;
 const noWork = () => {};
@@ -70,6 +70,19 @@ describe("every", TOGETHER, () => {
     assert.ok(calls.Unlock[0].keepMs > 2_900_000 && calls.Unlock[0].keepMs <= 3_000_000);
     await assert.rejects(client.every("a", { period: HOUR }, noWork), InvalidArgument);
     assert.deepEqual(calls.Lock.map((call) => "schedule" in call), [true, false, false, true]);
+  });
+
+  it("warns of a skip after half a period, also without a logger", async (t) => {
+    const server = await fake(t, { Lock: (_, count) => ({ done: true, holder: "ann", lastRunMs: count === 1 ? "1800000" : "1860000" }) });
+    const { client, warnings } = observed(t, [server]);
+    await client.every("late", { period: HOUR }, noWork);
+    await client.once("late", { keep: HOUR }, noWork);
+    await client.every("late", { period: HOUR }, noWork);
+    assert.equal(warnings.length, 1);
+    assert.match(warnings[0], /skipped late.*by ann, started 1860000 ms ago.*lower minGap/);
+    const warned = new Promise((resolve) => process.on("warning", ({ message }) => message.includes("skipped late") && resolve(message)));
+    await server.client.every("late", { period: HOUR }, noWork);
+    assert.equal(`raftlock: ${await warned}`, warnings[0]);
   });
 
   it("reports a skip, and rejects invalid values", async (t) => {

@@ -4,10 +4,7 @@ import os from "node:os";
 import { describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { ClientClosed, LockLost, MayRunAgain } from "raftlock";
-import { GONE, GRANT, HANG_UP, NEVER, TOGETHER, TOKEN, aborted, block, fake, refusal } from "./fake.mjs";
-
-/** Long enough for a busy machine. */
-const ttl = 4500;
+import { GONE, GRANT, HANG_UP, NEVER, SHORT_TTL as ttl, TOGETHER, TOKEN, aborted, block, fake, refusal } from "./fake.mjs";
 
 describe("leases", TOGETHER, () => {
   it("tells the loss while renewals hang, and then asks nobody", async (t) => {

@@ -10,7 +10,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { inspect } from "node:util";
 import { Client } from "raftlock";
 import { clientSettings } from "../src/options.js";
-import { NEVER, TOGETHER, aborted, fake, listen, observed } from "./fake.mjs";
+import { LONG, NEVER, TOGETHER, aborted, fake, listen, observed } from "./fake.mjs";
 
 const root = mkdtempSync(join(tmpdir(), "raftlock-"));
 for (const ca of ["ours", "theirs"]) {
@@ -62,12 +62,19 @@ describe("options", TOGETHER, () => {
     const { endpoint, calls } = await fake(t);
     const authTokenFile = join(root, "token");
     writeFileSync(authTokenFile, "\uFEFFsecret\r\n");
-    const client = new Client(endpoint, { authTokenFile });
+    const client = new Client(endpoint, { authTokenFile, connectTimeout: LONG });
     await client.get("a");
     assert.equal(calls.GetLock[0].headers.authorization, "Bearer secret");
     assert.doesNotMatch(inspect(client, { depth: null, showHidden: true }), /secret/);
     writeFileSync(authTokenFile, "next");
     while (calls.GetLock.at(-1)?.headers.authorization !== "Bearer next") await sleep(100, 0, t).then(() => client.get("a"));
+  });
+
+  it("sends an auth token of up to 16 KiB", async (t) => {
+    const [server, authToken] = [await fake(t), "x".repeat(16 * 1024)];
+    await observed(t, [server], { authToken }).client.lock("a");
+    assert.ok(server.calls.Lock[0].headers.authorization === `Bearer ${authToken}`);
+    assert.throws(() => new Client(server.endpoint, { authToken: `${authToken}x` }), invalid(/is too long: 16385 bytes.*16384/));
   });
 
   it("names the TLS file that is wrong", async () => {
@@ -81,10 +88,10 @@ describe("options", TOGETHER, () => {
 
   it("takes certificates from memory, and verifies the server", async () => {
     const [endpoint, cert, key] = [await secureServer(), read("ours/me/tls.crt"), Buffer.from(read("ours/me/tls.key"))];
-    await new Client(endpoint, { tlsPem: { ca: read("ours/me/ca.crt"), cert, key } }).get("a");
-    for (const trust of [{ tlsPem: { ca: read("theirs/me/ca.crt"), cert, key } }, { tlsPem: { cert, key }, tlsSystemRoots: true }]) {
-      await assert.rejects(new Client(endpoint, { ...trust, connectTimeout: 2500 }).get("a"), { message: /certificate/ });
-    }
+    await new Client(endpoint, { tlsPem: { ca: read("ours/me/ca.crt"), cert, key }, connectTimeout: LONG }).get("a");
+    const wrong = [{ tlsPem: { ca: read("theirs/me/ca.crt"), cert, key } }, { tlsPem: { cert, key }, tlsSystemRoots: true }];
+    const clients = wrong.map((trust) => new Client(endpoint, { ...trust, connectTimeout: 8000 }));
+    await Promise.all(clients.map((client) => assert.rejects(client.get("a"), { message: /certificate/ })));
   });
 
   it("rejects TLS settings that conflict or lack a CA", () => {
@@ -98,19 +105,20 @@ describe("options", TOGETHER, () => {
 
   it("applies the client's defaults", async (t) => {
     const { client, calls, endpoint } = await fake(t, { Lock: ({ resourceId }) => (resourceId === "slow" ? NEVER : undefined) });
-    const configured = observed(t, [{ endpoint }], { ttl: 7000, maxHold: 1 }).client;
-    const unlimited = await configured.lock("a", { ttl: 8000, maxHold: Infinity });
+    const configured = observed(t, [{ endpoint }], { ttl: 70_000, maxHold: 1 }).client;
+    const unlimited = await configured.lock("a", { ttl: 80_000, maxHold: Infinity });
     assert.equal((await aborted((await configured.lock("b")).signal)).reason, "max_hold");
     unlimited.check();
     await client.lock("c");
-    assert.deepEqual(calls.Lock.map(({ ttlMs }) => ttlMs), [8000, 7000, 30_000]);
-    const impatient = observed(t, [{ endpoint }], { connectTimeout: 50 }).client;
-    await assert.rejects(impatient.tryLock("slow", { signal: AbortSignal.timeout(1900) }), { name: "Unavailable" });
+    assert.deepEqual(calls.Lock.map(({ ttlMs }) => ttlMs), [80_000, 70_000, 30_000]);
+    const began = performance.now();
+    await assert.rejects(observed(t, [{ endpoint }], { connectTimeout: 7000 }).client.tryLock("slow"), { name: "Unavailable" });
+    assert.ok(performance.now() - began > 6900);
   });
 
   it("refuses a server of another CA, until the files are replaced by an editor of Windows", async () => {
     const tls = folder("theirs");
-    const client = new Client(await secureServer(), { tls });
+    const client = new Client(await secureServer(), { tls, connectTimeout: 8000 });
     await assert.rejects(client.get("a"), { name: "Unavailable", message: /certificate/ });
     for (const file of ["ca.crt", "tls.crt", "tls.key"]) {
       writeFileSync(join(tls, file), `\uFEFF${read(`ours/me/${file}`).replaceAll("\n", "\r\n")}`);
