@@ -58,6 +58,8 @@ final class Acquisition {
         try {
             if (Thread.interrupted()) throw new InterruptedException();
             client.checkOpen();
+            names.forEach(Sizes::checkName);
+            Sizes.checkMetadata(options.metadata);
             if (waitEnd != 0) warnOfNesting();
             // The answer to the last part comes after the wait. A short wait still has time to find a server.
             var patience = client.cluster.setup.patience();

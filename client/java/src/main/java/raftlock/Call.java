@@ -464,7 +464,7 @@ class Call extends CallPolicy {
         }
 
         private long limit() {
-            return server.health.scaled(Call.this.limit(request));
+            return Math.max(server.health.scaled(Call.this.limit(request)), cluster.attemptLimitMin);
         }
 
         private long silence() {

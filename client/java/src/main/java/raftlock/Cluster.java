@@ -45,6 +45,9 @@ final class Cluster {
     final AtomicInteger failing = new AtomicInteger();
     volatile boolean wasReached;
     volatile boolean isClosed;
+    /** The shortest timeouts of an attempt, and of a dial or a probe. Only tests raise them, so that a busy machine causes no retry. */
+    volatile long attemptLimitMin;
+    volatile long silenceMin;
 
     private final Resolver resolver;
     /** Null for a real cluster. */

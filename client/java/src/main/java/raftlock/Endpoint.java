@@ -7,22 +7,26 @@ import java.util.regex.Pattern;
 
 /** A server as the user names it. An IPv6 address has its brackets. */
 record Endpoint(String host, int port) {
-    private static final Pattern FORM = Pattern.compile("(?:(https?)://)?([\\w.-]+|\\[[\\w:.%]+\\]):(\\d{1,5})/?");
+    private static final Pattern FORM =
+        Pattern.compile("(?i)(?:(https?)://)?([\\w.-]+|\\[[\\da-f.]*:[\\da-f:.]+(?:%[\\w.-]+)?]):(\\d{1,5})/?");
+    private static final String FORMS = "host:port or [IPv6 address]:port";
 
     static List<Endpoint> parse(String list, boolean hasTls) {
         var endpoints = new LinkedHashSet<Endpoint>();
         for (var text : list.split(",")) {
             if (text.isBlank()) continue;
             if (text.contains("@")) throw RaftLockException.invalid("endpoints must not contain credentials (@); use host:port");
-            var parts = FORM.matcher(text.strip().toLowerCase(Locale.ROOT));
+            var parts = FORM.matcher(text.strip());
             var it = "endpoint \"" + text.strip() + "\" ";
             int port = parts.matches() ? Integer.parseInt(parts.group(3)) : 0;
-            if (port < 1 || port > 65_535) throw RaftLockException.invalid(it + "is not a valid address; use host:port");
-            if (hasTls && "http".equals(parts.group(1))) throw RaftLockException.invalid(it + "uses http://, but TLS is configured");
-            if (!hasTls && "https".equals(parts.group(1))) {
+            if (port < 1 || port > 65_535) throw RaftLockException.invalid(it + "is not a valid address; use " + FORMS);
+            var scheme = parts.group(1);
+            if (hasTls && "http".equalsIgnoreCase(scheme)) throw RaftLockException.invalid(it + "uses http://, but TLS is configured");
+            if (!hasTls && "https".equalsIgnoreCase(scheme)) {
                 throw RaftLockException.invalid(it + "requires TLS; set a certificate directory containing ca.crt");
             }
-            endpoints.add(new Endpoint(parts.group(2), port));
+            var host = parts.group(2);
+            endpoints.add(new Endpoint(host.contains("%") ? host : host.toLowerCase(Locale.ROOT), port)); // A zone is case-sensitive.
         }
         if (endpoints.isEmpty()) throw RaftLockException.invalid("no endpoints configured; pass host:port or set RAFTLOCK_ENDPOINTS");
         return List.copyOf(endpoints);

@@ -38,8 +38,8 @@ public final class Guard implements AutoCloseable {
     private final CompletableFuture<Void> released = new CompletableFuture<>();
     /** Created in advance: the first use of a lambda can take longer than the margin of a short lease. */
     private final Runnable interruptTask = this::sendInterrupt;
-    /** Set once, by the interrupt or by the end of the guard, whichever is first. Completes with whether an interrupt was sent. */
-    private final AtomicReference<CompletableFuture<Boolean>> interruption = new AtomicReference<>();
+    /** Set once, by the interrupt or by the end of the guard, whichever is first. Completes with null if no interrupt was sent. */
+    private final AtomicReference<CompletableFuture<Interrupts.Round>> interruption = new AtomicReference<>();
     private final AtomicBoolean isEnded = new AtomicBoolean();
     private volatile long closeListener;
     private volatile boolean isMarkedDone;
@@ -130,6 +130,7 @@ public final class Guard implements AutoCloseable {
      */
     public void annotate(Map<String, String> metadata) throws InterruptedException {
         var copy = Map.copyOf(metadata);
+        Sizes.checkMetadata(copy);
         update(() -> hold.annotate(copy));
     }
 
@@ -277,9 +278,10 @@ public final class Guard implements AutoCloseable {
     /** False if it had ended before. Throws if the lock was lost. */
     private boolean end(Throwable failure) {
         if (isEnded.getAndSet(true)) return false;
-        interruption.compareAndSet(null, CompletableFuture.completedFuture(false));
+        interruption.compareAndSet(null, CompletableFuture.completedFuture(null));
         var loss = hold.loss();
-        if (interruption.get().join()) interrupts.withdraw();
+        var sent = interruption.get().join();
+        if (sent != null) interrupts.withdraw(sent);
         if (loss != null) {
             signal(loss);
             hold.awaitReport(); // The loss must precede the holder's next event.
@@ -368,12 +370,12 @@ public final class Guard implements AutoCloseable {
     }
 
     private void sendInterrupt() {
-        var sent = new CompletableFuture<Boolean>();
+        var sent = new CompletableFuture<Interrupts.Round>();
         if (!interruption.compareAndSet(null, sent)) return;
         try {
-            interrupts.raise();
+            sent.complete(interrupts.raise());
         } finally {
-            sent.complete(true);
+            sent.complete(null);
         }
     }
 }

@@ -70,7 +70,7 @@ final class Health {
 
     /** Raises a limit that is too short for this server's distance. */
     long scaled(long limit) {
-        return Math.max(limit, LATENCY_FACTOR * latency);
+        return Math.max(Math.max(limit, cluster.silenceMin), LATENCY_FACTOR * latency);
     }
 
     synchronized void add(Pending request) {

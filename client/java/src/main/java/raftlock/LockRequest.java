@@ -119,7 +119,10 @@ public final class LockRequest {
      * @param metadata key-value pairs that other clients see with the holder, up to 4 KiB in total
      */
     public LockRequest metadata(Map<String, String> metadata) {
-        return with(copy -> copy.fields.put("metadata", Map.copyOf(metadata)));
+        return with(copy -> {
+            copy.metadata = Map.copyOf(metadata);
+            copy.fields.put("metadata", copy.metadata);
+        });
     }
 
     /** {@return a copy of this request whose guard never interrupts a thread} Use this if you hand the guard to another thread. */
@@ -240,7 +243,7 @@ public final class LockRequest {
     /**
      * Runs one period of a periodic job. Call this on every host each time the job is scheduled; it starts no timer. The job is due if the
      * last successful run started at least five sixths of the period before this call, however long that run took. In all other respects,
-     * this is like {@link #once}.
+     * this is like {@link #once}. A skip is logged as a warning if the last run started more than half a period ago.
      *
      * @param <E> the exception type that the work throws
      * @param period the interval at which the job is scheduled, from 1 second to 366 days
@@ -307,6 +310,7 @@ public final class LockRequest {
     private <E extends Exception> boolean runIfDue(ScheduledRun scheduled, Work<E> work) throws E, InterruptedException {
         options.requireSingleExclusiveLock(names.size(), "every");
         boolean ran = runUnlessDone(acquisition().of(scheduled), work, scheduled::keep);
+        if (!ran && scheduled.isUnexpectedSkip()) client.events.warn(scheduled.describeSkip(names.get(0)));
         if (!ran) options.onSkip.accept(scheduled.sinceLastRun());
         return ran;
     }

@@ -9,6 +9,8 @@ import java.util.function.Consumer;
 final class Options {
     /** The fields of the Lock request, except the TTL. */
     final Map<String, Object> fields = new HashMap<>();
+    /** Also in `fields`, unless it was never set. */
+    Map<String, String> metadata = Map.of();
     long ttl = 30_000;
     long delay;
     boolean renews = true;
@@ -22,6 +24,7 @@ final class Options {
     Options copy() {
         var copy = new Options();
         copy.fields.putAll(fields);
+        copy.metadata = metadata;
         copy.ttl = ttl;
         copy.delay = delay;
         copy.renews = renews;

@@ -85,17 +85,20 @@ public final class RaftLock implements LockClient, AutoCloseable {
 
     @Override
     public LockState get(String name) throws InterruptedException {
+        Sizes.checkName(name);
         return LockState.of(ask("GetLock", Map.of("resourceId", name)));
     }
 
     @Override
     public boolean holds(String name, long token) throws InterruptedException {
+        Sizes.checkName(name);
         var state = LockState.of(ask("GetLock", Map.of("resourceId", name, "fencingToken", Long.toUnsignedString(token))));
         return state.holders().stream().anyMatch(holder -> holder.token() == token && !holder.done());
     }
 
     @Override
     public List<LockSummary> list(String prefix) throws InterruptedException {
+        Sizes.checkPrefix(prefix);
         var locks = new ArrayList<LockSummary>();
         var pageToken = "";
         do {
@@ -108,17 +111,21 @@ public final class RaftLock implements LockClient, AutoCloseable {
 
     @Override
     public boolean revoke(String name, long token, String reason) throws InterruptedException {
+        Sizes.checkName(name);
+        Sizes.checkReason(reason);
         var request = Map.of("resourceId", name, "fencingToken", Long.toUnsignedString(token), "clientId", owner, "reason", reason);
         return ask("Revoke", request).is("success");
     }
 
     @Override
     public Watch watch(String name) {
+        Sizes.checkName(name);
         return new Watch(this, name);
     }
 
     @Override
     public PrefixWatch watchAll(String prefix) {
+        Sizes.checkPrefix(prefix);
         return new PrefixWatch(this, prefix);
     }
 
@@ -231,7 +238,7 @@ public final class RaftLock implements LockClient, AutoCloseable {
         /**
          * Sets the servers to connect to. Each address that a DNS name resolves to counts as one server.
          *
-         * @param endpoints the servers as {@code host:port}, in separate arguments or comma-separated
+         * @param endpoints the servers as {@code host:port} or {@code [IPv6 address]:port}, in separate arguments or comma-separated
          * @return this builder
          */
         public Builder endpoints(String... endpoints) {

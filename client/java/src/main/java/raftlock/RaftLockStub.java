@@ -12,6 +12,7 @@ import java.util.concurrent.atomic.AtomicLong;
  *
  * <p>The stub has no lock table: it also grants a lock that is already held, remembers no done marks, and throws
  * {@link UnsupportedOperationException} from methods that inspect, watch or revoke locks. To test those, use {@link RaftLockTestServer}.
+ * Leases and maximum hold times run on the real clock, so call {@link #lose} to simulate an expired lease.
  */
 public final class RaftLockStub implements LockClient {
     private final RaftLock client;

@@ -4,10 +4,13 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 
 import java.io.IOException;
 import java.io.UncheckedIOException;
+import java.net.InetAddress;
+import java.net.ServerSocket;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.Comparator;
+import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.TimeUnit;
@@ -22,6 +25,16 @@ public final class RaftLockTestServer implements AutoCloseable {
     /** A server starts in well under a second, but CI machines can be very slow. */
     private static final Duration START_LIMIT = Duration.ofSeconds(60);
     private static final Pattern LISTEN = Pattern.compile("\"listen\":\"([^\"]+)\"");
+
+    /** What this package's own tests change. */
+    static final class Settings {
+        String program = System.getenv().getOrDefault("RAFTLOCK_PROGRAM", "");
+        /** The server listens on the first that this host has. */
+        List<String> loopbacks = List.of("127.0.0.1", "[::1]");
+        /** The certificate directories of the server, and of the client that waits for it. Null without TLS. */
+        Path serverTls;
+        Path clientTls;
+    }
 
     final Process process;
     final Path directory;
@@ -41,17 +54,17 @@ public final class RaftLockTestServer implements AutoCloseable {
      * @throws InterruptedException if the thread is interrupted
      */
     public static RaftLockTestServer start() throws IOException, InterruptedException {
-        var program = System.getenv().getOrDefault("RAFTLOCK_PROGRAM", "");
-        return start(program.isEmpty() ? "raftlock" : program);
+        return start(new Settings());
     }
 
-    static RaftLockTestServer start(String program) throws IOException, InterruptedException {
+    static RaftLockTestServer start(Settings settings) throws IOException, InterruptedException {
+        var anyPort = firstUsable(settings.loopbacks) + ":0";
         var directory = Files.createTempDirectory("raftlock");
-        var server = new RaftLockTestServer(spawn(program, directory), directory);
+        var server = new RaftLockTestServer(spawn(settings, anyPort, directory), directory);
         boolean isReady = false;
         try {
             Runtime.getRuntime().addShutdownHook(server.atExit);
-            server.awaitReady();
+            server.awaitReady(settings);
             isReady = true;
             return server;
         } finally {
@@ -80,10 +93,24 @@ public final class RaftLockTestServer implements AutoCloseable {
         return "RaftLockTestServer[endpoint=" + endpoint() + "]";
     }
 
-    private static Process spawn(String program, Path directory) throws IOException {
+    private static String firstUsable(List<String> hosts) throws IOException {
+        var none = new IOException("cannot start a server: this host cannot listen on " + String.join(" or ", hosts));
+        for (var host : hosts) {
+            try {
+                new ServerSocket(0, 1, InetAddress.getByName(host)).close();
+                return host;
+            } catch (IOException unusable) {
+                none.addSuppressed(unusable);
+            }
+        }
+        throw none;
+    }
+
+    private static Process spawn(Settings settings, String anyPort, Path directory) throws IOException {
+        var program = settings.program.isEmpty() ? "raftlock" : settings.program;
         var command = new ProcessBuilder(program, "serve", "--data-dir", directory.resolve("data").toString(), "--allow-volatile-data",
-            "--ballast", "0", "--log-format", "json", "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0",
-            "--http-listen", "127.0.0.1:0");
+            "--ballast", "0", "--log-format", "json", "--listen", anyPort, "--peer-listen", anyPort, "--http-listen", anyPort);
+        if (settings.serverTls != null) command.command().addAll(List.of("--tls", settings.serverTls.toString()));
         // These could make the server join a real cluster, or require TLS.
         command.environment().keySet().removeIf(name -> name.matches("RAFTLOCK_.*|NODE_ID|CLUSTER_NODES"));
         try {
@@ -94,11 +121,13 @@ public final class RaftLockTestServer implements AutoCloseable {
         }
     }
 
-    private void awaitReady() throws IOException, InterruptedException {
+    private void awaitReady(Settings settings) throws IOException, InterruptedException {
         Background.THREADS.execute(this::readLog);
         try {
             var address = endpoint.get(START_LIMIT.toSeconds(), TimeUnit.SECONDS);
-            try (var client = RaftLock.builder().endpoints(address).connectTimeout(START_LIMIT).build()) {
+            var builder = RaftLock.builder().endpoints(address).connectTimeout(START_LIMIT);
+            if (settings.clientTls != null) builder.tls(settings.clientTls);
+            try (var client = builder.build()) {
                 client.get("ready"); // Retried until the server has elected itself.
             }
         } catch (ExecutionException exited) {

@@ -15,6 +15,7 @@ final class ScheduledRun {
     /** A server has rejected the field. The next call of `every` tries again. */
     private volatile boolean isUnsupported;
     private Duration sinceLastRun = Duration.ZERO;
+    private String lastOwner = "";
 
     ScheduledRun(long period, long minGap) {
         this.period = period;
@@ -37,10 +38,21 @@ final class ScheduledRun {
     /** Takes the response that says that the job is not due. */
     void skipped(Json response) {
         sinceLastRun = Duration.ofMillis(response.number("lastRunMs"));
+        lastOwner = response.text("holder");
     }
 
     Duration sinceLastRun() {
         return sinceLastRun;
+    }
+
+    /** Whether a period may be missed. Within half a period, the last run was the same one on another host. */
+    boolean isUnexpectedSkip() {
+        return sinceLastRun.toMillis() > period / 2;
+    }
+
+    String describeSkip(String name) {
+        return "skipped " + name + ", although its last run, by " + lastOwner + ", started " + Durations.format(sinceLastRun)
+            + " ago, which is over half a period; if runs start late, lower minGap";
     }
 
     /** The retention period for a run that finishes now. It is all that older servers and clients go by. */

@@ -4,6 +4,7 @@ import java.io.IOException;
 import java.net.InetAddress;
 import java.net.ServerSocket;
 import java.net.Socket;
+import java.time.Duration;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.atomic.AtomicInteger;
@@ -25,8 +26,9 @@ final class Balancer {
         });
     }
 
-    RaftLock client() {
-        return RaftLock.create("127.0.0.1:" + listener.getLocalPort());
+    RaftLock.Builder builder() {
+        var builder = RaftLock.builder().endpoints("127.0.0.1:" + listener.getLocalPort());
+        return builder.connectTimeout(Duration.ofSeconds(Checks.LIMIT_SECONDS));
     }
 
     private void forward(Socket near) throws IOException {

@@ -1,5 +1,6 @@
 package raftlock;
 
+import static raftlock.Checks.SHORT_TTL;
 import static raftlock.Checks.equal;
 import static raftlock.Checks.fails;
 import static raftlock.Checks.spawn;
@@ -51,11 +52,11 @@ final class CallChecks {
     static void aLateGrantThatIsGoneIsAskedForAnew(FakeServer server) throws Exception {
         server.on("Lock", (request, count) -> {
             if (server.seen("Lock", "requestId").indexOf(request.text("requestId")) > 0) return YES;
-            Thread.sleep(1_100);
+            Thread.sleep(SHORT_TTL.toMillis() / 3 + 100);
             return "{'success':true,'fencingToken':'1'}";
         });
         server.on("Renew", (request, count) -> request.number("fencingToken") == 1 ? NO : YES);
-        server.client().lock("a").ttl(Duration.ofSeconds(3)).run(guard -> equal(9007199254740993L, guard.token()));
+        server.client().lock("a").ttl(SHORT_TTL).run(guard -> equal(9007199254740993L, guard.token()));
         equal(2, server.seen("Lock", "requestId").size());
     }
 
@@ -85,7 +86,7 @@ final class CallChecks {
 
     static void aForeignGrantIsGivenBackWhileALockIsHeld(FakeServer server) throws Exception {
         var client = server.client();
-        var held = client.lock("a").ttl(Duration.ofSeconds(8)).withoutInterrupt().acquire();
+        var held = client.lock("a").ttl(SHORT_TTL).withoutInterrupt().acquire();
         server.cluster = "foreign";
         client.lock("b").run(guard -> {
             equal(false, held.isHeld());
@@ -111,7 +112,8 @@ final class CallChecks {
         server.on("Lock", (request, count) -> "{'code':'unavailable','details':[{'debug':{'reason':'QUEUE_BUSY'}}]}");
         var dead = new FakeServer();
         dead.on("Lock", (request, count) -> null);
-        RaftLock.create(server.endpoint(), dead.endpoint(), new FakeServer().endpoint()).lock("a").tryAcquire().orElseThrow().close();
+        var builder = RaftLock.builder().endpoints(server.endpoint(), dead.endpoint(), new FakeServer().endpoint());
+        Checks.patient(builder).lock("a").tryAcquire().orElseThrow().close();
     }
 
     static void anOlderCallGetsTheNextFreeConnection(FakeServer server) throws Exception {
@@ -170,15 +172,15 @@ final class CallChecks {
 
     static void aWrongPortIsSuggested(FakeServer server) throws Exception {
         server.cluster = null;
-        fails(Kind.UNAVAILABLE, "client port", () -> server.client().get("a"));
+        fails(Kind.UNAVAILABLE, "client port", () -> soonGivingUp(server).get("a"));
         server.on("GetLock", (request, count) -> null);
-        fails(Kind.UNAVAILABLE, "client port", () -> server.client().get("a"));
+        fails(Kind.UNAVAILABLE, "client port", () -> soonGivingUp(server).get("a"));
     }
 
     static void anEndlessWaitFailsIfNoServerEverNamesACluster(FakeServer server) throws Exception {
         server.cluster = null;
         server.on("Lock", (request, count) -> "{'code':'unavailable','message':'not ready'}");
-        fails(Kind.UNAVAILABLE, "not ready", () -> server.client().lock("a").acquire());
+        fails(Kind.UNAVAILABLE, "not ready", () -> soonGivingUp(server).lock("a").acquire());
     }
 
     static void oneForeignServerOfTwoIsNoMajority(FakeServer server) throws Exception {
@@ -192,7 +194,7 @@ final class CallChecks {
 
     static void anEndlessWaitFailsIfNoServerWasEverReached(FakeServer server) throws Exception {
         server.cluster = null;
-        fails(Kind.UNAVAILABLE, server.endpoint() + ": not a RaftLock server", () -> server.client().lock("a").acquire());
+        fails(Kind.UNAVAILABLE, server.endpoint() + ": not a RaftLock server", () -> soonGivingUp(server).lock("a").acquire());
     }
 
     static void aWatchSkipsEqualAndOlderStates(FakeServer server) throws Exception {
@@ -213,5 +215,22 @@ final class CallChecks {
         equal(Map.of("k", "v"), watch.next().holder().orElseThrow().metadata());
         server.on("GetLock", (request, count) -> "{'code':'permission_denied'}");
         fails(Kind.DENIED, "", watch::next);
+    }
+
+    static void unavailableIsRetriedWhateverItsReasonAndItsMessageIsReported(FakeServer server) throws Exception {
+        var unknownKey = "503 {'code':'unavailable','message':'unknown key ID','details':[{'debug':{'reason':'SOME_NEW_REASON'}}]}";
+        server.on(Boolean.getBoolean("unary") ? "Lock" : "Batch", (request, count) -> {
+            return count < 3 ? unknownKey : Boolean.getBoolean("unary") ? YES : FakeServer.SPLIT;
+        });
+        server.client().lock("a").acquire().close();
+        server.on("GetLock", (request, count) -> unknownKey);
+        fails(Kind.UNAVAILABLE, "unknown key ID", () -> soonGivingUp(server).get("a"));
+    }
+
+    /** Sends no probes, whose timeout could replace the error. */
+    private static RaftLock soonGivingUp(FakeServer server) {
+        var client = RaftLock.builder().endpoints(server.endpoint()).connectTimeout(Duration.ofSeconds(8)).build();
+        client.cluster.silenceMin = Duration.ofHours(1).toMillis();
+        return client;
     }
 }

@@ -1,6 +1,8 @@
 package raftlock;
 
 import java.lang.reflect.Modifier;
+import java.nio.file.Files;
+import java.time.Duration;
 import java.util.HashMap;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
@@ -18,6 +20,9 @@ final class Checks {
     /** Only a test that fails waits so long. */
     static final long LIMIT_SECONDS = 30;
 
+    /** Leaves a stalled machine more than six seconds for a renewal. */
+    static final Duration SHORT_TTL = Duration.ofSeconds(12);
+
     interface Action {
         void run() throws Exception;
     }
@@ -25,12 +30,12 @@ final class Checks {
     private Checks() {}
 
     public static void main(String[] arguments) throws Exception {
-        var threads = Executors.newFixedThreadPool(8);
+        var threads = Executors.newFixedThreadPool(16);
         var tests = new HashMap<String, Future<?>>();
         var suites = List.of(
             BatchChecks.class, CallChecks.class, ConnectChecks.class, ConventionChecks.class, EventChecks.class, FailoverChecks.class,
-            GuardChecks.class, JobChecks.class, LeaseChecks.class, QueryChecks.class, ReleaseChecks.class, SettingsChecks.class,
-            TestSupportChecks.class);
+            GuardChecks.class, Ipv6Checks.class, JobChecks.class, LeaseChecks.class, QueryChecks.class, ReleaseChecks.class,
+            SettingsChecks.class, TestSupportChecks.class);
         for (var suite : suites) {
             if (suite == BatchChecks.class && Boolean.getBoolean("unary")) continue;
             for (var test : suite.getDeclaredMethods()) {
@@ -80,6 +85,34 @@ final class Checks {
             throw error;
         }
         throw new AssertionError("expected " + type);
+    }
+
+    /** Turns off a client's timeouts of attempts, so that only probes and new dials can move its calls. */
+    static RaftLock withoutAttemptTimeouts(RaftLock client) {
+        client.cluster.attemptLimitMin = Duration.ofHours(1).toMillis();
+        return client;
+    }
+
+    /** Also turns off probes and staggered dials, for scripts that count their calls. */
+    static RaftLock patient(RaftLock.Builder builder) {
+        var client = withoutAttemptTimeouts(builder.connectTimeout(Duration.ofSeconds(LIMIT_SECONDS)).build());
+        client.cluster.silenceMin = client.cluster.attemptLimitMin;
+        return client;
+    }
+
+    /** Settings for a real server with TLS, whose certificate is for n1 and for both loopback addresses. */
+    static RaftLockTestServer.Settings withTls() throws Exception {
+        var certs = Files.createTempDirectory("tls").resolve("certs");
+        var command = new ProcessBuilder("raftlock", "cert", certs.toString(), "--node", "n1", "--also", "127.0.0.1,::1", "--client", "a");
+        equal(0, command.start().waitFor());
+        var settings = new RaftLockTestServer.Settings();
+        settings.serverTls = certs.resolve("n1");
+        settings.clientTls = certs.resolve("a");
+        return settings;
+    }
+
+    static int port(RaftLockTestServer server) {
+        return Endpoint.parse(server.endpoint(), false).get(0).port();
     }
 
     static Lease lease(RaftLock client, String name, long ttl) {

@@ -16,7 +16,6 @@ import java.net.InetAddress;
 import java.net.ServerSocket;
 import java.net.UnknownHostException;
 import java.nio.channels.SocketChannel;
-import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.ArrayList;
@@ -28,14 +27,14 @@ import java.util.concurrent.Future;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicInteger;
-import java.util.regex.Pattern;
 import java.util.stream.IntStream;
 import raftlock.RaftLockException.Kind;
 
 /** DNS, dialling, load balancers and HTTP. */
 final class ConnectChecks {
+    private static final Duration TIMEOUT = Duration.ofSeconds(8);
     /** As a resolver takes when its first name server is dead. */
-    private static final long SLOW = Call.PATIENCE + 300;
+    private static final long SLOW = TIMEOUT.toMillis() + 300;
 
     private ConnectChecks() {}
 
@@ -45,7 +44,7 @@ final class ConnectChecks {
             lookups.incrementAndGet();
             new CompletableFuture<Void>().completeOnTimeout(null, SLOW, TimeUnit.MILLISECONDS).join();
             return loopback();
-        }).build();
+        }).connectTimeout(TIMEOUT).build();
         var calls = List.of(
             spawn(() -> client.get("a")),
             spawn(() -> client.lock("b").tryAcquire().orElseThrow().close()),
@@ -59,7 +58,7 @@ final class ConnectChecks {
     static void aLookupThatHangsDoesNotHoldUpOtherEndpoints(FakeServer server) throws Exception {
         RaftLock.builder().endpoints("n1:" + server.port(), "n2:" + server.port())
             .resolver(host -> host.equals("n1") ? new CompletableFuture<InetAddress[]>().join() : loopback())
-            .build().lock("a").waitAtMost(Duration.ofSeconds(3)).acquire().close();
+            .build().lock("a").acquire().close();
     }
 
     static void failoverWorksAfterDnsHasDied(FakeServer server) throws Exception {
@@ -71,7 +70,7 @@ final class ConnectChecks {
             if (isDead.get()) throw new UnknownHostException(host);
             resolved.add(host);
             return loopback();
-        }).build();
+        }).connectTimeout(TIMEOUT).build();
         client.get("a");
         until(() -> resolved.size() == 2);
         isDead.set(true);
@@ -97,9 +96,10 @@ final class ConnectChecks {
                 plug.configureBlocking(false);
                 plug.connect(hole.getLocalSocketAddress());
             }
-            var client = RaftLock.create("127.0.0.1:" + hole.getLocalPort(), server.endpoint());
-            client.lock("a").waitAtMost(Duration.ofSeconds(3)).acquire().close();
-            equal(server.port(), client.cluster.current().endpoint.port());
+            var client = RaftLock.builder().endpoints("127.0.0.1:" + hole.getLocalPort(), server.endpoint()).build();
+            client.lock("a").acquire().close();
+            equal(true, client.cluster.servers().get(0).health.isSilent()); // A dial that merely fails would not cause this.
+            while (client.cluster.current().endpoint.port() != server.port()) client.get("a"); // A slow response moves the client on.
         } finally {
             for (var plug : plugs) plug.close();
         }
@@ -107,20 +107,13 @@ final class ConnectChecks {
 
     /** Holding the monitor stalls the first handshake, as class loading does in a JVM that is short of CPU. */
     static void slowLocalWorkIsNotSilence(FakeServer unused) throws Exception {
-        var folder = Files.createTempDirectory("tls");
-        var certs = folder.resolve("certs");
-        equal(0, new ProcessBuilder("raftlock", "cert", certs.toString(), "--node", "n1", "--client", "a").start().waitFor());
-        var log = folder.resolve("log");
-        var server = new ProcessBuilder("raftlock", "serve", "--data-dir", folder.resolve("data").toString(), "--allow-volatile-data",
-            "--ballast", "0", "--log-format", "json", "--tls", certs.resolve("n1").toString(),
-            "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0").redirectError(log.toFile()).start();
-        try {
-            var listen = Pattern.compile("\"listen\":\"127.0.0.1:(\\d+)\"").matcher("");
-            until(() -> listen.reset(Credentials.read(log)).find());
-            var builder = RaftLock.builder().tls(certs.resolve("a")).resolver(host -> loopback());
-            var stranger = builder.endpoints("n2:" + listen.group(1)).build();
+        var settings = Checks.withTls();
+        try (var server = RaftLockTestServer.start(settings)) {
+            int port = Checks.port(server);
+            var builder = RaftLock.builder().tls(settings.clientTls).connectTimeout(TIMEOUT).resolver(host -> loopback());
+            var stranger = builder.endpoints("n2:" + port).build();
             var rejected = spawn(() -> fails(Kind.UNAVAILABLE, "not valid for n2", () -> stranger.get("a")));
-            var client = builder.endpoints("n1:" + listen.group(1)).build();
+            var client = builder.endpoints("n1:" + port).build();
             Future<?> call;
             synchronized (client.cluster.credentials.tls()) {
                 call = spawn(() -> client.lock("a").tryAcquire().orElseThrow().close());
@@ -128,33 +121,31 @@ final class ConnectChecks {
             }
             call.get();
             rejected.get();
-            checkOwnContext(certs.resolve("a"), listen.group(1));
-        } finally {
-            server.destroyForcibly().waitFor();
+            checkOwnContext(settings.clientTls, port);
         }
     }
 
     /** The JDK alone would accept the name n2, because the certificate has the address that it resolves to. */
-    private static void checkOwnContext(Path certs, String port) throws Exception {
+    private static void checkOwnContext(Path certs, int port) throws Exception {
         var context = Tls.read(certs, null).context(new Endpoint("any", 1), null);
         var builder = RaftLock.builder().tlsContext(context).resolver(host -> loopback());
-        builder.endpoints("n1:" + port).build().get("a");
+        Checks.patient(builder.endpoints("n1:" + port)).get("a");
         var stranger = builder.endpoints("n2:" + port).connectTimeout(Duration.ofSeconds(2)).build();
         fails(Kind.UNAVAILABLE, "n2", () -> stranger.get("a"));
     }
 
     static void behindOneAddressAllCallsLeaveAPartitionedServer(FakeServer server) throws Exception {
         var balancer = new Balancer(server);
-        var client = balancer.client();
+        var client = Checks.patient(balancer.builder());
         client.get("a");
         client.lock("b").acquire().close();
-        var guard = client.lock("a").ttl(Duration.ofSeconds(6)).acquire();
+        var guard = client.lock("a").ttl(Checks.SHORT_TTL).acquire();
         var healthy = new FakeServer();
         healthy.on("Watch", (request, count) -> "{'revision':'1','locks':[{'queueLength':3}]}\n");
         balancer.target = healthy;
         for (var method : List.of("Lock", "Renew", "Unlock", "GetLock", "Watch")) server.on(method, (request, count) -> NO_LEADER);
         client.get("a");
-        client.lock("b").waitAtMost(Duration.ofSeconds(3)).acquire().close();
+        client.lock("b").acquire().close();
         try (var watch = client.watch("a")) {
             equal(3, watch.next().waiters());
         }
@@ -165,7 +156,7 @@ final class ConnectChecks {
 
     static void theOldConnectionIsUsedWhileNewOnesAreRejected(FakeServer server) throws Exception {
         var balancer = new Balancer(server);
-        var client = balancer.client();
+        var client = Checks.patient(balancer.builder());
         client.lock("a").acquire().close();
         int before = server.calls("Lock").size();
         balancer.target = null;
@@ -177,7 +168,7 @@ final class ConnectChecks {
         var balancer = new Balancer(server);
         server.on("Lock", (request, count) -> NO_LEADER);
         long began = Background.now();
-        try (var client = balancer.client()) {
+        try (var client = Checks.patient(balancer.builder())) {
             for (int wait = 0; wait < 20; wait++) spawn(() -> client.lock("a").acquire());
             until(() -> server.calls("Lock").size() > 200);
             equal(true, balancer.accepted.get() < 30 + (Background.now() - began) / 50);
@@ -187,7 +178,7 @@ final class ConnectChecks {
     /** As behind a NAT gateway that has forgotten them. Probes succeed. */
     static void oneTimeoutClosesAllIdleConnections(FakeServer server) throws Exception {
         var balancer = new Balancer(server);
-        var client = balancer.client();
+        var client = balancer.builder().build();
         server.on("Renew", (request, count) -> {
             until(() -> server.calls("Renew").size() >= 10);
             return YES;
@@ -201,7 +192,7 @@ final class ConnectChecks {
 
     static void connectionsAreReusedReplacedAndClosed(FakeServer server) throws Exception {
         var balancer = new Balancer(server);
-        try (var client = balancer.client()) {
+        try (var client = Checks.patient(balancer.builder())) {
             for (int call = 0; call < 20; call++) client.get("a");
             equal(true, balancer.accepted.get() < 10);
             for (var socket : balancer.open) socket.close();

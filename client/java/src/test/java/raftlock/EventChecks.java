@@ -21,7 +21,7 @@ import raftlock.RaftLockException.Kind;
 
 /** The event hook and the log. */
 final class EventChecks {
-    private static final Duration TTL = Duration.ofSeconds(3);
+    private static final Duration TTL = Checks.SHORT_TTL;
     private static final Logger LOGGER = Logger.getLogger("raftlock");
     private static final List<String> LOG = new CopyOnWriteArrayList<>();
 
@@ -38,10 +38,10 @@ final class EventChecks {
 
     static void eachHoldHasOneEndEvenIfTheHookThrows(FakeServer server) throws Exception {
         var events = new CopyOnWriteArrayList<String>();
-        try (var client = RaftLock.builder().endpoints(server.endpoint()).onEvent(event -> {
+        try (var client = Checks.patient(RaftLock.builder().endpoints(server.endpoint()).onEvent(event -> {
             events.add(event instanceof LockEvent.Lost lost ? lost.cause().name() : event.getClass().getSimpleName());
             if (events.size() == 1) throw new IllegalStateException("this hook is meant to fail");
-        }).build()) {
+        }))) {
             client.lock("a").once(TTL, Guard::check);
             loses(LossCause.MAX_HOLD, () -> client.lock("a").maxHold(Duration.ofMillis(1)).run(guard -> untilInterrupted()));
             server.on("Unlock", (request, count) -> NO);
@@ -54,16 +54,13 @@ final class EventChecks {
     }
 
     static void aLossIsLoggedWithTheLastErrorWhileTheHookBlocks(FakeServer server) throws Exception {
-        var client = RaftLock.builder().endpoints(server.endpoint()).onEvent(event -> new CompletableFuture<Void>().join()).build();
-        // The last attempt is short. If it or a probe times out, or is still pending, that becomes the last error.
-        var why = "the lease was not renewed in time (" + server.endpoint() + ": ";
-        var lost = fails(Kind.LOST, why, () -> client.lock("rejected").ttl(TTL).run(guard -> {
+        var client = Checks.patient(RaftLock.builder().endpoints(server.endpoint()).onEvent(event -> new CompletableFuture<>().join()));
+        var why = "the lease was not renewed in time (" + server.endpoint() + ": unknown auth token)";
+        fails(Kind.LOST, why, () -> client.lock("rejected").ttl(TTL).run(guard -> {
             server.on("Renew", (request, count) -> "{'code':'unauthenticated','message':'unknown auth token'}");
             untilInterrupted();
         }));
-        var lastError = lost.getMessage().contains(why + "no response") ? "no response" : "unknown auth token)";
-        if (!lost.getMessage().contains(why + lastError)) throw new AssertionError("unexpected last error: " + lost.getMessage());
-        untilLogged("WARNING lock rejected was lost: " + why + lastError);
+        untilLogged("WARNING lock rejected was lost: " + why);
         for (int sent = 0; sent < SerialQueue.TASKS_MAX + 4; sent++) client.events.routine(new LockEvent.Skipped("a"), false);
         untilLogged("WARNING the event hook is too slow; events dropped so far: 4");
         client.close();
@@ -72,13 +69,23 @@ final class EventChecks {
     static void aFailureIsReportedOnceHoweverOftenItIsRetried(FakeServer server) throws Exception {
         var events = new CopyOnWriteArrayList<LockEvent>();
         var failures = new AtomicInteger();
-        try (var client = RaftLock.builder().endpoints(server.endpoint()).onEvent(events::add).build()) {
+        try (var client = Checks.patient(RaftLock.builder().endpoints(server.endpoint()).onEvent(events::add))) {
             client.get("a");
             server.on("GetLock", (request, count) -> failures.incrementAndGet() <= 5 ? NO_LEADER : YES);
             client.get("a");
         }
         equal(List.of(new LockEvent.Failover(server.endpoint(), "no leader")), events);
         untilLogged("INFO failing over from " + server.endpoint());
+    }
+
+    static void aSkipAfterHalfAPeriodIsAWarning(FakeServer server) throws Exception {
+        server.on("Lock", (request, count) -> "{'done':true,'holder':'ann','lastRunMs':'" + (count == 1 ? 1_800_000 : 1_860_000) + "'}");
+        var client = server.client();
+        client.lock("punctual").every(Duration.ofHours(1), Guard::check);
+        client.lock("punctual").once(Duration.ofHours(1), Guard::check);
+        client.lock("late").every(Duration.ofHours(1), Guard::check);
+        untilLogged("WARNING skipped late, although its last run, by ann, started 31m ago");
+        equal(false, LOG.stream().anyMatch(line -> line.contains("skipped punctual")));
     }
 
     static void aNestedAcquisitionIsLogged(FakeServer server) throws Exception {

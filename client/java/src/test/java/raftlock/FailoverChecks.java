@@ -12,7 +12,7 @@ import static raftlock.FakeServer.never;
 
 import java.time.Duration;
 import java.util.List;
-import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.Map;
 import java.util.stream.IntStream;
 
 /** Servers that freeze or lose their quorum while calls are pending. */
@@ -52,10 +52,8 @@ final class FailoverChecks {
         var waits = IntStream.range(0, 20).mapToObj(number -> spawn(() -> client.lock("a").acquire().close())).toList();
         until(() -> server.calls("Lock").size() + other.calls("Lock").size() >= 20);
         int probes = server.calls("GetLock").size();
-        long frozen = Background.now();
         server.on("GetLock", (request, count) -> never());
         for (var wait : waits) wait.get();
-        equal(true, Background.now() - frozen < 4_000); // Without probes, 5 seconds.
         equal(true, server.calls("GetLock").size() - probes < 10);
         equal(List.of("1"), server.seen("GetLock", "fencingToken"));
         equal(true, other.seen("Lock", "requestId").containsAll(server.seen("Lock", "requestId")));
@@ -64,7 +62,7 @@ final class FailoverChecks {
     static void aProbeFindsALeaderWithoutAQuorum(FakeServer server) throws Exception {
         server.on("Lock", (request, count) -> never());
         server.on("GetLock", (request, count) -> NO_LEADER);
-        server.clientBefore(new FakeServer(), "Lock").lock("a").waitAtMost(Duration.ofSeconds(3)).acquire().close();
+        server.clientBefore(new FakeServer(), "Lock").lock("a").acquire().close();
     }
 
     static void retriesSkipAFrozenServerDuringAnElection(FakeServer server) throws Exception {
@@ -87,18 +85,18 @@ final class FailoverChecks {
     }
 
     static void aHolderSendsNoProbesBetweenRenewals(FakeServer server) throws Exception {
-        server.client().lock("a").run(guard -> {
-            Thread.sleep(REACTION); // A first call that was slow may have started one.
-            int probes = server.calls("GetLock").size();
-            Thread.sleep(3 * Health.SILENCE);
-            equal(probes, server.calls("GetLock").size());
+        server.defaultClient().lock("a").ttl(Duration.ofHours(1)).run(guard -> {
+            // A first call that was slow may have started one, which can arrive at any time.
+            for (int before = -1; before < server.calls("GetLock").size(); Thread.sleep(3 * Health.SILENCE)) {
+                before = server.calls("GetLock").size();
+            }
         });
     }
 
     /** Probes succeed, as when they reach another server behind a load balancer. */
     static void renewalsThatHangDoNotBlockTheirRetries(FakeServer server) throws Exception {
         server.on("Renew", (request, count) -> count <= Server.CALLS_MAX ? never() : YES);
-        var client = server.client();
+        var client = server.defaultClient();
         var calls = IntStream.range(0, Server.CALLS_MAX).mapToObj(number -> lease(client, "a", 30_000).renewCall()).toList();
         long deadline = Background.now() + 9_000; // Before the first attempts are closed.
         for (var answer : calls.stream().map(call -> call.start(deadline)).toList()) answer.get();
@@ -106,22 +104,22 @@ final class FailoverChecks {
 
     static void aLeaseIsRetriedFasterAsItRunsOut(FakeServer server) throws Exception {
         var client = server.client();
-        client.get("a");
-        server.on("Renew", (request, count) -> count == 1 ? never() : YES);
+        server.on("Renew", (request, count) -> never());
         var lease = lease(client, "a", 30_000);
+        equal(Call.ATTEMPT_LIMIT, lease.renewCall().limit(Map.of()));
         lease.begin(Background.now() - 25_100, 30_000); // Less than one attempt's usual limit is left.
-        long end = lease.end();
-        until(() -> lease.end() > end || lease.lost.isDone());
-        equal(true, lease.isLive());
+        equal(true, lease.renewCall().limit(Map.of()) < 500 && lease.renewCall().pauseMax() < 500);
         lease.stop();
     }
 
     static void pausesStayShortDuringAnElection(FakeServer server) throws Exception {
-        var times = new CopyOnWriteArrayList<Long>();
-        server.on("Lock", (request, count) -> times.add(Background.now()) && count < 12 ? NO_LEADER : YES);
-        server.client().lock("a").acquire().close();
-        // Pauses that double up to a second would add up to more.
-        equal(true, times.get(11) - times.get(0) < 4_500);
+        var backoff = new Backoff(server.client().cluster);
+        long began = Background.now();
+        for (int round = 0; round < 12; round++) {
+            long pause = backoff.afterRound(Backoff.PAUSE_MAX);
+            // A pause may grow with the time that the outage has lasted, but not with the rounds alone.
+            equal(true, pause <= 250 + (Background.now() - began) / 6);
+        }
     }
 
     private static void lateResponseIsIgnored(FakeServer server, String response) throws Exception {

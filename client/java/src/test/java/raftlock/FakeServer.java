@@ -7,6 +7,7 @@ import com.sun.net.httpserver.HttpServer;
 import java.io.IOException;
 import java.net.InetAddress;
 import java.net.InetSocketAddress;
+import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
@@ -63,16 +64,25 @@ final class FakeServer {
         return "127.0.0.1:" + port();
     }
 
+    /** A client that never retries because the machine is slow. */
     RaftLock client() {
+        return Checks.patient(RaftLock.builder().endpoints(endpoint()));
+    }
+
+    /** A client with the real timeouts, for tests of them. */
+    RaftLock defaultClient() {
         return RaftLock.create(endpoint());
     }
 
-    /** A client that cannot reach `second` before this server has been called with `method`, however slow the machine is. */
+    /**
+     * A client that cannot reach `second` before this server has been called with `method`, however slow the machine is. Its attempts
+     * never time out, so only a probe can move them.
+     */
     RaftLock clientBefore(FakeServer second, String method) {
-        return RaftLock.builder().endpoints(endpoint(), "second:" + second.port()).resolver(host -> {
+        return Checks.withoutAttemptTimeouts(RaftLock.builder().endpoints(endpoint(), "second:" + second.port()).resolver(host -> {
             if (host.equals("second")) Checks.until(() -> !calls(method).isEmpty());
             return InetAddress.getAllByName("127.0.0.1");
-        }).build();
+        }).connectTimeout(Duration.ofSeconds(12)).build());
     }
 
     void on(String method, Script script) {

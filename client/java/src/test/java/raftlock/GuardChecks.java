@@ -10,6 +10,7 @@ import static raftlock.FakeServer.NO;
 import static raftlock.FakeServer.YES;
 import static raftlock.FakeServer.never;
 
+import java.lang.ref.WeakReference;
 import java.time.Duration;
 import java.util.List;
 import java.util.Map;
@@ -19,7 +20,7 @@ import raftlock.RaftLockException.Kind;
 
 /** Leases, interrupts, and the end of work. */
 final class GuardChecks {
-    private static final Duration TTL = Duration.ofSeconds(3);
+    private static final Duration TTL = Checks.SHORT_TTL;
 
     private GuardChecks() {}
 
@@ -62,13 +63,44 @@ final class GuardChecks {
         equal(false, Thread.interrupted());
     }
 
+    static void aGuardThatIsNeverClosedDoesNotEndALaterElection(FakeServer unused) throws Exception {
+        var stub = new RaftLockStub();
+        var forgotten = stub.lock("forgotten").maxHold(Duration.ofMillis(1)).acquire();
+        until(Thread::interrupted);
+        var terms = new AtomicInteger();
+        stub.lock("a").lead(guard -> {
+            if (terms.incrementAndGet() > 2) return;
+            stub.lose("a");
+            untilInterrupted();
+        });
+        equal(3, terms.get());
+        // Closing it after all still clears its interrupt, which the application has restored.
+        Thread.currentThread().interrupt();
+        fails(Kind.LOST, "forgotten", forgotten::close);
+        equal(false, Thread.interrupted());
+    }
+
+    /** Whatever a thread still refers to keeps the application's class loader alive. */
+    static void aThreadKeepsNothingAfterItsLastGuard(FakeServer unused) throws Exception {
+        spawn(() -> {
+            var kept = new WeakReference<>(Interrupts.ofThisThread());
+            until(() -> {
+                System.gc();
+                return kept.get() == null;
+            });
+        }).get();
+    }
+
     static void renewalsCountAfterErrorsAndAfterTheirLimit(FakeServer server) throws Exception {
         server.on("Renew", (request, count) -> {
             if (count == 1) return "{'code':'unauthenticated'}";
-            Thread.sleep(1_100);
+            until(() -> server.calls("Renew").size() > count);
             return YES;
         });
-        server.client().lock("a").ttl(Duration.ofSeconds(6)).run(guard -> Thread.sleep(6_000));
+        server.defaultClient().lock("a").ttl(Duration.ofSeconds(18)).run(guard -> {
+            long end = Background.now() + guard.remaining().toMillis();
+            until(() -> Background.now() + guard.remaining().toMillis() > end + 1_000);
+        });
     }
 
     static void aRevocationInWordsIsToldAndLeadBeginsAgain(FakeServer server) throws Exception {
@@ -87,7 +119,7 @@ final class GuardChecks {
 
     static void aRevokedLeaderKeepsItsLease(FakeServer server) throws Exception {
         var terms = new AtomicInteger();
-        server.client().lock("a").ttl(Duration.ofSeconds(6)).lead(guard -> {
+        server.client().lock("a").ttl(TTL).lead(guard -> {
             equal(1, terms.incrementAndGet());
             var told = new CompletableFuture<Guard.Revocation>();
             guard.onRevoked(told::complete);
@@ -98,9 +130,9 @@ final class GuardChecks {
     }
 
     static void aRenewalNamesNoTtlAndAShorterLeaseCounts(FakeServer server) throws Exception {
-        server.on("Renew", (request, count) -> count == 1 ? "{'success':true,'remainingMs':'4000'}" : never());
+        server.on("Renew", (request, count) -> count == 1 ? "{'success':true,'remainingMs':'12000'}" : never());
         var lease = lease(server.client(), "a", 3_600_000);
-        lease.begin(Background.now(), 6_000);
+        lease.begin(Background.now() - 20_000, 60_000); // The renewal is due.
         until(lease.lost::isDone);
         equal(true, server.calls("Renew").size() > 1);
         equal(List.of(""), server.seen("Renew", "ttlMs"));
@@ -116,7 +148,7 @@ final class GuardChecks {
             until(() -> server.calls("Renew").size() > renewals);
             equal(List.of(), server.calls("Unlock"));
         });
-        equal(List.of("3000"), server.seen("Unlock", "keepMs"));
+        equal(List.of("12000"), server.seen("Unlock", "keepMs"));
         fails(Kind.CLOSED, "", () -> client.lock("a").acquire());
     }
 
@@ -128,7 +160,7 @@ final class GuardChecks {
             equal(false, guard.isHeld());
             guard.finish(TTL);
         });
-        equal(List.of("", "3000"), server.seen("Unlock", "keepMs"));
+        equal(List.of("", "12000"), server.seen("Unlock", "keepMs"));
     }
 
     private static void runThroughClose(FakeServer server, LockRequest.Work<Exception> rest) throws Exception {
@@ -143,7 +175,7 @@ final class GuardChecks {
     static void aRefusedFinishReleases(FakeServer server) throws Exception {
         server.on("Unlock", (request, count) -> request.number("keepMs") == 0 ? YES : "{'code':'resource_exhausted','message':'full'}");
         fails(Kind.MAY_RUN_AGAIN, "full", () -> server.client().lock("a").once(TTL, Guard::check));
-        equal(List.of("3000", ""), server.seen("Unlock", "keepMs"));
+        equal(List.of("12000", ""), server.seen("Unlock", "keepMs"));
     }
 
     static void failedWorkIsNotDone(FakeServer server) throws Exception {

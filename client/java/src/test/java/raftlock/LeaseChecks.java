@@ -107,8 +107,19 @@ final class LeaseChecks {
         equal(List.of(), server.calls("Renew"));
     }
 
+    /** The README's port of Redisson's leaseTime, without an unlock. */
+    static void aFixedLeaseExpiresWithoutAnInterruptAndCanBeAcquiredAgain(FakeServer unused) throws Exception {
+        try (var server = RaftLockTestServer.start()) {
+            var request = Checks.patient(RaftLock.builder().endpoints(server.endpoint())).lock("throttle")
+                .ttl(Duration.ofSeconds(1)).withoutAutoRenew().withoutInterrupt().waitAtMost(Duration.ofSeconds(Checks.LIMIT_SECONDS));
+            var first = request.tryAcquire().orElseThrow();
+            equal(true, request.tryAcquire().orElseThrow().token() > first.token());
+            equal(false, first.isHeld() || Thread.interrupted());
+        }
+    }
+
     static void theMaximumHoldTimeStopsRenewalsAndOnlyTheHolderReleases(FakeServer server) throws Exception {
-        var client = RaftLock.builder().endpoints(server.endpoint()).defaultMaxHold(BRIEF).defaultTtl(Duration.ofSeconds(9)).build();
+        var client = Checks.patient(RaftLock.builder().endpoints(server.endpoint()).defaultMaxHold(BRIEF).defaultTtl(Checks.SHORT_TTL));
         var guard = client.lock("a").withoutInterrupt().acquire();
         var other = client.lock("other").maxHold(HOUR).acquire();
         until(() -> !guard.isHeld());

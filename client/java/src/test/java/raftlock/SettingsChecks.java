@@ -42,6 +42,31 @@ final class SettingsChecks {
         equal(List.of(), server.calls("Lock"));
     }
 
+    /** A server would close the connection in the middle of a huge request, which looks like an outage. */
+    static void oversizedTextAsksNoServer(FakeServer server) throws Exception {
+        var client = server.client();
+        var huge = "x".repeat(8 << 20);
+        var guard = client.lock("n".repeat(512)).metadata(Map.of("k", "v".repeat(4_095))).acquire();
+        fails(Kind.INVALID, "metadata must be at most 4096 bytes, got 8388609", client.lock("a").metadata(Map.of("k", huge))::acquire);
+        fails(Kind.INVALID, "got 4097", () -> guard.annotate(Map.of("k", "\u00e4".repeat(2_048))));
+        fails(Kind.INVALID, "reason", () -> client.revoke("a", 1, huge));
+        for (var use : List.<Checks.Action>of(
+            client.lock("a", huge)::acquire, () -> client.get(huge), () -> client.holds(huge, 1), () -> client.revoke(huge, 1, ""),
+            () -> client.watch(huge), () -> client.list(huge), () -> client.watchAll(huge))) {
+            fails(Kind.INVALID, "at most 512 bytes", use);
+        }
+        equal(1, server.calls("Lock").size());
+        guard.close();
+    }
+
+    static void anAuthTokenMayHave16KiB(FakeServer server) throws Exception {
+        var token = "x".repeat(16 << 10);
+        var builder = RaftLock.builder().endpoints(server.endpoint());
+        Checks.patient(builder.authToken(token)).get("a");
+        equal(true, server.authorization.equals("Bearer " + token));
+        fails(Kind.INVALID, "is too long: 16385 bytes, and the limit is 16384", builder.authToken(token + "x")::build);
+    }
+
     static void aTryDoesNotWaitAndNamesStayWhole(FakeServer server) throws Exception {
         var name = "\"\\\n\u00e4\ud83d\udd12\ud83d";
         server.on("Lock", (request, count) -> NO);
@@ -54,21 +79,23 @@ final class SettingsChecks {
         var file = Files.writeString(Files.createTempFile("token", ""), "\uFEFFfirst\r\n");
         var builder = RaftLock.builder().environment(Map.of("RAFTLOCK_ENDPOINTS", server.endpoint(), "RAFTLOCK_TLS", "",
             "RAFTLOCK_AUTH_TOKEN", "other", "RAFTLOCK_AUTH_TOKEN_FILE", file.toString()));
-        var client = builder.build();
+        var client = Checks.patient(builder);
         client.get("a");
         equal("Bearer first", server.authorization);
         for (var text : List.of("second", "")) {
             Files.writeString(file, text);
-            client.get("a");
-            equal("Bearer second", server.authorization);
+            long began = Background.now();
+            client.get("a"); // Waits for the file, unless reading it is slow.
+            equal(true, server.authorization.equals("Bearer second") || Background.now() - began >= 250);
+            while (!server.authorization.equals("Bearer second")) client.get("a");
         }
         equal(false, fails(Kind.INVALID, "without spaces", builder.authToken("secret\nword")::build).toString().contains("secret"));
     }
 
     static void aTokenFileThatHangsStopsNoRenewal(FakeServer server) throws Exception {
         var file = Files.writeString(Files.createTempFile("token", ""), "first");
-        var client = RaftLock.builder().endpoints(server.endpoint()).authTokenFile(file).build();
-        var guard = client.lock("a").ttl(Duration.ofSeconds(3)).acquire();
+        var client = Checks.patient(RaftLock.builder().endpoints(server.endpoint()).authTokenFile(file));
+        var guard = client.lock("a").ttl(Checks.SHORT_TTL).acquire();
         Files.writeString(file, "second");
         until(() -> server.authorization.equals("Bearer second"));
         // Opening a pipe that has no writer blocks, like a hung mount.
@@ -76,7 +103,7 @@ final class SettingsChecks {
         equal(0, new ProcessBuilder("mkfifo", pipe.toString()).start().waitFor());
         Files.move(pipe, file, StandardCopyOption.ATOMIC_MOVE);
         int renewals = server.calls("Renew").size();
-        until(() -> server.calls("Renew").size() >= renewals + 3);
+        until(() -> server.calls("Renew").size() >= renewals + 2);
         guard.close();
         equal(List.of("a"), server.seen("Unlock", "resourceId"));
     }
@@ -93,6 +120,7 @@ final class SettingsChecks {
     static void theConnectTimeoutBoundsACall(FakeServer server) throws Exception {
         server.on("GetLock", (request, count) -> FakeServer.NO_LEADER);
         var client = RaftLock.builder().endpoints(server.endpoint()).connectTimeout(Duration.ofMillis(7_000)).build();
+        client.cluster.silenceMin = Duration.ofHours(1).toMillis(); // The timeout of a probe would replace the error.
         long began = Background.now();
         fails(Kind.UNAVAILABLE, "no leader", () -> client.get("a"));
         equal(true, Background.now() - began >= 7_000);

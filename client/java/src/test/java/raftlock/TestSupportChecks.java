@@ -46,11 +46,15 @@ final class TestSupportChecks {
 
     static void theTestServerIsRealAndStops(FakeServer unused) throws Exception {
         RaftLockTestServer stopped;
-        try (var server = RaftLockTestServer.start(); var client = RaftLock.create(server.endpoint())) {
+        try (var server = RaftLockTestServer.start(); var client = Checks.patient(RaftLock.builder().endpoints(server.endpoint()))) {
             stopped = server;
             client.lock("a").run(guard -> equal(Optional.empty(), client.lock("a").tryAcquire()));
         }
         equal(false, stopped.process.isAlive() || Files.exists(stopped.directory));
-        for (var program : new String[] {"./missing", "false"}) throwsA(IOException.class, () -> RaftLockTestServer.start(program));
+        for (var program : new String[] {"./missing", "false"}) {
+            var settings = new RaftLockTestServer.Settings();
+            settings.program = program;
+            throwsA(IOException.class, () -> RaftLockTestServer.start(settings));
+        }
     }
 }
