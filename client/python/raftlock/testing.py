@@ -74,6 +74,14 @@ class AsyncStubClient(_Stub[AsyncLock], AsyncClient):
     """An `AsyncClient` that needs no server. See `StubClient`."""
 
 
+def _reserve_port(cleanup: contextlib.ExitStack, family: socket.AddressFamily, address: str) -> int:
+    """A socket that does not listen reserves the port on Linux, and still lets the server listen on it."""
+    reserved = cleanup.enter_context(socket.socket(family))
+    reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reserved.bind((address, 0))
+    return int(reserved.getsockname()[1])
+
+
 class Server:
     """
     A real single-server cluster on a free loopback port, with its data in a temporary directory.
@@ -89,20 +97,20 @@ class Server:
         """Run the `raftlock` binary from `$RAFTLOCK_PROGRAM` or `$PATH`, and wait until it is ready."""
         with contextlib.ExitStack() as cleanup:
             directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="raftlock-")))
-            # A socket that does not listen reserves the port on Linux, and still lets the server listen on it.
-            reserved = cleanup.enter_context(socket.socket())
-            reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            reserved.bind(("127.0.0.1", 0))
-            self.endpoints = f"127.0.0.1:{reserved.getsockname()[1]}"
-            process = cleanup.enter_context(self._spawn(directory))
+            try:
+                host, port = "127.0.0.1", _reserve_port(cleanup, socket.AF_INET, "127.0.0.1")
+            except OSError:  # This host has no IPv4.
+                host, port = "[::1]", _reserve_port(cleanup, socket.AF_INET6, "::1")
+            self.endpoints = f"{host}:{port}"
+            process = cleanup.enter_context(self._spawn(directory, host))
             cleanup.callback(process.kill)
             self._wait_until_ready(process, directory / "log")
             self._cleanup = cleanup.pop_all()
 
-    def _spawn(self, directory: Path) -> subprocess.Popen[bytes]:
+    def _spawn(self, directory: Path, host: str) -> subprocess.Popen[bytes]:
         program = os.environ.get("RAFTLOCK_PROGRAM") or "raftlock"
         command = [program, "serve", f"--data-dir={directory / 'data'}", "--allow-volatile-data", "--ballast=0"]
-        command += [f"--listen={self.endpoints}", "--peer-listen=127.0.0.1:0", "--http-listen=127.0.0.1:0"]
+        command += [f"--listen={self.endpoints}", f"--peer-listen={host}:0", f"--http-listen={host}:0"]
         # Variables for the test's clients are not meant for its server.
         environment = {name: value for name, value in os.environ.items() if not name.startswith("RAFTLOCK_")}
         with (directory / "log").open("wb") as log:

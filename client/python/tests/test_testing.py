@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import pickle
+import socket
+from typing import Any
 
 import pytest
 import raftlock
@@ -51,6 +54,25 @@ def test_the_fixture_runs_a_real_server() -> None:
         assert client.lock("k").acquire(blocking=False) is None
     with pytest.raises(raftlock.Unavailable):
         raftlock.Client(server.endpoints, connect_timeout=0.2).get("k")
+
+
+def test_the_fixture_runs_on_a_host_without_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        if os.environ.get("CI") == "true":
+            raise
+        pytest.skip("this host has no IPv6 loopback")
+
+    class WithoutIpv4(socket.socket):
+        def bind(self, address: Any) -> None:
+            if self.family == socket.AF_INET:
+                raise OSError("Cannot assign requested address")
+            super().bind(address)
+
+    monkeypatch.setattr(socket, "socket", WithoutIpv4)
+    with Server() as server, raftlock.Client(server.endpoints) as client, client.lock("k"):
+        assert server.endpoints.startswith("[::1]:")
 
 
 @pytest.mark.parametrize(("program", "why"), [("no-such-raftlock", "set RAFTLOCK_PROGRAM"), ("false", "exited with code 1")])
