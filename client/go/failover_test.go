@@ -210,7 +210,12 @@ func TestLateGrantCountsFromItsOwnAttempt(t *testing.T) {
 
 func TestRefusedTryTakesBackItsOpenAttempt(t *testing.T) {
 	t.Parallel()
-	one, two := frozen(t), serve(t, script{"Lock": say(`{"holder":"ann"}`)})
+	one := frozen(t)
+	two := serve(t, script{"Lock": func(c call) string {
+		for len(one.seen["Lock"]) == 0 && sleep(c.http.Context(), time.Millisecond) { // the first attempt may be slow to arrive
+		}
+		return `{"holder":"ann"}`
+	}})
 	_, err := prompt(connect(t, one, two)).TryLock(t.Context(), "a")
 	wantError(t, err, ErrNotAcquired)
 	want(t, next(t, two.seen["Unlock"]).ID, next(t, one.seen["Lock"]).ID)

@@ -114,8 +114,8 @@ describe("failover", TOGETHER, () => {
     const a = await always(t, NEVER);
     let wasCancelled;
     const b = await fake(t, {
-      Lock(_, count) {
-        wasCancelled = a.calls.Lock[0].stream.closed;
+      async Lock(_, count) {
+        wasCancelled = (await a.called("Lock")).stream.closed;
         return count < 3 ? sleep(50, { queued: true }) : GRANT;
       },
     });
@@ -137,7 +137,8 @@ describe("failover", TOGETHER, () => {
   });
 
   it("takes back the open attempt of a try that was refused elsewhere", async (t) => {
-    const [a, b] = [await always(t, NEVER), await fake(t, { Lock: () => BUSY })];
+    const a = await always(t, NEVER);
+    const b = await fake(t, { Lock: () => a.called("Lock").then(() => BUSY) });
     assert.equal(await clientOf(t, a, b).tryLock("a"), null);
     assert.equal((await b.called("Unlock")).requestId, a.calls.Lock[0].requestId);
   });

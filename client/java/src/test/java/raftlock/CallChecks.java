@@ -188,6 +188,7 @@ final class CallChecks {
         other.cluster = "foreign";
         var client = server.clientBefore(other, "Unlock");
         client.lock("a").acquire().close();
+        client.cluster.silenceMin = client.cluster.attemptLimitMin; // The timeout of a probe would replace the error.
         server.on("GetLock", (request, count) -> null);
         fails(Kind.UNAVAILABLE, "another cluster", () -> client.get("a"));
     }

@@ -41,7 +41,7 @@ final class FailoverChecks {
             return GRANT_7;
         });
         other.on("Lock", (request, count) -> count == 1 ? QUEUED : never());
-        server.clientBefore(other, "Lock").lock("a").run(guard -> equal(7L, guard.token()));
+        server.clientLeavingFor(other).lock("a").run(guard -> equal(7L, guard.token()));
         equal(1, server.calls("Lock").size());
     }
 
@@ -70,7 +70,7 @@ final class FailoverChecks {
         server.on("GetLock", (request, count) -> never());
         var other = new FakeServer();
         other.on("Lock", (request, count) -> count < 6 ? NO_LEADER : YES);
-        server.clientBefore(other, "Lock").lock("a").acquire().close();
+        server.clientLeavingFor(other).lock("a").acquire().close();
         equal(1, server.calls("Lock").size());
     }
 
@@ -124,7 +124,7 @@ final class FailoverChecks {
 
     private static void lateResponseIsIgnored(FakeServer server, String response) throws Exception {
         var other = new FakeServer();
-        var client = server.clientBefore(other, "Lock");
+        var client = server.clientLeavingFor(other);
         server.on("GetLock", (request, count) -> never());
         server.on("Lock", (request, count) -> {
             until(() -> !other.calls("Lock").isEmpty());

@@ -10,6 +10,7 @@ import java.net.InetSocketAddress;
 import java.time.Duration;
 import java.util.List;
 import java.util.Map;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.ExecutorService;
@@ -83,6 +84,23 @@ final class FakeServer {
             if (host.equals("second")) Checks.until(() -> !calls(method).isEmpty());
             return InetAddress.getAllByName("127.0.0.1");
         }).connectTimeout(Duration.ofSeconds(12)).build());
+    }
+
+    /**
+     * A client that cannot reach `second` before a probe has found this server frozen under a Lock call. From then on it sends no
+     * probes, so a slow machine cannot drive it away from `second`.
+     */
+    RaftLock clientLeavingFor(FakeServer second) {
+        var client = new CompletableFuture<RaftLock>();
+        client.complete(Checks.withoutAttemptTimeouts(RaftLock.builder().endpoints(endpoint(), "second:" + second.port()).resolver(host -> {
+            if (host.equals("second")) {
+                var cluster = client.join().cluster;
+                Checks.until(() -> !calls("Lock").isEmpty() && cluster.servers().get(0).failure.contains("probe"));
+                cluster.silenceMin = cluster.attemptLimitMin;
+            }
+            return InetAddress.getAllByName("127.0.0.1");
+        }).connectTimeout(Duration.ofSeconds(Checks.LIMIT_SECONDS)).build()));
+        return client.join();
     }
 
     void on(String method, Script script) {
