@@ -109,13 +109,13 @@ func TestTokenFileWinsAndIsReadAgain(t *testing.T) {
 	eventually(t, func() bool { return shown() == "Bearer two" })
 }
 
-func TestTokenMayHave16KiB(t *testing.T) {
+func TestTokenMayHave15KiB(t *testing.T) {
 	t.Parallel()
-	f, token := serve(t, nil), strings.Repeat("x", 16<<10)
+	f, token := serve(t, nil), strings.Repeat("x", 15<<10)
 	mustLock(t, configure(t, Config{Endpoints: f.URL, AuthToken: token}))
 	want(t, next(t, f.seen["Lock"]).http.Header.Get("Authorization") == "Bearer "+token, true)
 	_, err := New(Config{Endpoints: f.URL, AuthToken: token + "x"})
-	wantError(t, err, ErrInvalid, "is too long: 16385 bytes", "16384")
+	wantError(t, err, ErrInvalid, "is too long: 15361 bytes")
 }
 
 func TestTLSChecksTheNameAndANewRevocationList(t *testing.T) {

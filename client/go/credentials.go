@@ -18,8 +18,9 @@ import (
 const (
 	readInterval = time.Second            // files are not read for each call
 	readLimit    = 100 * time.Millisecond // a file system that hangs must not stop renewals
-	// tokenBytesMax is the servers' limit. They discard a request with much larger headers without saying why.
-	tokenBytesMax = 16 * 1024
+	// tokenBytesMax leaves room for the other headers. Servers discard a request with more than 16 KiB of headers, without
+	// saying why.
+	tokenBytesMax = 15 * 1024
 )
 
 // credentials give the newest token and TLS settings. Each is nil if the client has none.
@@ -100,7 +101,7 @@ func (c Config) readToken() (string, error) {
 		return "", fmt.Errorf("%s must be a single non-empty line of printable ASCII", what)
 	}
 	if len(token) > tokenBytesMax {
-		return "", fmt.Errorf("%s is too long: %d bytes, and the limit is %d", what, len(token), tokenBytesMax)
+		return "", fmt.Errorf("%s is too long: %d bytes do not fit in a request header", what, len(token))
 	}
 	return token, nil
 }

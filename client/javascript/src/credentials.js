@@ -11,8 +11,8 @@ const { demand } = require("./options.js");
 
 /** Files are read again when they are needed, but not more often than this. */
 const READ_INTERVAL = 1000;
-/** The servers' limit. They discard a request with much larger headers without saying why. */
-const TOKEN_BYTES_MAX = 16 * 1024;
+/** Leaves room for the other headers. Servers discard a request with more than 16 KiB of headers, without saying why. */
+const TOKEN_BYTES_MAX = 15 * 1024;
 
 class Credentials {
   #context;
@@ -150,7 +150,7 @@ function tidy(pem) {
 function bearer(text) {
   const token = text.trim();
   demand(/^[!-~]+$/.test(token), "the auth token must be non-empty printable ASCII without spaces");
-  demand(token.length <= TOKEN_BYTES_MAX, `the auth token is too long: ${token.length} bytes, and the limit is ${TOKEN_BYTES_MAX}`);
+  demand(token.length <= TOKEN_BYTES_MAX, `the auth token is too long: ${token.length} bytes do not fit in a request header`);
   return `Bearer ${token}`;
 }
 

@@ -70,11 +70,11 @@ describe("options", TOGETHER, () => {
     while (calls.GetLock.at(-1)?.headers.authorization !== "Bearer next") await sleep(100, 0, t).then(() => client.get("a"));
   });
 
-  it("sends an auth token of up to 16 KiB", async (t) => {
-    const [server, authToken] = [await fake(t), "x".repeat(16 * 1024)];
+  it("sends an auth token of up to 15 KiB", async (t) => {
+    const [server, authToken] = [await fake(t), "x".repeat(15 * 1024)];
     await observed(t, [server], { authToken }).client.lock("a");
     assert.ok(server.calls.Lock[0].headers.authorization === `Bearer ${authToken}`);
-    assert.throws(() => new Client(server.endpoint, { authToken: `${authToken}x` }), invalid(/is too long: 16385 bytes.*16384/));
+    assert.throws(() => new Client(server.endpoint, { authToken: `${authToken}x` }), invalid(/is too long: 15361 bytes/));
   });
 
   it("names the TLS file that is wrong", async () => {

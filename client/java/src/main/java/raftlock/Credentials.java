@@ -14,8 +14,8 @@ final class Credentials {
     private static final int FILE_BYTES_MAX = 64 << 20;
     /** Short enough that a renewal with the shortest TTL can be retried with a replaced auth token. */
     private static final long TOKEN_READ_INTERVAL = 100;
-    /** The servers' limit. They discard a request with much larger headers without saying why. */
-    private static final int TOKEN_BYTES_MAX = 16 * 1024;
+    /** Leaves room for the other headers. Servers discard a request with more than 16 KiB of headers, without saying why. */
+    private static final int TOKEN_BYTES_MAX = 15 * 1024;
 
     private final Supplier<Tls> tls;
     private final String token;
@@ -60,7 +60,7 @@ final class Credentials {
     private static String checked(String text, String what) {
         var token = text.strip();
         if (token.length() > TOKEN_BYTES_MAX) {
-            throw RaftLockException.invalid(what + " is too long: " + token.length() + " bytes, and the limit is " + TOKEN_BYTES_MAX);
+            throw RaftLockException.invalid(what + " is too long: " + token.length() + " bytes do not fit in a request header");
         }
         if (!token.isEmpty() && token.chars().allMatch(c -> c > ' ' && c <= '~')) return token;
         throw RaftLockException.invalid(what + " must be non-empty printable ASCII without spaces");

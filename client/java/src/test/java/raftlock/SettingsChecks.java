@@ -59,12 +59,12 @@ final class SettingsChecks {
         guard.close();
     }
 
-    static void anAuthTokenMayHave16KiB(FakeServer server) throws Exception {
-        var token = "x".repeat(16 << 10);
+    static void anAuthTokenMayHave15KiB(FakeServer server) throws Exception {
+        var token = "x".repeat(15 << 10);
         var builder = RaftLock.builder().endpoints(server.endpoint());
         Checks.patient(builder.authToken(token)).get("a");
         equal(true, server.authorization.equals("Bearer " + token));
-        fails(Kind.INVALID, "is too long: 16385 bytes, and the limit is 16384", builder.authToken(token + "x")::build);
+        fails(Kind.INVALID, "is too long: 15361 bytes", builder.authToken(token + "x")::build);
     }
 
     static void aTryDoesNotWaitAndNamesStayWhole(FakeServer server) throws Exception {
