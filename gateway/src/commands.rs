@@ -92,11 +92,8 @@ pub fn run(draft: &mut Draft, command: &str, arguments: &[Word]) -> Result<Reply
 
 /// The key of a `SET NX` whose reply does not depend on the current value, so that a `Lock` call alone can execute it.
 pub fn blind_acquire<'a>(command: &str, arguments: &'a [Word]) -> Option<&'a Word> {
-    let (key, options) = match (command, arguments) {
-        ("setnx", [key, _]) => return Some(key),
-        ("set", [key, _, options @ ..]) => (key, SetOptions::parse(options).ok()?),
-        _ => return None,
-    };
+    let ("set", [key, _, options @ ..]) = (command, arguments) else { return None };
+    let options = SetOptions::parse(options).ok()?;
     (options.condition == Condition::Absent && !options.returns_old).then_some(key)
 }
 

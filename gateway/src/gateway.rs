@@ -27,7 +27,7 @@ use crate::rejection::{Rejection, RejectionLog};
 use crate::script::Scripts;
 use crate::session::{Session, Shared};
 use crate::settings::{Settings, StartError};
-use crate::window::PIPELINED_COMMANDS_MAX;
+use crate::window::PIPELINED_KEYS_MAX;
 
 /// The pause after `accept` fails, usually for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -80,7 +80,7 @@ impl Gateway {
             health: Health::new(servers.clone()),
             servers,
             scripts: Arc::new(Scripts::new()),
-            pipelined: Arc::new(Semaphore::new(PIPELINED_COMMANDS_MAX)),
+            pipelined: Arc::new(Semaphore::new(PIPELINED_KEYS_MAX)),
             admission: Admission::new(),
             releaser: Releaser::new(),
             grants: RecentGrants::default(),

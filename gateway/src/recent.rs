@@ -32,7 +32,7 @@ struct Remembered {
     /// `None` if the lock was only renewed through this gateway.
     grant: Option<Grant>,
     version: Option<IssuedVersion>,
-    /// The hold and the credentials that acquired it, unless its value is too long.
+    /// The hold and the credentials that acquired it, unless a release needs a read anyway.
     hold: Option<(Credentials, Hold)>,
 }
 
@@ -41,7 +41,9 @@ impl RecentGrants {
         let (name, version) = (lease.name.clone(), lease.version);
         let hold = lease.into_hold(value);
         let (token, grant) = (hold.token, Some(Grant { granted_by: hold.granted_by, connection }));
-        let hold = (hold.value.len() <= VALUE_BYTES_MAX).then(|| (credentials.clone(), hold));
+        // `TTL` replies -1 for a default TTL, which a command on any gateway can replace.
+        let hold = (hold.value.len() <= VALUE_BYTES_MAX && !hold.has_default_ttl())
+            .then(|| (credentials.clone(), hold));
         insert(&mut self.grants(), name, Remembered { token, grant, version, hold });
     }
 

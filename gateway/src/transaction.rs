@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use crate::admission::Admitted;
 use crate::cluster::{Acquired, Caller, IssuedVersion, Lease, Releaser, Updated};
@@ -120,7 +120,8 @@ impl Transaction<'_> {
         }
         let mut conflicts = 0;
         while conflicts <= CONFLICTS_MAX {
-            let Plan { reply, changes, .. } = match self.work.plan(known.snapshot.clone()).await {
+            let Plan { reply, changes, has_shown_lease } = match self.work.plan(known.snapshot.clone()).await
+            {
                 Ok(plan) => plan,
                 Err(Stop::Rejected(rejection)) => return Err(rejection),
                 Err(Stop::Unread(names)) => {
@@ -130,7 +131,7 @@ impl Transaction<'_> {
             };
             self.admitted.finish_reading();
             let is_committed = match changes {
-                Changes::Nothing => self.confirm_reads(&mut known).await,
+                Changes::Nothing => self.confirm_reads(has_shown_lease, &mut known).await,
                 Changes::Acquire(locks) => {
                     // On a hot lock, the last attempt accepts "taken" as the answer if the reply does not depend on who holds the lock.
                     if conflicts + 1 == CONFLICTS_MAX
@@ -174,13 +175,41 @@ impl Transaction<'_> {
         true
     }
 
-    /// A library can take its own value in a reply for a running lease. Returns false if the locks must be read again.
-    async fn confirm_reads(&mut self, known: &mut Knowledge) -> bool {
-        let is_outdated = self.turn().await && known.may_be_outdated();
-        if is_outdated {
-            known.snapshot = Arc::default();
+    /// Keeps the leases running until the reply is next. Returns the name of a lock whose hold is gone.
+    ///
+    /// If each command renewed only at its turn, one stall would make every later command wait for so long that it had to renew too.
+    async fn confirm_until_turn(&mut self, leases: &mut [Lease]) -> Result<Option<String>, Rejection> {
+        loop {
+            let lost = self.caller.confirm(leases).await?;
+            if lost.is_some() || self.position.is_first() {
+                return Ok(lost);
+            }
+            let Some(due) = leases.iter_mut().map(Lease::expect_renewal).min() else { return Ok(None) };
+            tokio::select! {
+                biased;
+                _ = self.turn() => {}
+                () = sleep_until(due) => {}
+            }
         }
-        !is_outdated
+    }
+
+    /// A library can take its own value in a reply for a running lease, or rely on a `PTTL`. Returns false if the work must run again.
+    async fn confirm_reads(&mut self, has_shown_lease: bool, known: &mut Knowledge) -> bool {
+        if !self.turn().await {
+            return true;
+        }
+        if known.may_be_outdated() {
+            known.snapshot = Arc::default();
+            return false;
+        }
+        if has_shown_lease {
+            for hold in
+                Arc::make_mut(&mut known.snapshot).values_mut().flatten().filter(|hold| hold.claim.is_some())
+            {
+                hold.remaining = hold.lasts_until.saturating_duration_since(Instant::now());
+            }
+        }
+        !has_shown_lease
     }
 
     /// Executes the work if it only releases a lock that was acquired through this gateway.
@@ -228,8 +257,7 @@ impl Transaction<'_> {
         }
         let was_granted = leases.len() == locks.len();
         if was_granted {
-            self.turn().await;
-            let lost = self.caller.confirm(&mut leases).await;
+            let lost = self.confirm_until_turn(&mut leases).await;
             obstacle = lost.map(|lost| lost.map(|name| (name, Hold::opaque("", 0))));
         }
         let is_held = matches!(obstacle, Ok(None));
@@ -305,10 +333,7 @@ impl Transaction<'_> {
                 gone.push(name);
             }
         }
-        gone.extend(self.caller.confirm(&mut leases).await?);
-        if gone.is_empty() && !leases.is_empty() && self.turn().await {
-            gone.extend(self.caller.confirm(&mut leases).await?);
-        }
+        gone.extend(self.confirm_until_turn(&mut leases).await?);
         leases.iter().for_each(|lease| self.grants.note_renewal(lease));
         let is_complete = gone.is_empty();
         gone.into_iter().for_each(|name| known.settle_as_free(name));

@@ -15,12 +15,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use crate::rejection::Rejection;
 use crate::resp::Reply;
 
-/// The most commands of one connection at a time. Half of what `admission` lets all connections run.
-const CONNECTION_COMMANDS_MAX: usize = 128;
+/// The most locks that one connection's commands use at a time. Half of what `admission` lets all connections use. Each lock can take a call
+/// of its own, so counting commands would not protect other clients.
+const CONNECTION_KEYS_MAX: usize = 128;
 
-/// The most commands of all connections together, not counting one for each. Every command can hold a request and a reply, so this is as
-/// much memory again as the default number of connections can use.
-pub const PIPELINED_COMMANDS_MAX: usize = 4_096;
+/// The same for all connections together, not counting each one's first command. Every command can hold a request and a reply, so this is at
+/// most as much memory again as the default number of connections can use.
+pub const PIPELINED_KEYS_MAX: usize = 4_096;
 
 pub type Executed = Result<Reply, Rejection>;
 
@@ -38,7 +39,7 @@ pub struct Window {
     /// The number of the first slot.
     first: u64,
     reserved: Arc<Mutex<Reservations>>,
-    /// Room for [`PIPELINED_COMMANDS_MAX`].
+    /// Room for [`PIPELINED_KEYS_MAX`].
     pipelined: Arc<Semaphore>,
 }
 
@@ -91,13 +92,18 @@ impl Window {
         }
         let reserved = lock(&self.reserved);
         let must_wait = scope.is_open
-            || self.slots.len() >= CONNECTION_COMMANDS_MAX
+            || scope.names.is_empty()
+            || reserved.by_name.len() + scope.names.len() > CONNECTION_KEYS_MAX
             || reserved.barrier.is_some_and(|barrier| barrier >= self.first)
             || scope.names.iter().any(|name| reserved.by_name.contains_key(name));
         if must_wait {
             return None;
         }
-        self.pipelined.clone().try_acquire_owned().ok().map(|room| Vacancy(Some(room)))
+        self.pipelined
+            .clone()
+            .try_acquire_many_owned(scope.names.len() as u32)
+            .ok()
+            .map(|room| Vacancy(Some(room)))
     }
 
     /// The command makes progress only in [`poll_results`](Self::poll_results).
@@ -143,10 +149,11 @@ impl Position {
         self.turn.is_none()
     }
 
-    /// Waits until the command's reply is the next to be written.
+    /// Waits until the command's reply is the next to be written. Cancel safe.
     pub async fn turn(&mut self) {
-        if let Some(turn) = self.turn.take() {
+        if let Some(turn) = &mut self.turn {
             let _ = turn.await;
+            self.turn = None;
         }
     }
 
@@ -198,12 +205,22 @@ mod tests {
 
     #[test]
     fn windows_are_bounded_each_and_together_but_each_connection_runs_one_command() {
-        let pipelined = Arc::new(Semaphore::new(CONNECTION_COMMANDS_MAX + 1));
+        let pipelined = Arc::new(Semaphore::new(CONNECTION_KEYS_MAX + 1));
         let mut windows = [(); 3].map(|()| Window::new(pipelined.clone()));
         let started = windows
             .each_mut()
             .map(|window| (0..1_000).map_while(|at| start(window, &at.to_string())).count());
-        assert_eq!(started, [CONNECTION_COMMANDS_MAX, 3, 1]);
+        assert_eq!(started, [CONNECTION_KEYS_MAX, 3, 1]);
+    }
+
+    #[test]
+    fn each_key_of_a_command_counts() {
+        let mut window = Window::new(Arc::new(Semaphore::new(PIPELINED_KEYS_MAX)));
+        let wide = Scope { names: (0..64).map(|at| format!("wide {at}")).collect(), is_open: false };
+        let fitting = (0..1_000).take_while(|at| {
+            start(&mut window, &at.to_string()).is_some() && window.vacancy(&wide).is_some()
+        });
+        assert_eq!(fitting.count(), CONNECTION_KEYS_MAX - 64);
     }
 
     #[test]

@@ -96,6 +96,12 @@ impl Lease {
         Hold { value, token: self.token, granted_by: now, remaining, lasts_until, claim: Some(self.claim) }
     }
 
+    /// When half of the lease is over. Makes the lease due from then on.
+    pub fn expect_renewal(&mut self) -> Instant {
+        self.is_reconfirmed = false;
+        self.confirmed.map_or_else(Instant::now, |sent| sent + self.ttl / 2)
+    }
+
     /// Half of the lease should be left. If the cluster is always slower than that, any rest will do.
     fn is_due(&self) -> bool {
         let usable = if self.is_reconfirmed { self.ttl } else { self.ttl / 2 };

@@ -144,6 +144,8 @@ async fn a_lock_without_a_ttl_gets_the_configured_one() {
     assert!((500..=600).contains(&remaining.as_secs()), "{remaining:?}");
     redis.check("EXPIRE k 900 => 1").await;
     assert!(redis.number("TTL k").await > 800);
+    let clean_up = "if redis.call('ttl', KEYS[1]) == -1 then return redis.call('del', KEYS[1]) end return 0";
+    assert_eq!(redis.eval(clean_up, "1 k").await, "0", "the lock has a TTL by now");
 
     redis.check("SETNX short v => 1\n PERSIST short => 0\n EXPIRE short 100 => 1").await;
     assert!((1..=100).contains(&redis.number("TTL short").await));

@@ -86,6 +86,10 @@ impl CaughtCall {
         soon("the server responds", self.forward()).await.expect("the server is up")
     }
 
+    pub fn mentions(&self, text: &str) -> bool {
+        self.body.windows(text.len()).any(|bytes| bytes == text.as_bytes())
+    }
+
     /// Resets the caller's stream, which leaves the outcome unknown to the caller. Has no effect after a response.
     pub fn fail(&mut self) {
         if let Some(mut caller) = self.caller.take() {

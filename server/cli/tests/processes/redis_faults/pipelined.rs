@@ -70,3 +70,23 @@ async fn a_release_does_not_wait_for_a_slow_command_on_another_lock() {
         [Reply::Integer(1), Reply::Integer(1)]
     );
 }
+
+/// Otherwise the commands behind a stall would renew one after another, and the connection would never catch up.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_lease_is_renewed_while_its_reply_waits() {
+    let mut rig = start().await;
+    let mut trap = rig.interceptor.trap("Renew");
+    rig.ann.send(SLOW).await.expect("the gateway is up");
+    let mut held_back = vec![trap.next().await];
+    rig.ann.send(SET_NX_BRIEFLY).await.expect("the gateway is up");
+    let renewal = async {
+        while !held_back.iter().any(|call| call.mentions("job")) {
+            held_back.push(trap.next().await);
+        }
+    };
+    tokio::select! {
+        biased;
+        reply = rig.ann.receive() => panic!("the slow command ended first: {reply:?}"),
+        () = renewal => {}
+    }
+}
