@@ -10,13 +10,15 @@ from raftlock_harness.resp import Word
 VALUES: list[Word] = [b"1", b"two", b"", b"\xff\x00\r\n", "naïve"]
 #: No lock expires during a test, and any two TTLs are far enough apart to tell which one a lease has.
 TTL_SECONDS = [1200, 2400, 3600]
+#: Longer than any lease that the other TTLs add up to.
+LONGEST_SECONDS = 12_000
 TOO_LONG_SECONDS = 25 * 3600
 
 
 class Difference(Enum):
     """All that the test tolerates. Each value starts an item in the guide's "Differences from Redis"."""
 
-    NOT_SHORTENED = "A lease is never shortened."
+    ONLY_EXTENDS = "Some renewals only extend."
     INEXACT_TTL = "`TTL` and `PTTL` are approximate."
     NEEDS_TTL = "Every lock needs a TTL."
     TTL_LIMITS = "A lease lasts from 1 second to 24 hours."
@@ -36,6 +38,8 @@ class Step:
     #: If the reply is a TTL, its unit.
     ttl_unit_ms: int | None = None
     is_unconditional_write: bool = False
+    #: Whether it is a script that reads a TTL.
+    reads_ttl: bool = False
     #: What is wrong with the TTL of a `SET NX`. The gateway may reject that without finding out whether the lock is free.
     invalid_ttl: Difference | None = None
 
@@ -51,6 +55,7 @@ ONE_KEY_SCRIPTS = [
     "if redis.call('GET', KEYS[1]) ~= ARGV[1] then return false end return redis.call('PEXPIRE', KEYS[1], ARGV[2] + 1)",
     "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('expire', KEYS[1], math.floor(tonumber(ARGV[2]) / 1e3)) end return 0",
     "local ms = redis.call('pttl', KEYS[1]) return ms > 0 and ms < 6.6e6 and redis.call('pexpire', KEYS[1], ms + ARGV[2])",
+    "return {redis.call('persist', KEYS[1]), redis.call('persist', KEYS[1]), redis.call('pexpire', KEYS[1], ARGV[2])}",
     "local v = redis.call('get', KEYS[1]) if v and v ~= ARGV[1] then return #v .. v end return redis.call('set', KEYS[1], ARGV[1], 'px', ARGV[2])",
     "redis.call('get', KEYS[1]) return redis.call('psetex', KEYS[1], ARGV[2], ARGV[1])",
     "return redis.call('getrange', KEYS[1], 0, string.len(ARGV[1]) - 1) == ARGV[1]",
@@ -62,6 +67,7 @@ ONE_KEY_SCRIPTS = [
     "redis.call('del', KEYS[1]) return redis.call('pexpire', KEYS[1], 'soon')",
     "redis.call('set', KEYS[1], ARGV[1], 'nx', 'px', ARGV[2]) error('giving up')",
 ]
+RENEWAL_AFTER_PTTL = "return redis.call('pttl', KEYS[1]) > 0 and redis.call('pexpire', KEYS[1], ARGV[2])"
 SEVERAL_KEY_SCRIPTS = [
     """for _, key in ipairs(KEYS) do if redis.call('exists', key) > 0 then return key end end
        for i = 1, #KEYS do redis.call('psetex', KEYS[i], ARGV[2], ARGV[1]) end return #KEYS""",
@@ -75,14 +81,14 @@ SEVERAL_KEY_SCRIPTS = [
 ]
 
 
-def random_step(random: Random, all_keys: list[str], held: list[bytes | None]) -> Step:
-    """`held` has the current value of each key."""
-    keys = random.sample(all_keys, random.randint(2, len(all_keys)))
+def random_step(random: Random, all_keys: list[str], held: list[bytes | None], is_pipelined: bool) -> Step:
+    """`held` has a recent value of each key."""
+    keys = random.sample(all_keys, random.randint(2, 3))
     key, current = keys[0], held[all_keys.index(keys[0])]
     value = current if current is not None and random.random() < 0.6 else random.choice(VALUES)
     seconds = TOO_LONG_SECONDS if random.random() < 0.03 else random.choice(TTL_SECONDS)
     make = random.choices([set_step, other_write, read, script, connection_command, malformed], [20, 20, 15, 35, 4, 6])[0]
-    step = make(random, Arguments(key, keys, value, seconds))
+    step = make(random, Arguments(key, keys, value, seconds, is_pipelined))
     name, *rest = step.words
     return replace(step, words=(random.choice([str.upper, str.lower, str.title])(str(name)), *rest))
 
@@ -93,6 +99,7 @@ class Arguments:
     keys: list[str]
     value: Word
     seconds: int
+    is_pipelined: bool
 
 
 def set_step(random: Random, use: Arguments) -> Step:
@@ -116,6 +123,7 @@ def other_write(random: Random, use: Arguments) -> Step:
         [
             Step(("EXPIRE", key, use.seconds)),
             Step(("PEXPIRE", key, use.seconds * 1000)),
+            Step(("PERSIST", key)),
             Step((random.choice(["EXPIRE", "PEXPIRE"]), key, random.choice([0, -1]))),
             Step((random.choice(["DEL", "UNLINK"]), *random.choices(use.keys, k=random.randint(1, 3)))),
             Step(("DELEX", key, "IFEQ", value)),
@@ -140,10 +148,12 @@ def read(random: Random, use: Arguments) -> Step:
 
 
 def script(random: Random, use: Arguments) -> Step:
-    source = random.choice(ONE_KEY_SCRIPTS + 2 * SEVERAL_KEY_SCRIPTS)
+    source = random.choice(ONE_KEY_SCRIPTS + 2 * SEVERAL_KEY_SCRIPTS + 5 * [RENEWAL_AFTER_PTTL])
     keys = use.keys if source in SEVERAL_KEY_SCRIPTS else [use.key]
     digest = hashlib.sha1(source.encode()).hexdigest()
-    arguments = (len(keys), *keys, use.value, use.seconds * 1000)
+    # If one of several keys were not shortened, the rest of the pipeline would depend on how far the script got.
+    seconds = max(use.seconds, LONGEST_SECONDS) if use.is_pipelined and len(keys) > 1 else use.seconds
+    arguments = (len(keys), *keys, use.value, seconds * 1000)
     commands: list[tuple[Word, ...]] = [
         ("EVAL", source, *arguments),
         ("EVALSHA", random.choice([digest, digest.upper()]), *arguments),
@@ -151,7 +161,7 @@ def script(random: Random, use: Arguments) -> Step:
         ("SCRIPT", "EXISTS", digest, "0" * 40),
         ("SCRIPT", "FLUSH"),
     ]
-    return Step(random.choices(commands, [60, 30, 4, 4, 1])[0], key_count=len(keys))
+    return Step(random.choices(commands, [60, 30, 4, 4, 1])[0], key_count=len(keys), reads_ttl="'pttl'" in source)
 
 
 def connection_command(random: Random, use: Arguments) -> Step:
@@ -170,9 +180,9 @@ def malformed(random: Random, use: Arguments) -> Step:
     key, value = use.key, use.value
     not_a_number = random.choice(["soon", "", "1.5", "+5", "05", " 5", "-0", "9" * 20])
     commands: list[tuple[Word, ...]] = [
-        (random.choice(["SET", "SETNX", "GET", "DEL", "MGET", "EXISTS", "PTTL", "ECHO", "EVAL", "SELECT", "SCRIPT", "NOSUCH"]),),
+        (random.choice(["SET", "SETNX", "GET", "DEL", "MGET", "EXISTS", "PERSIST", "ECHO", "EVAL", "SELECT", "SCRIPT", "NOSUCH"]),),
         (random.choice(["SET", "SETNX", "MSETNX", "PEXPIRE", "GETRANGE"]), key),
-        (random.choice(["GET", "TTL", "TYPE", "DELEX"]), key, key),
+        (random.choice(["GET", "TTL", "PTTL", "TYPE", "DELEX"]), key, key),
         ("SET", key, value, "NX", random.choice(["PX", "IFEQ", "XX", "SOON"])),
         ("SET", key, value, "NX", "PX", 1_200_000, *random.choice([["EX", "1200"], ["KEEPTTL"], ["IFEQ", "1"]])),
         ("SET", key, value, "NX", random.choice(["EX", "PX"]), random.choice(["0", "-1", not_a_number])),

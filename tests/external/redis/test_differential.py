@@ -3,28 +3,34 @@ Sends the same seeded random commands to a real Redis and to the gateway, and co
 
 What a command did to Redis decides whether a documented difference applies. If one does, the gateway must behave as documented, and Redis
 is adjusted to match. After every write, a second gateway must show the same keys as Redis.
+
+A pipeline goes to the gateway as a whole, and then to Redis one command at a time. So it must behave as if it ran serially.
 """
 
 import os
+import re
 import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from random import Random
 
 import pytest
 from guide import section
-from raftlock_harness import Service, until
+from raftlock_harness import Cluster, Rig, Service, until
 from raftlock_harness.resp import OK, Connection, Reply, Word
 from sequences import VALUES, Difference, Step, lua_value, random_step
 
 SEED = int(os.environ.get("SEED", "1"))
 STEPS = int(os.environ.get("STEPS", "800"))
 STEPS_PER_DATABASE = 100
+PIPELINE_STEPS_MAX = 40
 DAY_MS = 24 * 3600 * 1000
 #: Covers the stalls of a slow machine, which lengthen leases. The TTLs in use are much further apart.
 TTL_TOLERANCE_MS = 30_000
+#: A shorter TTL can be too late only after a renewal that took 100 ms by the gateway's count, which starts up to 20 ms early.
+SLOW_SECONDS = 0.05
 
 
 @dataclass(frozen=True)
@@ -73,7 +79,8 @@ def clients(protocol: int, real_redis: Service, gateway: Service, other_gateway:
 
 
 def read_keys(redis: Connection, names: list[str]) -> list[Key]:
-    return [Key(redis.call("GET", name).data, int(redis.call("PEXPIRETIME", name))) for name in names]
+    replies = redis.pipeline((command, name) for name in names for command in ("GET", "PEXPIRETIME"))
+    return [Key(value.data, int(expiry)) for value, expiry in zip(replies[::2], replies[1::2])]
 
 
 def write_keys(redis: Connection, names: list[str], keys: list[Key]) -> None:
@@ -102,30 +109,83 @@ def is_about_the_same_ttl(ours: Reply, theirs: Reply, unit_ms: int) -> bool:
     return abs(int(ours) - int(theirs)) * unit_ms <= TTL_TOLERANCE_MS
 
 
-def compare_step(clients: Clients, names: list[str], before: list[Key], step: Step) -> list[Difference]:
-    """Runs one command on both sides, and returns the differences that it showed."""
-    ours, theirs = clients.gateway.call(*step.words), clients.redis.call(*step.words)
-    after, replies = read_keys(clients.redis, names), f"the gateway replied {ours}, and Redis {theirs}"
-    if reasons := reasons_to_reject(step, theirs, before, after):
-        assert any(ours.error_code in codes for codes in reasons.values()), f"{replies}; expected a rejection: {list(reasons)}"
-        write_keys(clients.redis, names, before)
-        return list(reasons)
+def not_shortened(reply: Reply) -> str | None:
+    """The key for which a shorter TTL was too late, if that is the reply."""
+    found = reply.kind == "-" and re.match(rb'REFUSED the TTL of "(.*?)(@db\d+)?" was not shortened', reply.data or b"")
+    return found[1].decode() if found else None
 
-    if step.invalid_ttl and ours.error_code in ("NOTALOCK", "REFUSED"):
-        return [step.invalid_ttl]
 
-    seen = []
-    longest = [Key(new.value, max(old.expiry, new.expiry)) if new.value is not None else new for old, new in zip(before, after)]
-    if longest != after:
-        write_keys(clients.redis, names, longest)
-        seen.append(Difference.NOT_SHORTENED)
-    if ours != theirs and step.ttl_unit_ms:
-        assert is_about_the_same_ttl(ours, theirs, step.ttl_unit_ms), replies
-        seen.append(Difference.INEXACT_TTL)
-    elif ours != theirs:
-        assert ours.error_code == theirs.error_code and theirs.error_code in ("ERR", "NOSCRIPT", "NOPROTO"), replies
-        seen.append(Difference.WORDING)
-    return seen
+@dataclass
+class Comparison:
+    """Runs commands on both sides, and counts what they showed."""
+
+    clients: Clients
+    names: list[str]
+    seen: Counter[Difference] = field(default_factory=Counter)
+    identical: int = 0
+    shortened: int = 0
+    #: The keys that were last written by a slow command or pipeline.
+    delayed: set[str] = field(default_factory=set)
+
+    def run(self, steps: list[Step]) -> None:
+        started = time.monotonic()
+        replies = self.clients.gateway.pipeline(step.words for step in steps)
+        is_slow = time.monotonic() - started >= SLOW_SECONDS
+        has_written = False
+        for step, ours in zip(steps, replies):
+            before = read_keys(self.clients.redis, self.names)
+            theirs = self.clients.redis.call(*step.words)
+            after = read_keys(self.clients.redis, self.names)
+            written = {name for name, old, new in zip(self.names, before, after) if old != new}
+            try:
+                if (late := not_shortened(ours)) is None:
+                    self._compare(step, ours, theirs, before, after)
+                else:
+                    self._check_too_late(step, late, before, after)
+            except AssertionError as error:
+                error.add_note(f"{step.words} on {dict(zip(self.names, before))}: the gateway replied {ours}, and Redis {theirs}")
+                raise
+            has_written |= bool(written) or ours != theirs
+            if is_slow:
+                self.delayed |= written
+            elif ours.kind != "-":
+                self.delayed -= written
+        # As the guide says. This also completes a script that has renewed only some of its keys.
+        if len(steps) == 1 and not_shortened(replies[0]):
+            self.run(steps)
+        elif has_written:
+            compare_keys(self.clients, self.names)
+
+    def _check_too_late(self, step: Step, name: str, before: list[Key], after: list[Key]) -> None:
+        old, new = before[self.names.index(name)], after[self.names.index(name)]
+        assert not step.reads_ttl and old != new and 0 < new.expiry < old.expiry + TTL_TOLERANCE_MS, "the TTL is not shorter"
+        assert name in self.delayed, "the last renewal was not slow"
+        write_keys(self.clients.redis, self.names, before)
+
+    def _compare(self, step: Step, ours: Reply, theirs: Reply, before: list[Key], after: list[Key]) -> None:
+        if reasons := reasons_to_reject(step, theirs, before, after):
+            assert any(ours.error_code in codes for codes in reasons.values()), f"expected a rejection: {list(reasons)}"
+            write_keys(self.clients.redis, self.names, before)
+            self.seen.update(list(reasons))
+            return
+        if step.invalid_ttl and ours.error_code in ("NOTALOCK", "REFUSED"):
+            self.seen[step.invalid_ttl] += 1
+            return
+
+        is_shorter = any(0 < new.expiry < old.expiry - TTL_TOLERANCE_MS for old, new in zip(before, after))
+        if is_shorter and step.reads_ttl:
+            assert ours == theirs
+            write_keys(self.clients.redis, self.names, before)
+            self.seen[Difference.ONLY_EXTENDS] += 1
+        elif ours == theirs:
+            self.identical += 1
+            self.shortened += is_shorter
+        elif step.ttl_unit_ms:
+            assert is_about_the_same_ttl(ours, theirs, step.ttl_unit_ms)
+            self.seen[Difference.INEXACT_TTL] += 1
+        else:
+            assert ours.error_code == theirs.error_code and theirs.error_code in ("ERR", "NOSCRIPT", "NOPROTO")
+            self.seen[Difference.WORDING] += 1
 
 
 def compare_keys(clients: Clients, names: list[str]) -> None:
@@ -139,27 +199,40 @@ def compare_keys(clients: Clients, names: list[str]) -> None:
     assert is_same, f"afterwards, the gateway has {ours}, and Redis {theirs}"
 
 
-def test_commands_and_scripts(clients: Clients, random: Random, name: str) -> None:
-    names = [f"{name}:{suffix}" for suffix in ("a", "b", "ü c")]
-    seen: Counter[Difference] = Counter()
-    identical = 0
-    for number in range(STEPS):
-        if number % STEPS_PER_DATABASE == 0:
+@pytest.mark.parametrize(
+    ("protocol", "is_pipelined"), [(2, False), (3, False), (2, True)], ids=["resp2", "resp3", "pipelined"], indirect=["protocol"]
+)
+def test_commands_and_scripts(is_pipelined: bool, clients: Clients, random: Random, name: str) -> None:
+    # With more keys, more commands of a pipeline run concurrently.
+    names = [f"{name}:{suffix}" for suffix in ("a", "b", "ü c", *("def" if is_pipelined else ""))]
+    comparison, count = Comparison(clients, names), 0
+    while count < STEPS:
+        length = random.randint(2, PIPELINE_STEPS_MAX) if is_pipelined else 1
+        if count % STEPS_PER_DATABASE < length:
             clients.all_accept("SELECT", random.choice([0, 3]))
-        before = read_keys(clients.redis, names)
-        step = random_step(random, names, [key.value for key in before])
+        held = [key.value for key in read_keys(clients.redis, names)]
+        steps = [random_step(random, names, held, is_pipelined) for _ in range(length)]
         try:
-            differences = compare_step(clients, names, before, step)
-            if differences or read_keys(clients.redis, names) != before:
-                compare_keys(clients, names)
+            comparison.run(steps)
         except AssertionError as error:
-            error.add_note(f"SEED={SEED}, step {number}: {step.words} on {dict(zip(names, before))}")
+            error.add_note("\n".join([f"SEED={SEED}, from step {count}:", *(str(step.words) for step in steps)]))
             raise
-        seen.update(differences)
-        identical += not differences
+        count += length
     compare_keys(clients, names)
+    seen, identical = comparison.seen, comparison.identical
     assert set(seen) >= set(Difference) - {Difference.LUA_VERSION, Difference.WORDING}, "the sequence must provoke each difference"
-    assert identical > 0.7 * STEPS, f"too few commands were compared exactly: {identical} of {STEPS}, {seen}"
+    assert comparison.shortened, "the sequence must shorten a lease"
+    assert identical > 0.7 * count, f"too few commands were compared exactly: {identical} of {count}, {seen}"
+
+
+def test_a_lock_without_a_ttl_gets_one_and_loses_it(rig: Rig, cluster: Cluster, real_redis: Service, name: str) -> None:
+    gateway = rig.gateway(cluster, "--ttl-if-missing", "24h")
+    cleanup = ("EVAL", "return redis.call('ttl', KEYS[1]) == -1 and redis.call('del', KEYS[1])", 1, name)
+    commands: list[tuple[Word, ...]] = [("SETNX", name, "value"), ("EXPIRE", name, 1200), cleanup, *[("PERSIST", name)] * 2, cleanup]
+    with closing(Connection(real_redis.port)) as redis, closing(Connection(gateway.port)) as ours:
+        for words in commands:
+            assert ours.call(*words) == redis.call(*words), words
+            assert is_about_the_same_ttl(ours.call("PTTL", name), redis.call("PTTL", name), 1), words
 
 
 def test_lua_values_convert_to_the_same_replies(clients: Clients, random: Random) -> None:

@@ -14,8 +14,6 @@ FILES = ["tests/test_lock.py", "tests/test_asyncio/test_lock.py"]
 EXPECTED_FAILURES = {
     # Expects a 0.1 s lock to expire within 0.15 s, but a lease lasts at least a second.
     "test_context_manager_not_raise_on_release_lock_not_owned_error": "with pytest.raises(LockNotOwnedError):",
-    # Shortens a 10 s lease to 5 s, but the gateway never shortens a lease.
-    "test_reacquire_lock": 'r.pttl("foo") <= 5000',
 }
 
 
