@@ -1,9 +1,11 @@
 """Starts lock clients in a driver process, and finds overlapping holds in what they report.
 
-A driver reads one `Contender` per line as JSON, and runs each concurrently with a client of its own. It prints `ID EVENT` lines:
+A driver reads one `Contender` per line as JSON, and runs them concurrently. It prints `ID EVENT` lines:
 
     gave-up    the library has discarded a connection, usually after a timeout
     acquired   the library has returned the lock
+    pipelined  the contender has sent a command while another one on its connection had no reply
+    renewed    the contender has given up on a shorter TTL, and then renewed the lock for longer
     held       the work is over, and the library still considers the lock valid
     done       the library has tried to release the lock
 
@@ -34,6 +36,11 @@ class Contender:
     leaves_open: bool
     delay_ms: int
     hold_ms: int
+    #: Whether it pipelines its commands with those of other contenders. Only the redlock-py driver has this and the next setting.
+    shares_connection: bool = False
+    #: Whether it acquires the lock immediately, and shortens the TTL `delay_ms` after its rival has started. It does not wait long for
+    #: the reply. Then it renews the lock for the original TTL, and relies on that for `hold_ms`.
+    shortens: bool = False
 
 
 class Contenders:
@@ -54,6 +61,11 @@ class Contenders:
 
     def count(self, event: str) -> int:
         return sum(what == event for _, what in self._events)
+
+    def are_shorteners_ready(self) -> bool:
+        """Whether every contender that shortens has acquired its lock."""
+        acquirers = {contender.id for contender, event in self._events if event == "acquired"}
+        return all(contender.id in acquirers for contender in self._started.values() if contender.shortens)
 
     def running(self) -> int:
         assert self._process.poll() is None, f"{self._process.args!r} exited"

@@ -2,6 +2,8 @@
 
 redlock-py goes through 8 faults, or 46 with `--long`. With `--redsync`, so does redsync on go-redis v8 and v9. SEED selects their
 order. $REDSYNC_DRIVER can name a binary that was already built from `redsync/`.
+
+Some redlock-py contenders also pipeline on a shared connection, or give up on a shorter TTL and rely on their next renewal.
 """
 
 import itertools
@@ -34,6 +36,8 @@ SHORT_TIMEOUT_MS = 200
 IMPATIENT_MS = 3_000
 #: Long enough for an abandoned release to arrive, and for the other contender's next try.
 HOLD_MS = 1_000
+#: Long enough for an abandoned shorter TTL to arrive and expire, and for the other contender's next try.
+RENEWED_HOLD_MS = 2_500
 
 #: An election outlasts an acquire and a release with short timeouts.
 TIMEOUTS = ["--heartbeat=200ms", "--election-min=1s", "--election-max=1500ms"]
@@ -64,12 +68,33 @@ def break_leader(cluster: Cluster, proxy: Proxy, fault: str) -> None:
     cluster.wait_for_voters()
 
 
-def start_contenders(library: Contenders, fault: str, gateways: list[Service], locks: int, ids: Iterator[int], rng: random.Random) -> None:
-    """Starts two contenders for each new lock. There are `locks` locks for each combination of settings."""
-    for count, timeout_ms, leaves_open, _ in itertools.product([1, 2], [0, SHORT_TIMEOUT_MS], [False, True], range(locks)):
-        lock, ports = f"{fault} {next(ids)}", [gateway.port for gateway in gateways[:count]]
-        for _ in range(2):
-            library.start(Contender(next(ids), lock, ports, timeout_ms, IMPATIENT_MS, leaves_open, rng.randrange(500), HOLD_MS))
+def new_contenders(
+    fault: str, gateways: list[Service], locks: int, is_varied: bool, ids: Iterator[int], rng: random.Random
+) -> Iterator[Contender]:
+    """Two contenders for each new lock. There are `locks` locks for each combination of gateways, timeout and `leaves_open`."""
+    for count, timeout_ms, leaves_open in itertools.product([1, 2], [0, SHORT_TIMEOUT_MS], [False, True]):
+        ports = [gateway.port for gateway in gateways[:count]]
+        variants = rng.sample(list(itertools.product([False, True], repeat=2)), locks) if is_varied else [(False, False)] * locks
+        for shares, shortens in variants:
+            lock = f"{fault} {next(ids)}"
+            first, second = (
+                Contender(next(ids), lock, ports, timeout_ms, IMPATIENT_MS, leaves_open, rng.randrange(500), HOLD_MS, shares)
+                for _ in range(2)
+            )
+            if shortens:
+                # The rival only has to notice that the lock is free, so it does not back off.
+                first = replace(first, shortens=True, hold_ms=RENEWED_HOLD_MS)
+                second = replace(second, timeout_ms=0, impatient_ms=IMPATIENT_MS + RENEWED_HOLD_MS, hold_ms=0)
+            yield from (first, second)
+
+
+def start_contenders(planned: list[tuple[Contenders, Contender]]) -> None:
+    """Those that shorten go first, because they must hold their locks when the fault begins."""
+    for shortens in (True, False):
+        for library, contender in planned:
+            if contender.shortens == shortens:
+                library.start(contender)
+        until("the locks to shorten are held", lambda: all(library.are_shorteners_ready() for library in dict(planned)))
 
 
 @pytest.mark.timeout(1200)
@@ -83,8 +108,13 @@ def test_no_lock_has_two_holders(rig: Rig, is_long: bool, pytestconfig: pytest.C
         cluster = start_cluster(rig, proxy)
         gateways = [rig.gateway(cluster) for _ in range(2)]
         for fault in rng.sample(faults, len(faults)):
-            for library in libraries.values():
-                start_contenders(library, fault, gateways, locks_per_setting, ids, rng)
+            start_contenders(
+                [
+                    (library, contender)
+                    for name, library in libraries.items()
+                    for contender in new_contenders(fault, gateways, locks_per_setting, name in REDLOCK_PY, ids, rng)
+                ]
+            )
             if fault in LEADER_FAULTS:
                 break_leader(cluster, proxy, fault)
             else:
@@ -103,6 +133,9 @@ def test_no_lock_has_two_holders(rig: Rig, is_long: bool, pytestconfig: pytest.C
             print(f"  {contender}")
     assert not any(library.overtaken() for library in libraries.values()), "a lock had two holders"
     assert all(library.count("gave-up") for library in libraries.values()), "the faults had no effect"
+    pipelined, renewed = (libraries["redlock-py"].count(event) for event in ("pipelined", "renewed"))
+    print(f"redlock-py: {pipelined} commands were pipelined; {renewed} locks were renewed after a shorter TTL had timed out")
+    assert pipelined and renewed
     if is_long:
         assert leader_faults >= 20 and sum(library.contended_locks() for library in libraries.values()) >= 667 * len(libraries)
 
