@@ -123,8 +123,14 @@ class Gateway(RaftLock):
         return [self.port]
 
     def connections(self, workload: str, callers: int) -> int:
-        """A Redis connection executes one command at a time, so lock libraries use one for each caller."""
+        """Like a library with a connection pool, such as redis-py."""
         return callers
+
+
+class SharedGateway(Gateway):
+    def connections(self, workload: str, callers: int) -> int:
+        """Like a library that pipelines all commands of a process, such as ioredis."""
+        return 1
 
 
 class Floor(Cluster):

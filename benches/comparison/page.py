@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Sequence
 
 from .record import Medians
-from .systems import GATEWAY, GATEWAY_CELL, HOT, PAIRS, RENEW
+from .systems import GATEWAY, GATEWAY_CELL, HOT, PAIRS, RENEW, SHARED_GATEWAY
 
 TITLES = {
     "rust": "**RaftLock, Rust**",
@@ -47,7 +47,7 @@ PEERS = {
         "Not a lock service. It shows what a durable quorum costs on this machine",
     ),
 }
-WITHOUT_QUEUE = ("redlock", "waitaof", GATEWAY)
+WITHOUT_QUEUE = ("redlock", "waitaof", GATEWAY, SHARED_GATEWAY)
 COLUMNS = PAIRS[::-1]
 
 
@@ -84,19 +84,23 @@ def gateway_section(results: Medians) -> str:
     if not results.comparison:
         return ""
     rounds, seconds = len(results.comparison["rounds"]), results.comparison["secs"]
-    titles = {GATEWAY: "**RaftLock, through the Redis gateway**", "etcd": f"etcd {results.comparison['versions'].get('etcd', '')}".strip()}
+    titles = {
+        GATEWAY: "**RaftLock's gateway, one connection per caller**",
+        SHARED_GATEWAY: "**RaftLock's gateway, one shared connection**",
+        "etcd": f"etcd {results.comparison['versions'].get('etcd', '')}".strip(),
+    }
     figures = ("value", "server_us_per_pair")
     rows = [[title, *(figure(results, system, GATEWAY_CELL, name) for name in figures)] for system, title in titles.items()]
     return f"""
 
 ### Redis gateway
 
-{GATEWAY_CELL.split(":")[1]} callers, each with its own lock and its own connection to one `raftlock redis` process, which connects to the leader.
+{GATEWAY_CELL.split(":")[1]} callers, each with its own lock, use one `raftlock redis` process, which connects to the leader.
 A pair is `SET NX PX` and a compare-and-delete script, as the Redis lock libraries send them. CPU time includes the gateway.
 
 {table(["System", "Pairs/s", "CPU time per pair in µs"], rows)}
 
-The two systems take turns in {rounds} rounds of {seconds:g} s, both with the load generator in C."""
+The systems take turns in {rounds} rounds of {seconds:g} s, all with the load generator in C."""
 
 
 def throughput(results: Medians, systems: Iterable[str]) -> str:

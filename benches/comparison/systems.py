@@ -20,8 +20,8 @@ THROUGHPUT = (*PAIRS, HOT)
 RENEW, MEMORY, RESTART = "renew", "memory", "restart"
 CELLS = (*THROUGHPUT, RENEW, MEMORY, RESTART)
 
-#: The system and the cell that `benches/compare gateway` compares with etcd.
-GATEWAY, GATEWAY_CELL = clusters.Gateway.protocol, "pairs:64"
+#: The systems and the cell that `benches/compare gateway` compares with etcd.
+GATEWAY, SHARED_GATEWAY, RELEASED_GATEWAY, GATEWAY_CELL = "gateway", "gateway-shared", "released-gateway", "pairs:64"
 
 #: How to build each client's load generator, and the seconds of load that its JIT compiler needs.
 JSON_CLIENTS: dict[str, tuple[Callable[[Version], Command], float]] = {
@@ -83,16 +83,16 @@ class Peer(System):
 class RedisClient(System):
     """The load generator for Redis, through `raftlock redis`."""
 
-    def __init__(self, server: Version) -> None:
-        super().__init__(GATEWAY, PAIRS)
-        self.program = server.program
+    def __init__(self, name: str, server: Version, kind: type[clusters.Gateway] = clusters.Gateway) -> None:
+        super().__init__(name, PAIRS)
+        self.program, self.kind = server.program, kind
 
     def build(self) -> None:
         builds.peer_load()
 
     @contextlib.contextmanager
     def turn(self) -> Iterator[Load]:
-        with clusters.Gateway(self.program) as cluster:
+        with self.kind(self.program) as cluster:
             os.sync()
             yield partial(loads.on_peer, cluster)
 
@@ -182,7 +182,9 @@ def catalog(current: Version, released: Version | None, renewers: Sequence[str])
         OtherClient("python-threads", THROUGHPUT, current, lambda: [*builds.python(current), "threads"]),
         OtherClient("python-asyncio", THROUGHPUT, current, lambda: [*builds.python(current), "asyncio"]),
         Peer(clusters.PostgreSQL, THROUGHPUT),
-        RedisClient(current),
+        *([RedisClient(RELEASED_GATEWAY, released)] if released else []),
+        RedisClient(GATEWAY, current),
+        RedisClient(SHARED_GATEWAY, current, clusters.SharedGateway),
         Peer(clusters.Etcd, THROUGHPUT),
     ]
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from .page import grouped, table
 from .record import KEY, Medians, of_gateway
-from .systems import GATEWAY, GATEWAY_CELL, HOT, JSON_CLIENTS, MEMORY, RENEW, RESTART, THROUGHPUT
+from .systems import GATEWAY, GATEWAY_CELL, HOT, JSON_CLIENTS, MEMORY, RELEASED_GATEWAY, RENEW, RESTART, SHARED_GATEWAY, THROUGHPUT
 
 #: "Level with" another system, and "ahead of" it.
 LEVEL, AHEAD = 0.9, 1.0
@@ -59,13 +59,17 @@ def all_targets(results: Medians) -> Iterator[Target]:
     yield from (Target("rust", cell, "released-rust", required=1.05) for cell in (MEMORY, RESTART))
 
 
-GATEWAY_TARGET = Target(GATEWAY, GATEWAY_CELL, "etcd", required=AHEAD, target=2)
+GATEWAY_TARGETS = [
+    Target(GATEWAY, GATEWAY_CELL, "etcd", required=AHEAD, target=2),
+    Target(GATEWAY, GATEWAY_CELL, RELEASED_GATEWAY, required=LEVEL),
+    Target(SHARED_GATEWAY, GATEWAY_CELL, GATEWAY, required=0.8),
+]
 
 
 def report(steps: dict[str, Any]) -> str:
     """Judges the steps of a results file."""
     results = Medians(steps.get(KEY))
-    rows = [*judge(all_targets(results) if results.comparison else [], results), *judge([GATEWAY_TARGET], of_gateway(steps))]
+    rows = [*judge(all_targets(results) if results.comparison else [], results), *judge(GATEWAY_TARGETS, of_gateway(steps))]
     return table(["system", "cell", "against", "measured", "required", "target"], rows)
 
 

@@ -43,7 +43,7 @@ impl Schedule {
 
     /// Returns the minimum gap that was set, or the default.
     pub fn gap(&self) -> Duration {
-        // The remaining sixth allows for daylight saving changes and for hosts in other time zones.
+        // The remaining sixth is slack. For periods above 6 hours, it covers a daylight saving change.
         self.min_gap.unwrap_or(self.period / 6 * 5)
     }
 

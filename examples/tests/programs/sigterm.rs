@@ -1,5 +1,6 @@
 //! What SIGTERM does to a program that has called `stop_on_sigterm`.
 
+use std::io::Read;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -20,6 +21,20 @@ async fn terminate_twice(program: &Child) {
     }
 }
 
+/// Waits until the program has printed `text`, and leaves the rest of its output unread. The cluster shows a grant before its holder
+/// knows of it.
+async fn after_printing(mut program: Child, text: &'static str) -> Child {
+    let read = tokio::task::spawn_blocking(move || {
+        let (mut printed, mut byte) = (Vec::new(), [0]);
+        while !printed.ends_with(text.as_bytes()) {
+            program.stdout.as_mut().expect("piped").read_exact(&mut byte).expect("the program continues");
+            printed.extend(byte);
+        }
+        program
+    });
+    wait::soon(text, read).await.expect("no panic")
+}
+
 /// Returns what it has printed, after the signal has ended it.
 async fn output(program: Child) -> String {
     let ended = tokio::task::spawn_blocking(|| program.wait_with_output());
@@ -36,7 +51,7 @@ async fn the_work_of_the_leader_ends_before_the_next_one_leads() {
     let client = cluster.connect().await;
     let mut command = Command::new(built("leader_election"));
     let program = command.arg(format!("--endpoints={}", cluster.endpoints())).stdout(Stdio::piped()).spawn();
-    let program = program.expect("it was built");
+    let program = after_printing(program.expect("it was built"), " is the leader,").await;
     let leads = async || client.get("scheduler").await.ok()?.holder().map(|leader| leader.token);
     let first = wait::eventually("one leads", leads).await;
     terminate_twice(&program).await;
@@ -49,7 +64,7 @@ async fn the_work_of_the_leader_ends_before_the_next_one_leads() {
     let output = output(program).await;
     assert_eq!(
         (output.matches(" is the leader,").count(), output.matches(" finished its work").count()),
-        (1, 1),
+        (0, 1),
         "{output}"
     );
     cluster.end().await;
@@ -62,8 +77,7 @@ async fn work_that_asks_for_a_second_lock_goes_on_without_it() {
     let mut command = Command::new(std::env::current_exe().expect("a test has a path"));
     command.args(["--exact", "sigterm::holder", "--ignored", "--nocapture"]);
     command.env("RAFTLOCK_ENDPOINTS", cluster.endpoints()).stdout(Stdio::piped());
-    let program = command.spawn().expect("it is this program");
-    wait::eventually("it holds the lock", async || client.get("first").await.ok()?.holder().map(drop)).await;
+    let program = after_printing(command.spawn().expect("it is this program"), "holds the first lock").await;
     terminate_twice(&program).await;
     let output = output(program).await;
     assert!(output.contains("none: true, in time: true, stopped: true"), "{output}");
@@ -77,6 +91,7 @@ async fn holder() {
     let stop = raftlock::stop_on_sigterm().expect("a handler");
     let client = Client::from_env().await.expect("a server answers");
     let first = client.lock("first").await.expect("granted");
+    println!("holds the first lock");
     let itself = first.run(client.lock("first").until(first.cancellation_token()).acquire()).await;
     let stopped = matches!(itself, Ok(Err(Error::Stopped))) && stop.is_cancelled();
     let none = client.lock("second").try_acquire().await.expect("an answer").is_none();
