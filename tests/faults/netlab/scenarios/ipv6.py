@@ -5,11 +5,10 @@ even where the system's default is IPv6 only.
 """
 
 import asyncio
-import subprocess
 import sys
 from functools import partial
 
-from raftlock_harness import WAIT_SECONDS
+from raftlock_harness import WAIT_SECONDS, run
 from raftlock_harness.namespaces import Host
 
 from ..case import Case, Lab
@@ -27,7 +26,9 @@ gateway.write(f"*{len(sys.argv) - 1}\r\n" + "".join(f"${len(word)}\r\n{word}\r\n
 gateway.flush()
 print(gateway.readline())
 """
-HTTP_CLIENT = "import http.client; page = http.client.HTTPConnection('::1', 8080); page.request('GET', '/'); print(page.getresponse().status)"
+HTTP_CLIENT = (
+    "import http.client; page = http.client.HTTPConnection('::1', 8080); page.request('GET', '/'); print(page.getresponse().status)"
+)
 
 
 async def first_lines(lab: Lab, host: Host, env: dict[str, str], count: int, *command: str) -> str:
@@ -74,7 +75,7 @@ async def dual_stack(lab: Lab) -> None:
     cluster = Cluster(lab)
     cluster.listen_host = "[::]"
     for host in cluster.hosts:
-        subprocess.run([*host.wrap, "sh", "-c", "echo 1 > /proc/sys/net/ipv6/bindv6only"], check=True)
+        run(*host.wrap, "sh", "-c", "echo 1 > /proc/sys/net/ipv6/bindv6only")
     leader = await cluster.start_all()
     lab.report.check("IPv4 client", "result", "ok", await cluster.grants(leader), "a grant")
     output = await first_lines(lab, leader, {"RAFTLOCK_ENDPOINTS": "[::1]:50051"}, 1, cluster.binary, "run", "job", "echo", "ok")
