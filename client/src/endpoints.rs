@@ -310,6 +310,13 @@ impl EndpointRotation {
         self.known.iter().find_map(|known| known.failure.as_ref()?.not_known())
     }
 
+    /// Whether an endpoint has asked this client to retry later, as a server does that does not have the key of its JWT yet.
+    pub(crate) fn is_asked_to_retry(&self) -> bool {
+        self.known
+            .iter()
+            .any(|known| known.failure.as_ref().is_some_and(|failure| failure.retry_after.is_some()))
+    }
+
     /// Whether every endpoint has refused this client.
     pub(crate) fn is_refused_by_all(&self) -> bool {
         let refuses =

@@ -312,6 +312,9 @@ impl Keeper {
         let Some(call) = self.calls.get_mut(&request) else { return };
         match (timer, &mut call.state) {
             (Timer::Contact, _) if self.streams.reached_any => {}
+            (Timer::Contact, _) if self.streams.endpoints.is_asked_to_retry() => {
+                self.set_timer(request, now.at + self.connect_timeout, timer);
+            }
             (Timer::Contact | Timer::Limit, _) => {
                 let since = self.streams.awaited_dns_until(now.at).filter(|_| self.waits_for_dns);
                 match since.map(|since| since + self.connect_timeout).filter(|end| *end > now.at) {

@@ -77,7 +77,7 @@ async fn after_reload(
         Err(refused) => {
             let mut status = status::access_refused(&refused);
             // A new client keeps retrying only once it knows that it has reached a cluster.
-            if let (AccessRefused::KeysUnavailable(_), Some(cluster)) = (&refused, edge.cluster()) {
+            if let (AccessRefused::NewKey(_), Some(cluster)) = (&refused, edge.cluster()) {
                 status.metadata_mut().insert(CLUSTER_ID_KEY, cluster.clone());
             }
             status.into_http()
@@ -94,7 +94,9 @@ fn identified(
     let is_shared = || request.headers().contains_key(SHARED_CONNECTION_KEY);
     let requester = requester.map_err(|refused| match refused {
         AccessRefused::Expiring(why) if is_shared() => AccessRefused::Expired(why),
-        AccessRefused::KeysUnavailable(why) if is_shared() => AccessRefused::Unknown(why),
+        AccessRefused::KeysUnavailable(why) | AccessRefused::NewKey(why) if is_shared() => {
+            AccessRefused::Unknown(why)
+        }
         other => other,
     })?;
     request.extensions_mut().insert(requester);

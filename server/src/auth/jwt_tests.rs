@@ -178,7 +178,7 @@ async fn unknown_keys_share_rate_limited_reloads_and_delay_no_new_key() {
     let forged = unknown.sign(&claims(ISSUER, EXP));
     for _ in 0..3 {
         let answers = join_all((0..100).map(|_| server.identify_after_reload(&forged))).await;
-        assert!(answers.iter().all(|answer| matches!(answer, Err(AccessRefused::KeysUnavailable(_)))));
+        assert!(answers.iter().all(|answer| matches!(answer, Err(AccessRefused::NewKey(_)))));
     }
     publish(&server.jwks, &[&old, &new]);
     assert!(server.identify_after_reload(&new.sign(&claims(ISSUER, EXP))).await.is_ok());

@@ -57,6 +57,9 @@ use stream_quota::Places;
 /// How often the file is read again.
 const READ_INTERVAL: Duration = Duration::from_secs(5);
 
+/// How long a client should wait for a key that is not in the JWKS file yet. Each of its attempts causes a read of the file.
+const NEW_KEY_RETRY: Duration = Duration::from_millis(500);
+
 /// How long a new file must stay the same before it counts.
 const WRITE_TIME: Duration = Duration::from_secs(1);
 
@@ -76,9 +79,12 @@ pub enum AccessRefused {
     /// and was first seen recently.
     #[error("{problem}")]
     UnknownKey { issuer: String, problem: String, may_be_new: bool },
-    /// The same, but a retry may succeed: this server's JWKS file is invalid, or may soon list the key.
+    /// The same, but the issuer's JWKS file is invalid on this server. Another server may have the key.
     #[error("{0}")]
     KeysUnavailable(String),
+    /// The same, but the file may list the key soon.
+    #[error("{0}; if the key is new, retry")]
+    NewKey(String),
     /// The requester has no right to do this.
     #[error("{0}")]
     Denied(String),
@@ -97,7 +103,9 @@ impl AccessRefused {
             AccessRefused::Unknown(_) | AccessRefused::Expired(_) | AccessRefused::UnknownKey { .. } => {
                 reason::UNAUTHENTICATED
             }
-            AccessRefused::Expiring(_) | AccessRefused::KeysUnavailable(_) => reason::NOT_SERVING,
+            AccessRefused::Expiring(_) | AccessRefused::KeysUnavailable(_) | AccessRefused::NewKey(_) => {
+                reason::NOT_SERVING
+            }
             AccessRefused::Denied(_) => reason::PERMISSION_DENIED,
             AccessRefused::TooFast(..) => reason::RATE_LIMITED,
             AccessRefused::TooMany(_) => reason::LIMIT_REACHED,
@@ -108,6 +116,7 @@ impl AccessRefused {
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             AccessRefused::TooFast(_, after) => Some(*after),
+            AccessRefused::NewKey(_) => Some(NEW_KEY_RETRY),
             _ => None,
         }
     }

@@ -88,9 +88,7 @@ impl Requester {
                 note_stranger(rights, address, &refused);
             }
             match refused {
-                AccessRefused::UnknownKey { problem, may_be_new: true, .. } => {
-                    AccessRefused::KeysUnavailable(format!("{problem}; if the key is new, retry"))
-                }
+                AccessRefused::UnknownKey { problem, may_be_new: true, .. } => AccessRefused::NewKey(problem),
                 other => other,
             }
         })

@@ -96,7 +96,9 @@ pub fn access_refused(refused: &AccessRefused) -> Status {
             Code::Unauthenticated
         }
         // Every client, including released ones, retries and reads its token file again.
-        AccessRefused::Expiring(_) | AccessRefused::KeysUnavailable(_) => Code::Unavailable,
+        AccessRefused::Expiring(_) | AccessRefused::KeysUnavailable(_) | AccessRefused::NewKey(_) => {
+            Code::Unavailable
+        }
         AccessRefused::Denied(_) => Code::PermissionDenied,
         AccessRefused::TooFast(..) | AccessRefused::TooMany(_) => Code::ResourceExhausted,
     };
