@@ -10,6 +10,7 @@
 //!   created again from the answer to the resume.
 
 mod end;
+mod idle;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -89,6 +90,8 @@ pub(crate) struct ClientSession {
     /// Callers that wait for a renewal, with its number once it is queued.
     extends: Vec<(AcquireId, Option<Number>)>,
     answer_by: Option<Instant>,
+    /// `answer_by` has been postponed for a busy cluster.
+    has_waited_longer: bool,
     /// The leader has been busy since then.
     busy_since: Option<Instant>,
     attach_at: Option<Instant>,
@@ -136,6 +139,7 @@ impl ClientSession {
             owes_renewal: false,
             extends: Vec::new(),
             answer_by: None,
+            has_waited_longer: false,
             busy_since: None,
             attach_at: None,
             attached_at: None,
@@ -219,6 +223,7 @@ impl ClientSession {
     /// No answer is missing any more.
     fn note_answer(&mut self) {
         self.answer_by = None;
+        self.has_waited_longer = false;
         self.busy_since = None;
     }
 

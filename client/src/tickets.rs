@@ -156,6 +156,11 @@ impl Tickets {
         self.held
     }
 
+    /// Whether every ticket is a held lock that a renewal has confirmed.
+    pub(crate) fn only_holds(&self) -> bool {
+        self.held == self.entries.len() && !self.is_unconfirmed()
+    }
+
     /// Whether a lock was granted after a wait, and the cluster frees it unless it applies a renewal.
     pub(crate) fn is_unconfirmed(&self) -> bool {
         !self.unconfirmed.is_empty()

@@ -146,6 +146,8 @@ pub(crate) enum ServerEvent {
     Failed { key: Key, session: SessionId, error: OpError },
     Draining,
     Moved,
+    // See `keeper/spread.rs`.
+    Spread(Duration),
 }
 
 /// The state of a session in the answer to a resume.
@@ -269,6 +271,7 @@ pub(crate) fn event(event: v1::SessionEvent) -> Option<ServerEvent> {
         }
         Wire::Draining(_) => ServerEvent::Draining,
         Wire::Moved(_) => ServerEvent::Moved,
+        Wire::Spread(m) => ServerEvent::Spread(Duration::from_millis(m.spread_ms)),
     })
 }
 

@@ -172,6 +172,10 @@ impl Keeper {
             // No server is needed, so none is tried.
             (self.told_outage, self.streams.silent_since) = (None, None);
         }
+        if self.is_paused(now) && self.told_outage.is_none() {
+            // A client that chooses not to connect has seen no outage.
+            self.streams.silent_since = None;
+        }
         match (self.told_outage, self.streams.silent_since) {
             (None, Some(since)) if now.at >= since + OUTAGE_MIN => {
                 self.told_outage = Some(since);

@@ -12,6 +12,7 @@ mod locks;
 mod lookups;
 mod probe;
 mod sessions;
+mod spread;
 mod standby;
 mod streams;
 
@@ -128,6 +129,8 @@ pub(crate) struct Keeper {
     warned_of_own_lock: bool,
     /// The outage that was logged, by its beginning.
     told_outage: Option<Instant>,
+    /// Until then, the client neither connects nor resumes: see `spread.rs`.
+    paused_until: Option<Instant>,
 }
 
 impl Keeper {
@@ -180,6 +183,7 @@ impl Keeper {
             own_locks_seen: None,
             warned_of_own_lock: false,
             told_outage: None,
+            paused_until: None,
         })
     }
 
@@ -252,7 +256,14 @@ impl Keeper {
         let streams = self.streams.wakes_at(need);
         let probe =
             self.streams.current.as_ref().filter(|_| need.stream).and_then(|stream| stream.probe.wakes_at());
-        let all = [self.sessions.wakes_at(), self.timers.first(), streams, probe, self.closing_until];
+        let all = [
+            self.sessions.wakes_at(),
+            self.timers.first(),
+            streams,
+            probe,
+            self.closing_until,
+            self.paused_until,
+        ];
         let far = now.at + Duration::from_secs(60 * 60);
         all.into_iter().flatten().min().unwrap_or(far)
     }
@@ -264,6 +275,7 @@ impl Keeper {
         Need {
             held: held.min(),
             lease: self.sessions.iter().filter_map(|session| session.remaining(now)).min(),
+            leisure: self.leisure(now),
             ..self.need_of_stream(now)
         }
     }
@@ -271,8 +283,8 @@ impl Keeper {
     /// The same without the leases, for which all sessions must be read. They matter only when an attempt begins or ends.
     fn need_of_stream(&self, now: Now) -> Need {
         let sessions = !self.sessions.is_empty();
-        let stream = sessions || self.calls.values().any(Call::needs_stream);
-        Need { now: now.at, stream, sessions, held: None, lease: None }
+        let stream = (sessions || self.calls.values().any(Call::needs_stream)) && !self.is_paused(now);
+        Need { now: now.at, stream, sessions, held: None, lease: None, leisure: Duration::ZERO }
     }
 
     /// Does what is due.
@@ -280,6 +292,7 @@ impl Keeper {
         let now = self.now();
         self.turn = now.boot;
         self.sessions.wake_due(now);
+        self.end_leisure_if_due(now);
         self.end_overdue_leases(now);
         self.end_overdue_holds(now);
         self.fire_timers(now);
@@ -289,6 +302,7 @@ impl Keeper {
         self.renew(now);
         self.send(now);
         self.send_reads(now);
+        self.skip_probe_if_idle(now);
         self.streams.probe(now.at, || self.calls.values().any(Call::is_pending));
         if self.streams.wakes_at(self.need_of_stream(now)).is_some_and(|at| at <= now.at) {
             self.streams.start_due_attempts(self.need(now));
@@ -318,7 +332,11 @@ impl Keeper {
 
     /// Leaves the stream if an answer to a renewal or an attachment is overdue. The next endpoint may answer.
     fn leave_silent_stream(&mut self, now: Now) {
-        if self.sessions.any_awake(|session| session.is_unanswered(now)) {
+        let is_overdue = |sessions: &Sessions| sessions.any_awake(|session| session.is_unanswered(now));
+        if is_overdue(&self.sessions) {
+            self.wait_longer_if_idle(now);
+        }
+        if is_overdue(&self.sessions) {
             self.leave_stream(now, ServerFailure::new("timed out waiting for a response"));
         }
     }
@@ -342,6 +360,7 @@ impl Keeper {
 
     fn leave_stream(&mut self, now: Now, failure: ServerFailure) {
         self.streams.give_up(failure, self.need(now));
+        self.pause_if_idle(now);
         self.detach_all();
         self.resend_reads();
     }
@@ -394,10 +413,10 @@ impl Keeper {
     /// Queues the attachments that are due, and the operations of attached sessions.
     fn send(&mut self, now: Now) {
         let attachment = self.streams.current.as_ref().map(|stream| stream.id);
-        let mut ops = Vec::new();
+        let (mut ops, is_paused) = (Vec::new(), self.is_paused(now));
         for slot in self.sessions.awake() {
             let session = self.sessions.get_mut(slot).expect("it is awake");
-            if let Some(attachment) = attachment.filter(|_| session.wants_attachment(now)) {
+            if let Some(attachment) = attachment.filter(|_| !is_paused && session.wants_attachment(now)) {
                 self.last_key += 1;
                 self.last_number += 1;
                 let (key, number) = (Key(self.last_key), Number(self.last_number));
@@ -429,11 +448,14 @@ impl Keeper {
             }
             KeeperEvent::Connected { attempt, result } => {
                 if self.streams.connected(attempt, result, self.need(now)) {
+                    self.paused_until = None;
                     self.detach_all();
                     self.resend_reads();
                     self.connected();
                 } else if self.streams.is_refused_everywhere() {
                     self.refused(now);
+                } else {
+                    self.pause_if_idle(now);
                 }
             }
             KeeperEvent::Received { stream, result: Ok(events) } => {
@@ -448,6 +470,7 @@ impl Keeper {
             }
             KeeperEvent::Received { stream, result: Err(failure) } => {
                 if self.streams.ended(stream, failure, self.need(now)) {
+                    self.pause_if_idle(now);
                     self.detach_all();
                     self.resend_reads();
                 }
@@ -455,7 +478,7 @@ impl Keeper {
             KeeperEvent::Probed { stream, is_serving } => self.streams.probed(stream, is_serving, now.at),
             KeeperEvent::StandbyReady { id, target, conn } => self.streams.standby.ready(id, target, conn),
             KeeperEvent::StandbyGone { id } => {
-                self.streams.standby.gone(id, now.at, &mut self.streams.random);
+                self.streams.standby.gone(id, now.at, self.streams.spread, &mut self.streams.random);
             }
             KeeperEvent::Answered { request, result } => self.answered(now, request, result),
         }
@@ -465,7 +488,9 @@ impl Keeper {
     /// of both may be left out. Other events count only on the stream in use: the resume has replaced what an older stream says. `effects` is empty before and after: one buffer serves a whole message.
     fn on_event(&mut self, now: Now, stream: Attachment, event: ServerEvent, effects: &mut Effects) {
         match event {
+            ServerEvent::Spread(spread) => self.advise_spread(spread),
             ServerEvent::Renewed { sessions, number } => {
+                self.fade_spread();
                 for session in sessions {
                     let Some(&slot) = self.by_id.get(&session) else { continue };
                     let renewed = self.session(slot).renewed(now, number, effects);
@@ -522,8 +547,12 @@ impl Keeper {
                 }
             }
             ServerEvent::Failed { key, session, error } => self.not_taken(now, key, session, error),
-            ServerEvent::Draining => self.streams.drain(self.need(now)),
+            ServerEvent::Draining => {
+                self.streams.drain(self.need(now));
+                self.pause_if_idle(now);
+            }
             ServerEvent::Moved => {
+                self.pause_if_idle(now);
                 self.streams.trust();
                 self.resume_all();
             }

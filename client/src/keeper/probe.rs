@@ -51,6 +51,11 @@ impl Probe {
         }
     }
 
+    /// Whether the next step is due because a request has no response.
+    pub(super) fn is_due_for_request(&self, now: Instant) -> bool {
+        self.asked_at.is_some() && self.wakes_at().is_some_and(|at| at <= now)
+    }
+
     pub(super) fn wakes_at(&self) -> Option<Instant> {
         match (&self.running, self.is_suspect) {
             (Some(_), true) => None,

@@ -15,6 +15,9 @@ use crate::transport::{Conn, Connector};
 /// Pause after a failed attempt, or after the end of a connection.
 const PAUSE: Duration = Duration::from_secs(5);
 
+/// Standby connections are spread over this many times the leader's advice, so that holders without any connection get in first.
+const SPREAD_FACTOR: u32 = 4;
+
 #[derive(Default)]
 pub(super) struct Standby {
     attempt: Option<StandbyAttempt>,
@@ -79,9 +82,17 @@ impl Standby {
         }
     }
 
-    pub(super) fn gone(&mut self, id: u64, now: Instant, random: &mut Random) {
+    pub(super) fn gone(&mut self, id: u64, now: Instant, spread: Duration, random: &mut Random) {
         if self.attempt.take_if(|attempt| attempt.id == id).is_some() {
             self.next_at = Some(now + random.around(PAUSE, 0.5));
+            self.postpone(now, spread, random);
+        }
+    }
+
+    /// Delays the next attempt if the leader has advised a spread.
+    pub(super) fn postpone(&mut self, now: Instant, spread: Duration, random: &mut Random) {
+        if !spread.is_zero() {
+            self.next_at = self.next_at.max(Some(now + random.around(spread * SPREAD_FACTOR / 2, 1.0)));
         }
     }
 }

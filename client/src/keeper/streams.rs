@@ -61,6 +61,8 @@ pub(super) struct Need {
     pub held: Option<(Duration, Duration)>,
     /// What is left of the lease that ends first, whether or not it holds a lock.
     pub lease: Option<Duration>,
+    /// How much time the client can give to a busy cluster: see `spread.rs`.
+    pub leisure: Duration,
 }
 
 pub(super) struct OpenStream {
@@ -94,6 +96,8 @@ struct ConnectAttempt {
     started: Instant,
     /// How long until the attempt is overdue; `None` once it is.
     patience: Option<Duration>,
+    /// The patience without the client's leisure, if that has extended it.
+    usual_patience: Option<Duration>,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -123,6 +127,8 @@ pub(super) struct ServerStreams {
     lookups: Lookups,
     round_since: Option<Instant>,
     pub standby: Standby,
+    /// What the leader has advised: see `spread.rs`.
+    pub spread: Duration,
     pub send_queue: SendQueue,
     /// Counts streams and tasks.
     last_id: u64,
@@ -156,6 +162,7 @@ impl ServerStreams {
             lookups: Lookups::default(),
             round_since: None,
             standby: Standby::default(),
+            spread: Duration::ZERO,
             send_queue: SendQueue::default(),
             last_id: 0,
             reached_any: false,
@@ -264,8 +271,10 @@ impl ServerStreams {
         self.look_names_up();
         let Some(target) = chosen else { return };
         let conn = self.standby.take(&target);
-        let (patience, limit) = (self.patience(need), self.connect_timeout.max(DIAL_LIMIT));
-        self.next_try = Some(need.now + patience.min(HEAD_START));
+        let leisure = need.leisure.min(DIAL_LIMIT);
+        let usual_patience = (leisure > HEAD_START).then(|| self.patience(need));
+        let (patience, limit) = (self.patience(need).max(leisure), self.connect_timeout.max(DIAL_LIMIT));
+        self.next_try = Some(need.now + patience.min(HEAD_START.max(leisure)));
         self.endpoints.set_dialling(&target, true);
         let id = self.next_id();
         let (connector, to) = (self.connector.clone(), target.clone());
@@ -281,7 +290,29 @@ impl ServerStreams {
             KeeperEvent::Connected { attempt: id, result }
         });
         let (started, patience) = (need.now, Some(patience));
-        self.attempts.push(ConnectAttempt { id, target, is_optional, started, patience, _task: task });
+        self.attempts.push(ConnectAttempt {
+            id,
+            target,
+            is_optional,
+            started,
+            patience,
+            usual_patience,
+            _task: task,
+        });
+    }
+
+    pub(super) fn has_patient_attempt(&self) -> bool {
+        self.attempts.iter().any(|attempt| attempt.usual_patience.is_some())
+    }
+
+    /// Takes back the extra time that an idle client gave its attempts.
+    pub(super) fn hurry(&mut self, now: Instant) {
+        for attempt in &mut self.attempts {
+            if let Some(usual) = attempt.usual_patience.take() {
+                attempt.patience = attempt.patience.map(|_| usual);
+                self.next_try = self.next_try.min(Some(now.max(attempt.started + HEAD_START)));
+            }
+        }
     }
 
     /// Lets the endpoints of overdue attempts be dialled again. The oldest overdue attempt of each endpoint keeps running.
@@ -478,6 +509,7 @@ impl ServerStreams {
             stream.served = true;
             self.silent_since = None;
             self.endpoints.serves(&stream.target);
+            self.standby.postpone(now, self.spread, &mut self.random);
             if self.round_since.is_none_or(|since| now >= since + STEADY) {
                 self.begin_round(now);
             }

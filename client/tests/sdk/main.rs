@@ -16,6 +16,7 @@ mod network;
 mod reads;
 #[cfg(unix)]
 mod sigterm;
+mod spread;
 mod stub;
 mod threads;
 mod watch;

@@ -948,7 +948,7 @@ pub struct SessionResponse {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SessionEvent {
     /// The event.
-    #[prost(oneof = "session_event::Event", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "session_event::Event", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
     pub event: ::core::option::Option<session_event::Event>,
 }
 /// Nested message and enum types in `SessionEvent`.
@@ -980,6 +980,9 @@ pub mod session_event {
         /// The server's route to the leader changed.
         #[prost(message, tag = "8")]
         Moved(super::Moved),
+        /// The cluster has so many clients that they should not all reconnect at the same time.
+        #[prost(message, tag = "9")]
+        Spread(super::ReconnectSpread),
     }
 }
 /// The response to `OpenSession`.
@@ -1401,6 +1404,14 @@ pub struct Draining {}
 /// then resend the operations that the cluster has not seen.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Moved {}
+/// Advice for the next failover, which a leader with many streams sends with each `SessionOpened` and `SessionsRenewed`. A client that
+/// only holds locks should reconnect or resume at a random time within the spread, if its leases allow. Clients may ignore this event.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReconnectSpread {
+    /// The time that the servers need to take all clients back, in milliseconds.
+    #[prost(uint64, tag = "1")]
+    pub spread_ms: u64,
+}
 /// The request for `Status`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StatusRequest {}
@@ -1599,7 +1610,7 @@ pub struct Counters {
     /// The number of session renewals in those batches.
     #[prost(uint64, tag = "4")]
     pub renewals: u64,
-    /// The number of batches currently in flight, at most two.
+    /// The number of batches currently in flight.
     #[prost(uint64, tag = "5")]
     pub batches_in_flight: u64,
     /// The number of proposed batches that were replicated, fsynced by a quorum, and applied on this server.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use http::HeaderMap;
 use raftlock_proto::NO_FORWARD_KEY;
 use tonic::metadata::MetadataMap;
 
@@ -37,7 +38,7 @@ impl CallOptions<'static> {
             true if metadata.contains_key(ENVELOPE_METADATA) => Forwarding::Forbidden { away: AWAY_MAX },
             true => Forwarding::Forbidden { away: Duration::ZERO },
         };
-        CallOptions { limit: deadline(metadata), forwarding, batch: None }
+        CallOptions { limit: deadline(metadata.as_ref()), forwarding, batch: None }
     }
 }
 
@@ -46,8 +47,8 @@ const GRPC_TIMEOUT_DIGITS_MAX: usize = 8;
 
 /// The rest of the caller's gRPC deadline: digits and a unit, as the gRPC protocol over HTTP/2 defines
 /// `grpc-timeout`. An invalid value means no deadline. Longer values would make tonic panic when a follower passes the call on.
-fn deadline(metadata: &MetadataMap) -> Option<Duration> {
-    let value = metadata.get("grpc-timeout")?.to_str().ok()?;
+pub fn deadline(headers: &HeaderMap) -> Option<Duration> {
+    let value = headers.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = value.split_at_checked(value.len().checked_sub(1)?)?;
     let count: u64 = Some(digits).filter(|digits| digits.len() <= GRPC_TIMEOUT_DIGITS_MAX)?.parse().ok()?;
     match unit {
@@ -70,7 +71,7 @@ mod tests {
         let of = |text: &str| {
             let mut metadata = MetadataMap::new();
             metadata.insert("grpc-timeout", text.parse().expect("ASCII"));
-            deadline(&metadata)
+            deadline(metadata.as_ref())
         };
         assert_eq!(of("2S"), Some(Duration::from_secs(2)));
         assert_eq!(of("1500m"), Some(Duration::from_millis(1500)));

@@ -14,8 +14,6 @@ use std::time::Duration;
 use raftlock_proto::SESSION_REQUEST_BYTES_MAX;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
-use tokio_util::sync::CancellationToken;
-use tonic::transport::server::Connected;
 
 use crate::net::{Connection, RemoteEnd};
 use crate::system::host;
@@ -127,14 +125,14 @@ impl Gate {
         }
         open.all.connections += 1;
         open.refused -= 1;
-        let place = ConnectionPlace { gate: self.clone(), address, closed: CancellationToken::new() };
+        let place = ConnectionPlace { gate: self.clone(), address };
         Some(LimitedConnection {
             stream,
             remote,
             preface: Some(PrefaceDeadline::new()),
             protocol: HttpVersion::Unknown,
             unanswered: 0,
-            place,
+            _place: place,
         })
     }
 }
@@ -160,12 +158,10 @@ impl Count {
 struct ConnectionPlace {
     gate: Arc<Gate>,
     address: Option<IpAddr>,
-    closed: CancellationToken,
 }
 
 impl Drop for ConnectionPlace {
     fn drop(&mut self) {
-        self.closed.cancel();
         let mut open = lock(&self.gate.open);
         open.all.leave(self.gate.most);
         let Some(address) = self.address else { return };
@@ -186,7 +182,7 @@ pub struct LimitedConnection {
     protocol: HttpVersion,
     /// Bytes that have arrived since the last answer.
     unanswered: usize,
-    place: ConnectionPlace,
+    _place: ConnectionPlace,
 }
 
 /// What the server speaks on a connection, as its first bytes show.
@@ -210,9 +206,8 @@ impl PrefaceDeadline {
 }
 
 impl LimitedConnection {
-    /// Cancelled when the connection is dropped.
-    pub fn closed(&self) -> CancellationToken {
-        self.place.closed.clone()
+    pub fn remote(&self) -> RemoteEnd {
+        self.remote.clone()
     }
 
     /// Fails if the preface is overdue. Wakes the task when it becomes so.
@@ -289,15 +284,6 @@ impl AsyncWrite for LimitedConnection {
 
     fn is_write_vectored(&self) -> bool {
         self.stream.is_write_vectored()
-    }
-}
-
-/// Adds the [`RemoteEnd`] to the extensions of each request.
-impl Connected for LimitedConnection {
-    type ConnectInfo = RemoteEnd;
-
-    fn connect_info(&self) -> RemoteEnd {
-        self.remote.clone()
     }
 }
 

@@ -6,6 +6,7 @@
 use std::sync::{Arc, OnceLock};
 
 use raftlock_proto::SESSION_REQUEST_BYTES_MAX;
+use tokio::runtime::Handle;
 use tonic::codec::CompressionEncoding;
 use tonic::{Request, Response, Status};
 use tonic_health::ServingStatus;
@@ -14,15 +15,18 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use tonic_health::server::{HealthReporter, HealthService};
 
 use crate::raft::RaftHandle;
+use crate::system::connection_threads::is_connection_thread;
 
 struct QuorumHealth {
     readiness: HealthService,
     raft: Arc<OnceLock<RaftHandle>>,
+    raft_runtime: Handle,
 }
 
-/// Serves the statuses of `reporter`. `raft` is set once this server is a member.
+/// Serves the statuses of `reporter`. `raft` is set once this server is a member. Call this on the runtime that runs Raft.
 pub fn service(reporter: HealthReporter, raft: Arc<OnceLock<RaftHandle>>) -> HealthServer<impl Health> {
-    HealthServer::new(QuorumHealth { readiness: HealthService::from_health_reporter(reporter), raft })
+    let readiness = HealthService::from_health_reporter(reporter);
+    HealthServer::new(QuorumHealth { readiness, raft, raft_runtime: Handle::current() })
         .max_decoding_message_size(SESSION_REQUEST_BYTES_MAX)
         .accept_compressed(CompressionEncoding::Gzip)
 }
@@ -35,6 +39,10 @@ impl Health for QuorumHealth {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
+        // If Raft's thread has stalled, the statuses are stale, and the client should try another server.
+        if is_connection_thread() {
+            let _ = self.raft_runtime.spawn(async {}).await;
+        }
         let mut response = self.readiness.check(request).await?;
         if self.raft.get().is_some_and(RaftHandle::is_quorum_overdue) {
             response.get_mut().set_status(ServingStatus::NotServing.into());

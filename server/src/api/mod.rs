@@ -20,7 +20,9 @@
 //! connection_limits  limits the connections of a port, and the time until the HTTP/2 preface
 //! middleware         what is done with each request before and after the services
 //! pacing             limits how long client requests run without a break, so that they cannot starve Raft
-//! serve              serves a tonic router on a listener
+//! serve              accepts connections, and serves HTTP on them
+//! port_threads       chooses the thread for each connection
+//! peer_port          serves the peer port, and moves forwarded client traffic off Raft's thread
 //! retire             serves the client port, and asks clients to reconnect while this server is unready
 //! call_options       a call's deadline, and whether it may be forwarded
 //! batch_relay        forwards the operations of a batch together
@@ -45,6 +47,8 @@ pub mod log_level;
 pub mod middleware;
 pub mod pacing;
 pub mod peer;
+pub mod peer_port;
+pub mod port_threads;
 pub mod relay;
 pub mod retire;
 pub mod serve;

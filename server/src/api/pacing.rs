@@ -1,6 +1,6 @@
 //! Limits how long the client requests of a port run without a break.
 //!
-//! Raft shares its thread with every client request, and tokio runs ready tasks in FIFO order. With a thousand expensive requests ready,
+//! Without connection threads, Raft shares its thread with every client request, and tokio runs ready tasks in FIFO order. With a thousand expensive requests ready,
 //! each step of a heartbeat would wait for all of them, and the followers would elect a new leader. So every poll of a request is timed.
 //! After [`SLICE`], further polls wait here instead of in tokio's run queue, and are resumed in groups after all other tasks have run.
 //!
@@ -37,14 +37,14 @@ const SLICE: Duration = Duration::from_millis(2);
 const GROUP_MAX: usize = 64;
 
 /// The paths of the peer protocol, which is never paced.
-const PEER_PATHS: &str = "/raftlock.peer.";
+pub const PEER_PATHS: &str = "/raftlock.peer.";
 
 tokio::task_local! {
     /// The connection of the request that is being polled.
     static CURRENT: PacedConnection;
 }
 
-/// Paces the requests of one port.
+/// Paces the requests of one port on one thread.
 #[derive(Clone, Default)]
 pub struct Pacer(Arc<Mutex<PacerState>>);
 

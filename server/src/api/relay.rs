@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::{StreamExt, stream};
 use prost::Message;
 use raftlock_proto::peer::peer_client::PeerClient;
 use raftlock_proto::v1::SessionRequest;
@@ -199,12 +200,14 @@ impl RelayLink {
 
     async fn pass_on(
         &self,
-        requests: mpsc::Receiver<SessionRequest>,
+        mut requests: mpsc::Receiver<SessionRequest>,
         events: &EventQueue,
     ) -> Result<(), Status> {
+        // Otherwise a new leader would get all streams of all followers in the same instant.
+        let Some(first) = requests.recv().await else { return Ok(()) };
         let dialled = self.shared.links.links.peer(Lane::Relay, &self.leader.1.peer_address).await;
         let channel = dialled.map_err(|_| status::no_leader())?.channel;
-        let request = self.request(ReceiverStream::new(requests));
+        let request = self.request(stream::iter([first]).chain(ReceiverStream::new(requests)));
         let mut responses = RaftLockClient::new(channel).session(request).await?.into_inner();
         while let Some(response) = responses.message().await? {
             for event in response.events.into_iter().filter_map(|event| event.event) {

@@ -4,25 +4,22 @@
 //! Retiring is a graceful shutdown of one connection: GOAWAY on HTTP/2, `connection: close` on HTTP/1.1. Open calls and streams
 //! continue, and new connections are still accepted: during a full outage, a client may have nowhere else to go.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{StreamExt, stream};
 use http::Request;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
-use tonic::transport::Server;
 use tower::{Layer, ServiceExt};
 
 use super::connection_jwt::ConnectionJwt;
 use super::connection_limits::{Gate, LimitedConnection};
 use super::middleware::{Around, Inner};
-use super::pacing::Pacer;
-use super::serve;
+use super::port_threads::{PortThread, PortThreads};
+use super::serve::{self, HttpServer};
 use crate::net::Listen;
 
 /// How long a server must be unready before it retires connections. Longer than an election, so a failover causes no reconnects.
@@ -46,26 +43,33 @@ enum Usage {
 
 /// Serves clients until `stop`, then until the open connections close. The caller must limit that time.
 pub async fn serve(
-    server: Server,
+    server: HttpServer,
     service: impl Inner,
-    (port, gate): (Box<dyn Listen>, Arc<Gate>),
+    (mut port, gate): (Box<dyn Listen>, Arc<Gate>),
+    threads: PortThreads,
     ready: watch::Receiver<bool>,
     stop: CancellationToken,
 ) {
     let (retiring, is_retiring) = watch::channel(false);
-    let mut open = JoinSet::new();
-    let (stopped, pacer) = (stop.clone(), Pacer::default());
-    let connections = serve::connections(port, gate).for_each(|connection| {
-        while open.try_join_next().is_some() {}
-        let (server, service) = (server.clone(), Around(pacer.connection()).layer(service.clone()));
-        open.spawn(serve_connection(server, service, connection, is_retiring.clone(), stop.clone()));
-        std::future::ready(())
-    });
+    let (server, mut open) = (Arc::new(server), JoinSet::new());
+    let (connections, stopped) = (&mut open, stop.clone());
+    let accept_all = async move {
+        loop {
+            let thread = threads.least_loaded();
+            let connection = serve::accept(&mut *port, &gate, &thread.runtime).await;
+            while connections.try_join_next().is_some() {}
+            let (server, service, runtime) = (server.clone(), service.clone(), thread.runtime.clone());
+            // A token of its own, because each poll of the connection locks the token.
+            let served =
+                serve_client(server, service, connection, thread, is_retiring.clone(), stop.child_token());
+            connections.spawn_on(served, &runtime);
+        }
+    };
     tokio::select! {
         biased;
         () = stopped.cancelled() => {}
         () = follow_readiness(ready, retiring) => {}
-        () = connections => {}
+        () = accept_all => {}
     }
     while open.join_next().await.is_some() {}
 }
@@ -83,36 +87,32 @@ async fn follow_readiness(mut ready: watch::Receiver<bool>, retiring: watch::Sen
     }
 }
 
-/// tonic only shuts down all connections of a server together, so each connection gets a server of its own.
-async fn serve_connection(
-    server: Server,
+async fn serve_client(
+    server: Arc<HttpServer>,
     service: impl Inner,
     connection: LimitedConnection,
+    thread: PortThread,
     retiring: watch::Receiver<bool>,
     stop: CancellationToken,
 ) {
     let (used, usage) = watch::channel(Usage::Unused);
     let jwt = ConnectionJwt::default();
     let noted = jwt.clone();
+    let service = Around(thread.pacer.connection()).layer(service);
     let service = service.map_request(move |mut request: Request<Body>| {
         noted.attach(&mut request);
         let now = if request.uri().path() == SESSION_PATH { Usage::Session } else { Usage::Calls };
         used.send_if_modified(|usage| std::mem::replace(usage, now.max(*usage)) < now);
         request
     });
-    let closed = connection.closed();
     let shutdown = async {
         tokio::select! {
             biased;
-            () = closed.cancelled() => {}
             () = stop.cancelled() => {}
             () = due(usage, retiring, jwt) => {}
         }
     };
-    let incoming = stream::iter([Ok::<_, Infallible>(connection)]).chain(stream::pending());
-    if let Err(error) = server.serve_with_incoming_shutdown(service, incoming, shutdown).await {
-        tracing::warn!(%error, "failed to serve a client connection");
-    }
+    serve::serve_connection(server, connection, service, shutdown).await;
 }
 
 /// Resolves when a connection with this usage should be retired.

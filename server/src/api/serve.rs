@@ -1,4 +1,4 @@
-//! Serves a tonic router on a listener, until it is stopped.
+//! Accepts connections, and serves HTTP/1 and HTTP/2 on them.
 //!
 //! Also corrects some of tonic's answers. A content type other than gRPC gets HTTP status 415, as the gRPC protocol
 //! over HTTP/2 requires. A message that is too large gets RESOURCE_EXHAUSTED, not OUT_OF_RANGE. Bytes that are no
@@ -9,15 +9,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, ready};
-use futures_util::{FutureExt, Stream, StreamExt, TryFutureExt, stream};
+use futures_util::{FutureExt, TryFutureExt};
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use http::{HeaderMap, Request, Response, StatusCode};
-use tokio_util::sync::CancellationToken;
+use hyper::body::Incoming;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 use tonic::body::Body;
-use tonic::transport::server::Router;
-use tower::{Layer, Service};
+use tonic::{Status, TimeoutExpired};
+use tower::ServiceExt;
 
+use super::call_options::deadline;
 use super::connection_limits::{Gate, HEADER_BYTES_MAX, LimitedConnection};
 use super::middleware::{Answer, Inner, Step};
 use crate::leader::status;
@@ -39,72 +45,99 @@ const HTTP_STREAMS: u32 = 128;
 /// How long a connection to the HTTP port may stay open: a program that opens more and more of them must not keep probes out.
 const HTTP_CONNECTION_AGE: Duration = Duration::from_secs(10);
 
-/// A tonic server with our limits, and with at most `streams` streams on one connection.
+/// The HTTP settings of a port.
+pub type HttpServer = auto::Builder<TokioExecutor>;
+
+/// A server with our limits, and with at most `streams` streams on one connection.
 ///
 /// The flow-control window of a connection depends on that number. Against floods, h2 closes a connection when its unread
 /// DATA frames below 256 bytes use up a budget of half this window; each costs 256 bytes less its payload. This window
 /// allows one such frame on each stream.
-pub fn builder(streams: u32) -> tonic::transport::Server {
-    tonic::transport::Server::builder()
-        .http2_keepalive_interval(Some(PING))
-        .http2_keepalive_timeout(Some(PING))
+pub fn builder(streams: u32) -> HttpServer {
+    let mut server = HttpServer::new(TokioExecutor::new());
+    // Without a timer, hyper does not limit the time for the headers of a request.
+    server.http1().timer(TokioTimer::new());
+    server
+        .http2()
+        .timer(TokioTimer::new())
+        .keep_alive_interval(PING)
+        .keep_alive_timeout(PING)
         .max_concurrent_streams(streams)
         .initial_connection_window_size(2 * 256 * streams)
-        .http2_max_header_list_size(HEADER_BYTES_MAX)
+        .max_header_list_size(HEADER_BYTES_MAX);
+    server
 }
 
-/// Serves until `stop`, then until the open connections end. The caller must limit that time.
-pub async fn run<L>(
-    router: Router<L>,
-    port: Box<dyn Listen>,
-    gate: Arc<Gate>,
-    stop: CancellationToken,
-) -> Result<(), tonic::transport::Error>
-where
-    L: Layer<tonic::service::Routes> + Clone + Send + 'static,
-    L::Service:
-        Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + Send + 'static,
-    <L::Service as Service<Request<Body>>>::Future: Send + 'static,
-{
-    let incoming = connections(port, gate).map(Ok::<_, Infallible>);
-    router.serve_with_incoming_shutdown(incoming, async move { stop.cancelled().await }).await
+/// Serves one connection until it closes. After `shutdown`, open requests complete, but no new ones are accepted.
+///
+/// Requests run as tasks on the runtime that polls this future.
+pub async fn serve_connection(
+    server: Arc<HttpServer>,
+    connection: LimitedConnection,
+    service: impl Inner,
+    shutdown: impl Future<Output = ()>,
+) {
+    let remote = connection.remote();
+    let service = hyper::service::service_fn(move |request: Request<Incoming>| {
+        let mut request = request.map(Body::new);
+        request.extensions_mut().insert(remote.clone());
+        let limit = deadline(request.headers());
+        let response = service.clone().oneshot(request);
+        let Some(limit) = limit else { return Either::Right(response) };
+        let expired = |_| Ok(Status::cancelled(TimeoutExpired(()).to_string()).into_http());
+        Either::Left(timeout(limit, response).map(move |response| response.unwrap_or_else(expired)).boxed())
+    });
+    let mut served = std::pin::pin!(server.serve_connection(TokioIo::new(connection), service));
+    let result = tokio::select! {
+        biased;
+        result = served.as_mut() => result,
+        () = shutdown => {
+            served.as_mut().graceful_shutdown();
+            served.await
+        }
+    };
+    if let Err(error) = result {
+        tracing::debug!(%error, "a connection failed");
+    }
 }
 
 /// Serves HTTP/1 and HTTP/2 without gRPC until it is dropped: `answer` makes the answer to each request.
 pub async fn run_http<A>(
-    port: Box<dyn Listen>,
+    mut port: Box<dyn Listen>,
     gate: Arc<Gate>,
     answer: impl Fn(Parts) -> A + Clone + Send + 'static,
-) -> Result<(), tonic::transport::Error>
-where
+) where
     A: Future<Output = Response<String>> + Send + 'static,
 {
     let pages = tower::service_fn(move |request: Request<Body>| {
-        answer(request.into_parts().0).map(Ok::<_, Infallible>)
+        answer(request.into_parts().0).map(|response| Ok::<_, Infallible>(response.map(Body::new)))
     });
-    let server = builder(HTTP_STREAMS).accept_http1(true).max_connection_age(HTTP_CONNECTION_AGE);
-    let server = server.max_connection_age_grace(PING);
-    let incoming = connections(port, gate).map(Ok::<_, Infallible>);
-    server.serve_with_incoming_shutdown(pages, incoming, std::future::pending()).await
+    let (server, runtime, mut open) = (Arc::new(builder(HTTP_STREAMS)), Handle::current(), JoinSet::new());
+    loop {
+        let connection = accept(&mut *port, &gate, &runtime).await;
+        while open.try_join_next().is_some() {}
+        let served = serve_connection(server.clone(), connection, pages.clone(), sleep(HTTP_CONNECTION_AGE));
+        open.spawn(timeout(HTTP_CONNECTION_AGE + PING, served));
+    }
 }
 
-/// The connections that `gate` admits. Never ends.
-pub fn connections(port: Box<dyn Listen>, gate: Arc<Gate>) -> impl Stream<Item = LimitedConnection> {
-    stream::unfold((port, gate), |(mut port, gate)| async move {
-        loop {
-            match port.accept().await {
-                Ok((stream, remote)) => {
-                    if let Some(connection) = gate.admit(stream, remote) {
-                        return Some((connection, (port, gate)));
-                    }
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "failed to accept a connection");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
-                }
+/// Returns the next connection that `gate` admits. Its socket is registered with `runtime`, which should serve it. Cancel safe.
+pub async fn accept(port: &mut dyn Listen, gate: &Arc<Gate>, runtime: &Handle) -> LimitedConnection {
+    loop {
+        let mut accepted = port.accept().map_ok(|(stream, remote)| gate.admit(stream, remote));
+        let accepted = std::future::poll_fn(|context| {
+            let _entered = runtime.enter();
+            accepted.poll_unpin(context)
+        });
+        match accepted.await {
+            Ok(Some(connection)) => return connection,
+            Ok(None) => {}
+            Err(error) => {
+                tracing::warn!(%error, "failed to accept a connection");
+                sleep(ACCEPT_PAUSE).await;
             }
         }
-    })
+    }
 }
 
 /// Corrects some of tonic's answers: see the module.

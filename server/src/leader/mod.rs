@@ -79,7 +79,7 @@ impl LocalLeader {
         }
         // One ReadIndex serves all resumes of the message.
         let readable = last_resumes.is_empty() || self.raft.read_point().await.is_ok();
-        let mut intake = Intake { leader: self, over_quota: Vec::new() };
+        let mut intake = Intake { leader: self, stream, over_quota: Vec::new() };
         for (at, op) in message.ops.into_iter().enumerate() {
             if let Some(op) = op.op
                 && let Some((resume, secret)) = take_op(&mut intake, stream, op)
@@ -140,6 +140,7 @@ pub trait Leader {
 /// The real leader, while it handles one message.
 struct Intake<'a> {
     leader: &'a LocalLeader,
+    stream: StreamId,
     /// Acquires that get their response after the rest of the message, because that may take a ReadIndex.
     over_quota: Vec<(Command, OverQuota)>,
 }
@@ -155,8 +156,14 @@ impl Leader for Intake<'_> {
             return Err(convert::error(reason::DISK_LOW, status::DISK_LOW.to_owned()));
         }
         let class = self.leader.classify(&command).map_err(not_taken_error)?;
+        let session = if let Origin::Session { session, .. } = origin { Some(session) } else { None };
         match self.leader.within_quota(&mut command, origin) {
-            Ok(origin) => self.leader.proposer.submit(command, origin, class).map_err(not_taken_error),
+            Ok(origin) => self.leader.streams.while_attached(self.stream, |is_attached| {
+                match session.is_none_or(is_attached) {
+                    true => self.leader.proposer.submit(command, origin, class).map_err(not_taken_error),
+                    false => Err(not_attached()),
+                }
+            }),
             Err(over) if matches!(command, Command::Acquire { .. }) => {
                 self.over_quota.push((command, over));
                 Ok(())
@@ -169,8 +176,11 @@ impl Leader for Intake<'_> {
         self.leader.is_repeat(command)
     }
 
-    fn renew(&mut self, sessions: Vec<SessionId>, number: RenewalNumber, ttl: Option<Ttl>) {
-        self.leader.proposer.renew(sessions, number, ttl);
+    fn renew(&mut self, mut sessions: Vec<SessionId>, number: RenewalNumber, ttl: Option<Ttl>) {
+        self.leader.streams.while_attached(self.stream, |is_attached| {
+            sessions.retain(|session| is_attached(*session));
+            self.leader.proposer.renew(sessions, number, ttl);
+        });
     }
 }
 

@@ -82,8 +82,8 @@ pub enum Callers {
 }
 
 impl NodeTls {
-    /// `None` if the configuration names no TLS folder.
-    pub fn open(config: &Config) -> Result<Option<Arc<NodeTls>>, ConfigError> {
+    /// `None` if the configuration names no certificate directory. The handshakes of clients get `client_threads` threads.
+    pub fn open(config: &Config, client_threads: usize) -> Result<Option<Arc<NodeTls>>, ConfigError> {
         let Some(folder) = &config.tls else { return Ok(None) };
         let peer_name = ServerName::try_from(peer_certificate_name(&config.cluster_name));
         let peer_name = peer_name.map_err(|_| ConfigError {
@@ -94,8 +94,8 @@ impl NodeTls {
         let (expected, has_tokens) = (peer_name.clone(), config.auth.is_some());
         let folder = TlsFolder::open(folder, move |files| NodeTlsConfigs::new(files, &expected, has_tokens));
         let folder = folder.map_err(|error| ConfigError { field: "tls", problem: error.to_string() })?;
-        let threads = || {
-            let threads = DedicatedRuntime::for_handshakes();
+        let threads = |count| {
+            let threads = DedicatedRuntime::for_handshakes(count);
             threads.map_err(|error| ConfigError {
                 field: "tls",
                 problem: format!("failed to start a handshake thread: {error}"),
@@ -105,8 +105,8 @@ impl NodeTls {
             folder,
             peer_name,
             is_optional: config.tls_optional,
-            for_clients: threads()?,
-            for_probes: threads()?,
+            for_clients: threads(client_threads)?,
+            for_probes: threads(1)?,
             seen: SeenCertificates::default(),
             refusals: LogThrottle::default(),
             handshakes: Default::default(),

@@ -6,6 +6,9 @@ use std::sync::Arc;
 use crate::api::log_level::LogControl;
 use crate::config::{Config, ConfigError, IssuerKeys};
 
+/// Raft's thread saturates long before this many connection threads do, so a larger number is a typo.
+const THREADS_MAX: usize = 256;
+
 /// Additional settings for [`Node::start_with`](crate::Node::start_with). Start with the default and override the fields you need.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
@@ -16,11 +19,18 @@ pub struct ExtraConfig {
     pub last_resort_leader: bool,
     /// Lets `raftlock log-level` change this process's log level. With `None`, the server rejects such requests.
     pub log_control: Option<Arc<dyn LogControl>>,
+    /// The number of threads for Raft and client connections, from 1 to 256. The runtime that starts the server counts as the first one,
+    /// and runs Raft. The others serve client connections. With `None` or 1, that runtime also serves the clients.
+    pub threads: Option<usize>,
 }
 
 impl ExtraConfig {
     /// Validates these settings together with `config`. The error names the invalid setting.
     pub fn validate(&self, config: &Config) -> Result<(), ConfigError> {
+        if let Some(threads) = self.threads.filter(|threads| !(1..=THREADS_MAX).contains(threads)) {
+            let problem = format!("must be between 1 and {THREADS_MAX}, got {threads}");
+            return Err(ConfigError { field: "threads", problem });
+        }
         let invalid = |problem: String| Err(ConfigError { field: "jwks", problem });
         if !self.jwks.is_empty() && config.auth.is_none() {
             return invalid("requires `auth`, because the ACL file maps each JWT to a principal".into());

@@ -2,17 +2,19 @@
 //!
 //! | path | answer |
 //! |---|---|
-//! | `/livez` | 200 while Raft's main loop answers. 503 means: restart this process |
+//! | `/livez` | 200 while Raft's main loop and the connection threads respond. 503 means: restart this process |
 //! | `/readyz` | 200 while this node can execute calls and has nearly the whole log. Otherwise 503 and the reason |
 //! | `/metrics` | the metrics, in the text format of Prometheus |
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use http::header::{ALLOW, CONTENT_TYPE};
 use http::request::Parts;
 use http::{HeaderValue, Method, Response, StatusCode};
 use lock_table::TeamCounts;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -60,16 +62,14 @@ pub struct HttpPages {
     /// Of the ports for clients, for other nodes, and for these pages.
     pub gates: [Arc<Gate>; 3],
     pub calls: Arc<CallCounts>,
+    pub connection_threads: Vec<Handle>,
 }
 
 impl HttpPages {
     /// Answers until it is dropped.
     pub async fn serve(self, port: Box<dyn Listen>) {
         let gate = self.gates[2].clone();
-        let served = serve::run_http(port, gate, move |request| self.clone().answer(request)).await;
-        if let Err(error) = served {
-            tracing::error!(%error, "the HTTP port stopped serving");
-        }
+        serve::run_http(port, gate, move |request| self.clone().answer(request)).await;
     }
 
     async fn answer(self, request: Parts) -> Response<String> {
@@ -82,9 +82,10 @@ impl HttpPages {
             return response;
         }
         match request.uri.path() {
-            "/livez" => match self.is_live().await {
-                true => text(StatusCode::OK, "ok"),
-                false => text(StatusCode::SERVICE_UNAVAILABLE, "the Raft main loop is not responding"),
+            "/livez" => match tokio::join!(self.is_live(), self.connection_threads_respond()) {
+                (true, true) => text(StatusCode::OK, "ok"),
+                (false, _) => text(StatusCode::SERVICE_UNAVAILABLE, "the Raft main loop is not responding"),
+                (_, false) => text(StatusCode::SERVICE_UNAVAILABLE, "a connection thread is not responding"),
             },
             "/readyz" => match self.why_not_ready() {
                 None => text(StatusCode::OK, "ok"),
@@ -148,6 +149,11 @@ impl HttpPages {
             () = self.stop.cancelled() => true,
             is_live = raft.answers_within(LIVE_LIMIT) => is_live,
         }
+    }
+
+    async fn connection_threads_respond(&self) -> bool {
+        let pings = self.connection_threads.iter().map(|runtime| runtime.spawn(async {}));
+        tokio::time::timeout(LIVE_LIMIT, join_all(pings)).await.is_ok()
     }
 
     fn why_not_ready(&self) -> Option<String> {

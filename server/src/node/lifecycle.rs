@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use lock_table::Ttl;
+use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use super::disk::{REMOVED, STALE};
@@ -35,6 +36,7 @@ pub struct NodeTask {
     pub peers: PeerService,
     pub config: Config,
     pub environment: Environment,
+    pub connection_threads: Vec<Handle>,
     pub stop: CancellationToken,
 }
 
@@ -57,7 +59,8 @@ impl NodeTask {
 
     async fn live(&self) -> Result<(), NodeError> {
         let (admin, config, environment) = (&self.admin, &self.config, &self.environment);
-        let links = Arc::new(PeerLinks::new(environment.net.clone(), config.election_min));
+        let links = PeerLinks::new(environment.net.clone(), config.election_min);
+        let links = Arc::new(links.forwarding_on(self.connection_threads.clone()));
         let plan = self.plan();
         let founded = admin.founding.find(&plan, &links, &*environment.clock).await?;
         let (me, member) = admin.founding.me();

@@ -58,6 +58,7 @@ use crate::raft::rank::Ranks;
 pub use crate::raft::{Applied, Witness};
 use crate::store::{DiskSpace, FreeSpace, Store, StoreError, WriterMode};
 use crate::system::clock::{Clock, SystemClock};
+use crate::system::connection_threads::ConnectionThreads;
 use crate::system::threads::DedicatedRuntime;
 use disk::{REMOVED, STALE, check_cluster_name, next_boot, open_store};
 pub use extra_config::ExtraConfig;
@@ -195,6 +196,7 @@ pub struct Node {
     http: Option<(String, AbortOnDropHandle<()>)>,
     election_max: Duration,
     in_process: Arc<InProcessClient>,
+    _connection_threads: ConnectionThreads,
     /// Must be the last field: dropping the runtime ends the tasks that run on it.
     runtime: Option<DedicatedRuntime>,
 }
@@ -230,7 +232,10 @@ impl Node {
     ) -> Result<Node, NodeError> {
         config.validate()?;
         extra.validate(&config)?;
-        let tls = NodeTls::open(&config)?;
+        let thread_count = extra.threads.map_or(0, |threads| threads - 1);
+        let threads =
+            ConnectionThreads::start(thread_count).map_err(|error| NodeError::System(Arc::new(error)))?;
+        let tls = NodeTls::open(&config, thread_count.max(1))?;
         let rights = Rights::open_with(&config, &extra.jwks, environment.clock.clone())?;
         let store = open_store(&config, &environment).await?;
         let mut client_port = match config.public_port {
@@ -302,17 +307,27 @@ impl Node {
         let public = client_port.map(|port| (port, gates[0].clone(), rights.clone()));
         for (port, gate, rights) in [Some(in_process_port), public].into_iter().flatten() {
             let (admin, calls) = (admin.clone(), calls.clone());
-            tasks.spawn(serve_public(admin, rights, calls, config.reflection, port, gate, ports.clone()));
+            let (port, threads) = ((port, gate), threads.runtimes());
+            tasks.spawn(serve_public(admin, rights, calls, config.reflection, port, threads, ports.clone()));
         }
         if let Some(rights) = rights.clone() {
             let (stop, inline) = (stop.clone(), !matches!(environment.writer, WriterMode::Thread));
             tasks.spawn(async move { _ = stop.run_until_cancelled(rights.keep_current(inline)).await });
         }
-        tasks.spawn(serve_peers(peers.clone(), admin.clone(), peer_port, gates[1].clone(), ports.clone()));
+        let peer_port = (peer_port, gates[1].clone());
+        tasks.spawn(serve_peers(peers.clone(), admin.clone(), peer_port, threads.runtimes(), ports.clone()));
         let http = http_port.map(|port| {
             let (admin, failed, stop) = (admin.clone(), failed.clone(), stop.clone());
             let flush_times = store.flush_times();
-            let page = HttpPages { admin, flush_times, failed, stop, gates, calls };
+            let page = HttpPages {
+                admin,
+                flush_times,
+                failed,
+                stop,
+                gates,
+                calls,
+                connection_threads: threads.runtimes(),
+            };
             (port.address(), AbortOnDropHandle::new(tokio::spawn(page.serve(port))))
         });
         let election_max = config.election_max;
@@ -323,6 +338,7 @@ impl Node {
             peers,
             config,
             environment,
+            connection_threads: threads.runtimes(),
             stop: stop.clone(),
         };
         let at_the_end = (admin.edge.clone(), in_process.clone());
@@ -337,7 +353,19 @@ impl Node {
                 in_process.close().await;
             }
         });
-        Ok(Node { admin, store, failed, stop, ports, tasks, http, election_max, in_process, runtime: None })
+        Ok(Node {
+            admin,
+            store,
+            failed,
+            stop,
+            ports,
+            tasks,
+            http,
+            election_max,
+            in_process,
+            _connection_threads: threads,
+            runtime: None,
+        })
     }
 
     /// Returns an SDK client connected to this server in-process. The server forwards the client's requests to the leader

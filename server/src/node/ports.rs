@@ -6,6 +6,7 @@ use raftlock_proto::peer::peer_server::PeerServer;
 use raftlock_proto::v1::admin_server::AdminServer;
 use raftlock_proto::v1::raft_lock_server::RaftLockServer;
 use raftlock_proto::{DESCRIPTOR, SESSION_REQUEST_BYTES_MAX};
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::codec::CompressionEncoding;
@@ -13,7 +14,7 @@ use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
-use tower::ServiceBuilder;
+use tower::{Layer, ServiceBuilder};
 
 use super::NodeError;
 use crate::api::admin::AdminService;
@@ -24,9 +25,9 @@ use crate::api::health;
 use crate::api::identify::Identify;
 use crate::api::json::Json;
 use crate::api::middleware::Around;
-use crate::api::pacing::Pacer;
 use crate::api::peer::PeerService;
-use crate::api::{retire, serve};
+use crate::api::port_threads::PortThreads;
+use crate::api::{peer_port, retire, serve};
 use crate::auth::Rights;
 use crate::net::{Listen, Net, STREAMS_PER_CONNECTION_MAX};
 use crate::peers::links::PEER_MESSAGE_BYTES_MAX;
@@ -60,8 +61,8 @@ pub async fn serve_public(
     rights: Option<Arc<Rights>>,
     calls: Arc<CallCounts>,
     reflection: bool,
-    port: Box<dyn Listen>,
-    gate: Arc<Gate>,
+    port: (Box<dyn Listen>, Arc<Gate>),
+    connection_threads: Vec<Handle>,
     stop: CancellationToken,
 ) {
     let reporter = HealthReporter::new();
@@ -99,9 +100,9 @@ pub async fn serve_public(
         .layer(Around(serve::Corrected))
         .layer(Around(Identify { rights, edge: admin.edge.clone() }))
         .service(routes.prepare());
-    let server = serve::builder(STREAMS_PER_CONNECTION_MAX)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .accept_http1(true);
+    let mut server = serve::builder(STREAMS_PER_CONNECTION_MAX);
+    server.http2().initial_stream_window_size(STREAM_WINDOW_BYTES);
+    let threads = PortThreads::new(&connection_threads);
     let (ready, readiness) = watch::channel(false);
     let report = async {
         loop {
@@ -118,7 +119,7 @@ pub async fn serve_public(
         }
     };
     tokio::select! {
-        () = retire::serve(server, service, (port, gate), readiness, stop) => {}
+        () = retire::serve(server, service, port, threads, readiness, stop) => {}
         () = report => {}
     }
 }
@@ -130,8 +131,8 @@ const STREAMS_PER_PEER_MAX: u32 = 2 * STREAMS_MAX as u32;
 pub async fn serve_peers(
     peers: PeerService,
     admin: AdminService,
-    port: Box<dyn Listen>,
-    gate: Arc<Gate>,
+    port: (Box<dyn Listen>, Arc<Gate>),
+    connection_threads: Vec<Handle>,
     stop: CancellationToken,
 ) {
     let members_only = {
@@ -144,13 +145,10 @@ pub async fn serve_peers(
     let service = PeerServer::new(peers)
         .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
+    let mut server = serve::builder(STREAMS_PER_PEER_MAX).http2_only();
     // A follower ends all its session streams at once when it learns of a new leader.
-    let builder = serve::builder(STREAMS_PER_PEER_MAX)
-        .http2_max_pending_accept_reset_streams(Some(STREAMS_PER_PEER_MAX as usize));
-    let builder = builder.layer(Around(Pacer::default().connection()));
-    let router =
-        builder.layer(Around(serve::Corrected)).add_service(service).add_service(lock).add_service(admin);
-    if let Err(error) = serve::run(router, port, gate, stop).await {
-        tracing::error!(port = "peer", %error, "a port stopped serving");
-    }
+    server.http2().max_pending_accept_reset_streams(STREAMS_PER_PEER_MAX as usize);
+    let routes = Routes::new(service).add_service(lock).add_service(admin).prepare();
+    let threads = PortThreads::new(&connection_threads);
+    peer_port::serve(server, Around(serve::Corrected).layer(routes), port, threads, stop).await;
 }

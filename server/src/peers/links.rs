@@ -17,6 +17,7 @@ use hyper_util::rt::TokioIo;
 use prost::Message;
 use raftlock_proto::peer::peer_client::PeerClient;
 use raftlock_proto::peer::{Envelope, StaleStorage};
+use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint, Uri};
 
@@ -108,6 +109,7 @@ pub struct PeerLinks {
     /// The newest dial of each address.
     dials: Mutex<BTreeMap<(Lane, String), SharedDial>>,
     dial_count: AtomicU64,
+    connection_threads: Vec<Handle>,
 }
 
 /// A dial, shared by all who want the connection. Once it is over, it has the connection.
@@ -131,7 +133,27 @@ const DIALS_MAX: usize = 1_024;
 impl PeerLinks {
     /// No connection is made before it is used.
     pub fn new(net: Arc<dyn Net>, keepalive: Duration) -> Self {
-        PeerLinks { net, keepalive, dials: Mutex::default(), dial_count: AtomicU64::new(0) }
+        PeerLinks {
+            net,
+            keepalive,
+            dials: Mutex::default(),
+            dial_count: AtomicU64::new(0),
+            connection_threads: Vec::new(),
+        }
+    }
+
+    /// Runs the connections that carry clients' requests on these threads, if there are any.
+    pub fn forwarding_on(self, connection_threads: Vec<Handle>) -> Self {
+        PeerLinks { connection_threads, ..self }
+    }
+
+    /// The runtime for a lane that does not belong on the caller's.
+    fn runtime(&self, lane: Lane) -> Option<Handle> {
+        match lane {
+            Lane::Relay => self.connection_threads.first().cloned(),
+            Lane::Forward => self.connection_threads.last().cloned(),
+            Lane::Replication | Lane::Control | Lane::Snapshot => None,
+        }
     }
 
     /// The addresses that `seed` stands for now. It is resolved at each call, because replaced nodes have new addresses under the
@@ -249,7 +271,17 @@ impl PeerLinks {
                 }
             }
         };
-        dial.boxed().shared()
+        let Some(runtime) = self.runtime(lane) else { return dial.boxed().shared() };
+        // A connection's socket and tasks belong to the runtime that dials.
+        let task = runtime.spawn(dial);
+        let dialled = async move {
+            match task.await {
+                Ok(dialled) => dialled,
+                // The server has been dropped, and so will the caller.
+                Err(_) => std::future::pending().await,
+            }
+        };
+        dialled.boxed().shared()
     }
 }
 

@@ -15,13 +15,14 @@
 //! No caller waits for a quorum without end: a leader that has none stops serving (see `raft/quorum`), and then all
 //! callers are answered.
 
+mod pipeline;
 mod queue;
 mod term;
 pub mod token_floor;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lock_table::{Batch, Command, RenewalNumber, SessionId, Settings, Token, Ttl};
@@ -33,8 +34,10 @@ use crate::config::Config;
 use crate::raft::{Leadership, RaftHandle, ServingTerm};
 use crate::responses::streams::{CallAnswer, Origin, Streams};
 use crate::system::clock::{Clock, TICK};
+use crate::system::connection_threads::notify_when_idle;
 use crate::system::histogram::Histogram;
 use crate::system::mutex::lock;
+use crate::system::priority_mutex::{PriorityGuard, PriorityMutex};
 pub use queue::CommandClass;
 use queue::{ProposalQueue, QUEUED_COMMANDS_MAX, Taken};
 use term::Term;
@@ -54,8 +57,8 @@ pub struct Proposer(Arc<ProposerShared>);
 
 #[derive(Debug, Default)]
 struct ProposerShared {
-    state: Mutex<ProposerState>,
-    wake: Notify,
+    state: PriorityMutex<ProposerState>,
+    wake: Arc<Notify>,
     /// Batches closed and not settled. Increased only under the lock of `state`, so that none is closed after
     /// [`Proposer::pause`].
     in_flight: watch::Sender<usize>,
@@ -100,7 +103,7 @@ impl Pause<'_> {
 
 impl Drop for Pause<'_> {
     fn drop(&mut self) {
-        let mut state = lock(&self.shared.state);
+        let mut state = self.shared.state.lock();
         if state.term == self.term {
             state.pauses -= 1;
         }
@@ -141,7 +144,7 @@ impl Proposer {
 
     /// Whether the queue would admit a command of this class now.
     pub fn has_room(&self, class: CommandClass) -> bool {
-        lock(&self.0.state).queue.has_room(class)
+        self.0.state.lock().queue.has_room(class)
     }
 
     fn enqueue(
@@ -158,14 +161,14 @@ impl Proposer {
         state.queue.push(command, origin, class);
         state.queue.lingering += lingering;
         drop(state);
-        self.0.wake.notify_one();
+        notify_when_idle(&self.0.wake);
         Ok(())
     }
 
     /// Queues a command that follows from an earlier one, even if the queue is full. There are at most two for each.
     pub fn follow_up(&self, command: Command, origin: Origin) -> Result<(), CommandRefused> {
         self.0.lock_open()?.queue.push(&command, origin, CommandClass::Upkeep);
-        self.0.wake.notify_one();
+        notify_when_idle(&self.0.wake);
         Ok(())
     }
 
@@ -188,11 +191,11 @@ impl Proposer {
             state.queue.renew(session, number, ttl);
         }
         drop(state);
-        self.0.wake.notify_one();
+        notify_when_idle(&self.0.wake);
     }
 
     fn pause(&self) -> Pause<'_> {
-        let mut state = lock(&self.0.state);
+        let mut state = self.0.state.lock();
         state.pauses += 1;
         Pause { shared: &self.0, term: state.term }
     }
@@ -287,7 +290,7 @@ impl Proposer {
         let command = Command::Configure { settings, token_start };
         let batch = Batch { commands: vec![command], ..Batch::new(0) };
         // Before any other, so that no command finds a table without limits.
-        lock(&self.0.state).queue.put_back(batch, vec![Origin::Node]);
+        self.0.state.lock().queue.put_back(batch, vec![Origin::Node]);
         // A new cluster has no older version to go back to.
         raft.machine().rules_known().into_iter().for_each(|rules| self.raise_rules(rules));
     }
@@ -299,14 +302,14 @@ pub async fn next_serving_term(leadership: &mut watch::Receiver<Leadership>) -> 
 }
 
 impl ProposerShared {
-    fn lock_open(&self) -> Result<MutexGuard<'_, ProposerState>, CommandRefused> {
-        let state = lock(&self.state);
+    fn lock_open(&self) -> Result<PriorityGuard<'_, ProposerState>, CommandRefused> {
+        let state = self.state.lock();
         if state.open { Ok(state) } else { Err(CommandRefused::NotLeader) }
     }
 
     /// Starts to accept commands. Pauses of an earlier term have no effect on this one.
     fn open(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         *state = ProposerState { open: true, term: state.term + 1, ..ProposerState::default() };
         self.rules.store(0, Ordering::Relaxed);
         self.is_open.send_replace(true);
@@ -315,7 +318,7 @@ impl ProposerShared {
     /// Refuses all queued commands, and those that come later.
     fn close(&self, streams: &Streams) {
         let queue = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             state.open = false;
             self.is_open.send_replace(false);
             std::mem::take(&mut state.queue)
@@ -328,7 +331,7 @@ impl ProposerShared {
 
     /// Takes the content of the next batch off the queue, if `is_due` finds that it is time. `None` also during a pause.
     fn take(&self, is_due: impl FnOnce(&ProposalQueue) -> bool) -> Option<Taken> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         while let Some((_, command)) = state.later.pop_front_if(|(at, _)| *at <= Instant::now()) {
             state.queue.push(&command, Origin::Node, CommandClass::Upkeep);
         }

@@ -12,14 +12,11 @@ use futures_util::stream::FuturesUnordered;
 use lock_table::{Batch, RenewalNumber};
 use tokio::time::{Instant, sleep_until};
 
+use super::pipeline::{BatchInFlight, Pipeline};
 use super::{ProposerShared, not_proposed};
 use crate::raft::{ProposeError, RaftHandle, ServingTerm, random_u64};
 use crate::responses::streams::{Origin, Streams};
 use crate::system::clock::{Clock, LeaderClock, TICK, ticker};
-use crate::system::mutex::lock;
-
-/// Batches in flight: one on the disks, one on the way there. Deeper pipelines make smaller batches.
-const BATCHES_IN_FLIGHT_MAX: usize = 2;
 
 /// How long renewals wait for more of them: under half of the 100 ms after which a client with the shortest lease
 /// suspects the server, and long enough to put thousands of sessions into one entry.
@@ -42,6 +39,7 @@ pub(super) struct Term<'a> {
     ticking: bool,
     /// Names the last batch. The first one is random, so that no batch of another term has the same.
     stamp: u64,
+    pipeline: Pipeline,
     /// Until when queued renewals wait for more of them.
     linger: Option<Instant>,
     /// Batches that openraft refused, because it had no quorum or hands over the leadership, with their stamps and who waits. They
@@ -77,6 +75,7 @@ impl<'a> Term<'a> {
             clock: LeaderClock::new(clock),
             ticking: false,
             stamp: random_u64(),
+            pipeline: Pipeline::default(),
             linger: None,
             refused: Vec::new(),
             refused_lately: false,
@@ -104,7 +103,7 @@ impl<'a> Term<'a> {
         let mut parked_number = 0;
         loop {
             let mut tick_due = false;
-            let may_propose = self.may_propose(in_flight.len(), false);
+            let may_propose = self.may_propose(false);
             tokio::select! {
                 biased;
                 Some(proposed) = in_flight.next() => {
@@ -127,7 +126,7 @@ impl<'a> Term<'a> {
             if tick_due {
                 self.note_whether_stuck(in_flight.is_empty() && self.refused.is_empty());
             }
-            if self.may_propose(in_flight.len(), tick_due)
+            if self.may_propose(tick_due)
                 && let Some(batch) = self.close_batch(tick_due, in_flight.is_empty())
             {
                 tick.reset();
@@ -136,12 +135,14 @@ impl<'a> Term<'a> {
         }
     }
 
-    fn may_propose(&self, in_flight: usize, tick_due: bool) -> bool {
-        in_flight < BATCHES_IN_FLIGHT_MAX && self.refused.is_empty() && (tick_due || !self.refused_lately)
+    fn may_propose(&self, tick_due: bool) -> bool {
+        self.refused.is_empty()
+            && (tick_due || !self.refused_lately)
+            && self.pipeline.has_room(|| self.raft.largest_lag())
     }
 
     fn note_whether_stuck(&mut self, nothing_on_its_way: bool) {
-        if nothing_on_its_way && lock(&self.shared.state).queue.is_empty() {
+        if nothing_on_its_way && self.shared.state.lock().queue.is_empty() {
             self.committed_at = Instant::now();
         }
         let stuck = self.committed_at.elapsed() > COMMIT_LIMIT;
@@ -181,6 +182,9 @@ impl<'a> Term<'a> {
         let dt_ms = self.clock.close_batch(ticking);
         self.shared.stalls.fetch_add(self.clock.stalls() - stalls, Ordering::Relaxed);
         self.stamp = self.stamp.wrapping_add(1);
+        let (commands, bytes) = (taken.origins.len(), taken.content.len());
+        let (closed, dt) = (Instant::now(), Duration::from_millis(dt_ms));
+        self.pipeline.add(BatchInFlight { stamp: self.stamp, commands, bytes, closed, dt });
         self.streams.expect(self.stamp, taken.origins);
         let dt_ms = if taken.complete { dt_ms } else { 0 };
         // Batches in flight have at most the rules of this one.
@@ -193,13 +197,15 @@ impl<'a> Term<'a> {
     fn propose(&self, bytes: Bytes) -> impl Future<Output = Proposed> + use<> {
         let (raft, serving, stamp, began) = (self.raft.clone(), self.serving, self.stamp, Instant::now());
         async move {
-            let result = raft.propose(serving, bytes.clone()).await;
+            // If tokio's budget interrupted a proposal before it reaches openraft, the next one could overtake it.
+            let result = tokio::task::unconstrained(raft.propose(serving, bytes.clone())).await;
             Proposed { stamp, bytes, result, took: began.elapsed() }
         }
     }
 
     /// Breaks if the serving term is over.
     fn settle(&mut self, proposed: Proposed) -> ControlFlow<()> {
+        self.pipeline.remove(proposed.stamp);
         match proposed.result {
             Ok(()) => {
                 self.committed_at = Instant::now();
@@ -227,13 +233,13 @@ impl<'a> Term<'a> {
     fn put_back_refused(&mut self) {
         self.refused.sort_by_key(|(stamp, ..)| self.stamp.wrapping_sub(*stamp));
         for (_, batch, origins) in self.refused.drain(..) {
-            lock(&self.shared.state).queue.put_back(batch, origins);
+            self.shared.state.lock().queue.put_back(batch, origins);
         }
     }
 
     fn renew_parked(&self, number: RenewalNumber) {
         let parked = self.streams.parked_sessions();
-        let mut state = lock(&self.shared.state);
+        let mut state = self.shared.state.lock();
         for session in parked {
             state.queue.renew(session, number, None);
         }

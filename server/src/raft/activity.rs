@@ -1,7 +1,7 @@
 //! Counts grants, refusals, waits, the ends of sessions, and elections, for metrics.
 //!
 //! Every node applies every batch, but only the node that proposed a batch counts it. So the sum over all nodes is that of the cluster.
-//! It may lack the last two batches of a leader that died or lost its quorum.
+//! It may lack the last few batches of a leader that died or lost its quorum.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

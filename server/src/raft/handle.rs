@@ -268,6 +268,14 @@ impl RaftHandle {
         }
     }
 
+    /// How many log entries the slowest member lacks, as far as this leader knows.
+    pub fn largest_lag(&self) -> u64 {
+        let metrics = self.raft.metrics();
+        let now = metrics.borrow_watched();
+        let matched = now.replication.iter().flatten().map(|(_, matched)| matched.map_or(0, |id| id.index));
+        now.last_log_index.unwrap_or(0).saturating_sub(matched.min().unwrap_or(0))
+    }
+
     /// The ranks of this server and its peers.
     pub fn ranks(&self) -> &Ranks {
         &self.ranks

@@ -12,13 +12,13 @@
 //!   lock that the new stream reports as granted.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use lock_table::{EndCause, Event as TableEvent, Outcome, Output, RenewalNumber, SessionId};
 use raftlock_proto::reason;
 use raftlock_proto::v1::session_event::Event;
 use raftlock_proto::v1::session_lost::Reason;
-use raftlock_proto::v1::{OpError, SessionsRenewed};
+use raftlock_proto::v1::{OpError, ReconnectSpread, SessionsRenewed};
 use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
 
@@ -27,7 +27,13 @@ use crate::responses::event_queue::EventQueue;
 use crate::responses::in_flight::Reserved;
 use crate::responses::resumed_session::ResumedSession;
 use crate::responses::stream_event::StreamEvent;
-use crate::system::mutex::lock;
+use crate::system::priority_mutex::PriorityMutex;
+
+/// Fewer clients can all reconnect immediately: the last one is served before it suspects its server.
+const SPREAD_STREAMS_MIN: usize = 256;
+
+/// About the CPU time that the servers need for a client that reconnects with TLS.
+const SPREAD_MS_PER_STREAM: u64 = 1;
 
 /// A client stream on this node, whether its connection ends here or at a follower that relays it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -106,7 +112,7 @@ pub enum CallAnswer {
 
 /// The session streams and unary calls that wait on this node.
 #[derive(Debug, Default)]
-pub struct Streams(Mutex<StreamsState>);
+pub struct Streams(PriorityMutex<StreamsState>);
 
 #[derive(Debug, Default)]
 struct StreamsState {
@@ -134,7 +140,7 @@ struct Attached {
 impl Streams {
     /// Adds a stream.
     pub fn open(&self, queue: Arc<EventQueue>) -> StreamId {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         state.next_stream += 1;
         let id = StreamId(state.next_stream);
         state.streams.insert(id, StreamRecord { queue, sessions: BTreeSet::new() });
@@ -143,7 +149,7 @@ impl Streams {
 
     /// Removes a stream. Its sessions stay alive, but no stream receives their events.
     pub fn close(&self, stream: StreamId) {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         if let Some(gone) = state.streams.remove(&stream) {
             for session in gone.sessions {
                 state.attached.remove(&session);
@@ -158,7 +164,7 @@ impl Streams {
     /// Returns whether the tickets are still to be sent. If the answer to an earlier resume of the session is queued, that one
     /// becomes the answer to this one too.
     pub fn resume(&self, stream: StreamId, session: SessionId, attachment: u64, key: u64) -> bool {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         if state
             .cancelling
             .range((session, 0)..=(session, u64::MAX))
@@ -177,36 +183,47 @@ impl Streams {
 
     /// Called before a `Cancel` is submitted. Returns whether this call noted it, and so must be undone if the submission fails.
     pub(crate) fn note_cancel(&self, stream: StreamId, session: SessionId, ticket: u64) -> bool {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         state.attached.get(&session).is_some_and(|attached| attached.stream == stream)
             && state.cancelling.insert((session, ticket), stream).is_none()
     }
 
     /// Undoes [`note_cancel`](Self::note_cancel).
     pub(crate) fn forget_cancel(&self, session: SessionId, ticket: u64) {
-        lock(&self.0).cancelling.remove(&(session, ticket));
+        self.0.lock().cancelling.remove(&(session, ticket));
     }
 
     /// Whether the session is attached to this very stream.
     pub fn is_attached(&self, stream: StreamId, session: SessionId) -> bool {
-        lock(&self.0).attached.get(&session).is_some_and(|attached| attached.stream == stream)
+        self.while_attached(stream, |is_attached| is_attached(session))
+    }
+
+    /// Runs `submit`, which can ask whether a session is attached to `stream`. No session moves meanwhile. Otherwise another thread could
+    /// resume the session on a new stream, and a command of the old stream would be queued after those of the new one.
+    pub fn while_attached<T>(
+        &self,
+        stream: StreamId,
+        submit: impl FnOnce(&dyn Fn(SessionId) -> bool) -> T,
+    ) -> T {
+        let state = self.0.lock();
+        submit(&|session| state.attached.get(&session).is_some_and(|attached| attached.stream == stream))
     }
 
     /// Sends an event to a stream.
     pub fn push(&self, stream: StreamId, event: impl Into<StreamEvent>) {
-        lock(&self.0).push(stream, event);
+        self.0.lock().push(stream, event);
     }
 
     /// Sends the tickets of a resumed session to its stream.
     pub fn push_resumed(&self, stream: StreamId, resumed: ResumedSession) {
-        if let Some(stream) = lock(&self.0).streams.get(&stream) {
+        if let Some(stream) = self.0.lock().streams.get(&stream) {
             stream.queue.push_resumed(resumed);
         }
     }
 
     /// The unary sessions whose calls still wait on this node. Removes calls that were dropped.
     pub fn parked_sessions(&self) -> Vec<SessionId> {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         state.parked.retain(|_, callers| {
             callers.retain(|caller| !caller.answer.is_closed());
             !callers.is_empty()
@@ -216,7 +233,7 @@ impl Streams {
 
     /// Removes and returns the call that waits for a unary session, unless there are several copies of it or it was dropped.
     pub fn unpark_only_call(&self, session: SessionId) -> Option<Caller> {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         let callers = state.parked.get_mut(&session)?;
         // Each long poll leaves its caller behind.
         callers.retain(|caller| !caller.answer.is_closed());
@@ -225,23 +242,23 @@ impl Streams {
 
     /// Registers who waits for the commands of a batch, in their order.
     pub fn expect(&self, stamp: u64, origins: Vec<Origin>) {
-        lock(&self.0).batches.insert(stamp, origins);
+        self.0.lock().batches.insert(stamp, origins);
     }
 
     /// Whether this node proposed a batch and still waits for its outcome.
     pub fn expects(&self, stamp: u64) -> bool {
-        lock(&self.0).batches.contains_key(&stamp)
+        self.0.lock().batches.contains_key(&stamp)
     }
 
     /// Removes and returns what was registered for a batch that was not proposed.
     pub fn take_back(&self, stamp: u64) -> Vec<Origin> {
-        lock(&self.0).batches.remove(&stamp).unwrap_or_default()
+        self.0.lock().batches.remove(&stamp).unwrap_or_default()
     }
 
     /// This node does not lead any more, and gets no outcomes for batches in flight. Unary calls get `Unknown`; the
     /// edge informs session streams.
     pub fn stop_leading(&self) {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         let callers =
             std::mem::take(&mut state.batches).into_values().flatten().filter_map(Origin::into_call);
         let parked = std::mem::take(&mut state.parked).into_values().flatten();
@@ -257,7 +274,7 @@ impl Streams {
 
     /// Sends the outputs of a batch to their receivers. Called for every applied batch, in order, under the table's lock.
     pub fn deliver(&self, stamp: u64, outputs: Vec<Output>) {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         let mut origins: Vec<Option<Origin>> =
             state.batches.remove(&stamp).unwrap_or_default().into_iter().map(Some).collect();
         let mut renewed: BTreeMap<(StreamId, RenewalNumber), Vec<u64>> = BTreeMap::new();
@@ -279,6 +296,7 @@ impl Streams {
         for ((stream, number), sessions) in renewed {
             let number = number.get();
             state.push(stream, Event::Renewed(SessionsRenewed { number, sessions }));
+            state.advise_spread(stream);
         }
     }
 }
@@ -330,6 +348,14 @@ impl StreamsState {
         }
     }
 
+    /// Tells a client of a large fleet to take its time after a failover: see [`ReconnectSpread`].
+    fn advise_spread(&self, stream: StreamId) {
+        if self.streams.len() >= SPREAD_STREAMS_MIN {
+            let spread_ms = self.streams.len() as u64 * SPREAD_MS_PER_STREAM;
+            self.push(stream, Event::Spread(ReconnectSpread { spread_ms }));
+        }
+    }
+
     /// Sends an event to the stream that the session is attached to. Followers have no such stream, and do not make the event.
     fn push_to_session<E: Into<StreamEvent>>(&self, session: SessionId, event: impl FnOnce() -> E) {
         if let Some(attached) = self.attached.get(&session) {
@@ -360,6 +386,7 @@ impl StreamsState {
             Origin::Open { stream, key, attachment } => match outcome {
                 Outcome::Opened { session, number } => {
                     if self.attach(stream, session, attachment, key) {
+                        self.advise_spread(stream);
                         self.push(stream, convert::opened(key, session, number));
                     }
                 }
@@ -413,6 +440,20 @@ mod tests {
     use lock_table::{ReleaseCause, Ticket};
 
     use super::*;
+
+    #[tokio::test]
+    async fn only_the_clients_of_a_large_fleet_are_told_to_spread_their_reconnects() {
+        let (streams, session, queue) = (Streams::default(), SessionId::new(7), EventQueue::new());
+        assert!(streams.resume(streams.open(queue.clone()), session, 1, 1));
+        let after_renewal = async || {
+            let renewed = TableEvent::Renewed { session, number: RenewalNumber::new(1) };
+            streams.deliver(1, vec![Output::Event(renewed)]);
+            queue.next().await.expect("the stream is open").events.split_off(1).pop()?.event
+        };
+        assert_eq!(after_renewal().await, None);
+        (1..1_000).for_each(|_| _ = streams.open(EventQueue::new()));
+        assert_eq!(after_renewal().await, Some(Event::Spread(ReconnectSpread { spread_ms: 1_000 })));
+    }
 
     #[test]
     fn a_resume_on_another_stream_waits_for_a_cancel() {

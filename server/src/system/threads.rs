@@ -34,12 +34,12 @@ impl DedicatedRuntime {
         DedicatedRuntime::new(builder.worker_threads(THREADS).thread_name("raftlock-node"))
     }
 
-    /// One thread of low priority. A handshake takes up to a few milliseconds of CPU time. If 2,000 clients connect at once, Raft's
+    /// Threads of low priority. A handshake takes up to a few milliseconds of CPU time. If 2,000 clients connect at once, Raft's
     /// heartbeats must not wait for them.
-    pub fn for_handshakes() -> io::Result<DedicatedRuntime> {
+    pub fn for_handshakes(threads: usize) -> io::Result<DedicatedRuntime> {
         let mut builder = Builder::new_multi_thread();
         builder.on_thread_start(|| give_way(HANDSHAKES_NICE));
-        DedicatedRuntime::new(builder.worker_threads(1).thread_name("raftlock-tls"))
+        DedicatedRuntime::new(builder.worker_threads(threads).thread_name("raftlock-tls"))
     }
 
     /// Starts a task. It ends when the handle is dropped.

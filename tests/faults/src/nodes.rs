@@ -137,7 +137,7 @@ impl Nodes {
         let log = File::create(log_file(&self.folder, host, node.starts))?;
         let mut command = host.command(self.binary.to_str().context("a path of plain letters")?);
         command
-            .args(["serve", "--node-name", &host.name(), "--allow-volatile-data"])
+            .args(["serve", "--node-name", &host.name(), "--allow-volatile-data", "--threads=3"])
             .arg("--data-dir")
             .arg(&node.data);
         match &self.tls {

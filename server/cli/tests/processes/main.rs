@@ -47,4 +47,5 @@ mod quotas;
 mod redis_faults;
 mod released;
 mod rights;
+mod threads;
 mod tls;

@@ -214,6 +214,10 @@ impl Processes {
                 shell
             }
         };
+        // The default depends on the machine. Released binaries have no threads to configure.
+        if node.program.is_none() || node.program == Some(chosen_program()) {
+            command.env("RAFTLOCK_THREADS", std::env::var_os("SERVER_THREADS").unwrap_or("3".into()));
+        }
         change(&mut command);
         let child = command
             .stdout(log.try_clone().expect("a log file"))

@@ -274,7 +274,7 @@ mod tests {
 
     use super::*;
     use crate::api::peer::PeerService;
-    use crate::api::serve;
+    use crate::api::{peer_port, serve};
     use crate::net::{BoxFuture, Connection, Listen, Net, TcpNet};
     use crate::raft::Member;
     use crate::store::test_store;
@@ -295,13 +295,18 @@ mod tests {
             let peer_address = listener.address();
             let member = Member { name: name.into(), peer_address, ..Member::default() };
             let founding = Founding::open("c".into(), (id, member), id, store).expect("an empty store");
-            let router =
-                serve::builder(16).add_service(PeerServer::new(PeerService::new(founding.clone(), None)));
+            let routes =
+                tonic::service::Routes::new(PeerServer::new(PeerService::new(founding.clone(), None)));
             let mut port = JoinSet::new();
-            let gate = crate::api::connection_limits::Gate::peers();
-            port.spawn(
-                async move { drop(serve::run(router, listener, gate, CancellationToken::new()).await) },
-            );
+            let listener = (listener, crate::api::connection_limits::Gate::peers());
+            let threads = crate::api::port_threads::PortThreads::new(&[]);
+            port.spawn(peer_port::serve(
+                serve::builder(16),
+                routes,
+                listener,
+                threads,
+                CancellationToken::new(),
+            ));
             Founder { founding, _dir: dir, port }
         }
 

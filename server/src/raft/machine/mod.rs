@@ -12,7 +12,7 @@ mod audit;
 mod builder;
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::{Stream, TryStreamExt};
@@ -34,7 +34,7 @@ use crate::raft::{EncodedBatch, Types, removed};
 use crate::responses::streams::Streams;
 use crate::store::Store;
 use crate::system::clock::yield_thread;
-use crate::system::mutex::lock;
+use crate::system::priority_mutex::{PriorityGuard, PriorityMutex};
 use audit::{log_early_runs, log_revocations};
 use builder::SnapshotBuilder;
 
@@ -59,7 +59,7 @@ const SNAPSHOT_STEP_RECORDS: usize = 4_096;
 pub struct Machine(Arc<MachineShared>);
 
 struct MachineShared {
-    state: Mutex<MachineState>,
+    state: PriorityMutex<MachineState>,
     applied: watch::Sender<Option<LogId>>,
     store: Store,
     streams: Arc<Streams>,
@@ -107,7 +107,7 @@ impl Machine {
         Machine(Arc::new(MachineShared {
             logged_before,
             committed_before: OnceLock::new(),
-            state: Mutex::new(state),
+            state: PriorityMutex::new(state),
             applied: watch::Sender::new(None),
             store,
             streams,
@@ -257,9 +257,9 @@ impl Machine {
         &self.0.store
     }
 
-    fn lock(&self) -> MutexGuard<'_, MachineState> {
+    fn lock(&self) -> PriorityGuard<'_, MachineState> {
         // The lock is poisoned if applying a batch panicked. Release builds abort on a panic; in tests other nodes may go on.
-        lock(&self.0.state)
+        self.0.state.lock()
     }
 
     /// Panics if the table broke an invariant. This reads the whole table, so a large table is checked only at some entries.

@@ -99,6 +99,11 @@ pub struct ServeSettings {
     #[arg(long, value_name = "TIME", value_parser = values::duration)]
     #[serde(deserialize_with = "values::time")]
     grant_after: Option<Duration>,
+    /// Number of threads for Raft and client connections. One thread runs Raft, and the others serve clients; with 1, a single thread does
+    /// both. Default: one less than the number of cores or the container's CPU limit, from 1 to 16.
+    #[arg(long, value_name = "N")]
+    #[serde(deserialize_with = "values::number")]
+    threads: Option<usize>,
     /// Take a snapshot each time the Raft log grows by this many bytes. Larger values slow down restarts; smaller values cause more
     /// disk writes. Default: 64MiB.
     #[arg(long, value_name = "BYTES", value_parser = values::bytes)]
@@ -211,7 +216,15 @@ pub fn extra_config(file: &ServeSettings, flags: &ServeSettings) -> Result<Extra
     extra.jwks =
         issuers.collect::<Result<_, _>>().map_err(|problem| ConfigError { field: "jwks", problem })?;
     extra.last_resort_leader = flags.last_resort_leader.or(file.last_resort_leader).unwrap_or(false);
+    // The standard library honors CPU affinity and the CPU quota of a control group.
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    extra.threads = flags.threads.or(file.threads).or(Some(default_threads(cores)));
     Ok(extra)
+}
+
+/// Leaves one core to the log writer and the kernel. Fifteen connection threads are more than Raft's thread can keep busy.
+fn default_threads(cores: usize) -> usize {
+    cores.saturating_sub(1).clamp(1, 16)
 }
 
 /// Checks a file of settings alone.
@@ -285,6 +298,12 @@ mod tests {
         assert_eq!((config.voters, config.seeds), (5, vec!["a".to_owned(), "b:1".to_owned()]));
         assert_eq!(config.default_ttl, Duration::from_secs(12));
         assert_eq!(config.listen, "127.0.0.1:50051");
+    }
+
+    #[test]
+    fn the_default_number_of_threads_follows_the_cores() {
+        assert_eq!([1, 2, 4, 16, 128].map(default_threads), [1, 1, 3, 15, 16]);
+        assert_eq!(check("threads = 0"), Err("threads: must be between 1 and 256, got 0".to_owned()));
     }
 
     #[derive(clap::Parser)]

@@ -13,3 +13,4 @@ mod cluster;
 mod connections;
 mod costs;
 mod crowded;
+mod storm;

@@ -1,0 +1,27 @@
+//! What `keeper/spread.rs` needs from a session.
+
+use std::time::Duration;
+
+use super::ClientSession;
+use crate::lease::Now;
+
+impl ClientSession {
+    /// Whether the session needs nothing from the cluster but its regular renewals.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.tickets.only_holds() && self.extends.is_empty() && !self.is_closing()
+    }
+
+    /// `None` if a renewal is overdue or unanswered, or the client does not renew this session.
+    pub(crate) fn until_renewal(&self, now: Now) -> Option<Duration> {
+        let at =
+            self.renew_at.filter(|at| *at > now.at && self.is_renewed() && !self.lease.is_unanswered())?;
+        Some(at - now.at)
+    }
+
+    /// Postpones the time limit for an overdue response, once.
+    pub(crate) fn wait_longer(&mut self, now: Now, by: Duration) {
+        if self.is_unanswered(now) && !std::mem::replace(&mut self.has_waited_longer, true) {
+            self.answer_by = Some(now.at + by);
+        }
+    }
+}

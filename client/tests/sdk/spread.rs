@@ -1,0 +1,97 @@
+//! In a large fleet, a client that only holds locks takes its time to reconnect, and any other client does not.
+
+use raftlock::{Client, GuardState, LockGuard};
+use raftlock_proto::v1;
+use raftlock_proto::v1::session_event::Event;
+use tokio::time::{Instant, sleep};
+
+use crate::support::*;
+
+struct Holder {
+    net: Net,
+    first: Node,
+    second: Node,
+    client: Client,
+    stream: Script,
+    guard: LockGuard,
+}
+
+/// Holds a lock on the first of two servers, which has advised a spread of 10 s.
+async fn holder(ttl: f64) -> Holder {
+    let net = Net::default();
+    let (mut first, second) = (net.node("a:1"), net.node("b:1"));
+    second.set(State::Down);
+    let client = net.client("a:1,b:1");
+    let mut stream = node_stream(&mut first, &client).await;
+    second.set(State::Up);
+    stream.send(Event::Spread(v1::ReconnectSpread { spread_ms: 10_000 })).await;
+    let guard = stream.grant(&client, "k", s(ttl), 5).await;
+    settle().await;
+    Holder { net, first, second, client, stream, guard }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_holder_reconnects_when_its_renewal_is_due() {
+    let Holder { first, mut second, stream, guard, client: _client, .. } = holder(30.0).await;
+    sleep(s(4.0)).await;
+    first.set(State::Down);
+    drop(stream);
+    let failed = Instant::now();
+    sleep(s(5.0)).await;
+    assert_eq!(guard.state(), GuardState::Held);
+    let mut next = second.stream().await;
+    assert!((s(5.9)..s(6.1)).contains(&failed.elapsed()), "{:?}", failed.elapsed());
+    next.resumed(1, &[(1, 5)], &[]).await;
+    assert_eq!(next.renew().await.sessions, [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_release_ends_the_pause_before_a_resume() {
+    let Holder { mut stream, guard, client: _client, first: _first, second: _second, .. } =
+        holder(30.0).await;
+    stream.send(Event::Moved(v1::Moved {})).await;
+    assert!(stream.is_quiet_for(s(3.0)).await);
+    let released = Instant::now();
+    drop(guard);
+    stream.resumed(1, &[(1, 5)], &[]).await;
+    assert_eq!(stream.release().await.token, 5);
+    assert!(released.elapsed() < s(0.01), "{:?}", released.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_short_lease_is_not_delayed() {
+    let Holder { first, mut second, stream, guard: _guard, client: _client, .. } = holder(5.0).await;
+    first.set(State::Down);
+    drop(stream);
+    let failed = Instant::now();
+    second.stream().await;
+    assert!(failed.elapsed() < s(0.01), "{:?}", failed.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_renewal_causes_no_connections_and_a_silent_server_is_still_left_in_time() {
+    let Holder { net, mut second, mut stream, guard, client: _client, first: _first } = holder(30.0).await;
+    stream.renew().await;
+    let dials = net.dials("a:1");
+    sleep(s(8.0)).await;
+    assert!(!second.has_stream() && net.dials("a:1") == dials);
+    second.stream().await.resumed(1, &[(1, 5)], &[]).await;
+    assert!(guard.remaining() > s(5.0), "{:?}", guard.remaining());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_default_lease_still_survives_an_outage_of_18_seconds() {
+    let Holder { first, mut second, stream, guard, client: _client, .. } = holder(30.0).await;
+    sleep(s(9.9)).await;
+    first.set(State::Down);
+    second.set(State::Down);
+    drop(stream);
+    sleep(s(18.0)).await;
+    second.set(State::Up);
+    let mut next = second.stream().await;
+    next.resumed(1, &[(1, 5)], &[]).await;
+    let number = next.renew().await.number;
+    next.renewed(number, &[1]).await;
+    sleep(s(5.0)).await;
+    assert!(guard.is_held());
+}

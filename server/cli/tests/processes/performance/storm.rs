@@ -1,0 +1,154 @@
+//! A fleet of SDK clients with mTLS and the default TTL keeps every lock through a leader crash and a rolling restart.
+//!
+//! `STORM_CLIENTS` sets the size of the fleet. The clients run in child processes, because each has two connections, and a process may
+//! have only 20,000 descriptors. Each process connects from its own address.
+
+#![cfg(target_os = "linux")]
+
+use std::io::{BufRead, BufReader, Lines, Write};
+use std::net::Ipv4Addr;
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use raftlock::environment::{ClientEnvironment, Connection, Executor};
+use raftlock::{Client, LockGuard};
+use raftlock_harness::cluster::eventually;
+use tokio::net::TcpSocket;
+use tokio::time::{MissedTickBehavior, interval, sleep};
+
+use crate::support::{Processes, cpu_seconds, peak_memory};
+
+const TEST: &str = "performance::storm::a_fleet_keeps_its_locks_through_a_leader_crash_and_a_rolling_restart";
+const FLEET_PROCESSES: usize = 4;
+
+/// Each process starts a client this often. A new client needs up to three handshakes.
+const START_INTERVAL: Duration = Duration::from_millis(16);
+
+/// A part of the fleet.
+struct FleetProcess {
+    child: Child,
+    reports: Lines<BufReader<ChildStdout>>,
+}
+
+impl FleetProcess {
+    fn start(number: usize, clients: usize, servers: &Processes) -> FleetProcess {
+        let tls = servers.tls("client");
+        let mut command = Command::new(std::env::current_exe().expect("the test binary"));
+        command.args(["--ignored", "--exact", "--nocapture", TEST]);
+        command.env("STORM_FLEET", format!("{number} {clients} {} {}", servers.endpoints(), tls.display()));
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it starts");
+        let reports = BufReader::new(child.stdout.take().expect("a pipe")).lines();
+        FleetProcess { child, reports }
+    }
+
+    /// How many of its clients hold their lock.
+    fn report(&mut self) -> usize {
+        let mut lines = self.reports.by_ref().map_while(Result::ok);
+        lines.find_map(|line| line.split_once("holders: ")?.1.parse().ok()).expect("the fleet is running")
+    }
+}
+
+impl Drop for FleetProcess {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// Runs in a child process. After each line on stdin, waits until every holder has either renewed its lease or lost its lock, and reports.
+async fn run_fleet(settings: &str) {
+    let [number, clients, endpoints, tls] = settings.splitn(4, ' ').collect::<Vec<_>>()[..] else {
+        panic!("wrong settings: {settings}")
+    };
+    raftlock_server::host::raise_descriptors_max().expect("within the hard limit");
+    let source = Ipv4Addr::new(127, 0, 1, 1 + number.parse::<u8>().expect("a number"));
+    let mut environment = ClientEnvironment::production();
+    environment.executor = Executor::Given(Arc::new(|keeper| drop(tokio::spawn(keeper))));
+    environment.dial = Arc::new(move |target| {
+        Box::pin(async move {
+            let socket = TcpSocket::new_v4()?;
+            socket.bind((source, 0).into())?;
+            let stream = socket.connect(target.address.parse().expect("an IP address")).await?;
+            stream.set_nodelay(true)?;
+            Ok(Box::new(stream) as Connection)
+        })
+    });
+    let builder = Client::builder().endpoints(endpoints).tls(tls).environment(environment);
+    let mut starts = interval(START_INTERVAL);
+    starts.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut holders: Vec<(Client, LockGuard)> = Vec::new();
+    for at in 0..clients.parse::<usize>().expect("a number") {
+        starts.tick().await;
+        let client = builder.clone().connect().await.expect("connected");
+        let guard = client.lock(format!("storm-{number}-{at}")).await.expect("granted");
+        holders.push((client, guard));
+    }
+    loop {
+        println!("holders: {}", holders.iter().filter(|(_, guard)| guard.is_held()).count());
+        let Ok(Some(_)) = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await else {
+            return;
+        };
+        // Only a renewal that was sent from now on can give a lease that ends later than this.
+        let asked = Instant::now();
+        let is_renewed = |guard: &LockGuard| guard.remaining() + asked.elapsed() > Duration::from_secs(30);
+        while holders.iter().any(|(_, guard)| guard.is_held() && !is_renewed(guard)) {
+            sleep(Duration::from_millis(250)).await;
+        }
+    }
+}
+
+/// Returns the number of holders once each has renewed its lease.
+fn holders_after_renewal(fleet: &mut [FleetProcess]) -> usize {
+    for process in &mut *fleet {
+        writeln!(process.child.stdin.as_mut().expect("a pipe")).expect("the fleet is running");
+    }
+    fleet.iter_mut().map(FleetProcess::report).sum()
+}
+
+async fn term(servers: &Processes) -> u64 {
+    eventually("the leader's status", async || servers.status(servers.leader().await).await).await.term
+}
+
+#[tokio::test]
+#[ignore = "performance suite"]
+async fn a_fleet_keeps_its_locks_through_a_leader_crash_and_a_rolling_restart() {
+    if let Ok(settings) = std::env::var("STORM_FLEET") {
+        return run_fleet(&settings).await;
+    }
+    let size: usize = std::env::var("STORM_CLIENTS").map_or(10_000, |size| size.parse().expect("a number"));
+    let mut servers = Processes::start_with_tls(3, &[]).await;
+    let (began, first_term) = (Instant::now(), term(&servers).await);
+    let start = |number| FleetProcess::start(number, (size + number) / FLEET_PROCESSES, &servers);
+    let mut fleet: Vec<FleetProcess> = (0..FLEET_PROCESSES).map(start).collect();
+    assert_eq!(fleet.iter_mut().map(FleetProcess::report).sum::<usize>(), size);
+    let mut check = |step: &str| {
+        let holders = holders_after_renewal(&mut fleet);
+        let cpu: f64 = fleet.iter().map(|process| cpu_seconds(process.child.id())).sum();
+        println!(
+            "{:.0?}, {step}: {holders} holders; the clients have used {cpu:.0} s of CPU time",
+            began.elapsed()
+        );
+        assert_eq!(holders, size, "{step}");
+    };
+    check("started");
+    assert_eq!(term(&servers).await, first_term, "there was an election while the fleet started");
+
+    let crashed = servers.leader().await;
+    println!("the leader's peak memory: {} MiB", peak_memory(servers.pid(crashed)) >> 20);
+    servers.kill(crashed);
+    let mut expected_term = term(&servers).await;
+    check("leader killed");
+    servers.spawn(crashed);
+    servers.ready().await;
+    assert_eq!(term(&servers).await, expected_term, "there was a further election");
+
+    // The server with no clients is first, so that every client moves at least once more.
+    for at in (0..3).map(|step| (crashed + step) % 3) {
+        // A leader transfers its leadership, which takes one term.
+        expected_term += u64::from(servers.leader().await == at);
+        servers.restart_with(at, None).await;
+        check(&format!("{} restarted", servers.nodes[at].name));
+        assert_eq!(term(&servers).await, expected_term, "there was a further election");
+    }
+}

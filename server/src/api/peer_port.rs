@@ -1,0 +1,74 @@
+//! Serves the connections of other servers.
+//!
+//! A connection starts on the thread that runs Raft, so that heartbeats and appends never wait for a connection thread. A follower forwards
+//! its clients' requests on separate connections (`Lane` in `peers/links.rs`). Such a connection moves to a connection thread at its first
+//! request. Only the readiness events of its socket still pass through Raft's thread.
+
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use http::Request;
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::body::Body;
+use tower::{Layer, ServiceExt};
+
+use super::connection_limits::{Gate, LimitedConnection};
+use super::middleware::{Around, Inner};
+use super::pacing::{PEER_PATHS, Pacer};
+use super::port_threads::PortThreads;
+use super::serve::{self, HttpServer};
+use crate::net::Listen;
+
+/// Serves until `stop`, then until the open connections close. The caller must limit that time.
+pub async fn serve(
+    server: HttpServer,
+    service: impl Inner,
+    (mut port, gate): (Box<dyn Listen>, Arc<Gate>),
+    threads: PortThreads,
+    stop: CancellationToken,
+) {
+    let (server, threads, runtime) = (Arc::new(server), Arc::new(threads), Handle::current());
+    let mut open = JoinSet::new();
+    while let Some(connection) = stop.run_until_cancelled(serve::accept(&mut *port, &gate, &runtime)).await {
+        while open.try_join_next().is_some() {}
+        open.spawn(serve_peer(server.clone(), service.clone(), connection, threads.clone(), stop.clone()));
+    }
+    drop(port);
+    while open.join_next().await.is_some() {}
+}
+
+async fn serve_peer(
+    server: Arc<HttpServer>,
+    service: impl Inner,
+    connection: LimitedConnection,
+    threads: Arc<PortThreads>,
+    stop: CancellationToken,
+) {
+    let forwards = Arc::new(Notify::new());
+    let noted = forwards.clone();
+    // A pacer serves one thread, and the thread of this connection is not known yet.
+    let service = Around(Pacer::default().connection()).layer(service);
+    let service = service.map_request(move |request: Request<Body>| {
+        if is_for_clients(request.uri().path()) {
+            noted.notify_one();
+        }
+        request
+    });
+    let mut served = serve::serve_connection(server, connection, service, stop.cancelled_owned()).boxed();
+    tokio::select! {
+        biased;
+        () = forwards.notified() => {}
+        () = &mut served => return,
+    }
+    let thread = threads.least_loaded();
+    let _ = AbortOnDropHandle::new(thread.runtime.spawn(served)).await;
+}
+
+/// Whether a follower sends this request on behalf of its clients.
+fn is_for_clients(path: &str) -> bool {
+    !path.starts_with(PEER_PATHS) || path.ends_with("/Lead") || path.ends_with("/ReadPoint")
+}

@@ -1,0 +1,54 @@
+//! Chooses the thread for each connection of a port.
+
+use std::sync::Arc;
+
+use tokio::runtime::Handle;
+
+use super::pacing::Pacer;
+
+/// The threads that serve clients.
+#[derive(Clone)]
+pub struct PortThreads(Vec<PortThread>);
+
+/// A connection keeps a clone for as long as it is open.
+#[derive(Clone)]
+pub struct PortThread {
+    pub runtime: Handle,
+    pub pacer: Pacer,
+    /// Has one reference for each clone.
+    connections: Arc<()>,
+}
+
+impl PortThreads {
+    /// Without connection threads, clients are served on the current runtime.
+    pub fn new(connection_threads: &[Handle]) -> PortThreads {
+        let current = [Handle::current()];
+        let runtimes = if connection_threads.is_empty() { &current } else { connection_threads };
+        let thread = |runtime: &Handle| PortThread {
+            runtime: runtime.clone(),
+            pacer: Pacer::default(),
+            connections: Arc::default(),
+        };
+        PortThreads(runtimes.iter().map(thread).collect())
+    }
+
+    /// The thread with the fewest open connections. Taking turns could put all long-lived connections on one thread, if health checks
+    /// connect in between.
+    pub fn least_loaded(&self) -> PortThread {
+        let least = self.0.iter().min_by_key(|thread| Arc::strong_count(&thread.connections));
+        least.expect("there is at least one thread").clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn short_connections_do_not_unbalance_the_threads() {
+        let threads = PortThreads::new(&[Handle::current(), Handle::current()]);
+        let first = threads.least_loaded();
+        drop(threads.least_loaded());
+        assert!(!Arc::ptr_eq(&first.connections, &threads.least_loaded().connections));
+    }
+}

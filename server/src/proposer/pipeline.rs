@@ -1,0 +1,88 @@
+//! Decides how many batches may be in flight.
+//!
+//! Two always may: one on the disks, and one on its way there. Under moderate load on a real network, a command would then wait for a
+//! third of a commit before it is proposed. So the pipeline is deeper while its batches are small and recent. Under heavy load it stays
+//! shallow, because large batches cost less CPU time.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::system::clock::TICK;
+
+const DEPTH_MIN: usize = 2;
+
+/// Enough for a commit of 3 ms at 4,000 commands per second.
+const DEPTH_MAX: usize = 16;
+
+/// With this much in flight, the load is heavy.
+const COMMANDS_MAX: usize = 32;
+const BYTES_MAX: usize = 64 * 1024;
+
+/// The most cluster time in a deep pipeline. Reads lag by this much, and released Redis gateways allow for 400 ms.
+const SPAN_MAX: Duration = TICK;
+
+/// A deep pipeline makes more log entries per second, so a distant member lags by more entries. Readiness and the promotion of a learner
+/// require a lag of at most 100.
+const MEMBER_LAG_MAX: u64 = 32;
+
+/// The batches in flight.
+#[derive(Default)]
+pub(super) struct Pipeline(Vec<BatchInFlight>);
+
+pub(super) struct BatchInFlight {
+    pub stamp: u64,
+    pub commands: usize,
+    pub bytes: usize,
+    pub closed: Instant,
+    /// The cluster time that the batch adds.
+    pub dt: Duration,
+}
+
+impl Pipeline {
+    pub fn add(&mut self, batch: BatchInFlight) {
+        self.0.push(batch);
+    }
+
+    pub fn remove(&mut self, stamp: u64) {
+        self.0.retain(|batch| batch.stamp != stamp);
+    }
+
+    /// `largest_lag` returns how many log entries the slowest member lacks.
+    pub fn has_room(&self, largest_lag: impl FnOnce() -> u64) -> bool {
+        let batches = &self.0;
+        batches.len() < DEPTH_MIN
+            || batches.len() < DEPTH_MAX
+                && batches.iter().map(|batch| batch.commands).sum::<usize>() < COMMANDS_MAX
+                && batches.iter().map(|batch| batch.bytes).sum::<usize>() < BYTES_MAX
+                && batches[0].dt + batches[0].closed.elapsed() < SPAN_MAX
+                && largest_lag() <= MEMBER_LAG_MAX
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// How many such batches fit, if one is closed every `dt`.
+    async fn depth(commands: usize, bytes: usize, dt: Duration, lag: u64) -> u64 {
+        let (mut pipeline, mut stamp) = (Pipeline::default(), 0);
+        while pipeline.has_room(|| lag) {
+            stamp += 1;
+            pipeline.add(BatchInFlight { stamp, commands, bytes, closed: Instant::now(), dt });
+            tokio::time::advance(dt).await;
+        }
+        stamp
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_pipeline_is_deep_only_for_small_recent_batches_that_all_members_keep_up_with() {
+        let ms = Duration::from_millis;
+        assert_eq!(depth(1, 100, ms(1), 0).await, 16);
+        assert_eq!(depth(64, 100, ms(1), 0).await, 2);
+        assert_eq!(depth(1, 1 << 20, ms(1), 0).await, 2);
+        assert_eq!(depth(1, 100, ms(50), 0).await, 3);
+        assert_eq!(depth(0, 100, TICK, 0).await, 2);
+        assert_eq!(depth(1, 100, ms(1), 33).await, 2);
+    }
+}

@@ -1,0 +1,157 @@
+//! The threads that serve client connections, so that sockets, TLS, HTTP and protobuf do not use the time of the thread that runs Raft.
+//!
+//! Each thread has a single-threaded runtime, and a connection stays on its thread. Tasks therefore run in FIFO order, which the pacing of
+//! requests relies on. A server without connection threads serves its clients on its own runtime.
+
+use std::cell::RefCell;
+use std::convert::Infallible;
+use std::io;
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::Duration;
+
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::{Notify, oneshot};
+
+use super::mutex::lock;
+
+/// The longest that a busy thread defers a notification. Far below the 40 ms for which renewals wait anyway.
+const DEFERRAL_MAX: Duration = Duration::from_millis(8);
+
+/// How long a drop waits for each thread to close its connections. A blocked thread must not block the shutdown.
+const EXIT_LIMIT: Duration = Duration::from_secs(1);
+
+thread_local! {
+    /// Present on connection threads only.
+    static DEFERRED: RefCell<Option<DeferredNotification>> = const { RefCell::new(None) };
+}
+
+struct DeferredNotification {
+    pending: Option<Arc<Notify>>,
+    /// Starts the timer for [`DEFERRAL_MAX`].
+    began: Arc<Notify>,
+}
+
+/// Owns the threads. Dropping it cancels their tasks.
+#[derive(Default)]
+pub struct ConnectionThreads(Vec<ConnectionThread>);
+
+struct ConnectionThread {
+    runtime: Handle,
+    /// The thread exits when this is dropped.
+    stop: oneshot::Sender<Infallible>,
+    /// Disconnects when the thread has dropped its tasks. The mutex only makes it `Sync`.
+    exited: Mutex<mpsc::Receiver<Infallible>>,
+}
+
+impl ConnectionThreads {
+    pub fn start(count: usize) -> io::Result<ConnectionThreads> {
+        (0..count).map(|_| ConnectionThread::start()).collect::<io::Result<_>>().map(ConnectionThreads)
+    }
+
+    pub fn runtimes(&self) -> Vec<Handle> {
+        self.0.iter().map(|thread| thread.runtime.clone()).collect()
+    }
+}
+
+impl Drop for ConnectionThreads {
+    /// Waits for the threads, because their tasks keep the store open, and the data directory may be reopened immediately.
+    fn drop(&mut self) {
+        let stop = |ConnectionThread { stop, exited, .. }| {
+            drop(stop);
+            exited
+        };
+        for exited in self.0.drain(..).map(stop).collect::<Vec<_>>() {
+            let _ = lock(&exited).recv_timeout(EXIT_LIMIT);
+        }
+    }
+}
+
+impl ConnectionThread {
+    fn start() -> io::Result<ConnectionThread> {
+        let (stop, stopped) = oneshot::channel();
+        let (exits, exited) = mpsc::channel();
+        let (started, runtime) = mpsc::sync_channel(1);
+        // The thread builds its own runtime. If the thread failed to start, dropping a runtime inside the caller's would panic.
+        std::thread::Builder::new().name("raftlock-conn".into()).spawn(move || {
+            let _exits = exits;
+            match Builder::new_current_thread().enable_all().on_thread_park(notify_now).build() {
+                Ok(runtime) => {
+                    let _ = started.send(Ok(runtime.handle().clone()));
+                    runtime.block_on(run(stopped));
+                    runtime.shutdown_background();
+                }
+                Err(error) => drop(started.send(Err(error))),
+            }
+        })?;
+        let runtime = runtime.recv().map_err(io::Error::other)??;
+        Ok(ConnectionThread { runtime, stop, exited: Mutex::new(exited) })
+    }
+}
+
+async fn run(stopped: oneshot::Receiver<Infallible>) {
+    let began = Arc::new(Notify::new());
+    DEFERRED.set(Some(DeferredNotification { pending: None, began: began.clone() }));
+    let limit_deferrals = async {
+        loop {
+            began.notified().await;
+            tokio::time::sleep(DEFERRAL_MAX).await;
+            notify_now();
+        }
+    };
+    tokio::select! {
+        _ = stopped => {}
+        () = limit_deferrals => {}
+    }
+}
+
+pub fn is_connection_thread() -> bool {
+    DEFERRED.try_with(|deferred| deferred.borrow().is_some()).unwrap_or(false)
+}
+
+/// On a connection thread, notifies once the thread has run all of its ready tasks, so that their commands share a batch. An immediate
+/// notification would make a batch for every few commands, and cost more CPU time than the threads save. Other threads notify immediately.
+pub fn notify_when_idle(notify: &Arc<Notify>) {
+    if !is_connection_thread() {
+        return notify.notify_one();
+    }
+    DEFERRED.with_borrow_mut(|deferred| {
+        let Some(DeferredNotification { pending, began }) = deferred else { return };
+        match pending.replace(notify.clone()) {
+            None => began.notify_one(),
+            Some(other) if !Arc::ptr_eq(&other, notify) => other.notify_one(),
+            Some(_) => {}
+        }
+    });
+}
+
+fn notify_now() {
+    if let Some(notify) = DEFERRED.with_borrow_mut(|deferred| deferred.as_mut()?.pending.take()) {
+        notify.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use raftlock_harness::cluster::soon;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_notification_is_deferred_and_arrives_even_if_the_thread_is_never_idle() {
+        let (threads, notify) = (ConnectionThreads::start(1).expect("a thread"), Arc::new(Notify::new()));
+        let runtime = &threads.runtimes()[0];
+        runtime.spawn(async {
+            loop {
+                tokio::task::yield_now().await;
+            }
+        });
+        let deferred = notify.clone();
+        let is_early = runtime.spawn(async move {
+            notify_when_idle(&deferred);
+            deferred.notified().now_or_never().is_some()
+        });
+        assert!(!is_early.await.expect("the task ran"));
+        soon("the notification", notify.notified()).await;
+    }
+}
