@@ -16,6 +16,7 @@ from typing import Any, Self
 
 from . import builds
 from .processes import HOST, WORK, Failure, free_ports, kill, output, wait_for
+from .relay import relay
 
 PROBE_SECS_MAX = 3
 
@@ -28,8 +29,10 @@ class Cluster:
     #: Seconds of load that its JIT compiler needs. Such a cluster is started once, and paused between its turns.
     warm_secs = 0.0
 
-    def __init__(self, wrapper: Sequence[str] = ()) -> None:
-        self.wrapper = wrapper
+    def __init__(self, wrapper: Sequence[str] = (), round_trip: float = 0) -> None:
+        """`wrapper` is a command that runs each server. `round_trip` is in seconds, and applies to the ports that `route` returns."""
+        self.wrapper, self.round_trip = wrapper, round_trip
+        self.relays = contextlib.ExitStack()
         self.processes: list[subprocess.Popen[str]] = []
         self.ports: list[int] = []
 
@@ -39,8 +42,7 @@ class Cluster:
         try:
             self.start()
         except Failure as failure:
-            log = self.directory / "log"
-            tail = log.read_text(errors="replace")[-500:] if log.exists() else ""
+            tail = self.log_tail()
             self.__exit__()
             raise Failure(f"{failure} {tail}") from None
         except BaseException:
@@ -51,6 +53,7 @@ class Cluster:
     def __exit__(self, *_: object) -> None:
         for process in self.processes:
             kill(process)
+        self.relays.close()
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def start(self) -> None:
@@ -67,6 +70,18 @@ class Cluster:
     def connections(self, workload: str, callers: int) -> int:
         return len(self.targets())
 
+    def route(self, port: int) -> int:
+        """The port through which clients and other servers reach `port`."""
+        return self.relays.enter_context(relay(port, self.round_trip)) if self.round_trip else port
+
+    def is_serving(self) -> bool:
+        return all(process.poll() is None for process in self.processes)
+
+    def log_tail(self) -> str:
+        log = self.directory / "log"
+        exits = "".join(f" A server exited with status {status}." for process in self.processes if (status := process.poll()) is not None)
+        return (log.read_text(errors="replace")[-500:] if log.exists() else "") + exits
+
     def spawn(self, *command: object, **options: Any) -> None:
         with (self.directory / "log").open("a") as log:
             words = [*self.wrapper, *map(str, command)]
@@ -82,16 +97,24 @@ class Cluster:
 
 
 class RaftLock(Cluster):
-    def __init__(self, program: Path) -> None:
-        super().__init__()
-        self.program = program
+    protocol = "raftlock-stream"
+
+    def __init__(
+        self, program: Path, wrapper: Sequence[str] = (), round_trip: float = 0, protocol: str = "", threads: int | None = None
+    ) -> None:
+        super().__init__(wrapper, round_trip)
+        self.program, self.protocol = program, protocol or self.protocol
+        # A release without `--threads` would reject the flag, but only warns about the variable.
+        self.environment = os.environ | ({"RAFTLOCK_THREADS": str(threads)} if threads else {})
 
     def start(self) -> None:
-        self.ports, peers = free_ports(3), [f"{HOST}:{port}" for port in free_ports(3)]
-        for number, (port, peer) in enumerate(zip(self.ports, peers, strict=True)):
-            addresses = [f"--listen={HOST}:{port}", f"--peer-listen={peer}", f"--http-listen={HOST}:0", f"--seeds={','.join(peers)}"]
-            names = [f"--node-name=n{number}", f"--data-dir=n{number}"]
-            self.spawn(self.program, "serve", *names, *addresses, "--bootstrap-expect=3", "--ballast=0")
+        self.ports, peer_ports = free_ports(3), free_ports(3)
+        peers = [f"{HOST}:{self.route(port)}" for port in peer_ports]
+        timeouts = ["--election-min=600ms", "--election-max=1200ms"] if self.round_trip else []
+        for number, (port, peer_port, peer) in enumerate(zip(self.ports, peer_ports, peers, strict=True)):
+            flags = [f"--node-name=n{number}", f"--data-dir=n{number}", f"--listen={HOST}:{port}", f"--http-listen={HOST}:0"]
+            flags += [f"--peer-listen={HOST}:{peer_port}", f"--peer-advertise={peer}", f"--seeds={','.join(peers)}"]
+            self.spawn(self.program, "serve", *flags, *timeouts, "--bootstrap-expect=3", "--ballast=0", env=self.environment)
         wait_for("RaftLock to be ready", lambda: all(self.status(port).get("ready") for port in self.ports))
 
     def status(self, port: int) -> Any:
@@ -103,6 +126,9 @@ class RaftLock(Cluster):
             return next((port for port in self.ports if self.status(port)["node"]["role"] == "leader"), None)
 
         return wait_for("a RaftLock leader", probe)
+
+    def targets(self) -> list[int]:
+        return [self.leader()]
 
     def follower(self) -> int:
         return min(set(self.ports) - {self.leader()})
@@ -149,7 +175,10 @@ class Etcd(Cluster):
     protocol = "etcd"
 
     def start(self) -> None:
-        self.ports, self.http_ports, peers = free_ports(3), free_ports(3), [f"http://{HOST}:{port}" for port in free_ports(3)]
+        self.ports, self.http_ports, peer_ports = free_ports(3), free_ports(3), free_ports(3)
+        peers = [f"http://{HOST}:{self.route(port)}" for port in peer_ports]
+        # etcd commits its database every 100 round trips of 1 ms. On a slower network and disk, the interval grows in proportion.
+        intervals = [f"--backend-batch-interval={100 * self.round_trip:g}s"] if self.round_trip else []
         members = ",".join(f"n{number}={peer}" for number, peer in enumerate(peers))
         # With a separate port for HTTP, gRPC needs no multiplexer in front of it. Older versions can only move their metrics.
         is_recent = [int(part) for part in self.version().split(".")] >= [3, 5, 8]
@@ -157,7 +186,8 @@ class Etcd(Cluster):
         for number, peer in enumerate(peers):
             url = f"http://{HOST}:{self.ports[number]}"
             flags = [f"--name=n{number}", f"--data-dir=n{number}", f"--listen-client-urls={url}", f"--advertise-client-urls={url}"]
-            flags += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}", f"--initial-cluster={members}"]
+            flags += [f"--listen-peer-urls=http://{HOST}:{peer_ports[number]}", f"--initial-advertise-peer-urls={peer}"]
+            flags += [f"--initial-cluster={members}", *intervals]
             self.spawn("etcd", *flags, f"{http_flag}=http://{HOST}:{self.http_ports[number]}", "--logger=zap", "--log-level=error")
         self.targets()
 
@@ -186,8 +216,9 @@ class ZooKeeper(Cluster):
     def start(self) -> None:
         self.ports = free_ports(3)
         members = {f"server.{number}": "{}:{}:{}".format(HOST, *free_ports(2)) for number in (1, 2, 3)}
-        java = ["java", "-Xms1g", "-Xmx1g", "-XX:+UseParallelGC", *(f"-Dzookeeper.{setting}" for setting in self.TUNING)]
-        classpath = os.environ.get("ZOOKEEPER_CLASSPATH", "/usr/share/java/zookeeper.jar")
+        java = ["java", "-Xms1g", "-Xmx3g", "-XX:+UseParallelGC", "-XX:+ExitOnOutOfMemoryError"]
+        java += ["-Dorg.slf4j.simpleLogger.defaultLogLevel=error", *(f"-Dzookeeper.{setting}" for setting in self.TUNING)]
+        classpath = os.environ.get("ZOOKEEPER_CLASSPATH", "/usr/share/java/zookeeper.jar:/usr/share/java/slf4j-simple.jar")
         if not classpath.endswith("*") and not Path(classpath.split(":")[0]).exists():
             raise Failure(f"ZooKeeper is not in {classpath}")
         for number, port in enumerate(self.ports, 1):
@@ -209,7 +240,12 @@ class ZooKeeper(Cluster):
             }
             (data / "zoo.cfg").write_text("".join(f"{key}={value}\n" for key, value in (settings | members).items()))
             self.spawn(*java, "-cp", classpath, "org.apache.zookeeper.server.quorum.QuorumPeerMain", data / "zoo.cfg")
-        wait_for("all ZooKeeper servers", lambda: all("Mode: " in self.status(port) for port in self.ports))
+        wait_for("all ZooKeeper servers", self.is_serving)
+
+    def is_serving(self) -> bool:
+        with contextlib.suppress(OSError):
+            return all("Mode: " in self.status(port) for port in self.ports)
+        return False
 
     def status(self, port: int) -> str:
         return ask(port, b"srvr", until=b"Node count").decode()
@@ -282,7 +318,7 @@ class PostgreSQL(Cluster):
             self.program("initdb"), "--no-sync", "--auth=trust", "--username=postgres", "--locale=C", "n0", cwd=self.directory, user=user
         )
         with (self.directory / "n0/postgresql.conf").open("a") as settings:
-            settings.write(f"listen_addresses='{HOST}'\nunix_socket_directories=''\nshared_buffers=256MB\n")
+            settings.write(f"listen_addresses='{HOST}'\nunix_socket_directories=''\nshared_buffers=256MB\nmax_connections=300\n")
         self.spawn(self.program("postgres"), "-D", "n0", "-p", primary, "-c", "synchronous_standby_names=*", user=user)
         wait_for("PostgreSQL", lambda: self.answers("SELECT 1", "1"))
         backup = ["--pgdata=n1", "--write-recovery-conf", "--no-sync", "--checkpoint=fast"]

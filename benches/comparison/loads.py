@@ -11,7 +11,7 @@ from typing import Self
 
 from . import builds
 from .clusters import Cluster, RaftLock
-from .processes import HOST, WORK, CpuMeter, Failure, kill, output
+from .processes import HOST, WORK, CpuMeter, Failure, MainThreadMeter, kill, output
 
 RENEWED_LOCKS = 10_000
 #: Each lock is renewed after a third of its 30 s TTL.
@@ -53,11 +53,13 @@ class Driver:
         if (line := self.read_line(seconds + SLACK_SECS)) != "start":
             raise Failure(f"the load generator printed {line!r}")
 
-    def observe(self, cluster: Cluster, seconds: float) -> Figures:
-        """Waits for the end of the run that has just started."""
-        servers, client = CpuMeter(cluster.pids()), CpuMeter([self.process.pid])
-        count, took = map(float, self.read_line(seconds + SLACK_SECS).split())
-        return {"count": count, "secs": took, "server_cpu_s": servers.seconds(), "client_cpu_s": client.seconds()}
+    def observe(self, cluster: Cluster, seconds: float, leader: int | None = None) -> Figures:
+        """Waits for the end of the run that has just started. `leader` is the process ID of a server to measure separately."""
+        meters = {"server_cpu_s": CpuMeter(cluster.pids()), "client_cpu_s": CpuMeter([self.process.pid])}
+        if leader:
+            meters |= {"leader_cpu_s": CpuMeter([leader]), "main_thread_cpu_s": MainThreadMeter([leader])}
+        printed = dict(zip(("count", "secs", "acquire_s"), map(float, self.read_line(seconds + SLACK_SECS).split()), strict=False))
+        return printed | {name: meter.seconds() for name, meter in meters.items()}
 
     def finish(self) -> None:
         """Lets the generator close its sessions."""
@@ -85,10 +87,26 @@ def rate(run: Figures) -> Figures:
 
 
 def on_peer(cluster: Cluster, workload: str, callers: int, seconds: float) -> Figures:
-    arguments = [cluster.protocol, workload, callers, seconds, cluster.connections(workload, callers), *cluster.targets()]
-    with Driver([builds.peer_load(), *map(str, arguments)]) as driver:
+    return generate(cluster, workload, callers, seconds, cluster.connections(workload, callers), cluster.targets())
+
+
+def on_own_connections(cluster: Cluster, workload: str, callers: int, seconds: float) -> Figures:
+    """Each caller has its own connection to each server that gets the load."""
+    ports = cluster.targets()
+    leader = cluster.pids()[cluster.ports.index(ports[0])] if isinstance(cluster, RaftLock) else None
+    run = generate(cluster, workload, callers, seconds, callers * len(ports), [cluster.route(port) for port in ports], leader)
+    if cluster.targets() != ports:
+        raise Failure("the leader changed during the run")
+    return run
+
+
+def generate(
+    cluster: Cluster, workload: str, callers: int, seconds: float, connections: int, ports: list[int], leader: int | None = None
+) -> Figures:
+    """Runs the load generator in C."""
+    with Driver([builds.peer_load(), *map(str, [cluster.protocol, workload, callers, seconds, connections, *ports])]) as driver:
         driver.await_start(seconds)
-        run = driver.observe(cluster, seconds)
+        run = driver.observe(cluster, seconds, leader)
         driver.finish()
     return rate(run)
 
@@ -120,9 +138,9 @@ def hold(command: builds.Command, cluster: RaftLock, port: int, seconds: float) 
     return run | rates | {"value": run["server_cpu_s"] / run["secs"]}
 
 
-def with_many_locks(program: Path, workload: str, figure: str) -> float:
+def local_bench(program: Path, workload: str, figure: str, count: int = MANY_LOCKS) -> float:
     """One figure of a `raftlock bench` that starts its own servers."""
     WORK.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="data-", dir=WORK) as directory:
-        row = output(program, "bench", workload, "--local=3", f"--clients={MANY_LOCKS}", "--secs=1", "--json", cwd=directory)
+        row = output(program, "bench", workload, "--local=3", f"--clients={count}", "--secs=1", "--json", cwd=directory)
     return float(json.loads(row)[figure])

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 
+from .fleet import CONNECTIONS, FEW, FSYNC, LATENCIES, LOADED, ROUND_TRIP, SLOWDOWN
 from .record import Medians
 from .systems import GATEWAY, GATEWAY_CELL, HOT, PAIRS, RENEW, SHARED_GATEWAY
 
@@ -49,6 +50,13 @@ PEERS = {
 }
 WITHOUT_QUEUE = ("redlock", "waitaof", GATEWAY, SHARED_GATEWAY)
 COLUMNS = PAIRS[::-1]
+FLEET_TITLES = {
+    "stream": "**RaftLock, session streams**",
+    "stream-2-threads": "**RaftLock, session streams, `--threads 2`**",
+    "json": "**RaftLock, JSON**",
+    "json-2-threads": "**RaftLock, JSON, `--threads 2`**",
+}
+FLEET_PEERS = ("redlock", "waitaof", "zookeeper", "postgresql", "etcd")
 
 
 def section(results: Medians) -> str:
@@ -56,7 +64,10 @@ def section(results: Medians) -> str:
         return "Not measured. Run `benches/compare` to add the comparison."
     versions, rounds, seconds = results.comparison["versions"], len(results.comparison["rounds"]), results.comparison["secs"]
     callers = [cell.split(":")[1] for cell in COLUMNS]
-    cpu = [[title, *(figure(results, name, cell, "server_us_per_pair") for cell in COLUMNS)] for name, title in TITLES.items()]
+    cpu, client_cpu = (
+        [[title, *(figure(results, name, cell, cost) for cell in COLUMNS)] for name, title in TITLES.items()]
+        for cost in ("server_us_per_pair", "client_us_per_pair")
+    )
     setups = [["RaftLock", "Three servers", "Consensus, automatic failover, fencing token, FIFO queue"]]
     setups += [[f"{TITLES[name]} ({versions[name]})" if name in versions else TITLES[name], *texts] for name, texts in PEERS.items()]
     cores = results.get("go", RENEW)
@@ -71,6 +82,10 @@ Pairs per second, by the number of concurrent callers, each with its own lock. T
 CPU time per pair in µs, summed over all servers:
 
 {table(["System", *callers], cpu)}{renewals}
+
+The client's CPU time per pair in µs. For the other systems, the client is the load generator in C.
+
+{table(["System", *callers], client_cpu)}
 
 {table(["System", "Setup", "Guarantee for a granted lock"], setups)}
 
@@ -101,6 +116,43 @@ A pair is `SET NX PX` and a compare-and-delete script, as the Redis lock librari
 {table(["System", "Pairs/s", "CPU time per pair in µs"], rows)}
 
 The systems take turns in {rounds} rounds of {seconds:g} s, all with the load generator in C."""
+
+
+def fleet_section(results: Medians) -> str:
+    """Empty until `benches/compare fleet` has run."""
+    if not results.comparison:
+        return ""
+    versions, rounds, seconds = results.comparison["versions"], len(results.comparison["rounds"]), results.comparison["secs"]
+    titles = FLEET_TITLES | {name: f"{TITLES[name]} ({versions[name]})" if name in versions else TITLES[name] for name in FLEET_PEERS}
+    few, many, rate = (f"{int(cell.split(':')[1]):,}" for cell in (*CONNECTIONS, LOADED))
+    figures = ("value", "server_us_per_pair", "client_us_per_pair")
+    header = ["System", *(f"{name}, {count}" for name in ("Pairs/s", "Server CPU", "Client CPU") for count in (few, many))]
+    pairs = [[title, *(figure(results, name, cell, each) for each in figures for cell in CONNECTIONS)] for name, title in titles.items()]
+    costs = ("leader_us_per_pair", "main_thread_us_per_pair")
+    leader = [[title, *(figure(results, name, FEW, cost) for cost in costs)] for name, title in FLEET_TITLES.items()]
+    latency = [[titles[name], *(figure(results, f"{name}-delayed", cell) for cell in LATENCIES)] for name in ("stream", "redlock", "etcd")]
+    return f"""
+
+### Many connections
+
+{few} or {many} connections to the leader, without TLS, each with one caller and its own lock. Redlock has that many connections to each server.
+JSON is one `Lock` call and one `Unlock` call over HTTP/1.1. CPU time is in µs per pair, and is summed over all servers.
+
+{table(header, pairs)}
+
+The leader's CPU time per pair in µs, with {few} connections. The main thread runs Raft and the lock table, so it limits a cluster on any number
+of cores. With one thread, the default on two cores, it also serves the connections.
+See [Sizing for many clients](../docs/operations/deploying.md#sizing-for-many-clients).
+
+{table(["System", "All threads", "Main thread"], leader)}
+
+Median acquire latency in ms, with a round-trip time of {ROUND_TRIP * 1e3:g} ms between any two machines and {FSYNC * 1e3:g} ms per fsync. \
+The load has Poisson arrivals.
+It is measured with {SLOWDOWN} times these delays at 1/{SLOWDOWN} of the rate, and divided by {SLOWDOWN}, so it leaves out most CPU time.
+
+{table(["System", "Idle", f"At {rate} pairs/s"], latency)}
+
+The systems take turns in {rounds} rounds of about {seconds:g} s per cell, all with the load generator in C."""
 
 
 def throughput(results: Medians, systems: Iterable[str]) -> str:

@@ -1,12 +1,15 @@
 """Child processes, their CPU time, and ports for them."""
 
 import contextlib
+import http.client
 import itertools
 import os
 import random
+import resource
 import signal
 import socket
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
@@ -26,6 +29,20 @@ T = TypeVar("T")
 
 class Failure(Exception):
     """A system cannot be built, started or measured."""
+
+
+#: What a missing program, a dead server or a garbled response raises.
+ERRORS = (Failure, OSError, ValueError, LookupError, subprocess.SubprocessError, http.client.HTTPException)
+
+
+def log(message: str) -> None:
+    print(time.strftime("%T"), message, file=sys.stderr, flush=True)
+
+
+def raise_descriptor_limit() -> None:
+    """Child processes inherit the limit."""
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def output(*command: object, timeout: float = 600, **options: Any) -> str:
@@ -99,3 +116,10 @@ class CpuMeter:
                 # The clock that clock_getcpuclockid(3) returns. /proc/PID/stat has a resolution of only 10 ms.
                 times[pid] = time.clock_gettime(~pid << 3 | 2)
         return times
+
+
+class MainThreadMeter(CpuMeter):
+    """Counts only the main thread of each process."""
+
+    def read(self) -> dict[int, float]:
+        return {pid: int(Path(f"/proc/{pid}/task/{pid}/schedstat").read_text().split()[0]) / 1e9 for pid in self.pids}

@@ -15,6 +15,8 @@ RESULTS = ROOT / "benches/results.json"
 KEY = "comparison"
 #: The step of `benches/compare gateway`.
 GATEWAY_KEY = "gateway"
+#: The step of `benches/compare fleet`.
+FLEET_KEY = "fleet"
 
 
 class Row(TypedDict):
@@ -48,7 +50,7 @@ class Medians:
 
     def get(self, system: str, cell: str, figure: str = "value") -> float | None:
         """The median of the runs that succeeded."""
-        values = [row["figures"][figure] for row in self.runs(system, cell) if "figures" in row]
+        values = [figure_of(row["figures"], figure) for row in self.runs(system, cell) if "figures" in row]
         return statistics.median(values) if values else None
 
     def failures(self) -> list[str]:
@@ -61,6 +63,13 @@ class Medians:
         runs = self.runs(system, cell)
         count = sum("error" in row for row in runs)
         return f"{count} of {len(runs)} runs failed" if count else ""
+
+
+def figure_of(figures: dict[str, float], name: str) -> float:
+    """A recorded figure, or `X_us_per_pair` for a recorded `X_cpu_s`."""
+    if name in figures:
+        return figures[name]
+    return figures[name.replace("_us_per_pair", "_cpu_s")] / figures["count"] * 1e6
 
 
 def of_gateway(steps: dict[str, Any]) -> Medians:

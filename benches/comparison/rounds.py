@@ -1,22 +1,13 @@
 """Measures the systems in turn. A failure becomes a row with an error, and the other measurements continue."""
 
 import contextlib
-import http.client
-import subprocess
-import sys
-import time
 from collections.abc import Callable, Iterator
 from functools import partial
 
 from .loads import Figures
-from .processes import Failure
+from .processes import ERRORS, Failure, log
 from .record import Comparison, Row, occasion
-from .systems import THROUGHPUT, System
-
-#: What a missing program, a dead server or a garbled response raises.
-ERRORS = (Failure, OSError, ValueError, LookupError, subprocess.SubprocessError, http.client.HTTPException)
-#: The share of the warm-up for each kind of load, so that the code for all of them is compiled.
-WARM_UP = (("pairs", 256, 0.3), ("pairs", 8, 0.1), ("hot", 64, 0.15), ("pairs", 1, 0.1), ("pairs", 64, 0.25))
+from .systems import System, is_load
 
 
 def run(systems: list[System], rounds: int, seconds: float, warm_factor: float) -> Comparison:
@@ -43,18 +34,19 @@ def prepare(system: System, warm_factor: float) -> str | None:
     """Builds and warms up a system. Returns the error, if any."""
     try:
         system.build()
-        if system.warm_secs and warm_factor and any(cell in THROUGHPUT for cell in system.cells):
+        if system.warm_secs and warm_factor and any(map(is_load, system.cells)):
             log(f"warming up {system.name}")
             with system.turn() as load:
-                for workload, callers, share in WARM_UP:
+                for workload, callers, share in system.warm_up:
                     load(workload, callers, system.warm_secs * warm_factor * share)
+            system.is_warm = True
     except ERRORS as error:
         return describe(error)
     return None
 
 
 def throughput(system: System, seconds: float) -> Iterator[Row]:
-    cells = [cell for cell in system.cells if cell in THROUGHPUT]
+    cells = [cell for cell in system.cells if is_load(cell)]
     if not cells:
         return
     with contextlib.ExitStack() as stack:
@@ -69,7 +61,7 @@ def throughput(system: System, seconds: float) -> Iterator[Row]:
 
 
 def other_cells(system: System, seconds: float) -> Iterator[Row]:
-    return (attempt(system, cell, partial(system.measure_alone, cell, seconds)) for cell in system.cells if cell not in THROUGHPUT)
+    return (attempt(system, cell, partial(system.measure_alone, cell, seconds)) for cell in system.cells if not is_load(cell))
 
 
 def attempt(system: System, cell: str, measure: Callable[[], Figures]) -> Row:
@@ -88,7 +80,3 @@ def failed(system: System, cell: str, error: str) -> Row:
 
 def describe(error: Exception) -> str:
     return " ".join((str(error) if isinstance(error, Failure | OSError) else repr(error)).split())
-
-
-def log(message: str) -> None:
-    print(time.strftime("%T"), message, file=sys.stderr, flush=True)

@@ -34,10 +34,24 @@ JSON_CLIENTS: dict[str, tuple[Callable[[Version], Command], float]] = {
 Load = Callable[[str, int, float], Figures]
 
 
+def is_load(cell: str) -> bool:
+    """Whether the cell is `WORKLOAD:COUNT`. Such cells share the cluster of a turn."""
+    return ":" in cell
+
+
 class System:
     """One row. Nothing of it uses CPU time outside its turns."""
 
     warm_secs = 0.0
+    #: The share of the warm-up for each kind of load, so that the code for all of them is compiled.
+    warm_up: Sequence[tuple[str, int, float]] = (
+        ("pairs", 256, 0.3),
+        ("pairs", 8, 0.1),
+        ("hot", 64, 0.15),
+        ("pairs", 1, 0.1),
+        ("pairs", 64, 0.25),
+    )
+    is_warm = False
 
     def __init__(self, name: str, cells: Sequence[str]) -> None:
         self.name, self.cells, self.version = name, list(cells), ""
@@ -52,7 +66,7 @@ class System:
         raise NotImplementedError
 
     def measure_alone(self, cell: str, seconds: float) -> Figures:
-        """Measures a cell that is not in THROUGHPUT, on a cluster of its own."""
+        """Measures a cell that is not a load, on a cluster of its own."""
         raise NotImplementedError
 
 
@@ -110,8 +124,8 @@ class RustClient(System):
 
     def measure_alone(self, cell: str, seconds: float) -> Figures:
         if cell == MEMORY:
-            return {"value": loads.with_many_locks(self.program, "held", "rss_bytes_per_lock")}
-        return {"value": loads.with_many_locks(self.program, "restart", "p50_us") / 1e6}
+            return {"value": loads.local_bench(self.program, "held", "rss_bytes_per_lock")}
+        return {"value": loads.local_bench(self.program, "restart", "p50_us") / 1e6}
 
 
 class OtherClient(System):

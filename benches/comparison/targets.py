@@ -1,11 +1,15 @@
-"""Our performance targets against the peers and against release 31d5096. They are for contributors, so RESULTS.md does not show them."""
+"""Our performance targets against the peers and against a release. They are for contributors, so RESULTS.md does not show them.
+
+The release is 31d5096 for the comparison, and b0a9be4 for `benches/compare fleet`.
+"""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from .fleet import APIS, CONNECTION_MEMORY, CONNECTIONS, FEW, IDLE, LOADED, PYTHON_PAIRS, RUST_PAIRS
 from .page import grouped, table
-from .record import KEY, Medians, of_gateway
+from .record import FLEET_KEY, KEY, Medians, of_gateway
 from .systems import GATEWAY, GATEWAY_CELL, HOT, JSON_CLIENTS, MEMORY, RELEASED_GATEWAY, RENEW, RESTART, SHARED_GATEWAY, THROUGHPUT
 
 #: "Level with" another system, and "ahead of" it.
@@ -23,14 +27,16 @@ class Target:
     required: float | None = None
     target: float | None = None
     figure: str = "value"
+    #: The cell of `against`, if it is another one.
+    against_cell: str = ""
 
     def is_cost(self) -> bool:
-        return self.figure != "value" or self.cell not in THROUGHPUT
+        return self.figure != "value" or self.cell not in (*THROUGHPUT, *CONNECTIONS)
 
     def verdict(self, ratio: float | None, bound: float | None) -> str:
         if bound is None:
             return ""
-        text = f"{'≤' if self.is_cost() else '≥'} {bound:g}×"
+        text = f"{'≤' if self.is_cost() else '≥'} {bound:.3g}×"
         if ratio is None:
             return text
         return f"{text}: {'met' if (ratio <= bound if self.is_cost() else ratio >= bound) else '**missed**'}"
@@ -66,21 +72,43 @@ GATEWAY_TARGETS = [
 ]
 
 
-def report(steps: dict[str, Any]) -> str:
-    """Judges the steps of a results file."""
-    results = Medians(steps.get(KEY))
-    rows = [*judge(all_targets(results) if results.comparison else [], results), *judge(GATEWAY_TARGETS, of_gateway(steps))]
+def fleet_targets() -> Iterator[Target]:
+    for api in APIS:
+        # With one thread, the main thread also serves the connections.
+        yield Target(f"{api}-2-threads", FEW, f"released-{api}", required=1 / 3, target=1 / 6, figure="main_thread_us_per_pair")
+        for system in (f"{api}-2-threads", api):
+            yield Target(system, FEW, f"released-{api}", required=1.2, target=0.7, figure="leader_us_per_pair")
+    for cell in CONNECTIONS:
+        yield from (Target("stream", cell, peer, required=AHEAD, target=2) for peer in ("etcd", "zookeeper"))
+        yield Target("json", cell, "etcd", required=AHEAD)
+        yield Target("json", cell, "released-json", target=1.5)
+        yield Target("json", cell, "zookeeper", target=AHEAD)
+    yield Target("stream-delayed", LOADED, "released-stream-delayed", required=0.92)
+    yield Target("stream-delayed", LOADED, "etcd-delayed", required=AHEAD)
+    yield Target("stream-delayed", LOADED, "stream-delayed", target=1.15, against_cell=IDLE)
+    yield Target("python-threads", PYTHON_PAIRS, "released-python-threads", required=1.2, target=1.5)
+    yield from (Target("rust", cell, "released-rust", required=LEVEL) for cell in RUST_PAIRS)
+    yield from (Target("rust", cell, "released-rust", required=1.1) for cell in (MEMORY, CONNECTION_MEMORY))
+
+
+def report(steps: dict[str, Any], only_measured: bool = False) -> str:
+    """Judges the steps of a results file. `only_measured` omits the targets of the steps that it lacks."""
+    results, gateway, fleet = Medians(steps.get(KEY)), of_gateway(steps), Medians(steps.get(FLEET_KEY))
+    groups = [(all_targets(results), results), (iter(GATEWAY_TARGETS), gateway), (fleet_targets(), fleet)]
+    rows = [row for targets, medians in groups if medians.comparison or not only_measured for row in judge(targets, medians)]
     return table(["system", "cell", "against", "measured", "required", "target"], rows)
 
 
 def judge(targets: Iterable[Target], results: Medians) -> Iterator[list[str]]:
     for target in targets:
-        ours, theirs = (results.get(system, target.cell, target.figure) for system in (target.system, target.against))
-        failures = [f"{name}: {failed}" for name in (target.system, target.against) if (failed := results.failed(name, target.cell))]
+        sides = [(target.system, target.cell), (target.against, target.against_cell or target.cell)]
+        ours, theirs = (results.get(*side, target.figure) for side in sides)
+        failures = [f"{name}: {failed}" for name, cell in sides if (failed := results.failed(name, cell))]
         ratio, measured = None, "missing" if failures else "not measured"
         if ours is not None and theirs:
             ratio = ours / theirs
             measured = f"{grouped(ours)} : {grouped(theirs)} = {ratio:.2f}×"
-        cell = target.cell if target.figure == "value" else f"{target.cell}, server µs per pair"
+        cell = target.cell if target.figure == "value" else f"{target.cell}, {target.figure.replace('_us_', ' µs ').replace('_', ' ')}"
+        against = f"{target.against}, {target.against_cell}" if target.against_cell else target.against
         verdicts = [target.verdict(ratio, bound) for bound in (target.required, target.target)]
-        yield [target.system, cell, target.against, "; ".join([measured, *failures]), *verdicts]
+        yield [target.system, cell, against, "; ".join([measured, *failures]), *verdicts]

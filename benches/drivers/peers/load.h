@@ -7,17 +7,18 @@
 #include <stdlib.h>
 #include <string.h>
 
-// Redlock does not wait for its slowest server, so far more requests than callers can be pending on one connection.
-enum { CALLERS_MAX = 1024, PENDING_MAX = 1 << 16, BUFFER_BYTES = 1 << 20 };
+// Redlock has three connections for each caller.
+enum { CALLERS_MAX = 4096, CONNECTIONS_MAX = 3 * CALLERS_MAX, HEADERS_MAX = 8 };
 
 // One loop of acquire and release.
 typedef struct {
     int id;
     uint64_t pair;  // counts the pairs that it has begun
     char name[32];  // of its lock
+    double began;   // its current pair, if latency is measured
     // The protocol's state.
     int step, votes;
-    uint64_t lease;
+    uint64_t lease, token;
     char key[128];
 } Caller;
 
@@ -31,6 +32,10 @@ typedef struct {
     char *in, *out;
     Pending *pending;  // a ring of the unanswered requests, oldest first
     unsigned head, tail;
+    // HTTP/2: the newest stream, and HPACK's dynamic table.
+    uint32_t stream;
+    const char *headers[HEADERS_MAX];
+    int header_count;
 } Connection;
 
 // Only `acquire`, `release` and `parse` are required.
@@ -46,12 +51,12 @@ typedef struct {
 } Protocol;
 
 extern const Protocol floor_protocol, redis_protocol, gateway_protocol, waitaof_protocol, redlock_protocol;
-extern const Protocol etcd_protocol, zookeeper_protocol, postgresql_protocol;
+extern const Protocol etcd_protocol, zookeeper_protocol, postgresql_protocol, raftlock_stream_protocol, raftlock_json_protocol;
 
 // main.c
 extern Caller callers[CALLERS_MAX];
-extern Connection connections[CALLERS_MAX];
-extern int caller_count;
+extern Connection connections[CONNECTIONS_MAX];
+extern int caller_count, connection_count;
 extern bool is_hot;
 // The load starts when this many setup requests have been answered.
 extern int setups_pending;
@@ -60,6 +65,12 @@ void acquired(Caller *);
 void released(Caller *);
 
 // connection.c
+// The capacities of each connection.
+extern int buffer_bytes;
+extern unsigned pending_max;
+void allocate_buffers(void);
+// Takes the next connection that has output, or returns NULL. Its output must then be sent.
+Connection *next_unsent(void);
 _Noreturn void fail(const char *format, ...) __attribute__((format(printf, 1, 2)));
 void put(Connection *, const void *data, int length);
 void put8(Connection *, uint8_t);

@@ -1,27 +1,39 @@
-// A load generator for other lock services that costs as little CPU as possible: one thread, the raw wire protocols, and one write for
-// all waiting requests.
+// A load generator that costs as little CPU as possible: one thread, the raw wire protocols, and one write for all waiting requests of
+// a connection.
 //
-//     load PROTOCOL pairs|hot CALLERS SECONDS CONNECTIONS PORT...
+//     load PROTOCOL pairs|hot|latency[:RATE] CALLERS SECONDS CONNECTIONS PORT...
 //
 // It prints what ../README.md describes. It then keeps its connections until stdin closes, because PostgreSQL's CPU time is in
 // processes that exit with them.
 #include "load.h"
 
 #include <arpa/inet.h>
+#include <errno.h>
 #include <netinet/tcp.h>
 #include <sys/epoll.h>
 #include <time.h>
 #include <unistd.h>
 
+// Connections that are set up concurrently: fewer than any server's listen backlog.
+enum { CONNECTING_MAX = 48, EVENTS_MAX = 1024, LATENCIES_MAX = 1 << 20 };
+
 Caller callers[CALLERS_MAX];
-Connection connections[CALLERS_MAX];
-int caller_count, setups_pending;
+Connection connections[CONNECTIONS_MAX];
+int caller_count, connection_count, setups_pending;
 bool is_hot;
 
 static const Protocol *protocol;
-static int connection_count, running, epoll;
+static int epoll;
 static long pairs_done;
 static double deadline;
+// The callers that are not in a pair.
+static Caller *idle[CALLERS_MAX];
+static int idle_count;
+// Pairs per second of an open loop, or 0 for a closed loop.
+static double rate;
+static bool is_timed;
+static double latencies[LATENCIES_MAX];
+static int latency_count;
 
 static double now(void) {
     struct timespec time;
@@ -31,27 +43,34 @@ static double now(void) {
 
 static void begin_pair(Caller *caller) {
     caller->pair++;
+    if (is_timed) caller->began = now();
     protocol->acquire(caller);
 }
 
 Connection *connection_of(const Caller *caller) { return &connections[caller->id % connection_count]; }
 
-void acquired(Caller *caller) { protocol->release(caller); }
+void acquired(Caller *caller) {
+    if (is_timed && latency_count < LATENCIES_MAX) latencies[latency_count++] = now() - caller->began;
+    protocol->release(caller);
+}
 
 void released(Caller *caller) {
     pairs_done++;
-    if (now() < deadline) begin_pair(caller);
-    else running--;
+    if (!rate && now() < deadline) begin_pair(caller);
+    else idle[idle_count++] = caller;
 }
 
-static void send_all(Connection *to) {
-    if (protocol->before_send) protocol->before_send(to);
-    if (to->out_length && write(to->fd, to->out, to->out_length) != to->out_length) fail("cannot write to the server");
-    to->out_length = 0;
+static void send_all(void) {
+    for (Connection *to; (to = next_unsent());) {
+        if (protocol->before_send) protocol->before_send(to);
+        if (write(to->fd, to->out, to->out_length) != to->out_length) fail("cannot write to the server");
+        to->out_length = 0;
+    }
 }
 
 static void receive(Connection *from) {
-    int length = read(from->fd, from->in + from->in_length, BUFFER_BYTES - from->in_length), parsed = 0;
+    if (from->in_length == buffer_bytes) fail("the input buffer is full");
+    int length = read(from->fd, from->in + from->in_length, buffer_bytes - from->in_length), parsed = 0;
     if (length <= 0) fail("the server closed the connection");
     from->in_length += length;
     while (parsed < from->in_length && (length = protocol->parse(from, from->in + parsed, from->in_length - parsed))) parsed += length;
@@ -59,76 +78,108 @@ static void receive(Connection *from) {
     memmove(from->in, from->in + parsed, from->in_length);
 }
 
-static void exchange(void) {
-    static struct epoll_event events[CALLERS_MAX];
-    for (int i = 0; i < connection_count; i++) send_all(&connections[i]);
-    for (int i = 0, count = epoll_wait(epoll, events, CALLERS_MAX, -1); i < count; i++) receive(events[i].data.ptr);
+static void exchange(int timeout_ms) {
+    static struct epoll_event events[EVENTS_MAX];
+    send_all();
+    for (int i = 0, count = epoll_wait(epoll, events, EVENTS_MAX, timeout_ms); i < count; i++) receive(events[i].data.ptr);
+}
+
+// Starts pairs until the deadline, as a Poisson process: in each microsecond, one starts with the same probability.
+static void run_open_loop(void) {
+    for (double due = now();;) {
+        do due += 1e-6;
+        while (due < deadline && drand48() >= rate * 1e-6);
+        if (due >= deadline) return;
+        for (double wait; (wait = due - now()) > 0;) exchange(wait * 1e3 + 1);
+        if (!idle_count) fail("the server cannot sustain %g pairs per second with %d callers", rate, caller_count);
+        begin_pair(idle[--idle_count]);
+    }
 }
 
 static long run(double seconds) {
     deadline = now() + seconds;
-    running = caller_count;
-    pairs_done = 0;
-    for (int i = 0; i < caller_count; i++) begin_pair(&callers[i]);
-    while (running) exchange();
+    pairs_done = latency_count = 0;
+    if (rate) run_open_loop();
+    while (!rate && idle_count) begin_pair(idle[--idle_count]);
+    while (idle_count < caller_count) exchange(-1);
     return pairs_done;
+}
+
+static int ascending(const void *a, const void *b) { return (*(double *)a > *(double *)b) - (*(double *)a < *(double *)b); }
+
+static double median_latency(void) {
+    qsort(latencies, latency_count, sizeof *latencies, ascending);
+    return latencies[latency_count / 2];
 }
 
 static void connect_to(Connection *to, const char *port) {
     struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons(atoi(port)), .sin_addr = {htonl(INADDR_LOOPBACK)}};
     to->fd = socket(AF_INET, SOCK_STREAM, 0);
-    to->in = malloc(BUFFER_BYTES);
-    to->out = malloc(BUFFER_BYTES);
-    to->pending = calloc(PENDING_MAX, sizeof *to->pending);
-    if (connect(to->fd, (struct sockaddr *)&address, sizeof address)) fail("cannot connect to port %s", port);
+    if (to->fd < 0) fail("cannot open %d connections: %s; raise `ulimit -n`", connection_count, strerror(errno));
+    if (connect(to->fd, (struct sockaddr *)&address, sizeof address)) fail("cannot connect to port %s: %s", port, strerror(errno));
     setsockopt(to->fd, IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int));
     epoll_ctl(epoll, EPOLL_CTL_ADD, to->fd, &(struct epoll_event){.events = EPOLLIN, .data.ptr = to});
     if (protocol->open) protocol->open(to);
 }
 
+static void close_sessions(void) {
+    for (int i = 0; i < connection_count; i++) protocol->close(&connections[i]);
+    send_all();
+    for (int i = 0; i < connection_count; i++) {
+        if (read(connections[i].fd, connections[i].in, buffer_bytes) < 0) fail("cannot close the session");
+    }
+}
+
 static const Protocol *protocol_named(const char *name) {
-    const Protocol *all[] = {&floor_protocol,   &redis_protocol, &gateway_protocol,   &waitaof_protocol,
-                             &redlock_protocol, &etcd_protocol,  &zookeeper_protocol, &postgresql_protocol};
+    const Protocol *all[] = {&floor_protocol,           &redis_protocol,        &gateway_protocol,   &waitaof_protocol,
+                             &redlock_protocol,         &etcd_protocol,         &zookeeper_protocol, &postgresql_protocol,
+                             &raftlock_stream_protocol, &raftlock_json_protocol};
     for (size_t i = 0; i < sizeof all / sizeof *all; i++) {
         if (!strcmp(name, all[i]->name)) return all[i];
     }
     fail("unknown protocol: %s", name);
 }
 
-static int count_of(const char *text) {
+static int count_of(const char *what, const char *text, int most) {
     int count = atoi(text);
-    if (count < 1 || count > CALLERS_MAX) fail("callers and connections must be between 1 and %d, got %s", CALLERS_MAX, text);
+    if (count < 1 || count > most) fail("%s must be between 1 and %d, got %s", what, most, text);
     return count;
 }
 
 int main(int argc, char **argv) {
-    if (argc < 7) fail("usage: load PROTOCOL pairs|hot CALLERS SECONDS CONNECTIONS PORT...");
+    if (argc < 7) fail("usage: load PROTOCOL pairs|hot|latency[:RATE] CALLERS SECONDS CONNECTIONS PORT...");
     protocol = protocol_named(argv[1]);
     is_hot = !strcmp(argv[2], "hot");
-    caller_count = count_of(argv[3]);
+    is_timed = !strcmp(argv[2], "latency") || sscanf(argv[2], "latency:%lf", &rate) == 1;
+    if (!is_hot && !is_timed && strcmp(argv[2], "pairs")) fail("unknown workload: %s", argv[2]);
+    caller_count = count_of("callers", argv[3], CALLERS_MAX);
     double seconds = atof(argv[4]);
-    connection_count = count_of(argv[5]);
+    connection_count = count_of("connections", argv[5], CONNECTIONS_MAX);
 
+    srand48(getpid());
     epoll = epoll_create1(0);
-    for (int i = 0; i < caller_count; i++) {
+    allocate_buffers();
+    for (int i = caller_count - 1; i >= 0; i--) {
         callers[i].id = i;
         sprintf(callers[i].name, "lock%04d", is_hot ? 0 : i);
+        idle[idle_count++] = &callers[i];
     }
-    for (int i = 0; i < connection_count; i++) connect_to(&connections[i], argv[6 + i % (argc - 6)]);
-    while (setups_pending) exchange();
+    for (int i = 0; i < connection_count; i++) {
+        connect_to(&connections[i], argv[6 + i % (argc - 6)]);
+        while (setups_pending >= CONNECTING_MAX) exchange(-1);
+    }
+    while (setups_pending) exchange(-1);
 
     run(seconds / 10);
     puts("start");
     fflush(stdout);
     double began = now();
     long pairs = run(seconds);
-    printf("%ld %f\n", pairs, now() - began);
+    printf("%ld %f", pairs, now() - began);
+    if (is_timed) printf(" %f", median_latency());
+    puts("");
     fflush(stdout);
 
     getchar();
-    for (Connection *to = connections; protocol->close && to < connections + connection_count; to++) {
-        protocol->close(to);
-        send_all(to);
-        if (read(to->fd, to->in, BUFFER_BYTES) < 0) fail("cannot close the session");
-    }
+    if (protocol->close) close_sessions();
 }

@@ -5,13 +5,20 @@
 #include <inttypes.h>
 #include <unistd.h>
 
-// A pending request's tag has its step in the low bits, and its pair above them.
-enum { ACQUIRE, RELEASE, WAIT, WAITAOF, STEP_BITS = 2 };
+// The tag of a caller's request has its step in the low bits, and its pair above them.
+enum { ACQUIRE, RELEASE, WAIT, WAITAOF, PING, STEP_BITS = 3 };
 enum { REDLOCK_SERVERS = 3, REDLOCK_QUORUM = 2 };
 
 static void command(Connection *to, int count, const char **words) {
     put_text(to, "*%d\r\n", count);
     for (int i = 0; i < count; i++) put_text(to, "$%zu\r\n%s\r\n", strlen(words[i]), words[i]);
+}
+
+// The response shows that the server has accepted the connection.
+static void ping(Connection *to) {
+    command(to, 1, (const char *[]){"PING"});
+    expect(to, NULL, PING);
+    setups_pending++;
 }
 
 static uint64_t tag_of(const Caller *caller) { return caller->pair << STEP_BITS | caller->step; }
@@ -25,7 +32,8 @@ static void request(Caller *caller, int step, int servers) {
     sprintf(owner, "%" PRIu64, caller->pair);
     caller->step = step;
     caller->votes = 0;
-    for (Connection *to = connections; to < connections + servers; to++) {
+    Connection *first = connections + caller->id % (connection_count / servers) * servers;
+    for (Connection *to = first; to < first + servers; to++) {
         // DELEX, new in Redis 8.4, compares and deletes without a script.
         if (step == ACQUIRE) command(to, 6, (const char *[]){"SET", caller->key, owner, "NX", "EX", "30"});
         else command(to, 4, (const char *[]){"DELEX", caller->key, "IFEQ", owner});
@@ -83,7 +91,6 @@ const Protocol gateway_protocol = {.name = "gateway", .acquire = gateway_acquire
 // WAITAOF: one for all commands of a write. They count when the primary and one replica have fsynced them.
 
 static void waitaof_before_send(Connection *to) {
-    if (!to->out_length) return;
     // A replica reports an fsync only when it is asked again, or once a second. WAIT returns when it has the data, and WAITAOF asks again.
     command(to, 3, (const char *[]){"WAIT", "1", "0"});
     expect(to, NULL, WAIT);
@@ -92,27 +99,28 @@ static void waitaof_before_send(Connection *to) {
 }
 
 static int waitaof_parse(Connection *from, char *data, int length) {
-    static Caller *unsynced[CALLERS_MAX];
-    static int unsynced_count;
-    if (data[0] != '*') {
-        int used = success_length(data, length);
-        Caller *caller = used ? answered(from).caller : NULL;
-        if (caller) unsynced[unsynced_count++] = caller;
-        return used;
-    }
+    // The commands stay pending until the response to their WAITAOF.
+    if (data[0] != '*') return success_length(data, length);
     // The numbers of primaries and of replicas that have fsynced.
     const int used = sizeof "*2\r\n:1\r\n:1\r\n" - 1;
     if (length < used) return 0;
-    if (answered(from).tag != WAITAOF || data[5] == '0' || data[9] == '0') fail("WAITAOF responded with %.*s", used, data);
-    for (int i = 0; i < unsynced_count; i++) step_done(unsynced[i]);
-    unsynced_count = 0;
+    if (data[5] == '0' || data[9] == '0') fail("WAITAOF responded with %.*s", used, data);
+    for (Pending pending; (pending = answered(from)).tag != WAITAOF;) {
+        if (pending.caller) step_done(pending.caller);
+        else if (pending.tag == PING) setups_pending--;
+    }
     return used;
 }
 
 const Protocol waitaof_protocol = {
-    .name = "waitaof", .acquire = acquire, .release = release, .parse = waitaof_parse, .before_send = waitaof_before_send};
+    .name = "waitaof", .open = ping, .acquire = acquire, .release = release, .parse = waitaof_parse, .before_send = waitaof_before_send};
 
 // Redlock: asks all servers concurrently, and continues when a majority has responded.
+
+static void redlock_open(Connection *to) {
+    if (connection_count % REDLOCK_SERVERS) fail("connections must be a multiple of %d, got %d", REDLOCK_SERVERS, connection_count);
+    ping(to);
+}
 
 static void redlock_acquire(Caller *caller) { request(caller, ACQUIRE, REDLOCK_SERVERS); }
 
@@ -122,8 +130,10 @@ static int redlock_parse(Connection *from, char *data, int length) {
     int used = success_length(data, length);
     if (!used) return 0;
     Pending pending = answered(from);
-    if (pending.tag == tag_of(pending.caller) && ++pending.caller->votes == REDLOCK_QUORUM) step_done(pending.caller);
+    if (pending.tag == PING) setups_pending--;
+    else if (pending.tag == tag_of(pending.caller) && ++pending.caller->votes == REDLOCK_QUORUM) step_done(pending.caller);
     return used;
 }
 
-const Protocol redlock_protocol = {.name = "redlock", .acquire = redlock_acquire, .release = redlock_release, .parse = redlock_parse};
+const Protocol redlock_protocol = {
+    .name = "redlock", .open = redlock_open, .acquire = redlock_acquire, .release = redlock_release, .parse = redlock_parse};
