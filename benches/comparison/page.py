@@ -149,10 +149,12 @@ See [Sizing for many clients](../docs/operations/deploying.md#sizing-for-many-cl
 Median acquire latency in ms, with a round-trip time of {ROUND_TRIP * 1e3:g} ms between any two machines and {FSYNC * 1e3:g} ms per fsync. \
 The load has Poisson arrivals.
 It is measured with {SLOWDOWN} times these delays at 1/{SLOWDOWN} of the rate, and divided by {SLOWDOWN}, so it leaves out most CPU time.
+etcd's `--backend-batch-interval` is scaled with the delays.
 
 {table(["System", "Idle", f"At {rate} pairs/s"], latency)}
 
-The systems take turns in {rounds} rounds of about {seconds:g} s per cell, all with the load generator in C."""
+The systems take turns in {rounds} rounds of about {seconds:g} s per cell, all with the load generator in C, which shares the cores with the servers.
+ZooKeeper's JIT compiler warms up for less than a minute, so its results are lower bounds."""
 
 
 def throughput(results: Medians, systems: Iterable[str]) -> str:
