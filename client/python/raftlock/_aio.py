@@ -9,10 +9,10 @@ import itertools
 import sys
 import time
 import weakref
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeVar
 
 from . import _raftlock
-from ._base import ClientBase, GuardBase, LockBase, ends_block, log_lost_term, log_skipped_run
+from ._base import ClientBase, GuardBase, LockBase, ends_block, log_lost_term, log_skipped_run, rest_of_wait
 from ._types import AlreadyDone, LockInfo, LockLost, LockSummary, NotAcquired, Revocation, Unavailable
 
 if TYPE_CHECKING:
@@ -20,9 +20,19 @@ if TYPE_CHECKING:
     from types import FrameType
 
     from ._base import BlockExit, Seconds
+    from ._releases import Release, Releases
 
 T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
 P = ParamSpec("P")
+
+
+class _Pollable(Protocol[T_co]):
+    """A native call, or a background release."""
+
+    def poll(self, doorbell: _raftlock.Doorbell | None, number: int) -> tuple[T_co] | None: ...
+
+    def cancel(self) -> None: ...
 
 
 class _LoopDoorbell:
@@ -37,8 +47,13 @@ class _LoopDoorbell:
     def _rung(self) -> None:
         for number in self.doorbell.answer():
             future = self.waiting.pop(number, None)
-            if future is not None and not future.done():
-                future.set_result(None)
+            if future is not None:
+                _wake(future)
+
+
+def _wake(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)
 
 
 #: Only the loops and their calls keep the doorbells, so they end with their loops.
@@ -48,7 +63,7 @@ _doorbells: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, weakref.ref[_Lo
 class _LoopCall(Generic[T]):
     """A call that is polled in the running event loop."""
 
-    def __init__(self, call: _raftlock.Call[T]) -> None:
+    def __init__(self, call: _Pollable[T]) -> None:
         self._call = call
         self._loop = asyncio.get_running_loop()
         known = _doorbells.get(self._loop)
@@ -83,6 +98,20 @@ async def result(call: _raftlock.Call[T]) -> T:
         running.cancel()
 
 
+async def _wait_for_release(releases: Releases, release: Release) -> None:
+    running = _LoopCall(release)
+    try:
+        while not isinstance(answer := running.poll(), tuple):
+            timer = answer.get_loop().call_later(release.poll_interval(), _wake, answer)
+            try:
+                await answer
+            finally:
+                timer.cancel()
+        releases.remove(release)
+    finally:
+        running.cancel()
+
+
 async def _finished(output: object) -> Any:
     """Also takes functions that are no coroutines."""
     return await output if hasattr(output, "__await__") else output
@@ -97,8 +126,8 @@ class AsyncClient(ClientBase["AsyncLock"]):
     ...     await charge(token=guard.token)
     """
 
-    def _make_lock(self, names: tuple[str, ...], wait: Seconds | None, options: dict[str, Any]) -> AsyncLock:
-        return AsyncLock(self, names, wait, options)
+    def _make_lock(self, names: tuple[str, ...], wait: Seconds | None, options: dict[str, Any], background_release: bool) -> AsyncLock:
+        return AsyncLock(self, names, wait, options, background_release)
 
     async def once(
         self,
@@ -228,11 +257,20 @@ class AsyncLock(LockBase["AsyncGuard"]):
         """Like `acquire`, but raise `NotAcquired` if the lock is not granted within its `wait`."""
         return self._acquire(self._wait).__await__()
 
+    async def _request(self, wait: Seconds | None) -> AsyncGuard:
+        releases = self._client._releases
+        if releases.pending:
+            began = time.monotonic()
+            for release in releases.of(self._names):
+                await _wait_for_release(releases, release)
+            wait = rest_of_wait(wait, began)
+        return AsyncGuard(self._client, await result(self._ask(wait)), self._background_release)
+
     async def _acquire(self, wait: Seconds | None) -> AsyncGuard:
         caller = asyncio.current_task()
         if wait != 0:
             self._check_not_held(caller, None)
-        guard = AsyncGuard(self._client, await result(self._ask(wait)))
+        guard = await self._request(wait)
         self._keep_acquired(caller, guard)
         return guard
 
@@ -246,7 +284,7 @@ class AsyncLock(LockBase["AsyncGuard"]):
         return self._enter(frame, self._next_exit(frame))
 
     async def _enter(self, frame: FrameType, block_exit: BlockExit | None) -> AsyncGuard:
-        guard = AsyncGuard(self._client, await result(self._ask(self._wait)))
+        guard = await self._request(self._wait)
         guard._loss = _Loss(guard)
         self._begin_block(frame, block_exit, guard)
         return guard
@@ -356,9 +394,15 @@ class AsyncGuard(GuardBase):
         await result(self._native.annotate(dict(metadata)))
 
     async def release(self) -> None:
-        """Release the lock and wait for confirmation. Raise `LockLost` if the lock was already lost."""
+        """
+        Release the lock and wait for confirmation, unless the lock has `background_release`. Raise `LockLost` if the lock was already
+        lost.
+        """
         self._forget()
-        await result(self._native.release())
+        if not self._background_release:
+            await result(self._native.release())
+        elif release := self._client._releases.start(self._native):
+            await _wait_for_release(self._client._releases, release)
 
     async def finish(self, keep: Seconds) -> None:
         """

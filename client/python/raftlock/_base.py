@@ -6,12 +6,14 @@ import copy
 import os
 import sys
 import threading
+import time
 import weakref
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from . import _raftlock
 from ._events import Reader, check_hook, start_client
+from ._releases import Releases
 from ._types import AlreadyDone, InvalidArgument, LockEvent, Revocation
 
 if TYPE_CHECKING:
@@ -96,6 +98,7 @@ class ClientBase(Generic[LockT]):
         check_hook(self._settings["on_event"])
         self._calls = native
         self._readers: list[Reader] = []
+        self._releases = Releases()
         clients.add(self)
 
     @property
@@ -129,6 +132,7 @@ class ClientBase(Generic[LockT]):
         lock_delay: Seconds | None = None,
         auto_renew: bool = True,
         max_hold: Seconds | None = None,
+        background_release: bool = False,
         **unknown: Never,
     ) -> LockT:
         """
@@ -144,6 +148,9 @@ class ClientBase(Generic[LockT]):
         - `auto_renew`: if `False`, the lease is only renewed when you call `extend`.
         - `max_hold`: the maximum hold time, counted from the grant. At the limit, the lock is lost with the cause `max_hold` and renewals
           stop. The lock is freed when you release it or its lease expires. Default: the client's `default_max_hold`; `math.inf` is unlimited.
+        - `background_release`: release without waiting for the cluster, so a loss that only the cluster has detected raises no `LockLost`.
+          `close`, interpreter exit and this client's next acquisition of the lock wait for the release. While 1,024 releases are pending,
+          further ones wait too. `finish` always waits.
         """
         if unknown:
             hint = "`wait` is how long to wait for the lock, and `ttl` is how long it stays held after a crash"
@@ -154,10 +161,12 @@ class ClientBase(Generic[LockT]):
             if not isinstance(name, str):
                 raise TypeError(f"lock name must be a str, not {type(name).__name__}. For several locks, use lock('a', 'b')")
         metadata = metadata or {}
-        if isinstance(metadata, str) or not all(isinstance(text, str) for pair in metadata.items() for text in pair):
+        if metadata and (isinstance(metadata, str) or not all(isinstance(text, str) for pair in metadata.items() for text in pair)):
             raise TypeError(f"metadata must be a dict with str keys and values, got {metadata!r}")
         if permits is not None and not isinstance(permits, tuple):
             raise TypeError(f"permits must be a tuple, such as (1, 4) for one of four permits, got {permits!r}")
+        if not isinstance(background_release, bool):
+            raise TypeError(f"background_release must be True or False, got {background_release!r}")
         if shared and permits is not None:
             raise InvalidArgument("shared and permits are mutually exclusive")
         options = {
@@ -169,9 +178,9 @@ class ClientBase(Generic[LockT]):
             "permits": permits,
             "auto_renew": auto_renew,
         }
-        return self._make_lock(names, wait, options)
+        return self._make_lock(names, wait, options, background_release)
 
-    def _make_lock(self, names: tuple[str, ...], wait: Seconds | None, options: dict[str, Any]) -> LockT:
+    def _make_lock(self, names: tuple[str, ...], wait: Seconds | None, options: dict[str, Any], background_release: bool) -> LockT:
         raise NotImplementedError
 
     def _watch(self, name: str | None, prefix: str | None) -> _raftlock.Watch:
@@ -195,10 +204,11 @@ def _with_settings(made: type[ClientBase[Any]], settings: dict[str, Any]) -> Cli
 class GuardBase:
     """A held lock, which is renewed in the background until it is released."""
 
-    def __init__(self, client: ClientBase[Any], native: _raftlock.Guard) -> None:
+    def __init__(self, client: ClientBase[Any], native: _raftlock.Guard, background_release: bool) -> None:
         # So that the client still exists when Python ends, and frees the lock.
         self._client = client
         self._native = native
+        self._background_release = background_release
         # Where its lock has noted it, if it was acquired without a block.
         self._noted_in: dict[Any, object] = {}
         # The thread or task that has called `__enter__` itself.
@@ -293,11 +303,14 @@ _GONE = object()
 class LockBase(Generic[GuardT]):
     """A lock and its options. Threads and tasks can share a lock object; each acquires it independently."""
 
-    def __init__(self, client: ClientBase[Any], names: tuple[str, ...], wait: Seconds | None, options: dict[str, Any]) -> None:
+    def __init__(
+        self, client: ClientBase[Any], names: tuple[str, ...], wait: Seconds | None, options: dict[str, Any], background_release: bool
+    ) -> None:
         self._client = client
         self._names = names
         self._wait = wait
         self._options = options
+        self._background_release = background_release
         # The guards of blocks, with the frames that have entered them.
         self._blocks: dict[GuardT, object] = {}
         # The guards of `acquire` with the threads or tasks that have called it, and those of who calls `__enter__` himself, with his frame.
@@ -314,7 +327,7 @@ class LockBase(Generic[GuardT]):
 
     def _check_not_held(self, caller: object, frame: FrameType | None) -> None:
         """Who holds an exclusive lock and waits for it waits for himself. He is `caller`, or in a block that `frame` is in."""
-        if self._options["shared"] or self._options["permits"] is not None:
+        if not (self._blocks or self._acquired) or self._options["shared"] or self._options["permits"] is not None:
             return
         holders = [holder for guard, holder in {**self._blocks, **self._acquired}.items() if guard.held]
         while holders and caller not in holders and frame is not None:
@@ -395,6 +408,14 @@ acquired: set[GuardBase] = set()
 
 #: Clients to close when Python ends.
 clients: weakref.WeakSet[ClientBase[Any]] = weakref.WeakSet()
+
+
+def rest_of_wait(wait: Seconds | None, began: float) -> Seconds | None:
+    """What remains of a wait that began at this `time.monotonic` value. An invalid `wait` is left for the SDK to reject."""
+    seconds = wait.total_seconds() if wait is not None and hasattr(wait, "total_seconds") else wait
+    if isinstance(seconds, (int, float)) and seconds > 0:
+        return max(0, round(seconds - (time.monotonic() - began), 3))
+    return wait
 
 
 def log_skipped_run(done: AlreadyDone, period: Seconds) -> None:

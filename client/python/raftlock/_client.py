@@ -6,15 +6,14 @@ import atexit
 import contextlib
 import functools
 import math
-import select
 import sys
 import threading
 import time
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar
 
 from . import _raftlock
-from ._base import ClientBase, GuardBase, LockBase, clients, ends_block, log_lost_term, log_skipped_run
-from ._doorbell import POLL_INTERVAL, try_doorbell
+from ._base import ClientBase, GuardBase, LockBase, clients, ends_block, log_lost_term, log_skipped_run, rest_of_wait
+from ._doorbell import current_pool
 from ._events import wait_for_readers
 from ._types import AlreadyDone, ClientClosed, LockInfo, LockLost, LockSummary, NotAcquired, Unavailable
 
@@ -22,13 +21,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
     from ._base import Seconds
+    from ._releases import Release, Releases
 
 T = TypeVar("T")
 P = ParamSpec("P")
-
-
-#: Longest single wait in the system call, in seconds. It takes a 32-bit number of milliseconds.
-POLL_MAX = 1_000_000
 
 _local = threading.local()
 
@@ -49,26 +45,16 @@ def _check_ended(output: T) -> T:
     return output
 
 
-def _wait(doorbell: _raftlock.Doorbell | None, seconds: float) -> None:
-    """`select.poll` and `time.sleep` are looked up at each call, so that they may be gevent's."""
-    if doorbell is None:
-        time.sleep(min(seconds, POLL_INTERVAL))
-        return
-    readable = select.poll()
-    readable.register(doorbell.fileno(), select.POLLIN)
-    readable.poll(1000 * min(seconds, POLL_MAX))
-    doorbell.answer()
-
-
 def result(call: _raftlock.Call[T], until: float = math.inf) -> T:
     """Waits for the result of a call, and cancels the call if it is interrupted. `until` is a time of `time.monotonic`."""
-    doorbell = try_doorbell()
+    pool = current_pool()
+    doorbell = pool.take()
     try:
         while (answer := call.poll(doorbell, 0)) is None:
             left = until - time.monotonic()
             if left <= 0:
                 raise TimeoutError
-            _wait(doorbell, left)
+            pool.wait(doorbell, left)
         return answer[0]
     except ClientClosed:
         if _ends and threading.current_thread().daemon:
@@ -77,6 +63,18 @@ def result(call: _raftlock.Call[T], until: float = math.inf) -> T:
         raise
     finally:
         call.cancel()
+        pool.put(doorbell)
+
+
+def _wait_for_release(releases: Releases, release: Release) -> None:
+    pool = current_pool()
+    doorbell = pool.take()
+    try:
+        while release.poll(doorbell, 0) is None:
+            pool.wait(doorbell, release.poll_interval())
+        releases.remove(release)
+    finally:
+        pool.put(doorbell)
 
 
 class Client(ClientBase["Lock"]):
@@ -88,8 +86,8 @@ class Client(ClientBase["Lock"]):
     ...     charge(token=guard.token)
     """
 
-    def _make_lock(self, names: tuple[str, ...], wait: Seconds | None, options: dict[str, Any]) -> Lock:
-        return Lock(self, names, wait, options)
+    def _make_lock(self, names: tuple[str, ...], wait: Seconds | None, options: dict[str, Any], background_release: bool) -> Lock:
+        return Lock(self, names, wait, options, background_release)
 
     def once(
         self,
@@ -204,6 +202,7 @@ class Client(ClientBase["Lock"]):
         event hook to receive the queued events. Later calls raise `ClientClosed`.
         """
         result(self._close())
+        current_pool().idle.clear()
 
     def __enter__(self) -> Self:
         return self
@@ -215,12 +214,21 @@ class Client(ClientBase["Lock"]):
 class Lock(LockBase["Guard"]):
     """A lock, created by `Client.lock`. Use it as a context manager, as a decorator, or with `acquire` and `release`."""
 
+    def _request(self, wait: Seconds | None) -> Guard:
+        releases = self._client._releases
+        if releases.pending:
+            began = time.monotonic()
+            for release in releases.of(self._names):
+                _wait_for_release(releases, release)
+            wait = rest_of_wait(wait, began)
+        return Guard(self._client, result(self._ask(wait)), self._background_release)
+
     def __enter__(self) -> Guard:
         """Acquire the lock, or raise `NotAcquired` if it is not granted within its `wait`."""
         frame = sys._getframe(1)
         block_exit = self._next_exit(frame)
         self._check_not_held(None, frame)
-        guard = Guard(self._client, result(self._ask(self._wait)))
+        guard = self._request(self._wait)
         self._begin_block(frame, block_exit, guard)
         return guard
 
@@ -244,7 +252,7 @@ class Lock(LockBase["Guard"]):
         if wait != 0:
             self._check_not_held(caller, sys._getframe(1))
         try:
-            guard = Guard(self._client, result(self._ask(wait)))
+            guard = self._request(wait)
         except NotAcquired:
             return None
         self._keep_acquired(caller, guard)
@@ -321,9 +329,15 @@ class Guard(GuardBase):
         result(self._native.annotate(dict(metadata)))
 
     def release(self) -> None:
-        """Release the lock and wait for confirmation. Raise `LockLost` if the lock was already lost."""
+        """
+        Release the lock and wait for confirmation, unless the lock has `background_release`. Raise `LockLost` if the lock was already
+        lost.
+        """
         self._forget()
-        result(self._native.release())
+        if not self._background_release:
+            result(self._native.release())
+        elif release := self._client._releases.start(self._native):
+            _wait_for_release(self._client._releases, release)
 
     def finish(self, keep: Seconds) -> None:
         """

@@ -10,10 +10,12 @@ from conftest import SHORT_TTL, Program
 from raftlock_harness import WAIT_SECONDS, Cluster, until
 
 
-def test_a_thread_without_descriptors_learns_of_a_loss_and_can_release(servers: Cluster, name: str) -> None:
+@pytest.mark.parametrize("has_idle_doorbell", [False, True])
+def test_a_thread_without_descriptors_learns_of_a_loss_and_can_release(servers: Cluster, name: str, has_idle_doorbell: bool) -> None:
     source = f"""
 import resource
 kept, expiring = client.lock(name).acquire(), client.lock(name + "/short", ttl={SHORT_TTL}, auto_renew=False).acquire()
+if not {has_idle_doorbell}: raftlock._doorbell.current_pool().idle.clear()
 resource.setrlimit(resource.RLIMIT_NOFILE, (3, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
 is_lost = expiring.wait_until_lost()
 kept.release()
