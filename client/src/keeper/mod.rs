@@ -40,6 +40,7 @@ use crate::transport::{AcceptedStream, Conn, Connector, QueryAnswer};
 use crate::wire::{Attachment, Key, Number, OpError, ServerEvent, SessionId, millis};
 use calls::{Call, Timers};
 pub(crate) use command::{AcquireRequest, Acquired, KeeperCommand, KeeperHandle, ReplySender};
+use probe::Probe;
 use sessions::Sessions;
 use streams::{Need, ServerStreams};
 
@@ -78,6 +79,9 @@ const RENEWAL_SPREAD: f64 = 0.1;
 
 /// Most sessions in one renewal: far below the size limit of a message.
 const RENEWED_TOGETHER: usize = 1_000;
+
+/// With at most this many calls, the keeper checks in each turn whether any waits for the server. If none does, it needs no probe timer.
+const CALLS_SCANNED_MAX: usize = 8;
 
 /// The keeper's own number of a session. A session has it from the start; the cluster gives it a [`SessionId`] later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -254,8 +258,9 @@ impl Keeper {
         let now = self.now();
         let need = self.need_of_stream(now);
         let streams = self.streams.wakes_at(need);
-        let probe =
-            self.streams.current.as_ref().filter(|_| need.stream).and_then(|stream| stream.probe.wakes_at());
+        let probe = self.streams.current.as_ref().filter(|_| need.stream).map(|stream| &stream.probe);
+        let may_wait = || self.calls.len() > CALLS_SCANNED_MAX || self.calls.values().any(Call::is_pending);
+        let probe = probe.filter(|probe| !probe.is_at_rest() || may_wait()).and_then(Probe::wakes_at);
         let all = [
             self.sessions.wakes_at(),
             self.timers.first(),
@@ -275,7 +280,7 @@ impl Keeper {
         Need {
             held: held.min(),
             lease: self.sessions.iter().filter_map(|session| session.remaining(now)).min(),
-            leisure: self.leisure(now),
+            slack: self.slack(now),
             ..self.need_of_stream(now)
         }
     }
@@ -284,7 +289,7 @@ impl Keeper {
     fn need_of_stream(&self, now: Now) -> Need {
         let sessions = !self.sessions.is_empty();
         let stream = (sessions || self.calls.values().any(Call::needs_stream)) && !self.is_paused(now);
-        Need { now: now.at, stream, sessions, held: None, lease: None, leisure: Duration::ZERO }
+        Need { now: now.at, stream, sessions, held: None, lease: None, slack: Duration::ZERO }
     }
 
     /// Does what is due.
@@ -292,7 +297,7 @@ impl Keeper {
         let now = self.now();
         self.turn = now.boot;
         self.sessions.wake_due(now);
-        self.end_leisure_if_due(now);
+        self.end_delays_if_due(now);
         self.end_overdue_leases(now);
         self.end_overdue_holds(now);
         self.fire_timers(now);
@@ -413,9 +418,13 @@ impl Keeper {
     /// Queues the attachments that are due, and the operations of attached sessions.
     fn send(&mut self, now: Now) {
         let attachment = self.streams.current.as_ref().map(|stream| stream.id);
-        let (mut ops, is_paused) = (Vec::new(), self.is_paused(now));
+        let mut ops = Vec::new();
         for slot in self.sessions.awake() {
             let session = self.sessions.get_mut(slot).expect("it is awake");
+            let is_paused = self.paused_until.is_some();
+            if is_paused {
+                session.skip_attach_timer(now);
+            }
             if let Some(attachment) = attachment.filter(|_| !is_paused && session.wants_attachment(now)) {
                 self.last_key += 1;
                 self.last_number += 1;
@@ -488,7 +497,7 @@ impl Keeper {
     /// of both may be left out. Other events count only on the stream in use: the resume has replaced what an older stream says. `effects` is empty before and after: one buffer serves a whole message.
     fn on_event(&mut self, now: Now, stream: Attachment, event: ServerEvent, effects: &mut Effects) {
         match event {
-            ServerEvent::Spread(spread) => self.advise_spread(spread),
+            ServerEvent::Spread(spread) => self.note_spread_hint(spread),
             ServerEvent::Renewed { sessions, number } => {
                 self.fade_spread();
                 for session in sessions {

@@ -51,6 +51,11 @@ impl Probe {
         }
     }
 
+    /// Whether only a waiting caller would cause a health check.
+    pub(super) fn is_at_rest(&self) -> bool {
+        self.asked_at.is_none() && self.running.is_none() && !self.is_suspect
+    }
+
     /// Whether the next step is due because a request has no response.
     pub(super) fn is_due_for_request(&self, now: Instant) -> bool {
         self.asked_at.is_some() && self.wakes_at().is_some_and(|at| at <= now)

@@ -1,7 +1,7 @@
 //! Keeps a large fleet from overloading the servers after a failover.
 //!
 //! If thousands of clients reconnect together, responses are late. Each client then suspects its server and dials more connections, until
-//! nobody is served in time. But a client that only holds locks needs no server before its next renewal. So if the leader advises a spread,
+//! nobody is served in time. But a client that only holds locks needs no server before its next renewal. So if the leader sends a spread hint,
 //! such an idle client pauses before it reconnects or resumes, and waits longer for responses.
 //!
 //! Only availability depends on this file: a lease ends at its deadline in any case. Any call of the application ends a pause.
@@ -16,22 +16,25 @@ use crate::lease::Now;
 /// The end of a lease, in which a client never delays anything. Enough to try several unresponsive servers.
 const RESERVE: Duration = Duration::from_secs(5);
 
-/// Bounds the advice of a server. A cluster has at most 65,536 streams.
+/// The longest pause, as a share of the time until the next renewal. The rest is for reconnecting before the lease is at risk.
+const PAUSE_SHARE_MAX: f64 = 0.9;
+
+/// Bounds the hint of a server. A cluster has at most 65,536 streams.
 const SPREAD_MAX: Duration = Duration::from_secs(60);
 
 impl Keeper {
-    /// A leader advises a spread. A lower advice takes effect gradually, because a new leader does not have all streams yet.
-    pub(super) fn advise_spread(&mut self, spread: Duration) {
+    /// A leader sends a spread hint. A smaller hint takes effect gradually, because a new leader does not have all streams yet.
+    pub(super) fn note_spread_hint(&mut self, spread: Duration) {
         self.streams.spread = self.streams.spread.max(spread.min(SPREAD_MAX));
     }
 
-    /// Called for each renewal, which the current advice follows.
+    /// Called for each renewal. A new hint follows it if the fleet is still large.
     pub(super) fn fade_spread(&mut self) {
         self.streams.spread /= 2;
     }
 
-    /// How much time this client can give to a busy cluster. Zero unless the client is idle. Reads all calls and sessions.
-    pub(super) fn leisure(&self, now: Now) -> Duration {
+    /// How long this client can safely wait for a busy cluster. Zero unless the client is idle. Reads all calls and sessions.
+    pub(super) fn slack(&self, now: Now) -> Duration {
         if self.streams.spread < Duration::from_millis(1) || self.calls.values().any(Call::is_pending) {
             return Duration::ZERO;
         }
@@ -45,24 +48,26 @@ impl Keeper {
     /// Starts a pause, unless one is running. Renewals are spread evenly over their interval already. So the pause is proportional to the time
     /// until the next renewal, and does not put the lease at risk.
     pub(super) fn pause_if_idle(&mut self, now: Now) {
-        let leisure = self.leisure(now);
-        if leisure.is_zero() || self.is_paused(now) {
+        let slack = self.slack(now);
+        if slack.is_zero() || self.is_paused(now) {
             return;
         }
-        let (spread, random) = (self.streams.spread, self.streams.random.around(leisure / 2, 1.0));
+        let (spread, random) = (self.streams.spread, self.streams.random.around(slack / 2, 1.0));
         let pauses = self.sessions.iter().map(|session| match session.until_renewal(now) {
-            Some(until) => until.mul_f64(spread.div_duration_f64(session.renewal_interval()).min(1.0)),
+            Some(until) => {
+                until.mul_f64(spread.div_duration_f64(session.renewal_interval()).min(PAUSE_SHARE_MAX))
+            }
             None => random,
         });
-        self.paused_until = pauses.min().map(|pause| now.at + pause.min(leisure));
+        self.paused_until = pauses.min().map(|pause| now.at + pause.min(slack));
     }
 
     /// Ends a pause that is over. If the application needs the cluster, or a lease has become short, also stops waiting for slow attempts.
-    pub(super) fn end_leisure_if_due(&mut self, now: Now) {
-        let is_urgent = (self.paused_until.is_some() || self.streams.has_patient_attempt())
-            && self.leisure(now).is_zero();
+    pub(super) fn end_delays_if_due(&mut self, now: Now) {
+        let is_urgent =
+            (self.paused_until.is_some() || self.streams.has_extended_attempt()) && self.slack(now).is_zero();
         if is_urgent {
-            self.streams.hurry(now.at);
+            self.streams.cancel_extensions(now.at);
         }
         if self.paused_until.take_if(|until| is_urgent || *until <= now.at).is_some() {
             self.sessions.wake_all();
@@ -75,9 +80,9 @@ impl Keeper {
 
     /// Gives overdue responses more time, once.
     pub(super) fn wait_longer_if_idle(&mut self, now: Now) {
-        let leisure = self.leisure(now);
-        if !leisure.is_zero() {
-            self.sessions.iter_mut().for_each(|session| session.wait_longer(now, leisure));
+        let slack = self.slack(now);
+        if !slack.is_zero() {
+            self.sessions.iter_mut().for_each(|session| session.wait_longer(now, slack));
         }
     }
 
@@ -85,7 +90,7 @@ impl Keeper {
     pub(super) fn skip_probe_if_idle(&mut self, now: Now) {
         let probe = self.streams.current.as_ref().map(|stream| &stream.probe);
         if probe.is_some_and(|probe| probe.is_due_for_request(now.at))
-            && self.leisure(now) > PROBE_DELAY
+            && self.slack(now) > PROBE_DELAY
             && let Some(stream) = &mut self.streams.current
         {
             stream.probe.heard(now.at);

@@ -15,7 +15,8 @@ use crate::transport::{Conn, Connector};
 /// Pause after a failed attempt, or after the end of a connection.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// Standby connections are spread over this many times the leader's advice, so that holders without any connection get in first.
+/// The mean delay of a standby connection, in multiples of the leader's hint. The delay is at least one hint, so that holders without any
+/// connection get in first.
 const SPREAD_FACTOR: u32 = 4;
 
 #[derive(Default)]
@@ -89,10 +90,10 @@ impl Standby {
         }
     }
 
-    /// Delays the next attempt if the leader has advised a spread.
+    /// Delays the next attempt if the leader has sent a spread hint.
     pub(super) fn postpone(&mut self, now: Instant, spread: Duration, random: &mut Random) {
         if !spread.is_zero() {
-            self.next_at = self.next_at.max(Some(now + random.around(spread * SPREAD_FACTOR / 2, 1.0)));
+            self.next_at = self.next_at.max(Some(now + random.around(spread * SPREAD_FACTOR, 0.75)));
         }
     }
 }

@@ -61,8 +61,8 @@ pub(super) struct Need {
     pub held: Option<(Duration, Duration)>,
     /// What is left of the lease that ends first, whether or not it holds a lock.
     pub lease: Option<Duration>,
-    /// How much time the client can give to a busy cluster: see `spread.rs`.
-    pub leisure: Duration,
+    /// How long the client can safely wait for a busy cluster: see `spread.rs`.
+    pub slack: Duration,
 }
 
 pub(super) struct OpenStream {
@@ -96,7 +96,7 @@ struct ConnectAttempt {
     started: Instant,
     /// How long until the attempt is overdue; `None` once it is.
     patience: Option<Duration>,
-    /// The patience without the client's leisure, if that has extended it.
+    /// The patience without the client's slack, if that has extended it.
     usual_patience: Option<Duration>,
     _task: AbortOnDropHandle<()>,
 }
@@ -127,7 +127,7 @@ pub(super) struct ServerStreams {
     lookups: Lookups,
     round_since: Option<Instant>,
     pub standby: Standby,
-    /// What the leader has advised: see `spread.rs`.
+    /// The leader's spread hint: see `spread.rs`.
     pub spread: Duration,
     pub send_queue: SendQueue,
     /// Counts streams and tasks.
@@ -271,10 +271,10 @@ impl ServerStreams {
         self.look_names_up();
         let Some(target) = chosen else { return };
         let conn = self.standby.take(&target);
-        let leisure = need.leisure.min(DIAL_LIMIT);
-        let usual_patience = (leisure > HEAD_START).then(|| self.patience(need));
-        let (patience, limit) = (self.patience(need).max(leisure), self.connect_timeout.max(DIAL_LIMIT));
-        self.next_try = Some(need.now + patience.min(HEAD_START.max(leisure)));
+        let slack = need.slack.min(DIAL_LIMIT);
+        let usual_patience = (slack > HEAD_START).then(|| self.patience(need));
+        let (patience, limit) = (self.patience(need).max(slack), self.connect_timeout.max(DIAL_LIMIT));
+        self.next_try = Some(need.now + patience.min(HEAD_START.max(slack)));
         self.endpoints.set_dialling(&target, true);
         let id = self.next_id();
         let (connector, to) = (self.connector.clone(), target.clone());
@@ -301,12 +301,12 @@ impl ServerStreams {
         });
     }
 
-    pub(super) fn has_patient_attempt(&self) -> bool {
+    pub(super) fn has_extended_attempt(&self) -> bool {
         self.attempts.iter().any(|attempt| attempt.usual_patience.is_some())
     }
 
     /// Takes back the extra time that an idle client gave its attempts.
-    pub(super) fn hurry(&mut self, now: Instant) {
+    pub(super) fn cancel_extensions(&mut self, now: Instant) {
         for attempt in &mut self.attempts {
             if let Some(usual) = attempt.usual_patience.take() {
                 attempt.patience = attempt.patience.map(|_| usual);

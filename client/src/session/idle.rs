@@ -18,6 +18,11 @@ impl ClientSession {
         Some(at - now.at)
     }
 
+    /// During a pause, an elapsed timer would wake the keeper again and again. The session is attached when the pause ends.
+    pub(crate) fn skip_attach_timer(&mut self, now: Now) {
+        self.attach_at.take_if(|at| *at <= now.at);
+    }
+
     /// Postpones the time limit for an overdue response, once.
     pub(crate) fn wait_longer(&mut self, now: Now, by: Duration) {
         if self.is_unanswered(now) && !std::mem::replace(&mut self.has_waited_longer, true) {

@@ -31,16 +31,15 @@ async fn holder(ttl: f64) -> Holder {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idle_holder_reconnects_when_its_renewal_is_due() {
+async fn an_idle_holder_reconnects_shortly_before_its_renewal_is_due() {
     let Holder { first, mut second, stream, guard, client: _client, .. } = holder(30.0).await;
     sleep(s(4.0)).await;
     first.set(State::Down);
     drop(stream);
     let failed = Instant::now();
-    sleep(s(5.0)).await;
-    assert_eq!(guard.state(), GuardState::Held);
     let mut next = second.stream().await;
-    assert!((s(5.9)..s(6.1)).contains(&failed.elapsed()), "{:?}", failed.elapsed());
+    assert!((s(5.3)..s(5.5)).contains(&failed.elapsed()), "{:?}", failed.elapsed());
+    assert_eq!(guard.state(), GuardState::Held, "the lease is not at risk");
     next.resumed(1, &[(1, 5)], &[]).await;
     assert_eq!(next.renew().await.sessions, [1]);
 }
@@ -56,6 +55,18 @@ async fn a_release_ends_the_pause_before_a_resume() {
     stream.resumed(1, &[(1, 5)], &[]).await;
     assert_eq!(stream.release().await.token, 5);
     assert!(released.elapsed() < s(0.01), "{:?}", released.elapsed());
+}
+
+/// With paused time, a keeper that spins would keep the clock from advancing.
+#[tokio::test(start_paused = true)]
+async fn a_resume_that_is_due_again_during_a_pause_waits_for_its_end() {
+    let Holder { mut stream, second, guard, client: _client, first: _first, .. } = holder(30.0).await;
+    second.set(State::Down);
+    stream.send(Event::Draining(v1::Draining {})).await;
+    stream.error(1, 0, raftlock_proto::reason::NOT_ATTACHED).await;
+    assert!(stream.is_quiet_for(s(8.0)).await);
+    stream.resumed(1, &[(1, 5)], &[]).await;
+    assert!(guard.is_held());
 }
 
 #[tokio::test(start_paused = true)]

@@ -18,7 +18,7 @@ use tower::{Layer, ServiceExt};
 
 use super::connection_limits::{Gate, LimitedConnection};
 use super::middleware::{Around, Inner};
-use super::pacing::{PEER_PATHS, Pacer};
+use super::pacing::PEER_PATHS;
 use super::port_threads::PortThreads;
 use super::serve::{self, HttpServer};
 use crate::net::Listen;
@@ -50,8 +50,8 @@ async fn serve_peer(
 ) {
     let forwards = Arc::new(Notify::new());
     let noted = forwards.clone();
-    // A pacer serves one thread, and the thread of this connection is not known yet.
-    let service = Around(Pacer::default().connection()).layer(service);
+    // A pacer serves one thread. If there are several, the thread of this connection is not known yet.
+    let service = Around(threads.only_pacer().unwrap_or_default().connection()).layer(service);
     let service = service.map_request(move |request: Request<Body>| {
         if is_for_clients(request.uri().path()) {
             noted.notify_one();

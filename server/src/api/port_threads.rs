@@ -32,6 +32,11 @@ impl PortThreads {
         PortThreads(runtimes.iter().map(thread).collect())
     }
 
+    /// The pacer of the only thread, if there is only one.
+    pub fn only_pacer(&self) -> Option<Pacer> {
+        if let [only] = &self.0[..] { Some(only.pacer.clone()) } else { None }
+    }
+
     /// The thread with the fewest open connections. Taking turns could put all long-lived connections on one thread, if health checks
     /// connect in between.
     pub fn least_loaded(&self) -> PortThread {

@@ -63,6 +63,8 @@ pub fn builder(streams: u32) -> HttpServer {
         .keep_alive_interval(PING)
         .keep_alive_timeout(PING)
         .max_concurrent_streams(streams)
+        // h2 counts these resets over the whole life of a connection, so a limit would eventually close that of a follower or a proxy.
+        .max_local_error_reset_streams(None)
         .initial_connection_window_size(2 * 256 * streams)
         .max_header_list_size(HEADER_BYTES_MAX);
     server

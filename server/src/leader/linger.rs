@@ -14,7 +14,7 @@ const TOLERANCE_MS: u64 = 500;
 /// A shorter wait would be noticeably longer than its caller asked for.
 const WAIT_MS_MIN: u64 = 1_000;
 
-/// An exclusive lock serves at most two waiters with the batches in flight, because each must learn of its grant first. So a later release takes a new waiter's command along.
+/// An exclusive lock serves at most two waiters with the batches in flight, because each must learn of its grant first. So a new waiter's command can share the batch of a later release.
 const QUEUE_LENGTH_MIN: usize = 4;
 
 /// Whether nobody is waiting for the outcome of this command yet.

@@ -5,6 +5,7 @@
 
 mod client_certificates;
 pub(crate) mod dns_cache;
+mod handshake_queue;
 pub(crate) mod tls;
 
 use std::fmt;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 
-use futures_util::FutureExt;
+use futures_util::{FutureExt, TryFutureExt};
 use raftlock::tls::{self, HTTP2, TlsFiles, TlsFolder};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, ReadBuf};
 use tokio_rustls::TlsAcceptor;
@@ -24,6 +24,7 @@ use tokio_rustls::rustls::{ClientConfig, Error, ServerConfig};
 
 use crate::config::{Config, ConfigError, peer_certificate_name};
 use crate::net::client_certificates::{self, NotesNames, SeenCertificates, names, with_shown_names};
+use crate::net::handshake_queue::HandshakeQueue;
 use crate::net::{BoxFuture, Connection, Listen, Net, RemoteEnd};
 use crate::system::log_throttle::{AUDIT, LogThrottle};
 use crate::system::threads::DedicatedRuntime;
@@ -115,7 +116,7 @@ impl NodeTls {
 
     /// A port whose connections use TLS.
     pub fn listen(self: &Arc<Self>, port: Box<dyn Listen>, callers: Callers) -> Box<dyn Listen> {
-        Box::new(TlsPort { port, tls: self.clone(), callers })
+        Box::new(TlsPort { port, tls: self.clone(), callers, queue: HandshakeQueue::default() })
     }
 
     /// A network on which this node reaches the others with TLS.
@@ -337,6 +338,7 @@ struct TlsPort {
     port: Box<dyn Listen>,
     tls: Arc<NodeTls>,
     callers: Callers,
+    queue: HandshakeQueue,
 }
 
 impl Listen for TlsPort {
@@ -349,6 +351,8 @@ impl Listen for TlsPort {
             let (stream, remote) = self.port.accept().await?;
             let (tls, callers, from) = (self.tls.clone(), self.callers, remote.clone());
             let accepted = tls.clone().accept(stream, callers, remote.clone());
+            let queued = self.queue.join();
+            let accepted = futures_util::future::lazy(|_| queued.start()).and_then(|()| accepted);
             let handshake = async move {
                 let mut counted = CountedHandshake { tls: tls.clone(), callers, result: "broken" };
                 let threads = match callers {

@@ -277,7 +277,7 @@ impl PeerLinks {
         let dialled = async move {
             match task.await {
                 Ok(dialled) => dialled,
-                // The server has been dropped, and so will the caller.
+                // The server has been dropped, and the caller will be too.
                 Err(_) => std::future::pending().await,
             }
         };

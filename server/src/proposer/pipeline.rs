@@ -1,6 +1,6 @@
 //! Decides how many batches may be in flight.
 //!
-//! Two always may: one on the disks, and one on its way there. Under moderate load on a real network, a command would then wait for a
+//! Two are always allowed: one on the disks, and one on its way there. Under moderate load on a real network, a command would then wait for a
 //! third of a commit before it is proposed. So the pipeline is deeper while its batches are small and recent. Under heavy load it stays
 //! shallow, because large batches cost less CPU time.
 

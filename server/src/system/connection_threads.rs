@@ -17,7 +17,7 @@ use super::mutex::lock;
 /// The longest that a busy thread defers a notification. Far below the 40 ms for which renewals wait anyway.
 const DEFERRAL_MAX: Duration = Duration::from_millis(8);
 
-/// How long a drop waits for each thread to close its connections. A blocked thread must not block the shutdown.
+/// How long a drop waits for a thread to close its connections. A blocked thread must not block the shutdown.
 const EXIT_LIMIT: Duration = Duration::from_secs(1);
 
 thread_local! {
@@ -61,7 +61,9 @@ impl Drop for ConnectionThreads {
             exited
         };
         for exited in self.0.drain(..).map(stop).collect::<Vec<_>>() {
-            let _ = lock(&exited).recv_timeout(EXIT_LIMIT);
+            if lock(&exited).recv_timeout(EXIT_LIMIT) == Err(mpsc::RecvTimeoutError::Timeout) {
+                return;
+            }
         }
     }
 }

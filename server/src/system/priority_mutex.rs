@@ -1,4 +1,4 @@
-//! A mutex that connection threads cannot keep from the thread that runs Raft.
+//! A mutex on which connection threads cannot starve the thread that runs Raft.
 //!
 //! A standard mutex is unfair: threads that lock it in quick succession can starve a sleeping thread for seconds. Here the thread that
 //! runs Raft waits for the current holder, and for at most one more.

@@ -1,4 +1,4 @@
-//! `serve --threads`: client traffic, whether direct or forwarded, is served beside the thread that runs Raft.
+//! `serve --threads`: client traffic, whether direct or forwarded, is served off the thread that runs Raft.
 
 #![cfg(target_os = "linux")]
 

@@ -1,7 +1,10 @@
 //! A fleet of SDK clients with mTLS and the default TTL keeps every lock through a leader crash and a rolling restart.
 //!
-//! `STORM_CLIENTS` sets the size of the fleet. The clients run in child processes, because each has two connections, and a process may
+//! `STORM_CLIENTS` sets the size of the fleet, and `RAFTLOCK_PROGRAM` the server binary. The clients run in child processes, because each has two connections, and a process may
 //! have only 20,000 descriptors. Each process connects from its own address.
+//!
+//! Each fault hits a settled fleet, in which nine of ten clients have their standby connection. Two cores that run the servers and all
+//! clients cannot complete 10,000 handshakes within a lease.
 
 #![cfg(target_os = "linux")]
 
@@ -17,13 +20,16 @@ use raftlock_harness::cluster::eventually;
 use tokio::net::TcpSocket;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use crate::support::{Processes, cpu_seconds, peak_memory};
+use crate::support::{Processes, chosen_program, cpu_seconds, peak_memory};
 
 const TEST: &str = "performance::storm::a_fleet_keeps_its_locks_through_a_leader_crash_and_a_rolling_restart";
 const FLEET_PROCESSES: usize = 4;
 
 /// Each process starts a client this often. A new client needs up to three handshakes.
 const START_INTERVAL: Duration = Duration::from_millis(16);
+
+/// A client of a large fleet opens its standby connection within 75 s, and may have to try twice.
+const SETTLE_LIMIT: Duration = Duration::from_secs(180);
 
 /// A part of the fleet.
 struct FleetProcess {
@@ -62,6 +68,8 @@ async fn run_fleet(settings: &str) {
         panic!("wrong settings: {settings}")
     };
     raftlock_server::host::raise_descriptors_max().expect("within the hard limit");
+    // Real clients have their own machines, and take no CPU time from the servers' handshake threads, which have this priority.
+    rustix::process::setpriority_process(None, 10).expect("a lower priority is allowed");
     let source = Ipv4Addr::new(127, 0, 1, 1 + number.parse::<u8>().expect("a number"));
     let mut environment = ClientEnvironment::production();
     environment.executor = Executor::Given(Arc::new(|keeper| drop(tokio::spawn(keeper))));
@@ -106,6 +114,17 @@ fn holders_after_renewal(fleet: &mut [FleetProcess]) -> usize {
     fleet.iter_mut().map(FleetProcess::report).sum()
 }
 
+async fn settle(fleet: &[FleetProcess], size: usize) {
+    let descriptors = |process: &FleetProcess| {
+        std::fs::read_dir(format!("/proc/{}/fd", process.child.id())).expect("it runs").count()
+    };
+    let began = Instant::now();
+    while fleet.iter().map(descriptors).sum::<usize>() < size + size * 9 / 10 {
+        assert!(began.elapsed() < SETTLE_LIMIT, "the clients did not open standby connections");
+        sleep(Duration::from_secs(2)).await;
+    }
+}
+
 async fn term(servers: &Processes) -> u64 {
     eventually("the leader's status", async || servers.status(servers.leader().await).await).await.term
 }
@@ -117,13 +136,20 @@ async fn a_fleet_keeps_its_locks_through_a_leader_crash_and_a_rolling_restart() 
         return run_fleet(&settings).await;
     }
     let size: usize = std::env::var("STORM_CLIENTS").map_or(10_000, |size| size.parse().expect("a number"));
-    let mut servers = Processes::start_with_tls(3, &[]).await;
+    let mut servers = Processes::of(3, &[]);
+    servers.certify("");
+    for at in 0..3 {
+        servers.nodes[at].program = Some(chosen_program());
+        servers.use_tls(at, &[]);
+        servers.spawn(at);
+    }
+    servers.ready().await;
     let (began, first_term) = (Instant::now(), term(&servers).await);
     let start = |number| FleetProcess::start(number, (size + number) / FLEET_PROCESSES, &servers);
     let mut fleet: Vec<FleetProcess> = (0..FLEET_PROCESSES).map(start).collect();
     assert_eq!(fleet.iter_mut().map(FleetProcess::report).sum::<usize>(), size);
-    let mut check = |step: &str| {
-        let holders = holders_after_renewal(&mut fleet);
+    let check = |fleet: &mut [FleetProcess], step: &str| {
+        let holders = holders_after_renewal(fleet);
         let cpu: f64 = fleet.iter().map(|process| cpu_seconds(process.child.id())).sum();
         println!(
             "{:.0?}, {step}: {holders} holders; the clients have used {cpu:.0} s of CPU time",
@@ -131,24 +157,25 @@ async fn a_fleet_keeps_its_locks_through_a_leader_crash_and_a_rolling_restart() 
         );
         assert_eq!(holders, size, "{step}");
     };
-    check("started");
+    check(&mut fleet, "started");
+    settle(&fleet, size).await;
     assert_eq!(term(&servers).await, first_term, "there was an election while the fleet started");
 
     let crashed = servers.leader().await;
     println!("the leader's peak memory: {} MiB", peak_memory(servers.pid(crashed)) >> 20);
     servers.kill(crashed);
     let mut expected_term = term(&servers).await;
-    check("leader killed");
+    check(&mut fleet, "leader killed");
     servers.spawn(crashed);
     servers.ready().await;
     assert_eq!(term(&servers).await, expected_term, "there was a further election");
 
-    // The server with no clients is first, so that every client moves at least once more.
-    for at in (0..3).map(|step| (crashed + step) % 3) {
+    for at in (1..=3).map(|step| (crashed + step) % 3) {
+        settle(&fleet, size).await;
         // A leader transfers its leadership, which takes one term.
         expected_term += u64::from(servers.leader().await == at);
-        servers.restart_with(at, None).await;
-        check(&format!("{} restarted", servers.nodes[at].name));
+        servers.restart_with(at, Some(chosen_program())).await;
+        check(&mut fleet, &format!("{} restarted", servers.nodes[at].name));
         assert_eq!(term(&servers).await, expected_term, "there was a further election");
     }
 }

@@ -1,0 +1,57 @@
+//! Sheds TLS handshakes that have waited too long for a thread.
+//!
+//! The threads take handshakes in FIFO order. Under sustained overload, they would always work on connections that are about to time out,
+//! and none would complete. Closing those connections before any cryptography keeps the queue short enough for the rest.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// A handshake passes through the queue twice, and must complete within 5 s.
+const WAIT_MAX: Duration = Duration::from_millis(1_500);
+
+/// If a shorter queue is slow, the machine is busy with other work, and shedding would not help.
+const LENGTH_MIN: usize = 128;
+
+/// Counts the handshakes that have not started.
+#[derive(Default)]
+pub struct HandshakeQueue(Arc<()>);
+
+pub struct QueuedHandshake {
+    queue: Arc<()>,
+    since: Instant,
+}
+
+impl HandshakeQueue {
+    pub fn join(&self) -> QueuedHandshake {
+        QueuedHandshake { queue: self.0.clone(), since: Instant::now() }
+    }
+}
+
+impl QueuedHandshake {
+    /// Leaves the queue. An error means that the connection should be closed.
+    pub fn start(self) -> io::Result<()> {
+        if Arc::strong_count(&self.queue) > LENGTH_MIN && self.since.elapsed() > WAIT_MAX {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "too many TLS handshakes are waiting"));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_old_handshakes_in_a_long_queue_are_shed() {
+        let queue = HandshakeQueue::default();
+        let mut old: Vec<_> = (0..1_000).map(|_| queue.join()).collect();
+        assert!(old.remove(0).start().is_ok(), "a burst is served");
+        tokio::time::advance(2 * WAIT_MAX).await;
+        assert!(queue.join().start().is_ok());
+        let started = old.into_iter().map(QueuedHandshake::start).filter(Result::is_ok).count();
+        assert_eq!(started, LENGTH_MIN - 1);
+    }
+}
