@@ -40,6 +40,7 @@ async fn an_idle_holder_reconnects_shortly_before_its_renewal_is_due() {
     let mut next = second.stream().await;
     assert!((s(5.3)..s(5.5)).contains(&failed.elapsed()), "{:?}", failed.elapsed());
     assert_eq!(guard.state(), GuardState::Held, "the lease is not at risk");
+    next.renews = false;
     next.resumed(1, &[(1, 5)], &[]).await;
     assert_eq!(next.renew().await.sessions, [1]);
 }
@@ -82,6 +83,7 @@ async fn a_short_lease_is_not_delayed() {
 #[tokio::test(start_paused = true)]
 async fn a_late_renewal_causes_no_connections_and_a_silent_server_is_still_left_in_time() {
     let Holder { net, mut second, mut stream, guard, client: _client, first: _first } = holder(30.0).await;
+    stream.renews = false;
     stream.renew().await;
     let dials = net.dials("a:1");
     sleep(s(8.0)).await;
@@ -95,11 +97,12 @@ async fn the_default_lease_still_survives_an_outage_of_18_seconds() {
     let Holder { first, mut second, stream, guard, client: _client, .. } = holder(30.0).await;
     sleep(s(9.9)).await;
     first.set(State::Down);
-    second.set(State::Down);
+    second.refuse(Some(tonic::Status::unavailable("no leader")));
     drop(stream);
     sleep(s(18.0)).await;
-    second.set(State::Up);
+    second.refuse(None);
     let mut next = second.stream().await;
+    next.renews = false;
     next.resumed(1, &[(1, 5)], &[]).await;
     let number = next.renew().await.number;
     next.renewed(number, &[1]).await;
