@@ -25,6 +25,7 @@
 //! peer_port          serves the peer port, and moves forwarded client traffic off Raft's thread
 //! retire             serves the client port, and asks clients to reconnect while this server is unready
 //! call_options       a call's deadline, and whether it may be forwarded
+//! grpc_timeout       parses the deadline
 //! batch_relay        forwards the operations of a batch together
 //! edge               clients' session streams, and the route from there to the leader
 //! relay              a follower's connection to the leader, for its clients' calls and streams
@@ -38,6 +39,7 @@ mod call_options;
 mod connection_jwt;
 pub mod connection_limits;
 pub mod edge;
+mod grpc_timeout;
 pub mod health;
 mod history;
 pub mod identify;

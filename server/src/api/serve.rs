@@ -23,8 +23,8 @@ use tonic::body::Body;
 use tonic::{Status, TimeoutExpired};
 use tower::ServiceExt;
 
-use super::call_options::deadline;
 use super::connection_limits::{Gate, HEADER_BYTES_MAX, LimitedConnection};
+use super::grpc_timeout::deadline;
 use super::middleware::{Answer, Inner, Step};
 use crate::leader::status;
 use crate::net::Listen;
