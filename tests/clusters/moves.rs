@@ -102,6 +102,7 @@ async fn a_node_that_names_a_wrong_address_stays_where_it_is() {
             tokio::time::sleep(PAUSE).await;
         }
     }
+    cluster.ready().await;
     cluster.kill(3 - leader - at).await;
     cluster.client(leader).await.lock(lock("k")).await.expect("two of three are enough");
     cluster.end().await;

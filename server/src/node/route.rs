@@ -69,7 +69,16 @@ async fn follow(
             moved = leadership.wait_for(has_moved) => if moved.is_err() { return },
             () = route_ended => {}
         }
+        // Connecting to the next leader can take seconds. Meanwhile, the old route would reject requests while the server reports ready.
+        if destination(&leadership.borrow()) != destination(&now) {
+            edge.set_route(Route::Nowhere(NoRouteReason::NoLeader));
+        }
     }
+}
+
+/// The leader's ID, and whether this server is the leader and serves.
+fn destination(leadership: &Leadership) -> (Option<u64>, bool) {
+    (leadership.leader.as_ref().map(|(id, _)| *id), leadership.serving.is_some())
 }
 
 /// Waits until `leader` has neither sent a heartbeat nor responded to a ping for `silence_max`. Either alone is not enough: pings

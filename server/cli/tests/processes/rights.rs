@@ -213,6 +213,7 @@ async fn a_client_reaches_only_its_own_locks_on_every_node_and_after_a_fail_over
         if !has_failed_over {
             nodes.kill(leader);
             nodes.leader().await;
+            nodes.ready().await;
         }
     }
     let mut billing = RawClient::new(&nodes, (leader + 1) % 3, "billing").await;

@@ -29,6 +29,28 @@ fn leadership_moves_to_the_named_voter_or_to_any_other() {
     });
 }
 
+/// The old leader misses the vote request, so it never sees a cluster without a leader.
+#[test]
+fn a_former_leader_is_not_ready_until_it_reaches_its_successor() {
+    scenario(async |cluster| {
+        let [old, new, _] = cluster.bootstrap().await;
+        let term = cluster.status(new).term;
+        let lose_vote_request = async {
+            cluster.until("the election starts", || cluster.status(new).term > term).await;
+            cluster.cut(old, new);
+            sleep(Duration::from_millis(5)).await;
+            cluster.heal();
+            cluster
+                .until("the successor is known", || cluster.status(old).leader_id == cluster.id(new))
+                .await;
+            assert!(!cluster.status(old).ready, "{old} can neither serve nor forward a request");
+        };
+        let (transferred, ()) = tokio::join!(cluster.change(old, transfer_to(new)), lose_vote_request);
+        transferred.expect("it is transferred");
+        cluster.until_ready().await;
+    });
+}
+
 #[test]
 fn a_server_that_has_just_restarted_takes_over() {
     scenario(async |cluster| {
