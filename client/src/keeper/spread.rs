@@ -60,6 +60,8 @@ impl Keeper {
             None => random,
         });
         self.paused_until = pauses.min().map(|pause| now.at + pause.min(slack));
+        // A TLS handshake costs more than a resume, so it waits until the fleet has resumed.
+        self.streams.standby.postpone(now.at, spread, &mut self.streams.random);
     }
 
     /// Ends a pause that is over. If the application needs the cluster, or a lease has become short, also stops waiting for slow attempts.

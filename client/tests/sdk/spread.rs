@@ -18,12 +18,16 @@ struct Holder {
 
 /// Holds a lock on the first of two servers, which has advised a spread of 10 s.
 async fn holder(ttl: f64) -> Holder {
+    holder_with(ttl, State::Up).await
+}
+
+async fn holder_with(ttl: f64, second_state: State) -> Holder {
     let net = Net::default();
     let (mut first, second) = (net.node("a:1"), net.node("b:1"));
     second.set(State::Down);
     let client = net.client("a:1,b:1");
     let mut stream = node_stream(&mut first, &client).await;
-    second.set(State::Up);
+    second.set(second_state);
     stream.send(Event::Spread(v1::ReconnectSpread { spread_ms: 10_000 })).await;
     let guard = stream.grant(&client, "k", s(ttl), 5).await;
     settle().await;
@@ -68,6 +72,24 @@ async fn a_resume_that_is_due_again_during_a_pause_waits_for_its_end() {
     assert!(stream.is_quiet_for(s(8.0)).await);
     stream.resumed(1, &[(1, 5)], &[]).await;
     assert!(guard.is_held());
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_standby_connection_is_opened_while_the_fleet_resumes() {
+    let Holder { net, mut stream, guard: _guard, client: _client, first: _first, second: _second } =
+        holder_with(30.0, State::Down).await;
+    let (began, dials) = (Instant::now(), net.dials("b:1"));
+    while began.elapsed() < s(80.0) {
+        stream.send(Event::Spread(v1::ReconnectSpread { spread_ms: 10_000 })).await;
+        stream.send(Event::Moved(v1::Moved {})).await;
+        stream.resumed(1, &[(1, 5)], &[]).await;
+        sleep(s(0.5)).await;
+    }
+    assert_eq!(net.dials("b:1"), dials);
+    for _ in 0..8 {
+        assert!(stream.is_quiet_for(s(9.0)).await);
+    }
+    assert!(net.dials("b:1") > dials);
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,7 +3,7 @@
 //! `STORM_CLIENTS` sets the size of the fleet, and `RAFTLOCK_PROGRAM` the server binary. The clients run in child processes, because each has two connections, and a process may
 //! have only 20,000 descriptors. Each process connects from its own address.
 //!
-//! Each fault hits a settled fleet, in which nine of ten clients have their standby connection. Two cores that run the servers and all
+//! Each fault hits a settled fleet, in which 99% of the clients have their standby connection. Two cores that run the servers and all
 //! clients cannot complete 10,000 handshakes within a lease.
 
 #![cfg(target_os = "linux")]
@@ -119,7 +119,7 @@ async fn settle(fleet: &[FleetProcess], size: usize) {
         std::fs::read_dir(format!("/proc/{}/fd", process.child.id())).expect("it runs").count()
     };
     let began = Instant::now();
-    while fleet.iter().map(descriptors).sum::<usize>() < size + size * 9 / 10 {
+    while fleet.iter().map(descriptors).sum::<usize>() < size + size * 99 / 100 {
         assert!(began.elapsed() < SETTLE_LIMIT, "the clients did not open standby connections");
         sleep(Duration::from_secs(2)).await;
     }
