@@ -45,6 +45,8 @@ async fn changes_of_the_cluster_are_logged_once_and_as_they_were_typed() {
     };
     change(&nodes, &["limits", "sessions_max", "5000"]).exits(0);
     change(&nodes, &["members", "voters", "1"]).exits(1);
+    nodes.until_logged("limits sessions_max 5000").await;
+    nodes.until_logged("this would leave a single voter").await;
     let logs = (0..3).map(|at| nodes.log(at)).collect::<String>();
     let lines: Vec<&str> = logs.lines().filter_map(|line| Some(line.split_once("request=")?.1)).collect();
     assert_eq!(lines.len(), 2, "{lines:?}");
@@ -72,6 +74,7 @@ async fn a_done_mark_that_a_shorter_period_clears_is_logged() {
     once("due --every 1d");
     once("early --every 1d --started-at 2h --id ann");
     once("early --every 1h --id bob");
+    nodes.until_logged("new_min_gap_ms=3000000").await;
     let log = nodes.log(0);
     let lines: Vec<&str> = log.lines().filter(|line| line.contains("done mark cleared early")).collect();
     let fields = ["name=\"early\"", "holder=\"ann\" by=\"bob\" min_gap_ms=72000000 new_min_gap_ms=3000000"];

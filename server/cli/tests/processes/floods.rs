@@ -141,6 +141,7 @@ async fn who_only_connects_takes_nobody_elses_place_and_is_shown_out() {
     serves(&address, [127, 0, 0, 2], "meanwhile").await;
     first_closed(&mut crowd, 400).await;
     serves(&address, HOME, "afterwards").await;
+    node.until_logged("rejecting connections from this address").await;
     let told = node.log(0).matches("rejecting connections from this address").count();
     assert_eq!(told, 1, "an operator reads of it once");
 

@@ -390,8 +390,7 @@ async fn a_token_that_is_taken_out_of_the_file_ends_its_clients() {
         assert!(log.contains("a new rights file is in use"), "{log}");
         assert!(!log.contains("rlk_"), "{log}");
     }
-    let denials = (0..3).filter(|at| nodes.log(*at).contains("refused address=127.0.0.1")).count();
-    assert!(denials > 0, "nobody logged it");
+    nodes.until_logged("refused address=127.0.0.1").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -581,5 +580,5 @@ async fn a_wrong_file_is_refused_at_the_start_and_without_effect_later() {
     let mut billing = RawClient::new(&nodes, 0, "billing").await;
     denied(billing.lock("x", "w").await);
     billing.lock("payment:1", "w").await.expect("the old file counts");
-    assert!(nodes.log(0).contains("the rights file is wrong"));
+    nodes.until_logged("the rights file is wrong").await;
 }

@@ -359,6 +359,12 @@ impl Processes {
         let path = self.dir.path().join(format!("{}.{}.log", node.name, node.starts));
         std::fs::read_to_string(path).unwrap_or_default()
     }
+
+    /// Waits until some server has logged `text`. A separate thread writes the log, so a line can appear after the response.
+    pub async fn until_logged(&self, text: &str) {
+        let is_logged = || (0..self.nodes.len()).any(|at| self.log(at).contains(text));
+        eventually(&format!("a server logs {text:?}"), async || is_logged().then_some(())).await;
+    }
 }
 
 impl NodeProcess {
