@@ -421,6 +421,17 @@ async fn floods_end_the_connection_and_cost_little_memory() {
 }
 
 #[tokio::test]
+async fn callers_that_cancel_together_keep_their_connection() {
+    let node = Processes::start_program(1, &[], crate::support::chosen_program()).await;
+    let canceled = (0..200).flat_map(|at| {
+        let begin = frame(HEADERS, END_HEADERS, stream_number(at), &grpc_headers(LOCK));
+        [begin, frame(RST_STREAM, 0, stream_number(at), &8u32.to_be_bytes())]
+    });
+    let heard = Raw::greet(&node.nodes[0].listen).await.flood(canceled).await;
+    assert!(!heard.hung_up && heard.goodbye.is_none(), "{heard:?}");
+}
+
+#[tokio::test]
 async fn streams_that_are_opened_and_say_nothing_cost_little_memory() {
     let node = Processes::start(1, &[]).await;
     let address = node.nodes[0].listen.clone();
