@@ -205,6 +205,7 @@ impl Load {
                             is_rejected = true;
                         }
                     }
+                    Event::Spread(_) => {}
                     // After an election, which the test reports.
                     other => return Err(format!("{other:?}").into()),
                 }
