@@ -368,6 +368,15 @@ fn stream_number(at: u32) -> u32 {
     2 * at + 1
 }
 
+/// The frames of `count` calls, each of which is canceled immediately.
+fn canceled_calls(count: u32) -> impl Iterator<Item = Vec<u8>> {
+    let headers = grpc_headers(LOCK);
+    (0..count).flat_map(move |at| {
+        let begin = frame(HEADERS, END_HEADERS, stream_number(at), &headers);
+        [begin, frame(RST_STREAM, 0, stream_number(at), &8u32.to_be_bytes())]
+    })
+}
+
 #[tokio::test]
 async fn streams_above_the_bound_are_refused_one_by_one() {
     let node = Processes::start(1, &[]).await;
@@ -393,11 +402,7 @@ async fn floods_end_the_connection_and_cost_little_memory() {
     let calmed = |heard: &Heard| heard.hung_up && heard.goodbye.is_none_or(|code| code == ENHANCE_YOUR_CALM);
     let headers = grpc_headers(LOCK);
 
-    let rapid = (0..100_000).flat_map(|at| {
-        let begin = frame(HEADERS, END_HEADERS, stream_number(at), &headers);
-        [begin, frame(RST_STREAM, 0, stream_number(at), &8u32.to_be_bytes())]
-    });
-    let heard = Raw::greet(&address).await.flood(rapid).await;
+    let heard = Raw::greet(&address).await.flood(canceled_calls(100_000)).await;
     assert!(calmed(&heard), "rapid reset: {heard:?}");
 
     let begin = frame(HEADERS, 0, 1, &headers);
@@ -422,12 +427,8 @@ async fn floods_end_the_connection_and_cost_little_memory() {
 
 #[tokio::test]
 async fn callers_that_cancel_together_keep_their_connection() {
-    let node = Processes::start_program(1, &[], crate::support::chosen_program()).await;
-    let canceled = (0..200).flat_map(|at| {
-        let begin = frame(HEADERS, END_HEADERS, stream_number(at), &grpc_headers(LOCK));
-        [begin, frame(RST_STREAM, 0, stream_number(at), &8u32.to_be_bytes())]
-    });
-    let heard = Raw::greet(&node.nodes[0].listen).await.flood(canceled).await;
+    let node = Processes::start(1, &[]).await;
+    let heard = Raw::greet(&node.nodes[0].listen).await.flood(canceled_calls(200)).await;
     assert!(!heard.hung_up && heard.goodbye.is_none(), "{heard:?}");
 }
 

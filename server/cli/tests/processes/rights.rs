@@ -386,8 +386,8 @@ async fn a_token_that_is_taken_out_of_the_file_ends_its_clients() {
     let next = new.lock("a").await.expect("the lock ended with its TTL");
     assert!(next.token() > guard.token());
     for at in 0..3 {
-        let log = nodes.log(at);
-        assert!(log.contains("a new rights file is in use"), "{log}");
+        let reloaded = async || Some(nodes.log(at)).filter(|log| log.contains("a new rights file is in use"));
+        let log = eventually("the server reloads the ACL file", reloaded).await;
         assert!(!log.contains("rlk_"), "{log}");
     }
     nodes.until_logged("refused address=127.0.0.1").await;

@@ -103,7 +103,7 @@ async fn elect_waits_for_a_key_that_is_not_in_the_file_yet() {
     let elect = Running::printing(elect);
     // Longer than any limit for the first connection.
     tokio::time::sleep(Duration::from_secs(12)).await;
-    assert!(nodes.log(0).contains("is not in the JWKS file"));
+    nodes.until_logged("is not in the JWKS file").await;
     publish(&files.jwks(), &[&old, &new]);
     elect.line(|line| (line == "elected").then_some(()));
 }
