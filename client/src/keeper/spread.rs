@@ -60,7 +60,7 @@ impl Keeper {
             None => random,
         });
         self.paused_until = pauses.min().map(|pause| now.at + pause.min(slack));
-        // A TLS handshake costs more than a resume, so it waits until the fleet has resumed.
+        // A TLS handshake costs more than a resume, so the standby connection waits until the fleet has resumed.
         self.streams.standby.postpone(now.at, spread, &mut self.streams.random);
     }
 

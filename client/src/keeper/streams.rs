@@ -255,7 +255,13 @@ impl ServerStreams {
             stream.better.is_some() || drains || stream.probe.is_suspect()
         });
         let needs_lookup = || self.endpoints.is_empty() && self.lookups.is_idle();
-        need.stream && leaves && (self.endpoints.has_idle(self.avoided().as_deref()) || needs_lookup())
+        // An idle client waits for a slow attempt, even if the old stream closes meanwhile.
+        let is_extended =
+            |attempt: &ConnectAttempt| attempt.patience.is_some() && attempt.usual_patience.is_some();
+        need.stream
+            && leaves
+            && !self.attempts.iter().any(is_extended)
+            && (self.endpoints.has_idle(self.avoided().as_deref()) || needs_lookup())
     }
 
     fn wants_standby(&self, need: Need) -> bool {
@@ -271,6 +277,8 @@ impl ServerStreams {
         self.look_names_up();
         let Some(target) = chosen else { return };
         let conn = self.standby.take(&target);
+        // A draining stream stays in use, so the standby connection would be replaced in the middle of the failover.
+        self.standby.postpone(need.now, self.spread, &mut self.random);
         let slack = need.slack.min(DIAL_LIMIT);
         let usual_patience = (slack > HEAD_START).then(|| self.patience(need));
         let (patience, limit) = (self.patience(need).max(slack), self.connect_timeout.max(DIAL_LIMIT));
