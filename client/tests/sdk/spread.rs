@@ -112,7 +112,7 @@ async fn leaving_a_draining_server_needs_no_new_connection() {
 
 #[tokio::test(start_paused = true)]
 async fn the_close_of_a_drained_stream_starts_no_second_attempt() {
-    let Holder { net, first, mut second, stream, guard, client: _client } = holder(30.0).await;
+    let Holder { net, first, mut second, mut stream, guard, client: _client } = holder(30.0).await;
     second.set(State::Slow(s(4.0)));
     stream.send(Event::Draining(v1::Draining {})).await;
     sleep(s(9.2)).await;
