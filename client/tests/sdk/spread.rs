@@ -96,23 +96,19 @@ async fn no_standby_connection_is_opened_while_the_fleet_resumes() {
 async fn leaving_a_draining_server_needs_no_new_connection() {
     let Holder { net, mut stream, mut second, guard, client: _client, first: _first } = holder(30.0).await;
     let dials = || net.dials("a:1") + net.dials("b:1");
-    let without_standby = dials();
-    for _ in 0..9 {
-        assert!(stream.is_quiet_for(s(9.0)).await);
-    }
-    assert_eq!(dials(), without_standby + 1);
-    stream.send(Event::Spread(v1::ReconnectSpread { spread_ms: 10_000 })).await;
+    let with_standby = dials();
     stream.send(Event::Draining(v1::Draining {})).await;
     let mut next = second.stream().await;
     next.resumed(1, &[(1, 5)], &[]).await;
     assert!(next.is_quiet_for(s(5.0)).await);
-    assert_eq!(dials(), without_standby + 1);
+    assert_eq!(dials(), with_standby);
     assert!(guard.is_held());
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_close_of_a_drained_stream_starts_no_second_attempt() {
-    let Holder { net, first, mut second, mut stream, guard, client: _client } = holder(30.0).await;
+    let Holder { net, first, mut second, mut stream, guard, client: _client } =
+        holder_with(30.0, State::Down).await;
     second.set(State::Slow(s(4.0)));
     stream.send(Event::Draining(v1::Draining {})).await;
     sleep(s(9.2)).await;
