@@ -210,7 +210,7 @@ impl Load {
                     other => return Err(format!("{other:?}").into()),
                 }
             }
-            if missing > 0 {
+            if missing > 0 || session == 0 {
                 continue;
             }
             if std::mem::take(&mut is_rejected) {
