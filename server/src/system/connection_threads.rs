@@ -17,6 +17,10 @@ use super::mutex::lock;
 /// The longest that a busy thread defers a notification. Far below the 40 ms for which renewals wait anyway.
 const DEFERRAL_MAX: Duration = Duration::from_millis(8);
 
+/// Every second poll goes to a task that another thread has woken, as Raft's thread does for each response. With tokio's default of 31, a
+/// renewal's response would wait for seconds behind those of a flood, in a queue that has no lanes.
+const REMOTE_WAKE_INTERVAL: u32 = 2;
+
 /// How long a drop waits for a thread to close its connections. A blocked thread must not block the shutdown.
 const EXIT_LIMIT: Duration = Duration::from_secs(1);
 
@@ -76,7 +80,9 @@ impl ConnectionThread {
         // The thread builds its own runtime. If the thread failed to start, dropping a runtime inside the caller's would panic.
         std::thread::Builder::new().name("raftlock-conn".into()).spawn(move || {
             let _exits = exits;
-            match Builder::new_current_thread().enable_all().on_thread_park(notify_now).build() {
+            let mut builder = Builder::new_current_thread();
+            builder.enable_all().on_thread_park(notify_now).global_queue_interval(REMOTE_WAKE_INTERVAL);
+            match builder.build() {
                 Ok(runtime) => {
                     let _ = started.send(Ok(runtime.handle().clone()));
                     runtime.block_on(run(stopped));
@@ -138,6 +144,22 @@ mod tests {
     use raftlock_harness::cluster::soon;
 
     use super::*;
+
+    #[test]
+    fn a_busy_thread_promptly_polls_the_tasks_that_other_threads_wake() {
+        let threads = ConnectionThreads::start(1).expect("a thread");
+        let (runtime, (polled, polls)) = (threads.runtimes().remove(0), mpsc::channel());
+        runtime.clone().spawn(async move {
+            let spawn = |count, is_remote| {
+                for polled in vec![polled.clone(); count] {
+                    runtime.spawn(async move { polled.send(is_remote) });
+                }
+            };
+            spawn(1_000, false);
+            std::thread::scope(|scope| drop(scope.spawn(|| spawn(20, true))));
+        });
+        assert_eq!(polls.iter().take(50).filter(|is_remote| *is_remote).count(), 20);
+    }
 
     #[tokio::test]
     async fn a_notification_is_deferred_and_arrives_even_if_the_thread_is_never_idle() {
