@@ -277,7 +277,7 @@ impl ServerStreams {
         self.look_names_up();
         let Some(target) = chosen else { return };
         let conn = self.standby.take(&target);
-        // A draining stream stays in use, so the standby connection would be replaced in the middle of the failover.
+        // A draining stream stays in use. Without this delay, the client would dial a new standby connection during the failover.
         self.standby.postpone(need.now, self.spread, &mut self.random);
         let slack = need.slack.min(DIAL_LIMIT);
         let usual_patience = (slack > HEAD_START).then(|| self.patience(need));

@@ -17,8 +17,8 @@ use super::mutex::lock;
 /// The longest that a busy thread defers a notification. Far below the 40 ms for which renewals wait anyway.
 const DEFERRAL_MAX: Duration = Duration::from_millis(8);
 
-/// Every second poll goes to a task that another thread has woken, as Raft's thread does for each response. With tokio's default of 31, a
-/// renewal's response would wait for seconds behind those of a flood, in a queue that has no lanes.
+/// How often, in polls, a busy thread checks tokio's global queue, through which the Raft thread wakes each request. With the default of 31,
+/// the response to a renewal would wait for seconds behind the responses to a flood.
 const REMOTE_WAKE_INTERVAL: u32 = 2;
 
 /// How long a drop waits for a thread to close its connections. A blocked thread must not block the shutdown.
