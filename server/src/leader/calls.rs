@@ -19,6 +19,7 @@ use crate::proposer::{CommandClass, CommandRefused};
 use crate::raft::random_u64;
 use crate::responses::streams::{CallAnswer, Caller, Origin};
 use crate::responses::{convert, schedule};
+use crate::system::wakeups;
 
 /// How long a call without a deadline waits for its outcome, in addition to the time that it asked to wait for the lock.
 pub const OUTCOME_WAIT: Duration = Duration::from_secs(10);
@@ -410,7 +411,7 @@ impl LocalLeader {
     }
 
     async fn settled(&self, outcome: oneshot::Receiver<CallAnswer>) -> Result<CallAnswer, Status> {
-        match outcome.await {
+        match wakeups::batched(outcome).await {
             Ok(CallAnswer::Outcome(Outcome::Rejected(rejection))) => Err(status::rejected(rejection)),
             Ok(CallAnswer::NotProposed) => Err(self.not_taken(CommandRefused::NotLeader)),
             Ok(CallAnswer::Unknown) | Err(_) => Err(status::outcome_unknown()),

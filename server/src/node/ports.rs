@@ -34,7 +34,7 @@ use crate::peers::links::PEER_MESSAGE_BYTES_MAX;
 
 /// Most calls that a client may cancel before the server has accepted them. More count as a rapid reset flood, and close the connection.
 /// The default of 20 is too low: when a busy server falls behind, all callers on a shared connection time out together.
-const CANCELED_UNREAD_MAX: usize = 256;
+const EARLY_CANCELLATIONS_MAX: usize = 256;
 
 /// Listens on `address`, which is the value of `field` in the configuration.
 pub async fn listen(net: &dyn Net, field: &'static str, address: &str) -> Result<Box<dyn Listen>, NodeError> {
@@ -105,7 +105,7 @@ pub async fn serve_public(
         .layer(Around(Identify { rights, edge: admin.edge.clone() }))
         .service(routes.prepare());
     let mut server = serve::builder(STREAMS_PER_CONNECTION_MAX);
-    server.http2().max_pending_accept_reset_streams(CANCELED_UNREAD_MAX);
+    server.http2().max_pending_accept_reset_streams(EARLY_CANCELLATIONS_MAX);
     server.http2().initial_stream_window_size(STREAM_WINDOW_BYTES);
     let threads = PortThreads::new(&connection_threads);
     let (ready, readiness) = watch::channel(false);

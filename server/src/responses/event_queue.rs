@@ -7,6 +7,7 @@
 //! made only when the client has taken the one before.
 
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -21,6 +22,7 @@ use crate::responses::convert::FRAME_BYTES;
 use crate::responses::resumed_session::ResumedSession;
 use crate::responses::stream_event::StreamEvent;
 use crate::system::mutex::lock;
+use crate::system::wakeups;
 
 /// Bytes that may wait for one client: many times the answers to one full message of requests. A client that is this far
 /// behind has stopped reading.
@@ -191,7 +193,7 @@ impl EventQueue {
             if let Some(next) = self.try_next() {
                 return next;
             }
-            pushed.await;
+            wakeups::batched(pin!(pushed)).await;
         }
     }
 

@@ -1,7 +1,8 @@
 //! The threads that serve client connections, so that sockets, TLS, HTTP and protobuf do not use the time of the thread that runs Raft.
 //!
-//! Each thread has a single-threaded runtime, and a connection stays on its thread. Tasks therefore run in FIFO order, which the pacing of
-//! requests relies on. A server without connection threads serves its clients on its own runtime.
+//! Each thread has a single-threaded runtime, and a connection stays on its thread. The tasks that a thread wakes itself therefore run in FIFO
+//! order, which the pacing of requests relies on.
+//! A server without connection threads serves its clients on its own runtime.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -13,12 +14,13 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::{Notify, oneshot};
 
 use super::mutex::lock;
+use super::wakeups;
 
 /// The longest that a busy thread defers a notification. Far below the 40 ms for which renewals wait anyway.
 const DEFERRAL_MAX: Duration = Duration::from_millis(8);
 
-/// How often, in polls, a busy thread checks tokio's global queue, through which the Raft thread wakes each request. With the default of 31,
-/// the response to a renewal would wait for seconds behind the responses to a flood.
+/// How often, in polls, a busy thread checks tokio's global queue, which has the wakeups that are not [`wakeups::batched`], such as those of
+/// reads. With the default of 31, such a wakeup can wait for seconds during a flood.
 const REMOTE_WAKE_INTERVAL: u32 = 2;
 
 /// How long a drop waits for a thread to close its connections. A blocked thread must not block the shutdown.
@@ -109,6 +111,7 @@ async fn run(stopped: oneshot::Receiver<Infallible>) {
     tokio::select! {
         _ = stopped => {}
         () = limit_deferrals => {}
+        () = wakeups::deliver() => {}
     }
 }
 

@@ -11,3 +11,4 @@ pub mod priority_mutex;
 pub mod recent;
 pub mod size;
 pub mod threads;
+pub mod wakeups;
