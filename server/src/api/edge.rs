@@ -308,7 +308,7 @@ impl Edge {
                 refused = &mut expelled => break Ending::Failed(status::access_refused(&refused)),
                 refused = &mut expired => break Ending::Failed(status::access_refused(&refused)),
                 Some(message) = async { cancels.as_mut()?.recv().await } => current.send(message).await,
-                message = incoming.message() => match message {
+                message = breaks.next_input(incoming.message()) => match message {
                     Ok(Some(mut message)) => match self.admit_all(requester, raft, &mut message, &mut place).await {
                         Ok(answers) => {
                             answers.into_iter().for_each(|answer| queue.push(answer));

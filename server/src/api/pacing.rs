@@ -160,6 +160,21 @@ impl Breaks {
         Breaks { last: Instant::now() }
     }
 
+    /// Returns the loop's next input. Waiting for the input counts as a break. A needless break would split the commands that arrive
+    /// together into two batches.
+    pub async fn next_input<T>(&mut self, input: impl Future<Output = T>) -> T {
+        let (mut input, mut polls) = (pin!(input), 0u64);
+        let input = poll_fn(|context| {
+            polls += 1;
+            input.as_mut().poll(context)
+        })
+        .await;
+        if polls > 1 {
+            self.last = Instant::now();
+        }
+        input
+    }
+
     pub async fn take_if_due(&mut self) {
         if self.last.elapsed() >= SLICE {
             yield_now().await;
@@ -289,6 +304,16 @@ mod tests {
 
     fn position(events: &Events, name: &str) -> usize {
         lock(events).iter().position(|event| *event == name).expect("it has run")
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_loop_takes_a_break_only_if_it_has_not_waited_for_input() {
+        let mut breaks = Breaks::new();
+        breaks.next_input(tokio::time::sleep(SLICE)).await;
+        assert!(breaks.take_if_due().now_or_never().is_some());
+        tokio::time::advance(SLICE).await;
+        breaks.next_input(async {}).await;
+        assert!(breaks.take_if_due().now_or_never().is_none());
     }
 
     #[tokio::test(start_paused = true)]
