@@ -160,8 +160,8 @@ impl Breaks {
         Breaks { last: Instant::now() }
     }
 
-    /// Returns the loop's next input. Waiting for the input counts as a break. A needless break would split the commands that arrive
-    /// together into two batches.
+    /// Returns the loop's next input. Waiting for input counts as a yield. An extra yield would split commands that arrive together
+    /// into two batches.
     pub async fn next_input<T>(&mut self, input: impl Future<Output = T>) -> T {
         let (mut input, mut polls) = (pin!(input), 0u64);
         let input = poll_fn(|context| {

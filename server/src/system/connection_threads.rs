@@ -1,8 +1,7 @@
 //! The threads that serve client connections, so that sockets, TLS, HTTP and protobuf do not use the time of the thread that runs Raft.
 //!
-//! Each thread has a single-threaded runtime, and a connection stays on its thread. The tasks that a thread wakes itself therefore run in FIFO
-//! order, which the pacing of requests relies on.
-//! A server without connection threads serves its clients on its own runtime.
+//! Each thread has a single-threaded runtime, and a connection stays on its thread. Such a runtime's local queue is FIFO, which the pacing
+//! of requests relies on. A server without connection threads serves its clients on its own runtime.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -19,7 +18,7 @@ use super::wakeups;
 /// The longest that a busy thread defers a notification. Far below the 40 ms for which renewals wait anyway.
 const DEFERRAL_MAX: Duration = Duration::from_millis(8);
 
-/// How often, in polls, a busy thread checks tokio's global queue, which has the wakeups that are not [`wakeups::batched`], such as those of
+/// How often, in polls, a busy thread checks tokio's global queue, which holds the wakeups that are not [`wakeups::batched`], such as those of
 /// reads. With the default of 31, such a wakeup can wait for seconds during a flood.
 const REMOTE_WAKE_INTERVAL: u32 = 2;
 

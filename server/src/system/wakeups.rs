@@ -1,7 +1,8 @@
-//! Delivers the wakeups of a whole batch to a connection thread together.
+//! Coalesces the wakeups that the Raft thread sends to a connection thread.
 //!
 //! tokio makes a system call for each task that another thread wakes. The Raft thread wakes one task per response, so those calls would be
-//! a fifth of its work. Here it collects the wakers in the connection thread's inbox, and wakes only the task that empties the inbox.
+//! a fifth of its work. Instead, the Raft thread queues the wakers in the connection thread's inbox, and wakes that thread only if
+//! the inbox was empty. The woken tasks run after those that are already ready, as they do on a server with one thread.
 
 use std::cell::OnceCell;
 use std::pin::Pin;
@@ -20,7 +21,7 @@ thread_local! {
 
 #[derive(Default)]
 struct Inbox {
-    /// Has at most one waker per waiting request, so the limits on connections and streams bound it.
+    /// Has at most one waker per stream or waiting operation, so the limits on connections, streams and `Batch` calls bound it.
     wakers: Mutex<Vec<Waker>>,
     filled: Notify,
 }
@@ -42,7 +43,7 @@ impl Wake for InboxWaker {
     }
 }
 
-/// Gives the current thread an inbox, and empties the inbox until the thread exits.
+/// Gives the current thread an inbox, and drains the inbox until the thread exits.
 pub(super) async fn deliver() {
     let inbox = INBOX.with(|inbox| inbox.get_or_init(Arc::default).clone());
     loop {
