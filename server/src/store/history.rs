@@ -13,7 +13,6 @@ use super::history_writer::{FILE, GAPS_MAX, HistoryUpdate, HistoryWriter};
 use super::past_holds::{HoldFilter, PastHold, PastHolds, read};
 use crate::system::log_throttle::LogThrottle;
 use crate::system::mutex::lock;
-use crate::system::threads::give_way;
 
 /// Most holds that wait to be written: some seconds of the load that the thread can write.
 const QUEUED_MAX: usize = 65_536;
@@ -168,10 +167,9 @@ impl Drop for HistoryFile {
 }
 
 impl Queue {
-    /// The thread.
+    /// The writer thread. Do not lower its priority: the thread takes SQLite's global mutexes, and on a busy machine, commits would wait
+    /// for hundreds of milliseconds until the thread is scheduled again.
     fn run(&self, path: &Path, bytes_max: u64, now_ms: impl Fn() -> i64) {
-        // Each second there is some work at once, and nobody waits for it.
-        give_way(19);
         let (mut writer, mut turns, warnings) = (None, 0, LogThrottle::new(SAY_EVERY));
         let report = |error: rusqlite::Error| {
             self.failures.fetch_add(1, Ordering::Relaxed);

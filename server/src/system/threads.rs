@@ -12,7 +12,7 @@ const THREADS: usize = 2;
 const HANDSHAKES_NICE: i32 = 10;
 
 /// From now on, this thread gets less CPU time than others when the CPU is busy. `nice` is as for nice(1): 19 leaves it to all others.
-pub fn give_way(nice: i32) {
+fn give_way(nice: i32) {
     // On Linux each thread has a priority of its own. Elsewhere this would slow down the whole process.
     #[cfg(target_os = "linux")]
     let _ = rustix::process::setpriority_process(None, nice);

@@ -138,8 +138,8 @@ pub fn server_with_full_history(filled: i64, owner_bytes: usize) -> (Server, i64
     });
     let db = Connection::open(server.data.join("history.db")).expect("a SQLite file");
     let is_so = |sql: &str| db.query_row(sql, [], |row| row.get(0)).unwrap_or(false);
-    // The server first checks the whole file, at the lowest priority. On busy cores, that thread gets about 1% of the CPU.
-    let deadline = Instant::now() + 5 * PATIENCE * u32::try_from(filled).expect("a count");
+    // The server first checks the whole file.
+    let deadline = Instant::now() + PATIENCE * u32::try_from(filled).expect("a count");
     while !is_so("SELECT min(number) > 1 FROM part") {
         assert!(Instant::now() < deadline, "the oldest part was not dropped");
         server.run(["run", "first", "--", "sleep", "0.1"]).exits(0);
@@ -147,6 +147,22 @@ pub fn server_with_full_history(filled: i64, owner_bytes: usize) -> (Server, i64
     server.run(["run", "job", "--", "true"]).exits(0);
     until("the next hold is written", || is_so("SELECT count(*) FROM hold16 WHERE name = 'job'"));
     (server, first_ms)
+}
+
+/// The two threads share SQLite's global mutexes, so a starved history writer would stall commits.
+#[tokio::test]
+async fn the_history_writer_has_the_priority_of_the_log_writer() {
+    let server = Processes::start(1, &["--history=64MiB"]).await;
+    eventually("the writer runs", async || server.nodes[0].data.join("history.db").exists().then_some(()))
+        .await;
+    let nice = |name: &str| {
+        let threads = std::fs::read_dir(format!("/proc/{}/task", server.pid(0))).expect("the server runs");
+        let mut stats =
+            threads.flatten().flat_map(|thread| std::fs::read_to_string(thread.path().join("stat")));
+        let stat = stats.find(|stat| stat.contains(name)).expect("the thread exists");
+        stat.split(' ').nth(18).expect("a nice value").to_owned()
+    };
+    assert_eq!(nice("(history)"), nice("(raft.db)"));
 }
 
 #[test]
