@@ -34,8 +34,9 @@ use crate::info::{FencingToken, Holder, LockInfo, LockPage, LockSummary, Mode, R
 use crate::tls;
 use crate::wire::{self, ServerEvent};
 
-/// HTTP/2 pings. A dead connection is detected after both times together.
-const PING_INTERVAL: Duration = Duration::from_secs(10);
+/// HTTP/2 pings. A dead connection is detected after both times together. With the default TTL, renewals are at most 11 s apart, so a
+/// connection that carries them needs no pings.
+const PING_INTERVAL: Duration = Duration::from_secs(12);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Capacity of the channel to one stream, in messages. It is full if the server does not read. Then operations wait in the

@@ -20,7 +20,7 @@ use crate::system::host;
 use crate::system::mutex::lock;
 
 /// How long a new connection may take for its TLS handshake and the HTTP/2 preface, from when it was accepted. After that, the pings of
-/// [`super::serve::PING`] find dead connections.
+/// [`super::serve::PING_INTERVAL`] find dead connections.
 pub const PREFACE_LIMIT: Duration = Duration::from_secs(5);
 
 /// Most bytes of a request's headers.

@@ -29,9 +29,12 @@ use super::middleware::{Answer, Inner, Step};
 use crate::leader::status;
 use crate::net::Listen;
 
-/// Idle time after which a client's connection is pinged, and how long the answer may take: a half-open connection is
-/// closed within 20 s.
-pub const PING: Duration = Duration::from_secs(10);
+/// Idle time after which a connection is pinged. With the default TTL, renewals are at most 11 s apart, so a connection that carries them
+/// needs no pings.
+pub const PING_INTERVAL: Duration = Duration::from_secs(12);
+
+/// A connection that does not respond to a ping within this time is half-open, and is closed.
+const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Most headers of a request. Our clients send fewer than ten, and proxies add some. Each costs a hundred bytes until the request has arrived.
 const HEADERS_MAX: usize = 64;
@@ -60,8 +63,8 @@ pub fn builder(streams: u32) -> HttpServer {
     server
         .http2()
         .timer(TokioTimer::new())
-        .keep_alive_interval(PING)
-        .keep_alive_timeout(PING)
+        .keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_TIMEOUT)
         .max_concurrent_streams(streams)
         // h2 counts these resets over the whole life of a connection, so a limit would eventually close that of a follower or a proxy.
         .max_local_error_reset_streams(None)
@@ -119,7 +122,7 @@ pub async fn run_http<A>(
         let connection = accept(&mut *port, &gate, &runtime).await;
         while open.try_join_next().is_some() {}
         let served = serve_connection(server.clone(), connection, pages.clone(), sleep(HTTP_CONNECTION_AGE));
-        open.spawn(timeout(HTTP_CONNECTION_AGE + PING, served));
+        open.spawn(timeout(HTTP_CONNECTION_AGE + PING_TIMEOUT, served));
     }
 }
 

@@ -167,7 +167,8 @@ pub async fn ignore_pings() -> Duration {
     // The client reads, but answers no ping.
     soon("the node closes it", async { while raw.hear().await.is_some() {} }).await;
     let took = begun.elapsed();
-    assert!(took > Duration::from_secs(9), "{took:?}");
+    // The first ping must not come before a renewal is due, at up to 11 s. The server then waits 10 s for the response.
+    assert!(took > Duration::from_secs(21), "{took:?}");
     took
 }
 
