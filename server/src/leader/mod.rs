@@ -25,6 +25,7 @@ use raftlock_proto::v1::session_lost::Reason;
 use raftlock_proto::v1::session_op::Op;
 use raftlock_proto::v1::{self, OpError};
 use rustc_hash::FxHashMap;
+use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use crate::auth::Rights;
@@ -78,7 +79,7 @@ impl LocalLeader {
             }
         }
         // One ReadIndex serves all resumes of the message.
-        let readable = last_resumes.is_empty() || self.raft.read_point().await.is_ok();
+        let readable = last_resumes.is_empty() || self.may_resume().await;
         let mut intake = Intake { leader: self, stream, over_quota: Vec::new() };
         for (at, op) in message.ops.into_iter().enumerate() {
             if let Some(op) = op.op
@@ -91,6 +92,14 @@ impl LocalLeader {
         if !intake.over_quota.is_empty() {
             self.answer_over_quota(stream, intake.over_quota).await;
         }
+    }
+
+    /// Waits for a ReadIndex, which the resumes of a large fleet share. Returns whether a quorum has confirmed this leader.
+    async fn may_resume(&self) -> bool {
+        if let Some(at) = self.streams.join_resume_group(Instant::now()) {
+            sleep_until(at).await;
+        }
+        self.raft.read_point().await.is_ok()
     }
 
     async fn answer_over_quota(&self, stream: StreamId, acquires: Vec<(Command, OverQuota)>) {

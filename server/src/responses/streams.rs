@@ -13,6 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use lock_table::{EndCause, Event as TableEvent, Outcome, Output, RenewalNumber, SessionId};
 use raftlock_proto::reason;
@@ -21,6 +22,7 @@ use raftlock_proto::v1::session_lost::Reason;
 use raftlock_proto::v1::{OpError, ReconnectSpread, SessionsRenewed};
 use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use crate::responses::convert;
 use crate::responses::event_queue::EventQueue;
@@ -34,6 +36,9 @@ const SPREAD_STREAMS_MIN: usize = 256;
 
 /// About the CPU time that the servers need for a client that reconnects with TLS.
 const SPREAD_MS_PER_STREAM: u64 = 1;
+
+/// How long a resume waits for others in a large fleet. Each would otherwise cost all servers a round of heartbeats, a thousand times a second.
+const RESUME_LINGER: Duration = Duration::from_millis(20);
 
 /// A client stream on this node, whether its connection ends here or at a follower that relays it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -123,6 +128,8 @@ struct StreamsState {
     cancelling: BTreeMap<(SessionId, u64), StreamId>,
     parked: BTreeMap<SessionId, Vec<Caller>>,
     batches: BTreeMap<u64, Vec<Origin>>,
+    /// When the latest group of resumes starts its ReadIndex.
+    resume_group_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -145,6 +152,14 @@ impl Streams {
         let id = StreamId(state.next_stream);
         state.streams.insert(id, StreamRecord { queue, sessions: BTreeSet::new() });
         id
+    }
+
+    /// When a resume should start its ReadIndex, so that many resumes share one round of heartbeats. `None` in a small fleet: immediately.
+    pub fn join_resume_group(&self, now: Instant) -> Option<Instant> {
+        let mut state = self.0.lock();
+        state.resume_group_at.take_if(|at| *at <= now);
+        let is_large = state.streams.len() >= SPREAD_STREAMS_MIN;
+        is_large.then(|| *state.resume_group_at.get_or_insert(now + RESUME_LINGER))
     }
 
     /// Removes a stream. Its sessions stay alive, but no stream receives their events.
@@ -453,6 +468,16 @@ mod tests {
         assert_eq!(after_renewal().await, None);
         (1..1_000).for_each(|_| _ = streams.open(EventQueue::new()));
         assert_eq!(after_renewal().await, Some(Event::Spread(ReconnectSpread { spread_ms: 1_000 })));
+    }
+
+    #[test]
+    fn only_the_resumes_of_a_large_fleet_wait_for_each_other() {
+        let (streams, start) = (Streams::default(), Instant::now());
+        let after = |ms| start + Duration::from_millis(ms);
+        assert_eq!(streams.join_resume_group(start), None);
+        (0..1_000).for_each(|_| _ = streams.open(EventQueue::new()));
+        let groups = [0, 19, 20, 100].map(|ms| streams.join_resume_group(after(ms)));
+        assert_eq!(groups, [20, 20, 40, 120].map(|ms| Some(after(ms))));
     }
 
     #[test]
