@@ -85,15 +85,36 @@ impl Standby {
 
     pub(super) fn gone(&mut self, id: u64, now: Instant, spread: Duration, random: &mut Random) {
         if self.attempt.take_if(|attempt| attempt.id == id).is_some() {
-            self.next_at = Some(now + random.around(PAUSE, 0.5));
             self.postpone(now, spread, random);
+            self.next_at = self.next_at.max(Some(now + random.around(PAUSE, 0.5)));
         }
     }
 
-    /// Delays the next attempt if the leader has sent a spread hint.
+    /// Delays the next attempt if the leader has sent a spread hint. An attempt that is late enough keeps its time: taking the latest of
+    /// several random times would concentrate a fleet's handshakes at the end of the period.
     pub(super) fn postpone(&mut self, now: Instant, spread: Duration, random: &mut Random) {
-        if !spread.is_zero() {
-            self.next_at = self.next_at.max(Some(now + random.around(spread * SPREAD_FACTOR, 0.75)));
+        if !spread.is_zero() && self.next_at < Some(now + spread) {
+            self.next_at = Some(now + random.around(spread * SPREAD_FACTOR, 0.75));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// One failover postpones the attempt several times.
+    #[test]
+    fn the_attempts_of_a_fleet_stay_evenly_spread() {
+        let (now, spread) = (Instant::now(), Duration::from_secs(10));
+        let mut random = Random::new(Some(1)).expect("it is seeded");
+        let mut attempts = [0; 6];
+        for _ in 0..6_000 {
+            let mut standby = Standby::default();
+            (0..4).for_each(|_| standby.postpone(now, spread, &mut random));
+            let delay = standby.wakes_at(now).expect("no attempt is running") - now;
+            attempts[delay.div_duration_f64(spread) as usize - 1] += 1;
+        }
+        assert!(attempts.iter().all(|count| (900..1_100).contains(count)), "{attempts:?}");
     }
 }

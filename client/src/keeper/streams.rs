@@ -49,6 +49,10 @@ const SHARES_MAX: u32 = 5;
 /// endpoints that accept, answer and end would be tried in a busy loop.
 const STEADY: Duration = Duration::from_secs(1);
 
+/// The longest that an idle client waits for a stream on its standby connection. Longer than for a dial, because giving up costs a busy
+/// cluster another TLS handshake. A lease with the default TTL has less slack than this.
+const STANDBY_SLACK_MAX: Duration = Duration::from_secs(10);
+
 /// What the sessions need of the streams at this moment.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Need {
@@ -279,9 +283,10 @@ impl ServerStreams {
         let conn = self.standby.take(&target);
         // A draining stream stays in use. Without this delay, the client would dial a new standby connection during the failover.
         self.standby.postpone(need.now, self.spread, &mut self.random);
-        let slack = need.slack.min(DIAL_LIMIT);
+        let slack = need.slack.min(if conn.is_some() { STANDBY_SLACK_MAX } else { DIAL_LIMIT });
         let usual_patience = (slack > HEAD_START).then(|| self.patience(need));
-        let (patience, limit) = (self.patience(need).max(slack), self.connect_timeout.max(DIAL_LIMIT));
+        let patience = self.patience(need).max(slack);
+        let limit = self.connect_timeout.max(DIAL_LIMIT).max(slack);
         self.next_try = Some(need.now + patience.min(HEAD_START.max(slack)));
         self.endpoints.set_dialling(&target, true);
         let id = self.next_id();

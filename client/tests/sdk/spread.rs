@@ -121,6 +121,30 @@ async fn the_close_of_a_drained_stream_starts_no_second_attempt() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_slow_standby_connection_is_not_replaced() {
+    let Holder { net, first, mut second, stream, guard, client: _client } = holder(30.0).await;
+    let dials = || net.dials("a:1") + net.dials("b:1");
+    let with_standby = dials();
+    second.answers.lock().unwrap().stream_delay = s(7.0);
+    first.set(State::Down);
+    drop(stream);
+    sleep(s(16.5)).await;
+    assert_eq!(dials(), with_standby);
+    second.stream().await.resumed(1, &[(1, 5)], &[]).await;
+    assert!(guard.is_held());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unresponsive_standby_connection_is_replaced_in_time() {
+    let Holder { mut first, second, stream, guard, client: _client, .. } = holder(30.0).await;
+    second.answers.lock().unwrap().stream_delay = s(60.0);
+    drop(stream);
+    sleep(s(10.0)).await;
+    first.stream().await.resumed(1, &[(1, 5)], &[]).await;
+    assert!(guard.remaining() > s(10.0), "{:?}", guard.remaining());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_short_lease_is_not_delayed() {
     let Holder { first, mut second, stream, guard: _guard, client: _client, .. } = holder(5.0).await;
     first.set(State::Down);

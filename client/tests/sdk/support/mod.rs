@@ -205,6 +205,8 @@ pub type ServedWatch = (v1::WatchRequest, mpsc::Sender<Result<v1::WatchResponse,
 pub struct Answers {
     /// How long `GetLock` takes.
     pub read_delay: Duration,
+    /// How long the server takes to accept a session stream.
+    pub stream_delay: Duration,
     pub locks: VecDeque<Result<v1::GetLockResponse, Status>>,
     pub pages: VecDeque<Result<v1::ListLocksResponse, Status>>,
     pub revoked: VecDeque<Result<v1::RevokeResponse, Status>>,
@@ -272,6 +274,10 @@ impl RaftLock for Service {
     ) -> Result<Response<Self::SessionStream>, Status> {
         if let Some(status) = self.refusal.lock().unwrap().clone() {
             return Err(status);
+        }
+        let delay = self.answers.lock().unwrap().stream_delay;
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
         }
         let (responses, body) = mpsc::channel(64);
         let script = Script {

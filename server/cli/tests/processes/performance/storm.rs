@@ -12,6 +12,7 @@ use std::io::{BufRead, BufReader, Lines, Write};
 use std::net::Ipv4Addr;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use raftlock::environment::{ClientEnvironment, Connection, Executor};
@@ -30,6 +31,9 @@ const START_INTERVAL: Duration = Duration::from_millis(16);
 
 /// A client of a large fleet opens its standby connection within 75 s, and may have to try twice.
 const SETTLE_LIMIT: Duration = Duration::from_secs(180);
+
+/// The connections that this process has dialed since its last report.
+static DIALS: AtomicUsize = AtomicUsize::new(0);
 
 /// A part of the fleet.
 struct FleetProcess {
@@ -75,6 +79,7 @@ async fn run_fleet(settings: &str) {
     environment.executor = Executor::Given(Arc::new(|keeper| drop(tokio::spawn(keeper))));
     environment.dial = Arc::new(move |target| {
         Box::pin(async move {
+            DIALS.fetch_add(1, Ordering::Relaxed);
             let socket = TcpSocket::new_v4()?;
             socket.bind((source, 0).into())?;
             let stream = socket.connect(target.address.parse().expect("an IP address")).await?;
@@ -100,9 +105,13 @@ async fn run_fleet(settings: &str) {
         // Only a renewal that was sent from now on can give a lease that ends later than this.
         let asked = Instant::now();
         let is_renewed = |guard: &LockGuard| guard.remaining() + asked.elapsed() > Duration::from_secs(30);
+        let mut shortest = Duration::MAX;
         while holders.iter().any(|(_, guard)| guard.is_held() && !is_renewed(guard)) {
+            shortest = holders.iter().map(|(_, guard)| guard.remaining()).fold(shortest, Duration::min);
             sleep(Duration::from_millis(250)).await;
         }
+        let dials = DIALS.swap(0, Ordering::Relaxed);
+        eprintln!("process {number}: {dials} dials; the shortest lease had {shortest:.1?} left");
     }
 }
 
