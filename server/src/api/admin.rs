@@ -14,10 +14,10 @@ use raftlock_proto::v1::{
 };
 use tonic::{Code, Request, Response, Status};
 
-use super::lock::{LockService, execute, requester};
-use super::log_level::LogLevel;
-use super::teams;
 use crate::api::edge::{Edge, NoRouteReason};
+use crate::api::lock::{LockService, execute, requester};
+use crate::api::log_level::LogLevel;
+use crate::api::principals;
 use crate::api::relay::CallKind;
 use crate::auth::Rights;
 use crate::cluster::bootstrap::Founding;
@@ -170,7 +170,7 @@ impl Admin for AdminService {
         admitted.map_err(|refused| status::access_refused(&refused))?;
         let raft = self.raft.get().ok_or_else(|| NoRouteReason::Starting.status())?;
         Ok(Response::new(TeamsResponse {
-            teams: teams::all(raft, self.rights.as_deref(), self.tls.as_deref()),
+            teams: principals::all(raft, self.rights.as_deref(), self.tls.as_deref()),
         }))
     }
 

@@ -1,32 +1,20 @@
-//! Clients' connections to this node, and the route from there to the leader.
-//!
-//! A client's stream stays open while the leader changes. Its messages follow the current [`Route`]: to this node's own lock
-//! table while it leads, to another leader, or nowhere during an election. After each change of the route the client receives
-//! `Moved` and resumes its sessions on the same stream. Messages under way may be lost: only the replicated state decides.
+//! This server's current [`Route`] to the leader, which all calls and streams follow, and the registry of open session streams.
 
 use std::collections::BTreeMap;
-use std::pin::pin;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use futures_util::{Stream, stream};
+use raftlock_proto::v1::Draining;
 use raftlock_proto::v1::session_event::Event;
-use raftlock_proto::v1::{Draining, SessionRequest, SessionResponse};
-use tokio::sync::{mpsc, watch};
-use tokio_util::task::AbortOnDropHandle;
+use tokio::sync::watch;
+use tonic::Status;
 use tonic::metadata::AsciiMetadataValue;
-use tonic::{Status, Streaming};
 
-use crate::api::pacing::{self, Breaks};
 use crate::api::relay::RelayLink;
-use crate::api::wait_gate::WaitGate;
-use crate::auth::{AccessRefused, Place, Requester};
-use crate::leader::LocalLeader;
-use crate::leader::status;
+use crate::leader::{LocalLeader, status};
 use crate::peers::identity::ClusterId;
 use crate::raft::{Machine, RaftHandle};
 use crate::responses::event_queue::{Ending, EventQueue, UnreadBytes};
-use crate::responses::streams::StreamId;
 use crate::system::mutex::lock;
 
 /// How long there may be no route to a leader before this node tells its clients to look for one elsewhere. Longer than an
@@ -35,9 +23,6 @@ const LEADERLESS_LIMIT: Duration = Duration::from_secs(1);
 
 /// How long this node may take to apply what the leader has acknowledged.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(2);
-
-/// The same on a session stream, including the ReadIndex. Renewals wait behind it, so this is half of the shortest TTL.
-const STREAM_CATCH_UP_LIMIT: Duration = Duration::from_millis(500);
 
 /// Where calls and streams go at the moment.
 #[derive(Clone)]
@@ -233,182 +218,16 @@ impl Edge {
         }
     }
 
-    /// Serves a session stream and returns the responses. If not `forwards`, the stream ends when the route changes.
-    ///
-    /// # Errors
-    /// There are [`STREAMS_MAX`] streams already.
-    pub fn stream(
-        self: Arc<Self>,
-        incoming: Streaming<SessionRequest>,
-        requester: Requester,
-        raft: Option<RaftHandle>,
-        forwards: bool,
-    ) -> Result<impl Stream<Item = Result<SessionResponse, Status>> + Send + use<>, Status> {
+    /// Registers a new session stream, and returns its number and its queue of responses. Fails at [`STREAMS_MAX`] streams.
+    pub(super) fn register_stream(&self) -> Result<(u64, Arc<EventQueue>), Status> {
         let queue = EventQueue::within(&self.unread);
         let admitted = lock(&self.streams).admit(&queue, STREAMS_MAX);
         let number = admitted.ok_or_else(|| status::too_many_streams(STREAMS_MAX))?;
-        let (gate, cancels) =
-            raft.as_ref().and_then(|raft| WaitGate::open(&requester, raft.machine())).unzip();
-        let responses = stream::unfold(Some((queue.clone(), requester.clone(), gate)), |state| async move {
-            let (queue, requester, mut gate) = state?;
-            let next = match &mut gate {
-                Some(gate) => Box::pin(gate.next(&queue)).await,
-                None => queue.next().await,
-            };
-            match next {
-                Ok(mut message) => {
-                    requester.redact_events(&mut message);
-                    Some((Ok(message), Some((queue, requester, gate))))
-                }
-                Err(Ending::Done) => None,
-                Err(Ending::SlowConsumer) => Some((Err(status::slow_consumer()), None)),
-                Err(Ending::Failed(status)) => Some((Err(status), None)),
-            }
-        });
-        pacing::spawn(async move {
-            let ending =
-                self.take_requests(incoming, cancels, &requester, raft.as_ref(), &queue, forwards).await;
-            queue.end(ending);
-            lock(&self.streams).queues.remove(&number);
-        });
-        Ok(responses)
+        Ok((number, queue))
     }
 
-    /// Sends a stream's requests, and the `cancels` of its [`WaitGate`], along the route until the client ends the stream.
-    async fn take_requests(
-        &self,
-        mut incoming: Streaming<SessionRequest>,
-        mut cancels: Option<mpsc::Receiver<SessionRequest>>,
-        requester: &Requester,
-        raft: Option<&RaftHandle>,
-        queue: &Arc<EventQueue>,
-        forwards: bool,
-    ) -> Ending {
-        let mut route = self.route.subscribe();
-        let mut current = StreamRoute::of(&route.borrow_and_update(), queue);
-        if !forwards && !matches!(current, StreamRoute::Here { .. }) {
-            return Ending::Failed(status::no_leader());
-        }
-        let mut expelled = pin!(requester.expelled());
-        let mut expired = pin!(requester.expired());
-        let (mut place, mut breaks) = (None, Breaks::new());
-        let ending = loop {
-            tokio::select! {
-                biased;
-                _ = route.changed() => {
-                    current.leave();
-                    if !forwards {
-                        return Ending::Failed(status::no_leader());
-                    }
-                    current = StreamRoute::of(&route.borrow_and_update(), queue);
-                    if !matches!(current, StreamRoute::Nowhere) {
-                        queue.moved();
-                    }
-                }
-                refused = &mut expelled => break Ending::Failed(status::access_refused(&refused)),
-                refused = &mut expired => break Ending::Failed(status::access_refused(&refused)),
-                Some(message) = async { cancels.as_mut()?.recv().await } => current.send(message).await,
-                message = breaks.next_input(incoming.message()) => match message {
-                    Ok(Some(mut message)) => match self.admit_all(requester, raft, &mut message, &mut place).await {
-                        Ok(answers) => {
-                            answers.into_iter().for_each(|answer| queue.push(answer));
-                            current.send(message).await;
-                            breaks.take_if_due().await;
-                        }
-                        Err(refused) => break Ending::Failed(status::access_refused(&refused)),
-                    },
-                    Ok(None) => break Ending::Done,
-                    Err(status) => break ending_of(&status),
-                }
-            }
-        };
-        current.finish();
-        ending
-    }
-
-    /// Removes the operations that the requester may not do, and returns the responses to them.
-    async fn admit_all(
-        &self,
-        requester: &Requester,
-        raft: Option<&RaftHandle>,
-        message: &mut SessionRequest,
-        place: &mut Option<Place>,
-    ) -> Result<Vec<Event>, AccessRefused> {
-        let access = requester.access()?;
-        let needs_table = message.ops.iter().flat_map(|op| &op.op).any(|op| access.needs_table(op));
-        let Some(raft) = raft.filter(|_| needs_table) else {
-            return Ok(access.admit_all(message, place, None));
-        };
-        // An outdated table is safe: a ticket is executed only once, and a denial never ends a grant that was sent.
-        let _ = tokio::time::timeout(STREAM_CATCH_UP_LIMIT, Box::pin(self.caught_up(Some(raft)))).await;
-        Ok(raft.machine().read(|table| access.admit_all(message, place, Some(table))).await)
-    }
-}
-
-/// The ending for a client whose request could not be read: its message was wrong, or its connection broke.
-fn ending_of(status: &Status) -> Ending {
-    match status.code() {
-        // The second one is for a compressed message.
-        tonic::Code::OutOfRange | tonic::Code::ResourceExhausted => Ending::Failed(status::too_large()),
-        tonic::Code::Internal => Ending::Failed(status::invalid("the message is not a valid SessionRequest")),
-        _ => Ending::Done,
-    }
-}
-
-/// Requests of one stream that may wait for the leader. Then the client's next request is not read: HTTP/2 flow control
-/// makes the client wait.
-const REQUESTS_QUEUED_MAX: usize = 4;
-
-/// Where one stream's requests go.
-enum StreamRoute {
-    Here { leader: Arc<LocalLeader>, stream: StreamId },
-    There { requests: mpsc::Sender<SessionRequest>, relay: AbortOnDropHandle<()> },
-    Nowhere,
-}
-
-impl StreamRoute {
-    fn of(route: &Route, queue: &Arc<EventQueue>) -> StreamRoute {
-        match route {
-            Route::Here(leader) => {
-                let stream = leader.streams.open(queue.clone());
-                StreamRoute::Here { leader: leader.clone(), stream }
-            }
-            Route::There(link) => {
-                let (requests, waiting) = mpsc::channel(REQUESTS_QUEUED_MAX);
-                let (link, queue) = (link.clone(), queue.clone());
-                let relay = pacing::spawn(async move { link.session(waiting, &queue).await });
-                StreamRoute::There { requests, relay: AbortOnDropHandle::new(relay) }
-            }
-            Route::Nowhere(_) => StreamRoute::Nowhere,
-        }
-    }
-
-    async fn send(&self, request: SessionRequest) {
-        match self {
-            StreamRoute::Here { leader, stream } => leader.take(*stream, request).await,
-            // An error means that the connection to the leader broke. The client is told to resume.
-            StreamRoute::There { requests, .. } => drop(requests.send(request).await),
-            // Needs no answer: the client receives `Moved` when there is a route again, resumes, and repeats the request. If
-            // there is none for long, the client is asked to move to another node ([`Edge::drain_when_leaderless`]).
-            StreamRoute::Nowhere => {}
-        }
-    }
-
-    /// The route has changed: no more events come from there.
-    fn leave(self) {
-        match self {
-            StreamRoute::Here { leader, stream } => leader.streams.close(stream),
-            StreamRoute::There { relay, .. } => drop(relay),
-            StreamRoute::Nowhere => {}
-        }
-    }
-
-    /// The client has ended the stream. The leader still gets the requests that were sent.
-    fn finish(self) {
-        match self {
-            StreamRoute::There { relay, .. } => drop(relay.detach()),
-            other => other.leave(),
-        }
+    pub(super) fn unregister_stream(&self, number: u64) {
+        lock(&self.streams).queues.remove(&number);
     }
 }
 

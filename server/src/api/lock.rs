@@ -16,12 +16,13 @@ use raftlock_proto::{CLUSTER_ID_KEY, LEADER_KEY, NO_FORWARD_KEY};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::batch::{BatchCall, BatchRoom};
-use super::call_options::CallOptions;
-use super::unary::{UnaryCalls, denied, route, while_known};
-use super::{history, watch};
 use crate::api::edge::{Edge, Route};
+use crate::api::history;
 use crate::api::relay::{CallKind, RelayLink};
+use crate::api::unary::batch::{BatchCall, BatchRoom};
+use crate::api::unary::call_options::CallOptions;
+use crate::api::unary::{UnaryCalls, denied, route, while_known};
+use crate::api::watch;
 use crate::auth::{Guarded, Requester};
 use crate::leader::{LocalLeader, status};
 use crate::raft::RaftHandle;

@@ -98,7 +98,7 @@ impl Access {
                 return true;
             };
             answers.extend(answer(op, &refused));
-            // If this is the retry of a waiting request, `api/wait_gate.rs` cancels that request.
+            // If this is the retry of a waiting request, `api/stream/wait_gate.rs` cancels that request.
             false
         });
         answers

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use raftlock_proto::v1::{MemberStatus, StatusResponse};
 
-use crate::api::call_metrics::CallCounts;
+use crate::api::middleware::call_metrics::CallCounts;
 use crate::auth::{PrincipalUsage, RightsUsage};
 use crate::raft::LockActivity;
 use crate::system::histogram::Histogram;

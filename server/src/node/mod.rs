@@ -38,12 +38,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::api::admin::AdminService;
-use crate::api::call_metrics::CallCounts;
-use crate::api::connection_limits::Gate;
 use crate::api::edge::Edge;
 pub use crate::api::log_level::LogControl;
 use crate::api::log_level::LogLevel;
+use crate::api::middleware::call_metrics::CallCounts;
 use crate::api::peer::PeerService;
+use crate::api::ports::connection_limits::Gate;
 use crate::auth::Rights;
 use crate::cluster::bootstrap::Founding;
 use crate::cluster::members::roster::Roster;

@@ -8,7 +8,7 @@
 //! - [`Streams::deliver`] is called with the outputs of every batch, in log order, under the table's lock. So all
 //!   outputs up to the state that a reader of the table sees have been sent.
 //! - A session is attached to one stream at most: the one with the highest attachment number.
-//! - A resume does not overtake another stream's `Cancel`. That `Cancel` may be a server's (`api/wait_gate.rs`), and would release a
+//! - A resume does not overtake another stream's `Cancel`. That `Cancel` may be a server's (`api/stream/wait_gate.rs`), and would release a
 //!   lock that the new stream reports as granted.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -31,8 +31,8 @@ pub use self::codec::fields;
 use self::codec::{ContentKind, FRAME_HEAD, framed, unframed};
 use self::error::CallError;
 pub use self::error::{as_batch_error, of_batch_error};
-use super::middleware::{Answer, Inner, Step};
-use super::serve::is_grpc;
+use crate::api::middleware::{Answer, Inner, Step};
+use crate::api::ports::serve::is_grpc;
 use crate::net::RemoteEnd;
 
 /// The ends of names that no stranger can have, because nobody sells them: of this machine, of its network, of Docker and of Kubernetes

@@ -274,7 +274,8 @@ mod tests {
 
     use super::*;
     use crate::api::peer::PeerService;
-    use crate::api::{peer_port, serve};
+    use crate::api::ports::peer_port;
+    use crate::api::ports::serve;
     use crate::net::{BoxFuture, Connection, Listen, Net, TcpNet};
     use crate::raft::Member;
     use crate::store::test_store;
@@ -298,8 +299,8 @@ mod tests {
             let routes =
                 tonic::service::Routes::new(PeerServer::new(PeerService::new(founding.clone(), None)));
             let mut port = JoinSet::new();
-            let listener = (listener, crate::api::connection_limits::Gate::peers());
-            let threads = crate::api::port_threads::PortThreads::new(&[]);
+            let listener = (listener, crate::api::ports::connection_limits::Gate::peers());
+            let threads = crate::api::ports::port_threads::PortThreads::new(&[]);
             port.spawn(peer_port::serve(
                 serve::builder(16),
                 routes,

@@ -19,10 +19,10 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
 use tonic_types::StatusExt;
 
-use crate::api::batch_relay::{BatchRelay, forward};
-use crate::api::call_options::{CallOptions, Forwarding};
 use crate::api::edge::{Edge, NoRouteReason, Route};
 use crate::api::relay::CallKind;
+use crate::api::unary::call_options::{CallOptions, Forwarding};
+use crate::api::unary::forward::{BatchRelay, forward};
 use crate::auth::{Access, AccessRefused, Guarded, LockScope, Operation, Principal, Requester, VerifiedJwt};
 use crate::leader::{OUTCOME_WAIT, status};
 use crate::raft::Machine;

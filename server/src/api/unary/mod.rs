@@ -1,6 +1,11 @@
 //! `Lock`, `Unlock` and `Renew` at the client's own server, whether they arrive as calls or in a `Batch`: authorizes each request, and
 //! routes it to the leader. A holder may make these requests without a permission.
 
+pub mod batch;
+pub mod call_options;
+mod forward;
+mod wait;
+
 use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -8,17 +13,17 @@ use std::time::Duration;
 use raftlock_proto::v1;
 use tonic::Status;
 
-use super::batch_relay::{Batchable, forward};
-use super::call_options::{CallOptions, Forwarding};
-use super::edge::{Edge, Route};
-use super::relay::{CallKind, RelayLink};
-use super::wait::{self, WaitingCall};
+use self::call_options::{CallOptions, Forwarding};
+use self::forward::{Batchable, forward};
+use self::wait::WaitingCall;
+use crate::api::edge::{Edge, Route};
+use crate::api::relay::{CallKind, RelayLink};
 use crate::auth::{Access, AccessRefused, Admitted, Guarded, Redact, Requester};
 use crate::leader::{LocalLeader, status};
 use crate::raft::RaftHandle;
 use crate::responses::convert;
 
-pub(super) struct UnaryCalls {
+pub(crate) struct UnaryCalls {
     pub edge: Arc<Edge>,
     /// Set once the server is a member.
     pub raft: Arc<OnceLock<RaftHandle>>,
@@ -139,7 +144,7 @@ impl UnaryCalls {
 }
 
 /// Has the leader execute an admitted request: with `here` if this server leads, else with `there`.
-pub(super) async fn route<Q, A>(
+pub(crate) async fn route<Q, A>(
     edge: &Edge,
     options: CallOptions<'_>,
     request: Q,
@@ -160,7 +165,7 @@ pub(super) async fn route<Q, A>(
 /// Returns `answer`, unless the requester's credentials are removed first. Takes it pinned, or this future would contain it twice.
 ///
 /// The expiry of a JWT does not end the call, which may already be committed. Only waits end then: see `wait.rs`.
-pub(super) async fn while_known<A>(
+pub(crate) async fn while_known<A>(
     requester: &Requester,
     answer: Pin<&mut impl Future<Output = Result<A, Status>>>,
 ) -> Result<A, Status> {
@@ -179,6 +184,6 @@ fn redacted<A: Redact>(requester: &Requester, name: &str, answer: Result<A, Stat
     Ok(answer)
 }
 
-pub(super) fn denied(refused: AccessRefused) -> Status {
+pub(crate) fn denied(refused: AccessRefused) -> Status {
     status::access_refused(&refused)
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::runtime::Handle;
 
-use super::pacing::Pacer;
+use crate::api::middleware::pacing::Pacer;
 
 /// The threads that serve clients.
 #[derive(Clone)]

@@ -23,9 +23,9 @@ use tonic::body::Body;
 use tonic::{Status, TimeoutExpired};
 use tower::ServiceExt;
 
-use super::connection_limits::{Gate, HEADER_BYTES_MAX, LimitedConnection};
-use super::grpc_timeout::deadline;
-use super::middleware::{Answer, Inner, Step};
+use crate::api::grpc_timeout::deadline;
+use crate::api::middleware::{Answer, Inner, Step};
+use crate::api::ports::connection_limits::{Gate, HEADER_BYTES_MAX, LimitedConnection};
 use crate::leader::status;
 use crate::net::Listen;
 

@@ -16,7 +16,7 @@ use crate::auth::{AccessRefused, Requester, VerifiedJwt};
 
 /// Shared by a connection and those of its requests that may carry a JWT.
 #[derive(Clone, Default)]
-pub(super) struct ConnectionJwt(watch::Sender<LastJwt>);
+pub(crate) struct ConnectionJwt(watch::Sender<LastJwt>);
 
 #[derive(Clone, Default)]
 enum LastJwt {

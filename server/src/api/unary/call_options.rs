@@ -5,9 +5,9 @@ use std::time::Duration;
 use raftlock_proto::NO_FORWARD_KEY;
 use tonic::metadata::MetadataMap;
 
-use super::batch_relay::BatchRelay;
-use super::grpc_timeout::deadline;
-use super::relay::ENVELOPE_METADATA;
+use crate::api::grpc_timeout::deadline;
+use crate::api::relay::ENVELOPE_METADATA;
+use crate::api::unary::forward::BatchRelay;
 use crate::leader::AWAY_MAX;
 
 /// How a call is executed.

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use tonic::Code;
 use tonic::body::Body;
 
-use super::middleware::{Answer, Inner, Step};
+use crate::api::middleware::{Answer, Inner, Step};
 use crate::system::histogram::Histogram;
 
 /// The methods that the metrics name. All others, which clients may invent, are the last one.
@@ -50,7 +50,7 @@ struct MethodCounts {
 
 impl CallCounts {
     /// Starts to time a call. It counts as cancelled unless its code is set.
-    pub(super) fn begin(self: &Arc<Self>, method: &str) -> RunningCall {
+    pub(crate) fn begin(self: &Arc<Self>, method: &str) -> RunningCall {
         let method = METHODS.iter().position(|known| *known == method).unwrap_or(METHODS.len() - 1);
         RunningCall { counts: self.clone(), method, began: Instant::now(), code: Code::Cancelled }
     }
@@ -99,7 +99,7 @@ impl Step for CountCalls {
 }
 
 /// A call that is counted when it is dropped: at its end, or when its client has left.
-pub(super) struct RunningCall {
+pub(crate) struct RunningCall {
     counts: Arc<CallCounts>,
     method: usize,
     began: Instant,

@@ -16,11 +16,11 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::body::Body;
 use tower::{Layer, ServiceExt};
 
-use super::connection_limits::{Gate, LimitedConnection};
-use super::middleware::{Around, Inner};
-use super::pacing::PEER_PATHS;
-use super::port_threads::PortThreads;
-use super::serve::{self, HttpServer};
+use crate::api::middleware::pacing::PEER_PATHS;
+use crate::api::middleware::{Around, Inner};
+use crate::api::ports::connection_limits::{Gate, LimitedConnection};
+use crate::api::ports::port_threads::PortThreads;
+use crate::api::ports::serve::{self, HttpServer};
 use crate::net::Listen;
 
 /// Serves until `stop`, then until the open connections close. The caller must limit that time.

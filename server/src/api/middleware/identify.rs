@@ -12,9 +12,9 @@ use tokio::time::timeout;
 use tonic::body::Body;
 use tower::ServiceExt;
 
-use super::connection_jwt::ConnectionJwt;
-use super::edge::Edge;
-use super::middleware::{Answer, Inner, Step};
+use crate::api::edge::Edge;
+use crate::api::middleware::connection_jwt::ConnectionJwt;
+use crate::api::middleware::{Answer, Inner, Step};
 use crate::auth::{AccessRefused, Requester, Rights};
 use crate::leader::status;
 use crate::net::RemoteEnd;

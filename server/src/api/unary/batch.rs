@@ -19,11 +19,12 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
-use super::batch_relay::{BatchRelay, metadata_bytes};
-use super::call_metrics::CallCounts;
-use super::call_options::CallOptions;
-use super::unary::UnaryCalls;
-use super::{json, pacing};
+use crate::api::json;
+use crate::api::middleware::call_metrics::CallCounts;
+use crate::api::middleware::pacing;
+use crate::api::unary::UnaryCalls;
+use crate::api::unary::call_options::CallOptions;
+use crate::api::unary::forward::{BatchRelay, metadata_bytes};
 use crate::auth::Requester;
 use crate::leader::status;
 
@@ -55,7 +56,7 @@ impl Default for BatchRoom {
 }
 
 /// What the operations of one call share.
-pub(super) struct BatchCall {
+pub(crate) struct BatchCall {
     pub calls: UnaryCalls,
     pub room: Arc<BatchRoom>,
     pub requester: Requester,

@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
-use super::json;
-use super::relay::{CallKind, RelayLink};
+use crate::api::json;
+use crate::api::relay::{CallKind, RelayLink};
 use crate::leader::{OUTCOME_WAIT, status};
 use crate::system::mutex::lock;
 
@@ -190,7 +190,7 @@ async fn deliver_results(
 }
 
 /// The estimated memory of the done mark's metadata in a result. Nothing else in a result can be large.
-pub(super) fn metadata_bytes(result: &BatchResult) -> usize {
+pub(crate) fn metadata_bytes(result: &BatchResult) -> usize {
     const ENTRY_BYTES: usize = 100;
     let Some(Outcome::Lock(response)) = &result.outcome else { return 0 };
     response.metadata.iter().map(|(key, value)| ENTRY_BYTES + key.len() + value.len()).sum()

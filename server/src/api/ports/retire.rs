@@ -15,11 +15,11 @@ use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tower::{Layer, ServiceExt};
 
-use super::connection_jwt::ConnectionJwt;
-use super::connection_limits::{Gate, LimitedConnection};
-use super::middleware::{Around, Inner};
-use super::port_threads::{PortThread, PortThreads};
-use super::serve::{self, HttpServer};
+use crate::api::middleware::connection_jwt::ConnectionJwt;
+use crate::api::middleware::{Around, Inner};
+use crate::api::ports::connection_limits::{Gate, LimitedConnection};
+use crate::api::ports::port_threads::{PortThread, PortThreads};
+use crate::api::ports::serve::{self, HttpServer};
 use crate::net::Listen;
 
 /// How long a server must be unready before it retires connections. Longer than an election, so a failover causes no reconnects.

@@ -1,5 +1,10 @@
 //! Middleware for the services of a port. A step can modify the request and the response, or respond by itself.
 
+pub mod call_metrics;
+pub mod connection_jwt;
+pub mod identify;
+pub mod pacing;
+
 use std::convert::Infallible;
 use std::task::{Context, Poll};
 

@@ -27,7 +27,7 @@ use tokio::task::{JoinHandle, yield_now};
 use tokio::time::Instant;
 use tonic::body::Body;
 
-use super::middleware::{Answer, Inner, Step};
+use crate::api::middleware::{Answer, Inner, Step};
 use crate::system::mutex::lock;
 
 /// How long client requests run before Raft does. A commit takes about ten steps of Raft's tasks, each of which can wait this long.

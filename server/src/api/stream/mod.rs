@@ -1,0 +1,209 @@
+//! Serves session streams: authorizes each message, and sends it to the leader.
+//!
+//! A client's stream stays open while the leader changes. Its messages follow the current [`Route`]: to this server's own lock
+//! table while it leads, to another leader, or nowhere during an election. After each change of the route, the client receives
+//! `Moved` and resumes its sessions on the same stream. Messages in flight may be lost, so the client retries them.
+
+mod wait_gate;
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{Stream, stream};
+use raftlock_proto::v1::session_event::Event;
+use raftlock_proto::v1::{SessionRequest, SessionResponse};
+use tokio::sync::mpsc;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::{Status, Streaming};
+
+use self::wait_gate::WaitGate;
+use crate::api::edge::{Edge, Route};
+use crate::api::middleware::pacing::{self, Breaks};
+use crate::auth::{AccessRefused, Place, Requester};
+use crate::leader::{LocalLeader, status};
+use crate::raft::RaftHandle;
+use crate::responses::event_queue::{Ending, EventQueue};
+use crate::responses::streams::StreamId;
+
+/// How long a message waits for this server to catch up with the leader, including the ReadIndex.
+/// Renewals wait behind the message, so this is half of the shortest TTL.
+const STREAM_CATCH_UP_LIMIT: Duration = Duration::from_millis(500);
+
+impl Edge {
+    /// Serves a session stream and returns the responses. If not `forwards`, the stream ends when the route changes.
+    ///
+    /// # Errors
+    /// There are [`STREAMS_MAX`](super::edge::STREAMS_MAX) streams already.
+    pub fn stream(
+        self: Arc<Self>,
+        incoming: Streaming<SessionRequest>,
+        requester: Requester,
+        raft: Option<RaftHandle>,
+        forwards: bool,
+    ) -> Result<impl Stream<Item = Result<SessionResponse, Status>> + Send + use<>, Status> {
+        let (number, queue) = self.register_stream()?;
+        let (gate, cancels) =
+            raft.as_ref().and_then(|raft| WaitGate::open(&requester, raft.machine())).unzip();
+        let responses = stream::unfold(Some((queue.clone(), requester.clone(), gate)), |state| async move {
+            let (queue, requester, mut gate) = state?;
+            let next = match &mut gate {
+                Some(gate) => Box::pin(gate.next(&queue)).await,
+                None => queue.next().await,
+            };
+            match next {
+                Ok(mut message) => {
+                    requester.redact_events(&mut message);
+                    Some((Ok(message), Some((queue, requester, gate))))
+                }
+                Err(Ending::Done) => None,
+                Err(Ending::SlowConsumer) => Some((Err(status::slow_consumer()), None)),
+                Err(Ending::Failed(status)) => Some((Err(status), None)),
+            }
+        });
+        pacing::spawn(async move {
+            let ending =
+                self.take_requests(incoming, cancels, &requester, raft.as_ref(), &queue, forwards).await;
+            queue.end(ending);
+            self.unregister_stream(number);
+        });
+        Ok(responses)
+    }
+
+    /// Sends a stream's requests, and the `cancels` of its [`WaitGate`], along the route until the client ends the stream.
+    async fn take_requests(
+        &self,
+        mut incoming: Streaming<SessionRequest>,
+        mut cancels: Option<mpsc::Receiver<SessionRequest>>,
+        requester: &Requester,
+        raft: Option<&RaftHandle>,
+        queue: &Arc<EventQueue>,
+        forwards: bool,
+    ) -> Ending {
+        let mut route = self.watch_route();
+        let mut current = StreamRoute::of(&route.borrow_and_update(), queue);
+        if !forwards && !matches!(current, StreamRoute::Here { .. }) {
+            return Ending::Failed(status::no_leader());
+        }
+        let mut expelled = pin!(requester.expelled());
+        let mut expired = pin!(requester.expired());
+        let (mut place, mut breaks) = (None, Breaks::new());
+        let ending = loop {
+            tokio::select! {
+                biased;
+                _ = route.changed() => {
+                    current.leave();
+                    if !forwards {
+                        return Ending::Failed(status::no_leader());
+                    }
+                    current = StreamRoute::of(&route.borrow_and_update(), queue);
+                    if !matches!(current, StreamRoute::Nowhere) {
+                        queue.moved();
+                    }
+                }
+                refused = &mut expelled => break Ending::Failed(status::access_refused(&refused)),
+                refused = &mut expired => break Ending::Failed(status::access_refused(&refused)),
+                Some(message) = async { cancels.as_mut()?.recv().await } => current.send(message).await,
+                message = breaks.next_input(incoming.message()) => match message {
+                    Ok(Some(mut message)) => match self.admit_all(requester, raft, &mut message, &mut place).await {
+                        Ok(answers) => {
+                            answers.into_iter().for_each(|answer| queue.push(answer));
+                            current.send(message).await;
+                            breaks.take_if_due().await;
+                        }
+                        Err(refused) => break Ending::Failed(status::access_refused(&refused)),
+                    },
+                    Ok(None) => break Ending::Done,
+                    Err(status) => break ending_of(&status),
+                }
+            }
+        };
+        current.finish();
+        ending
+    }
+
+    /// Removes the operations that the requester may not do, and returns the responses to them.
+    async fn admit_all(
+        &self,
+        requester: &Requester,
+        raft: Option<&RaftHandle>,
+        message: &mut SessionRequest,
+        place: &mut Option<Place>,
+    ) -> Result<Vec<Event>, AccessRefused> {
+        let access = requester.access()?;
+        let needs_table = message.ops.iter().flat_map(|op| &op.op).any(|op| access.needs_table(op));
+        let Some(raft) = raft.filter(|_| needs_table) else {
+            return Ok(access.admit_all(message, place, None));
+        };
+        // An outdated table is safe: a ticket is executed only once, and a denial never ends a grant that was sent.
+        let _ = tokio::time::timeout(STREAM_CATCH_UP_LIMIT, Box::pin(self.caught_up(Some(raft)))).await;
+        Ok(raft.machine().read(|table| access.admit_all(message, place, Some(table))).await)
+    }
+}
+
+/// The ending for a client whose request could not be read: its message was wrong, or its connection broke.
+fn ending_of(status: &Status) -> Ending {
+    match status.code() {
+        // The second one is for a compressed message.
+        tonic::Code::OutOfRange | tonic::Code::ResourceExhausted => Ending::Failed(status::too_large()),
+        tonic::Code::Internal => Ending::Failed(status::invalid("the message is not a valid SessionRequest")),
+        _ => Ending::Done,
+    }
+}
+
+/// Requests of one stream that may wait for the leader. Then the client's next request is not read: HTTP/2 flow control
+/// makes the client wait.
+const REQUESTS_QUEUED_MAX: usize = 4;
+
+/// Where one stream's requests go.
+enum StreamRoute {
+    Here { leader: Arc<LocalLeader>, stream: StreamId },
+    There { requests: mpsc::Sender<SessionRequest>, relay: AbortOnDropHandle<()> },
+    Nowhere,
+}
+
+impl StreamRoute {
+    fn of(route: &Route, queue: &Arc<EventQueue>) -> StreamRoute {
+        match route {
+            Route::Here(leader) => {
+                let stream = leader.streams.open(queue.clone());
+                StreamRoute::Here { leader: leader.clone(), stream }
+            }
+            Route::There(link) => {
+                let (requests, waiting) = mpsc::channel(REQUESTS_QUEUED_MAX);
+                let (link, queue) = (link.clone(), queue.clone());
+                let relay = pacing::spawn(async move { link.session(waiting, &queue).await });
+                StreamRoute::There { requests, relay: AbortOnDropHandle::new(relay) }
+            }
+            Route::Nowhere(_) => StreamRoute::Nowhere,
+        }
+    }
+
+    async fn send(&self, request: SessionRequest) {
+        match self {
+            StreamRoute::Here { leader, stream } => leader.take(*stream, request).await,
+            // An error means that the connection to the leader broke. The client is told to resume.
+            StreamRoute::There { requests, .. } => drop(requests.send(request).await),
+            // Needs no answer: the client receives `Moved` when there is a route again, resumes, and repeats the request. If
+            // there is none for long, the client is asked to move to another node ([`Edge::drain_when_leaderless`]).
+            StreamRoute::Nowhere => {}
+        }
+    }
+
+    /// The route has changed: no more events come from there.
+    fn leave(self) {
+        match self {
+            StreamRoute::Here { leader, stream } => leader.streams.close(stream),
+            StreamRoute::There { relay, .. } => drop(relay),
+            StreamRoute::Nowhere => {}
+        }
+    }
+
+    /// The client has ended the stream. The leader still gets the requests that were sent.
+    fn finish(self) {
+        match self {
+            StreamRoute::There { relay, .. } => drop(relay.detach()),
+            other => other.leave(),
+        }
+    }
+}
