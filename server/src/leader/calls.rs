@@ -1,24 +1,18 @@
-//! Unary calls, executed on the leader.
+//! Unary calls, executed on the leader. `Lock`, which can wait, is in `lock_call.rs`.
 
 use std::time::Duration;
 
-use lock_table::{
-    CallId, Command, ContentionKind, EndCause, Event as TableEvent, LockTable, MidBatchView, Outcome,
-    RenewalNumber, RevokedHold, SessionId, Token,
-};
+use lock_table::{Command, ContentionKind, LockTable, MidBatchView, Outcome, RevokedHold, Token};
 use raftlock_proto::v1;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
 use tonic::Status;
 
 use super::LocalLeader;
-use super::abandon::{Abandon, WaitKind};
 use super::linger::may_linger;
 use crate::leader::status;
 use crate::proposer::{CommandClass, CommandRefused};
-use crate::raft::random_u64;
+use crate::responses::convert;
 use crate::responses::streams::{CallAnswer, Caller, Origin};
-use crate::responses::{convert, schedule};
 use crate::system::wakeups;
 
 /// How long a call without a deadline waits for its outcome, in addition to the time that it asked to wait for the lock.
@@ -40,140 +34,6 @@ const LOOKED_AT_MAX: usize = 4_000;
 const PEOPLE_SHOWN: usize = 16;
 
 impl LocalLeader {
-    /// Dropped, it gives the lock or the place back when the caller has not repeated the call for `away`. For long polls, see `abandon.rs`.
-    pub async fn lock(
-        &self,
-        request: &v1::LockRequest,
-        limit: Option<Duration>,
-        away: Duration,
-    ) -> Result<v1::LockResponse, Status> {
-        let wait = Duration::from_millis(request.wait_ms.max(0) as u64);
-        let limit = limit.unwrap_or(OUTCOME_WAIT + wait);
-        let kind = if request.answer_ms > 0 { WaitKind::LongPoll } else { WaitKind::Whole };
-        let mut abandon = Abandon::new(&self.proposer, &self.waits, (!wait.is_zero()).then_some(kind), away);
-        let answer = tokio::time::timeout(limit, self.lock_or_wait(request, wait, &mut abandon)).await;
-        abandon.skip_delay();
-        let answer = answer.map_err(|_| status::outcome_unknown())??;
-        abandon.disarm();
-        Ok(answer)
-    }
-
-    /// Proposes the command, and repeats it with the remaining wait time in two cases:
-    ///
-    /// - The lock was granted after a wait. Such a grant has a short lease, because its caller may be gone, and the second command sets
-    ///   the full TTL. [`submit_call`](Self::submit_call) lets that command share the commit of the grant.
-    /// - The table ended the wait although the caller is still connected.
-    async fn lock_or_wait(
-        &self,
-        request: &v1::LockRequest,
-        wait: Duration,
-        abandon: &mut Abandon<'_>,
-    ) -> Result<v1::LockResponse, Status> {
-        let asked = Instant::now();
-        let call = CallId::new(random_u64());
-        let part = (request.answer_ms > 0).then(|| Duration::from_millis(request.answer_ms as u64));
-        let (mut wait_ms, mut waited) = (request.wait_ms, Duration::ZERO);
-        loop {
-            let schedule = schedule::after(request.schedule, waited);
-            let attempt = v1::LockRequest { wait_ms, schedule, ..request.clone() };
-            let command = convert::lock_command(attempt, self.default_ttl, call);
-            let mut command = command.map_err(status::rejected)?;
-            let Command::UnaryLock { owner, name, request_id, .. } = &command else {
-                unreachable!("it was made just now")
-            };
-            let (owner, name, request_id) = (owner.clone(), name.clone(), request_id.clone());
-            let (answer, outcome) = oneshot::channel();
-            let (queued, place) = (wait_ms > 0).then(oneshot::channel).unzip();
-            let origin = Origin::Call(Caller { answer, queued });
-            let has_waited = abandon.has_proposed();
-            if let Some(refusal) = request.unless_repeated.as_ref().filter(|_| !has_waited)
-                && !self.is_repeat(&command)
-            {
-                return Err(status::limited(refusal.clone()));
-            }
-            if !has_waited && !self.has_room_for(&command) {
-                return Err(status::disk_low());
-            }
-            let class = (!has_waited).then(|| self.classify(&command)).transpose();
-            let class = class.map_err(|why| self.not_taken(why))?;
-            // Also after a wait: if the table has ended that, the command is a new request.
-            let origin = match self.within_quota(&mut command, origin) {
-                Ok(origin) => origin,
-                Err(over) => {
-                    return match Box::pin(self.blocked_anyway(&[&command])).await.pop().flatten() {
-                        Some(contention) => Ok(convert::not_acquired("Lock not acquired", Some(&contention))),
-                        None => Err(status::limited(self.reject(over))),
-                    };
-                }
-            };
-            let taken = match class {
-                Some(class) => self.submit_call(command, origin, class),
-                None => self.proposer.follow_up(command, origin),
-            };
-            taken.map_err(|why| self.not_taken(why))?;
-            if !has_waited {
-                abandon.proposed(owner, name, request_id, call);
-            }
-            let answer = tokio::select! {
-                biased;
-                answer = self.settled(outcome) => answer,
-                Some(session) = queued_at(part.map(|part| asked + part), place) => return Ok(self.keep_place(session)),
-            };
-            if answer.is_err() && !has_waited {
-                abandon.disarm(); // nothing to take back
-            }
-            waited = asked.elapsed();
-            match answer? {
-                CallAnswer::Outcome(Outcome::Granted { token, remaining_ms, version, .. }) => {
-                    return Ok(convert::acquired(convert::ACQUIRED, token, remaining_ms, version));
-                }
-                CallAnswer::Outcome(Outcome::AlreadyHeld { token, remaining_ms, version }) => {
-                    return Ok(convert::acquired(convert::ALREADY_HELD, token, remaining_ms, version));
-                }
-                // The client has given up the wait. This poll must not queue again.
-                CallAnswer::Parked(TableEvent::SessionEnded { cause: EndCause::Closed, .. })
-                    if part.is_some() =>
-                {
-                    return Ok(convert::not_acquired("Lock not acquired: the wait was given up", None));
-                }
-                CallAnswer::UpNext => {
-                    // Never 0: if the lock is not free after all, the call must keep waiting.
-                    wait_ms = wait.saturating_sub(waited).as_millis().max(1) as i64;
-                    continue;
-                }
-                CallAnswer::Parked(TableEvent::Granted { .. } | TableEvent::SessionEnded { .. }) => {}
-                CallAnswer::Outcome(Outcome::UnaryRefused { contention }) => {
-                    return Ok(convert::not_acquired("Lock not acquired", Some(&contention)));
-                }
-                CallAnswer::Outcome(Outcome::Queued { place, .. }) => {
-                    let why = format!("Lock not acquired: an earlier call of yours waits in place {place}");
-                    return Ok(convert::not_acquired(&why, None));
-                }
-                CallAnswer::Parked(TableEvent::WaitEnded { contention, .. }) => {
-                    let is_done = contention.as_ref().is_some_and(|why| why.kind == ContentionKind::Done);
-                    let what = if is_done { "Lock not acquired" } else { "Lock not acquired in time" };
-                    return Ok(convert::not_acquired(what, contention.as_ref()));
-                }
-                CallAnswer::Outcome(Outcome::Revoked(hold)) => {
-                    return Ok(convert::not_acquired(
-                        &format!("Lock not acquired: {}", revoked(&hold)),
-                        None,
-                    ));
-                }
-                other => return Err(unexpected("Lock", other)),
-            }
-            wait_ms = wait.saturating_sub(waited).as_millis() as i64;
-        }
-    }
-
-    /// Ends a part of a wait. The place gets a whole lease, in which the caller asks again.
-    fn keep_place(&self, session: SessionId) -> v1::LockResponse {
-        // Only the renewals of streams are told apart by their numbers.
-        self.proposer.renew(vec![session], RenewalNumber::new(1), None);
-        let message = "Lock not acquired yet: repeat the call to keep your place".to_owned();
-        v1::LockResponse { queued: true, message, ..Default::default() }
-    }
-
     pub async fn unlock(
         &self,
         request: v1::UnlockRequest,
@@ -384,7 +244,7 @@ impl LocalLeader {
     /// A grant after a wait needs a second command from the waiting call. So a release tells the first waiter's call to send that command
     /// now, and lingers until it has. The handover then takes one commit instead of two. If the waiter is not granted the lock after all,
     /// its command is an ordinary retry.
-    fn submit_call(
+    pub(super) fn submit_call(
         &self,
         command: Command,
         origin: Origin,
@@ -403,14 +263,14 @@ impl LocalLeader {
         taken
     }
 
-    fn not_taken(&self, why: CommandRefused) -> Status {
+    pub(super) fn not_taken(&self, why: CommandRefused) -> Status {
         match why {
             CommandRefused::NotLeader => status::not_leader(self.raft.leadership().borrow().leader.as_ref()),
             CommandRefused::Full => status::busy(),
         }
     }
 
-    async fn settled(&self, outcome: oneshot::Receiver<CallAnswer>) -> Result<CallAnswer, Status> {
+    pub(super) async fn settled(&self, outcome: oneshot::Receiver<CallAnswer>) -> Result<CallAnswer, Status> {
         match wakeups::batched(outcome).await {
             Ok(CallAnswer::Outcome(Outcome::Rejected(rejection))) => Err(status::rejected(rejection)),
             Ok(CallAnswer::NotProposed) => Err(self.not_taken(CommandRefused::NotLeader)),
@@ -420,14 +280,7 @@ impl LocalLeader {
     }
 }
 
-/// Waits until a request is queued, and `end` has come. `None` if it is never queued, or there is no such end.
-async fn queued_at(end: Option<Instant>, place: Option<oneshot::Receiver<SessionId>>) -> Option<SessionId> {
-    let (end, session) = (end?, place?.await.ok()?);
-    tokio::time::sleep_until(end).await;
-    Some(session)
-}
-
-fn revoked(hold: &RevokedHold) -> String {
+pub(super) fn revoked(hold: &RevokedHold) -> String {
     // Frozen, like every `message` of a unary response. Released Go, JavaScript and Java clients parse this one.
     format!("revoked by {}; your hold ends in {} ms", convert::by_whom(&hold.revocation), hold.ends_in_ms)
 }
@@ -443,6 +296,6 @@ fn not_held(me: &str, holder: Option<&lock_table::Contention>) -> String {
     }
 }
 
-fn unexpected(call: &str, answer: CallAnswer) -> Status {
+pub(super) fn unexpected(call: &str, answer: CallAnswer) -> Status {
     Status::internal(format!("unexpected result for {call}: {answer:?}"))
 }

@@ -1,5 +1,5 @@
 //! What the leader does for clients, whether a request came to its own port or through a follower. Session streams are here,
-//! unary calls in `calls.rs`, their cancellation in `abandon.rs`, overload in `admission.rs`, quotas in `quota.rs` and `ledger.rs`,
+//! unary calls in `calls.rs` and `lock_call.rs`, their cancellation in `abandon.rs`, overload in `admission.rs`, quotas in `quota.rs` and `ledger.rs`,
 //! errors as gRPC statuses in `status.rs`.
 //!
 //! The operations of a stream are handled in order: each one is checked, and submitted to the proposer. A resume is a read: it
@@ -11,6 +11,7 @@ mod admission;
 mod calls;
 mod ledger;
 mod linger;
+mod lock_call;
 #[cfg(test)]
 mod properties;
 pub mod quota;

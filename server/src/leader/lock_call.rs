@@ -1,0 +1,195 @@
+//! The unary `Lock` call on the leader: proposes its command, waits for the lock, and builds the response.
+
+use std::time::Duration;
+
+use lock_table::{
+    CallId, Command, ContentionKind, EndCause, Event as TableEvent, Outcome, RenewalNumber, SessionId,
+};
+use raftlock_proto::v1;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::abandon::{Abandon, WaitKind};
+use super::calls::{OUTCOME_WAIT, revoked, unexpected};
+use super::{LocalLeader, status};
+use crate::proposer::CommandClass;
+use crate::raft::random_u64;
+use crate::responses::streams::{CallAnswer, Caller, Origin};
+use crate::responses::{convert, schedule};
+
+/// What a `Lock` call does after the lock table has reported on its command.
+enum LockStep {
+    Respond(v1::LockResponse),
+    /// Propose the command again, with the remaining wait time, but at least `wait_ms_min`.
+    ProposeAgain {
+        wait_ms_min: i64,
+    },
+}
+
+impl LocalLeader {
+    /// Dropped, it gives the lock or the place back when the caller has not repeated the call for `away`. For long polls, see `abandon.rs`.
+    pub async fn lock(
+        &self,
+        request: &v1::LockRequest,
+        limit: Option<Duration>,
+        away: Duration,
+    ) -> Result<v1::LockResponse, Status> {
+        let wait = Duration::from_millis(request.wait_ms.max(0) as u64);
+        let limit = limit.unwrap_or(OUTCOME_WAIT + wait);
+        let kind = if request.answer_ms > 0 { WaitKind::LongPoll } else { WaitKind::Whole };
+        let mut abandon = Abandon::new(&self.proposer, &self.waits, (!wait.is_zero()).then_some(kind), away);
+        let answer = tokio::time::timeout(limit, self.lock_or_wait(request, wait, &mut abandon)).await;
+        abandon.skip_delay();
+        let answer = answer.map_err(|_| status::outcome_unknown())??;
+        abandon.disarm();
+        Ok(answer)
+    }
+
+    /// Proposes the command, and repeats it with the remaining wait time in two cases:
+    ///
+    /// - The lock was granted after a wait. Such a grant has a short lease, because its caller may be gone, and the second command sets
+    ///   the full TTL. [`submit_call`](Self::submit_call) lets that command share the commit of the grant.
+    /// - The table ended the wait although the caller is still connected.
+    async fn lock_or_wait(
+        &self,
+        request: &v1::LockRequest,
+        wait: Duration,
+        abandon: &mut Abandon<'_>,
+    ) -> Result<v1::LockResponse, Status> {
+        let started = Instant::now();
+        let call = CallId::new(random_u64());
+        let poll = (request.answer_ms > 0).then(|| Duration::from_millis(request.answer_ms as u64));
+        let (mut wait_ms, mut waited) = (request.wait_ms, Duration::ZERO);
+        loop {
+            let schedule = schedule::after(request.schedule, waited);
+            let attempt = v1::LockRequest { wait_ms, schedule, ..request.clone() };
+            let command = convert::lock_command(attempt, self.default_ttl, call).map_err(status::rejected)?;
+            let (answer, outcome) = oneshot::channel();
+            let (queued, session) = (wait_ms > 0).then(oneshot::channel).unzip();
+            let is_first = !abandon.has_proposed();
+            let class = is_first.then(|| self.admit_lock(request, &command)).transpose()?;
+            if let Some(blocked) =
+                self.submit_lock(command, Caller { answer, queued }, class, call, abandon).await?
+            {
+                return Ok(blocked);
+            }
+            let result = tokio::select! {
+                biased;
+                result = self.settled(outcome) => result,
+                Some(session) = queued_at(poll.map(|poll| started + poll), session) => return Ok(self.keep_place(session)),
+            };
+            if result.is_err() && is_first {
+                abandon.disarm(); // There is nothing to release.
+            }
+            waited = started.elapsed();
+            match next_step(result?, poll.is_some())? {
+                LockStep::Respond(response) => return Ok(response),
+                LockStep::ProposeAgain { wait_ms_min } => {
+                    wait_ms = wait_ms_min.max(wait.saturating_sub(waited).as_millis() as i64)
+                }
+            }
+        }
+    }
+
+    /// Checks the first command of a call against the rate limit, free disk space and the leader's load.
+    fn admit_lock(&self, request: &v1::LockRequest, command: &Command) -> Result<CommandClass, Status> {
+        if let Some(rejection) = &request.unless_repeated
+            && !self.is_repeat(command)
+        {
+            return Err(status::limited(rejection.clone()));
+        }
+        if !self.has_room_for(command) {
+            return Err(status::disk_low());
+        }
+        self.classify(command).map_err(|why| self.not_taken(why))
+    }
+
+    /// Checks quotas, and queues the command for the proposer. Only the first command of a call has a `class`.
+    ///
+    /// Returns a "not acquired" response instead of an error if the command exceeds a quota but could not have been granted anyway.
+    async fn submit_lock(
+        &self,
+        mut command: Command,
+        caller: Caller,
+        class: Option<CommandClass>,
+        call: CallId,
+        abandon: &mut Abandon<'_>,
+    ) -> Result<Option<v1::LockResponse>, Status> {
+        let Command::UnaryLock { owner, name, request_id, .. } = &command else {
+            unreachable!("a Lock call proposes only UnaryLock commands")
+        };
+        let (owner, name, request_id) = (owner.clone(), name.clone(), request_id.clone());
+        // Quotas also apply to later commands: if the table has ended the wait, the command is a new request.
+        let origin = match self.within_quota(&mut command, Origin::Call(caller)) {
+            Ok(origin) => origin,
+            Err(over) => {
+                return match Box::pin(self.blocked_anyway(&[&command])).await.pop().flatten() {
+                    Some(contention) => {
+                        Ok(Some(convert::not_acquired("Lock not acquired", Some(&contention))))
+                    }
+                    None => Err(status::limited(self.reject(over))),
+                };
+            }
+        };
+        match class {
+            Some(class) => {
+                self.submit_call(command, origin, class).map_err(|why| self.not_taken(why))?;
+                abandon.proposed(owner, name, request_id, call);
+            }
+            None => self.proposer.follow_up(command, origin).map_err(|why| self.not_taken(why))?,
+        }
+        Ok(None)
+    }
+
+    /// Ends a part of a wait. The place gets a whole lease, in which the caller asks again.
+    fn keep_place(&self, session: SessionId) -> v1::LockResponse {
+        // Only the renewals of streams are told apart by their numbers.
+        self.proposer.renew(vec![session], RenewalNumber::new(1), None);
+        let message = "Lock not acquired yet: repeat the call to keep your place".to_owned();
+        v1::LockResponse { queued: true, message, ..Default::default() }
+    }
+}
+
+fn next_step(result: CallAnswer, is_long_poll: bool) -> Result<LockStep, Status> {
+    Ok(LockStep::Respond(match result {
+        CallAnswer::Outcome(Outcome::Granted { token, remaining_ms, version, .. }) => {
+            convert::acquired(convert::ACQUIRED, token, remaining_ms, version)
+        }
+        CallAnswer::Outcome(Outcome::AlreadyHeld { token, remaining_ms, version }) => {
+            convert::acquired(convert::ALREADY_HELD, token, remaining_ms, version)
+        }
+        // The client has canceled the wait, so this poll must not queue again.
+        CallAnswer::Parked(TableEvent::SessionEnded { cause: EndCause::Closed, .. }) if is_long_poll => {
+            convert::not_acquired("Lock not acquired: the wait was given up", None)
+        }
+        // If the lock is not free after all, the call must keep waiting.
+        CallAnswer::UpNext => return Ok(LockStep::ProposeAgain { wait_ms_min: 1 }),
+        CallAnswer::Parked(TableEvent::Granted { .. } | TableEvent::SessionEnded { .. }) => {
+            return Ok(LockStep::ProposeAgain { wait_ms_min: 0 });
+        }
+        CallAnswer::Outcome(Outcome::UnaryRefused { contention }) => {
+            convert::not_acquired("Lock not acquired", Some(&contention))
+        }
+        CallAnswer::Outcome(Outcome::Queued { place, .. }) => {
+            let why = format!("Lock not acquired: an earlier call of yours waits in place {place}");
+            convert::not_acquired(&why, None)
+        }
+        CallAnswer::Parked(TableEvent::WaitEnded { contention, .. }) => {
+            let is_done = contention.as_ref().is_some_and(|why| why.kind == ContentionKind::Done);
+            let what = if is_done { "Lock not acquired" } else { "Lock not acquired in time" };
+            convert::not_acquired(what, contention.as_ref())
+        }
+        CallAnswer::Outcome(Outcome::Revoked(hold)) => {
+            convert::not_acquired(&format!("Lock not acquired: {}", revoked(&hold)), None)
+        }
+        other => return Err(unexpected("Lock", other)),
+    }))
+}
+
+/// Waits until a request is queued, and `end` has come. `None` if it is never queued, or there is no such end.
+async fn queued_at(end: Option<Instant>, place: Option<oneshot::Receiver<SessionId>>) -> Option<SessionId> {
+    let (end, session) = (end?, place?.await.ok()?);
+    tokio::time::sleep_until(end).await;
+    Some(session)
+}
