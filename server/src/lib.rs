@@ -27,6 +27,8 @@ mod system;
 #[doc(hidden)]
 pub use auth as rights;
 pub use cluster::members;
+#[doc(hidden)]
+pub use net::dns_cache::cached_resolver;
 pub use system::clock;
 #[doc(hidden)]
 pub use system::host;

@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures_util::future::Shared;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use raftlock::environment::{self, Resolve};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{BoxFuture, Connection, Listen, Net};
@@ -45,58 +46,24 @@ const ADDRESSES_MAX: usize = 64;
 #[derive(Debug)]
 pub struct DnsCache {
     net: Arc<dyn Net>,
-    names: Mutex<BTreeMap<String, CachedName>>,
+    names: CachedNames,
     slow_lookups: Arc<LogThrottle>,
-}
-
-type Addresses = Result<Vec<String>, Arc<io::Error>>;
-
-#[derive(Clone, Debug)]
-struct CachedName {
-    /// The newest lookup. If it fails, it yields the addresses of the last one that succeeded.
-    lookup: Shared<BoxFuture<'static, Addresses>>,
-    started: Instant,
-    /// What the lookup before it yielded.
-    previous: Option<Addresses>,
 }
 
 impl DnsCache {
     pub fn new(net: Arc<dyn Net>) -> DnsCache {
-        DnsCache { net, names: Mutex::default(), slow_lookups: Arc::new(LogThrottle::new(LOG_EVERY)) }
+        DnsCache { net, names: CachedNames::default(), slow_lookups: Arc::new(LogThrottle::new(LOG_EVERY)) }
     }
 
-    /// Waits for the first lookup of a name to end, and for later lookups no longer than [`FRESH_WAIT`]. Cancel safe.
+    /// Cancel safe.
     async fn addresses(&self, name: &str) -> io::Result<Vec<String>> {
         if name.parse::<SocketAddr>().is_ok() {
             return Ok(vec![name.to_owned()]);
         }
-        let CachedName { lookup, started, previous } = self.refresh(name);
-        let found = match previous {
-            Some(previous) => timeout_at(started + FRESH_WAIT, lookup).await.unwrap_or(previous),
-            None => lookup.await,
-        };
-        found.map_err(|error| io::Error::new(error.kind(), error))
+        self.names.refresh(name, || self.look_up(name.to_owned())).addresses().await
     }
 
-    /// Starts a lookup of `name`, unless one is running.
-    fn refresh(&self, name: &str) -> CachedName {
-        let mut names = lock(&self.names);
-        let previous = match names.get(name) {
-            Some(known) if known.lookup.peek().is_none() => return known.clone(),
-            known => known.and_then(|known| known.lookup.peek().cloned()),
-        };
-        if previous.is_none() && names.len() >= NAMES_MAX {
-            let oldest = names.iter().min_by_key(|(_, known)| known.started).map(|(name, _)| name.clone());
-            names.remove(&oldest.expect("the map is full"));
-        }
-        let lookup = self.look_up(name.to_owned(), previous.clone().and_then(Result::ok)).shared();
-        tokio::spawn(lookup.clone());
-        let entry = CachedName { lookup, started: Instant::now(), previous };
-        names.insert(name.to_owned(), entry.clone());
-        entry
-    }
-
-    fn look_up(&self, name: String, last_known: Option<Vec<String>>) -> BoxFuture<'static, Addresses> {
+    fn look_up(&self, name: String) -> DnsLookup {
         let (net, slow_lookups) = (self.net.clone(), self.slow_lookups.clone());
         Box::pin(async move {
             let started = Instant::now();
@@ -116,10 +83,7 @@ impl DnsCache {
                     "slow DNS lookup: check that each DNS server of this host responds"
                 );
             }
-            match found {
-                Ok(found) => Ok(found.into_iter().take(ADDRESSES_MAX).collect()),
-                Err(error) => last_known.ok_or_else(|| Arc::new(error)),
-            }
+            Ok(found?.into_iter().take(ADDRESSES_MAX).collect())
         })
     }
 }
@@ -155,6 +119,74 @@ impl Net for DnsCache {
 
     fn listen<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Listen>>> {
         self.net.listen(address)
+    }
+}
+
+/// Puts the cache in front of a client's resolver, so that a CLI command waits for a slow resolver only once.
+pub fn cached_resolver(resolve: Resolve) -> Resolve {
+    let names = CachedNames::default();
+    Arc::new(move |name: String| {
+        // An IP address resolves immediately, so that addresses are tried in the order in which the user gave them.
+        if name.parse::<SocketAddr>().is_ok() {
+            return resolve(name);
+        }
+        let mut entry = names.refresh(&name, || {
+            let lookup = timeout(environment::LOOKUP_LIMIT, resolve(name.clone()));
+            lookup
+                .map(|found| found.unwrap_or_else(|_| Err(io::Error::other("DNS lookup timed out"))))
+                .boxed()
+        });
+        // A command can do nothing without an address, so it waits for the new lookup instead of reusing an error.
+        entry.previous = entry.previous.filter(Result::is_ok);
+        entry.addresses().map(|found| found.map_err(|error| io::Error::other(error.to_string()))).boxed()
+    })
+}
+
+type DnsLookup = BoxFuture<'static, io::Result<Vec<String>>>;
+type Addresses = Result<Vec<String>, Arc<io::Error>>;
+
+#[derive(Debug, Default)]
+struct CachedNames(Mutex<BTreeMap<String, CachedName>>);
+
+impl CachedNames {
+    /// Starts a lookup of `name`, unless one is running.
+    fn refresh(&self, name: &str, look_up: impl FnOnce() -> DnsLookup) -> CachedName {
+        let mut names = lock(&self.0);
+        let previous = match names.get(name) {
+            Some(known) if known.lookup.peek().is_none() => return known.clone(),
+            known => known.and_then(|known| known.lookup.peek().cloned()),
+        };
+        if previous.is_none() && names.len() >= NAMES_MAX {
+            let oldest = names.iter().min_by_key(|(_, known)| known.started).map(|(name, _)| name.clone());
+            names.remove(&oldest.expect("the map is full"));
+        }
+        let last_known = previous.clone().and_then(Result::ok);
+        let lookup = look_up().map(|found| found.or_else(|error| last_known.ok_or_else(|| Arc::new(error))));
+        let lookup = lookup.boxed().shared();
+        tokio::spawn(lookup.clone());
+        let entry = CachedName { lookup, started: Instant::now(), previous };
+        names.insert(name.to_owned(), entry.clone());
+        entry
+    }
+}
+
+#[derive(Clone, Debug)]
+struct CachedName {
+    /// The newest lookup. If it fails, it yields the addresses of the last one that succeeded.
+    lookup: Shared<BoxFuture<'static, Addresses>>,
+    started: Instant,
+    /// What the lookup before it yielded.
+    previous: Option<Addresses>,
+}
+
+impl CachedName {
+    /// Waits for the lookup. If there is a previous result, falls back on it after [`FRESH_WAIT`].
+    async fn addresses(self) -> io::Result<Vec<String>> {
+        let found = match self.previous {
+            Some(previous) => timeout_at(self.started + FRESH_WAIT, self.lookup).await.unwrap_or(previous),
+            None => self.lookup.await,
+        };
+        found.map_err(|error| io::Error::new(error.kind(), error))
     }
 }
 
@@ -273,6 +305,24 @@ mod tests {
         for number in 0..NAMES_MAX + 5 {
             cache.resolve(&format!("n{number}:7")).await.expect("known");
         }
-        assert_eq!(lock(&cache.names).len(), NAMES_MAX);
+        assert_eq!(lock(&cache.names.0).len(), NAMES_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_waits_only_for_the_first_lookup_and_keeps_its_addresses_when_one_fails() {
+        let count = AtomicUsize::new(0);
+        let resolve = cached_resolver(Arc::new(move |_| {
+            let found = ["old", "new"].get(count.fetch_add(1, Ordering::Relaxed));
+            let found = found.map(|&address| vec![address.to_owned()]).ok_or(io::ErrorKind::TimedOut.into());
+            sleep(SLOW).map(|()| found).boxed()
+        }));
+        let addresses = async || resolve("name:1".into()).await.expect("an address");
+        assert_eq!(addresses().await, ["old"]);
+        for expected in ["old", "new", "new"] {
+            let began = Instant::now();
+            assert_eq!([addresses().await, addresses().await], [[expected], [expected]]);
+            assert_eq!(began.elapsed(), FRESH_WAIT);
+            sleep(SLOW).await;
+        }
     }
 }

@@ -107,7 +107,7 @@ impl Target {
         }
         let token = self.token()?;
         let mut environment = self.environment;
-        environment.resolve = environment.resolve.map(crate::os::dns_cache::remembering);
+        environment.resolve = environment.resolve.map(raftlock_server::cached_resolver);
         if let Some(folder) = &self.tls {
             let folder = TlsFolder::open(folder, TlsFiles::client_config);
             let folder = folder.map_err(|error| Failure::Usage(format!("--tls {error}")))?;

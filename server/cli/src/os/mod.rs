@@ -1,6 +1,5 @@
 //! Operating system facilities: signals, DNS lookups, temporary directories and the async runtime.
 
-pub mod dns_cache;
 pub mod runtime;
 pub mod scratch;
 #[cfg_attr(windows, path = "ctrl_c.rs")]
