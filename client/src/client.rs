@@ -20,7 +20,7 @@ use crate::keeper::{Keeper, KeeperCommand, KeeperHandle};
 use crate::limits;
 use crate::lock::LockBuilder;
 use crate::schedule::Schedule;
-use crate::transport::{Query, QueryAnswer};
+use crate::transport::{Query, QueryResponse};
 use crate::watch::Watch;
 
 /// Locks per request of [`Client::list`].
@@ -258,7 +258,7 @@ impl Client {
         limits::reason(reason)?;
         let (by, reason) = (self.handle.owner().to_owned(), reason.to_owned());
         match self.read(Query::Revoke { name, token, by, reason }).await? {
-            QueryAnswer::Revoked(ends_in) => Ok(ends_in),
+            QueryResponse::Revoked(ends_in) => Ok(ends_in),
             _ => unreachable!("a revocation is answered by a time"),
         }
     }
@@ -308,7 +308,7 @@ impl Client {
     async fn lock_info(&self, name: String, token: Option<FencingToken>) -> Result<LockInfo, Error> {
         limits::names(std::slice::from_ref(&name))?;
         match self.read(Query::Lock { name, token }).await? {
-            QueryAnswer::Lock(info) => Ok(info),
+            QueryResponse::Lock(info) => Ok(info),
             _ => unreachable!("a query about a lock is answered by a lock"),
         }
     }
@@ -404,12 +404,12 @@ impl Client {
     ) -> Result<LockPage, Error> {
         let from = from.unwrap_or_default().to_owned();
         match self.read(Query::Page { prefix: prefix.into(), size, from }).await? {
-            QueryAnswer::Page(page) => Ok(page),
+            QueryResponse::Page(page) => Ok(page),
             _ => unreachable!("a query about a page is answered by a page"),
         }
     }
 
-    async fn read(&self, query: Query) -> Result<QueryAnswer, Error> {
+    async fn read(&self, query: Query) -> Result<QueryResponse, Error> {
         let request = self.handle.next_request();
         self.handle.ask(|reply| KeeperCommand::Read { request, query, reply }).await
     }

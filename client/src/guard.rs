@@ -21,7 +21,7 @@ use crate::lease::GuardCell;
 use crate::limits;
 use crate::sigterm;
 use crate::tickets::AcquireId;
-use crate::transport::{Query, QueryAnswer};
+use crate::transport::{Query, QueryResponse};
 
 /// The state of a [`LockGuard`].
 ///
@@ -466,7 +466,7 @@ impl LockGuard {
             // The answer was lost, or the lock was lost before. The lock itself tells.
             let (request, query) = (handle.next_request(), Query::Lock { name, token });
             match handle.ask(|reply| KeeperCommand::Read { request, query, reply }).await {
-                Ok(QueryAnswer::Lock(info)) if info.holders.iter().any(|holder| holder.done) => Ok(()),
+                Ok(QueryResponse::Lock(info)) if info.holders.iter().any(|holder| holder.done) => Ok(()),
                 _ => finished,
             }
         }

@@ -52,7 +52,7 @@ impl BootTime {
 
 /// What an answer did to the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RenewalAnswer {
+pub(crate) enum RenewalResponse {
     /// The lease now ends at this time.
     Until(BootTime),
     /// The answer contained nothing new.
@@ -174,23 +174,23 @@ impl Lease {
     }
 
     /// The cluster counts the lease from `number`, the highest that it has applied.
-    pub(crate) fn answered(&mut self, number: Number, now: BootTime) -> RenewalAnswer {
+    pub(crate) fn answered(&mut self, number: Number, now: BootTime) -> RenewalResponse {
         if self.deadline.is_some_and(|deadline| now >= deadline) {
-            return RenewalAnswer::Late;
+            return RenewalResponse::Late;
         }
         if !self.queued.contains_key(&number) {
-            return RenewalAnswer::Known;
+            return RenewalResponse::Known;
         }
         let end = self.queued.range(number..).map(|(_, queued)| queued.end()).min();
         let end = end.expect("the number itself is in the range");
         if now >= end {
-            return RenewalAnswer::Late;
+            return RenewalResponse::Late;
         }
         self.latencies = [self.latencies[1], Some(self.queued[&number].at.until(now))];
         self.highest_answered = Some((number, self.queued[&number]));
         self.queued.retain(|&queued, _| queued > number);
         self.deadline = Some(end);
-        RenewalAnswer::Until(end)
+        RenewalResponse::Until(end)
     }
 }
 
@@ -349,8 +349,8 @@ mod tests {
     #[test]
     fn the_deadline_counts_from_the_queueing_of_the_number_that_is_answered() {
         // (renewals as (number, queued at), answers as (number, at, what it says)), TTL 10 s, margin 100 ms.
-        type Case<'a> = (&'a [(u64, u64)], &'a [(u64, u64, RenewalAnswer)]);
-        let until = |ms| RenewalAnswer::Until(at(ms));
+        type Case<'a> = (&'a [(u64, u64)], &'a [(u64, u64, RenewalResponse)]);
+        let until = |ms| RenewalResponse::Until(at(ms));
         let cases: [Case; 7] = [
             (&[(1, 1_000)], &[(1, 1_005, until(10_900))]),
             // A slow answer gives no more time than a quick one.
@@ -358,12 +358,12 @@ mod tests {
             // Queued again under the same number: the first time counts.
             (&[(1, 1_000), (1, 4_000)], &[(1, 4_005, until(10_900))]),
             // An old answer after a new one tells nothing.
-            (&[(1, 0), (2, 3_000)], &[(2, 3_005, until(12_900)), (1, 3_006, RenewalAnswer::Known)]),
+            (&[(1, 0), (2, 3_000)], &[(2, 3_005, until(12_900)), (1, 3_006, RenewalResponse::Known)]),
             // A number that was never queued gives nothing to count from.
-            (&[(1, 0)], &[(7, 5, RenewalAnswer::Known)]),
+            (&[(1, 0)], &[(7, 5, RenewalResponse::Known)]),
             // At the deadline or after it, the lease is lost, whatever the answer says.
-            (&[(1, 0), (2, 9_000)], &[(1, 1, until(9_900)), (2, 9_900, RenewalAnswer::Late)]),
-            (&[(1, 0)], &[(1, 9_900, RenewalAnswer::Late)]),
+            (&[(1, 0), (2, 9_000)], &[(1, 1, until(9_900)), (2, 9_900, RenewalResponse::Late)]),
+            (&[(1, 0)], &[(1, 9_900, RenewalResponse::Late)]),
         ];
         for (queued, answers) in cases {
             let mut lease = lease(10_000, queued);
@@ -376,17 +376,17 @@ mod tests {
     #[test]
     fn a_shorter_lease_counts_from_when_it_is_asked_for() {
         let mut lease = lease(30_000, &[(1, 0), (2, 1_000)]);
-        assert_eq!(lease.answered(Number(1), at(10)), RenewalAnswer::Until(at(29_700)));
+        assert_eq!(lease.answered(Number(1), at(10)), RenewalResponse::Until(at(29_700)));
         lease.ttl = Duration::from_secs(5);
         assert_eq!(lease.queue(Number(3), at(2_000)), Some(at(6_950)));
         // The answer to a renewal for 30 s, sent before, does not undo that.
-        assert_eq!(lease.answered(Number(2), at(2_100)), RenewalAnswer::Until(at(6_950)));
-        assert_eq!(lease.answered(Number(3), at(2_200)), RenewalAnswer::Until(at(6_950)));
+        assert_eq!(lease.answered(Number(2), at(2_100)), RenewalResponse::Until(at(6_950)));
+        assert_eq!(lease.answered(Number(3), at(2_200)), RenewalResponse::Until(at(6_950)));
         // A longer one counts from its answer on.
         lease.ttl = Duration::from_secs(30);
         assert_eq!(lease.queue(Number(4), at(3_000)), None);
         assert_eq!(lease.deadline(), Some(at(6_950)));
-        assert_eq!(lease.answered(Number(4), at(3_100)), RenewalAnswer::Until(at(32_700)));
+        assert_eq!(lease.answered(Number(4), at(3_100)), RenewalResponse::Until(at(32_700)));
     }
 
     #[test]
@@ -425,7 +425,7 @@ mod tests {
     #[test]
     fn a_ttl_that_is_not_taken_is_forgotten() {
         let mut lease = lease(9_000, &[(1, 0)]);
-        assert_eq!(lease.answered(Number(1), at(10)), RenewalAnswer::Until(at(8_910)));
+        assert_eq!(lease.answered(Number(1), at(10)), RenewalResponse::Until(at(8_910)));
         lease.ttl = Duration::from_secs(60);
         lease.queue(Number(2), at(1_000));
         assert!(lease.forget_ttl());

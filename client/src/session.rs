@@ -19,11 +19,11 @@ use raftlock_proto::v1::{self, session_op::Op};
 use tokio::time::Instant;
 
 use crate::environment::LeaseClock;
-use crate::lease::{BootTime, Lease, LeaseCell, LeaseTerms, Now, RenewalAnswer, answer_limit};
+use crate::lease::{BootTime, Lease, LeaseCell, LeaseTerms, Now, RenewalResponse, answer_limit};
 use crate::tickets::{AcquireId, BUSY_LIMIT, Effect, Effects, LockEnd, RETRY_PAUSE, Tickets};
 use crate::wire::{
-    Attachment, Key, LockArguments, Number, OpError, Resumed, SessionId, SessionSecret, Ticket, TicketAnswer,
-    WaitLimit, millis,
+    Attachment, Key, LockArguments, Number, OpError, Resumed, SessionId, SessionSecret, Ticket,
+    TicketResponse, WaitLimit, millis,
 };
 use end::HoldLimit;
 
@@ -301,12 +301,12 @@ impl ClientSession {
         self.stage = Stage::Attached;
         self.note_answer();
         match self.lease.answered(number, now.boot) {
-            RenewalAnswer::Until(deadline) => {
+            RenewalResponse::Until(deadline) => {
                 self.cell = Some(Arc::new(LeaseCell::new(self.clock.clone(), deadline)));
                 Ok(())
             }
             // The answer is too late, or its number is unknown here: there is no valid lease.
-            RenewalAnswer::Late | RenewalAnswer::Known => Err(Over),
+            RenewalResponse::Late | RenewalResponse::Known => Err(Over),
         }
     }
 
@@ -414,9 +414,9 @@ impl ClientSession {
     /// The cluster has applied the renewals up to `number`. This answer counts on every stream.
     pub(crate) fn renewed(&mut self, now: Now, number: Number, effects: &mut Effects) -> Result<(), Over> {
         match self.lease.answered(number, now.boot) {
-            RenewalAnswer::Late => return Err(Over),
-            RenewalAnswer::Known => return Ok(()),
-            RenewalAnswer::Until(deadline) => {
+            RenewalResponse::Late => return Err(Over),
+            RenewalResponse::Known => return Ok(()),
+            RenewalResponse::Until(deadline) => {
                 let cell = self.cell.as_ref().expect("a session that renews was opened");
                 // A guard saw the old deadline pass and closed the cell: the lock is lost, whatever this answer allows.
                 if !cell.set(deadline) {
@@ -506,8 +506,14 @@ impl ClientSession {
         self.tickets.acquire(request, lock, wait, now.boot);
     }
 
-    pub(crate) fn outcome(&mut self, now: Now, ticket: Ticket, outcome: TicketAnswer, effects: &mut Effects) {
-        if let TicketAnswer::Error(error) = &outcome {
+    pub(crate) fn outcome(
+        &mut self,
+        now: Now,
+        ticket: Ticket,
+        outcome: TicketResponse,
+        effects: &mut Effects,
+    ) {
+        if let TicketResponse::Error(error) = &outcome {
             if error.is_not_attached() {
                 self.attach_again(now);
             } else if ticket == Ticket::NONE {

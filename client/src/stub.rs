@@ -21,7 +21,7 @@ use crate::lease::{BootTime, GuardCell, LeaseCell};
 use crate::locker::{Locker, LockerFuture};
 use crate::session::LeaseUse;
 use crate::tickets::AcquireId;
-use crate::transport::{Query, QueryAnswer};
+use crate::transport::{Query, QueryResponse};
 
 /// How often leases are renewed and checked while a lock is held: too short for a test to notice.
 const TICK: Duration = Duration::from_millis(10);
@@ -213,7 +213,7 @@ impl StubState {
                 drop(self.hold(guard).map(|hold| hold.cell.revoke(now.plus(hold.ttl), why)));
             }
             KeeperCommand::Read { query: Query::Lock { name, token }, reply, .. } => {
-                drop(reply.send(Ok(QueryAnswer::Lock(self.info(name, token)))));
+                drop(reply.send(Ok(QueryResponse::Lock(self.info(name, token)))));
             }
             KeeperCommand::Read { reply, .. } => {
                 let why = "the stub cannot list, revoke or watch locks; test this against a real server";

@@ -41,7 +41,7 @@ use crate::error::LostReason;
 use crate::info::FencingToken;
 use crate::lease::{BootTime, Lease, Now};
 use crate::wire::{
-    LockArguments, Number, OpError, Resumed, SessionId, Ticket, TicketAnswer, UnconfirmedGrant, WaitLimit,
+    LockArguments, Number, OpError, Resumed, SessionId, Ticket, TicketResponse, UnconfirmedGrant, WaitLimit,
     millis,
 };
 pub(crate) use effect::{Effect, Effects};
@@ -336,7 +336,7 @@ impl Tickets {
     pub(crate) fn outcome(
         &mut self,
         ticket: Ticket,
-        outcome: TicketAnswer,
+        outcome: TicketResponse,
         now: Now,
         lease: &Lease,
         effects: &mut Effects,
@@ -345,33 +345,33 @@ impl Tickets {
             // No caller waits for this ticket any more, so it must be released or cancelled here.
             match outcome {
                 _ if ticket > self.last => {}
-                TicketAnswer::Granted(token)
-                | TicketAnswer::GrantedUnconfirmed(UnconfirmedGrant { token, .. }) => {
+                TicketResponse::Granted(token)
+                | TicketResponse::GrantedUnconfirmed(UnconfirmedGrant { token, .. }) => {
                     self.give_back(ticket, Phase::Releasing(token));
                 }
-                TicketAnswer::Queued { .. } => self.give_back(ticket, Phase::Cancelling),
+                TicketResponse::Queued { .. } => self.give_back(ticket, Phase::Cancelling),
                 _ => {}
             }
             return;
         };
         let effect = match (entry.phase, outcome) {
-            (Phase::Asking, TicketAnswer::Error(error)) if error.is_busy() => {
+            (Phase::Asking, TicketResponse::Error(error)) if error.is_busy() => {
                 let backoff = RETRY_PAUSE * 2u32.pow(entry.sent.saturating_sub(1).min(BUSY_DOUBLINGS_MAX));
                 entry.repeats = 0;
                 self.later.insert((now.at + backoff.max(error.retry_after.unwrap_or_default()), ticket));
                 return self.await_answer(ticket, None);
             }
-            (_, TicketAnswer::Error(error)) if error.is_transient() => {
+            (_, TicketResponse::Error(error)) if error.is_transient() => {
                 let since = *entry.refused_since.get_or_insert(now.at);
                 entry.repeats = 0;
                 self.later.insert((now.at + error.retry_after.unwrap_or(RETRY_PAUSE), ticket));
                 return self.await_answer(ticket, Some(since + BUSY_LIMIT));
             }
             // The resume that follows sends it again.
-            (_, TicketAnswer::Error(error)) if error.is_not_attached() => return,
+            (_, TicketResponse::Error(error)) if error.is_not_attached() => return,
 
             // The caller waits, and may ask again soon.
-            (Phase::Asking | Phase::Queued, TicketAnswer::Error(error))
+            (Phase::Asking | Phase::Queued, TicketResponse::Error(error))
                 if error.retry_after.is_some() && entry.wait != Some(Duration::ZERO) =>
             {
                 let pause = error.retry_after.unwrap_or(RETRY_PAUSE);
@@ -380,41 +380,42 @@ impl Tickets {
                 return self.await_answer(ticket, None);
             }
             // An earlier copy of the request may have been executed, and then its lock would be renewed for nobody.
-            (phase @ (Phase::Asking | Phase::Queued), TicketAnswer::Error(error))
+            (phase @ (Phase::Asking | Phase::Queued), TicketResponse::Error(error))
                 if entry.sent > 1 || phase == Phase::Queued =>
             {
                 effects.extend(entry.request.map(|request| (request, Effect::Failed(error))));
                 return self.enter(ticket, Phase::Cancelling);
             }
             (Phase::Asking | Phase::Queued, outcome) => match outcome {
-                TicketAnswer::Granted(token) => return self.granted(ticket, token, effects),
+                TicketResponse::Granted(token) => return self.granted(ticket, token, effects),
                 // The cluster may free it earlier than the lock delay allows. The answer to a repeat is a grant for the whole lease.
-                TicketAnswer::GrantedUnconfirmed(_) if !lease.lock_delay.is_zero() => {
+                TicketResponse::GrantedUnconfirmed(_) if !lease.lock_delay.is_zero() => {
                     return self.enter(ticket, Phase::Asking);
                 }
-                TicketAnswer::GrantedUnconfirmed(grant) => {
+                TicketResponse::GrantedUnconfirmed(grant) => {
                     let renewed = lease.queued_at(grant.renewal);
                     return self.granted_unconfirmed(ticket, grant, renewed, now.boot, effects);
                 }
-                TicketAnswer::Queued { place } => return self.queued(ticket, place, effects),
-                TicketAnswer::NotAcquired(contention) => Effect::NotAcquired(contention),
-                TicketAnswer::Finished
-                | TicketAnswer::Forgotten
-                | TicketAnswer::TakenBack { .. }
-                | TicketAnswer::NotHolder => Effect::Over,
-                TicketAnswer::Error(error) => Effect::Failed(error),
+                TicketResponse::Queued { place } => return self.queued(ticket, place, effects),
+                TicketResponse::NotAcquired(contention) => Effect::NotAcquired(contention),
+                TicketResponse::Finished
+                | TicketResponse::Forgotten
+                | TicketResponse::TakenBack { .. }
+                | TicketResponse::NotHolder => Effect::Over,
+                TicketResponse::Error(error) => Effect::Failed(error),
             },
 
-            (Phase::Held(_) | Phase::Releasing(_), TicketAnswer::TakenBack { is_revoked }) => {
+            (Phase::Held(_) | Phase::Releasing(_), TicketResponse::TakenBack { is_revoked }) => {
                 Effect::Lost(if is_revoked { LostReason::Revoked } else { LostReason::Expired })
             }
-            (Phase::Held(_), TicketAnswer::Finished | TicketAnswer::Forgotten | TicketAnswer::NotHolder) => {
-                Effect::Lost(LostReason::NotHolder)
-            }
+            (
+                Phase::Held(_),
+                TicketResponse::Finished | TicketResponse::Forgotten | TicketResponse::NotHolder,
+            ) => Effect::Lost(LostReason::NotHolder),
             // The answer to new metadata, or a repeat of what is known.
             (Phase::Held(_), answer) => {
                 let effect = match answer {
-                    TicketAnswer::Error(error) => Effect::Failed(error),
+                    TicketResponse::Error(error) => Effect::Failed(error),
                     _ => Effect::Done,
                 };
                 let answered = std::mem::replace(&mut entry.note, entry.next_note.take());
@@ -429,10 +430,12 @@ impl Tickets {
             // This answers the acquire, not the cancel. The cancel undoes it, and its own answer follows.
             (
                 Phase::Cancelling,
-                TicketAnswer::Granted(_) | TicketAnswer::GrantedUnconfirmed(_) | TicketAnswer::Queued { .. },
+                TicketResponse::Granted(_)
+                | TicketResponse::GrantedUnconfirmed(_)
+                | TicketResponse::Queued { .. },
             ) => return,
             // It may answer the acquire too, so the cancel is sent once more.
-            (Phase::Cancelling, TicketAnswer::Error(_)) if entry.repeats < 2 => {
+            (Phase::Cancelling, TicketResponse::Error(_)) if entry.repeats < 2 => {
                 self.unsent.insert(ticket);
                 return;
             }
@@ -442,24 +445,24 @@ impl Tickets {
             }
 
             // This answers the metadata that were sent before the release.
-            (Phase::Releasing(_), TicketAnswer::Granted(_) | TicketAnswer::Error(_))
+            (Phase::Releasing(_), TicketResponse::Granted(_) | TicketResponse::Error(_))
                 if entry.note.take_if(|note| note.is_sent).is_some() =>
             {
                 return;
             }
-            (Phase::Releasing(_), TicketAnswer::Finished) => Effect::Done,
-            (Phase::Releasing(_), TicketAnswer::Forgotten) => entry.over_somehow(),
+            (Phase::Releasing(_), TicketResponse::Finished) => Effect::Done,
+            (Phase::Releasing(_), TicketResponse::Forgotten) => entry.over_somehow(),
             // The lock cannot be closed. The caller learns why, and the lock is released.
-            (Phase::Releasing(token), TicketAnswer::Error(error)) if entry.keep.take().is_some() => {
+            (Phase::Releasing(token), TicketResponse::Error(error)) if entry.keep.take().is_some() => {
                 effects.extend(entry.request.map(|request| (request, Effect::Failed(error))));
                 return self.enter(ticket, Phase::Releasing(token));
             }
             // It may answer a repeat of the acquire.
-            (Phase::Releasing(_), TicketAnswer::Error(_)) if entry.repeats < 2 => {
+            (Phase::Releasing(_), TicketResponse::Error(_)) if entry.repeats < 2 => {
                 self.unsent.insert(ticket);
                 return;
             }
-            (Phase::Releasing(_), TicketAnswer::NotHolder | TicketAnswer::Error(_)) => {
+            (Phase::Releasing(_), TicketResponse::NotHolder | TicketResponse::Error(_)) => {
                 Effect::Lost(LostReason::NotHolder)
             }
             (Phase::Releasing(_), _) => return,

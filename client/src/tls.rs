@@ -221,7 +221,7 @@ pub fn wrong_key(error: Error) -> io::Error {
 type MakeConfig<C> = dyn Fn(&TlsFiles) -> io::Result<Arc<C>> + Send + Sync;
 
 /// A folder whose files may be replaced while it is in use. `C` is made from them.
-pub struct TlsFolder<C> {
+pub struct TlsDirectory<C> {
     path: PathBuf,
     make: Box<MakeConfig<C>>,
     loaded: Mutex<Loaded<C>>,
@@ -236,17 +236,20 @@ struct Loaded<C> {
     refusal: Option<String>,
 }
 
-impl<C: Send + Sync + 'static> TlsFolder<C> {
+/// The former name of [`TlsDirectory`], which released programs may use.
+pub type TlsFolder<C> = TlsDirectory<C>;
+
+impl<C: Send + Sync + 'static> TlsDirectory<C> {
     /// Reads the files. The error names the file that is wrong.
     pub fn open(
         path: &Path,
         make: impl Fn(&TlsFiles) -> io::Result<Arc<C>> + Send + Sync + 'static,
-    ) -> io::Result<Arc<TlsFolder<C>>> {
+    ) -> io::Result<Arc<TlsDirectory<C>>> {
         let loaded = TlsFiles::read(path).and_then(|files| {
             Ok(Loaded { config: make(&files)?, files, next_read: Some(Instant::now()), refusal: None })
         });
         let loaded = loaded.map_err(|error| wrong(&path.display().to_string(), error))?;
-        Ok(Arc::new(TlsFolder { path: path.to_owned(), make: Box::new(make), loaded: Mutex::new(loaded) }))
+        Ok(Arc::new(TlsDirectory { path: path.to_owned(), make: Box::new(make), loaded: Mutex::new(loaded) }))
     }
 
     /// The configuration for a new connection. Reads the files again if the last time is [`READ_INTERVAL`] ago. Files that do not
@@ -306,7 +309,7 @@ impl<C: Send + Sync + 'static> TlsFolder<C> {
 }
 
 /// Opens connections with TLS over those of `dial`. The server's certificate must have the name of the endpoint.
-pub fn over(dial: Dial, folder: Arc<TlsFolder<TlsConfig>>) -> Dial {
+pub fn over(dial: Dial, folder: Arc<TlsDirectory<TlsConfig>>) -> Dial {
     over_with(dial, move || {
         let folder = folder.clone();
         async move { folder.current().await }

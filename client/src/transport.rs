@@ -309,7 +309,7 @@ pub(crate) struct WatchedStates {
 }
 
 #[derive(Debug)]
-pub(crate) enum QueryAnswer {
+pub(crate) enum QueryResponse {
     Lock(LockInfo),
     Page(LockPage),
     Revoked(Duration),
@@ -350,7 +350,7 @@ fn check_cluster(metadata: &MetadataMap, cluster: &str) -> Result<(), CallFailur
 }
 
 /// Executes a read. An answer from another cluster is a failure.
-pub(crate) async fn read(conn: Conn, cluster: String, query: Query) -> Result<QueryAnswer, CallFailure> {
+pub(crate) async fn read(conn: Conn, cluster: String, query: Query) -> Result<QueryResponse, CallFailure> {
     let mut client = conn.client();
     let (metadata, answer) = match query {
         Query::Lock { name, token } => {
@@ -364,14 +364,14 @@ pub(crate) async fn read(conn: Conn, cluster: String, query: Query) -> Result<Qu
                     break;
                 }
             }
-            (metadata, QueryAnswer::Lock(lock_info(all)))
+            (metadata, QueryResponse::Lock(lock_info(all)))
         }
         Query::Page { prefix, size, from } => {
             let request =
                 v1::ListLocksRequest { prefix, page_size: size, page_token: from, ..Default::default() };
             let answer = client.list_locks(request).await;
             let (metadata, message, _) = answer.map_err(CallFailure::from_status)?.into_parts();
-            (metadata, QueryAnswer::Page(lock_page(message)))
+            (metadata, QueryResponse::Page(lock_page(message)))
         }
         Query::Revoke { name, token, by, reason } => {
             let request = v1::RevokeRequest {
@@ -383,7 +383,7 @@ pub(crate) async fn read(conn: Conn, cluster: String, query: Query) -> Result<Qu
             };
             let answer = client.revoke(request).await;
             let (metadata, message, _) = answer.map_err(CallFailure::from_status)?.into_parts();
-            (metadata, QueryAnswer::Revoked(millis(message.ends_in_ms)))
+            (metadata, QueryResponse::Revoked(millis(message.ends_in_ms)))
         }
         Query::Watch { what, states } => match watch(client, &cluster, what, &states).await? {},
     };

@@ -19,7 +19,7 @@ use crate::info::LockInfo;
 use crate::keeper::{KeeperCommand, KeeperHandle};
 use crate::limits;
 use crate::tickets::AcquireId;
-use crate::transport::{Query, QueryAnswer, WatchedStates};
+use crate::transport::{Query, QueryResponse, WatchedStates};
 
 /// A watch on one lock, or on all locks with a name prefix. See [`Client::watch`](crate::Client::watch).
 ///
@@ -42,7 +42,7 @@ pub struct Watch {
     request: AcquireId,
     states: mpsc::Receiver<WatchedStates>,
     /// Why there are no more states: the keeper's answer, then the error.
-    end: Option<oneshot::Receiver<Result<QueryAnswer, Error>>>,
+    end: Option<oneshot::Receiver<Result<QueryResponse, Error>>>,
     error: Error,
     /// The stream has returned the error.
     has_failed: bool,

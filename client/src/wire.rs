@@ -135,7 +135,7 @@ pub(crate) enum ServerEvent {
     Opened { key: Key, session: SessionId, number: Number },
     Resumed { key: Key, part: Resumed, more: bool },
     Renewed { sessions: Vec<SessionId>, number: Number },
-    Outcome { session: SessionId, ticket: Ticket, outcome: TicketAnswer },
+    Outcome { session: SessionId, ticket: Ticket, outcome: TicketResponse },
     // The hold of a ticket ends, although its session goes on.
     Revoked { session: SessionId, ticket: Ticket, why: Revocation },
     // The session is closed, or its lease has ended.
@@ -161,7 +161,7 @@ pub(crate) struct Resumed {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum TicketAnswer {
+pub(crate) enum TicketResponse {
     Granted(FencingToken),
     GrantedUnconfirmed(UnconfirmedGrant),
     Queued {
@@ -276,26 +276,26 @@ pub(crate) fn event(event: v1::SessionEvent) -> Option<ServerEvent> {
 }
 
 /// The error is a revocation, which is no answer.
-fn outcome(outcome: v1::ticket_outcome::Outcome) -> Result<TicketAnswer, Revocation> {
+fn outcome(outcome: v1::ticket_outcome::Outcome) -> Result<TicketResponse, Revocation> {
     use v1::finished::How;
     use v1::ticket_outcome::Outcome as Wire;
     Ok(match outcome {
-        Wire::Granted(m) if m.unheard_ms == 0 => TicketAnswer::Granted(FencingToken::from(m.token)),
-        Wire::Granted(m) => TicketAnswer::GrantedUnconfirmed(UnconfirmedGrant {
+        Wire::Granted(m) if m.unheard_ms == 0 => TicketResponse::Granted(FencingToken::from(m.token)),
+        Wire::Granted(m) => TicketResponse::GrantedUnconfirmed(UnconfirmedGrant {
             token: FencingToken::from(m.token),
             renewal: Number(m.renewal),
             lasts: Duration::from_millis(m.unheard_ms),
         }),
-        Wire::Queued(m) => TicketAnswer::Queued { place: m.place },
-        Wire::Refused(m) | Wire::WaitEnded(m) => TicketAnswer::NotAcquired(contention(m)),
+        Wire::Queued(m) => TicketResponse::Queued { place: m.place },
+        Wire::Refused(m) | Wire::WaitEnded(m) => TicketResponse::NotAcquired(contention(m)),
         Wire::Finished(m) => match m.how() {
-            How::Revoked => TicketAnswer::TakenBack { is_revoked: true },
-            How::Unheard => TicketAnswer::TakenBack { is_revoked: false },
-            How::Forgotten => TicketAnswer::Forgotten,
-            _ => TicketAnswer::Finished,
+            How::Revoked => TicketResponse::TakenBack { is_revoked: true },
+            How::Unheard => TicketResponse::TakenBack { is_revoked: false },
+            How::Forgotten => TicketResponse::Forgotten,
+            _ => TicketResponse::Finished,
         },
-        Wire::NotHolder(_) => TicketAnswer::NotHolder,
-        Wire::Error(m) => TicketAnswer::Error(op_error(m)),
+        Wire::NotHolder(_) => TicketResponse::NotHolder,
+        Wire::Error(m) => TicketResponse::Error(op_error(m)),
         Wire::Revoked(m) => return Err(Revocation { by: m.by, reason: m.reason }),
     })
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use raftlock::environment::Connection;
-use raftlock::tls::{self, TlsFiles, TlsFolder};
+use raftlock::tls::{self, TlsDirectory, TlsFiles};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, coop};
@@ -39,7 +39,7 @@ const SHUTDOWN_LIMIT: Duration = PATIENCE.saturating_add(Duration::from_secs(1))
 pub struct Gateway {
     listener: Listener,
     watermark: Watermark,
-    tls: Option<Arc<TlsFolder<ServerConfig>>>,
+    tls: Option<Arc<TlsDirectory<ServerConfig>>>,
     connections_max: usize,
     shared: Arc<Shared>,
 }
@@ -51,7 +51,7 @@ impl Gateway {
     /// A setting is invalid, or it would let clients on other machines use locks without a valid password.
     pub async fn bind(settings: Settings) -> Result<Gateway, StartError> {
         let Settings { listen, mut environment, .. } = settings;
-        let tls = settings.listen_tls.map(|directory| TlsFolder::open(&directory, server_config));
+        let tls = settings.listen_tls.map(|directory| TlsDirectory::open(&directory, server_config));
         let tls = tls.transpose().map_err(|error| StartError::Tls("--listen-tls", error))?;
         let watermark = Watermark::new();
         let listener =
@@ -66,8 +66,10 @@ impl Gateway {
             );
         }
         if let Some(directory) = &settings.tls {
-            let folder =
-                TlsFolder::open(directory, if is_public { ca_only_config } else { TlsFiles::client_config });
+            let folder = TlsDirectory::open(
+                directory,
+                if is_public { ca_only_config } else { TlsFiles::client_config },
+            );
             environment.dial =
                 tls::over(environment.dial, folder.map_err(|error| StartError::Tls("--tls", error))?);
         }
@@ -170,7 +172,7 @@ impl Gateway {
 async fn serve_client(
     mut stream: Connection,
     clock: ArrivalClock,
-    tls: Option<Arc<TlsFolder<ServerConfig>>>,
+    tls: Option<Arc<TlsDirectory<ServerConfig>>>,
     mut session: Session,
     stop: CancellationToken,
 ) {

@@ -62,7 +62,7 @@ pub mod fuzz_entry_points {
 /// What stands behind a client's session stream on a leader, for a suite that tries the SDK against a leader without a log.
 #[doc(hidden)]
 pub mod session_streams {
-    pub use crate::leader::{Leader, answer_resume, take_op};
+    pub use crate::leader::{Leader, respond_to_resume, respond_to_resume as answer_resume, take_op};
     pub use crate::responses::event_queue::EventQueue;
     pub use crate::responses::streams::{Origin, StreamId, Streams};
 }

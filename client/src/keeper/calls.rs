@@ -14,7 +14,7 @@ use crate::error::{CallFailure, Error, ServerFailure, Unavailable};
 use crate::exit::EndStage;
 use crate::info::LockContention;
 use crate::lease::{GuardCell, Now};
-use crate::transport::{self, Query, QueryAnswer};
+use crate::transport::{self, Query, QueryResponse};
 
 /// How much longer than requested the client waits in the queue: two ticks of the cluster and a round trip. So the cluster's
 /// own answer, which names the holder, can arrive. Without a stream the wait ends on time.
@@ -51,7 +51,7 @@ pub(super) enum CallState {
     Annotating { reply: ReplySender<()> },
     Pausing { reply: ReplySender<()> },
     // `task` is the read that was sent last, unless it failed or its connection is lost.
-    Reading { query: Query, task: Option<AbortOnDropHandle<()>>, reply: ReplySender<QueryAnswer> },
+    Reading { query: Query, task: Option<AbortOnDropHandle<()>>, reply: ReplySender<QueryResponse> },
 }
 
 impl Call {
@@ -433,7 +433,7 @@ impl Keeper {
         &mut self,
         now: Now,
         request: AcquireId,
-        result: Result<QueryAnswer, CallFailure>,
+        result: Result<QueryResponse, CallFailure>,
     ) {
         let call = self.calls.get_mut(&request).map(|call| &mut call.state);
         let Some(CallState::Reading { task, .. }) = call else { return };

@@ -18,7 +18,7 @@ use crate::lease::{GuardCell, LeaseTerms};
 use crate::process::ProcessId;
 use crate::session::LeaseUse;
 use crate::tickets::AcquireId;
-use crate::transport::{Query, QueryAnswer};
+use crate::transport::{Query, QueryResponse};
 use crate::wire::{LockArguments, WaitLimit};
 
 /// If it is dropped, the caller gets [`Error::Closed`].
@@ -74,7 +74,7 @@ pub(crate) enum KeeperCommand {
     Read {
         request: AcquireId,
         query: Query,
-        reply: ReplySender<QueryAnswer>,
+        reply: ReplySender<QueryResponse>,
     },
     // For a watch, which has no end of its own.
     EndRead {

@@ -36,7 +36,7 @@ use crate::exit::{EndStage, ExitSignal};
 use crate::lease::{BootTime, LeaseTerms, Now};
 use crate::session::{ClientSession, Over};
 use crate::tickets::{AcquireId, Effects};
-use crate::transport::{AcceptedStream, Conn, Connector, QueryAnswer};
+use crate::transport::{AcceptedStream, Conn, Connector, QueryResponse};
 use crate::wire::{Attachment, Key, Number, OpError, ServerEvent, SessionId, millis};
 use calls::{Call, Timers};
 pub(crate) use command::{AcquireRequest, Acquired, KeeperCommand, KeeperHandle, ReplySender};
@@ -52,7 +52,7 @@ enum KeeperEvent {
     Probed { stream: Attachment, is_serving: bool },
     StandbyReady { id: u64, target: ConnectTarget, conn: Conn },
     StandbyGone { id: u64 },
-    Answered { request: AcquireId, result: Result<QueryAnswer, CallFailure> },
+    Answered { request: AcquireId, result: Result<QueryResponse, CallFailure> },
 }
 
 /// Capacity of the channel from the tasks to the keeper. It is full only while the keeper is busy, and then the tasks wait.
@@ -555,7 +555,7 @@ impl Keeper {
                     self.leave_stream(now, ServerFailure::new(reason));
                 }
             }
-            ServerEvent::Failed { key, session, error } => self.not_taken(now, key, session, error),
+            ServerEvent::Failed { key, session, error } => self.not_proposed(now, key, session, error),
             ServerEvent::Draining => {
                 self.streams.drain(self.need(now));
                 self.pause_if_idle(now);
@@ -575,7 +575,7 @@ impl Keeper {
     }
 
     /// The cluster refused an open, a resume or a renewal, because it is busy or at a limit. The stream still works.
-    fn not_taken(&mut self, now: Now, key: Key, session: SessionId, error: OpError) {
+    fn not_proposed(&mut self, now: Now, key: Key, session: SessionId, error: OpError) {
         if let Some(slot) = self.by_key.remove(&key) {
             let is_new = self.session(slot).id().is_none();
             if is_new && !error.is_transient() && error.retry_after.is_none() {

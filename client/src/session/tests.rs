@@ -35,7 +35,7 @@ impl Rig {
         rig.opened(1).unwrap();
         rig.ops();
         let mut effects = Vec::new();
-        let granted = TicketAnswer::Granted(FencingToken::from(5));
+        let granted = TicketResponse::Granted(FencingToken::from(5));
         rig.session.outcome(rig.now(), Ticket(1), granted, &mut effects);
         rig
     }
@@ -245,7 +245,7 @@ fn a_refused_close_is_said_again() {
         let mut rig = Rig::holding(LeaseUse::Shared, 9);
         rig.session.close();
         assert!(matches!(rig.ops()[..], [Op::Close(_)]));
-        let refused = TicketAnswer::Error(refusal(reason, Some(300)));
+        let refused = TicketResponse::Error(refusal(reason, Some(300)));
         rig.session.outcome(rig.now(), Ticket::NONE, refused, &mut Vec::new());
         assert!(rig.ops().is_empty(), "{reason}: at once");
         assert_eq!(rig.wakes_in(), Some(Duration::from_millis(300)), "{reason}");
@@ -376,14 +376,14 @@ fn a_session_is_spent_when_nobody_uses_it() {
     assert!(!rig.session.is_unused(rig.now()));
     rig.session.tickets.abandon(AcquireId(1));
     assert!(!rig.session.is_unused(rig.now()), "its release is not answered");
-    rig.session.outcome(rig.now(), Ticket(1), TicketAnswer::Finished, &mut Vec::new());
+    rig.session.outcome(rig.now(), Ticket(1), TicketResponse::Finished, &mut Vec::new());
     assert!(!rig.session.is_unused(rig.now()));
     rig.pass(9_000);
     assert!(rig.session.is_unused(rig.now()));
 
     let mut rig = Rig::holding(LeaseUse::Own, 9);
     rig.session.tickets.abandon(AcquireId(1));
-    rig.session.outcome(rig.now(), Ticket(1), TicketAnswer::Finished, &mut Vec::new());
+    rig.session.outcome(rig.now(), Ticket(1), TicketResponse::Finished, &mut Vec::new());
     assert!(rig.session.is_unused(rig.now()));
 }
 
@@ -391,7 +391,7 @@ fn a_session_is_spent_when_nobody_uses_it() {
 fn a_session_that_was_unused_for_a_while_does_not_wake_the_keeper_again_and_again() {
     let mut rig = Rig::holding(LeaseUse::Shared, 9);
     rig.session.tickets.abandon(AcquireId(1));
-    rig.session.outcome(rig.now(), Ticket(1), TicketAnswer::Finished, &mut Vec::new());
+    rig.session.outcome(rig.now(), Ticket(1), TicketResponse::Finished, &mut Vec::new());
     assert!(!rig.session.is_unused(rig.now()));
     // The cluster still has the lock, so the client must release it again.
     rig.session.detach();
@@ -452,7 +452,7 @@ fn acquires_at_an_overloaded_leader_back_off_and_cause_a_renewal_instead_of_a_re
     for ms in (0..6_000).step_by(100) {
         if !rig.ops().is_empty() {
             sent_at_ms.push(ms);
-            let busy = TicketAnswer::Error(refusal("QUEUE_BUSY", Some(100)));
+            let busy = TicketResponse::Error(refusal("QUEUE_BUSY", Some(100)));
             rig.session.outcome(rig.now(), Ticket(2), busy, &mut Vec::new());
         }
         assert!(!rig.session.misses_an_answer(rig.now()), "a resume would hold up renewals");
@@ -470,12 +470,12 @@ fn who_waits_renews_often_however_long_the_ttl() {
     rig.opened(1).unwrap();
     rig.pass(10_000);
     assert!(!rig.session.wants_renewal(rig.now()));
-    rig.session.outcome(rig.now(), Ticket(1), TicketAnswer::Queued { place: 1 }, &mut Vec::new());
+    rig.session.outcome(rig.now(), Ticket(1), TicketResponse::Queued { place: 1 }, &mut Vec::new());
     rig.pass(2_999);
     assert!(!rig.session.wants_renewal(rig.now()));
     rig.pass(1);
     assert!(rig.session.wants_renewal(rig.now()));
-    let granted = TicketAnswer::Granted(FencingToken::from(5));
+    let granted = TicketResponse::Granted(FencingToken::from(5));
     rig.session.outcome(rig.now(), Ticket(1), granted, &mut Vec::new());
     let number = rig.renew();
     rig.renewed(number).unwrap();
@@ -491,7 +491,7 @@ fn a_grant_after_a_wait_is_followed_by_a_renewal_whatever_is_answered_with_it() 
         rig.session.acquire(rig.now(), AcquireId(1), Arc::default(), None);
         rig.attach();
         rig.opened(1).unwrap();
-        rig.session.outcome(rig.now(), Ticket(1), TicketAnswer::Queued { place: 1 }, &mut Vec::new());
+        rig.session.outcome(rig.now(), Ticket(1), TicketResponse::Queued { place: 1 }, &mut Vec::new());
         rig.pass(3_000);
         let renewal = rig.renew();
         let grant = UnconfirmedGrant {
@@ -499,7 +499,7 @@ fn a_grant_after_a_wait_is_followed_by_a_renewal_whatever_is_answered_with_it() 
             renewal: Number(renewal),
             lasts: Duration::from_secs(10),
         };
-        rig.session.outcome(rig.now(), Ticket(1), TicketAnswer::GrantedUnconfirmed(grant), &mut Vec::new());
+        rig.session.outcome(rig.now(), Ticket(1), TicketResponse::GrantedUnconfirmed(grant), &mut Vec::new());
         rig.renewed(renewal).unwrap();
         rig.pass(500);
         assert!(

@@ -56,7 +56,7 @@ impl Rig {
         ops.iter().map(short).collect::<Vec<_>>().join(" ")
     }
 
-    fn told(&mut self, ticket: u64, outcome: TicketAnswer) -> Effects {
+    fn told(&mut self, ticket: u64, outcome: TicketResponse) -> Effects {
         let mut effects = Vec::new();
         let now = Now { boot: self.boot(), at: self.now };
         self.tickets.outcome(Ticket(ticket), outcome, now, &self.lease, &mut effects);
@@ -87,12 +87,12 @@ impl Rig {
     }
 }
 
-fn granted(token: u64) -> TicketAnswer {
-    TicketAnswer::Granted(FencingToken::from(token))
+fn granted(token: u64) -> TicketResponse {
+    TicketResponse::Granted(FencingToken::from(token))
 }
 
-fn error(reason: &str) -> TicketAnswer {
-    TicketAnswer::Error(OpError { reason: reason.into(), message: String::new(), retry_after: None })
+fn error(reason: &str) -> TicketResponse {
+    TicketResponse::Error(OpError { reason: reason.into(), message: String::new(), retry_after: None })
 }
 
 fn request(id: u64) -> AcquireId {
@@ -103,12 +103,15 @@ fn request(id: u64) -> AcquireId {
 fn acked_is_the_lowest_unanswered_ticket_and_passes_the_queued() {
     let mut rig = Rig::asking(3);
     assert_eq!(rig.sent(), "A1/1 A2/1 A3/1");
-    assert_eq!(rig.told(1, TicketAnswer::Queued { place: 4 }), [(request(101), Effect::Queued { place: 4 })]);
+    assert_eq!(
+        rig.told(1, TicketResponse::Queued { place: 4 }),
+        [(request(101), Effect::Queued { place: 4 })]
+    );
     rig.grant(3, 9);
     rig.acquire(104);
     assert_eq!(rig.sent(), "A4/2");
-    rig.told(2, TicketAnswer::NotAcquired(LockContention::default()));
-    rig.told(4, TicketAnswer::Queued { place: 1 });
+    rig.told(2, TicketResponse::NotAcquired(LockContention::default()));
+    rig.told(4, TicketResponse::Queued { place: 1 });
     rig.acquire(105);
     assert_eq!(rig.sent(), "A5/5");
 }
@@ -120,8 +123,8 @@ fn each_answer_ends_a_request_in_its_own_way() {
     let token = FencingToken::from(5);
     let cases = [
         (granted(5), Effect::Granted { token, attempts: 1, unconfirmed: None }),
-        (TicketAnswer::NotAcquired(contention.clone()), Effect::NotAcquired(contention)),
-        (TicketAnswer::Finished, Effect::Over),
+        (TicketResponse::NotAcquired(contention.clone()), Effect::NotAcquired(contention)),
+        (TicketResponse::Finished, Effect::Over),
         (error("QUEUE_FULL"), Effect::Failed(failure)),
     ];
     for queued_first in [false, true] {
@@ -129,11 +132,11 @@ fn each_answer_ends_a_request_in_its_own_way() {
             let mut rig = Rig::asking(1);
             rig.sent();
             if queued_first {
-                rig.told(1, TicketAnswer::Queued { place: 1 });
+                rig.told(1, TicketResponse::Queued { place: 1 });
             }
             assert_eq!(rig.told(1, outcome.clone()), [(request(101), effect.clone())], "{outcome:?}");
             // The cluster has this request in a queue, though it refused a repeat.
-            let is_left = queued_first && matches!(outcome, TicketAnswer::Error(_));
+            let is_left = queued_first && matches!(outcome, TicketResponse::Error(_));
             assert_eq!(rig.sent(), if is_left { "C1/2" } else { "" });
             assert_eq!(rig.told(1, outcome.clone()), [], "told twice: {outcome:?}");
         }
@@ -154,7 +157,7 @@ fn an_abandoned_request_is_cancelled_released_or_forgotten() {
     assert_eq!(rig.sent(), "C1/1");
     assert_eq!(rig.told(1, granted(5)), []);
     assert!(!rig.tickets.is_empty(), "the cancel is not answered yet");
-    assert_eq!(rig.told(1, TicketAnswer::Finished), []);
+    assert_eq!(rig.told(1, TicketResponse::Finished), []);
     assert!(rig.tickets.is_empty());
     // Granted: released, once.
     let mut rig = Rig::asking(1);
@@ -163,7 +166,7 @@ fn an_abandoned_request_is_cancelled_released_or_forgotten() {
     rig.abandon(101);
     rig.abandon(101);
     assert_eq!((rig.sent().as_str(), rig.tickets.held()), ("R1=5/2", 0));
-    assert_eq!(rig.told(1, TicketAnswer::Finished), [(request(101), Effect::Done)]);
+    assert_eq!(rig.told(1, TicketResponse::Finished), [(request(101), Effect::Done)]);
     assert!(rig.tickets.is_empty());
 }
 
@@ -178,7 +181,7 @@ fn a_request_whose_repeat_is_refused_is_cancelled() {
     let told = rig.told(1, error("PERMISSION_DENIED"));
     assert!(matches!(&told[..], [(_, Effect::Failed(_))]), "{told:?}");
     assert_eq!(rig.sent(), "C1/1");
-    rig.told(1, TicketAnswer::Finished);
+    rig.told(1, TicketResponse::Finished);
     assert!(rig.tickets.is_empty());
 }
 
@@ -194,7 +197,7 @@ fn a_refused_acquire_does_not_answer_the_cancel_or_the_release_after_it() {
         }
         rig.told(1, error("PERMISSION_DENIED"));
         assert_eq!(rig.sent(), "C1/1");
-        rig.told(1, TicketAnswer::Finished);
+        rig.told(1, TicketResponse::Finished);
         assert!(rig.tickets.is_empty());
     }
     let mut rig = Rig::asking(1);
@@ -204,14 +207,14 @@ fn a_refused_acquire_does_not_answer_the_cancel_or_the_release_after_it() {
     rig.sent();
     assert_eq!(rig.told(1, error("PERMISSION_DENIED")), []);
     assert_eq!(rig.sent(), "R1=5/2");
-    assert_eq!(rig.told(1, TicketAnswer::Finished), [(request(101), Effect::Done)]);
+    assert_eq!(rig.told(1, TicketResponse::Finished), [(request(101), Effect::Done)]);
 }
 
 #[test]
 fn who_asks_too_fast_asks_again_one_after_the_other() {
     let ms = Duration::from_millis;
     let too_fast = || {
-        TicketAnswer::Error(OpError {
+        TicketResponse::Error(OpError {
             reason: "RATE_LIMITED".into(),
             message: String::new(),
             retry_after: Some(ms(500)),
@@ -267,10 +270,10 @@ fn no_ticket_runs_ahead_of_the_window() {
     assert_eq!(rig.sent().split(' ').count() as u64, WINDOW);
     assert_eq!(rig.sent(), "");
     // The lowest ticket is answered: one more can be sent.
-    rig.told(1, TicketAnswer::Queued { place: 1 });
+    rig.told(1, TicketResponse::Queued { place: 1 });
     assert_eq!(rig.sent(), format!("A{}/2", WINDOW + 1));
     // One in the middle is answered: no more can be sent.
-    rig.told(500, TicketAnswer::Queued { place: 2 });
+    rig.told(500, TicketResponse::Queued { place: 2 });
     assert_eq!(rig.sent(), "");
 }
 
@@ -307,7 +310,7 @@ fn a_resume_decides_about_every_request() {
             rig.sent();
         }
         match before {
-            "queued" => drop(rig.told(1, TicketAnswer::Queued { place: 3 })),
+            "queued" => drop(rig.told(1, TicketResponse::Queued { place: 3 })),
             "held" => rig.grant(1, 5),
             "releasing" => {
                 rig.grant(1, 5);
@@ -343,7 +346,10 @@ fn what_nobody_claims_is_given_back() {
     rig.tickets.resuming();
     assert_eq!(rig.resumed(&[(1, 5), (7, 77)], &[(8, 1)], &[], 1), []);
     assert_eq!(rig.sent(), "R7=77/2 C8/2");
-    assert_eq!((rig.told(7, TicketAnswer::Finished), rig.told(8, TicketAnswer::Finished)), (vec![], vec![]));
+    assert_eq!(
+        (rig.told(7, TicketResponse::Finished), rig.told(8, TicketResponse::Finished)),
+        (vec![], vec![])
+    );
     assert_eq!(rig.tickets.held(), 1);
 }
 
@@ -380,19 +386,19 @@ fn an_operation_without_an_answer_is_missed_and_ever_more_patiently() {
     rig.now += s(1);
     rig.acquire(103);
     rig.sent();
-    rig.told(1, TicketAnswer::Queued { place: 1 });
+    rig.told(1, TicketResponse::Queued { place: 1 });
     rig.grant(2, 5);
     assert_eq!(rig.tickets.answer_by(), Some(rig.now + s(2)));
-    rig.told(3, TicketAnswer::NotAcquired(LockContention::default()));
+    rig.told(3, TicketResponse::NotAcquired(LockContention::default()));
     assert_eq!(rig.tickets.answer_by(), None);
     // An answer to the acquire does not answer the cancel. The answer to a release is awaited too.
     rig.abandon(101);
     rig.abandon(102);
     assert_eq!(rig.sent(), "C1/4 R2=5/4");
-    rig.told(1, TicketAnswer::Queued { place: 1 });
-    rig.told(2, TicketAnswer::Finished);
+    rig.told(1, TicketResponse::Queued { place: 1 });
+    rig.told(2, TicketResponse::Finished);
     assert_eq!(rig.tickets.answer_by(), Some(rig.now + s(2)));
-    rig.told(1, TicketAnswer::Finished);
+    rig.told(1, TicketResponse::Finished);
     assert_eq!(rig.tickets.answer_by(), None);
 }
 
@@ -428,16 +434,16 @@ fn a_grant_or_a_place_that_nobody_awaits_is_given_back() {
     }
     assert!(rig.tickets.is_empty());
     assert_eq!(rig.told(1, granted(5)), []);
-    assert_eq!(rig.told(2, TicketAnswer::Queued { place: 1 }), []);
+    assert_eq!(rig.told(2, TicketResponse::Queued { place: 1 }), []);
     assert_eq!(rig.sent(), "R1=5/3 C2/3");
     // An outcome for a ticket that was never used is ignored.
     assert_eq!(rig.told(9, granted(6)), []);
     assert_eq!(rig.sent(), "");
 }
 
-fn unconfirmed(token: u64, renewal: u64) -> TicketAnswer {
+fn unconfirmed(token: u64, renewal: u64) -> TicketResponse {
     let lasts = Duration::from_secs(10);
-    TicketAnswer::GrantedUnconfirmed(UnconfirmedGrant {
+    TicketResponse::GrantedUnconfirmed(UnconfirmedGrant {
         token: FencingToken::from(token),
         renewal: Number(renewal),
         lasts,
@@ -448,7 +454,7 @@ fn unconfirmed(token: u64, renewal: u64) -> TicketAnswer {
 fn waiting(renewed: &[u64]) -> Rig {
     let mut rig = Rig::asking(1);
     rig.sent();
-    rig.told(1, TicketAnswer::Queued { place: 1 });
+    rig.told(1, TicketResponse::Queued { place: 1 });
     for (number, second) in (1..).zip(renewed) {
         rig.now = rig.start + Duration::from_secs(*second);
         rig.lease.queue(Number(number), rig.boot());
@@ -489,7 +495,7 @@ fn a_grant_for_a_moment_is_asked_for_again() {
     rig.now += Duration::from_millis(200);
     let (token, lasts) = (FencingToken::from(5), Duration::from_secs(1));
     let grant = UnconfirmedGrant { token, renewal: Number(0), lasts };
-    assert_eq!(rig.told(1, TicketAnswer::GrantedUnconfirmed(grant)), []);
+    assert_eq!(rig.told(1, TicketResponse::GrantedUnconfirmed(grant)), []);
     assert_eq!(rig.sent(), "A1/2");
     rig.grant(1, 5);
     assert!(!rig.tickets.is_unconfirmed());

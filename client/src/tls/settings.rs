@@ -4,7 +4,7 @@ use std::fmt;
 use std::io;
 use std::path::PathBuf;
 
-use super::{TlsFiles, TlsFolder, over, over_with};
+use super::{TlsDirectory, TlsFiles, over, over_with};
 use crate::environment::Dial;
 use crate::error::Error;
 
@@ -37,7 +37,7 @@ impl TlsSettings {
     fn try_secure(self, dial: Dial) -> io::Result<Dial> {
         if !self.is_without_directory() {
             let Some(directory) = self.directory.or(self.from_environment) else { return Ok(dial) };
-            return Ok(over(dial, TlsFolder::open(&directory, TlsFiles::client_config)?));
+            return Ok(over(dial, TlsDirectory::open(&directory, TlsFiles::client_config)?));
         }
         if self.directory.is_some() {
             return Err(io::Error::other(

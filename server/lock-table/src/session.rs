@@ -24,11 +24,11 @@ use crate::types::{
 
 /// Where the counts of a session's team are. Derived, so all are equal.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct TeamId(u32);
+pub(crate) struct PrincipalId(u32);
 
-impl TeamId {
-    pub(crate) fn new(at: usize) -> TeamId {
-        TeamId(at as u32)
+impl PrincipalId {
+    pub(crate) fn new(at: usize) -> PrincipalId {
+        PrincipalId(at as u32)
     }
 
     pub(crate) fn at(self) -> usize {
@@ -36,7 +36,7 @@ impl TeamId {
     }
 }
 
-impl PartialEq for TeamId {
+impl PartialEq for PrincipalId {
     fn eq(&self, _: &Self) -> bool {
         true
     }
@@ -54,7 +54,7 @@ pub(crate) struct Session {
     pub(crate) lock_count: u32,
     pub(crate) highest: HighestTicket,
     /// Set when it is added to the table.
-    pub(crate) team: TeamId,
+    pub(crate) team: PrincipalId,
 }
 
 impl Session {
@@ -67,7 +67,7 @@ impl Session {
             deadline,
             lock_count: 0,
             highest: HighestTicket::default(),
-            team: TeamId::default(),
+            team: PrincipalId::default(),
         }
     }
 

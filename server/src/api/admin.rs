@@ -19,8 +19,8 @@ use crate::api::lock::{LockService, execute, requester};
 use crate::api::log_level::LogLevel;
 use crate::api::principals;
 use crate::api::relay::CallKind;
-use crate::auth::Rights;
-use crate::cluster::bootstrap::Founding;
+use crate::auth::Acl;
+use crate::cluster::bootstrap::Bootstrap;
 use crate::cluster::clock_drift::PaceReport;
 use crate::cluster::members::Liveness;
 use crate::cluster::members::roster::Roster;
@@ -36,7 +36,7 @@ use crate::raft::rank::Ranks;
 /// The admin service of a node. It has all parts of the node whose state `status` shows.
 #[derive(Clone)]
 pub struct AdminService {
-    pub founding: Arc<Founding>,
+    pub founding: Arc<Bootstrap>,
     pub edge: Arc<Edge>,
     pub proposer: Proposer,
     pub roster: Roster,
@@ -47,7 +47,7 @@ pub struct AdminService {
     /// Set once the node is a member.
     pub raft: Arc<OnceLock<RaftHandle>>,
     /// `None`: everybody may do everything.
-    pub rights: Option<Arc<Rights>>,
+    pub rights: Option<Arc<Acl>>,
     pub tls: Option<Arc<NodeTls>>,
     pub log_level: Arc<LogLevel>,
 }
@@ -161,13 +161,13 @@ impl AdminService {
 impl Admin for AdminService {
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let admitted = requester(&request)?.admit(&mut request.into_inner());
-        admitted.map_err(|refused| status::access_refused(&refused))?;
+        admitted.map_err(|refused| status::access_denied(&refused))?;
         Ok(Response::new(self.status_now()))
     }
 
     async fn teams(&self, request: Request<TeamsRequest>) -> Result<Response<TeamsResponse>, Status> {
         let admitted = requester(&request)?.admit(&mut request.into_inner());
-        admitted.map_err(|refused| status::access_refused(&refused))?;
+        admitted.map_err(|refused| status::access_denied(&refused))?;
         let raft = self.raft.get().ok_or_else(|| NoRouteReason::Starting.status())?;
         Ok(Response::new(TeamsResponse {
             teams: principals::all(raft, self.rights.as_deref(), self.tls.as_deref()),
@@ -180,7 +180,7 @@ impl Admin for AdminService {
     ) -> Result<Response<SetLogLevelResponse>, Status> {
         let requester = requester(&request)?;
         let mut request = request.into_inner();
-        requester.admit(&mut request).map_err(|refused| status::access_refused(&refused))?;
+        requester.admit(&mut request).map_err(|refused| status::access_denied(&refused))?;
         if let Some(mut line) = requester.audit(self.log_level.set(&request)?) {
             line.answer = Some("done".to_owned());
         }

@@ -7,7 +7,7 @@ use crate::api::edge::NoRouteReason;
 use crate::leader::status;
 use crate::raft::RaftHandle;
 use crate::raft::history::HistorySource;
-use crate::responses::convert::{self, ANSWER_BYTES_MAX};
+use crate::responses::convert::{self, RESPONSE_BYTES_MAX};
 use crate::store::{self, HoldFilter};
 
 const MOST_DEFAULT: u32 = 100;
@@ -40,7 +40,7 @@ pub async fn answer(raft: Option<&RaftHandle>, request: HistoryRequest) -> Resul
         if request.only_lost { (past.lost(&filter), HistorySource::Memory) } else { past.read(filter).await };
     let wanted = found.holds.len().min(most as usize);
     let holds = found.holds.iter().take(wanted).cloned().map(past_hold);
-    let holds = convert::that_fit(holds, ANSWER_BYTES_MAX);
+    let holds = convert::that_fit(holds, RESPONSE_BYTES_MAX);
     let span = |(from_ms, to_ms)| TimeSpan { from_ms, to_ms };
     Ok(HistoryResponse {
         more: holds.len() < found.holds.len(),

@@ -19,16 +19,16 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::api::edge::{Edge, Route};
 use crate::api::relay::ENVELOPE_METADATA;
-use crate::auth::{Requester, Rights};
-use crate::cluster::bootstrap::Founding;
+use crate::auth::{Acl, Requester};
+use crate::cluster::bootstrap::Bootstrap;
 use crate::cluster::members;
 use crate::cluster::members::controller::Controller;
 use crate::leader::status::{self, unread, with_reason};
 use crate::peers::identity::{ClusterId, Refusal};
 use crate::peers::links::{ClusterLinks, STALE_STORAGE_METADATA};
 use crate::raft::codec::Malformed;
-use crate::raft::incoming::MessageRefused;
-use crate::raft::{ChangeRefused, Leadership, RaftHandle, snapshot};
+use crate::raft::incoming::MessageRejected;
+use crate::raft::{ChangeRejected, Leadership, RaftHandle, snapshot};
 
 /// Replies that may wait for one peer: it sends no more appends than that without an answer.
 const REPLIES_QUEUED_MAX: usize = 64;
@@ -54,14 +54,14 @@ pub struct MemberContext {
 pub struct PeerService(Arc<Context>);
 
 struct Context {
-    founding: Arc<Founding>,
-    rights: Option<Arc<Rights>>,
+    founding: Arc<Bootstrap>,
+    rights: Option<Arc<Acl>>,
     membership: OnceLock<MemberContext>,
 }
 
 impl PeerService {
     /// Answers discovery only, until [`PeerService::joined`].
-    pub fn new(founding: Arc<Founding>, rights: Option<Arc<Rights>>) -> Self {
+    pub fn new(founding: Arc<Bootstrap>, rights: Option<Arc<Acl>>) -> Self {
         PeerService(Arc::new(Context { founding, rights, membership: OnceLock::new() }))
     }
 
@@ -154,17 +154,17 @@ impl MemberContext {
     }
 }
 
-impl From<MessageRefused> for Status {
-    fn from(why: MessageRefused) -> Status {
+impl From<MessageRejected> for Status {
+    fn from(why: MessageRejected) -> Status {
         let (code, reason) = match why {
-            MessageRefused::Malformed(Malformed::Absurd(_) | Malformed::AbsurdTerm { .. }) => {
+            MessageRejected::Malformed(Malformed::Absurd(_) | Malformed::AbsurdTerm { .. }) => {
                 tracing::error!("rejected a message from a peer: {why}");
                 (Code::FailedPrecondition, reason::ABSURD)
             }
-            MessageRefused::Malformed(_) => (Code::InvalidArgument, reason::MALFORMED),
-            MessageRefused::Damaged { .. } => (Code::DataLoss, reason::DAMAGED),
-            MessageRefused::DiskLow => (Code::FailedPrecondition, reason::DISK_LOW),
-            MessageRefused::Stopped(_) | MessageRefused::Store(_) => {
+            MessageRejected::Malformed(_) => (Code::InvalidArgument, reason::MALFORMED),
+            MessageRejected::Damaged { .. } => (Code::DataLoss, reason::DAMAGED),
+            MessageRejected::DiskLow => (Code::FailedPrecondition, reason::DISK_LOW),
+            MessageRejected::Stopped(_) | MessageRejected::Store(_) => {
                 return status::not_serving(&why.to_string());
             }
         };
@@ -363,7 +363,7 @@ impl Peer for PeerService {
         let cluster_id = us.links.identity().cluster.to_bytes();
         let reply = match us.members.join(id, node).await {
             Ok(()) => peer::JoinReply { joined: true, leader: None, cluster_id },
-            Err(ChangeRefused::NotLeader) => {
+            Err(ChangeRejected::NotLeader) => {
                 let leader = us.raft.leadership().borrow().leader.clone();
                 let leader = leader.filter(|(id, _)| *id != us.raft.me());
                 let leader = leader.map(|(id, node)| peer::Member { id, node: Some(node) });

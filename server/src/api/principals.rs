@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use lock_table::TeamCounts;
 use raftlock_proto::v1::TeamUsage;
 
-use crate::auth::{Principal, Rights};
+use crate::auth::{Acl, Principal};
 use crate::leader::quota;
 use crate::net::tls::NodeTls;
 use crate::raft::RaftHandle;
@@ -17,8 +17,8 @@ use crate::raft::RaftHandle;
 const OTHERS_MAX: usize = 1_000;
 
 /// Those that take the most memory come first.
-pub fn all(raft: &RaftHandle, rights: Option<&Rights>, tls: Option<&NodeTls>) -> Vec<TeamUsage> {
-    let file = rights.map(Rights::current);
+pub fn all(raft: &RaftHandle, rights: Option<&Acl>, tls: Option<&NodeTls>) -> Vec<TeamUsage> {
+    let file = rights.map(Acl::current);
     let seen = tls.map(|tls| tls.seen.ends()).unwrap_or_default();
     let ends = file.as_ref().map(|file| file.certificate_ends(seen)).unwrap_or_default();
     let mut teams = Vec::new();
@@ -56,12 +56,7 @@ pub fn all(raft: &RaftHandle, rights: Option<&Rights>, tls: Option<&NodeTls>) ->
         .collect()
 }
 
-fn usage(
-    name: String,
-    counts: TeamCounts,
-    principal: Option<&Principal>,
-    rights: Option<&Rights>,
-) -> TeamUsage {
+fn usage(name: String, counts: TeamCounts, principal: Option<&Principal>, rights: Option<&Acl>) -> TeamUsage {
     let mut usage = TeamUsage {
         name,
         locks: counts.locks,

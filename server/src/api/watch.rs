@@ -16,10 +16,10 @@ use raftlock_proto::v1::{GetLockResponse, WatchRequest, WatchResponse};
 use tonic::Status;
 
 use crate::api::edge::{Edge, NoRouteReason};
-use crate::auth::{AccessRefused, Operation, Place, Requester};
+use crate::auth::{AccessDenied, Operation, QuotaSlot, Requester};
 use crate::leader::status;
 use crate::raft::{ChangesMissed, Machine, RaftHandle, WatchedLocks, Watcher};
-use crate::responses::convert::{self, ANSWER_BYTES_MAX};
+use crate::responses::convert::{self, RESPONSE_BYTES_MAX};
 
 /// Most locks in one message, so that the table is locked for less than a millisecond.
 const LOCKS_MAX: usize = 256;
@@ -38,7 +38,7 @@ struct LockWatch {
     listing: Listing,
     /// Resolves when this node may not, or cannot, serve the watch any more.
     ended: BoxFuture<'static, Status>,
-    _place: Option<Place>,
+    _place: Option<QuotaSlot>,
 }
 
 /// How far the client has been told the locks that there were at the beginning.
@@ -58,8 +58,8 @@ pub async fn watch(
     requester: Requester,
     mut request: WatchRequest,
 ) -> Result<impl Stream<Item = Result<WatchResponse, Status>> + Send + use<>, Status> {
-    let access = requester.access().map_err(|refused| status::access_refused(&refused))?;
-    access.admit(&mut request, None).map_err(|refused| status::access_refused(&refused))?;
+    let access = requester.access().map_err(|refused| status::access_denied(&refused))?;
+    access.admit(&mut request, None).map_err(|refused| status::access_denied(&refused))?;
     let locks = watched_locks(&request)?;
     let place = access.place(Operation::Watch, None).inspect_err(|refused| access.note(refused));
     let place = place.map_err(|refused| status::too_many_watches_of(&refused))?;
@@ -90,10 +90,10 @@ fn watched_locks(request: &WatchRequest) -> Result<WatchedLocks, Status> {
 async fn ended(edge: Arc<Edge>, requester: Requester, request: WatchRequest) -> Status {
     tokio::select! {
         refused = requester.refused(&request) => match refused {
-            AccessRefused::Unknown(_) => status::credentials_removed(),
-            refused => status::access_refused(&refused),
+            AccessDenied::Unknown(_) => status::credentials_removed(),
+            refused => status::access_denied(&refused),
         },
-        refused = requester.expired() => status::access_refused(&refused),
+        refused = requester.expired() => status::access_denied(&refused),
         () = edge.leaderless() => status::no_leader(),
         () = edge.stopping() => NoRouteReason::Stopping.status(),
     }
@@ -183,7 +183,7 @@ fn changes(
 fn states(table: &LockTable, names: &[Name]) -> Vec<GetLockResponse> {
     let (mut states, mut bytes) = (Vec::new(), 0);
     for name in names.iter().take(LOCKS_MAX) {
-        if bytes >= ANSWER_BYTES_MAX {
+        if bytes >= RESPONSE_BYTES_MAX {
             break;
         }
         let state = state(table, name);

@@ -13,17 +13,17 @@ use raftlock_proto::v1::session_op::Op;
 use raftlock_proto::v1::{Mode, SessionRequest};
 
 use super::policy::{Operation, Permission, Quota};
-use super::principal::{LockRight, Principal};
+use super::principal::{LockPermission, Principal};
 use super::requests::{Guarded, LockScope};
-use super::stream_quota::Place;
-use super::{AUDIT, AccessRefused, Rights};
+use super::stream_quota::QuotaSlot;
+use super::{AUDIT, AccessDenied, Acl};
 use crate::responses::convert::{session_error, ticket_error};
 
 /// What a requester may do under one version of the ACL file. `None`: everything.
 pub struct Access(Option<KnownClient>);
 
 struct KnownClient {
-    rights: Arc<Rights>,
+    rights: Arc<Acl>,
     principal: Arc<Principal>,
     address: Option<IpAddr>,
 }
@@ -33,13 +33,13 @@ struct KnownClient {
 pub enum Admitted {
     Permitted,
     /// It concerns what the principal was already granted. Otherwise it would have got this denial.
-    AsHolder(AccessRefused),
+    AsHolder(AccessDenied),
 }
 
 impl Access {
     pub(super) const UNRESTRICTED: Access = Access(None);
 
-    pub(super) fn of(rights: Arc<Rights>, principal: Arc<Principal>, address: Option<IpAddr>) -> Access {
+    pub(super) fn of(rights: Arc<Acl>, principal: Arc<Principal>, address: Option<IpAddr>) -> Access {
         Access(Some(KnownClient { rights, principal, address }))
     }
 
@@ -49,7 +49,7 @@ impl Access {
     }
 
     /// Checks only the permission, and counts nothing.
-    pub fn check(&self, request: &impl Guarded) -> Result<(), AccessRefused> {
+    pub fn check(&self, request: &impl Guarded) -> Result<(), AccessDenied> {
         self.0.as_ref().map_or(Ok(()), |client| check_permission(&client.principal, request))
     }
 
@@ -59,10 +59,10 @@ impl Access {
         &self,
         request: &mut impl Guarded,
         table: Option<&LockTable>,
-    ) -> Result<Admitted, AccessRefused> {
+    ) -> Result<Admitted, AccessDenied> {
         let Some(KnownClient { principal, .. }) = &self.0 else { return Ok(Admitted::Permitted) };
         principal.calls.fetch_add(1, Ordering::Relaxed);
-        let note = |refused: &AccessRefused| self.note(refused);
+        let note = |refused: &AccessDenied| self.note(refused);
         let policy = request.operation().policy();
         if let Err(denial) = check_permission(principal, request) {
             let is_holder = table.filter(|_| policy.exempts_holder).is_some_and(|table| {
@@ -86,7 +86,7 @@ impl Access {
     pub fn admit_all(
         &self,
         message: &mut SessionRequest,
-        place: &mut Option<Place>,
+        place: &mut Option<QuotaSlot>,
         table: Option<&LockTable>,
     ) -> Vec<Event> {
         let mut answers = Vec::new();
@@ -113,7 +113,11 @@ impl Access {
     ///
     /// # Errors
     /// The principal has reached its `streams` quota. The caller [notes](Self::note) that if it rejects the request.
-    pub fn place(&self, operation: Operation, request: Option<u64>) -> Result<Option<Place>, AccessRefused> {
+    pub fn place(
+        &self,
+        operation: Operation,
+        request: Option<u64>,
+    ) -> Result<Option<QuotaSlot>, AccessDenied> {
         let client = self.0.as_ref().filter(|_| operation.policy().counts_toward(Quota::Streams));
         client.map(|client| client.rights.place(&client.principal, request)).transpose()
     }
@@ -121,13 +125,13 @@ impl Access {
     /// Whether the principal may see who holds the lock, or with `None` every lock.
     pub fn may_read(&self, name: Option<&str>) -> bool {
         self.0.as_ref().is_none_or(|KnownClient { principal, .. }| match name {
-            Some(name) => principal.check_name(LockRight::Read, "read", name).is_ok(),
+            Some(name) => principal.check_name(LockPermission::Read, "read", name).is_ok(),
             None => principal.check_prefix("").is_ok(),
         })
     }
 
     /// Counts and logs a rejection.
-    pub fn note(&self, refused: &AccessRefused) {
+    pub fn note(&self, refused: &AccessDenied) {
         let Some(KnownClient { principal, address, .. }) = &self.0 else { return };
         principal.refused.fetch_add(1, Ordering::Relaxed);
         if let Some(left_out) = principal.refusals.pass() {
@@ -141,7 +145,7 @@ impl Access {
 
     /// Gives a stream its place when it gets a session. A client that has lost its stream must find its locks again, so a resume may
     /// exceed the quota. Such a stream gets no new session until there is room for it.
-    fn count_stream(&self, client: &KnownClient, op: &mut Op, place: &mut Option<Place>) {
+    fn count_stream(&self, client: &KnownClient, op: &mut Op, place: &mut Option<QuotaSlot>) {
         if !op.operation().policy().counts_toward(Quota::Streams) {
             return;
         }
@@ -163,7 +167,7 @@ impl Access {
     }
 }
 
-fn check_permission(principal: &Principal, request: &impl Guarded) -> Result<(), AccessRefused> {
+fn check_permission(principal: &Principal, request: &impl Guarded) -> Result<(), AccessDenied> {
     let operation = request.operation();
     let verb = match operation {
         Operation::Unlock => "unlock",
@@ -182,18 +186,18 @@ fn check_permission(principal: &Principal, request: &impl Guarded) -> Result<(),
         (Permission::Read, LockScope::Prefix(prefix)) => principal.check_prefix(prefix),
         (_, LockScope::Prefix(_)) => unreachable!("only reads have a prefix"),
         (Permission::Acquire, LockScope::Names(names, Mode::Shared)) => {
-            for_each(names, LockRight::Share, "share")
+            for_each(names, LockPermission::Share, "share")
         }
-        (Permission::Acquire, LockScope::Names(names, _)) => for_each(names, LockRight::Lock, "lock"),
-        (Permission::Share, LockScope::Names(names, _)) => for_each(names, LockRight::Share, verb),
-        (Permission::Read, LockScope::Names(names, _)) => for_each(names, LockRight::Read, verb),
+        (Permission::Acquire, LockScope::Names(names, _)) => for_each(names, LockPermission::Lock, "lock"),
+        (Permission::Share, LockScope::Names(names, _)) => for_each(names, LockPermission::Share, verb),
+        (Permission::Read, LockScope::Names(names, _)) => for_each(names, LockPermission::Read, verb),
         (Permission::Force, LockScope::Names(names, _)) => {
             names.iter().try_for_each(|name| principal.check_force(name))
         }
     }
 }
 
-fn answer(op: &Op, refused: &AccessRefused) -> Option<Event> {
+fn answer(op: &Op, refused: &AccessDenied) -> Option<Event> {
     match op {
         Op::Open(open) => Some(session_error(open.key, 0, refused.op_error())),
         Op::Resume(resume) => Some(session_error(resume.key, resume.session, refused.op_error())),

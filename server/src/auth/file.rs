@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering;
 use lock_table::TeamCounts;
 use serde::Deserialize;
 
-use super::AccessRefused;
-use super::principal::{LockRight, Principal};
+use super::AccessDenied;
+use super::principal::{LockPermission, Principal};
 use super::table::{ANONYMOUS, NamePattern, PrincipalTable, Sha256, TokenHash, jwt_identity, sha256};
 use crate::config::{client_certificate_name, peer_certificate_name};
 
@@ -37,7 +37,7 @@ pub fn new_token() -> (String, String) {
 }
 
 /// All principals, by their credentials.
-pub struct RightsFile {
+pub struct AclFile {
     /// Of its text.
     pub hash: Sha256,
     /// Certificates with this name are those of servers. They may do everything.
@@ -70,12 +70,12 @@ impl TryFrom<String> for PrincipalName {
     }
 }
 
-impl RightsFile {
+impl AclFile {
     /// Without a file: a client can use all locks, and see the state of the cluster. Only servers can change the cluster.
-    pub fn none(cluster_name: &str) -> RightsFile {
+    pub fn none(cluster_name: &str) -> AclFile {
         let names = || vec![NamePattern::all()];
         let all = PrincipalTable { lock: names(), force: names(), observe: true, ..Default::default() };
-        RightsFile {
+        AclFile {
             hash: Sha256::default(),
             peer_name: peer_certificate_name(cluster_name),
             by_certificate: HashMap::new(),
@@ -87,13 +87,13 @@ impl RightsFile {
         }
     }
 
-    pub fn read(path: &Path, cluster_name: &str) -> Result<RightsFile, String> {
+    pub fn read(path: &Path, cluster_name: &str) -> Result<AclFile, String> {
         let wrong = |error: String| format!("{}: {error}", path.display());
         let text = raftlock::small_file::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
-        RightsFile::parse(&text, cluster_name).map_err(wrong)
+        AclFile::parse(&text, cluster_name).map_err(wrong)
     }
 
-    pub fn parse(text: &str, cluster_name: &str) -> Result<RightsFile, String> {
+    pub fn parse(text: &str, cluster_name: &str) -> Result<AclFile, String> {
         let all: toml::Table = toml::from_str(text).map_err(|error| in_words(text, &error))?;
         if let Some((key, _)) = all.iter().find(|(_, value)| !value.is_table()) {
             return Err(format!("{key}: must be inside a principal's section, such as [billing]"));
@@ -113,7 +113,7 @@ impl RightsFile {
             ));
         }
         let names = tables.keys().map(|PrincipalName(name)| name.clone()).collect();
-        let mut file = RightsFile {
+        let mut file = AclFile {
             hash: sha256(text.as_bytes()),
             peer_name: peer_certificate_name(cluster_name),
             by_certificate: HashMap::new(),
@@ -154,11 +154,7 @@ impl RightsFile {
 
     /// What the metrics show. `seen`: the names in each certificate of a client, and its end. `has` tells what a principal has in the lock
     /// table.
-    pub fn usage(
-        &self,
-        seen: Vec<(Vec<String>, u64)>,
-        has: impl Fn(&Principal) -> TeamCounts,
-    ) -> RightsUsage {
+    pub fn usage(&self, seen: Vec<(Vec<String>, u64)>, has: impl Fn(&Principal) -> TeamCounts) -> AclUsage {
         let ends = self.certificate_ends(seen);
         let mut principals: Vec<PrincipalUsage> = Vec::new();
         for principal in self.principals() {
@@ -176,7 +172,7 @@ impl RightsFile {
             let ends = usage.certificate_end.into_iter().chain(ends.get(principal.name()).copied());
             usage.certificate_end = ends.min();
         }
-        RightsUsage { hash: hex(&self.hash[..4]), principals }
+        AclUsage { hash: hex(&self.hash[..4]), principals }
     }
 
     /// When the first certificate of each principal ends that has one. `seen`: the names in each certificate, and its end.
@@ -214,16 +210,16 @@ impl RightsFile {
     ///
     /// # Errors
     /// There is no such client, or no such right.
-    pub fn check(&self, client: &str, right: &str, lock: &str) -> Result<Result<(), AccessRefused>, String> {
+    pub fn check(&self, client: &str, right: &str, lock: &str) -> Result<Result<(), AccessDenied>, String> {
         let known = self.principals().find(|principal| principal.name() == client);
         let principal = known.ok_or_else(|| format!("the ACL file has no principal [{client}]"))?;
         if lock.is_empty() && ["lock", "share", "read", "force"].contains(&right) {
             return Err(format!("the {right} permission applies to locks: add a lock name after it"));
         }
         match right {
-            "lock" => Ok(principal.check_name(LockRight::Lock, "lock", lock)),
-            "share" => Ok(principal.check_name(LockRight::Share, "share", lock)),
-            "read" => Ok(principal.check_name(LockRight::Read, "read", lock)),
+            "lock" => Ok(principal.check_name(LockPermission::Lock, "lock", lock)),
+            "share" => Ok(principal.check_name(LockPermission::Share, "share", lock)),
+            "read" => Ok(principal.check_name(LockPermission::Read, "read", lock)),
             "force" => Ok(principal.check_force(lock)),
             "observe" => Ok(principal.check_observe()),
             "operate" => Ok(principal.check_operate()),
@@ -288,7 +284,7 @@ impl RightsFile {
 }
 
 /// The rights file as the metrics show it.
-pub struct RightsUsage {
+pub struct AclUsage {
     /// The first digits of its hash.
     pub hash: String,
     pub principals: Vec<PrincipalUsage>,
@@ -329,7 +325,7 @@ mod tests {
     use super::*;
 
     fn wrong(text: &str) -> String {
-        RightsFile::parse(text, "prod").err().unwrap_or_else(|| panic!("{text} was accepted"))
+        AclFile::parse(text, "prod").err().unwrap_or_else(|| panic!("{text} was accepted"))
     }
 
     #[test]
@@ -339,7 +335,7 @@ mod tests {
             "[billing]\nlock = [\"payment:*\"]\ntokens = [\"{one_entry}\"]\n\
              [reports]\ncerts = [\"reports.internal\"]\ntokens = [\"{two_entry}\"]\n"
         );
-        let file = RightsFile::parse(&text, "prod").expect("sound");
+        let file = AclFile::parse(&text, "prod").expect("sound");
         let name = |found: Option<Identified>| match found {
             Some(Identified::Principal(principal)) => principal.name().to_owned(),
             Some(Identified::Server) => "a server".to_owned(),
@@ -366,7 +362,7 @@ mod tests {
             wrong("[a]\n  lock = [\"x*y\"]"),
             "line 2, column 10: `*` is allowed only at the end of a pattern"
         );
-        let quoted = RightsFile::parse("[a]\nrate = \"5\"\nlocks = \"7\"", "prod").expect("quoted numbers");
+        let quoted = AclFile::parse("[a]\nrate = \"5\"\nlocks = \"7\"", "prod").expect("quoted numbers");
         let limits =
             quoted.principals().map(|a| (a.table().rate.map(u32::from), a.table().locks.map(u64::from)));
         assert_eq!(limits.collect::<Vec<_>>(), [(Some(5), Some(7))]);

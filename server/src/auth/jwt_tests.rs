@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::jwt::cache::JwtCache;
 use super::jwt::unknown_keys::NEW_KEY_GRACE;
 use super::jwt::{CLOCK_SKEW_MAX, GRACE};
-use super::{AccessRefused, READ_INTERVAL, Requester, Rights};
+use super::{AccessDenied, Acl, READ_INTERVAL, Requester};
 use crate::config::{Config, IssuerKeys};
 use crate::net::RemoteEnd;
 use crate::system::clock::Clock;
@@ -38,7 +38,7 @@ impl Clock for SettableClock {
 }
 
 struct Verifying {
-    rights: Arc<Rights>,
+    rights: Arc<Acl>,
     clock: Arc<SettableClock>,
     jwks: PathBuf,
     _directory: tempfile::TempDir,
@@ -53,8 +53,7 @@ impl Verifying {
         let config = Config { auth: Some(acl), ..Config::new("n1", "data") };
         let issuers = [IssuerKeys { issuer: ISSUER.to_owned(), file: jwks.clone() }];
         let clock = Arc::new(SettableClock(AtomicU64::new(START)));
-        let rights =
-            Rights::open_with(&config, &issuers, clock.clone()).expect("valid").expect("an ACL file");
+        let rights = Acl::open_with(&config, &issuers, clock.clone()).expect("valid").expect("an ACL file");
         let reloading = rights.clone();
         tokio::spawn(async move { reloading.jwts.keep_current(true).await });
         Verifying { rights, clock, jwks, _directory: directory }
@@ -64,17 +63,17 @@ impl Verifying {
         self.clock.0.store(seconds, Ordering::Relaxed);
     }
 
-    fn identify(&self, token: &str) -> Result<Requester, AccessRefused> {
+    fn identify(&self, token: &str) -> Result<Requester, AccessDenied> {
         Requester::identify(&self.rights, RemoteEnd::default(), Some(format!("Bearer {token}").as_bytes()))
     }
 
-    async fn identify_after_reload(&self, token: &str) -> Result<Requester, AccessRefused> {
+    async fn identify_after_reload(&self, token: &str) -> Result<Requester, AccessDenied> {
         let header = format!("Bearer {token}");
         Requester::identify_after_reload(&self.rights, RemoteEnd::default(), Some(header.as_bytes()), ISSUER)
             .await
     }
 
-    fn rejection(&self, token: &str) -> AccessRefused {
+    fn rejection(&self, token: &str) -> AccessDenied {
         self.identify(token).err().expect("the token is rejected")
     }
 
@@ -110,12 +109,10 @@ async fn an_expired_token_is_retryable_during_the_grace_period_and_then_final() 
     let open = server.identify(&token).expect("valid");
     assert_eq!(open.expired().now_or_never(), None);
     server.set_time(EXP);
-    assert!(matches!(server.rejection(&token), AccessRefused::Expiring(_)));
+    assert!(matches!(server.rejection(&token), AccessDenied::Expiring(_)));
     server.set_time(EXP + GRACE.as_secs());
-    assert!(
-        matches!(server.rejection(&token), AccessRefused::Expired(why) if why.contains("expired 5s ago"))
-    );
-    assert!(matches!(open.access(), Err(AccessRefused::Expiring(_))), "never final for an open stream");
+    assert!(matches!(server.rejection(&token), AccessDenied::Expired(why) if why.contains("expired 5s ago")));
+    assert!(matches!(open.access(), Err(AccessDenied::Expiring(_))), "never final for an open stream");
 
     assert_eq!(open.expelled().now_or_never(), None, "an admitted call may finish");
     let mut response = LockResponse { holder: "ann".to_owned(), ..Default::default() };
@@ -142,7 +139,7 @@ async fn extreme_times_are_compared_without_overflow() {
     let server = Verifying::with(&[&key]);
     let identify = |claim, value: f64| server.identify(&key.sign(&claims_with(claim, value)));
     assert_eq!(identify("exp", 1e300).expect("valid").expired().now_or_never(), None);
-    assert!(matches!(identify("exp", -1e300), Err(AccessRefused::Expired(_))));
+    assert!(matches!(identify("exp", -1e300), Err(AccessDenied::Expired(_))));
     let skewed = (START + CLOCK_SKEW_MAX.as_secs()) as f64;
     assert!(identify("nbf", skewed).is_ok());
     assert!(identify("nbf", skewed + 1.0).is_err() && identify("nbf", 1e300).is_err());
@@ -160,12 +157,12 @@ async fn only_the_removal_of_its_own_key_ends_a_token() {
 
     publish(&server.jwks, &[&new]);
     assert!(open.expired().await.to_string().contains("key was removed"));
-    assert!(matches!(server.rejection(&token), AccessRefused::Expiring(_)));
+    assert!(matches!(server.rejection(&token), AccessDenied::Expiring(_)));
     sleep(GRACE).await;
-    assert!(matches!(server.rejection(&token), AccessRefused::Expired(_)));
+    assert!(matches!(server.rejection(&token), AccessDenied::Expired(_)));
     sleep(2 * READ_INTERVAL).await;
     let rejection = server.identify_after_reload(&token).await.err();
-    assert!(matches!(rejection, Some(AccessRefused::UnknownKey { .. })), "a retired key is not new");
+    assert!(matches!(rejection, Some(AccessDenied::UnknownKey { .. })), "a retired key is not new");
 
     publish(&server.jwks, &[&old]);
     assert!(server.identify_after_reload(&token).await.is_ok(), "a key can be added again");
@@ -178,7 +175,7 @@ async fn unknown_keys_share_rate_limited_reloads_and_delay_no_new_key() {
     let forged = unknown.sign(&claims(ISSUER, EXP));
     for _ in 0..3 {
         let answers = join_all((0..100).map(|_| server.identify_after_reload(&forged))).await;
-        assert!(answers.iter().all(|answer| matches!(answer, Err(AccessRefused::NewKey(_)))));
+        assert!(answers.iter().all(|answer| matches!(answer, Err(AccessDenied::NewKey(_)))));
     }
     publish(&server.jwks, &[&old, &new]);
     assert!(server.identify_after_reload(&new.sign(&claims(ISSUER, EXP))).await.is_ok());
@@ -199,7 +196,7 @@ async fn a_cached_token_follows_the_acl_file() {
     server.rights.replace(&format!("[a]\n{rule}\n[b]\n{}", rule.replace(AUDIENCE, "other")));
     assert!(server.rejection(&token).to_string().contains("both [a] and [b]"));
     server.rights.replace("[anonymous]\nlock = ['*']");
-    assert!(matches!(open.expelled().now_or_never(), Some(AccessRefused::Unknown(_))));
+    assert!(matches!(open.expelled().now_or_never(), Some(AccessDenied::Unknown(_))));
 }
 
 #[tokio::test(start_paused = true)]
@@ -237,7 +234,7 @@ async fn a_new_key_causes_a_reload_even_if_the_token_has_no_key_id() {
     let server = Verifying::with(&[&old]);
     let token = new.sign_with(&json!({ "alg": "EdDSA" }), &claims(ISSUER, EXP));
     publish(&server.jwks, &[&old, &new]);
-    assert!(matches!(server.rejection(&token), AccessRefused::UnknownKey { .. }));
+    assert!(matches!(server.rejection(&token), AccessDenied::UnknownKey { .. }));
     assert!(server.identify_after_reload(&token).await.is_ok());
 }
 

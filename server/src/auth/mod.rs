@@ -39,20 +39,25 @@ use raftlock_proto::{reason, v1};
 use tokio::sync::watch;
 
 pub use access::{Access, Admitted};
-pub use file::{PrincipalUsage, RightsFile, RightsUsage, TOKEN_PREFIX, new_token};
+pub use file::{AclFile, AclUsage, PrincipalUsage, TOKEN_PREFIX, new_token};
 pub use jwt::{JwtVerifier, KeySet, VerifiedJwt};
 pub use policy::{Operation, Quota};
 pub use principal::Principal;
 pub use redact::Redact;
 pub use requester::Requester;
 pub use requests::{Guarded, LockScope};
-pub use stream_quota::Place;
+pub use stream_quota::QuotaSlot;
+// Former names, which released programs may use.
+pub use {
+    AccessDenied as AccessRefused, Acl as Rights, AclFile as RightsFile, AclUsage as RightsUsage,
+    QuotaSlot as Place,
+};
 
 use crate::config::{Config, ConfigError, IssuerKeys};
 use crate::system::clock::{Clock, SystemClock};
 pub use crate::system::log_throttle::AUDIT;
 use crate::system::log_throttle::LogThrottle;
-use stream_quota::Places;
+use stream_quota::QuotaSlots;
 
 /// How often the file is read again.
 const READ_INTERVAL: Duration = Duration::from_secs(5);
@@ -65,7 +70,7 @@ const WRITE_TIME: Duration = Duration::from_secs(1);
 
 /// Why a request is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum AccessRefused {
+pub enum AccessDenied {
     /// The requester shows no credentials, or ones that are not in the file.
     #[error("{0}")]
     Unknown(String),
@@ -96,27 +101,27 @@ pub enum AccessRefused {
     TooMany(String),
 }
 
-impl AccessRefused {
+impl AccessDenied {
     /// The machine-readable reason.
     pub fn reason(&self) -> &'static str {
         match self {
-            AccessRefused::Unknown(_) | AccessRefused::Expired(_) | AccessRefused::UnknownKey { .. } => {
+            AccessDenied::Unknown(_) | AccessDenied::Expired(_) | AccessDenied::UnknownKey { .. } => {
                 reason::UNAUTHENTICATED
             }
-            AccessRefused::Expiring(_) | AccessRefused::KeysUnavailable(_) | AccessRefused::NewKey(_) => {
+            AccessDenied::Expiring(_) | AccessDenied::KeysUnavailable(_) | AccessDenied::NewKey(_) => {
                 reason::NOT_SERVING
             }
-            AccessRefused::Denied(_) => reason::PERMISSION_DENIED,
-            AccessRefused::TooFast(..) => reason::RATE_LIMITED,
-            AccessRefused::TooMany(_) => reason::LIMIT_REACHED,
+            AccessDenied::Denied(_) => reason::PERMISSION_DENIED,
+            AccessDenied::TooFast(..) => reason::RATE_LIMITED,
+            AccessDenied::TooMany(_) => reason::LIMIT_REACHED,
         }
     }
 
     /// How long to wait before the next try, if that helps.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
-            AccessRefused::TooFast(_, after) => Some(*after),
-            AccessRefused::NewKey(_) => Some(NEW_KEY_RETRY),
+            AccessDenied::TooFast(_, after) => Some(*after),
+            AccessDenied::NewKey(_) => Some(NEW_KEY_RETRY),
             _ => None,
         }
     }
@@ -129,48 +134,48 @@ impl AccessRefused {
 }
 
 /// The rights of all clients. They come from the file of `--auth`, which may change while the server runs.
-pub struct Rights {
+pub struct Acl {
     path: Option<PathBuf>,
     cluster_name: String,
     /// All clients have a certificate or a token.
     needs_certificate: bool,
-    current: watch::Sender<Arc<RightsFile>>,
+    current: watch::Sender<Arc<AclFile>>,
     /// The file that is there now is wrong, so the one from before is in use.
     is_file_wrong: AtomicBool,
     /// For requests without credentials that the file knows.
     strangers: LogThrottle,
-    places: Places,
+    places: QuotaSlots,
     jwts: JwtVerifier,
 }
 
-impl Rights {
+impl Acl {
     /// `None` if everybody who can connect may do everything: there is no file, and no TLS or an optional one.
-    pub fn open(config: &Config) -> Result<Option<Arc<Rights>>, ConfigError> {
-        Rights::open_with(config, &[], SystemClock::shared())
+    pub fn open(config: &Config) -> Result<Option<Arc<Acl>>, ConfigError> {
+        Acl::open_with(config, &[], SystemClock::shared())
     }
 
-    /// Like [`Rights::open`], and also accepts the JWTs of `issuers`. `clock` decides when they expire.
+    /// Like [`Acl::open`], and also accepts the JWTs of `issuers`. `clock` decides when they expire.
     pub fn open_with(
         config: &Config,
         issuers: &[IssuerKeys],
         clock: Arc<dyn Clock>,
-    ) -> Result<Option<Arc<Rights>>, ConfigError> {
+    ) -> Result<Option<Arc<Acl>>, ConfigError> {
         let needs_certificate = config.tls.is_some() && !config.tls_optional;
         let file = match &config.auth {
-            Some(path) => RightsFile::read(path, &config.cluster_name)
+            Some(path) => AclFile::read(path, &config.cluster_name)
                 .map_err(|problem| ConfigError { field: "auth", problem })?,
-            None if needs_certificate => RightsFile::none(&config.cluster_name),
+            None if needs_certificate => AclFile::none(&config.cluster_name),
             None => return Ok(None),
         };
         log_warnings(&file);
-        Ok(Some(Arc::new(Rights {
+        Ok(Some(Arc::new(Acl {
             path: config.auth.clone(),
             cluster_name: config.cluster_name.clone(),
             needs_certificate,
             current: watch::Sender::new(Arc::new(file)),
             is_file_wrong: AtomicBool::new(false),
             strangers: LogThrottle::default(),
-            places: Places::default(),
+            places: QuotaSlots::default(),
             jwts: JwtVerifier::open(issuers, clock),
         })))
     }
@@ -180,18 +185,18 @@ impl Rights {
     }
 
     /// The file that is in use.
-    pub fn current(&self) -> Arc<RightsFile> {
+    pub fn current(&self) -> Arc<AclFile> {
         self.current.borrow().clone()
     }
 
     /// The same, if any principal has a quota or a rate limit.
-    pub fn with_limits(&self) -> Option<Arc<RightsFile>> {
+    pub fn with_limits(&self) -> Option<Arc<AclFile>> {
         let file = self.current.borrow();
         file.has_limits.then(|| file.clone())
     }
 
     /// The file that is in use, if there is one.
-    pub fn file(&self) -> Option<Arc<RightsFile>> {
+    pub fn file(&self) -> Option<Arc<AclFile>> {
         self.path.as_ref().map(|_| self.current())
     }
 
@@ -205,12 +210,12 @@ impl Rights {
         self.path.is_some() && !self.current().allows_strangers_all(!self.needs_certificate)
     }
 
-    async fn read(&self, path: &Path, inline: bool) -> Result<RightsFile, String> {
+    async fn read(&self, path: &Path, inline: bool) -> Result<AclFile, String> {
         if inline {
-            return RightsFile::read(path, &self.cluster_name);
+            return AclFile::read(path, &self.cluster_name);
         }
         let (path, cluster_name) = (path.to_owned(), self.cluster_name.clone());
-        let read = tokio::task::spawn_blocking(move || RightsFile::read(&path, &cluster_name)).await;
+        let read = tokio::task::spawn_blocking(move || AclFile::read(&path, &cluster_name)).await;
         read.unwrap_or_else(|end| Err(end.to_string()))
     }
 
@@ -250,30 +255,30 @@ impl Rights {
     }
 }
 
-fn log_warnings(file: &RightsFile) {
+fn log_warnings(file: &AclFile) {
     for warning in file.warnings() {
         tracing::warn!(target: AUDIT, warning, "the ACL file has an entry that probably matches nothing");
     }
 }
 
 #[cfg(test)]
-impl Rights {
+impl Acl {
     /// As if a server without TLS had read this ACL file.
-    pub fn of(text: &str) -> Arc<Rights> {
-        Arc::new(Rights {
+    pub fn of(text: &str) -> Arc<Acl> {
+        Arc::new(Acl {
             path: Some(PathBuf::new()),
             cluster_name: String::new(),
             needs_certificate: false,
-            current: watch::Sender::new(Arc::new(RightsFile::parse(text, "test").expect("a valid ACL file"))),
+            current: watch::Sender::new(Arc::new(AclFile::parse(text, "test").expect("a valid ACL file"))),
             is_file_wrong: AtomicBool::new(false),
             strangers: LogThrottle::default(),
-            places: Places::default(),
+            places: QuotaSlots::default(),
             jwts: JwtVerifier::open(&[], SystemClock::shared()),
         })
     }
 
     /// As if the ACL file had changed.
     pub fn replace(&self, text: &str) {
-        self.current.send_replace(Rights::of(text).current());
+        self.current.send_replace(Acl::of(text).current());
     }
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use raftlock_proto::limits::NAME_BYTES_MAX;
 use tokio::time::Instant;
 
-use super::AccessRefused;
+use super::AccessDenied;
 use super::table::{ANONYMOUS, NamePattern, PrincipalTable, sha256};
 use crate::system::log_throttle::LogThrottle;
 use crate::system::mutex::lock;
@@ -23,7 +23,7 @@ const SECRET_BYTES: usize = 16;
 
 /// How a principal may use a lock. Each right includes those after it. Who may end the holds of others may also read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum LockRight {
+pub enum LockPermission {
     Lock,
     Share,
     Read,
@@ -72,39 +72,39 @@ impl Principal {
         &self.table
     }
 
-    fn patterns(&self, right: LockRight) -> impl Iterator<Item = &NamePattern> {
+    fn patterns(&self, right: LockPermission) -> impl Iterator<Item = &NamePattern> {
         let all = [
-            (LockRight::Lock, &self.table.lock),
-            (LockRight::Share, &self.table.share),
-            (LockRight::Read, &self.table.read),
+            (LockPermission::Lock, &self.table.lock),
+            (LockPermission::Share, &self.table.share),
+            (LockPermission::Read, &self.table.read),
         ];
-        let force = self.table.force.iter().filter(move |_| right == LockRight::Read);
+        let force = self.table.force.iter().filter(move |_| right == LockPermission::Read);
         all.into_iter().filter(move |(has, _)| *has <= right).flat_map(|(_, patterns)| patterns).chain(force)
     }
 
     /// Refuses `what`, unless this principal has the right to it. `what` may contain texts of the client: [`bounded`] shortens them.
-    fn check(&self, has_right: bool, what: impl fmt::Display) -> Result<(), AccessRefused> {
+    fn check(&self, has_right: bool, what: impl fmt::Display) -> Result<(), AccessDenied> {
         match has_right {
             true => Ok(()),
-            false => Err(AccessRefused::Denied(format!("{} does not have permission to {what}", self.name))),
+            false => Err(AccessDenied::Denied(format!("{} does not have permission to {what}", self.name))),
         }
     }
 
     /// Checks the right to do `what` with a lock.
-    pub fn check_name(&self, right: LockRight, what: &str, name: &str) -> Result<(), AccessRefused> {
+    pub fn check_name(&self, right: LockPermission, what: &str, name: &str) -> Result<(), AccessDenied> {
         let has_right = self.patterns(right).any(|pattern| pattern.has(name));
         self.check(has_right, format_args!("{what} {:?}", bounded(name)))
     }
 
     /// Checks the right to end somebody else's hold of a lock.
-    pub fn check_force(&self, name: &str) -> Result<(), AccessRefused> {
+    pub fn check_force(&self, name: &str) -> Result<(), AccessDenied> {
         let has_right = self.table.force.iter().any(|pattern| pattern.has(name));
         self.check(has_right, format_args!("revoke {:?} (force)", bounded(name)))
     }
 
     /// Checks the right to read all locks whose names begin with `prefix`.
-    pub fn check_prefix(&self, prefix: &str) -> Result<(), AccessRefused> {
-        let has_right = self.patterns(LockRight::Read).any(|pattern| pattern.has_all(prefix));
+    pub fn check_prefix(&self, prefix: &str) -> Result<(), AccessDenied> {
+        let has_right = self.patterns(LockPermission::Read).any(|pattern| pattern.has_all(prefix));
         match prefix {
             "" => self.check(has_right, "read all locks; specify a prefix"),
             _ => self.check(has_right, format_args!("read all locks with the prefix {:?}", bounded(prefix))),
@@ -112,15 +112,15 @@ impl Principal {
     }
 
     /// Checks the right to open sessions: those who can use no lock need none.
-    pub fn check_session(&self) -> Result<(), AccessRefused> {
-        self.check(self.patterns(LockRight::Share).next().is_some(), "use any lock")
+    pub fn check_session(&self) -> Result<(), AccessDenied> {
+        self.check(self.patterns(LockPermission::Share).next().is_some(), "use any lock")
     }
 
-    pub fn check_observe(&self) -> Result<(), AccessRefused> {
+    pub fn check_observe(&self) -> Result<(), AccessDenied> {
         self.check(self.table.observe || self.table.operate, "view the cluster status (observe)")
     }
 
-    pub fn check_operate(&self) -> Result<(), AccessRefused> {
+    pub fn check_operate(&self) -> Result<(), AccessDenied> {
         self.check(self.table.operate, "change the cluster (operate)")
     }
 
@@ -133,17 +133,17 @@ impl Principal {
     }
 
     /// Counts a request for a new lock or session.
-    pub fn check_rate(&self) -> Result<(), AccessRefused> {
+    pub fn check_rate(&self) -> Result<(), AccessDenied> {
         let Some(rate) = self.table.rate else { return Ok(()) };
         lock(&self.bucket).take(rate, Instant::now()).map_err(|after| {
             let text =
                 format!("{} exceeded its rate limit of {rate} new locks and sessions per second", self.name);
-            AccessRefused::TooFast(text, after)
+            AccessDenied::TooFast(text, after)
         })
     }
 
     /// Makes `owner` one that only this principal can name. An empty one stays empty, which the leader refuses.
-    pub fn bind_owner(&self, owner: &mut String) -> Result<(), AccessRefused> {
+    pub fn bind_owner(&self, owner: &mut String) -> Result<(), AccessDenied> {
         match &self.others {
             Some(others) => match owner.split_once('/') {
                 Some((of, _)) => self.check(
@@ -162,7 +162,7 @@ impl Principal {
 
     /// The secret of a session as the lock table gets it. For a named principal it is a hash, so that nobody else can use the session, and
     /// what is on disk opens none.
-    pub fn bind_secret(&self, secret: &Bytes) -> Result<Bytes, AccessRefused> {
+    pub fn bind_secret(&self, secret: &Bytes) -> Result<Bytes, AccessDenied> {
         match &self.others {
             None if secret.len() == SECRET_BYTES => {
                 let hash = sha256(&[self.name.as_bytes(), &[0], secret].concat());
@@ -232,17 +232,18 @@ mod tests {
         let billing =
             principal("lock = [\"payment:*\", \"invoice\"]\nshare = [\"config\"]\nread = [\"payments\"]");
         let may = |right, name| billing.check_name(right, "use", name).is_ok();
-        assert!(may(LockRight::Lock, "payment:1") && may(LockRight::Lock, "payment:"));
-        assert!(!may(LockRight::Lock, "payment") && !may(LockRight::Lock, "payments-admin"));
-        assert!(may(LockRight::Lock, "invoice") && !may(LockRight::Lock, "invoice2"));
+        assert!(may(LockPermission::Lock, "payment:1") && may(LockPermission::Lock, "payment:"));
+        assert!(!may(LockPermission::Lock, "payment") && !may(LockPermission::Lock, "payments-admin"));
+        assert!(may(LockPermission::Lock, "invoice") && !may(LockPermission::Lock, "invoice2"));
         assert!(
-            !may(LockRight::Lock, "config")
-                && may(LockRight::Share, "config")
-                && may(LockRight::Read, "config")
+            !may(LockPermission::Lock, "config")
+                && may(LockPermission::Share, "config")
+                && may(LockPermission::Read, "config")
         );
-        assert!(may(LockRight::Read, "invoice") && may(LockRight::Read, "payments"));
-        assert!(!may(LockRight::Share, "payments"));
-        let refused = billing.check_name(LockRight::Lock, "lock", "salary").expect_err("no pattern has it");
+        assert!(may(LockPermission::Read, "invoice") && may(LockPermission::Read, "payments"));
+        assert!(!may(LockPermission::Share, "payments"));
+        let refused =
+            billing.check_name(LockPermission::Lock, "lock", "salary").expect_err("no pattern has it");
         assert_eq!(refused.to_string(), "billing does not have permission to lock \"salary\"");
     }
 

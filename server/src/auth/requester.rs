@@ -8,11 +8,11 @@ use raftlock_proto::v1::SessionResponse;
 use tokio::sync::watch;
 
 use super::access::Access;
-use super::file::{Identified, NO_PRINCIPAL, RightsFile};
+use super::file::{AclFile, Identified, NO_PRINCIPAL};
 use super::jwt::{VerifiedJwt, is_jwt};
 use super::redact::{self, Redact};
 use super::table::{Sha256, sha256};
-use super::{AUDIT, AccessRefused, Guarded, Rights};
+use super::{AUDIT, AccessDenied, Acl, Guarded};
 use crate::net::RemoteEnd;
 
 /// Who makes a request.
@@ -25,7 +25,7 @@ pub enum Requester {
 
 /// What a client shows. Whom it belongs to is looked up for each request, because the rights file may change.
 pub struct ClientCredentials {
-    rights: Arc<Rights>,
+    rights: Arc<Acl>,
     remote: RemoteEnd,
     /// The hash of its token.
     token: Option<Sha256>,
@@ -37,13 +37,13 @@ impl Requester {
     /// A client at `remote`, with the header `authorization` if it sent one.
     ///
     /// # Errors
-    /// Nobody has these credentials, or they have expired. After [`AccessRefused::UnknownKey`], call
+    /// Nobody has these credentials, or they have expired. After [`AccessDenied::UnknownKey`], call
     /// [`identify_after_reload`](Self::identify_after_reload).
     pub fn identify(
-        rights: &Arc<Rights>,
+        rights: &Arc<Acl>,
         remote: RemoteEnd,
         authorization: Option<&[u8]>,
-    ) -> Result<Requester, AccessRefused> {
+    ) -> Result<Requester, AccessDenied> {
         // Without a file there are no tokens. A client may have its own already, before the servers get their file.
         let authorization = authorization.filter(|_| rights.path.is_some());
         let token = authorization.map(|header| {
@@ -51,7 +51,7 @@ impl Requester {
             let (scheme, token) = header.split_at_checked(b"Bearer ".len()).unwrap_or_default();
             let token = Some(token).filter(|_| scheme.eq_ignore_ascii_case(b"Bearer "));
             token.ok_or_else(|| {
-                AccessRefused::Unknown("authorization: must be `Bearer` followed by an auth token".to_owned())
+                AccessDenied::Unknown("authorization: must be `Bearer` followed by an auth token".to_owned())
             })
         });
         let token = token.transpose()?;
@@ -63,7 +63,7 @@ impl Requester {
             let accepted = rights.jwts.accept(token, hash, &rights.current());
             client.jwt = Some(accepted.inspect_err(|refused| {
                 // The other causes are routine, or not final yet.
-                if let AccessRefused::Unknown(_) | AccessRefused::Expired(_) = refused {
+                if let AccessDenied::Unknown(_) | AccessDenied::Expired(_) = refused {
                     note_stranger(rights, client.remote.address, refused);
                 }
             })?);
@@ -76,19 +76,19 @@ impl Requester {
     /// # Errors
     /// As for [`identify`](Self::identify), but all are the response.
     pub async fn identify_after_reload(
-        rights: &Arc<Rights>,
+        rights: &Arc<Acl>,
         remote: RemoteEnd,
         authorization: Option<&[u8]>,
         issuer: &str,
-    ) -> Result<Requester, AccessRefused> {
+    ) -> Result<Requester, AccessDenied> {
         rights.jwts.reload(issuer).await?;
         let address = remote.address;
         Requester::identify(rights, remote, authorization).map_err(|refused| {
-            if let AccessRefused::UnknownKey { .. } = refused {
+            if let AccessDenied::UnknownKey { .. } = refused {
                 note_stranger(rights, address, &refused);
             }
             match refused {
-                AccessRefused::UnknownKey { problem, may_be_new: true, .. } => AccessRefused::NewKey(problem),
+                AccessDenied::UnknownKey { problem, may_be_new: true, .. } => AccessDenied::NewKey(problem),
                 other => other,
             }
         })
@@ -104,13 +104,13 @@ impl Requester {
     ///
     /// # Errors
     /// Nobody has the requester's credentials any more, or they have expired.
-    pub fn access(&self) -> Result<Access, AccessRefused> {
+    pub fn access(&self) -> Result<Access, AccessDenied> {
         self.jwt().map_or(Ok(()), |jwt| jwt.check_open())?;
         self.access_as_admitted()
     }
 
     /// The same, regardless of expiry: a call that was admitted in time gets its full response.
-    fn access_as_admitted(&self) -> Result<Access, AccessRefused> {
+    fn access_as_admitted(&self) -> Result<Access, AccessDenied> {
         let Requester::Client(client) = self else { return Ok(Access::UNRESTRICTED) };
         Ok(match client.owner()? {
             Identified::Server => Access::UNRESTRICTED,
@@ -121,7 +121,7 @@ impl Requester {
     }
 
     /// [`Access::admit`], for a request that concerns no holder.
-    pub fn admit(&self, request: &mut impl Guarded) -> Result<(), AccessRefused> {
+    pub fn admit(&self, request: &mut impl Guarded) -> Result<(), AccessDenied> {
         self.access()?.admit(request, None).map(drop)
     }
 
@@ -153,19 +153,19 @@ impl Requester {
     }
 
     /// Reports each change of the ACL file. `None` if no ACL file applies to the requester.
-    pub fn acl_changes(&self) -> Option<watch::Receiver<Arc<RightsFile>>> {
+    pub fn acl_changes(&self) -> Option<watch::Receiver<Arc<AclFile>>> {
         let Requester::Client(client) = self else { return None };
         client.rights.path.is_some().then(|| client.rights.current.subscribe())
     }
 
     /// Checks that a request that was admitted earlier still has its permission. Counts and logs a denial.
-    pub fn recheck(&self, request: &impl Guarded) -> Result<(), AccessRefused> {
+    pub fn recheck(&self, request: &impl Guarded) -> Result<(), AccessDenied> {
         let access = self.access_as_admitted()?;
         access.check(request).inspect_err(|refused| access.note(refused))
     }
 
     /// Waits until an admitted request no longer has its permission. Cancel safe.
-    pub async fn refused(&self, request: &impl Guarded) -> AccessRefused {
+    pub async fn refused(&self, request: &impl Guarded) -> AccessDenied {
         let Some(mut changes) = self.acl_changes() else { return pending().await };
         loop {
             if let Err(refused) = self.recheck(request) {
@@ -177,7 +177,7 @@ impl Requester {
     }
 
     /// Waits until the requester's JWT expires or loses its key. Cancel safe.
-    pub async fn expired(&self) -> AccessRefused {
+    pub async fn expired(&self) -> AccessDenied {
         match self.jwt() {
             // Boxed, so that the streams of other clients do not carry its timer.
             Some(jwt) => Box::pin(jwt.expired()).await,
@@ -186,7 +186,7 @@ impl Requester {
     }
 
     /// Waits until nobody has the requester's credentials any more, because they were taken out of the rights file. Cancel safe.
-    pub async fn expelled(&self) -> AccessRefused {
+    pub async fn expelled(&self) -> AccessDenied {
         let Requester::Client(client) = self else { return pending().await };
         let mut file = client.rights.current.subscribe();
         loop {
@@ -219,7 +219,7 @@ impl Drop for AuditLine {
 
 impl ClientCredentials {
     /// Whom the credentials belong to, by the current file.
-    fn owner(&self) -> Result<Identified, AccessRefused> {
+    fn owner(&self) -> Result<Identified, AccessDenied> {
         self.find().ok_or_else(|| self.unknown())
     }
 
@@ -238,8 +238,8 @@ impl ClientCredentials {
     }
 
     /// Logs and returns the rejection of credentials that match no principal.
-    fn unknown(&self) -> AccessRefused {
-        let refused = AccessRefused::Unknown(match (&self.token, self.remote.certificate.get()) {
+    fn unknown(&self) -> AccessDenied {
+        let refused = AccessDenied::Unknown(match (&self.token, self.remote.certificate.get()) {
             (Some(_), _) => NO_PRINCIPAL.to_owned(),
             (None, Some(Some(names))) => {
                 format!("the client certificate ({}) matches no principal in the ACL file", names.join(", "))
@@ -252,7 +252,7 @@ impl ClientCredentials {
     }
 }
 
-fn note_stranger(rights: &Rights, address: Option<IpAddr>, refused: &AccessRefused) {
+fn note_stranger(rights: &Acl, address: Option<IpAddr>, refused: &AccessDenied) {
     if let Some(left_out) = rights.strangers.pass() {
         let (address, problem) = (address.map(tracing::field::display), refused.to_string());
         tracing::warn!(target: AUDIT, address, left_out, problem, "refused");

@@ -9,7 +9,7 @@ use raftlock_proto::v1::session_op::Op;
 use raftlock_proto::v1::watch_request::What;
 use raftlock_proto::v1::{self, Mode, OpError};
 
-use super::AccessRefused;
+use super::AccessDenied;
 use super::policy::Operation;
 use super::principal::{Principal, is_bound};
 use crate::responses::convert;
@@ -37,7 +37,7 @@ pub trait Guarded {
     fn scope(&self) -> LockScope<'_>;
 
     /// Changes the owners and secrets in the request, so that they belong to the principal.
-    fn bind(&mut self, _: &Principal) -> Result<(), AccessRefused> {
+    fn bind(&mut self, _: &Principal) -> Result<(), AccessDenied> {
         Ok(())
     }
 
@@ -67,7 +67,7 @@ impl Guarded for v1::LockRequest {
         LockScope::Names(from_ref(&self.resource_id), self.mode())
     }
 
-    fn bind(&mut self, principal: &Principal) -> Result<(), AccessRefused> {
+    fn bind(&mut self, principal: &Principal) -> Result<(), AccessDenied> {
         principal.bind_owner(&mut self.client_id)
     }
 
@@ -92,7 +92,7 @@ macro_rules! with_owner {
                 LockScope::name(&self.resource_id)
             }
 
-            fn bind(&mut self, principal: &Principal) -> Result<(), AccessRefused> {
+            fn bind(&mut self, principal: &Principal) -> Result<(), AccessDenied> {
                 principal.bind_owner(&mut self.client_id)
             }
 
@@ -166,7 +166,7 @@ impl Guarded for Op {
         }
     }
 
-    fn bind(&mut self, principal: &Principal) -> Result<(), AccessRefused> {
+    fn bind(&mut self, principal: &Principal) -> Result<(), AccessDenied> {
         match self {
             Op::Open(open) => {
                 open.secret = principal.bind_secret(&open.secret)?;

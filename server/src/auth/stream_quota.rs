@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::principal::Principal;
-use super::{AccessRefused, Rights};
+use super::{AccessDenied, Acl};
 use crate::system::mutex::lock;
 
 /// Most open calls that share a place. A client leaves an attempt open while it retries; each further call needs a place of its own.
@@ -20,20 +20,20 @@ const SHARERS_MAX: u32 = 4;
 const BETWEEN_POLLS: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
-pub struct Places(Mutex<HashMap<String, TakenPlaces>>);
+pub struct QuotaSlots(Mutex<HashMap<String, TakenPlaces>>);
 
 /// The places of one principal.
 #[derive(Default)]
 struct TakenPlaces {
     unshared: u32,
     /// By the hash of the waiting request.
-    shared: HashMap<u64, SharedPlace>,
+    shared: HashMap<u64, SharedSlot>,
     /// When reservations end, in that order.
     reservations: VecDeque<(Instant, u64)>,
 }
 
 #[derive(Default)]
-struct SharedPlace {
+struct SharedSlot {
     calls: u32,
     reserved_until: Option<Instant>,
 }
@@ -47,7 +47,7 @@ impl TakenPlaces {
     }
 
     fn free_if_unused(&mut self, request: u64) {
-        let is_unused = |place: &SharedPlace| {
+        let is_unused = |place: &SharedSlot| {
             place.calls == 0 && place.reserved_until.is_none_or(|end| end <= Instant::now())
         };
         if self.shared.get(&request).is_some_and(is_unused) {
@@ -57,8 +57,8 @@ impl TakenPlaces {
 }
 
 /// One of them. Dropped when the stream, watch or call ends.
-pub struct Place {
-    rights: Arc<Rights>,
+pub struct QuotaSlot {
+    rights: Arc<Acl>,
     name: String,
     request: Option<u64>,
     /// It may have exceeded the quota.
@@ -66,14 +66,14 @@ pub struct Place {
     is_reserved: bool,
 }
 
-impl Place {
+impl QuotaSlot {
     /// Ends a poll whose request still waits.
     pub fn reserve_for_next_poll(mut self) {
         self.is_reserved = true;
     }
 
     /// Fails while the place exceeds the quota. Once it has fit, it is as good as any other.
-    pub(super) fn check(&mut self, principal: &Principal) -> Result<(), AccessRefused> {
+    pub(super) fn check(&mut self, principal: &Principal) -> Result<(), AccessDenied> {
         if self.is_unchecked {
             check_room(principal, self.rights.places_of(&self.name).saturating_sub(1))?;
             self.is_unchecked = false;
@@ -82,7 +82,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for QuotaSlot {
     fn drop(&mut self) {
         let mut places = lock(&self.rights.places.0);
         let Some(taken) = places.get_mut(&self.name) else { return };
@@ -104,20 +104,20 @@ impl Drop for Place {
     }
 }
 
-impl Rights {
+impl Acl {
     /// How many the principal has.
     pub fn places_of(&self, principal: &str) -> u32 {
         lock(&self.places.0).get_mut(principal).map_or(0, TakenPlaces::count)
     }
 
     /// Counts one more, whatever the quota.
-    pub(super) fn place_regardless(self: &Arc<Self>, principal: &Principal) -> Place {
+    pub(super) fn place_regardless(self: &Arc<Self>, principal: &Principal) -> QuotaSlot {
         let name = principal.name().to_owned();
         let mut places = lock(&self.places.0);
         let taken = places.entry(name.clone()).or_default();
         let is_unchecked = check_room(principal, taken.count()).is_err();
         taken.unshared += 1;
-        Place { rights: self.clone(), name, request: None, is_unchecked, is_reserved: false }
+        QuotaSlot { rights: self.clone(), name, request: None, is_unchecked, is_reserved: false }
     }
 
     /// Joins the place of `request`, or takes a new one if the quota allows.
@@ -125,7 +125,7 @@ impl Rights {
         self: &Arc<Self>,
         principal: &Principal,
         request: Option<u64>,
-    ) -> Result<Place, AccessRefused> {
+    ) -> Result<QuotaSlot, AccessDenied> {
         let name = principal.name().to_owned();
         let mut places = lock(&self.places.0);
         let taken = places.entry(name.clone()).or_default();
@@ -139,17 +139,17 @@ impl Rights {
             None => taken.unshared += 1,
             Some(request) => {
                 let shared = taken.shared.entry(request).or_default();
-                *shared = SharedPlace { calls: shared.calls + 1, reserved_until: None };
+                *shared = SharedSlot { calls: shared.calls + 1, reserved_until: None };
             }
         }
-        Ok(Place { rights: self.clone(), name, request, is_unchecked: false, is_reserved: false })
+        Ok(QuotaSlot { rights: self.clone(), name, request, is_unchecked: false, is_reserved: false })
     }
 }
 
 /// Checks that there is room for one more beside `count`.
-fn check_room(principal: &Principal, count: u32) -> Result<(), AccessRefused> {
+fn check_room(principal: &Principal, count: u32) -> Result<(), AccessDenied> {
     match principal.table().streams {
-        Some(most) if count >= most.get() => Err(AccessRefused::TooMany(format!(
+        Some(most) if count >= most.get() => Err(AccessDenied::TooMany(format!(
             "{principal} has reached its limit of {most} streams, watches and waiting calls on this server"
         ))),
         _ => Ok(()),
@@ -160,8 +160,8 @@ fn check_room(principal: &Principal, count: u32) -> Result<(), AccessRefused> {
 mod tests {
     use super::*;
 
-    fn with_one_place() -> (Arc<Rights>, Arc<Principal>) {
-        let rights = Rights::of("[a]\nstreams = 1");
+    fn with_one_place() -> (Arc<Acl>, Arc<Principal>) {
+        let rights = Acl::of("[a]\nstreams = 1");
         let principal = rights.current().principal_of("a/").expect("it is in the file").clone();
         (rights, principal)
     }
@@ -171,7 +171,7 @@ mod tests {
         let (rights, a) = with_one_place();
         let retries: Vec<_> = (0..50).filter_map(|_| rights.place(&a, Some(1)).ok()).collect();
         assert_eq!(retries.len(), SHARERS_MAX as usize);
-        retries.into_iter().for_each(Place::reserve_for_next_poll);
+        retries.into_iter().for_each(QuotaSlot::reserve_for_next_poll);
         assert!(rights.place(&a, Some(2)).is_err());
         drop(rights.place(&a, Some(1)).expect("the last poll"));
         rights.place(&a, Some(2)).expect("the wait is over").reserve_for_next_poll();

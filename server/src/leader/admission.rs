@@ -3,7 +3,7 @@
 use lock_table::{Command, MidBatchView, Ttl};
 
 use super::LocalLeader;
-use crate::proposer::{CommandClass, CommandRefused};
+use crate::proposer::{CommandClass, CommandRejected};
 use crate::raft::Shortage;
 
 /// A lease is fresh for a tenth of its TTL, but at most this long: clients include their lock delay in the TTL that they request.
@@ -22,7 +22,7 @@ impl LocalLeader {
 
     /// The class in which the proposal queue admits a command. Call this before the quota check, which records the command as in flight
     /// and would make it look like a retry.
-    pub(super) fn classify(&self, command: &Command) -> Result<CommandClass, CommandRefused> {
+    pub(super) fn classify(&self, command: &Command) -> Result<CommandClass, CommandRejected> {
         let class = match command {
             Command::UnaryRenew { .. } => CommandClass::Renewal,
             _ if grows_table(command) => CommandClass::New,
@@ -35,7 +35,7 @@ impl LocalLeader {
         } else if self.raft.machine().read_unsynchronized(|table| is_due_renewal(table, command)) {
             Ok(CommandClass::Upkeep)
         } else {
-            Err(CommandRefused::Full)
+            Err(CommandRejected::Full)
         }
     }
 }

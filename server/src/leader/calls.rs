@@ -10,9 +10,9 @@ use tonic::Status;
 use super::LocalLeader;
 use super::linger::may_linger;
 use crate::leader::status;
-use crate::proposer::{CommandClass, CommandRefused};
+use crate::proposer::{CommandClass, CommandRejected};
 use crate::responses::convert;
-use crate::responses::streams::{CallAnswer, Caller, Origin};
+use crate::responses::streams::{CallResult, Caller, Origin};
 use crate::system::wakeups;
 
 /// How long a call without a deadline waits for its outcome, in addition to the time that it asked to wait for the lock.
@@ -42,9 +42,9 @@ impl LocalLeader {
         let (me, is_done) = (request.client_id.clone(), request.keep_ms != 0);
         let command = convert::unlock_command(request).map_err(status::rejected)?;
         let (success, message) = match self.propose(command, limit).await? {
-            CallAnswer::Outcome(Outcome::Unlocked { .. }) if is_done => (true, "Work finished".to_owned()),
-            CallAnswer::Outcome(Outcome::Unlocked { .. }) => (true, "Lock released".to_owned()),
-            CallAnswer::Outcome(Outcome::UnaryNotHolder { holder }) => {
+            CallResult::Outcome(Outcome::Unlocked { .. }) if is_done => (true, "Work finished".to_owned()),
+            CallResult::Outcome(Outcome::Unlocked { .. }) => (true, "Lock released".to_owned()),
+            CallResult::Outcome(Outcome::UnaryNotHolder { holder }) => {
                 (false, not_held(&me, holder.as_ref()))
             }
             other => return Err(unexpected("Unlock", other)),
@@ -61,17 +61,17 @@ impl LocalLeader {
         let rules = self.raft.machine().read_unsynchronized(|table| table.rules());
         let command = convert::renew_command(request, rules).map_err(status::rejected)?;
         match self.propose(command, limit).await? {
-            CallAnswer::Outcome(Outcome::Renewed { remaining_ms, version, .. }) => Ok(v1::RenewResponse {
+            CallResult::Outcome(Outcome::Renewed { remaining_ms, version, .. }) => Ok(v1::RenewResponse {
                 success: true,
                 message: "Lock renewed".to_owned(),
                 remaining_ms: convert::clamp(remaining_ms),
                 lease_version: version.get(),
                 ..Default::default()
             }),
-            CallAnswer::Outcome(Outcome::UnaryNotHolder { holder }) => {
+            CallResult::Outcome(Outcome::UnaryNotHolder { holder }) => {
                 Ok(v1::RenewResponse { message: not_held(&me, holder.as_ref()), ..Default::default() })
             }
-            CallAnswer::Outcome(Outcome::Revoked(hold)) => Ok(v1::RenewResponse {
+            CallResult::Outcome(Outcome::Revoked(hold)) => Ok(v1::RenewResponse {
                 success: false,
                 message: format!("Lock not renewed: {}", revoked(&hold)),
                 remaining_ms: convert::clamp(hold.ends_in_ms),
@@ -98,8 +98,8 @@ impl LocalLeader {
             return Err(status::disk_low());
         }
         let (success, message) = match self.propose(command, limit).await? {
-            CallAnswer::Outcome(Outcome::Annotated { .. }) => (true, "Metadata updated"),
-            CallAnswer::Outcome(Outcome::UnaryNotHolder { .. }) => (false, "Lock not held by you"),
+            CallResult::Outcome(Outcome::Annotated { .. }) => (true, "Metadata updated"),
+            CallResult::Outcome(Outcome::UnaryNotHolder { .. }) => (false, "Lock not held by you"),
             other => return Err(unexpected("Annotate", other)),
         };
         Ok(v1::AnnotateResponse { success, message: message.to_owned() })
@@ -112,13 +112,13 @@ impl LocalLeader {
     ) -> Result<v1::RevokeResponse, Status> {
         let command = convert::revoke_command(request).map_err(status::rejected)?;
         match self.propose(command, limit).await? {
-            CallAnswer::Outcome(Outcome::Revoked(hold)) => Ok(v1::RevokeResponse {
+            CallResult::Outcome(Outcome::Revoked(hold)) => Ok(v1::RevokeResponse {
                 success: true,
                 message: "Lock revoked".to_owned(),
                 ends_in_ms: convert::clamp(hold.ends_in_ms),
                 holder: hold.owner.to_string(),
             }),
-            CallAnswer::Outcome(Outcome::UnaryNotHolder { holder }) => {
+            CallResult::Outcome(Outcome::UnaryNotHolder { holder }) => {
                 let now = holder.as_ref().map_or("it is free".to_owned(), convert::in_words);
                 Ok(v1::RevokeResponse {
                     message: format!("Nobody holds the lock under this token: {now}"),
@@ -168,7 +168,7 @@ impl LocalLeader {
             };
             let locks = convert::that_fit(
                 found.iter().cloned().map(convert::lock_summary),
-                convert::ANSWER_BYTES_MAX,
+                convert::RESPONSE_BYTES_MAX,
             );
             let next_page_token = match locks.last() {
                 Some(last) if locks.len() < found.len() => last.resource_id.clone(),
@@ -179,7 +179,7 @@ impl LocalLeader {
         let page = self.raft.machine().read(|table| table.list(&request.prefix, after, size as usize)).await;
         let found = page.len();
         let summaries = page.into_iter().map(convert::lock_summary);
-        let locks = convert::that_fit(summaries, convert::ANSWER_BYTES_MAX);
+        let locks = convert::that_fit(summaries, convert::RESPONSE_BYTES_MAX);
         let more = found == size as usize || locks.len() < found;
         let next_page_token = locks.last().filter(|_| more).map(|last| last.resource_id.clone());
         Ok(v1::ListLocksResponse { locks, next_page_token: next_page_token.unwrap_or_default() })
@@ -204,7 +204,7 @@ impl LocalLeader {
         let read = |table: &LockTable| table.waited_for(&request.prefix, after, size, PEOPLE_SHOWN);
         let (found, next) = self.raft.machine().read(read).await;
         let lines = found.iter().map(|(place, view)| convert::waited_for(&place.name, view.clone()));
-        let locks = convert::that_fit(lines, convert::ANSWER_BYTES_MAX);
+        let locks = convert::that_fit(lines, convert::RESPONSE_BYTES_MAX);
         let next = if locks.len() < found.len() {
             found.get(locks.len() - 1).map(|(place, _)| place)
         } else {
@@ -228,13 +228,13 @@ impl LocalLeader {
         read.map_err(|error| status::read_failed(&error, leadership.borrow().leader.as_ref()))
     }
 
-    async fn propose(&self, mut command: Command, limit: Option<Duration>) -> Result<CallAnswer, Status> {
+    async fn propose(&self, mut command: Command, limit: Option<Duration>) -> Result<CallResult, Status> {
         let (answer, outcome) = oneshot::channel();
         let origin = Origin::Call(Caller { answer, queued: None });
-        let class = self.classify(&command).map_err(|why| self.not_taken(why))?;
+        let class = self.classify(&command).map_err(|why| self.not_proposed(why))?;
         let origin =
             self.within_quota(&mut command, origin).map_err(|over| status::limited(self.reject(over)))?;
-        self.submit_call(command, origin, class).map_err(|why| self.not_taken(why))?;
+        self.submit_call(command, origin, class).map_err(|why| self.not_proposed(why))?;
         let settled = tokio::time::timeout(limit.unwrap_or(OUTCOME_WAIT), self.settled(outcome)).await;
         settled.unwrap_or_else(|_| Err(status::outcome_unknown()))
     }
@@ -249,7 +249,7 @@ impl LocalLeader {
         command: Command,
         origin: Origin,
         class: CommandClass,
-    ) -> Result<(), CommandRefused> {
+    ) -> Result<(), CommandRejected> {
         let read = |table: MidBatchView<'_>| (may_linger(table, &command), table.successor(&command));
         let (can_wait, successor) = self.raft.machine().read_unsynchronized(read);
         let next = successor.and_then(|session| self.streams.unpark_only_call(session));
@@ -258,23 +258,23 @@ impl LocalLeader {
             false => self.proposer.submit(command, origin, class),
         };
         if let Some(next) = next {
-            let _ = next.answer.send(CallAnswer::UpNext);
+            let _ = next.answer.send(CallResult::UpNext);
         }
         taken
     }
 
-    pub(super) fn not_taken(&self, why: CommandRefused) -> Status {
+    pub(super) fn not_proposed(&self, why: CommandRejected) -> Status {
         match why {
-            CommandRefused::NotLeader => status::not_leader(self.raft.leadership().borrow().leader.as_ref()),
-            CommandRefused::Full => status::busy(),
+            CommandRejected::NotLeader => status::not_leader(self.raft.leadership().borrow().leader.as_ref()),
+            CommandRejected::Full => status::busy(),
         }
     }
 
-    pub(super) async fn settled(&self, outcome: oneshot::Receiver<CallAnswer>) -> Result<CallAnswer, Status> {
+    pub(super) async fn settled(&self, outcome: oneshot::Receiver<CallResult>) -> Result<CallResult, Status> {
         match wakeups::batched(outcome).await {
-            Ok(CallAnswer::Outcome(Outcome::Rejected(rejection))) => Err(status::rejected(rejection)),
-            Ok(CallAnswer::NotProposed) => Err(self.not_taken(CommandRefused::NotLeader)),
-            Ok(CallAnswer::Unknown) | Err(_) => Err(status::outcome_unknown()),
+            Ok(CallResult::Outcome(Outcome::Rejected(rejection))) => Err(status::rejected(rejection)),
+            Ok(CallResult::NotProposed) => Err(self.not_proposed(CommandRejected::NotLeader)),
+            Ok(CallResult::Unknown) | Err(_) => Err(status::outcome_unknown()),
             Ok(answer) => Ok(answer),
         }
     }
@@ -296,6 +296,6 @@ fn not_held(me: &str, holder: Option<&lock_table::Contention>) -> String {
     }
 }
 
-pub(super) fn unexpected(call: &str, answer: CallAnswer) -> Status {
+pub(super) fn unexpected(call: &str, answer: CallResult) -> Status {
     Status::internal(format!("unexpected result for {call}: {answer:?}"))
 }

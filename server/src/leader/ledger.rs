@@ -16,7 +16,7 @@ use lock_table::{
 };
 use tokio::time::Instant;
 
-use crate::auth::{Operation, Principal, Quota, RightsFile};
+use crate::auth::{AclFile, Operation, Principal, Quota};
 use crate::responses::in_flight::UnderWay;
 use crate::responses::streams::Origin;
 use crate::system::mutex::lock;
@@ -39,7 +39,7 @@ const RECOUNTED_MAX: usize = 256;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What belongs to a principal in the lock table.
-pub fn usage(table: MidBatchView<'_>, file: &RightsFile, principal: &Principal) -> TeamCounts {
+pub fn usage(table: MidBatchView<'_>, file: &AclFile, principal: &Principal) -> TeamCounts {
     match principal.is_anonymous() {
         true => table.all_but(file.named()),
         false => table.team(principal.name()),
@@ -62,7 +62,7 @@ impl Ledgers {
     pub fn admit(
         &self,
         table: MidBatchView<'_>,
-        file: &RightsFile,
+        file: &AclFile,
         command: &mut Command,
         origin: Origin,
     ) -> Result<Origin, OverQuota> {
@@ -86,7 +86,7 @@ impl Ledgers {
     }
 
     /// Whether the command repeats a request that the table knows, or that is in flight.
-    pub fn is_repeat(&self, table: MidBatchView<'_>, file: Option<&RightsFile>, command: &Command) -> bool {
+    pub fn is_repeat(&self, table: MidBatchView<'_>, file: Option<&AclFile>, command: &Command) -> bool {
         let is_in_flight = |principal: &Arc<Principal>| {
             lock(&self.0).get(principal.name()).is_some_and(|ledger| ledger.in_flight(command).is_some())
         };
@@ -112,7 +112,7 @@ pub fn operation(command: &Command) -> Option<Operation> {
 
 fn limited_principal<'a>(
     table: MidBatchView<'_>,
-    file: &'a RightsFile,
+    file: &'a AclFile,
     command: &Command,
 ) -> Option<&'a Arc<Principal>> {
     file.principal_of(table.owner_of(command)?.as_str()).filter(|principal| principal.table().has_limits())
@@ -178,7 +178,7 @@ impl Attempts {
 /// A principal, and where to look up what it has.
 struct Account<'a> {
     table: MidBatchView<'a>,
-    file: &'a RightsFile,
+    file: &'a AclFile,
     principal: &'a Principal,
 }
 

@@ -15,7 +15,7 @@ use super::calls::{OUTCOME_WAIT, revoked, unexpected};
 use super::{LocalLeader, status};
 use crate::proposer::CommandClass;
 use crate::raft::random_u64;
-use crate::responses::streams::{CallAnswer, Caller, Origin};
+use crate::responses::streams::{CallResult, Caller, Origin};
 use crate::responses::{convert, schedule};
 
 /// What a `Lock` call does after the lock table has reported on its command.
@@ -77,7 +77,7 @@ impl LocalLeader {
             let result = tokio::select! {
                 biased;
                 result = self.settled(outcome) => result,
-                Some(session) = queued_at(poll.map(|poll| started + poll), session) => return Ok(self.keep_place(session)),
+                Some(session) = queued_at(poll.map(|poll| started + poll), session) => return Ok(self.keep_queue_position(session)),
             };
             if result.is_err() && is_first {
                 abandon.disarm(); // There is nothing to release.
@@ -102,7 +102,7 @@ impl LocalLeader {
         if !self.has_room_for(command) {
             return Err(status::disk_low());
         }
-        self.classify(command).map_err(|why| self.not_taken(why))
+        self.classify(command).map_err(|why| self.not_proposed(why))
     }
 
     /// Checks quotas, and queues the command for the proposer. Only the first command of a call has a `class`.
@@ -134,16 +134,16 @@ impl LocalLeader {
         };
         match class {
             Some(class) => {
-                self.submit_call(command, origin, class).map_err(|why| self.not_taken(why))?;
+                self.submit_call(command, origin, class).map_err(|why| self.not_proposed(why))?;
                 abandon.proposed(owner, name, request_id, call);
             }
-            None => self.proposer.follow_up(command, origin).map_err(|why| self.not_taken(why))?,
+            None => self.proposer.follow_up(command, origin).map_err(|why| self.not_proposed(why))?,
         }
         Ok(None)
     }
 
     /// Ends a part of a wait. The place gets a whole lease, in which the caller asks again.
-    fn keep_place(&self, session: SessionId) -> v1::LockResponse {
+    fn keep_queue_position(&self, session: SessionId) -> v1::LockResponse {
         // Only the renewals of streams are told apart by their numbers.
         self.proposer.renew(vec![session], RenewalNumber::new(1), None);
         let message = "Lock not acquired yet: repeat the call to keep your place".to_owned();
@@ -151,36 +151,36 @@ impl LocalLeader {
     }
 }
 
-fn next_step(result: CallAnswer, is_long_poll: bool) -> Result<LockStep, Status> {
+fn next_step(result: CallResult, is_long_poll: bool) -> Result<LockStep, Status> {
     Ok(LockStep::Respond(match result {
-        CallAnswer::Outcome(Outcome::Granted { token, remaining_ms, version, .. }) => {
+        CallResult::Outcome(Outcome::Granted { token, remaining_ms, version, .. }) => {
             convert::acquired(convert::ACQUIRED, token, remaining_ms, version)
         }
-        CallAnswer::Outcome(Outcome::AlreadyHeld { token, remaining_ms, version }) => {
+        CallResult::Outcome(Outcome::AlreadyHeld { token, remaining_ms, version }) => {
             convert::acquired(convert::ALREADY_HELD, token, remaining_ms, version)
         }
         // The client has canceled the wait, so this poll must not queue again.
-        CallAnswer::Parked(TableEvent::SessionEnded { cause: EndCause::Closed, .. }) if is_long_poll => {
+        CallResult::Parked(TableEvent::SessionEnded { cause: EndCause::Closed, .. }) if is_long_poll => {
             convert::not_acquired("Lock not acquired: the wait was given up", None)
         }
         // If the lock is not free after all, the call must keep waiting.
-        CallAnswer::UpNext => return Ok(LockStep::ProposeAgain { wait_ms_min: 1 }),
-        CallAnswer::Parked(TableEvent::Granted { .. } | TableEvent::SessionEnded { .. }) => {
+        CallResult::UpNext => return Ok(LockStep::ProposeAgain { wait_ms_min: 1 }),
+        CallResult::Parked(TableEvent::Granted { .. } | TableEvent::SessionEnded { .. }) => {
             return Ok(LockStep::ProposeAgain { wait_ms_min: 0 });
         }
-        CallAnswer::Outcome(Outcome::UnaryRefused { contention }) => {
+        CallResult::Outcome(Outcome::UnaryRefused { contention }) => {
             convert::not_acquired("Lock not acquired", Some(&contention))
         }
-        CallAnswer::Outcome(Outcome::Queued { place, .. }) => {
+        CallResult::Outcome(Outcome::Queued { place, .. }) => {
             let why = format!("Lock not acquired: an earlier call of yours waits in place {place}");
             convert::not_acquired(&why, None)
         }
-        CallAnswer::Parked(TableEvent::WaitEnded { contention, .. }) => {
+        CallResult::Parked(TableEvent::WaitEnded { contention, .. }) => {
             let is_done = contention.as_ref().is_some_and(|why| why.kind == ContentionKind::Done);
             let what = if is_done { "Lock not acquired" } else { "Lock not acquired in time" };
             convert::not_acquired(what, contention.as_ref())
         }
-        CallAnswer::Outcome(Outcome::Revoked(hold)) => {
+        CallResult::Outcome(Outcome::Revoked(hold)) => {
             convert::not_acquired(&format!("Lock not acquired: {}", revoked(&hold)), None)
         }
         other => return Err(unexpected("Lock", other)),

@@ -29,9 +29,9 @@ use rustc_hash::FxHashMap;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
-use crate::auth::Rights;
+use crate::auth::Acl;
 use crate::cluster::members::controller::Controller;
-use crate::proposer::{CommandRefused, Proposer};
+use crate::proposer::{CommandRejected, Proposer};
 use crate::raft::RaftHandle;
 use crate::responses::convert::{self, Checked, session_error};
 use crate::responses::resumed_session::ResumedSession;
@@ -50,7 +50,7 @@ pub struct LocalLeader {
     pub default_ttl: Ttl,
     pub members: Controller,
     /// `None`: everybody may do everything.
-    pub rights: Option<Arc<Rights>>,
+    pub rights: Option<Arc<Acl>>,
     pub waits: OpenWaits,
     pub ledgers: Ledgers,
 }
@@ -124,10 +124,10 @@ impl LocalLeader {
 
     async fn resume(&self, stream: StreamId, resume: &v1::ResumeSession, secret: &Secret, readable: bool) {
         if readable {
-            let answer = |table: &LockTable| answer_resume(table, &self.streams, stream, resume, secret);
+            let answer = |table: &LockTable| respond_to_resume(table, &self.streams, stream, resume, secret);
             self.raft.machine().read(answer).await;
         } else {
-            refuse_resume(&self.streams, stream, resume, not_taken_error(CommandRefused::NotLeader));
+            refuse_resume(&self.streams, stream, resume, not_taken_error(CommandRejected::NotLeader));
         }
     }
 }
@@ -206,7 +206,7 @@ pub fn take_op(leader: &mut impl Leader, stream: StreamId, op: Op) -> Option<(v1
         Op::Acquire(mut acquire) => {
             let (session, ticket) = (acquire.session, acquire.ticket);
             let refusal = acquire.unless_repeated.take();
-            let command = unless_refused(leader, convert::acquire_command(acquire), refusal);
+            let command = unless_rejected(leader, convert::acquire_command(acquire), refusal);
             submit(leader, stream, session, ticket, command);
         }
         Op::Cancel(cancel) => {
@@ -217,12 +217,12 @@ pub fn take_op(leader: &mut impl Leader, stream: StreamId, op: Op) -> Option<(v1
             }
         }
         Op::Release(release) => {
-            let command = unless_refused(leader, convert::release_command(&release), None);
+            let command = unless_rejected(leader, convert::release_command(&release), None);
             submit(leader, stream, release.session, release.ticket, command);
         }
         Op::Annotate(annotate) => {
             let (session, ticket) = (annotate.session, annotate.ticket);
-            let command = unless_refused(leader, convert::annotate_command(annotate), None);
+            let command = unless_rejected(leader, convert::annotate_command(annotate), None);
             submit(leader, stream, session, ticket, command);
         }
         Op::Close(close) => {
@@ -234,7 +234,7 @@ pub fn take_op(leader: &mut impl Leader, stream: StreamId, op: Op) -> Option<(v1
 }
 
 /// The command of a request, or why it is refused: with `refusal` if there is one, unless it is a repeat.
-fn unless_refused(
+fn unless_rejected(
     leader: &impl Leader,
     command: Checked<Command>,
     refusal: Option<OpError>,
@@ -248,7 +248,7 @@ fn unless_refused(
 
 fn take_open(leader: &mut impl Leader, stream: StreamId, open: v1::OpenSession) {
     let origin = Origin::Open { stream, key: open.key, attachment: open.attachment };
-    let command = unless_refused(leader, convert::open_command(&open), open.unless_repeated);
+    let command = unless_rejected(leader, convert::open_command(&open), open.unless_repeated);
     let taken = command.and_then(|command| leader.submit(command, origin));
     if let Err(refused) = taken {
         leader.streams().push(stream, session_error(open.key, 0, refused));
@@ -293,7 +293,7 @@ fn submit(
 }
 
 /// Answers a resume from the table. The caller holds the table's lock, so no event of the session comes in between.
-pub fn answer_resume(
+pub fn respond_to_resume(
     table: &LockTable,
     streams: &Streams,
     stream: StreamId,
@@ -328,10 +328,10 @@ fn not_attached() -> OpError {
     convert::error(reason::NOT_ATTACHED, message.to_owned())
 }
 
-fn not_taken_error(not_taken: CommandRefused) -> OpError {
-    let (reason, message, retry_after_ms) = match not_taken {
-        CommandRefused::NotLeader => (reason::NOT_LEADER, "the leader changed; nothing was executed", 50),
-        CommandRefused::Full => {
+fn not_taken_error(not_proposed: CommandRejected) -> OpError {
+    let (reason, message, retry_after_ms) = match not_proposed {
+        CommandRejected::NotLeader => (reason::NOT_LEADER, "the leader changed; nothing was executed", 50),
+        CommandRejected::Full => {
             (reason::QUEUE_BUSY, "the leader's proposal queue is full; nothing was executed", 100)
         }
     };

@@ -15,7 +15,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::ledger::Ledgers;
-use crate::auth::{Guarded, Requester, Rights, new_token};
+use crate::auth::{Acl, Guarded, Requester, new_token};
 use crate::net::RemoteEnd;
 use crate::responses::convert;
 use crate::responses::streams::Origin;
@@ -31,7 +31,7 @@ const DONE_MARK_BYTES: u64 = 250;
 struct PolicyWorld {
     table: LockTable,
     ledgers: Ledgers,
-    rights: Arc<Rights>,
+    rights: Arc<Acl>,
     a: Requester,
     token_hash: String,
     may_lock: bool,
@@ -51,7 +51,7 @@ fn quotas() -> String {
 impl PolicyWorld {
     fn new(limits: &str) -> PolicyWorld {
         let (token, token_hash) = new_token();
-        let rights = Rights::of(&acl(&token_hash, "lock = [\"*\"]", limits));
+        let rights = Acl::of(&acl(&token_hash, "lock = [\"*\"]", limits));
         let header = format!("Bearer {token}");
         let a = Requester::identify(&rights, RemoteEnd::default(), Some(header.as_bytes()))
             .expect("it is in the file");

@@ -13,13 +13,13 @@ use raftlock_proto::v1::OpError;
 use super::LocalLeader;
 pub use super::ledger::usage;
 use super::ledger::{self, OverQuota};
-use crate::auth::RightsFile;
+use crate::auth::AclFile;
 use crate::raft::Shortage;
 use crate::responses::convert;
 use crate::responses::streams::Origin;
 
 impl LocalLeader {
-    fn file_with_limits(&self) -> Option<Arc<RightsFile>> {
+    fn file_with_limits(&self) -> Option<Arc<AclFile>> {
         self.rights.as_ref()?.with_limits()
     }
 

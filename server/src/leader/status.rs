@@ -12,8 +12,8 @@ use raftlock_proto::{SESSION_REQUEST_BYTES_MAX, reason};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-use crate::auth::AccessRefused;
-use crate::raft::{ChangeRefused, Member, ReadError};
+use crate::auth::AccessDenied;
+use crate::raft::{ChangeRejected, Member, ReadError};
 use crate::responses::convert;
 
 /// The `domain` of our `google.rpc.ErrorInfo`.
@@ -90,17 +90,17 @@ pub fn unread(status: Status) -> Status {
 }
 
 /// The requester has no right to do this.
-pub fn access_refused(refused: &AccessRefused) -> Status {
+pub fn access_denied(refused: &AccessDenied) -> Status {
     let code = match refused {
-        AccessRefused::Unknown(_) | AccessRefused::Expired(_) | AccessRefused::UnknownKey { .. } => {
+        AccessDenied::Unknown(_) | AccessDenied::Expired(_) | AccessDenied::UnknownKey { .. } => {
             Code::Unauthenticated
         }
         // Every client, including released ones, retries and reads its token file again.
-        AccessRefused::Expiring(_) | AccessRefused::KeysUnavailable(_) | AccessRefused::NewKey(_) => {
+        AccessDenied::Expiring(_) | AccessDenied::KeysUnavailable(_) | AccessDenied::NewKey(_) => {
             Code::Unavailable
         }
-        AccessRefused::Denied(_) => Code::PermissionDenied,
-        AccessRefused::TooFast(..) | AccessRefused::TooMany(_) => Code::ResourceExhausted,
+        AccessDenied::Denied(_) => Code::PermissionDenied,
+        AccessDenied::TooFast(..) | AccessDenied::TooMany(_) => Code::ResourceExhausted,
     };
     with_reason(code, refused.reason(), refused.to_string(), refused.retry_after())
 }
@@ -150,7 +150,7 @@ pub fn too_many_streams(most: usize) -> Status {
 }
 
 /// The same for one client. It looks for another server, which may have a place.
-pub fn too_many_watches_of(refused: &AccessRefused) -> Status {
+pub fn too_many_watches_of(refused: &AccessDenied) -> Status {
     with_reason(Code::Unavailable, refused.reason(), refused.to_string(), Some(BUSY_WAIT))
 }
 
@@ -192,13 +192,13 @@ pub fn rejected(rejection: Rejection) -> Status {
     with_reason(code, convert::reason(&rejection), rejection.to_string(), retry)
 }
 
-pub fn membership(refused: &ChangeRefused) -> Status {
+pub fn membership(refused: &ChangeRejected) -> Status {
     let (code, reason) = match refused {
-        ChangeRefused::NotLeader => return no_leader(),
-        ChangeRefused::Unknown => (Code::DeadlineExceeded, reason::OUTCOME_UNKNOWN),
-        ChangeRefused::NotFound(_) => (Code::NotFound, reason::NO_SUCH_MEMBER),
-        ChangeRefused::Not(_) => (Code::FailedPrecondition, reason::MEMBERSHIP),
-        ChangeRefused::Invalid(_) => (Code::InvalidArgument, reason::INVALID_ARGUMENT),
+        ChangeRejected::NotLeader => return no_leader(),
+        ChangeRejected::Unknown => (Code::DeadlineExceeded, reason::OUTCOME_UNKNOWN),
+        ChangeRejected::NotFound(_) => (Code::NotFound, reason::NO_SUCH_MEMBER),
+        ChangeRejected::Not(_) => (Code::FailedPrecondition, reason::MEMBERSHIP),
+        ChangeRejected::Invalid(_) => (Code::InvalidArgument, reason::INVALID_ARGUMENT),
     };
     with_reason(code, reason, refused.to_string(), None)
 }

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 
 use futures_util::{FutureExt, TryFutureExt};
-use raftlock::tls::{self, HTTP2, TlsFiles, TlsFolder};
+use raftlock::tls::{self, HTTP2, TlsDirectory, TlsFiles};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, ReadBuf};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::client::danger::ServerCertVerifier;
@@ -37,7 +37,7 @@ const TLS_HANDSHAKE: u8 = 22;
 
 /// TLS of one node.
 pub struct NodeTls {
-    folder: Arc<TlsFolder<NodeTlsConfigs>>,
+    folder: Arc<TlsDirectory<NodeTlsConfigs>>,
     /// The name in the certificates of all nodes of this cluster.
     peer_name: ServerName<'static>,
     /// Connections without TLS work too.
@@ -93,7 +93,8 @@ impl NodeTls {
                 .to_owned(),
         })?;
         let (expected, has_tokens) = (peer_name.clone(), config.auth.is_some());
-        let folder = TlsFolder::open(folder, move |files| NodeTlsConfigs::new(files, &expected, has_tokens));
+        let folder =
+            TlsDirectory::open(folder, move |files| NodeTlsConfigs::new(files, &expected, has_tokens));
         let folder = folder.map_err(|error| ConfigError { field: "tls", problem: error.to_string() })?;
         let threads = |count| {
             let threads = DedicatedRuntime::for_handshakes(count);

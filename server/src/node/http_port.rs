@@ -25,7 +25,7 @@ use crate::api::admin::{AdminService, LAG_MAX, lacks_voters};
 use crate::api::middleware::call_metrics::CallCounts;
 use crate::api::ports::connection_limits::Gate;
 use crate::api::ports::serve;
-use crate::auth::{RightsFile, RightsUsage};
+use crate::auth::{AclFile, AclUsage};
 use crate::config::{HTTP_PORT, HttpListen};
 use crate::leader::{quota, status};
 use crate::net::{Listen, Net};
@@ -130,7 +130,7 @@ impl HttpPages {
         }
     }
 
-    fn usage(&self, file: &RightsFile) -> RightsUsage {
+    fn usage(&self, file: &AclFile) -> AclUsage {
         let seen = self.admin.tls.as_ref().map(|tls| tls.seen.ends()).unwrap_or_default();
         match self.admin.raft.get() {
             Some(raft) => raft.machine().read_unsynchronized(|table| {

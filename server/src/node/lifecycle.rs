@@ -12,7 +12,7 @@ use super::{Environment, NodeError, disk_space, first_some, route};
 use crate::api::admin::AdminService;
 use crate::api::peer::{MemberContext, PeerService};
 use crate::api::relay::Relays;
-use crate::cluster::bootstrap::FoundingPlan;
+use crate::cluster::bootstrap::BootstrapPlan;
 use crate::cluster::members::controller::Controller;
 use crate::cluster::members::join;
 use crate::cluster::{clock_drift, timing};
@@ -220,11 +220,11 @@ impl NodeTask {
         }
     }
 
-    fn plan(&self) -> FoundingPlan {
+    fn plan(&self) -> BootstrapPlan {
         let seeds = Vec::from_iter(self.config.seed_addresses());
         let alone = seeds.iter().all(|seed| *seed == self.admin.founding.me().1.peer_address);
         let expect = self.config.bootstrap_expect.or(alone.then_some(1));
-        FoundingPlan { seeds, expect, grant_after: self.config.grant_after }
+        BootstrapPlan { seeds, expect, grant_after: self.config.grant_after }
     }
 }
 

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use raftlock_proto::v1::{MemberStatus, StatusResponse};
 
 use crate::api::middleware::call_metrics::CallCounts;
-use crate::auth::{PrincipalUsage, RightsUsage};
+use crate::auth::{AclUsage, PrincipalUsage};
 use crate::raft::LockActivity;
 use crate::system::histogram::Histogram;
 use crate::system::host::ProcessUsage;
@@ -40,7 +40,7 @@ pub struct Observed {
     /// Files that are read again while the node runs: their flag, and whether the ones that are there now are wrong.
     pub files: Vec<(&'static str, bool)>,
     /// The rights file that is in use.
-    pub rights: Option<RightsUsage>,
+    pub rights: Option<AclUsage>,
     pub jwt_verifications: u64,
     /// `None` where the system does not tell.
     pub process: Option<ProcessUsage>,

@@ -44,8 +44,8 @@ use crate::api::log_level::LogLevel;
 use crate::api::middleware::call_metrics::CallCounts;
 use crate::api::peer::PeerService;
 use crate::api::ports::connection_limits::Gate;
-use crate::auth::Rights;
-use crate::cluster::bootstrap::Founding;
+use crate::auth::Acl;
+use crate::cluster::bootstrap::Bootstrap;
 use crate::cluster::members::roster::Roster;
 use crate::cluster::members::{MemberEvents, MemberView};
 use crate::config::{Config, ConfigError};
@@ -236,7 +236,7 @@ impl Node {
         let threads =
             ConnectionThreads::start(thread_count).map_err(|error| NodeError::System(Arc::new(error)))?;
         let tls = NodeTls::open(&config, thread_count.max(1))?;
-        let rights = Rights::open_with(&config, &extra.jwks, environment.clock.clone())?;
+        let rights = Acl::open_with(&config, &extra.jwks, environment.clock.clone())?;
         let store = open_store(&config, &environment).await?;
         let mut client_port = match config.public_port {
             true => Some(listen(&*environment.net, "listen", &config.listen).await?),
@@ -272,7 +272,7 @@ impl Node {
             boot: boot.count,
             rules: environment.rules,
         };
-        let founding = Founding::open(config.cluster_name.clone(), (id, member), boot.nonce, store.clone());
+        let founding = Bootstrap::open(config.cluster_name.clone(), (id, member), boot.nonce, store.clone());
         let founding = founding.map_err(|_| NodeError::Identity { what: "promise" })?;
         check_cluster_name(&store, &config.cluster_name, founding.cluster().is_some()).await?;
         tracing::info!(

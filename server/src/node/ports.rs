@@ -30,7 +30,7 @@ use crate::api::ports::peer_port;
 use crate::api::ports::port_threads::PortThreads;
 use crate::api::ports::retire;
 use crate::api::ports::serve;
-use crate::auth::Rights;
+use crate::auth::Acl;
 use crate::net::{Listen, Net, STREAMS_PER_CONNECTION_MAX};
 use crate::peers::links::PEER_MESSAGE_BYTES_MAX;
 
@@ -64,7 +64,7 @@ const STREAM_WINDOW_BYTES: u32 = 4 * SESSION_REQUEST_BYTES_MAX as u32;
 /// Serves clients until `stop`, with these rights: `None` allows everything. The health service reports whether this node can execute calls.
 pub async fn serve_public(
     admin: AdminService,
-    rights: Option<Arc<Rights>>,
+    rights: Option<Arc<Acl>>,
     calls: Arc<CallCounts>,
     reflection: bool,
     port: (Box<dyn Listen>, Arc<Gate>),

@@ -32,7 +32,7 @@ use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::raft::{Leadership, RaftHandle, ServingTerm};
-use crate::responses::streams::{CallAnswer, Origin, Streams};
+use crate::responses::streams::{CallResult, Origin, Streams};
 use crate::system::clock::{Clock, TICK};
 use crate::system::connection_threads::notify_when_idle;
 use crate::system::histogram::Histogram;
@@ -44,7 +44,7 @@ use term::Term;
 
 /// Why a command was not taken. It was not proposed and never will be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CommandRefused {
+pub enum CommandRejected {
     /// This node does not lead.
     NotLeader,
     /// Too much is queued.
@@ -128,7 +128,7 @@ impl Proposer {
         command: Command,
         origin: Origin,
         class: CommandClass,
-    ) -> Result<(), CommandRefused> {
+    ) -> Result<(), CommandRejected> {
         self.enqueue(&command, origin, class, 0)
     }
 
@@ -138,7 +138,7 @@ impl Proposer {
         command: Command,
         origin: Origin,
         class: CommandClass,
-    ) -> Result<(), CommandRefused> {
+    ) -> Result<(), CommandRejected> {
         self.enqueue(&command, origin, class, 1)
     }
 
@@ -153,10 +153,10 @@ impl Proposer {
         origin: Origin,
         class: CommandClass,
         lingering: usize,
-    ) -> Result<(), CommandRefused> {
+    ) -> Result<(), CommandRejected> {
         let mut state = self.0.lock_open()?;
         if !state.queue.has_room(class) {
-            return Err(CommandRefused::Full);
+            return Err(CommandRejected::Full);
         }
         state.queue.push(command, origin, class);
         state.queue.lingering += lingering;
@@ -166,14 +166,14 @@ impl Proposer {
     }
 
     /// Queues a command that follows from an earlier one, even if the queue is full. There are at most two for each.
-    pub fn follow_up(&self, command: Command, origin: Origin) -> Result<(), CommandRefused> {
+    pub fn follow_up(&self, command: Command, origin: Origin) -> Result<(), CommandRejected> {
         self.0.lock_open()?.queue.push(&command, origin, CommandClass::Upkeep);
         notify_when_idle(&self.0.wake);
         Ok(())
     }
 
     /// The same, for a command whose outcome nobody waits for: queues it after a delay, if this node still leads by then.
-    pub fn follow_up_after(&self, delay: Duration, command: Command) -> Result<(), CommandRefused> {
+    pub fn follow_up_after(&self, delay: Duration, command: Command) -> Result<(), CommandRejected> {
         let mut state = self.0.lock_open()?;
         if !delay.is_zero() && state.later.len() < QUEUED_COMMANDS_MAX {
             state.later.push_back((Instant::now() + delay, command));
@@ -302,9 +302,9 @@ pub async fn next_serving_term(leadership: &mut watch::Receiver<Leadership>) -> 
 }
 
 impl ProposerShared {
-    fn lock_open(&self) -> Result<PriorityGuard<'_, ProposerState>, CommandRefused> {
+    fn lock_open(&self) -> Result<PriorityGuard<'_, ProposerState>, CommandRejected> {
         let state = self.state.lock();
-        if state.open { Ok(state) } else { Err(CommandRefused::NotLeader) }
+        if state.open { Ok(state) } else { Err(CommandRejected::NotLeader) }
     }
 
     /// Starts to accept commands. Pauses of an earlier term have no effect on this one.
@@ -354,7 +354,7 @@ impl ProposerShared {
 /// `Moved`, and their clients resume and repeat.
 fn not_proposed(origin: Origin) {
     if let Some(caller) = origin.into_call() {
-        let _ = caller.answer.send(CallAnswer::NotProposed);
+        let _ = caller.answer.send(CallResult::NotProposed);
     }
 }
 
@@ -419,6 +419,6 @@ mod tests {
         let streams = Streams::default();
         let pause = proposer.pause();
         tokio::join!(pause.settled(), async { proposer.0.close(&streams) });
-        assert_eq!(outcome.await, Ok(CallAnswer::NotProposed));
+        assert_eq!(outcome.await, Ok(CallResult::NotProposed));
     }
 }

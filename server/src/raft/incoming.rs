@@ -22,7 +22,7 @@ use crate::store::StoreError;
 
 /// Why this node refused a peer's message.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum MessageRefused {
+pub enum MessageRejected {
     /// It does not follow the protocol.
     #[error("{0}")]
     Malformed(#[from] Malformed),
@@ -43,8 +43,8 @@ pub enum MessageRefused {
     Store(#[from] StoreError),
 }
 
-fn stopped(reason: impl ToString) -> MessageRefused {
-    MessageRefused::Stopped(reason.to_string())
+fn stopped(reason: impl ToString) -> MessageRejected {
+    MessageRejected::Stopped(reason.to_string())
 }
 
 impl RaftHandle {
@@ -52,7 +52,7 @@ impl RaftHandle {
     pub async fn take_append(
         &self,
         request: peer::AppendRequest,
-    ) -> Result<append_reply::Result, MessageRefused> {
+    ) -> Result<append_reply::Result, MessageRejected> {
         let result = self.take_appends(stream::iter([request])).next().await;
         result.unwrap_or_else(|| Err(stopped("no response to an append")))
     }
@@ -61,8 +61,8 @@ impl RaftHandle {
     pub fn take_appends(
         &self,
         requests: impl Stream<Item = peer::AppendRequest> + Send + 'static,
-    ) -> BoxStream<'static, Result<append_reply::Result, MessageRefused>> {
-        let refused: Arc<OnceLock<MessageRefused>> = Arc::default();
+    ) -> BoxStream<'static, Result<append_reply::Result, MessageRejected>> {
+        let refused: Arc<OnceLock<MessageRejected>> = Arc::default();
         let (this, first_refused) = (self.clone(), refused.clone());
         let wanted = requests.scan((), move |_, request| {
             let converted = this.append_from_wire(request).map_err(|why| first_refused.set(why));
@@ -77,7 +77,7 @@ impl RaftHandle {
     fn append_from_wire(
         &self,
         request: peer::AppendRequest,
-    ) -> Result<AppendEntriesRequest<Types>, MessageRefused> {
+    ) -> Result<AppendEntriesRequest<Types>, MessageRejected> {
         let vote = self.checked_vote(request.vote)?;
         self.ranks.note_leader_contact();
         let marks = self.machine().marks();
@@ -99,7 +99,7 @@ impl RaftHandle {
     }
 
     /// Answers a request for a vote or a pre-vote.
-    pub async fn take_vote(&self, request: peer::VoteRequest) -> Result<peer::VoteReply, MessageRefused> {
+    pub async fn take_vote(&self, request: peer::VoteRequest) -> Result<peer::VoteReply, MessageRejected> {
         let vote = self.checked_vote(request.vote)?;
         let last_log = codec::log_id_maybe(request.last_log)?;
         let mut wanted = VoteRequest::new(vote, last_log);
@@ -129,7 +129,7 @@ impl RaftHandle {
     ///
     /// openraft (0.10.0-alpha.37) lets a transfer's vote request override the lease of any leader, so a delayed request would depose
     /// a newer one. The request does not name the old leader, but the candidate has that leader's whole log, so its last entry does.
-    async fn is_transfer_outdated(&self, last_log: Option<LogId>) -> Result<bool, MessageRefused> {
+    async fn is_transfer_outdated(&self, last_log: Option<LogId>) -> Result<bool, MessageRejected> {
         let current = self.raft.with_raft_state(|state| state.vote_ref().leader_id).await.map_err(stopped)?;
         Ok(last_log.is_none_or(|last| last.leader_id < current))
     }
@@ -138,9 +138,9 @@ impl RaftHandle {
     pub async fn take_transfer(
         &self,
         request: peer::TransferRequest,
-    ) -> Result<transfer_reply::Result, MessageRefused> {
+    ) -> Result<transfer_reply::Result, MessageRejected> {
         if request.to == self.me() && self.disk_is_low() {
-            return Err(MessageRefused::DiskLow);
+            return Err(MessageRejected::DiskLow);
         }
         let from = self.checked_vote(request.from_leader)?;
         let last_log = codec::log_id_maybe(request.last_log)?;
@@ -157,7 +157,10 @@ impl RaftHandle {
     }
 
     /// Begins to receive a snapshot, or continues an interrupted transfer.
-    pub async fn receive_snapshot(&self, first: &peer::SnapshotRequest) -> Result<Reception, MessageRefused> {
+    pub async fn receive_snapshot(
+        &self,
+        first: &peer::SnapshotRequest,
+    ) -> Result<Reception, MessageRejected> {
         let vote = self.checked_vote(first.vote)?;
         let info = first.meta.clone().ok_or(Malformed::Missing("meta"))?;
         codec::snapshot_meta_back(&info)?;
@@ -181,7 +184,7 @@ impl RaftHandle {
     ///   empty append waits for all earlier writes.
     /// - If it accepts a snapshot while the commands of an earlier one are still queued, it may apply entries that the new snapshot
     ///   has replaced, and panic. So snapshots are installed one at a time.
-    async fn install_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Result<Vote, MessageRefused> {
+    async fn install_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Result<Vote, MessageRejected> {
         let _one_at_a_time = self.installing.lock().await;
         self.raft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;
         let empty =
@@ -214,9 +217,9 @@ impl Reception {
     }
 
     /// Writes the next chunk to disk. Ignores any other chunk.
-    pub async fn take(&mut self, request: peer::SnapshotRequest) -> Result<(), MessageRefused> {
+    pub async fn take(&mut self, request: peer::SnapshotRequest) -> Result<(), MessageRejected> {
         if crc32c::crc32c(&request.data) != request.crc {
-            return Err(MessageRefused::Damaged { chunk: request.chunk });
+            return Err(MessageRejected::Damaged { chunk: request.chunk });
         }
         if request.chunk != self.next_chunk {
             return Ok(()); // sent before the sender knew the first missing chunk
@@ -228,7 +231,7 @@ impl Reception {
     }
 
     /// Installs the complete snapshot, and returns this node's vote.
-    pub async fn install(self) -> Result<peer::Vote, MessageRefused> {
+    pub async fn install(self) -> Result<peer::Vote, MessageRejected> {
         let SnapshotRef { store, info } = &self.snapshot;
         store.finish_snapshot(&info.id).await?;
         let (index, bytes) = (info.last_log.map_or(0, |id| id.index), info.bytes);
@@ -309,7 +312,7 @@ mod tests {
         }
 
         /// Sends a snapshot that ends at `last`, and lets the follower do all that it can.
-        async fn install(&self, leader: LeaderId, last: u64) -> JoinHandle<Result<Vote, MessageRefused>> {
+        async fn install(&self, leader: LeaderId, last: u64) -> JoinHandle<Result<Vote, MessageRejected>> {
             let mut source = machine(&self.dir, &format!("snapshot-{last}"), WriterMode::Inline);
             source.apply(stream::iter([Ok((blank(last), None))])).await.expect("applied");
             let snapshot = source.get_snapshot_builder().await.build_snapshot().await.expect("built");

@@ -18,12 +18,12 @@ use super::types::LogId;
 use super::{Member, Types};
 
 /// How long a change may take to be committed. It needs a quorum of both configurations. Without one it waits for a new
-/// leader, and after this time the caller gets [`ChangeRefused::Unknown`].
+/// leader, and after this time the caller gets [`ChangeRejected::Unknown`].
 const CHANGE_LIMIT: Duration = Duration::from_secs(10);
 
 /// Why a membership change was not made.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ChangeRefused {
+pub enum ChangeRejected {
     /// This node does not lead. Nothing was changed, or only a part; the request can be repeated at the leader.
     #[error("this server is not the leader")]
     NotLeader,
@@ -134,7 +134,7 @@ impl RaftHandle {
         membership: &MembershipState,
         id: u64,
         member: Member,
-    ) -> Result<(), ChangeRefused> {
+    ) -> Result<(), ChangeRejected> {
         let change = ChangeMembers::AddNodes(BTreeMap::from([(id, member)]));
         self.change(serving, membership.at, change, true).await
     }
@@ -145,7 +145,7 @@ impl RaftHandle {
         serving: ServingTerm,
         membership: &MembershipState,
         members: BTreeMap<u64, Member>,
-    ) -> Result<(), ChangeRefused> {
+    ) -> Result<(), ChangeRejected> {
         self.change(serving, membership.at, ChangeMembers::SetNodes(members), true).await
     }
 
@@ -154,7 +154,7 @@ impl RaftHandle {
         &self,
         serving: ServingTerm,
         membership: &MembershipState,
-    ) -> Result<(), ChangeRefused> {
+    ) -> Result<(), ChangeRejected> {
         self.change(serving, membership.at, ChangeMembers::AddVoterIds(BTreeSet::new()), true).await
     }
 
@@ -167,7 +167,7 @@ impl RaftHandle {
         membership: &MembershipState,
         voters: BTreeSet<u64>,
         out: BTreeSet<u64>,
-    ) -> Result<(), ChangeRefused> {
+    ) -> Result<(), ChangeRejected> {
         let stepping_down: BTreeSet<u64> = membership.voters.difference(&voters).copied().collect();
         // openraft removes the former voters at the end of the joint configuration, if all of them are to be removed.
         let retain = stepping_down != out;
@@ -187,7 +187,7 @@ impl RaftHandle {
         decided_on: Option<LogId>,
         change: ChangeMembers<u64, Member>,
         retain: bool,
-    ) -> Result<(), ChangeRefused> {
+    ) -> Result<(), ChangeRejected> {
         let preconditions: [Precondition<Types>; 2] = [
             Precondition::CommittedLeaderId { committed_leader_id: serving.leader },
             Precondition::LastMembershipLogId { last_membership_log_id: decided_on },
@@ -196,14 +196,14 @@ impl RaftHandle {
         match tokio::time::timeout(CHANGE_LIMIT, changing).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
-                Err(ChangeRefused::NotLeader)
+                Err(ChangeRejected::NotLeader)
             }
             Ok(Err(RaftError::APIError(
                 ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_),
-            ))) => Err(ChangeRefused::Not(
+            ))) => Err(ChangeRejected::Not(
                 "another membership change is in progress; try again in a moment".to_owned(),
             )),
-            Ok(Err(_)) | Err(_) => Err(ChangeRefused::Unknown),
+            Ok(Err(_)) | Err(_) => Err(ChangeRejected::Unknown),
         }
     }
 }

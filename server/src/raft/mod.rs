@@ -65,7 +65,7 @@ use bytes::Bytes;
 pub use activity::{LockActivity, Shortage};
 pub use handle::{Leadership, ProposeError, RaftHandle, ReadError, ServingTerm};
 pub use machine::Machine;
-pub use members::{ChangeRefused, MembershipState};
+pub use members::{ChangeRejected, MembershipState};
 /// The entry of a node in the membership, without its id. `name` is for people: a node keeps it when its data is wiped.
 /// `peer_address` is for other nodes, `client_address` for clients.
 pub use raftlock_proto::peer::Node as Member;

@@ -27,7 +27,7 @@ use super::stream_event::{StreamEvent, entries};
 pub const WAIT_MS_CEILING: i64 = 600_000;
 
 /// Most bytes of one answer to a read: by default a gRPC client accepts 4 MiB, and our SDK half a MiB.
-pub const ANSWER_BYTES_MAX: usize = 256 * 1024;
+pub const RESPONSE_BYTES_MAX: usize = 256 * 1024;
 
 /// Bytes of a message's tag and length inside another message.
 pub const FRAME_BYTES: usize = 4;
@@ -281,7 +281,7 @@ pub fn that_fit<M: Message>(messages: impl Iterator<Item = M>, mut bytes: usize)
 }
 
 pub fn lock_view(name: &Name, view: LockView) -> v1::GetLockResponse {
-    let holders = that_fit(view.holders.into_iter().map(holder), ANSWER_BYTES_MAX / 2);
+    let holders = that_fit(view.holders.into_iter().map(holder), RESPONSE_BYTES_MAX / 2);
     let waiters = view.waiters.into_iter().map(|waiter| v1::LockWaiter {
         owner: waiter.owner.to_string(),
         place: waiter.place,
@@ -291,7 +291,7 @@ pub fn lock_view(name: &Name, view: LockView) -> v1::GetLockResponse {
     v1::GetLockResponse {
         resource_id: name.to_string(),
         holders,
-        waiters: that_fit(waiters, ANSWER_BYTES_MAX / 2),
+        waiters: that_fit(waiters, RESPONSE_BYTES_MAX / 2),
         holder_count: view.holder_count,
         queue_length: view.queue_length,
     }

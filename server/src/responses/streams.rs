@@ -95,14 +95,14 @@ impl Origin {
 #[derive(Debug)]
 pub struct Caller {
     /// Where the outcome goes.
-    pub answer: oneshot::Sender<CallAnswer>,
+    pub answer: oneshot::Sender<CallResult>,
     /// Of a call that waits on while its lock request is queued: gets the session of the request then.
     pub queued: Option<oneshot::Sender<SessionId>>,
 }
 
 /// The answer to a unary call.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CallAnswer {
+pub enum CallResult {
     /// The table answered at once.
     Outcome(Outcome),
     /// The wait of a parked call is over.
@@ -278,7 +278,7 @@ impl Streams {
             std::mem::take(&mut state.batches).into_values().flatten().filter_map(Origin::into_call);
         let parked = std::mem::take(&mut state.parked).into_values().flatten();
         for caller in callers.chain(parked) {
-            let _ = caller.answer.send(CallAnswer::Unknown);
+            let _ = caller.answer.send(CallResult::Unknown);
         }
         state.attached.clear();
         state.cancelling.clear();
@@ -396,7 +396,7 @@ impl StreamsState {
                     let _ = queued.send(session);
                     self.parked.entry(session).or_default().push(caller);
                 }
-                (other, _) => drop(caller.answer.send(CallAnswer::Outcome(other))),
+                (other, _) => drop(caller.answer.send(CallResult::Outcome(other))),
             },
             Origin::Open { stream, key, attachment } => match outcome {
                 Outcome::Opened { session, number } => {
@@ -421,7 +421,7 @@ impl StreamsState {
             | TableEvent::TakenBack { session, .. }
             | TableEvent::WaitEnded { session, .. } => {
                 self.push_to_session(session, || convert::ticket_event(&event));
-                self.answer_parked(session, event);
+                self.respond_to_parked(session, event);
             }
             TableEvent::SessionEnded { session, cause } => {
                 let reason = match cause {
@@ -429,7 +429,7 @@ impl StreamsState {
                     EndCause::Closed => Reason::Closed,
                 };
                 self.lose(session, reason);
-                self.answer_parked(session, event);
+                self.respond_to_parked(session, event);
             }
             TableEvent::Revoked(ref hold) => {
                 self.push_to_session(hold.session, || convert::ticket_revoked(hold));
@@ -443,9 +443,9 @@ impl StreamsState {
         }
     }
 
-    fn answer_parked(&mut self, session: SessionId, event: TableEvent) {
+    fn respond_to_parked(&mut self, session: SessionId, event: TableEvent) {
         for caller in self.parked.remove(&session).unwrap_or_default() {
-            let _ = caller.answer.send(CallAnswer::Parked(event.clone()));
+            let _ = caller.answer.send(CallResult::Parked(event.clone()));
         }
     }
 }

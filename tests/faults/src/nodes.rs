@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use raftlock::ServerChannel;
 use raftlock::environment::{ClientEnvironment, ConnectTarget};
-use raftlock::tls::{self, TlsFiles, TlsFolder};
+use raftlock::tls::{self, TlsDirectory, TlsFiles};
 use raftlock_proto::v1::admin_client::AdminClient;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{GetLockRequest, StatusRequest, StatusResponse};
@@ -412,7 +412,7 @@ pub(crate) async fn within<T>(limit: Duration, mut look: impl AsyncFnMut() -> Op
 pub(super) async fn connect(address: &str, tls: Option<&std::path::Path>) -> anyhow::Result<ServerChannel> {
     let mut dial = ClientEnvironment::production().dial;
     if let Some(directory) = tls {
-        dial = tls::over(dial, TlsFolder::open(directory, TlsFiles::client_config)?);
+        dial = tls::over(dial, TlsDirectory::open(directory, TlsFiles::client_config)?);
     }
     let target = ConnectTarget::named(address);
     let connection = tokio::time::timeout(ANSWER, dial(target.clone())).await??;

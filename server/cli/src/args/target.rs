@@ -6,7 +6,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
 use raftlock::auth_token::{AuthToken, TokenSource};
 use raftlock::environment::ClientEnvironment;
-use raftlock::tls::{self, TlsFiles, TlsFolder};
+use raftlock::tls::{self, TlsDirectory, TlsFiles};
 use raftlock::{Client, ClientBuilder};
 use raftlock_server::host;
 use raftlock_server::rights::TOKEN_PREFIX;
@@ -109,7 +109,7 @@ impl Target {
         let mut environment = self.environment;
         environment.resolve = environment.resolve.map(raftlock_server::cached_resolver);
         if let Some(folder) = &self.tls {
-            let folder = TlsFolder::open(folder, TlsFiles::client_config);
+            let folder = TlsDirectory::open(folder, TlsFiles::client_config);
             let folder = folder.map_err(|error| Failure::Usage(format!("--tls {error}")))?;
             environment.dial = tls::over(environment.dial, folder);
         }

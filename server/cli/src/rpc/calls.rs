@@ -42,7 +42,7 @@ const ROUND_PAUSE: Duration = Duration::from_millis(100);
 const ABANDONED_MAX: usize = 4;
 
 /// Largest answer: a lock with a thousand holders and all their metadata.
-const ANSWER_BYTES_MAX: usize = 16 << 20;
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// One try of a call.
 pub struct Attempt {
@@ -69,7 +69,7 @@ impl Attempt {
 
 /// Why a call failed.
 #[derive(Debug)]
-pub enum NoAnswer {
+pub enum NoResponse {
     /// The server refused the request: it is invalid, or cannot be done.
     Refused(Status),
     /// No leader answered.
@@ -83,16 +83,18 @@ pub enum NoAnswer {
     },
 }
 
-impl NoAnswer {
+impl NoResponse {
     /// Converts this to the failure of a command. `unknown` tells the user what an unknown outcome means. A read leaves it empty: it
     /// has no effect, so an unknown outcome is as good as none.
     pub fn into_failure(self, unknown: &str) -> Failure {
         match self {
-            NoAnswer::Refused(status) => refused(&status),
-            NoAnswer::NoLeader { may_be_done: true, tried, .. } if !unknown.is_empty() => Failure::NoLeader(
-                format!("no response from the leader, so the outcome is unknown: {unknown}{tried}"),
-            ),
-            NoAnswer::NoLeader { limit, tried, .. } => {
+            NoResponse::Refused(status) => refused(&status),
+            NoResponse::NoLeader { may_be_done: true, tried, .. } if !unknown.is_empty() => {
+                Failure::NoLeader(format!(
+                    "no response from the leader, so the outcome is unknown: {unknown}{tried}"
+                ))
+            }
+            NoResponse::NoLeader { limit, tried, .. } => {
                 let within = limit.map(|limit| format!(" within {}", brief(limit))).unwrap_or_default();
                 Failure::NoLeader(format!("could not reach a leader{within}; nothing was done{tried}"))
             }
@@ -145,7 +147,7 @@ pub async fn repeatable<A>(
     target: &Target,
     wait: Duration,
     call: impl AsyncFn(Attempt) -> Result<Response<A>, Status>,
-) -> Result<A, NoAnswer> {
+) -> Result<A, NoResponse> {
     Rounds { wait, ..Rounds::of(target) }.run(call).await
 }
 
@@ -154,7 +156,7 @@ pub async fn lasting<A>(
     target: &Target,
     lasts: Duration,
     call: impl AsyncFn(Attempt) -> Result<Response<A>, Status>,
-) -> Result<A, NoAnswer> {
+) -> Result<A, NoResponse> {
     Rounds { lasts, ..Rounds::of(target) }.run(call).await
 }
 
@@ -162,7 +164,7 @@ pub async fn lasting<A>(
 pub async fn once<A>(
     target: &Target,
     call: impl AsyncFn(Attempt) -> Result<Response<A>, Status>,
-) -> Result<A, NoAnswer> {
+) -> Result<A, NoResponse> {
     Rounds { is_repeatable: false, ..Rounds::of(target) }.run(call).await
 }
 
@@ -292,7 +294,7 @@ impl Rounds<'_> {
     async fn run<A>(
         mut self,
         call: impl AsyncFn(Attempt) -> Result<Response<A>, Status>,
-    ) -> Result<A, NoAnswer> {
+    ) -> Result<A, NoResponse> {
         let limit = PATIENCE + self.wait;
         let mut dials = Dials::new(&self.target.environment, &self.target.endpoints, limit);
         let mut abandoned = VecDeque::new();
@@ -323,7 +325,7 @@ impl Rounds<'_> {
             };
             match outcome {
                 Ok(answer) => return Ok(answer),
-                Err(TryError::Refused(status)) => return Err(NoAnswer::Refused(status)),
+                Err(TryError::Refused(status)) => return Err(NoResponse::Refused(status)),
                 Err(TryError::NotDone(why)) => drop(self.misses.insert(endpoint, why)),
                 Err(TryError::Unknown(why)) => {
                     self.misses.insert(endpoint, why);
@@ -361,16 +363,16 @@ impl Rounds<'_> {
         let limit = if has_others { left.min(ANSWER_LIMIT + self.wait) } else { left };
         Attempt {
             admin: AdminClient::new(channel.clone()),
-            client: RaftLockClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX),
+            client: RaftLockClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX),
             elapsed: (PATIENCE + self.wait).saturating_sub(left),
             is_repeat: self.any_unknown,
             limit: limit + self.lasts,
         }
     }
 
-    fn given_up(self, limit: Option<Duration>) -> NoAnswer {
+    fn given_up(self, limit: Option<Duration>) -> NoResponse {
         let tried = self.misses.iter().map(|(address, why)| format!("\n  {address}: {why}")).collect();
-        NoAnswer::NoLeader { may_be_done: self.any_unknown, limit, tried }
+        NoResponse::NoLeader { may_be_done: self.any_unknown, limit, tried }
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use raftlock::environment::{ClientEnvironment, ConnectTarget};
-use raftlock::tls::{self, TlsFiles, TlsFolder};
+use raftlock::tls::{self, TlsDirectory, TlsFiles};
 use raftlock::{Client, ErrorKind, ServerChannel};
 use raftlock_harness::cluster::{eventually, soon};
 use raftlock_proto::v1::admin_client::AdminClient;
@@ -25,8 +25,8 @@ use crate::cli_support::{finish, raftlock};
 use crate::support::{CALM, Processes};
 
 /// Three nodes with TLS and this rights file, and certificates for the clients `billing` and `reports`.
-async fn start(rights: &str) -> (Processes, RightsFile) {
-    let file = RightsFile::new(rights);
+async fn start(rights: &str) -> (Processes, AclFile) {
+    let file = AclFile::new(rights);
     // A call that comes during an election would fail.
     let nodes = Processes::start_with_tls(3, &[CALM, &[&file.flag()]].concat()).await;
     certify(&nodes, "billing,reports");
@@ -40,11 +40,11 @@ fn certify(nodes: &Processes, clients: &str) {
 }
 
 /// The file for `--auth`.
-struct RightsFile(TempDir);
+struct AclFile(TempDir);
 
-impl RightsFile {
-    fn new(content: &str) -> RightsFile {
-        let file = RightsFile(tempfile::tempdir().expect("a folder"));
+impl AclFile {
+    fn new(content: &str) -> AclFile {
+        let file = AclFile(tempfile::tempdir().expect("a folder"));
         file.write(content);
         file
     }
@@ -62,7 +62,7 @@ impl RightsFile {
 }
 
 async fn connect(address: &str, tls: &Path) -> ServerChannel {
-    let folder = TlsFolder::open(tls, TlsFiles::client_config).expect("it was made");
+    let folder = TlsDirectory::open(tls, TlsFiles::client_config).expect("it was made");
     let (dial, target) =
         (tls::over(ClientEnvironment::production().dial, folder), ConnectTarget::named(address));
     let connection = dial(target.clone()).await.expect("it listens");
@@ -428,7 +428,7 @@ async fn a_running_cluster_gets_rights_and_no_lock_is_lost() {
     let guard = client.lock("payment:1").await.expect("granted");
 
     let everything = "[anonymous]\nlock = [\"*\"]\nforce = [\"*\"]\nobserve = true\n";
-    let file = RightsFile::new(everything);
+    let file = AclFile::new(everything);
     for at in 0..3 {
         assert_eq!(nodes.terminate(at).await, Some(0));
         nodes.use_tls(at, &[&file.flag()]);
@@ -464,7 +464,7 @@ async fn a_running_cluster_gets_rights_and_no_lock_is_lost() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_without_a_rights_file_passes_nothing_on() {
     let mut nodes = Processes::start_with_tls(3, &[]).await;
-    let file = RightsFile::new(TWO_TEAMS);
+    let file = AclFile::new(TWO_TEAMS);
     let open = (nodes.leader().await + 1) % 3;
     for at in (0..3).filter(|at| *at != open) {
         nodes.terminate(at).await;
@@ -566,7 +566,7 @@ async fn a_holder_can_retry_renew_and_release_whatever_its_rate_and_permissions(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_file_is_refused_at_the_start_and_without_effect_later() {
     let (nodes, file) = start(TWO_TEAMS).await;
-    let wrong = RightsFile::new("[billing]\nlokc = [\"a\"]\n");
+    let wrong = AclFile::new("[billing]\nlokc = [\"a\"]\n");
     let dir = tempfile::tempdir().expect("a folder");
     let mut serve = raftlock(["serve", &wrong.flag(), "--allow-volatile-data", "--data-dir"]);
     serve.arg(dir.path());

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use raftlock::ServerChannel;
 use raftlock::environment::{ClientEnvironment, ConnectTarget, Dial};
-use raftlock::tls::{self, TlsFiles, TlsFolder};
+use raftlock::tls::{self, TlsDirectory, TlsFiles};
 use raftlock_harness::cluster::{eventually, until};
 use raftlock_harness::http::{ask, metric};
 use raftlock_harness::released;
@@ -165,7 +165,7 @@ impl Processes {
         node.args.push(format!("--tls={}", own.display()));
         node.args.extend(flags.iter().map(ToString::to_string));
         // Only servers can change the cluster.
-        let folder = TlsFolder::open(&own, TlsFiles::client_config).expect("it was made");
+        let folder = TlsDirectory::open(&own, TlsFiles::client_config).expect("it was made");
         node.dial = tls::over(ClientEnvironment::production().dial, folder);
     }
 
@@ -332,7 +332,7 @@ impl Processes {
     /// Asks the HTTP port of a node with TLS, as a program that has only the CA.
     pub async fn get(&self, at: usize, path: &str) -> (u16, String) {
         let folder = self.ca_only();
-        let config = TlsFolder::open(folder.path(), TlsFiles::client_config).expect("a CA is enough");
+        let config = TlsDirectory::open(folder.path(), TlsFiles::client_config).expect("a CA is enough");
         let mut config = (*config.current().await).clone();
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         let stream = Box::new(TcpStream::connect(self.http(at)).await.expect("it listens"));

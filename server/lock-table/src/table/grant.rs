@@ -15,7 +15,7 @@ use super::{HoldEnd, LockTable};
 use crate::limits::check_len;
 use crate::lock::Lock;
 use crate::outcome::{Contention, ContentionKind, EndCause, Event, Output};
-use crate::session::{Request, RequestState, SessionKind, TeamId};
+use crate::session::{PrincipalId, Request, RequestState, SessionKind};
 use crate::types::{
     ClusterTime, LockMode, Metadata, Name, Owner, Rejection, ScheduledRun, Sequence, SessionId, Ticket, Token,
 };
@@ -36,7 +36,7 @@ pub(crate) struct Obstacle<'a> {
 pub(crate) struct EndingSession {
     pub(crate) id: SessionId,
     pub(crate) owner: Owner,
-    pub(crate) team: TeamId,
+    pub(crate) team: PrincipalId,
     pub(crate) cause: EndCause,
 }
 

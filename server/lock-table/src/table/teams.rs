@@ -16,7 +16,7 @@ use super::unary::UnaryKey;
 use crate::command::Command;
 use crate::finished_ids::IdHash;
 use crate::outcome::{Contention, ContentionKind};
-use crate::session::{Request, Session, TeamId};
+use crate::session::{PrincipalId, Request, Session};
 use crate::types::{INLINE_BYTES, LockMode, Metadata, Name, Owner, SessionId};
 
 /// What a team has in the table.
@@ -71,7 +71,7 @@ impl Sub for Growth {
 /// A team is there as long as it has a session or a request.
 #[derive(Debug, Default)]
 pub(crate) struct Teams {
-    ids: BTreeMap<Box<str>, TeamId>,
+    ids: BTreeMap<Box<str>, PrincipalId>,
     counts: Slab<TeamCounts>,
     /// Lock names of all teams together.
     locks: u64,
@@ -85,12 +85,12 @@ fn team_name(owner: &Owner) -> &str {
 
 impl Teams {
     /// Counts a new session, and returns its team.
-    pub(crate) fn add_session(&mut self, session: &Session) -> TeamId {
+    pub(crate) fn add_session(&mut self, session: &Session) -> PrincipalId {
         let name = team_name(&session.owner);
         let id = match self.ids.get(name) {
             Some(id) => *id,
             None => {
-                let id = TeamId::new(self.counts.insert(TeamCounts::default()));
+                let id = PrincipalId::new(self.counts.insert(TeamCounts::default()));
                 self.ids.insert(name.into(), id);
                 id
             }
@@ -109,7 +109,7 @@ impl Teams {
         self.forget_if_empty(session.team, &session.owner);
     }
 
-    pub(crate) fn add_request(&mut self, team: TeamId, request: &Request) {
+    pub(crate) fn add_request(&mut self, team: PrincipalId, request: &Request) {
         let counts = &mut self.counts[team.at()];
         self.locks += request.names.as_slice().len() as u64;
         counts.locks += request.names.as_slice().len() as u64;
@@ -117,7 +117,7 @@ impl Teams {
         counts.bytes += request.memory_bytes();
     }
 
-    pub(crate) fn remove_request(&mut self, team: TeamId, request: &Request) {
+    pub(crate) fn remove_request(&mut self, team: PrincipalId, request: &Request) {
         let counts = &mut self.counts[team.at()];
         self.locks -= request.names.as_slice().len() as u64;
         counts.locks -= request.names.as_slice().len() as u64;
@@ -126,17 +126,17 @@ impl Teams {
     }
 
     /// A waiter has its lock.
-    pub(crate) fn granted(&mut self, team: TeamId) {
+    pub(crate) fn granted(&mut self, team: PrincipalId) {
         self.counts[team.at()].waiters -= 1;
     }
 
     /// The metadata of a request is replaced.
-    pub(crate) fn resized(&mut self, team: TeamId, before: u64, now: u64) {
+    pub(crate) fn resized(&mut self, team: PrincipalId, before: u64, now: u64) {
         let counts = &mut self.counts[team.at()];
         counts.bytes = counts.bytes + now - before;
     }
 
-    pub(crate) fn forget_if_empty(&mut self, team: TeamId, owner: &Owner) {
+    pub(crate) fn forget_if_empty(&mut self, team: PrincipalId, owner: &Owner) {
         let counts = self.counts[team.at()];
         if counts.sessions == 0 && counts.locks == 0 {
             self.counts.remove(team.at());

@@ -31,7 +31,7 @@ pub use self::codec::fields;
 use self::codec::{ContentKind, FRAME_HEAD, framed, unframed};
 use self::error::CallError;
 pub use self::error::{as_batch_error, of_batch_error};
-use crate::api::middleware::{Answer, Inner, Step};
+use crate::api::middleware::{Inner, Step, StepFuture};
 use crate::api::ports::serve::is_grpc;
 use crate::net::RemoteEnd;
 
@@ -50,7 +50,7 @@ pub struct Json {
 }
 
 impl Step for Json {
-    fn take<S: Inner>(&self, inner: &mut S, request: Request<Body>) -> Answer<S::Future> {
+    fn take<S: Inner>(&self, inner: &mut S, request: Request<Body>) -> StepFuture<S::Future> {
         // Without TLS, web pages use HTTP/1 only. They must not reach gRPC, which does not know them.
         if is_grpc(request.headers()) && request.version() == Version::HTTP_2 {
             return Either::Right(inner.call(request));

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use tonic::Code;
 use tonic::body::Body;
 
-use crate::api::middleware::{Answer, Inner, Step};
+use crate::api::middleware::{Inner, Step, StepFuture};
 use crate::system::histogram::Histogram;
 
 /// The methods that the metrics name. All others, which clients may invent, are the last one.
@@ -75,7 +75,7 @@ impl CallCounts {
 pub struct CountCalls(pub Arc<CallCounts>);
 
 impl Step for CountCalls {
-    fn take<S: Inner>(&self, inner: &mut S, mut request: Request<Body>) -> Answer<S::Future> {
+    fn take<S: Inner>(&self, inner: &mut S, mut request: Request<Body>) -> StepFuture<S::Future> {
         let name = request.uri().path().strip_prefix("/raftlock.v1.RaftLock/");
         if matches!(name, Some("Session" | "Watch")) {
             return Either::Right(inner.call(request));

@@ -12,7 +12,7 @@ use raftlock_proto::SHARED_CONNECTION_KEY;
 use tokio::sync::watch;
 use tonic::body::Body;
 
-use crate::auth::{AccessRefused, Requester, VerifiedJwt};
+use crate::auth::{AccessDenied, Requester, VerifiedJwt};
 
 /// Shared by a connection and those of its requests that may carry a JWT.
 #[derive(Clone, Default)]
@@ -37,10 +37,10 @@ impl ConnectionJwt {
     }
 
     /// Tells the request's connection how its JWT was received, if it has one.
-    pub fn note(request: &Request<Body>, requester: &Result<Requester, AccessRefused>) {
+    pub fn note(request: &Request<Body>, requester: &Result<Requester, AccessDenied>) {
         let new = match requester.as_ref().map(Requester::jwt) {
             Ok(Some(jwt)) => LastJwt::Accepted(jwt.clone()),
-            Err(AccessRefused::Expiring(_) | AccessRefused::Expired(_)) => LastJwt::Expired,
+            Err(AccessDenied::Expiring(_) | AccessDenied::Expired(_)) => LastJwt::Expired,
             Ok(None) | Err(_) => return,
         };
         let Some(ConnectionJwt(last)) = request.extensions().get() else { return };

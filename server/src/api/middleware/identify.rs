@@ -14,8 +14,8 @@ use tower::ServiceExt;
 
 use crate::api::edge::Edge;
 use crate::api::middleware::connection_jwt::ConnectionJwt;
-use crate::api::middleware::{Answer, Inner, Step};
-use crate::auth::{AccessRefused, Requester, Rights};
+use crate::api::middleware::{Inner, Step, StepFuture};
+use crate::auth::{AccessDenied, Acl, Requester};
 use crate::leader::status;
 use crate::net::RemoteEnd;
 
@@ -29,12 +29,12 @@ const HEALTH_LIMIT: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub struct Identify {
     /// `None`: everybody who can connect may do everything.
-    pub rights: Option<Arc<Rights>>,
+    pub rights: Option<Arc<Acl>>,
     pub edge: Arc<Edge>,
 }
 
 impl Step for Identify {
-    fn take<S: Inner>(&self, inner: &mut S, request: Request<Body>) -> Answer<S::Future> {
+    fn take<S: Inner>(&self, inner: &mut S, request: Request<Body>) -> StepFuture<S::Future> {
         let requester = match &self.rights {
             None => Ok(Requester::Trusted),
             Some(_) if request.uri().path().starts_with(HEALTH) => {
@@ -43,7 +43,7 @@ impl Step for Identify {
                 return Either::Left(answer.map(move |answer| answer.unwrap_or_else(|_| too_late())).boxed());
             }
             Some(rights) => match Requester::identify(rights, remote(&request), authorization(&request)) {
-                Err(AccessRefused::UnknownKey { issuer, .. }) => {
+                Err(AccessDenied::UnknownKey { issuer, .. }) => {
                     let (rights, edge, inner) = (rights.clone(), self.edge.clone(), inner.clone());
                     let answer =
                         async move { Ok(after_reload(&rights, &edge, &issuer, inner, request).await) };
@@ -54,14 +54,14 @@ impl Step for Identify {
         };
         match identified(request, requester) {
             Ok(request) => Either::Right(inner.call(request)),
-            Err(refused) => Either::Left(ready(Ok(status::access_refused(&refused).into_http())).boxed()),
+            Err(refused) => Either::Left(ready(Ok(status::access_denied(&refused).into_http())).boxed()),
         }
     }
 }
 
 /// Serves a request whose JWT names a key that `issuer` may have just published.
 async fn after_reload(
-    rights: &Arc<Rights>,
+    rights: &Arc<Acl>,
     edge: &Edge,
     issuer: &str,
     inner: impl Inner,
@@ -75,9 +75,9 @@ async fn after_reload(
             response
         }
         Err(refused) => {
-            let mut status = status::access_refused(&refused);
+            let mut status = status::access_denied(&refused);
             // A new client keeps retrying only once it knows that it has reached a cluster.
-            if let (AccessRefused::NewKey(_), Some(cluster)) = (&refused, edge.cluster()) {
+            if let (AccessDenied::NewKey(_), Some(cluster)) = (&refused, edge.cluster()) {
                 status.metadata_mut().insert(CLUSTER_ID_KEY, cluster.clone());
             }
             status.into_http()
@@ -87,15 +87,15 @@ async fn after_reload(
 
 fn identified(
     mut request: Request<Body>,
-    requester: Result<Requester, AccessRefused>,
-) -> Result<Request<Body>, AccessRefused> {
+    requester: Result<Requester, AccessDenied>,
+) -> Result<Request<Body>, AccessDenied> {
     ConnectionJwt::note(&request, &requester);
     // A proxy would take `UNAVAILABLE` for a failure of this server, and drop the connection that its other clients use.
     let is_shared = || request.headers().contains_key(SHARED_CONNECTION_KEY);
     let requester = requester.map_err(|refused| match refused {
-        AccessRefused::Expiring(why) if is_shared() => AccessRefused::Expired(why),
-        AccessRefused::KeysUnavailable(why) | AccessRefused::NewKey(why) if is_shared() => {
-            AccessRefused::Unknown(why)
+        AccessDenied::Expiring(why) if is_shared() => AccessDenied::Expired(why),
+        AccessDenied::KeysUnavailable(why) | AccessDenied::NewKey(why) if is_shared() => {
+            AccessDenied::Unknown(why)
         }
         other => other,
     })?;

@@ -31,12 +31,12 @@ impl<S> Inner for S where
 }
 
 /// The answer of a step, or of what comes after it.
-pub type Answer<F> = Either<BoxFuture<'static, Result<Response<Body>, Infallible>>, F>;
+pub type StepFuture<F> = Either<BoxFuture<'static, Result<Response<Body>, Infallible>>, F>;
 
 /// One step. [`Around`] makes it a layer.
 pub trait Step: Clone {
     /// Takes one request.
-    fn take<S: Inner>(&self, inner: &mut S, request: Request<Body>) -> Answer<S::Future>;
+    fn take<S: Inner>(&self, inner: &mut S, request: Request<Body>) -> StepFuture<S::Future>;
 }
 
 /// Puts a step around a service.
@@ -61,13 +61,13 @@ pub struct Surrounded<S, T> {
 impl<S: Inner, T: Step> Service<Request<Body>> for Surrounded<S, T> {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Answer<S::Future>;
+    type Future = StepFuture<S::Future>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.inner.poll_ready(cx)
     }
 
-    fn call(&mut self, request: Request<Body>) -> Answer<S::Future> {
+    fn call(&mut self, request: Request<Body>) -> StepFuture<S::Future> {
         self.step.take(&mut self.inner, request)
     }
 }

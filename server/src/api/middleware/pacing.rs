@@ -27,7 +27,7 @@ use tokio::task::{JoinHandle, yield_now};
 use tokio::time::Instant;
 use tonic::body::Body;
 
-use crate::api::middleware::{Answer, Inner, Step};
+use crate::api::middleware::{Inner, Step, StepFuture};
 use crate::system::mutex::lock;
 
 /// How long client requests run before Raft does. A commit takes about ten steps of Raft's tasks, each of which can wait this long.
@@ -126,7 +126,7 @@ impl PacedConnection {
 }
 
 impl Step for PacedConnection {
-    fn take<S: Inner>(&self, inner: &mut S, request: Request<Body>) -> Answer<S::Future> {
+    fn take<S: Inner>(&self, inner: &mut S, request: Request<Body>) -> StepFuture<S::Future> {
         if request.uri().path().starts_with(PEER_PATHS) {
             return Either::Right(inner.call(request));
         }

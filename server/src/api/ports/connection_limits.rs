@@ -125,7 +125,7 @@ impl Gate {
         }
         open.all.connections += 1;
         open.refused -= 1;
-        let place = ConnectionPlace { gate: self.clone(), address };
+        let place = ConnectionSlot { gate: self.clone(), address };
         Some(LimitedConnection {
             stream,
             remote,
@@ -155,12 +155,12 @@ impl Count {
 }
 
 /// Counts as one open connection until it is dropped.
-struct ConnectionPlace {
+struct ConnectionSlot {
     gate: Arc<Gate>,
     address: Option<IpAddr>,
 }
 
-impl Drop for ConnectionPlace {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         let mut open = lock(&self.gate.open);
         open.all.leave(self.gate.most);
@@ -182,7 +182,7 @@ pub struct LimitedConnection {
     protocol: HttpVersion,
     /// Bytes that have arrived since the last answer.
     unanswered: usize,
-    _place: ConnectionPlace,
+    _place: ConnectionSlot,
 }
 
 /// What the server speaks on a connection, as its first bytes show.

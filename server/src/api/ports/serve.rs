@@ -24,7 +24,7 @@ use tonic::{Status, TimeoutExpired};
 use tower::ServiceExt;
 
 use crate::api::grpc_timeout::deadline;
-use crate::api::middleware::{Answer, Inner, Step};
+use crate::api::middleware::{Inner, Step, StepFuture};
 use crate::api::ports::connection_limits::{Gate, HEADER_BYTES_MAX, LimitedConnection};
 use crate::leader::status;
 use crate::net::Listen;
@@ -150,7 +150,7 @@ pub async fn accept(port: &mut dyn Listen, gate: &Arc<Gate>, runtime: &Handle) -
 pub struct Corrected;
 
 impl Step for Corrected {
-    fn take<S: Inner>(&self, inner: &mut S, mut request: Request<Body>) -> Answer<S::Future> {
+    fn take<S: Inner>(&self, inner: &mut S, mut request: Request<Body>) -> StepFuture<S::Future> {
         // Some clients take compressed answers to all their calls. It costs more than it saves, unless they compress too.
         if !request.headers().contains_key("grpc-encoding") {
             request.headers_mut().remove("grpc-accept-encoding");

@@ -20,7 +20,7 @@ use tonic::{Status, Streaming};
 use self::wait_gate::WaitGate;
 use crate::api::edge::{Edge, Route};
 use crate::api::middleware::pacing::{self, Breaks};
-use crate::auth::{AccessRefused, Place, Requester};
+use crate::auth::{AccessDenied, QuotaSlot, Requester};
 use crate::leader::{LocalLeader, status};
 use crate::raft::RaftHandle;
 use crate::responses::event_queue::{Ending, EventQueue};
@@ -101,8 +101,8 @@ impl Edge {
                         queue.moved();
                     }
                 }
-                refused = &mut expelled => break Ending::Failed(status::access_refused(&refused)),
-                refused = &mut expired => break Ending::Failed(status::access_refused(&refused)),
+                refused = &mut expelled => break Ending::Failed(status::access_denied(&refused)),
+                refused = &mut expired => break Ending::Failed(status::access_denied(&refused)),
                 Some(message) = async { cancels.as_mut()?.recv().await } => current.send(message).await,
                 message = breaks.next_input(incoming.message()) => match message {
                     Ok(Some(mut message)) => match self.admit_all(requester, raft, &mut message, &mut place).await {
@@ -111,7 +111,7 @@ impl Edge {
                             current.send(message).await;
                             breaks.take_if_due().await;
                         }
-                        Err(refused) => break Ending::Failed(status::access_refused(&refused)),
+                        Err(refused) => break Ending::Failed(status::access_denied(&refused)),
                     },
                     Ok(None) => break Ending::Done,
                     Err(status) => break ending_of(&status),
@@ -128,8 +128,8 @@ impl Edge {
         requester: &Requester,
         raft: Option<&RaftHandle>,
         message: &mut SessionRequest,
-        place: &mut Option<Place>,
-    ) -> Result<Vec<Event>, AccessRefused> {
+        place: &mut Option<QuotaSlot>,
+    ) -> Result<Vec<Event>, AccessDenied> {
         let access = requester.access()?;
         let needs_table = message.ops.iter().flat_map(|op| &op.op).any(|op| access.needs_table(op));
         let Some(raft) = raft.filter(|_| needs_table) else {

@@ -23,7 +23,7 @@ use raftlock_proto::v1::{self, SessionOp, SessionRequest, SessionResponse};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
-use crate::auth::{AccessRefused, Requester, RightsFile};
+use crate::auth::{AccessDenied, AclFile, Requester};
 use crate::raft::Machine;
 use crate::responses::convert::ticket_error;
 use crate::responses::event_queue::{Ending, EventQueue};
@@ -40,7 +40,7 @@ type TicketKey = (u64, u64);
 /// Filters the events of one stream.
 pub struct WaitGate {
     requester: Requester,
-    acl: watch::Receiver<Arc<RightsFile>>,
+    acl: watch::Receiver<Arc<AclFile>>,
     machine: Machine,
     cancels: mpsc::Sender<SessionRequest>,
     waits: QueuedTickets,
@@ -123,7 +123,7 @@ impl WaitGate {
             let found = self.machine.read(read).await;
             for ((session, ticket), acquire) in found {
                 match self.requester.recheck(&acquire) {
-                    Err(refused @ AccessRefused::Denied(_)) => {
+                    Err(refused @ AccessDenied::Denied(_)) => {
                         self.waits.set((session, ticket), WaitStanding::Denied);
                         queue.push(ticket_error(session, ticket, refused.op_error()));
                     }

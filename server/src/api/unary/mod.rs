@@ -18,7 +18,7 @@ use self::forward::{Batchable, forward};
 use self::wait::WaitingCall;
 use crate::api::edge::{Edge, Route};
 use crate::api::relay::{CallKind, RelayLink};
-use crate::auth::{Access, AccessRefused, Admitted, Guarded, Redact, Requester};
+use crate::auth::{Access, AccessDenied, Admitted, Guarded, Redact, Requester};
 use crate::leader::{LocalLeader, status};
 use crate::raft::RaftHandle;
 use crate::responses::convert;
@@ -125,7 +125,7 @@ impl UnaryCalls {
     async fn retry_as_holder(
         &self,
         request: v1::LockRequest,
-        denial: AccessRefused,
+        denial: AccessDenied,
         options: CallOptions<'_>,
     ) -> Result<v1::LockResponse, Status> {
         let (resource_id, client_id) = (request.resource_id.clone(), request.client_id.clone());
@@ -184,6 +184,6 @@ fn redacted<A: Redact>(requester: &Requester, name: &str, answer: Result<A, Stat
     Ok(answer)
 }
 
-pub(crate) fn denied(refused: AccessRefused) -> Status {
-    status::access_refused(&refused)
+pub(crate) fn denied(refused: AccessDenied) -> Status {
+    status::access_denied(&refused)
 }

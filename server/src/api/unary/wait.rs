@@ -23,7 +23,7 @@ use crate::api::edge::{Edge, NoRouteReason, Route};
 use crate::api::relay::CallKind;
 use crate::api::unary::call_options::{CallOptions, Forwarding};
 use crate::api::unary::forward::{BatchRelay, forward};
-use crate::auth::{Access, AccessRefused, Guarded, LockScope, Operation, Principal, Requester, VerifiedJwt};
+use crate::auth::{Access, AccessDenied, Guarded, LockScope, Operation, Principal, Requester, VerifiedJwt};
 use crate::leader::{OUTCOME_WAIT, status};
 use crate::raft::Machine;
 use crate::responses::{convert, schedule};
@@ -65,7 +65,7 @@ impl Guarded for WaitingCall {
         self.request.scope()
     }
 
-    fn bind(&mut self, principal: &Principal) -> Result<(), AccessRefused> {
+    fn bind(&mut self, principal: &Principal) -> Result<(), AccessDenied> {
         self.request.bind(principal)
     }
 
@@ -123,7 +123,7 @@ pub async fn lock(
             options.limit = options.limit.map(|limit| limit.saturating_sub(began.elapsed()));
             request.wait_ms = (request.wait_ms - began.elapsed().as_millis() as i64).max(1);
             let place = access.place(Operation::Lock, id).inspect_err(|refused| access.note(refused));
-            place.map_err(|refused| status::access_refused(&refused))?
+            place.map_err(|refused| status::access_denied(&refused))?
         }
     };
     let (answer, expiry) = match requester {
@@ -135,7 +135,7 @@ pub async fn lock(
     if let Some(place) = place.filter(|_| answer.queued) {
         place.reserve_for_next_poll();
     }
-    expiry.map_or(Ok(answer), |refused| Err(status::access_refused(&refused)))
+    expiry.map_or(Ok(answer), |refused| Err(status::access_denied(&refused)))
 }
 
 /// Like [`send_until_expiry`], but also stops waiting when the requester loses its permission.
@@ -147,7 +147,7 @@ async fn send_while_permitted(
     requester: &Requester,
     request: &mut LockRequest,
     options: CallOptions<'_>,
-) -> Result<(LockResponse, Option<AccessRefused>), Status> {
+) -> Result<(LockResponse, Option<AccessDenied>), Status> {
     let scope =
         LockRequest { resource_id: request.resource_id.clone(), mode: request.mode, ..Default::default() };
     let waiting = async {
@@ -164,7 +164,7 @@ async fn send_while_permitted(
     if let Some(batch) = options.batch {
         batch.cancel_calls();
     }
-    Err(status::access_refused(&refused))
+    Err(status::access_denied(&refused))
 }
 
 /// Like [`send`], but stops waiting when `jwt` expires. Then it also returns the rejection for the client.
@@ -177,7 +177,7 @@ async fn send_until_expiry(
     jwt: &VerifiedJwt,
     request: &mut LockRequest,
     options: CallOptions<'_>,
-) -> Result<(LockResponse, Option<AccessRefused>), Status> {
+) -> Result<(LockResponse, Option<AccessDenied>), Status> {
     let (mut last_poll, began) = (LockRequest { answer_ms: 1, ..request.clone() }, Instant::now());
     // Stays open until this function returns.
     let mut waiting = pin!(send(edge, request, options));
@@ -188,7 +188,7 @@ async fn send_until_expiry(
     };
     // Without an ID, a retry could not be told from another call of the same owner.
     if last_poll.request_id.is_empty() {
-        return Err(status::access_refused(&refused));
+        return Err(status::access_denied(&refused));
     }
     let waited_ms = began.elapsed().as_millis() as i64;
     last_poll.wait_ms = (last_poll.wait_ms - waited_ms).max(1);
@@ -199,7 +199,7 @@ async fn send_until_expiry(
             Ok((LockResponse { message: convert::ACQUIRED.to_owned(), ..answer }, None))
         }
         Ok(Ok(answer)) => Ok((answer, None)),
-        Ok(Err(_)) | Err(_) => Err(status::access_refused(&refused)),
+        Ok(Err(_)) | Err(_) => Err(status::access_denied(&refused)),
     }
 }
 

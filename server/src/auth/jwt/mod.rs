@@ -32,9 +32,9 @@ use self::issuer::{Issuer, IssuerKey};
 pub use self::jwks::KeySet;
 use self::signature::{SignedClaims, UnverifiedJwt, quoted};
 pub use self::verified::VerifiedJwt;
-use super::file::RightsFile;
+use super::file::AclFile;
 use super::table::{Sha256, jwt_identity};
-use super::{AccessRefused, READ_INTERVAL};
+use super::{AccessDenied, READ_INTERVAL};
 use crate::config::IssuerKeys;
 use crate::system::clock::Clock;
 use crate::system::mutex::lock;
@@ -89,8 +89,8 @@ impl JwtVerifier {
         &self,
         token: &[u8],
         hash: Sha256,
-        file: &RightsFile,
-    ) -> Result<Arc<VerifiedJwt>, AccessRefused> {
+        file: &AclFile,
+    ) -> Result<Arc<VerifiedJwt>, AccessDenied> {
         let cached = lock(&self.cache).get(&hash);
         if let Some(cached) = cached {
             if cached.is_valid() && file.by_jwt(cached.identities()).is_ok() {
@@ -101,22 +101,22 @@ impl JwtVerifier {
         }
         if token.len() > TOKEN_BYTES_MAX {
             let problem = format!("the auth token has {} bytes; the limit is {TOKEN_BYTES_MAX}", token.len());
-            return Err(AccessRefused::Unknown(problem));
+            return Err(AccessDenied::Unknown(problem));
         }
-        let unverified = UnverifiedJwt::parse(token).map_err(AccessRefused::Unknown)?;
+        let unverified = UnverifiedJwt::parse(token).map_err(AccessDenied::Unknown)?;
         let keys = self.keys_for(&unverified)?;
         self.verifications.fetch_add(1, Ordering::Relaxed);
         // The key may still be new: key IDs are optional, and some issuers reuse them.
-        let (claims, key) = unverified.verify(keys).map_err(|problem| AccessRefused::UnknownKey {
+        let (claims, key) = unverified.verify(keys).map_err(|problem| AccessDenied::UnknownKey {
             issuer: unverified.issuer.clone(),
             problem,
             may_be_new: false,
         })?;
-        let verified = self.check_claims(&unverified.issuer, &claims, key).map_err(AccessRefused::Unknown)?;
+        let verified = self.check_claims(&unverified.issuer, &claims, key).map_err(AccessDenied::Unknown)?;
         let principal = file.by_jwt(verified.identities()).map_err(|problem| {
             let (issuer, audience) = (quoted(&unverified.issuer), quoted(&claims.audiences().join(", ")));
             let subject = quoted(claims.sub.as_deref().unwrap_or_default());
-            AccessRefused::Unknown(format!(
+            AccessDenied::Unknown(format!(
                 "{problem} (issuer {issuer}, audience {audience}, subject {subject})"
             ))
         })?;
@@ -130,10 +130,10 @@ impl JwtVerifier {
         self.issuers.iter().find(|issuer| issuer.name == name)
     }
 
-    fn keys_for(&self, token: &UnverifiedJwt<'_>) -> Result<Vec<Arc<IssuerKey>>, AccessRefused> {
+    fn keys_for(&self, token: &UnverifiedJwt<'_>) -> Result<Vec<Arc<IssuerKey>>, AccessDenied> {
         let name = quoted(&token.issuer);
         let issuer = self.issuer(&token.issuer).ok_or_else(|| {
-            AccessRefused::Unknown(format!(
+            AccessDenied::Unknown(format!(
                 "this server has no keys for the auth token's issuer {name} (--jwks)"
             ))
         })?;
@@ -142,7 +142,7 @@ impl JwtVerifier {
             let id = quoted(token.key_id.as_deref().unwrap_or_default());
             let problem = format!("the auth token's key {id} is not in the JWKS file of issuer {name}");
             let may_be_new = token.key_id.as_ref().is_some_and(|id| issuer.may_be_new(id));
-            return Err(AccessRefused::UnknownKey { issuer: issuer.name.clone(), problem, may_be_new });
+            return Err(AccessDenied::UnknownKey { issuer: issuer.name.clone(), problem, may_be_new });
         }
         Ok(keys)
     }
@@ -182,10 +182,10 @@ impl JwtVerifier {
     ///
     /// # Errors
     /// The file is invalid or unreadable, so this server cannot tell whether the key exists.
-    pub(super) async fn reload(&self, name: &str) -> Result<(), AccessRefused> {
+    pub(super) async fn reload(&self, name: &str) -> Result<(), AccessDenied> {
         match self.issuer(name) {
             Some(issuer) if !issuer.reload().await || issuer.has_failed_to_load() => {
-                Err(AccessRefused::KeysUnavailable(format!(
+                Err(AccessDenied::KeysUnavailable(format!(
                     "this server cannot verify the auth token, because it failed to load the JWKS file of issuer {name:?}"
                 )))
             }

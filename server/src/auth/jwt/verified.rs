@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::GRACE;
 use super::issuer::IssuerKey;
-use crate::auth::AccessRefused;
+use crate::auth::AccessDenied;
 use crate::auth::table::Sha256;
 use crate::system::clock::Clock;
 
@@ -50,21 +50,21 @@ impl VerifiedJwt {
     }
 
     /// Checks the token of a new request. The rejection becomes final after [`GRACE`].
-    pub(super) fn check_new(&self) -> Result<(), AccessRefused> {
+    pub(super) fn check_new(&self) -> Result<(), AccessDenied> {
         match self.lapse() {
             None => Ok(()),
-            Some((since, why)) if since < GRACE => Err(AccessRefused::Expiring(why)),
-            Some((_, why)) => Err(AccessRefused::Expired(why)),
+            Some((since, why)) if since < GRACE => Err(AccessDenied::Expiring(why)),
+            Some((_, why)) => Err(AccessDenied::Expired(why)),
         }
     }
 
     /// Checks the token of an open call or stream. The rejection is never final, however late the server notices.
-    pub(in crate::auth) fn check_open(&self) -> Result<(), AccessRefused> {
-        self.lapse().map_or(Ok(()), |(_, why)| Err(AccessRefused::Expiring(why)))
+    pub(in crate::auth) fn check_open(&self) -> Result<(), AccessDenied> {
+        self.lapse().map_or(Ok(()), |(_, why)| Err(AccessDenied::Expiring(why)))
     }
 
     /// Waits until the token expires or its key is removed. Cancel safe.
-    pub async fn expired(&self) -> AccessRefused {
+    pub async fn expired(&self) -> AccessDenied {
         loop {
             if let Err(refused) = self.check_open() {
                 return refused;

@@ -28,7 +28,7 @@ use futures_util::future::join_all;
 use raftlock_proto::peer::HelloReply;
 use tokio::time::Instant;
 
-use super::Founding;
+use super::Bootstrap;
 use super::ask::hello_all;
 use super::promise::Stand;
 use super::search::ASK_EVERY;
@@ -157,7 +157,7 @@ impl Alone {
     }
 }
 
-impl Founding {
+impl Bootstrap {
     /// Waits until this node may serve, as the only member of its cluster. Cancel safe.
     pub(super) async fn give_way(
         &self,
@@ -405,7 +405,7 @@ mod tests {
         let store = test_store(&dir);
         let (ours, theirs) = (ClusterId([1; 16]), ClusterId([2; 16]));
         store.put_value("cluster_id", ours.to_bytes()).await.expect("the disk is well");
-        let node = Founding::open("c".into(), (7, Member::default()), 70, store).expect("it can be read");
+        let node = Bootstrap::open("c".into(), (7, Member::default()), 70, store).expect("it can be read");
         let member =
             |id: u64| peer::Member { id, node: Some(Member { name: "n1".into(), ..Member::default() }) };
         let hello = |id, nonce, cluster: Option<ClusterId>| HelloReply {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use raftlock_proto::peer::{self, HelloReply, HelloRequest, Proposal};
 
-use super::{Founding, FoundingPlan, maker};
+use super::{Bootstrap, BootstrapPlan, maker};
 use crate::peers::identity::ClusterId;
 use crate::peers::links::{Lane, PeerCallError, PeerLinks};
 use crate::raft::Member;
@@ -67,9 +67,9 @@ impl Seen {
     }
 }
 
-impl Founding {
+impl Bootstrap {
     /// Asks the seeds who they are, and the members of the promise that binds us, who know best what became of it.
-    pub(super) async fn ask(&self, plan: &FoundingPlan, links: &PeerLinks) -> Seen {
+    pub(super) async fn ask(&self, plan: &BootstrapPlan, links: &PeerLinks) -> Seen {
         let mut seen = Seen { promise: self.standing_promise(), ..Seen::default() };
         let mut names = plan.seeds.clone();
         for founder in seen.promise.iter().flat_map(|promise| &promise.members) {
@@ -191,7 +191,7 @@ mod tests {
     #[test]
     fn a_node_on_a_copy_of_the_data_directory_is_not_taken_for_this_one() {
         let dir = tempfile::tempdir().expect("a temporary folder");
-        let node = Founding::open("c".into(), (7, Member::default()), 70, test_store(&dir));
+        let node = Bootstrap::open("c".into(), (7, Member::default()), 70, test_store(&dir));
         let node = node.expect("it can be read");
         let says = |nonce| {
             let me = Some(peer::Member { id: 7, node: Some(Member::default()) });

@@ -62,14 +62,14 @@ use std::time::Duration;
 
 use raftlock_proto::peer::{self, Proposal};
 
-pub use promise::Founding;
+pub use promise::Bootstrap;
 
 use crate::peers::identity::ClusterId;
 use crate::raft::Member;
 
 /// How a node comes to its cluster.
 #[derive(Clone, Debug, Default)]
-pub struct FoundingPlan {
+pub struct BootstrapPlan {
     /// Peer addresses to ask, each once; this node's own may be among them.
     pub seeds: Vec<String>,
     /// How many nodes make a new cluster; `None` waits for one to join.

@@ -31,7 +31,7 @@ const CLUSTER: &str = "cluster_id";
 /// - One promise stands at a time, and none but it while it stands.
 /// - A cluster once belonged to is never left.
 #[derive(Debug)]
-pub struct Founding {
+pub struct Bootstrap {
     /// Every member was given the same.
     pub cluster_name: String,
     me: (u64, Member),
@@ -80,14 +80,14 @@ pub(super) enum Stand {
     Waits,
 }
 
-impl Founding {
+impl Bootstrap {
     /// Reads what the data directory says. `nonce` is the random number of this start.
     pub fn open(
         cluster_name: String,
         me: (u64, Member),
         nonce: u64,
         store: Store,
-    ) -> Result<Arc<Founding>, prost::DecodeError> {
+    ) -> Result<Arc<Bootstrap>, prost::DecodeError> {
         let abandoned = store.value(ABANDONED).unwrap_or_default();
         let abandoned: Vec<Bytes> = abandoned.chunks_exact(16).map(Bytes::copy_from_slice).collect();
         let promise = Proposal::decode(store.value(PROMISE).unwrap_or_default())?;
@@ -98,7 +98,7 @@ impl Founding {
         let last_log = log.last.max(log.floor.map(|floor| floor.index)).unwrap_or_default();
         let state = Mutex::new(PromiseState { promise, abandoned, stand, ..PromiseState::default() });
         let (writing, changed) = Default::default();
-        Ok(Arc::new(Founding { cluster_name, me, nonce, last_log, store, state, writing, changed }))
+        Ok(Arc::new(Bootstrap { cluster_name, me, nonce, last_log, store, state, writing, changed }))
     }
 
     /// The cluster that this node is a member of.
@@ -303,15 +303,15 @@ mod tests {
     }
 
     /// Node 1, as its disk has it.
-    fn start(dir: &tempfile::TempDir) -> Arc<Founding> {
-        let node = Founding::open("c".into(), member(1), 1, test_store(dir)).expect("it can be read");
+    fn start(dir: &tempfile::TempDir) -> Arc<Bootstrap> {
+        let node = Bootstrap::open("c".into(), member(1), 1, test_store(dir)).expect("it can be read");
         node.takes_part();
         node.asked_around(false);
         node
     }
 
     /// As a power cut does it, right after the last answer.
-    fn crash(node: Arc<Founding>, dir: &tempfile::TempDir) -> Arc<Founding> {
+    fn crash(node: Arc<Bootstrap>, dir: &tempfile::TempDir) -> Arc<Bootstrap> {
         node.store.abandon();
         drop(node);
         start(dir)
@@ -326,11 +326,11 @@ mod tests {
         }
     }
 
-    async fn ask(node: &Founding, proposal: Option<Proposal>) -> HelloReply {
+    async fn ask(node: &Bootstrap, proposal: Option<Proposal>) -> HelloReply {
         node.hello(proposal, Vec::new(), false).await.expect("the disk is well")
     }
 
-    async fn promises(node: &Founding, proposal: Proposal) -> bool {
+    async fn promises(node: &Bootstrap, proposal: Proposal) -> bool {
         ask(node, Some(proposal.clone())).await.promise == Some(proposal)
     }
 
@@ -360,7 +360,7 @@ mod tests {
     #[tokio::test]
     async fn nothing_is_promised_before_the_seeds_were_asked_or_beside_a_running_cluster() {
         let dir = folder();
-        let node = Founding::open("c".into(), member(1), 1, test_store(&dir)).expect("it can be read");
+        let node = Bootstrap::open("c".into(), member(1), 1, test_store(&dir)).expect("it can be read");
         assert!(!promises(&node, proposal(1, 2)).await);
         node.asked_around(true);
         // It goes silent, and may be serving behind a partition.

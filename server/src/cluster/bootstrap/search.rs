@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use raftlock_proto::peer::{HelloReply, Proposal};
 
 use super::ask::{ANSWER_LIMIT, MemberSeen, Seen, hello};
-use super::{Founded, Founding, FoundingPlan, maker, wire_member};
+use super::{Bootstrap, BootstrapPlan, Founded, maker, wire_member};
 use crate::peers::identity::ClusterId;
 use crate::peers::links::PeerLinks;
 use crate::raft::{RaftHandle, random_u64};
@@ -23,11 +23,11 @@ const SAY_EVERY: Duration = Duration::from_secs(5);
 /// hold up the others.
 const ROUNDS_MAX: u32 = 40;
 
-impl Founding {
+impl Bootstrap {
     /// Finds or founds this node's cluster. Cancel safe: what was promised is on disk.
     pub async fn find(
         &self,
-        plan: &FoundingPlan,
+        plan: &BootstrapPlan,
         links: &PeerLinks,
         clock: &dyn Clock,
     ) -> Result<Founded, StoreError> {
@@ -89,7 +89,7 @@ impl Founding {
     /// If it is this node's turn, asks for the promises; founds the cluster once it holds them all.
     async fn propose(
         &self,
-        plan: &FoundingPlan,
+        plan: &BootstrapPlan,
         links: &PeerLinks,
         seen: &Seen,
         rounds: &mut u32,
@@ -125,7 +125,7 @@ impl Founding {
 
     /// A new proposal, if none of the seeds belongs to a cluster or knows of one, enough pristine nodes are there, and this node
     /// is the smallest of them.
-    fn proposal(&self, plan: &FoundingPlan, seen: &Seen) -> Option<Proposal> {
+    fn proposal(&self, plan: &BootstrapPlan, seen: &Seen) -> Option<Proposal> {
         let expect = plan.expect?;
         let (me, node) = self.me();
         let mut pristine = seen.pristine.clone();
@@ -193,7 +193,7 @@ impl Founding {
         }
     }
 
-    fn say_what_is_missing(&self, plan: &FoundingPlan, seen: &Seen) {
+    fn say_what_is_missing(&self, plan: &BootstrapPlan, seen: &Seen) {
         if let Some(promise) = self.promise_to_another() {
             let maker = maker(&promise).name;
             if seen.maker_is_gone {
@@ -283,7 +283,7 @@ mod tests {
 
     /// A node that only founds: its promises, its peer port, and no Raft.
     struct Founder {
-        founding: Arc<Founding>,
+        founding: Arc<Bootstrap>,
         _dir: tempfile::TempDir,
         port: JoinSet<()>,
     }
@@ -295,7 +295,7 @@ mod tests {
             let listener = TcpNet.listen(address).await.expect("a port");
             let peer_address = listener.address();
             let member = Member { name: name.into(), peer_address, ..Member::default() };
-            let founding = Founding::open("c".into(), (id, member), id, store).expect("an empty store");
+            let founding = Bootstrap::open("c".into(), (id, member), id, store).expect("an empty store");
             let routes =
                 tonic::service::Routes::new(PeerServer::new(PeerService::new(founding.clone(), None)));
             let mut port = JoinSet::new();
@@ -342,9 +342,9 @@ mod tests {
         }
 
         /// Searches until `done`.
-        async fn search(&self, seeds: &[&Founder], expect: usize, done: impl Fn(&Founding) -> bool) {
+        async fn search(&self, seeds: &[&Founder], expect: usize, done: impl Fn(&Bootstrap) -> bool) {
             let seeds = seeds.iter().map(|seed| seed.address()).collect();
-            let plan = FoundingPlan { seeds, expect: Some(expect), ..Default::default() };
+            let plan = BootstrapPlan { seeds, expect: Some(expect), ..Default::default() };
             let links = links();
             let search = async {
                 // It goes on beside what it is watched for.
@@ -384,7 +384,7 @@ mod tests {
         let start = async |name, id| Founder::start(name, id, "127.0.0.1:0").await;
         let [one, other, lost] = [start("a", 1).await, start("b", 2).await, start("c", 3).await];
         lost.founding.belong_to(cluster(9)).await.expect("the disk is well");
-        let plan = FoundingPlan {
+        let plan = BootstrapPlan {
             seeds: [&one, &other, &lost].map(Founder::address).to_vec(),
             expect: Some(2),
             grant_after: LEASES,
@@ -450,7 +450,7 @@ mod tests {
         let proposal = maker.proposal(1, &[&one, &other]);
         one.promises(&proposal).await;
         other.founding.abandon(&proposal).await.expect("the disk is well");
-        let plan = FoundingPlan { seeds: Vec::new(), expect: None, ..Default::default() };
+        let plan = BootstrapPlan { seeds: Vec::new(), expect: None, ..Default::default() };
         let seen = one.founding.ask(&plan, &links()).await;
         one.founding.learn(&seen).await.expect("the disk is well");
         assert_eq!(one.founding.standing_promise().as_ref(), Some(&proposal));
@@ -520,7 +520,7 @@ mod tests {
         let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let silent = silent.local_addr().map(|at| at.to_string()).expect("it is bound");
         let addresses = vec![silent, maker.address(), one.address(), other.address()];
-        let plan = FoundingPlan { seeds: vec!["all:1".to_owned()], expect: Some(3), ..Default::default() };
+        let plan = BootstrapPlan { seeds: vec!["all:1".to_owned()], expect: Some(3), ..Default::default() };
         let links = PeerLinks::new(Arc::new(OneName(addresses)), Duration::from_secs(1));
         let found =
             soon("it finds the others", maker.founding.find(&plan, &links, &*SystemClock::shared())).await;
@@ -531,7 +531,7 @@ mod tests {
     #[tokio::test]
     async fn nobody_proposes_with_less_than_a_majority_or_beside_a_cluster() {
         let me = Founder::start("a", 1, "127.0.0.1:0").await.asked();
-        let plan = |seeds: usize, expect| FoundingPlan {
+        let plan = |seeds: usize, expect| BootstrapPlan {
             seeds: (0..seeds).map(|at| format!("n{at}:1")).collect(),
             expect: Some(expect),
             ..Default::default()
@@ -544,7 +544,7 @@ mod tests {
                 ..Seen::default()
             }
         };
-        let proposes = |plan: FoundingPlan, seen: Seen| {
+        let proposes = |plan: BootstrapPlan, seen: Seen| {
             let seeds = plan.seeds.len();
             me.founding.proposal(&plan, &Seen { seeds, ..seen }).is_some()
         };

@@ -8,18 +8,18 @@ use std::time::Duration;
 use lock_table::{Batch, RULES_OF_TOKEN_FLOOR, Token};
 
 use super::alone::Start;
-use super::{Founding, FoundingPlan};
+use super::{Bootstrap, BootstrapPlan};
 use crate::peers::links::PeerLinks;
 use crate::proposer::{next_serving_term, token_floor};
 use crate::raft::{RaftHandle, ServingTerm};
 use crate::store::StoreError;
 use crate::system::clock::{Clock, TICK};
 
-impl Founding {
+impl Bootstrap {
     /// Waits until this server may serve as the only member of its cluster. Never returns if Raft stops first. Cancel safe.
     pub async fn start_alone(
         &self,
-        plan: &FoundingPlan,
+        plan: &BootstrapPlan,
         links: &PeerLinks,
         raft: &RaftHandle,
         token_floor: u64,

@@ -2,11 +2,11 @@
 
 use lock_table::Limits;
 
-use crate::raft::{ChangeRefused, Member, MembershipState};
+use crate::raft::{ChangeRejected, Member, MembershipState};
 
 /// Servers and clients check requests against the default limits before they are proposed. So the cluster's limits can only be
 /// stricter.
-pub fn check_limit(name: &str, value: u64) -> Result<(), ChangeRefused> {
+pub fn check_limit(name: &str, value: u64) -> Result<(), ChangeRejected> {
     const NARROWER: [&str; 7] = [
         "name_bytes_max",
         "owner_bytes_max",
@@ -23,13 +23,13 @@ pub fn check_limit(name: &str, value: u64) -> Result<(), ChangeRefused> {
         _ if value > bound && NARROWER.contains(&name) => format!("at most {bound}"),
         _ => return Ok(()),
     };
-    Err(ChangeRefused::Invalid(format!("{name}: must be {bound}, got {value}")))
+    Err(ChangeRejected::Invalid(format!("{name}: must be {bound}, got {value}")))
 }
 
 /// Refuses to go from several voters to one without `force`.
-pub fn check_disks(voters: usize, next: usize, force: bool) -> Result<(), ChangeRefused> {
+pub fn check_disks(voters: usize, next: usize, force: bool) -> Result<(), ChangeRejected> {
     match next == 1 && voters > 1 && !force {
-        true => Err(ChangeRefused::Not(
+        true => Err(ChangeRejected::Not(
             "this would leave a single voter, with every lock on only one disk: add a member first, or use --force"
                 .to_owned(),
         )),
@@ -42,9 +42,9 @@ pub fn check_only_voter(
     membership: &MembershipState,
     removed: u64,
     force: bool,
-) -> Result<(), ChangeRefused> {
+) -> Result<(), ChangeRejected> {
     match membership.voters.iter().eq([&removed]) && !force {
-        true => Err(ChangeRefused::Not(
+        true => Err(ChangeRejected::Not(
             "cannot remove the only voter: use --force to let another member take over".to_owned(),
         )),
         false => Ok(()),
@@ -52,7 +52,7 @@ pub fn check_only_voter(
 }
 
 /// Checks what a node states about itself when it joins or comes back: all members will use and show it.
-pub fn check_member(member: &Member) -> Result<(), ChangeRefused> {
+pub fn check_member(member: &Member) -> Result<(), ChangeRejected> {
     const TEXT_BYTES_MAX: usize = 255;
     let fields = [
         ("node-name", &member.name),
@@ -61,13 +61,13 @@ pub fn check_member(member: &Member) -> Result<(), ChangeRefused> {
     ];
     for (field, text) in fields {
         if text.len() > TEXT_BYTES_MAX || text.chars().any(char::is_control) {
-            return Err(ChangeRefused::Invalid(format!(
+            return Err(ChangeRejected::Invalid(format!(
                 "{field}: must be at most {TEXT_BYTES_MAX} bytes, without control characters"
             )));
         }
     }
     if member.name.is_empty() || member.peer_address.is_empty() {
-        return Err(ChangeRefused::Invalid("node-name and peer-advertise: must not be empty".to_owned()));
+        return Err(ChangeRejected::Invalid("node-name and peer-advertise: must not be empty".to_owned()));
     }
     Ok(())
 }
@@ -94,15 +94,15 @@ pub fn describe_voters(membership: &MembershipState) -> String {
 type Named = (u64, String);
 
 /// Finds a member by its name or id. A name that several members have is an error.
-pub fn find(membership: &MembershipState, who: &str) -> Result<Named, ChangeRefused> {
+pub fn find(membership: &MembershipState, who: &str) -> Result<Named, ChangeRejected> {
     let found = matching(membership, who);
     match found[..] {
         [id] => Ok((id, membership.members[&id].name.clone())),
-        [] => Err(ChangeRefused::NotFound(format!(
+        [] => Err(ChangeRejected::NotFound(format!(
             "no member is named {who}; the members are {}",
             names(membership, membership.members.keys())
         ))),
-        _ => Err(ChangeRefused::Invalid(format!(
+        _ => Err(ChangeRejected::Invalid(format!(
             "{who} matches {} members: specify the member ID",
             found.len()
         ))),
@@ -116,7 +116,7 @@ pub fn find_pair(
     old: &str,
     new: &str,
     is_alive: impl Fn(u64) -> bool,
-) -> Result<(Named, Named), ChangeRefused> {
+) -> Result<(Named, Named), ChangeRejected> {
     if old == new
         && let [one, other] = matching(membership, old)[..]
         && is_alive(one) != is_alive(other)
@@ -126,7 +126,7 @@ pub fn find_pair(
     }
     let (old, new) = (find(membership, old)?, find(membership, new)?);
     match old.0 == new.0 {
-        true => Err(ChangeRefused::Invalid("the old and new members must be different".to_owned())),
+        true => Err(ChangeRejected::Invalid("the old and new members must be different".to_owned())),
         false => Ok((old, new)),
     }
 }
@@ -158,8 +158,8 @@ mod tests {
         let membership = membership(&[(11, "a"), (12, "b"), (13, "b")]);
         assert_eq!(find(&membership, "a"), Ok((11, "a".to_owned())));
         assert_eq!(find(&membership, "12"), Ok((12, "b".to_owned())));
-        assert!(matches!(find(&membership, "b"), Err(ChangeRefused::Invalid(_))), "two have that name");
-        let Err(ChangeRefused::NotFound(text)) = find(&membership, "z") else { panic!("there is no z") };
+        assert!(matches!(find(&membership, "b"), Err(ChangeRejected::Invalid(_))), "two have that name");
+        let Err(ChangeRejected::NotFound(text)) = find(&membership, "z") else { panic!("there is no z") };
         assert!(text.contains("a, b, b"), "{text}");
     }
 

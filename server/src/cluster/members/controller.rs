@@ -28,8 +28,8 @@ use crate::config::{MEMBERS_MAX, VOTERS_MAX};
 use crate::proposer::{CommandClass, Proposer};
 use crate::raft::handle::MemberPosition;
 use crate::raft::rank::LeaderRank;
-use crate::raft::{ChangeRefused, Member, MembershipState, RaftHandle, ServingTerm};
-use crate::responses::streams::{CallAnswer, Caller, Origin};
+use crate::raft::{ChangeRejected, Member, MembershipState, RaftHandle, ServingTerm};
+use crate::responses::streams::{CallResult, Caller, Origin};
 use crate::system::clock::{Clock, ticker};
 use crate::system::mutex::lock;
 
@@ -131,7 +131,7 @@ impl Controller {
 
     /// Uses newer rules of the lock table once all members have known them for a day. A member that is away may come back with an
     /// older version. The caller holds the turn, so no node that lacks these rules can join meanwhile.
-    async fn raise_rules(&self, membership: &MembershipState) -> Result<(), ChangeRefused> {
+    async fn raise_rules(&self, membership: &MembershipState) -> Result<(), ChangeRejected> {
         let used = self.0.raft.machine().read_unsynchronized(|table| table.rules());
         let Some(rules) = membership.rules().filter(|rules| *rules > used) else { return Ok(()) };
         let is_here = |id: &u64| *id == self.me() || self.liveness(*id) == Liveness::Alive;
@@ -155,7 +155,7 @@ impl Controller {
     /// Adds a node as a learner. Idempotent, also after the node was removed: then it stays out. Its next ping tells it so.
     ///
     /// Cancel safe: a change that has begun completes.
-    pub async fn join(&self, id: u64, member: Member) -> Result<(), ChangeRefused> {
+    pub async fn join(&self, id: u64, member: Member) -> Result<(), ChangeRejected> {
         check_member(&member)?;
         let controller = self.clone();
         self.in_turn(async move {
@@ -171,14 +171,14 @@ impl Controller {
     /// most [`CHANGE_LIMIT`].
     async fn in_turn<T: Send + 'static>(
         &self,
-        change: impl Future<Output = Result<T, ChangeRefused>> + Send + 'static,
-    ) -> Result<T, ChangeRefused> {
+        change: impl Future<Output = Result<T, ChangeRejected>> + Send + 'static,
+    ) -> Result<T, ChangeRejected> {
         let turn = self.0.turn.clone().lock_owned().await;
         let task = tokio::spawn(async move {
             let _turn = turn;
-            tokio::time::timeout(CHANGE_LIMIT, change).await.unwrap_or(Err(ChangeRefused::Unknown))
+            tokio::time::timeout(CHANGE_LIMIT, change).await.unwrap_or(Err(ChangeRejected::Unknown))
         });
-        task.await.unwrap_or(Err(ChangeRefused::Unknown))
+        task.await.unwrap_or(Err(ChangeRejected::Unknown))
     }
 
     /// Pings these members at the addresses that they state: see [`Roster::ask_at`].
@@ -186,7 +186,7 @@ impl Controller {
         self.0.roster.ask_at(members);
     }
 
-    async fn add_learner(&self, id: u64, member: Member) -> Result<(), ChangeRefused> {
+    async fn add_learner(&self, id: u64, member: Member) -> Result<(), ChangeRejected> {
         let (serving, membership) = self.settled().await?;
         if let Some(known) = membership.members.get(&id) {
             if known.peer_address != member.peer_address {
@@ -200,20 +200,20 @@ impl Controller {
             && known.peer_address != member.peer_address
             && self.liveness(*twin) == Liveness::Alive
         {
-            return Err(ChangeRefused::Not(format!(
+            return Err(ChangeRejected::Not(format!(
                 "the name {} is in use by a live member at {}: choose a different --node-name",
                 member.name, known.peer_address
             )));
         }
         if membership.members.len() >= MEMBERS_MAX {
-            return Err(ChangeRefused::Not(format!(
+            return Err(ChangeRejected::Not(format!(
                 "the cluster already has the maximum of {MEMBERS_MAX} members"
             )));
         }
         let rules =
             self.0.raft.machine().read_unsynchronized(|table| table.rules()).max(self.0.proposer.rules());
         if member.rules < rules {
-            return Err(ChangeRefused::Not(format!(
+            return Err(ChangeRejected::Not(format!(
                 "{} supports state machine versions up to {}, but the cluster uses {rules}: upgrade that server",
                 member.name, member.rules
             )));
@@ -233,7 +233,7 @@ impl Controller {
         change: AdminChange,
         force: bool,
         limit: Option<Duration>,
-    ) -> Result<String, ChangeRefused> {
+    ) -> Result<String, ChangeRejected> {
         let (began, limit) = (Instant::now(), limit.unwrap_or(OPERATOR_WAIT));
         let done = async {
             loop {
@@ -246,10 +246,10 @@ impl Controller {
                 tokio::time::sleep(LOOK_EVERY).await;
             }
         };
-        tokio::time::timeout(limit, done).await.unwrap_or(Err(ChangeRefused::Unknown))
+        tokio::time::timeout(limit, done).await.unwrap_or(Err(ChangeRejected::Unknown))
     }
 
-    async fn make_change(&self, change: AdminChange, force: bool) -> Result<ChangeProgress, ChangeRefused> {
+    async fn make_change(&self, change: AdminChange, force: bool) -> Result<ChangeProgress, ChangeRejected> {
         use ChangeProgress::Done;
         match change {
             AdminChange::Remove(who) => self.remove(&who, force).await.map(Done),
@@ -260,7 +260,7 @@ impl Controller {
         }
     }
 
-    async fn remove(&self, who: &str, force: bool) -> Result<String, ChangeRefused> {
+    async fn remove(&self, who: &str, force: bool) -> Result<String, ChangeRejected> {
         let (serving, membership) = self.settled().await?;
         let (id, name) = find(&membership, who)?;
         let change = self.view(&membership).without(id);
@@ -268,7 +268,7 @@ impl Controller {
             check_disks(membership.voters.len(), voters.len(), force)?;
         }
         if membership.members.len() == 1 {
-            return Err(ChangeRefused::Not(format!(
+            return Err(ChangeRejected::Not(format!(
                 "{name} is the only member: stop it instead of removing it"
             )));
         }
@@ -287,7 +287,7 @@ impl Controller {
         membership: &MembershipState,
         change: &Change,
         force: bool,
-    ) -> Result<(), ChangeRefused> {
+    ) -> Result<(), ChangeRejected> {
         if removed != self.me() {
             return Ok(());
         }
@@ -299,7 +299,7 @@ impl Controller {
                 view.members.iter().filter(|member| member.id != removed && member.dead_for.is_none());
             // Prefer a member that is caught up. Any other catches up as a voter, and this node waits for it.
             let successor = others.max_by_key(|member| member.caught_up).ok_or_else(|| {
-                ChangeRefused::Not("no other live member can take over as leader".to_owned())
+                ChangeRejected::Not("no other live member can take over as leader".to_owned())
             })?;
             let voters = [removed, successor.id].into();
             self.0.raft.set_voters(serving, membership, voters, BTreeSet::new()).await?;
@@ -308,10 +308,10 @@ impl Controller {
             self.check_quorum(membership, voters)?;
         }
         self.hand_over(None).await?;
-        Err(ChangeRefused::NotLeader)
+        Err(ChangeRejected::NotLeader)
     }
 
-    async fn replace(&self, old: &str, new: &str, force: bool) -> Result<ChangeProgress, ChangeRefused> {
+    async fn replace(&self, old: &str, new: &str, force: bool) -> Result<ChangeProgress, ChangeRejected> {
         let (serving, membership) = self.settled().await?;
         let ((old, old_name), (new, new_name)) =
             find_pair(&membership, old, new, |id| self.liveness(id) == Liveness::Alive)?;
@@ -338,9 +338,9 @@ impl Controller {
         }))
     }
 
-    async fn set_voters(&self, count: u32, force: bool) -> Result<String, ChangeRefused> {
+    async fn set_voters(&self, count: u32, force: bool) -> Result<String, ChangeRejected> {
         if count.is_multiple_of(2) || count > VOTERS_MAX {
-            return Err(ChangeRefused::Invalid(format!(
+            return Err(ChangeRejected::Invalid(format!(
                 "voters: must be odd and at most {VOTERS_MAX}, got {count}"
             )));
         }
@@ -351,10 +351,10 @@ impl Controller {
         Ok(format!("the target number of voters is now {count}. {}{delay}", describe_voters(&membership)))
     }
 
-    async fn set_limit(&self, name: &str, value: u64) -> Result<String, ChangeRefused> {
+    async fn set_limit(&self, name: &str, value: u64) -> Result<String, ChangeRejected> {
         let mut settings = self.settings()?;
         let Some((_, limit)) = settings.limits.by_name().into_iter().find(|(known, _)| *known == name) else {
-            return Err(ChangeRefused::Invalid(format!(
+            return Err(ChangeRejected::Invalid(format!(
                 "{name}: unknown limit; run `raftlock limits` to list the limits"
             )));
         };
@@ -364,34 +364,34 @@ impl Controller {
         Ok(format!("{name} changed from {before} to {value}"))
     }
 
-    fn settings(&self) -> Result<Settings, ChangeRefused> {
+    fn settings(&self) -> Result<Settings, ChangeRejected> {
         let settings = self.0.raft.machine().read_unsynchronized(|table| table.settings().cloned());
-        settings.ok_or(ChangeRefused::NotLeader)
+        settings.ok_or(ChangeRejected::NotLeader)
     }
 
     /// Proposes new settings, and waits until they are applied.
-    async fn set(&self, settings: Settings) -> Result<(), ChangeRefused> {
+    async fn set(&self, settings: Settings) -> Result<(), ChangeRejected> {
         let command = Command::SetSettings { settings };
         let (answer, outcome) = oneshot::channel();
         let origin = Origin::Call(Caller { answer, queued: None });
         self.0
             .proposer
             .submit(command, origin, CommandClass::Upkeep)
-            .map_err(|_| ChangeRefused::NotLeader)?;
+            .map_err(|_| ChangeRejected::NotLeader)?;
         match outcome.await {
-            Ok(CallAnswer::Outcome(Outcome::Rejected(why))) => Err(ChangeRefused::Invalid(why.to_string())),
-            Ok(CallAnswer::Outcome(_)) => Ok(()),
-            Ok(CallAnswer::NotProposed) => Err(ChangeRefused::NotLeader),
-            _ => Err(ChangeRefused::Unknown),
+            Ok(CallResult::Outcome(Outcome::Rejected(why))) => Err(ChangeRejected::Invalid(why.to_string())),
+            Ok(CallResult::Outcome(_)) => Ok(()),
+            Ok(CallResult::NotProposed) => Err(ChangeRejected::NotLeader),
+            _ => Err(ChangeRejected::Unknown),
         }
     }
 
     /// Transfers the leadership to this member; with an empty name, to a voter of the best available rank.
-    async fn transfer(&self, to: &str) -> Result<ChangeProgress, ChangeRefused> {
-        self.serving().ok_or(ChangeRefused::NotLeader)?;
+    async fn transfer(&self, to: &str) -> Result<ChangeProgress, ChangeRejected> {
+        self.serving().ok_or(ChangeRejected::NotLeader)?;
         let membership = self.0.raft.membership();
         if to.is_empty() && membership.voters.len() == 1 {
-            return Err(ChangeRefused::Not(format!(
+            return Err(ChangeRejected::Not(format!(
                 "{} is the only voter, so no other member can become the leader",
                 names(&membership, &membership.voters)
             )));
@@ -404,7 +404,7 @@ impl Controller {
             return Ok(ChangeProgress::Done(format!("{name} is already the leader")));
         }
         if !membership.voters.contains(&id) {
-            return Err(ChangeRefused::Not(format!(
+            return Err(ChangeRejected::Not(format!(
                 "{name} is a learner: only a voter can become the leader"
             )));
         }
@@ -413,12 +413,12 @@ impl Controller {
         }
         let ranks = self.0.raft.ranks();
         if ranks.reports_low_disk(id) {
-            return Err(ChangeRefused::Not(format!(
+            return Err(ChangeRejected::Not(format!(
                 "{name} is low on disk space and cannot take over as leader: free up space, or choose another voter"
             )));
         }
         if ranks.own() == LeaderRank::Normal && ranks.of_peer(id) == LeaderRank::LastResort {
-            return Err(ChangeRefused::Not(format!(
+            return Err(ChangeRejected::Not(format!(
                 "{name} runs with --last-resort-leader and would transfer leadership back: choose another \
                  voter, or restart {name} without that flag"
             )));
@@ -426,12 +426,12 @@ impl Controller {
         self.hand_over(Some(id)).await.map(ChangeProgress::Done)
     }
 
-    async fn hand_over(&self, to: Option<u64>) -> Result<String, ChangeRefused> {
+    async fn hand_over(&self, to: Option<u64>) -> Result<String, ChangeRejected> {
         self.0.proposer.hand_over(&self.0.raft, to, self.0.election_max).await;
         let leader = self.0.raft.leadership().borrow().leader.clone();
         match leader {
             Some((id, leader)) if id != self.me() => Ok(format!("{} is now the leader", leader.name)),
-            _ => Err(ChangeRefused::Not("leadership transfer failed: no live voter took over; check their state and lag with `raftlock members`, and their disk space with `raftlock status`".to_owned())),
+            _ => Err(ChangeRejected::Not("leadership transfer failed: no live voter took over; check their state and lag with `raftlock members`, and their disk space with `raftlock status`".to_owned())),
         }
     }
 
@@ -440,7 +440,7 @@ impl Controller {
         serving: ServingTerm,
         membership: &MembershipState,
         change: Change,
-    ) -> Result<(), ChangeRefused> {
+    ) -> Result<(), ChangeRejected> {
         match change {
             Change::FinishJoint => self.0.raft.finish_joint(serving, membership).await?,
             Change::Listed(moved) => {
@@ -464,22 +464,22 @@ impl Controller {
         &self,
         membership: &MembershipState,
         voters: &BTreeSet<u64>,
-    ) -> Result<(), ChangeRefused> {
+    ) -> Result<(), ChangeRejected> {
         let dead: Vec<&u64> = voters.iter().filter(|id| self.liveness(**id) == Liveness::Dead).collect();
         if 2 * (voters.len() - dead.len()) > voters.len() {
             return Ok(());
         }
-        Err(ChangeRefused::Not(format!(
+        Err(ChangeRejected::Not(format!(
             "too few of the remaining voters are alive to form a quorum: remove or replace {} first",
             names(membership, dead)
         )))
     }
 
     /// The serving term, and the membership once the previous change is committed and finished.
-    async fn settled(&self) -> Result<(ServingTerm, MembershipState), ChangeRefused> {
+    async fn settled(&self) -> Result<(ServingTerm, MembershipState), ChangeRejected> {
         loop {
             let membership = self.0.raft.membership();
-            let serving = self.serving().ok_or(ChangeRefused::NotLeader)?;
+            let serving = self.serving().ok_or(ChangeRejected::NotLeader)?;
             if membership.joint && membership.settled {
                 self.apply_change(serving, &membership, Change::FinishJoint).await?;
             } else if membership.settled {

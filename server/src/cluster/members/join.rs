@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use raftlock_proto::peer::{self, JoinReply, JoinRequest};
 
-use crate::cluster::bootstrap::Founding;
+use crate::cluster::bootstrap::Bootstrap;
 use crate::peers::identity::ClusterId;
 use crate::peers::links::{Lane, PeerLinks};
 use crate::raft::RaftHandle;
@@ -47,7 +47,7 @@ pub fn was_member(store: &Store) -> bool {
 pub async fn run(
     raft: &RaftHandle,
     links: &PeerLinks,
-    founding: &Founding,
+    founding: &Bootstrap,
     store: &Store,
     seeds: &[String],
 ) -> Result<(), StoreError> {

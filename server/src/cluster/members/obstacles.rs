@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::plan::{ClusterView, KnownMember};
-use crate::raft::ChangeRefused;
+use crate::raft::ChangeRejected;
 
 /// How long a change waits for a dead member. A server that has just restarted counts as dead until it responds to a ping.
 const DEAD_WAIT: Duration = Duration::from_secs(2);
@@ -21,13 +21,15 @@ pub enum ChangeObstacle {
 
 impl ChangeObstacle {
     /// Fails once a call with this time `limit` has waited long enough.
-    pub fn check_wait(&self, waited: Duration, limit: Duration) -> Result<(), ChangeRefused> {
+    pub fn check_wait(&self, waited: Duration, limit: Duration) -> Result<(), ChangeRejected> {
         let is_late = waited >= limit - RESPONSE_MARGIN.min(limit / 2);
         match self {
-            ChangeObstacle::Dead(name) if is_late || waited >= DEAD_WAIT => Err(ChangeRefused::Not(format!(
-                "{name} is dead: the leader cannot reach it. Start it and retry, or choose another member"
-            ))),
-            ChangeObstacle::Behind(name) if is_late => Err(ChangeRefused::Not(format!(
+            ChangeObstacle::Dead(name) if is_late || waited >= DEAD_WAIT => {
+                Err(ChangeRejected::Not(format!(
+                    "{name} is dead: the leader cannot reach it. Start it and retry, or choose another member"
+                )))
+            }
+            ChangeObstacle::Behind(name) if is_late => Err(ChangeRejected::Not(format!(
                 "{name} has not caught up with the leader after {}s: check its lag with `raftlock members`, and retry",
                 waited.as_secs()
             ))),
@@ -65,7 +67,7 @@ pub fn check_replacement(
     new: &KnownMember,
     recent: &RecentVoters,
     force: bool,
-) -> Result<Option<ChangeObstacle>, ChangeRefused> {
+) -> Result<Option<ChangeObstacle>, ChangeRejected> {
     let (old_name, new_name) = (&old.name, &new.name);
     let (old_word, new_word) = (argument(old, new), argument(new, old));
     // A dead namesake is the same server's previous data directory.
@@ -74,11 +76,11 @@ pub fn check_replacement(
     match (old.voter, new.voter) {
         (false, true) if is_leftover => Ok(None),
         // `force` does not override this, because every replacement of the only voter has it.
-        (false, true) => Err(ChangeRefused::Not(format!(
+        (false, true) => Err(ChangeRejected::Not(format!(
             "{old_name} is a learner and {new_name} is a voter. Did you mean `members replace {new_word} {old_word}`? \
              To remove {old_name}, use `members remove {old_word}`"
         ))),
-        (true, true) if !force => Err(ChangeRefused::Not(format!(
+        (true, true) if !force => Err(ChangeRejected::Not(format!(
             "{new_name} is already a voter: to remove {old_name}, use `members remove {old_word}`"
         ))),
         _ if new.dead_for.is_some() => Ok(Some(ChangeObstacle::Dead(new_name.clone()))),

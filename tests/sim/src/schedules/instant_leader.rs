@@ -9,7 +9,7 @@ use lock_table::{
 use raftlock_proto::v1::{OpError, SessionRequest, SessionResponse};
 
 use raftlock_server::session_streams::{
-    EventQueue, Leader, Origin, StreamId, Streams, answer_resume, take_op,
+    EventQueue, Leader, Origin, StreamId, Streams, respond_to_resume, take_op,
 };
 
 /// A leader that commits at once. What a client says is one batch for each operation.
@@ -69,7 +69,7 @@ impl InstantLeader {
     pub fn take(&mut self, stream: &InstantLeaderStream, message: SessionRequest) {
         for op in message.ops.into_iter().filter_map(|op| op.op) {
             if let Some((resume, secret)) = take_op(self, stream.id, op) {
-                answer_resume(&self.table, &self.streams, stream.id, &resume, &secret);
+                respond_to_resume(&self.table, &self.streams, stream.id, &resume, &secret);
             }
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use raftlock_server::config::Config;
-use raftlock_server::rights::{KeySet, RightsFile};
+use raftlock_server::rights::{AclFile, KeySet};
 
 use crate::commands::serve;
 use crate::output::failure::Failure;
@@ -59,7 +59,7 @@ pub fn execute(args: Args) -> Result<(), Failure> {
         ));
     }
     let cluster_name = Config::new("", "").cluster_name;
-    let file = RightsFile::parse(&text, &cluster_name).map_err(wrong)?;
+    let file = AclFile::parse(&text, &cluster_name).map_err(wrong)?;
     if let [client, right, name @ ..] = &args.may[..] {
         let name = name.first().map_or("", String::as_str);
         let is_allowed = file.check(client, right, name).map_err(Failure::Usage)?;

@@ -129,7 +129,7 @@ async fn serve(config: Config, extra: ExtraConfig, stays: bool) -> Result<(), Fa
     // Before anything else, so that a signal during a long start is not lost.
     let mut stops = Stops::listen()?;
     let mut node = tokio::select! {
-        started = Node::start_with(config, extra, Environment::default()) => started.map_err(|error| cannot_go_on(&error))?,
+        started = Node::start_with(config, extra, Environment::default()) => started.map_err(|error| exit_on_failure(&error))?,
         () = stops.next() => return Ok(()),
     };
     #[cfg(unix)]
@@ -142,7 +142,7 @@ async fn serve(config: Config, extra: ExtraConfig, stays: bool) -> Result<(), Fa
                 // An operator removed this node, so this is no failure. Each later start is one.
                 return within_limit(node.shutdown(), STOP_LIMIT, &mut stops).await;
             }
-            let failure = cannot_go_on(&error);
+            let failure = exit_on_failure(&error);
             // Report why the node failed, even if it does not stop in time.
             let is_asked_to_end = tokio::select! {
                 () = stops.next() => true,
@@ -189,7 +189,7 @@ async fn next_wish(stops: &mut Stops) {
 }
 
 /// Exit code 74 means: do not simply restart this node, because its disk failed or its data may be wrong.
-fn cannot_go_on(error: &NodeError) -> Failure {
+fn exit_on_failure(error: &NodeError) -> Failure {
     let text = chain(error);
     match error {
         NodeError::Store(cause) if is_disk(cause) => Failure::Disk(text),
@@ -237,14 +237,14 @@ mod tests {
     #[test]
     fn only_the_disk_itself_is_74() {
         let source = || Arc::new(std::io::Error::from(std::io::ErrorKind::PermissionDenied));
-        let code = |error| cannot_go_on(&NodeError::Store(error)).exit_code();
+        let code = |error| exit_on_failure(&NodeError::Store(error)).exit_code();
         assert_eq!(code(StoreError::Io { file: "raft.db", doing: "commit", source: source() }), 74);
         assert_eq!(code(StoreError::Access { what: "/x".into(), doing: "making it", source: source() }), 1);
         let full = Arc::new(rusqlite::Error::InvalidQuery);
         assert_eq!(code(StoreError::DiskFull { file: "raft.db", source: full }), 1);
         assert_eq!(code(StoreError::InUse { file: "raft.db" }), 1);
-        assert_eq!(cannot_go_on(&NodeError::Raft("stopped".into())).exit_code(), 1);
-        assert_eq!(cannot_go_on(&NodeError::Identity { what: "boot" }).exit_code(), 74);
-        assert_eq!(cannot_go_on(&NodeError::StaleStorage("rolled back".into())).exit_code(), 74);
+        assert_eq!(exit_on_failure(&NodeError::Raft("stopped".into())).exit_code(), 1);
+        assert_eq!(exit_on_failure(&NodeError::Identity { what: "boot" }).exit_code(), 74);
+        assert_eq!(exit_on_failure(&NodeError::StaleStorage("rolled back".into())).exit_code(), 74);
     }
 }

@@ -151,7 +151,7 @@ async fn a_call_stops_waiting_when_it_loses_the_permission() {
 async fn a_wait_survives_the_rotation_of_an_auth_token() {
     let [old, new] = [(); 2].map(|()| finish(raftlock(["token", "worker"])).exits(0));
     let acl = |principal: &str| format!("{BEFORE}{principal}\nlock = [\"a\"]\n");
-    let file = RightsFile::new(&acl(&old.stderr));
+    let file = AclFile::new(&acl(&old.stderr));
     let nodes = Processes::start_with_tls(1, &[&file.flag()]).await;
     certify(&nodes, "billing");
     let mut billing = RawClient::new(&nodes, 0, "billing").await;

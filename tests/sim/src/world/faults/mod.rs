@@ -42,7 +42,7 @@ enum Undo {
     Thawed(usize),
     Disk(&'static str),
     Room(&'static str),
-    Rights,
+    Acl,
     Start(&'static str),
     Accept(&'static str),
 }
@@ -274,7 +274,7 @@ impl Faults {
             Undo::Room(host) => {
                 lock(&world.low_disks).remove(host);
             }
-            Undo::Rights => world.rights.iter().for_each(|rights| rights.write(None)),
+            Undo::Acl => world.rights.iter().for_each(|rights| rights.write(None)),
             Undo::Start(host) => {
                 world.say(&format!("{host} starts"));
                 self.down.retain(|down| *down != host);
@@ -444,7 +444,7 @@ impl Faults {
                 let Some(rights) = &world.rights else { return false };
                 rights.write(Some(self.rng.usize(0..world.plan.locks)));
                 // The nodes read the file every five seconds.
-                self.later(world, 6_000..15_000, Undo::Rights);
+                self.later(world, 6_000..15_000, Undo::Acl);
                 true
             }
             Kind::NodeStalled => {
@@ -642,7 +642,7 @@ impl Faults {
         let up = lock(&world.nodes).len();
         let all_up = up == world.plan.hosts().len() || world.now() < world.plan.joins_at.unwrap_or_default();
         let whole = self.down.is_empty()
-            && self.undo.iter().all(|(_, undo)| matches!(undo, Undo::Room(_) | Undo::Rights))
+            && self.undo.iter().all(|(_, undo)| matches!(undo, Undo::Room(_) | Undo::Acl))
             && all_up
             && status.commit_index == status.last_log_index
             && voters == world.plan.founders

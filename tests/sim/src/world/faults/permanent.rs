@@ -89,7 +89,7 @@ impl Faults {
             Undo::Disk(host) | Undo::Room(host) | Undo::Start(host) | Undo::Accept(host) => {
                 self.abandoned.contains(host)
             }
-            Undo::Thaw(_) | Undo::Thawed(_) | Undo::Rights => false,
+            Undo::Thaw(_) | Undo::Thawed(_) | Undo::Acl => false,
         }
     }
 

@@ -11,13 +11,17 @@ use tonic::Request;
 
 use crate::args::target::Target;
 use crate::output::failure::Failure;
-use crate::rpc::calls::{self, Attempt, NoAnswer};
+use crate::rpc::calls::{self, Attempt, NoResponse};
 
 /// How long the open connection may take to respond before all endpoints are tried.
 const REUSE_LIMIT: Duration = Duration::from_secs(2);
 
 /// Revokes the hold of a token. `holder` is who had it just before, or empty if that is not known.
-pub async fn ask(request: RevokeRequest, holder: &str, target: &Target) -> Result<RevokeResponse, NoAnswer> {
+pub async fn ask(
+    request: RevokeRequest,
+    holder: &str,
+    target: &Target,
+) -> Result<RevokeResponse, NoResponse> {
     Revoker::new(target).ask(request, holder).await
 }
 
@@ -33,7 +37,7 @@ impl Revoker<'_> {
     }
 
     /// As [`ask`].
-    pub async fn ask(&self, request: RevokeRequest, holder: &str) -> Result<RevokeResponse, NoAnswer> {
+    pub async fn ask(&self, request: RevokeRequest, holder: &str) -> Result<RevokeResponse, NoResponse> {
         let open = self.connection.borrow().clone();
         let is_repeat = Cell::new(open.is_some());
         if let Some(mut client) = open {
@@ -42,7 +46,7 @@ impl Revoker<'_> {
             match timeout(REUSE_LIMIT, client.revoke(attempt)).await {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
                 Ok(Err(status)) if !matches!(calls::failed(status.clone()), Failure::NoLeader(_)) => {
-                    return Err(NoAnswer::Refused(status));
+                    return Err(NoResponse::Refused(status));
                 }
                 Ok(Err(_)) | Err(_) => drop(self.connection.take()),
             }

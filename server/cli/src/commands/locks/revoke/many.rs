@@ -15,7 +15,7 @@ use crate::args::target::Target;
 use crate::commands::locks::{get, list};
 use crate::output::failure::Failure;
 use crate::output::print;
-use crate::rpc::calls::NoAnswer;
+use crate::rpc::calls::NoResponse;
 
 /// How many are revoked at a time.
 const AT_A_TIME: usize = 64;
@@ -159,7 +159,7 @@ async fn revoke_all(
         while let Some((hold, answer)) = answers.next().await {
             match answer {
                 Some(Ok(answer)) => counts.add(answer.success.then_some(answer.ends_in_ms)),
-                Some(Err(NoAnswer::Refused(status)))
+                Some(Err(NoResponse::Refused(status)))
                     if status
                         .get_details_error_info()
                         .is_some_and(|info| info.reason == reason::LIMIT_REACHED) =>
