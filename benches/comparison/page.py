@@ -1,4 +1,4 @@
-"""The comparison in RESULTS.md, which `benches/results` writes."""
+"""The comparison in RESULTS.md, which `workloads.py` writes."""
 
 from collections.abc import Iterable, Sequence
 
