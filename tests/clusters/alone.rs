@@ -1,4 +1,5 @@
-//! Servers that ran alone, each as a cluster of its own, and that later find each other at their seeds.
+//! Split brain: servers that each ran as a single-server cluster later discover each other through their seeds. A server that
+//! starts and finds another cluster yields to it, which means that it does not serve clients.
 
 use std::io;
 use std::ops::{Deref, DerefMut};
@@ -19,10 +20,10 @@ use tokio::time::Instant;
 
 use crate::raw::lock;
 
-/// Of the unary locks in these tests.
+/// The TTL of the unary locks in these tests.
 const TTL: Duration = Duration::from_secs(3);
 
-/// Servers whose seeds are all of them.
+/// A group of servers, each of which has the whole group as its seeds.
 struct Hosts {
     cluster: TestCluster,
     _dir: tempfile::TempDir,
@@ -61,7 +62,7 @@ impl Hosts {
         Hosts { cluster, _dir: dir, _ports: ports }
     }
 
-    /// Runs a server without seeds, and grants so many locks there.
+    /// Runs a server as a single-server cluster, acquires and releases `locks` locks to lengthen its log, and stops it.
     async fn ran_alone(&mut self, at: usize, locks: usize) {
         let config = Config { seeds: Vec::new(), ..self.configs[at].clone() };
         let mut alone = TestCluster::launch(config).await;
@@ -103,7 +104,7 @@ impl Hosts {
         .await;
     }
 
-    /// Waits until one server serves, and all others say that they give way to it.
+    /// Waits until one server is ready and all others report that they yield to it. Returns its index.
     async fn one_serves(&self) -> usize {
         let first = eventually("one serves", async || self.serving().first().copied()).await;
 
@@ -119,7 +120,7 @@ impl Hosts {
         first
     }
 
-    /// What the log says: the servers that gave way lose their data, and join.
+    /// Follows the recovery steps that the servers log: wipes every server except `first`, so that they join its cluster.
     async fn do_what_they_say(&mut self, first: usize) {
         for at in (0..self.nodes.len()).filter(|at| *at != first) {
             self.stop(at).await;
@@ -153,7 +154,7 @@ async fn of_two_servers_that_ran_alone_the_one_with_the_longer_log_serves() {
     }
     assert_eq!(hosts.one_serves().await, 1);
     hosts.do_what_they_say(1).await;
-    // Two clusters would both grant it.
+    // If there were still two clusters, both would grant the lock.
     let locks = async |at: usize| {
         let client = Client::connect(&hosts.configs[at].listen).await.expect("it serves");
         (client.lock("job").try_acquire().await.expect("an answer"), client)
@@ -179,8 +180,8 @@ async fn of_three_copies_of_one_server_one_serves() {
     hosts.end().await;
 }
 
-/// n1 serves, and n2 has given way. n2 has the data of an older version, in which `cron` holds the lock `nightly`. Returns the fencing
-/// token of the newest grant at n1, which is above all tokens of n2.
+/// Sets up a split brain in which n1 serves and n2 has yielded. n2 is on state machine version 2, and in its data `cron` holds
+/// the lock `nightly`. Also returns n1's latest fencing token, which is higher than all of n2's.
 async fn split_brain() -> (Hosts, u64) {
     let mut hosts = Hosts::new(2).await;
     let config = Config { seeds: Vec::new(), ..hosts.configs[1].clone() };
@@ -203,10 +204,10 @@ async fn split_brain() -> (Hosts, u64) {
     (hosts, token)
 }
 
-/// Restarts n2 with `--grant-after`, and checks its takeover. Returns its first fencing token.
+/// Checks that n2 serves again only after a restart with `--grant-after`. Returns its first fencing token after that takeover.
 async fn takes_over(hosts: &mut Hosts) -> u64 {
     hosts.says(1, "with --grant-after").await;
-    // Neither a restart nor the loss of the other cluster erases the record.
+    // n2 remembers that it yielded, even after a restart and the loss of the other cluster.
     hosts.stop(1).await;
     hosts.restart(1).await;
     hosts.says(1, "with --grant-after").await;
@@ -242,7 +243,7 @@ async fn after_the_other_server_was_emptied_a_takeover_waits_for_its_leases_and_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_the_other_seed_was_removed_a_takeover_waits_too_and_later_restarts_do_not() {
     let (mut hosts, _) = split_brain().await;
-    // The power fails, and one host is up before the other: clients may hold locks there.
+    // After a power failure, n2 starts before n1. It must still yield, because clients may hold locks granted by n1.
     hosts.stop(0).await;
     hosts.stop(1).await;
     hosts.restart(1).await;
@@ -272,7 +273,7 @@ async fn a_server_that_is_alone_serves_whatever_its_seeds_do() {
     hosts.configs[stranger].seeds.clear();
     hosts.restart(stranger).await;
     hosts.node(stranger).ready().await;
-    // It takes connections, reads, and answers nothing.
+    // This seed accepts connections and reads requests, but never responds.
     let silent = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let silent_address = silent.local_addr().expect("it is bound").to_string();
     tokio::spawn(async move {
@@ -295,7 +296,8 @@ async fn a_server_that_is_alone_serves_whatever_its_seeds_do() {
         took
     };
     for seeds in answered {
-        // A server that waits for a silent seed always takes 4 s, and one that does not can still be delayed.
+        // Waiting for a silent seed always takes 4 s, so one faster start proves that the server does not wait. The test retries,
+        // because a busy machine can delay any start.
         let is_prompt = async || (start_with(&seeds).await < Duration::from_secs(4)).then_some(());
         eventually("it does not wait for seeds that have responded", is_prompt).await;
     }
@@ -305,7 +307,7 @@ async fn a_server_that_is_alone_serves_whatever_its_seeds_do() {
     hosts.end().await;
 }
 
-/// A resolver that responds to no lookup before this time. It resolves `seed.test` to the loopback address.
+/// A resolver that delays all lookups until the given time. It resolves `seed.test` to the loopback address.
 #[derive(Debug)]
 struct SlowResolver(Instant);
 

@@ -1,4 +1,4 @@
-//! Bad input: each wrong request gets its answer, and the node continues to serve.
+//! Invalid requests and exceeded limits: each gets the documented error, and the server continues to serve.
 
 use std::time::Duration;
 
@@ -104,7 +104,7 @@ async fn text_that_is_not_utf8() {
         .expect("it listens");
     let mut grpc = tonic::client::Grpc::new(channel);
     grpc.ready().await.expect("connected");
-    // Field 1 with two bytes that are not UTF-8, then with a lone surrogate, then bytes that are no field.
+    // Three payloads: field 1 with invalid UTF-8, field 1 with a lone surrogate, and bytes that are not protobuf at all.
     for bytes in [&[0x0a, 0x02, 0xff, 0xfe][..], &[0x0a, 0x03, 0xed, 0xa0, 0x80][..], &[0xff; 7][..]] {
         let path = "/raftlock.v1.RaftLock/Lock".parse().expect("a path");
         let sent: Result<tonic::Response<Vec<u8>>, Status> =
@@ -227,7 +227,7 @@ async fn an_unknown_session_is_lost() {
         Event::Lost(lost) => assert_eq!((lost.key, lost.reason()), (3, session_lost::Reason::Expired)),
         other => panic!("{other:?}"),
     }
-    // An existing session with a wrong secret gets the same answer.
+    // Resuming an existing session with the wrong secret gets the same response.
     let session = stream.session().await;
     let mut thief = Stream::open(&cluster, 0).await;
     thief
@@ -406,7 +406,7 @@ async fn the_queue_of_proposals_is_full() {
     let session = stream.session().await;
     let peers: Vec<String> = cluster.configs.iter().map(|config| config.peer_listen.clone()).collect();
     cluster.switchboard.isolate(&peers[leader], &peers);
-    // Nothing is committed any more, so commands are queued. If a message exceeds the queue, the leader refuses all of it.
+    // The partitioned leader cannot commit, so commands pile up in its queue. A message that does not fit is rejected as a whole.
     let mut ticket = 0;
     let busy = async {
         loop {
@@ -480,7 +480,7 @@ async fn without_a_quorum_nothing_is_claimed() {
         [Code::DeadlineExceeded, Code::Unavailable, Code::Cancelled].contains(&status.code()),
         "{status:?}"
     );
-    // A follower soon notices that it can reach no other node.
+    // A follower soon notices that it cannot reach any other server.
     let status = eventually("the follower says so", async || {
         let status = cluster.client(follower).await.lock(good("k2")).await.expect_err("no leader");
         (status.code() == Code::Unavailable).then_some(status)
@@ -513,7 +513,7 @@ async fn a_node_that_has_no_cluster_yet_is_not_serving() {
     cluster.end().await;
 }
 
-/// `prost` computes the length, so that the request is just below the limit.
+/// The message is filled with operations until its encoded length is just below 64 KiB.
 #[tokio::test]
 async fn a_message_just_below_the_bound_is_taken() {
     let cluster = one_node().await;

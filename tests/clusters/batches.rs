@@ -1,4 +1,5 @@
-//! What makes unary clients fast: `Batch`, and handovers and renewals that share a commit.
+//! Throughput optimizations for unary clients: the `Batch` call, and lock handovers and renewals that share a commit. A command
+//! "lingers" when the leader delays it briefly so that it can share a commit with later ones.
 
 use std::time::Duration;
 
@@ -157,7 +158,7 @@ async fn waits_in_a_forwarded_batch_keep_their_places_when_the_leader_changes() 
 async fn a_handover_takes_one_commit_and_grants_the_full_ttl() {
     let cluster = TestCluster::start(1).await;
     let (mut client, mut round) = (cluster.client(0).await, 0);
-    // A tick adds a commit now and then.
+    // The leader's periodic tick occasionally adds a commit, so the measurement is retried.
     eventually("a handover takes one commit", async || {
         round += 1;
         let name = format!("k-{round}");
@@ -182,7 +183,7 @@ async fn an_acquire_that_joins_a_long_queue_waits_for_other_commands() {
     let cluster = TestCluster::start(1).await;
     let (mut client, mut number) = (cluster.client(0).await, 0);
     client.lock(lock("k", "ann")).await.expect("a response");
-    // A tick can take a lingering command along, and so does the renewal that ends the previous poll.
+    // The measurement is retried, because a periodic tick or the renewal that ends the previous poll can cut the lingering short.
     eventually("one of the later waiters lingers", async || {
         number += 1;
         let before = counters(&cluster).await.queued_us;
@@ -247,7 +248,7 @@ async fn a_routine_renewal_waits_for_others_and_an_early_one_does_not() {
         assert!(client.renew(renew("k", "ann")).await.expect("a response").into_inner().success);
         Duration::from_micros(counters(&cluster).await.queued_us - before)
     };
-    // A tick can take a lingering renewal along, and a busy machine can delay any.
+    // Both measurements are retried: a periodic tick can cut the lingering short, and a busy machine can delay any renewal.
     eventually("an early one is proposed immediately", async || {
         (queued(&mut client).await < TTL / 1_000).then_some(())
     })
@@ -311,7 +312,8 @@ async fn a_periodic_run_counts_from_its_start_when_the_leader_queues_it_again() 
     until_queue_has(&client, "job", 1).await;
     let waiting_ms = async || get(&client, "job").await.waiters.first().map(|waiter| waiter.waiting_ms);
     eventually("the run has waited", async || waiting_ms().await.filter(|ms| *ms >= 2_000)).await;
-    // A retry takes over the wait and times out, which ends the wait. The first call is still open, and queues again.
+    // A retry takes over the queue position and times out, which removes the waiter. The first call is still open, so the leader
+    // queues it again.
     let mut retry = tonic::Request::new(run("host"));
     retry.set_timeout(Duration::from_secs(1));
     client.clone().lock(retry).await.expect_err("it times out");

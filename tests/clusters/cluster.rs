@@ -1,5 +1,5 @@
-//! Three nodes in one process: every node answers, nothing acknowledged is lost, and a follower that is far behind catches up
-//! through a snapshot.
+//! The basics of a three-server cluster: every server accepts requests, acknowledged locks survive crashes, nothing is served
+//! without a quorum, and a lagging follower catches up from a snapshot.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -114,7 +114,7 @@ async fn a_follower_far_behind_is_caught_up_by_a_snapshot() {
     cluster.stop(down).await;
     let leader = cluster.leader().await;
     let mut client = cluster.client(leader).await;
-    // Continue until all nodes have purged the log that the follower needs.
+    // Acquire locks until the leader has purged the log entries that the follower needs.
     let mut count = 0;
     let purged = eventually("the log is purged", async || {
         for _ in 0..50 {
@@ -173,7 +173,7 @@ async fn a_node_that_is_up_alone_serves_nothing_not_even_reads() {
     })
     .await;
     assert!(granted.success);
-    // All nodes crash. The former leader restarts alone: it has the newest log and vote.
+    // All servers crash. Only the former leader restarts, which has the newest log and vote.
     let alone = cluster.leader().await;
     for at in 0..3 {
         cluster.kill(at).await;
@@ -181,7 +181,7 @@ async fn a_node_that_is_up_alone_serves_nothing_not_even_reads() {
     cluster.restart(alone).await;
     let mut client = cluster.client(alone).await;
     let watched = tokio::time::Instant::now();
-    // Three of the longest election timeouts, and a little more.
+    // Two seconds is a little more than three times the maximum election timeout.
     while watched.elapsed() < Duration::from_secs(2) {
         let read = client.get_lock(GetLockRequest { resource_id: "k".into(), ..Default::default() }).await;
         assert_eq!(read.expect_err("no quorum").code(), Code::Unavailable);
@@ -193,7 +193,7 @@ async fn a_node_that_is_up_alone_serves_nothing_not_even_reads() {
         assert!(!status.ready && status.leader_name.is_empty(), "{status:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    // With a second node everything is available again.
+    // A second server restores the quorum.
     cluster.restart((alone + 1) % 3).await;
     let token = eventually("two serve", async || {
         let view = client
@@ -230,9 +230,9 @@ async fn a_clock_that_runs_away_is_seen_by_the_others() {
     let cluster = TestCluster::start_on(3, |_| {}, wrong).await;
     let leader = cluster.leader().await;
     assert!(cluster.client(leader).await.lock(lock("k", "a")).await.expect("granted").into_inner().success);
-    // Cluster time only matters while a session is open. If the node with the wrong clock is the leader, the others see cluster
-    // time run ahead. If it is a follower, it sees cluster time lag, and the others see no difference. The nodes compare every
-    // few seconds, so a busy machine, on which time really lags, only delays the result.
+    // Cluster time only matters while a session is open, hence the lock above. If the server with the fast clock is the leader,
+    // the others see cluster time run ahead. If it is a follower, it sees cluster time lag, and the others see no difference. The
+    // servers compare clocks every few seconds, so a busy machine, on which cluster time really lags, only delays the result.
     eventually("all have compared, and said so", async || {
         let leads = |at| cluster.status(at).node.is_some_and(|node| node.role == "leader");
         let wrong_leads = leads(0);

@@ -1,4 +1,5 @@
-//! What the lock table does is counted once for the whole cluster, although every node does it. So are elections.
+//! Counter metrics. Grants, waits and session ends are counted once per cluster, although every server applies them. Elections
+//! are counted too, but leadership transfers are not.
 
 use raftlock_harness::cluster::{TestCluster, eventually};
 use raftlock_harness::http::get;
@@ -35,7 +36,8 @@ async fn counts(cluster: &TestCluster, at: usize) -> [u64; ROUND.len()] {
     ROUND.map(|(name, _)| value(&page, name).unwrap_or_else(|| panic!("no {name}: {page}")))
 }
 
-/// Waits until the sums over all nodes are those of so many rounds. A count too many never goes away.
+/// Waits until the counters, summed over all servers, match `rounds` rounds. Fails immediately if a sum is too high, because
+/// counters never decrease.
 async fn are_of(cluster: &TestCluster, rounds: u64) {
     let expected = ROUND.map(|(_, count)| count * rounds);
     eventually(&format!("{expected:?}"), async || {
@@ -55,7 +57,8 @@ async fn somebody_waits(cluster: &TestCluster) {
     eventually("one waits", async || (cluster.status(leader).waiters == 1).then_some(())).await;
 }
 
-/// Two grants, and one wait that ends in each way. All through one node.
+/// Causes two grants and four waits through one server. One wait is granted, one times out, one is canceled, and one expires with
+/// its session.
 async fn round(cluster: &TestCluster, at: usize) {
     let mut client = cluster.client(at).await;
     let unlock = |owner: &str| UnlockRequest {
@@ -111,7 +114,7 @@ async fn start() -> TestCluster {
     TestCluster::start_with(3, with_port).await
 }
 
-/// Transfers the leadership from one node to another.
+/// Transfers leadership from one server to another.
 async fn transfer(cluster: &TestCluster, from: usize, to: usize) {
     let name = cluster.configs[to].node_name.clone();
     let transfer = ChangeMembersRequest { change: Some(Change::TransferLeader(name)), force: false };
@@ -127,7 +130,7 @@ async fn grants_waits_and_ended_sessions_are_counted_once() {
     round(&cluster, follower).await;
     are_of(&cluster, 1).await;
     assert_eq!(counts(&cluster, follower).await, [0; ROUND.len()]);
-    // Calls are counted where the client is connected, not once more where they are executed.
+    // A call is counted by the server that the client is connected to, and not again by the leader that executes it.
     for (at, answered, left) in [(follower, 3, 1), (leader, 0, 0)] {
         let page = page(&cluster, at).await;
         let count = |code| value(&page, &format!("raftlock_calls_total{{method=\"Lock\",code=\"{code}\"}}"));
@@ -138,7 +141,7 @@ async fn grants_waits_and_ended_sessions_are_counted_once() {
     round(&cluster, leader).await;
     are_of(&cluster, 2).await;
 
-    // It applies its own old batches again.
+    // After a restart, the former leader replays the batches that it proposed, and must not count them again.
     cluster.kill(leader).await;
     cluster.restart(leader).await;
     eventually("it has the whole log", async || {
@@ -149,7 +152,7 @@ async fn grants_waits_and_ended_sessions_are_counted_once() {
     cluster.end().await;
 }
 
-/// An alert counts elections, and must not come because an operator has changed the leader.
+/// An alert is based on the number of elections. It must not fire when an operator transfers leadership.
 #[tokio::test]
 async fn an_election_counts_when_a_leader_is_lost_and_not_when_it_hands_over() {
     let mut cluster = start().await;

@@ -1,4 +1,4 @@
-//! Many requests at once through a follower: locks of one session, and calls that wait.
+//! Behavior at scale: a session with thousands of locks, thousands of waiting calls on a follower, and very large read responses.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use tonic::Code;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn a_session_with_many_locks_resumes_through_a_follower() {
-    // The answer has ten parts. The leader sends at most eight more than the client has read.
+    // The response to the resume takes ten messages. That exercises flow control: the leader sends at most eight unread messages.
     const LOCKS: u64 = 10_000;
     const A_MESSAGE: u64 = 1_000;
     let cluster = TestCluster::start(3).await;
@@ -21,7 +21,7 @@ async fn a_session_with_many_locks_resumes_through_a_follower() {
     let session = stream.session().await;
     for first in (1..=LOCKS).step_by(A_MESSAGE as usize) {
         let mut missing: BTreeSet<u64> = (first..first + A_MESSAGE).collect();
-        // A leader whose commits are slow rejects some, and the client sends those again.
+        // A leader whose commits are slow rejects some acquires, and the client retries those.
         eventually("all are granted", async || {
             stream.say(missing.iter().map(|ticket| acquire(session, *ticket, format!("n{ticket}")))).await;
             for _ in 0..missing.len() {
@@ -41,7 +41,7 @@ async fn a_session_with_many_locks_resumes_through_a_follower() {
     let held = again.resume(session).await;
     assert!(held.iter().map(|held| held.ticket).eq(1..=LOCKS), "{} tickets", held.len());
 
-    // Each resume takes the leader longer the larger the session is. Of those that arrive together, it answers only one.
+    // Resuming a large session is expensive, so if several resumes arrive together, the leader responds only to the last.
     const TOGETHER: u64 = 1_000;
     let secret = || vec![7; 16].into();
     let resume = |key| {
@@ -55,14 +55,14 @@ async fn a_session_with_many_locks_resumes_through_a_follower() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn calls_that_wait_leave_room_for_others_on_the_way_to_the_leader() {
-    // A follower lets at most 3,072 calls wait at the leader.
+    // A follower forwards at most 3,072 concurrent waiting calls to the leader.
     const WAITS: usize = 3_072;
     const TOO_MANY: usize = 20;
     let cluster = TestCluster::start(3).await;
     let follower = cluster.follower().await;
     let mut client = cluster.client(follower).await;
     assert!(client.lock(lock("busy", "a")).await.expect("granted").into_inner().success);
-    // On a busy machine the follower may give up its connection to the leader meanwhile, which ends all waiting calls.
+    // On a busy machine the follower may drop its connection to the leader, which fails all waiting calls. The test then retries.
     let mut tries = 0;
     let waits = loop {
         tries += 1;
@@ -87,7 +87,8 @@ async fn calls_that_wait_leave_room_for_others_on_the_way_to_the_leader() {
         waits.iter().for_each(|wait| wait.abort());
         cluster.ready().await;
     };
-    // Calls and sessions that do not wait still succeed. So many waits can delay heartbeats until there is an election.
+    // Calls and sessions that do not wait still succeed. The call is retried, because this load can delay heartbeats enough to
+    // cause an election.
     let granted =
         eventually("a call that does not wait succeeds", async || client.lock(lock("free", "a")).await.ok());
     assert!(granted.await.into_inner().success);
@@ -95,7 +96,7 @@ async fn calls_that_wait_leave_room_for_others_on_the_way_to_the_leader() {
     let session = stream.session().await;
     stream.say([acquire(session, 1, "s".into())]).await;
     stream.granted(1).await;
-    // When a waiting call is cancelled, another one can take its place.
+    // Canceling a waiting call frees its slot for another.
     waits.iter().for_each(|wait| wait.abort());
     let request = LockRequest { wait_ms: 1, ..lock("busy", "late") };
     eventually("a wait finds a place", async || {
@@ -106,8 +107,8 @@ async fn calls_that_wait_leave_room_for_others_on_the_way_to_the_leader() {
     cluster.end().await;
 }
 
-/// A lock whose holders have a megabyte of metadata, and locks with long names. A client with gRPC's default message limit can
-/// read both, and so can the SDK.
+/// Reads a lock whose holders have a megabyte of metadata, and lists many locks with long names. Neither may exceed the client's
+/// message size limit.
 #[tokio::test]
 async fn whatever_was_locked_can_be_read() {
     const HOLDERS: usize = 300;
@@ -115,7 +116,7 @@ async fn whatever_was_locked_can_be_read() {
     let cluster = TestCluster::start(1).await;
     let client = cluster.client(0).await;
     let take = async |request: LockRequest| {
-        // Longer than a slow disk needs for all of them.
+        // The TTL is long enough that no lock expires during the test, even on a slow disk.
         let request = LockRequest { ttl_seconds: 600, ..request };
         assert!(client.clone().lock(request).await.expect("answered").into_inner().success);
     };

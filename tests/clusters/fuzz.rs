@@ -1,5 +1,5 @@
-//! Damaged and forged requests for every method of a real node: each gets a documented answer, and the node continues to serve.
-//! (`tests/sim/run fuzz` tests the decoders.)
+//! Sends mutated and forged requests to the gRPC methods of a real server. Each must get a documented status code, and the server
+//! must continue to serve. (`tests/sim/run fuzz` tests the decoders.)
 
 use std::time::Duration;
 
@@ -15,11 +15,11 @@ use tonic::client::Grpc;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-/// Changed requests for each method. Each takes a fraction of a millisecond, or as long as a commit.
+/// The number of mutated requests per method. Each takes between a fraction of a millisecond and the duration of a commit.
 const INPUTS: usize = 300;
 
-/// The status codes that a node may return for any request. INTERNAL and UNKNOWN would be bugs of the server. A waiting call
-/// may end with its deadline.
+/// The status codes that a server may return for any request. INTERNAL and UNKNOWN would be server bugs. A waiting call may
+/// exceed its deadline.
 const ANSWERS: [Code; 9] = [
     Code::Ok,
     Code::InvalidArgument,
@@ -71,7 +71,7 @@ async fn connected(address: &str) -> Grpc<Channel> {
     grpc
 }
 
-/// Sends changed requests to a method. Returns how many of them were refused as malformed.
+/// Sends mutations of the `valid` requests to a method. Returns how many were rejected as malformed.
 async fn barrage(grpc: &mut Grpc<Channel>, rng: &mut fastrand::Rng, path: &str, valid: &[Vec<u8>]) -> usize {
     let mut refused = 0;
     for _ in 0..INPUTS {
@@ -87,7 +87,7 @@ async fn barrage(grpc: &mut Grpc<Channel>, rng: &mut fastrand::Rng, path: &str, 
     refused
 }
 
-/// Sends one request with these bytes. A request that waits ends with its deadline.
+/// Sends `bytes` as a unary request. The short deadline limits requests that wait for a lock.
 async fn ask(grpc: &mut Grpc<Channel>, path: &str, bytes: Vec<u8>) -> Code {
     let mut request = Request::new(bytes);
     request.set_timeout(Duration::from_millis(500));
@@ -168,8 +168,8 @@ async fn changed_messages_on_a_session_stream_end_it_or_are_answered() {
     cluster.end().await;
 }
 
-/// The messages that any peer may send: discovery, which needs no envelope, and pings. Then messages about the log from another
-/// cluster. (A member that lies about the log controls the cluster.)
+/// First fuzzes the messages that any peer may send: pings, and discovery, which needs no envelope (the sender's identity). Then
+/// fuzzes Raft messages from another cluster. Raft messages from members are out of scope, because Raft trusts its members.
 #[tokio::test]
 async fn changed_messages_of_peers_do_no_harm() {
     let cluster = TestCluster::start(1).await;
@@ -204,7 +204,7 @@ async fn changed_messages_of_peers_do_no_harm() {
         let path = format!("/raftlock.peer.v1.Peer/{method}");
         assert_eq!(say(&mut grpc, &path, message.clone()).await, Code::PermissionDenied, "{method}");
     }
-    // A client's call on this port needs the envelope of a member.
+    // On the peer port, a client call is accepted only if a member forwards it with its envelope.
     let unknown = ask(&mut grpc, "/raftlock.v1.RaftLock/Lock", lock("k", "c").encode_to_vec()).await;
     assert_eq!(unknown, Code::InvalidArgument);
     for (path, valid) in streamed_messages(&foreign) {

@@ -1,5 +1,5 @@
-//! Guards with a real cluster: an application that blocks its thread, futures dropped at critical moments, and a program that
-//! exits without a release.
+//! The SDK's `LockGuard` against a real cluster: an application that blocks its thread, futures dropped at critical moments, and
+//! a process that exits right after dropping its guard.
 
 use std::time::{Duration, Instant};
 
@@ -51,7 +51,7 @@ async fn an_acquire_that_is_dropped_leaves_neither_waiter_nor_holder() {
     let cluster = TestCluster::start(3).await;
     let (holder, hasty) = (client(&cluster, "holder").await, client(&cluster, "hasty").await);
     let guard = holder.lock("k").await.expect("granted");
-    // Dropped while queued.
+    // The future is dropped while it is queued.
     let queued = tokio::spawn({
         let hasty = hasty.clone();
         async move { hasty.lock("k").await }
@@ -96,7 +96,7 @@ fn child_drops_its_guard_and_ends() {
         println!("it had the lock");
         match ends_by.as_str() {
             "close" => client.close().await,
-            "exit" => std::process::exit(0), // the client is still there
+            "exit" => std::process::exit(0), // exits without dropping the client
             _ => {}
         }
     });
@@ -136,7 +136,7 @@ async fn guards_of_every_kind_against_a_real_cluster() {
         (a.lock("p").permits(2, 3).await.expect("2 of 3"), b.lock("p").permits(1, 3).await.expect("1 of 3"));
     assert!(b.lock("p").permits(1, 3).try_acquire().await.expect("an answer").is_none());
     drop(both);
-    // Several locks at once: all or none.
+    // Acquiring several locks is all or nothing.
     let held = b.lock("y").await.expect("granted");
     assert!(a.lock_all(["x", "y"]).try_acquire().await.expect("an answer").is_none());
     assert!(a.get("x").await.expect("read").is_free(), "nothing of it was taken");
@@ -164,7 +164,7 @@ async fn a_lock_delay_lies_between_a_loss_and_the_next_grant() {
         (0..3).filter(|at| *at != cut_off).map(|at| cluster.configs[at].listen.clone()).collect();
     let next = Client::connect(others.join(",")).await.expect("they answer");
 
-    // No test outlasts this delay, which must not follow a release.
+    // The lock delay must not apply after a normal release. If it did, a delay this long would make the test time out.
     let guard = first.lock("k").lock_delay(PATIENCE).await.expect("granted");
     let granted = async || {
         let guard = soon("the next grant", next.lock("k").acquire()).await.expect("granted");

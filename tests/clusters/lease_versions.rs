@@ -1,4 +1,5 @@
-//! A delayed unary `Renew` cannot shorten a lease that was confirmed since. Before rules 3, the new fields have no effect.
+//! Lease versions keep a delayed unary `Renew` from shortening a lease that a later one has confirmed. Before state machine
+//! version 3, `lease_version` and `at_least_ms` have no effect.
 
 use lock_table::RULES_NEWEST;
 use raftlock_harness::cluster::TestCluster;

@@ -1,5 +1,5 @@
-//! Callers that disconnect while they wait for a lock leave no waiter behind. (For operators that disconnect see
-//! `src/world/operator.rs`.)
+//! How a waiting unary `Lock` call ends: the caller disconnects, the server shuts down, or the lock is granted. (For admin calls
+//! whose caller disconnects, see `tests/sim/src/world/operator.rs`.)
 
 use raftlock_harness::cluster::{TestCluster, eventually};
 use raftlock_harness::http::metric;
@@ -29,13 +29,14 @@ async fn who_hangs_up_while_waiting_leaves_no_wait_behind_on_any_node() {
         waiting.abort();
         eventually("it does not wait any more", waiters(0)).await;
     }
-    // If a node only stopped renewing a waiting call, the wait would expire after ten seconds.
+    // The waits were canceled explicitly. If the server had merely stopped renewing them, they would have expired after ten
+    // seconds.
     let port = cluster.node(leader).http_address().expect("it has the port");
     assert_eq!(metric(port, "raftlock_session_ends_total{cause=\"expired\"}").await, 0);
     cluster.end().await;
 }
 
-/// The caller is told to repeat the call, and does not find its connection cut.
+/// The caller gets a retryable error instead of a broken connection.
 #[tokio::test]
 async fn who_waits_at_a_node_that_stops_gets_an_answer() {
     let mut cluster = TestCluster::start(1).await;
@@ -49,7 +50,7 @@ async fn who_waits_at_a_node_that_stops_gets_an_answer() {
     assert_eq!(reason(&refused), "NOT_SERVING");
 }
 
-/// The caller gets its full lease, although the table first gives a waiter a short one.
+/// The caller gets its full TTL, although the lock table initially grants a waiter only a short lease.
 #[tokio::test]
 async fn who_stays_is_granted_what_it_asked_for() {
     let cluster = TestCluster::start(3).await;

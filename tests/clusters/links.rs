@@ -1,5 +1,5 @@
-//! Faulty links: silent in one direction, or cut and restored. Nothing acknowledged is lost, no leader is deposed because of
-//! them, and a node that was cut off recovers by itself.
+//! Faulty links between servers: packet loss in one direction, and a temporary partition. Nothing acknowledged is lost, the
+//! leader stays the same, and the affected follower catches up automatically.
 
 use std::time::Duration;
 

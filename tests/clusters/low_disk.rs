@@ -1,5 +1,5 @@
-//! A disk with too little free space: the node refuses new locks with a specific error, still serves existing ones, and the
-//! leadership moves to a node with enough space.
+//! Low disk space: the server rejects new locks with `DISK_LOW` but still serves existing ones, and leadership moves to a server
+//! with enough space.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +17,7 @@ use crate::raw::{Stream, acquire};
 
 const GIB: u64 = 1 << 30;
 
-/// The free space that each node's disk reports.
+/// Fake disks: the free space that each server sees.
 #[derive(Clone, Debug)]
 pub struct Disks(Arc<Vec<AtomicU64>>);
 
@@ -70,7 +70,7 @@ async fn a_low_disk_refuses_what_is_new_and_serves_what_is_held() {
     let ballast = cluster.configs[0].data_dir.join("ballast");
     assert!(ballast.exists());
 
-    disks.set(0, 20 << 20); // below the critical mark
+    disks.set(0, 20 << 20); // below the critical threshold
     let mut count = 0;
     let refused = eventually("a new lock is refused", async || {
         count += 1;
@@ -81,7 +81,7 @@ async fn a_low_disk_refuses_what_is_new_and_serves_what_is_held() {
     let status = cluster.status(0);
     assert!(status.disk_low && status.ready, "{status:?}");
     assert_eq!(status.disk_free_bytes, 20 << 20);
-    // The same on a session stream: for an acquire in an open session, and for a new session.
+    // Session streams are rejected too, both for an acquire in an open session and for a new session.
     let error = sdk.lock("new").wait(Duration::from_secs(5)).await.expect_err("refused");
     assert!(format!("{error:?}").contains("DISK_LOW"), "{error:?}");
     let other = Client::connect(&cluster.endpoints()).await.expect("connecting opens no session");
@@ -89,16 +89,16 @@ async fn a_low_disk_refuses_what_is_new_and_serves_what_is_held() {
     assert!(format!("{error:?}").contains("DISK_LOW"), "{error:?}");
     eventually("the ballast makes room", async || (!ballast.exists()).then_some(())).await;
 
-    // Whoever repeats a request finds the lock of the first one, and is not refused: it would forget the lock.
+    // A retry gets the grant of the original request. If it were rejected, the client would hold the lock without knowing it.
     let again = client.lock(lock("old", "a")).await.expect("a repeat").into_inner();
     assert!(again.success && again.message.contains("already held"), "{again:?}");
     assert_eq!(stream.session().await, session, "the answer to the open may have been lost");
     stream.say([acquire(session, 1, "first".into())]).await;
     assert_eq!(stream.granted(1).await, token);
 
-    // New metadata take room too.
+    // Metadata updates need disk space too.
     assert!(held.annotate([("step", "2")]).await.is_err());
-    // Existing locks are renewed and released.
+    // Existing locks can still be renewed and released.
     let renew = RenewRequest {
         resource_id: "old".into(),
         client_id: "a".into(),
@@ -111,7 +111,7 @@ async fn a_low_disk_refuses_what_is_new_and_serves_what_is_held() {
     assert!(client.unlock(unlock).await.expect("released").into_inner().success);
     sdk.close().await;
 
-    // Slightly more free space is not enough, but clearly more is.
+    // The check has hysteresis: the server recovers only when free space is well above the threshold.
     let low = 33 << 20;
     disks.set(0, low + low / 2 + (64 << 20));
     eventually("the disk was asked", async || (cluster.status(0).disk_free_bytes > low).then_some(())).await;
@@ -141,8 +141,8 @@ async fn a_leader_with_a_low_disk_hands_over_and_does_not_come_back() {
     .await;
     assert!(granted.success, "through the node with the low disk, by the leader that has room");
 
-    // The leader crashes. Of the other two nodes, the one with free space becomes the leader. If that takes longer than an
-    // election timeout, as on a busy machine, the other one leads briefly and transfers the leadership.
+    // The leader crashes. Of the two remaining servers, the one with free space becomes the leader. If that takes longer than an
+    // election timeout, as on a busy machine, the server with the low disk is elected first and then transfers leadership.
     let third = (0..3).find(|at| *at != first && *at != second).expect("there are three");
     cluster.kill(second).await;
     eventually("the one with room leads", async || {
@@ -151,7 +151,7 @@ async fn a_leader_with_a_low_disk_hands_over_and_does_not_come_back() {
     })
     .await;
 
-    // No node has enough space: all still serve, but refuse new locks.
+    // When all servers are low on space, the cluster still elects a leader and serves existing locks.
     disks.set(third, 1 << 20);
     eventually("both are low", async || cluster.status(third).disk_low.then_some(())).await;
     cluster.restart(second).await;

@@ -1,4 +1,4 @@
-//! Clusters of three and more nodes in this process, each node with its own ports and disk, and clients of every kind.
+//! Integration tests for in-process clusters over real TCP. Each server has its own ports and data directory.
 
 use raftlock_harness::raw;
 

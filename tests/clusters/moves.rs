@@ -1,4 +1,4 @@
-//! Nodes that restart at another address. The cluster knows them by their data directory, not by their address.
+//! Servers that restart at a different address. The cluster identifies a server by its data directory, not by its address.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ fn lock(name: &str) -> LockRequest {
     LockRequest { resource_id: name.into(), client_id: "a".into(), ttl_seconds: 600, ..Default::default() }
 }
 
-/// Gives new ports to a node that is down. They stay reserved as long as the returned value lives.
+/// Assigns new ports to a server that is down. The ports stay reserved until the returned value is dropped.
 fn relocate(cluster: &mut TestCluster, at: usize) -> FreePorts {
     let ports = FreePorts::take(2);
     let config = &mut cluster.configs[at];
@@ -21,7 +21,7 @@ fn relocate(cluster: &mut TestCluster, at: usize) -> FreePorts {
     ports
 }
 
-/// Waits until every running node lists every member at its current address, and every running member as alive.
+/// Waits until every running server is ready and lists every member at its current address.
 async fn all_are_found(cluster: &TestCluster) {
     eventually("every node knows where the others are", async || {
         let up = (0..cluster.nodes.len()).filter(|at| cluster.nodes[*at].is_some());
@@ -49,7 +49,7 @@ async fn a_node_comes_back_at_another_address_and_the_membership_follows() {
     all_are_found(&cluster).await;
     cluster.client(moved).await.lock(lock("after")).await.expect("it reaches the leader");
 
-    // The other processes end and forget what they heard from the node. The membership keeps its new address.
+    // The new address is stored in the membership, so a server that restarts while the moved server is down still knows it.
     eventually("it has the whole log", async || {
         (cluster.status(moved).applied_index == cluster.status(leader).applied_index).then_some(())
     })
@@ -59,7 +59,7 @@ async fn a_node_comes_back_at_another_address_and_the_membership_follows() {
     cluster.restart(other).await;
     all_are_found(&cluster).await;
 
-    // A node that moved becomes the leader, and the others give its address to clients.
+    // A server that has moved becomes the leader, and its new address is reported to clients.
     cluster.restart(moved).await;
     cluster.kill(leader).await;
     cluster.kill(other).await;
@@ -92,7 +92,7 @@ async fn a_node_that_names_a_wrong_address_stays_where_it_is() {
                 AdminClient::connect(format!("http://{}", cluster.address(leader))).await.expect("up");
             admin.change_members(transfer.clone()).await.expect("it leads");
         }
-        // Longer than it takes to list a new address, or to notice that a member is missing.
+        // Three seconds is longer than the cluster takes to record a new address, or to notice that a member is missing.
         let until = tokio::time::Instant::now() + Duration::from_secs(3);
         while tokio::time::Instant::now() < until {
             let status = cluster.status(leader);

@@ -1,5 +1,5 @@
-//! The peer port: messages that are for another node, from another cluster, or from a disk that was wiped, copied or rolled
-//! back have no effect.
+//! Identity checks on the peer port. A message has no effect if it is addressed to another server, comes from another cluster, or
+//! comes from a server whose disk was wiped, cloned or rolled back.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ fn cluster_id(cluster: &TestCluster, at: usize) -> Vec<u8> {
     (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex")).collect()
 }
 
-/// A valid envelope for node `at`, from an unknown node.
+/// A valid envelope (the identity header of a peer message) for server `at`, from an unknown sender.
 fn envelope(cluster: &TestCluster, at: usize) -> Envelope {
     Envelope {
         cluster_id: cluster_id(cluster, at).into(),
@@ -75,7 +75,7 @@ async fn messages_that_are_not_meant_or_cannot_be_right() {
     let refused = vote(&mut client, misled, 1).await.expect_err("another node");
     assert_eq!((refused.code(), reason(&refused).as_str()), (Code::FailedPrecondition, "WRONG_NODE"));
 
-    // A sender that is not a member gets an answer. Raft decides whether its vote counts.
+    // A sender that is not a member still gets a response. Raft decides whether its vote counts.
     let later = Envelope { sender_boot: 5, ..good.clone() };
     vote(&mut client, later.clone(), 1).await.expect("an answer");
     for stale in [good.clone(), Envelope { sender_nonce: 2, ..later.clone() }] {
@@ -139,8 +139,8 @@ async fn a_snapshot_whose_bytes_are_not_what_their_checksum_says() {
     cluster.end().await;
 }
 
-/// A wiped node comes back with a new id. It neither votes nor acknowledges entries under its old id, although the cluster
-/// still lists that id. The cluster works without it.
+/// A wiped server restarts with a new ID. It neither votes nor acknowledges entries under its old ID, although the cluster still
+/// lists that ID. The cluster works without it.
 #[tokio::test]
 async fn a_wiped_node_never_answers_for_its_old_self() {
     let mut cluster = TestCluster::start(3).await;
@@ -148,7 +148,7 @@ async fn a_wiped_node_never_answers_for_its_old_self() {
     let (old, the_cluster) = (id(&cluster, wiped), cluster_id(&cluster, wiped));
     cluster.kill(wiped).await;
     std::fs::remove_dir_all(&cluster.configs[wiped].data_dir).expect("its directory is emptied");
-    // The node cannot reach its seeds, so it does not rejoin under its new id.
+    // The server cannot reach its seeds, so it does not rejoin under its new ID.
     cluster.configs[wiped].seeds = vec!["127.0.0.1:1".to_owned()];
     cluster.configs[wiped].bootstrap_expect = None;
     cluster.restart(wiped).await;
@@ -169,7 +169,7 @@ async fn a_wiped_node_never_answers_for_its_old_self() {
     let refused = client.append_once(append).await.expect_err("it is not that node any more");
     assert_eq!(reason(&refused), "WRONG_NODE");
 
-    // The wiped node and the third node are no quorum of the old membership.
+    // The wiped server and the third server must not form a quorum of the old membership.
     let other = (0..3).find(|at| *at != wiped && *at != leader).expect("a third node");
     cluster.kill(leader).await;
     let is_ready =
@@ -197,7 +197,7 @@ async fn a_wiped_node_never_answers_for_its_old_self() {
     cluster.end().await;
 }
 
-/// Starts a node on a copy of its data directory, and waits until the node fails.
+/// Restores a server's data directory from `copied`, starts the server, and waits until it fails.
 async fn restored(cluster: &mut TestCluster, at: usize, copied: &std::path::Path) -> (Node, NodeError) {
     let dir = cluster.configs[at].data_dir.clone();
     std::fs::remove_dir_all(&dir).expect("removed");
@@ -208,8 +208,8 @@ async fn restored(cluster: &mut TestCluster, at: usize, copied: &std::path::Path
     (node, failed)
 }
 
-/// An old copy replaces the real data directory. The other nodes know of a later start. The node learns this from them, stops
-/// with an error that says what to do, and does not start again.
+/// An old copy replaces the real data directory. The peers have seen a higher boot counter, and tell the server so. It stops with
+/// an error that says what to do, and refuses to start again.
 #[tokio::test]
 async fn a_node_on_a_rolled_back_disk_stops_and_says_what_to_do() {
     let mut cluster = TestCluster::start(3).await;
@@ -218,7 +218,7 @@ async fn a_node_on_a_rolled_back_disk_stops_and_says_what_to_do() {
     let dir = cluster.configs[at].data_dir.clone();
     let copied = dir.with_file_name("copy");
     copy_folder(&dir, &copied);
-    // Two more starts than the copy knows of.
+    // Two restarts advance the boot counter beyond the one in the copy.
     for _ in 0..2 {
         cluster.restart(at).await;
         cluster.ready().await;
@@ -239,8 +239,8 @@ async fn a_node_on_a_rolled_back_disk_stops_and_says_what_to_do() {
     cluster.end().await;
 }
 
-/// The copy was made while the node ran, so it contains all starts of the node. It lacks the end of the log, and the leader
-/// knows that the node had it.
+/// The copy was made while the server was running, so its boot counter is current. But it lacks the latest log entries, which the
+/// server has already acknowledged to the leader.
 #[tokio::test]
 async fn a_disk_that_lost_what_it_acknowledged_stops_its_node_and_not_the_leader() {
     let mut cluster = TestCluster::start(3).await;
@@ -266,7 +266,7 @@ async fn a_disk_that_lost_what_it_acknowledged_stops_its_node_and_not_the_leader
     cluster.end().await;
 }
 
-/// Two nodes start on copies of one disk. The other nodes refuse the second one that contacts them, and it stops.
+/// Two servers start from copies of one disk. The peers reject the second one to contact them, which then stops.
 #[tokio::test]
 async fn the_second_of_two_clones_stops() {
     let mut cluster = TestCluster::start(3).await;

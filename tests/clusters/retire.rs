@@ -35,7 +35,7 @@ async fn until_closed(mut socket: TcpStream) -> String {
                    content-type: application/json\r\ncontent-length: 18\r\n\r\n{\"resourceId\":\"k\"}";
     socket.write_all(request.as_bytes()).await.expect("the connection is open");
     let mut response = String::new();
-    // Shorter than the 30 s after which any idle HTTP/1.1 connection is closed.
+    // The timeout is below the 30 s after which the server closes any idle HTTP/1.1 connection.
     let closed = tokio::time::timeout(Duration::from_secs(25), socket.read_to_string(&mut response));
     closed.await.expect("the server closes the connection").expect("gracefully");
     response

@@ -1,4 +1,4 @@
-//! Clusters with the default timeouts on links that are slow or partly cut. The simulation covers many more such networks.
+//! Clusters with default timeouts on slow or partially partitioned networks. The simulation covers many more such networks.
 
 use std::io;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::raw::{lock, reason};
 
-/// Delays all responses on the connections that a server dials by the current round-trip time.
+/// A network that delays all responses on a server's outgoing connections by `round_trip`.
 #[derive(Debug)]
 struct DelayedNet {
     net: Arc<dyn Net>,
@@ -116,7 +116,8 @@ async fn a_leader_without_a_quorum_does_not_keep_five_voters_from_electing_anoth
 #[tokio::test]
 async fn a_forwarded_call_fails_as_soon_as_the_leader_is_silent() {
     let cluster = TestCluster::start_with(3, lively).await;
-    // A keepalive fails the call after two seconds at the earliest. A faster failure can still be delayed.
+    // A keepalive timeout takes at least two seconds, so one faster failure proves that the call does not depend on it. The test
+    // retries, because a busy machine can delay any attempt.
     eventually("the call fails before a keepalive does", async || {
         cluster.heal();
         let follower = cluster.follower().await;

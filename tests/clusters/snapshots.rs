@@ -1,4 +1,4 @@
-//! Large snapshots: they delay no caller while they are taken or sent, and an interrupted transfer continues where it stopped.
+//! Large snapshots: taking or sending one does not block clients, and an interrupted transfer resumes where it stopped.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use raftlock_proto::v1::*;
 use raftlock_server::config::Config;
 use tonic::transport::Channel;
 
-/// Bytes of metadata in each lock: the maximum.
+/// Bytes of metadata in each lock, close to the maximum.
 const METADATA_BYTES: usize = 4_000;
 
 /// Number of locks in the table. Its snapshot has about 6 MB: many chunks, but small enough for a debug build, which checks the
@@ -30,8 +30,8 @@ fn heavy(number: usize) -> LockRequest {
     }
 }
 
-/// A cluster with one node down. The others have a large table, a snapshot of all of it, and no log that the node could still
-/// use.
+/// Starts a cluster, stops a follower, and fills the lock table until that follower can catch up only from a large snapshot.
+/// Returns the cluster and the indexes of the leader and the stopped follower.
 async fn loaded(timers: impl Fn(&mut Config)) -> (TestCluster, usize, usize) {
     let change = |config: &mut Config| {
         config.snapshot_log_bytes = 1 << 19;
@@ -47,7 +47,8 @@ async fn loaded(timers: impl Fn(&mut Config)) -> (TestCluster, usize, usize) {
     let all = cluster.status(leader).applied_index;
     eventually("a snapshot has all of it, and the log that the node needs is gone", async || {
         load(&client, 50).await;
-        // The leader checks twice a second. Writes between two checks should be small compared to the table.
+        // The leader checks twice a second whether a snapshot is due. The pause keeps the writes between two checks small
+        // compared to the table.
         tokio::time::sleep(Duration::from_millis(100)).await;
         let status = cluster.status(leader);
         (status.purged_index > had && status.snapshot_index >= all).then_some(())
@@ -65,7 +66,7 @@ async fn load(client: &RaftLockClient<Channel>, count: usize) {
     calls.buffer_unordered(64).for_each(async |_| {}).await;
 }
 
-/// Makes one call after another.
+/// A background task that acquires and releases a lock in a loop, and counts the completed cycles.
 struct Prober {
     stop: Arc<AtomicBool>,
     answered: Arc<AtomicU64>,
@@ -111,13 +112,14 @@ async fn caught_up(cluster: &TestCluster, node: usize, index: u64) {
     .await;
 }
 
-/// The link breaks after every half of the snapshot. A transfer that restarted from the beginning would never finish.
+/// The link is cut whenever it has carried half the size of the snapshot. A transfer that restarted from the beginning would
+/// never finish.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transfer_that_broke_off_goes_on_where_it_ended() {
-    /// Each half transfers at least two chunks: the leader's log entries and the four chunks in transit at the cut take about 2
-    /// MB of its 3 MB.
+    /// Every attempt delivers at least two chunks, which bounds the number of cuts. Of the 3 MB between two cuts, about 2 MB is
+    /// spent on log entries and on the four chunks that are in transit at the cut.
     const CUTS_MAX: usize = 12;
-    // A leader notices a broken link after an election timeout.
+    // The test uses short timeouts, because the leader notices a broken link only after an election timeout.
     let (mut cluster, leader, down) = loaded(lively).await;
     let (from, to) = (cluster.peers()[leader].clone(), cluster.peers()[down].clone());
     let applied = cluster.status(leader).applied_index;
@@ -162,7 +164,7 @@ async fn commits_go_on_while_large_snapshots_are_taken_and_travel() {
     let while_taken = prober.answered();
     assert!(while_taken > 0, "nobody was answered while the snapshot was taken");
 
-    // While the snapshot is sent.
+    // Commits also continue while the snapshot is sent to the follower.
     let applied = cluster.status(leader).applied_index;
     cluster.restart(down).await;
     caught_up(&cluster, down, applied).await;

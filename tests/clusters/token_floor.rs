@@ -1,4 +1,5 @@
-//! `--token-floor` on a cluster that exists. `members.rs` tests a floor that waits for the upgrade to rules 3.
+//! `--token-floor`, the lower bound for new fencing tokens, on an existing cluster. `tests/sim/tests/scenarios/upgrades.rs` tests
+//! a floor that takes effect only after the upgrade to state machine version 3.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -10,7 +11,7 @@ use raftlock_server::node::Environment;
 
 use crate::raw::lock;
 
-/// Restarts all servers with this floor, and with a `--grant-after` that was left in the settings.
+/// Restarts all servers with this floor. Also sets `--grant-after`, which an ordinary restart must ignore.
 async fn restart_with(cluster: &mut TestCluster, token_floor: u64) {
     for at in 0..cluster.nodes.len() {
         cluster.kill(at).await;
@@ -53,7 +54,7 @@ async fn a_single_server_upgrades_its_rules_only_for_a_floor_above_its_tokens() 
         rules.store(RULES_OF_TOKEN_FLOOR, Ordering::Relaxed);
         restart_with(&mut cluster, first).await;
         assert_eq!((token_of(&cluster, "b").await, cluster.status(0).rules), (first + 1, old));
-        // So a downgrade still works.
+        // The state machine version is unchanged, so a downgrade still works.
         rules.store(old, Ordering::Relaxed);
         restart_with(&mut cluster, first).await;
         assert_eq!(token_of(&cluster, "c").await, first + 2);

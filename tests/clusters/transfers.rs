@@ -11,17 +11,18 @@ use raftlock_proto::v1::{ChangeMembersRequest, SetLimit};
 async fn a_server_that_has_just_restarted_takes_over() {
     let mut cluster = TestCluster::start_with(3, |config| {
         config.heartbeat = Duration::from_millis(10);
-        // This also limits each step of a transfer, and a busy disk takes seconds for a vote.
+        // The election timeout also limits each step of a transfer, and a busy disk can take seconds to persist a vote.
         config.election_max = PATIENCE / 4;
     })
     .await;
     for _ in 0..5 {
         let (leader, target) = (cluster.leader().await, cluster.follower().await);
         cluster.stop(target).await;
-        // A heartbeat fails meanwhile, so the leader pauses before it redials for heartbeats and transfers. The next append dials at once.
+        // Let a heartbeat fail, so that the leader backs off before it reconnects for heartbeats and transfers. Log replication
+        // reconnects immediately on the next append.
         tokio::time::sleep(3 * cluster.configs[target].heartbeat).await;
         cluster.restart(target).await;
-        // Unlike a lock, a limit causes no further entries.
+        // Append one log entry by setting a limit. A lock would cause further entries.
         change(&cluster, Change::Limit(SetLimit { name: "table_bytes_max".into(), value: 256 << 20 })).await;
         eventually("the log is replicated", async || {
             let status = cluster.status(leader);

@@ -1,4 +1,4 @@
-//! Unary calls that wait for a lock keep their places while the leader changes and servers stop.
+//! Waiting unary calls keep their queue positions across leader changes and server shutdowns.
 
 use std::time::Duration;
 
@@ -14,14 +14,14 @@ use crate::raw::{lock, patient, reason};
 
 type Waiting = JoinHandle<Result<LockResponse, Status>>;
 
-/// Asks a node for the lock `k`, which `holder` has.
+/// Spawns a call to server `at` that waits for the lock `k`.
 async fn ask(cluster: &TestCluster, at: usize, owner: &'static str) -> Waiting {
     let mut client = cluster.client(at).await;
     let request = LockRequest { wait_ms: 300_000, ..lock("k", owner) };
     tokio::spawn(async move { Ok(client.lock(patient(request)).await?.into_inner()) })
 }
 
-/// The same, for as long as the node knows no leader.
+/// Like [`spawn_waiter`], but retries while the server is unavailable.
 async fn ask_again(cluster: &TestCluster, at: usize, owner: &'static str) -> Waiting {
     let mut client = cluster.client(at).await;
     let request = LockRequest { wait_ms: 300_000, ..lock("k", owner) };
@@ -35,7 +35,8 @@ async fn ask_again(cluster: &TestCluster, at: usize, owner: &'static str) -> Wai
     })
 }
 
-/// A cluster in which these wait for the lock, in this order: each at its node, counted from the leader.
+/// Starts a cluster in which `holder` holds the lock `k` and two waiters queue for it in order. Each waiter is given as its
+/// server's offset from the leader's index, and its owner name.
 async fn start(waiters: [(usize, &'static str); 2]) -> (TestCluster, usize, [Waiting; 2]) {
     let cluster = TestCluster::start_with(3, lively).await;
     let leader = cluster.leader().await;
@@ -52,7 +53,7 @@ async fn start(waiters: [(usize, &'static str); 2]) -> (TestCluster, usize, [Wai
     (cluster, leader, waiting.try_into().expect("two"))
 }
 
-/// Releases the lock, and expects that it goes to the two in their order.
+/// Releases the lock, and checks that both waiters are granted it in queue order.
 async fn served_in_order(cluster: TestCluster, at: usize, owners: [&str; 2], waiting: [Waiting; 2]) {
     let (mut holder, mut token) = ("holder", 0);
     for (owner, waiting) in owners.into_iter().zip(waiting) {
@@ -86,7 +87,7 @@ async fn calls_wait_on_when_the_leader_dies() {
     served_in_order(cluster, (leader + 1) % 3, ["first", "second"], waiting).await;
 }
 
-/// The caller is told to repeat its call, and is served before those who came later.
+/// Shuts down the first waiter's server. That waiter is told to retry, does so on another server, and is still served first.
 async fn a_place_outlasts_its_server(from_leader: usize) {
     let (mut cluster, leader, [first, second]) = start([(from_leader, "first"), (2, "second")]).await;
     let (stops, stays) = ((leader + from_leader) % 3, (leader + 2) % 3);

@@ -1,4 +1,4 @@
-//! Watched locks on a real cluster: each watcher sees a lock's tokens only rise, and ends with what the lock table has.
+//! Watches on a real cluster: a watcher never sees a lock's fencing token decrease, and converges on the state of the lock table.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +11,14 @@ async fn client_of(endpoints: &str) -> Client {
     Client::builder().endpoints(endpoints).owner("a").connect().await.expect("a server answers")
 }
 
-/// Takes and releases locks, and leaves some of them held, until it is dropped.
+/// Keeps acquiring and releasing locks, with some held at any time, until the future is dropped.
 async fn change_locks(client: Client, first: usize) {
     let mut held = BTreeMap::new();
     for round in first.. {
         let at = round % LOCKS;
         match held.remove(&at) {
             Some(guard) => drop(guard),
-            // A lock may be lost or refused while there is no leader.
+            // An acquire may fail, or a lock may be lost, while there is no leader.
             None => {
                 drop(client.lock(format!("k{at}")).try_acquire().await.map(|guard| held.insert(at, guard)))
             }
@@ -27,10 +27,10 @@ async fn change_locks(client: Client, first: usize) {
     }
 }
 
-/// The newest token of each lock that is held.
+/// Fencing tokens by lock name.
 type Tokens = BTreeMap<String, u64>;
 
-/// What a watcher has been told.
+/// The lock states that a watcher has received.
 #[derive(Default)]
 struct Seen {
     held: Tokens,
@@ -49,7 +49,7 @@ impl Seen {
         self.held.insert(name, token);
     }
 
-    /// Reads states until they are those of the table.
+    /// Reads from the watch until the received states match `table`.
     async fn until_it_has(&mut self, watch: &mut Watch, table: &Tokens) {
         while self.held != *table {
             let what = format!("told {:?}, and the table has {table:?}", self.held);
@@ -70,7 +70,7 @@ async fn watchers_of_all_nodes_end_with_the_state_of_the_table() {
     let (tables, table) = tokio::sync::watch::channel(None::<Tokens>);
     let mut idle = client_of(&all).await.watch_all("k");
     for at in 0..3 {
-        // Each client knows only this node, so it comes back when the node does.
+        // Each client has only this server as its endpoint, so it reconnects when the server restarts.
         let client = client_of(&cluster.configs[at].listen).await;
         let mut table = table.clone();
         watchers.spawn(async move {
@@ -98,7 +98,7 @@ async fn watchers_of_all_nodes_end_with_the_state_of_the_table() {
     cluster.restart(leader).await;
     cluster.ready().await;
     progress(&reader).await;
-    // The tasks are dropped, but their guards' releases may still be on their way.
+    // This drops the writers' guards, but their releases may still be in flight afterwards.
     writers.shutdown().await;
     let kept = reader.lock("k-last").await.expect("granted");
     let list = async || {
@@ -116,7 +116,7 @@ async fn watchers_of_all_nodes_end_with_the_state_of_the_table() {
     cluster.end().await;
 }
 
-/// The token of a new grant.
+/// Acquires a lock and returns its fencing token, as a measure of how many grants the cluster has made.
 async fn cluster_token(client: &Client) -> u64 {
     eventually("a grant", async || Some(client.lock("probe").await.ok()?.token().get())).await
 }
@@ -125,7 +125,7 @@ async fn cluster_token(client: &Client) -> u64 {
 async fn watchers_of_a_node_without_a_leader_go_on_elsewhere() {
     let cluster = TestCluster::start_with(3, lively).await;
     let leader = cluster.leader().await;
-    // The client prefers the leader.
+    // The client prefers the leader, so the watch runs on the server that is partitioned below.
     let watching = client_of(&cluster.endpoints()).await;
     let mut watch = watching.watch("k");
     assert!(watch.next().await.expect("a state").is_free());

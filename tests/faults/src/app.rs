@@ -1,5 +1,5 @@
-//! A client process: an application with the real SDK. It acquires locks, writes with its token to a resource that checks the
-//! token, and releases. It reports everything to the harness, and exits when the harness is gone.
+//! The client process of a chaos run: an application that uses the real SDK. It acquires locks, writes to a resource that checks
+//! fencing tokens, and releases the locks. It reports every step to the harness, and exits when the harness is gone.
 
 use std::collections::BTreeMap;
 use std::io::BufRead;
@@ -15,14 +15,14 @@ use super::managed_work::Duty;
 use super::messages::{ClientReport, HarnessCommand, Voice, now};
 use raftlock_sim::world::lock;
 
-/// How long a client may wait for one lock in the calm phase: the longest lease of a killed process, plus the turns of all
-/// other clients.
+/// How long a client may wait for one lock in the calm phase, after all faults have ended. This covers the longest lease of a
+/// killed process, plus one hold by every other client.
 const CALM_WAIT: Duration = Duration::from_secs(30);
 
-/// How long a lock stays closed after finished work, in milliseconds. Short, so that others get it again.
+/// The retention period of a done mark, in milliseconds. It is short, so that other clients can soon acquire the lock again.
 const KEEP_MS: std::ops::Range<u64> = 1_000..3_000;
 
-/// How long a client waits for the command that ends a hold at once.
+/// The timeout for `raftlock revoke --now`.
 const REVOKE_LIMIT: Duration = Duration::from_secs(3);
 
 /// Pause between two checks of a guard while the application works.
@@ -31,34 +31,34 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The settings of an application.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Args {
-    /// The owner of its locks
+    /// The owner name for this client's locks
     #[arg(long)]
     pub(super) name: String,
-    /// The nodes
+    /// The server addresses
     #[arg(long)]
     pub(super) endpoints: String,
-    /// Its TLS folder
+    /// The certificate directory
     #[arg(long)]
     pub(super) tls: Option<PathBuf>,
-    /// The seed of its random choices
+    /// The random seed
     #[arg(long)]
     seed: u64,
-    /// How many locks there are
+    /// The number of contended locks
     #[arg(long)]
     locks: usize,
-    /// The shortest lease that it asks for, in milliseconds; the longest is twice as long
+    /// The shortest TTL to request, in milliseconds; the longest is twice as long
     #[arg(long)]
     ttl_ms: u64,
     /// The longest delay of a write, in milliseconds
     #[arg(long)]
     write_ms: u64,
-    /// The program whose commands it uses
+    /// The path of the `raftlock` binary
     #[arg(long)]
     pub(super) binary: PathBuf,
-    /// Whether it revokes the locks of others
+    /// Revoke other clients' locks
     #[arg(long)]
     revokes: bool,
-    /// Whether its process ends right after work that is done once
+    /// Kill this process right after a run-once job finishes
     #[arg(long)]
     ends: bool,
 }
@@ -84,17 +84,17 @@ pub fn live(args: Args) -> anyhow::Result<()> {
     })
 }
 
-/// What the application and its listener share.
+/// The state shared by the application and the thread that reads the harness's commands.
 #[derive(Clone)]
 struct Shared {
     args: Args,
     client: Client,
     voice: Arc<Voice>,
-    /// Writes without an answer, by number.
+    /// The writes that await a response from the harness, by number.
     writes: Arc<Mutex<BTreeMap<u64, oneshot::Sender<bool>>>>,
 }
 
-/// Reads the messages of the harness and passes them on.
+/// Reads the harness's messages from stdin, and passes them to the application.
 fn listen(shared: &Shared, orders: &mpsc::Sender<HarnessCommand>) {
     for line in std::io::stdin().lock().lines() {
         let Ok(line) = line else { break };
@@ -111,11 +111,11 @@ fn listen(shared: &Shared, orders: &mpsc::Sender<HarnessCommand>) {
             }
         }
     }
-    // The harness has ended.
+    // The harness has exited.
     std::process::exit(1);
 }
 
-/// A call without an answer: its number, and when it was sent.
+/// A pending acquire: its number, and when it was sent.
 #[derive(Clone, Copy)]
 pub(super) struct Ask {
     pub(super) call: u64,
@@ -234,7 +234,7 @@ impl App {
         self.say(ClientReport::Counted { what: what.to_owned() });
     }
 
-    /// Revokes somebody's hold. If the lock is closed after finished work, opens it. Sometimes ends the hold at once.
+    /// Revokes the current hold of a random lock, sometimes with immediate effect. If the lock is marked done, clears the mark.
     async fn revoke(&mut self) {
         let name = self.some_lock();
         let Ok(info) = self.shared.client.get(&name).await else { return };
@@ -246,24 +246,24 @@ impl App {
         }
         match self.shared.client.revoke(&name, holder.token, "it takes too long").await {
             Ok(_) if holder.done => self.count("closed locks opened"),
-            // Zero: it was over before.
+            // Zero means that the hold had already ended.
             Ok(ends_in) if !ends_in.is_zero() => self.count("holds revoked"),
             Ok(_) => {}
             Err(error) => self.failed("revoke", &error),
         }
     }
 
-    /// The SDK cannot do this, only the command can.
+    /// Ends a hold immediately. Only the CLI can do this, not the SDK.
     async fn end_at_once(&self, name: &str, token: &str) {
         let mut command = self.program(&["revoke", name, "--token", token, "--now"]);
-        // Without a success the hold may be over nevertheless: the answer can be lost.
+        // The hold may have ended even if the command fails, because the response can be lost.
         let ended = tokio::time::timeout(REVOKE_LIMIT, command.status()).await;
         if matches!(ended, Ok(Ok(status)) if status.success()) {
             self.count("holds ended at once");
         }
     }
 
-    /// Stands for election, and leads until its work is done.
+    /// Campaigns in a leader election, and leads until the work is done.
     async fn lead(&mut self) {
         let (name, ttl, client) = (self.some_lock(), self.some_ttl(), self.shared.client.clone());
         let duty = tokio::sync::Mutex::new(Duty::new(self, &name));
@@ -275,12 +275,12 @@ impl App {
         }
     }
 
-    /// Rarely true: a lock that is closed after finished work is of no use to the others, and shall be open most of the time.
+    /// Decides whether to mark a lock done. This is rare, because no other client can acquire the lock while the mark lasts.
     fn closes(&mut self) -> bool {
         self.rng.u8(0..8) == 0
     }
 
-    /// Work that is not to be done again for some time.
+    /// Runs a job with `Client::once`, which then marks the lock done for a random retention period.
     async fn once(&mut self) {
         let (name, client) = (self.some_lock(), self.shared.client.clone());
         let keep = Duration::from_millis(self.rng.u64(KEEP_MS));
@@ -292,7 +292,7 @@ impl App {
             Ok(Some(hold)) => {
                 self.say(ClientReport::Finished { hold, keep: keep.as_nanos() as u64 });
                 if self.shared.args.ends {
-                    // What the SDK has not sent by now, it never sends.
+                    // `once` must have sent the done mark before it returned, because the SDK gets no further chance.
                     let _ = kill_process(getpid(), Signal::KILL);
                 }
             }
@@ -339,7 +339,7 @@ impl App {
         self.holds
     }
 
-    /// Checks a guard. The timestamp is taken before the check: the client believed to hold the lock at least until then.
+    /// Checks a guard. The timestamp is taken before the check, so the client believed that it held the lock at least until then.
     fn is_held(&self, hold: u64, guard: &LockGuard) -> bool {
         let at = now();
         let left = guard.remaining();
@@ -349,7 +349,7 @@ impl App {
         !left.is_zero()
     }
 
-    /// Works while it holds the guard, then releases it in one of several ways.
+    /// Works while the guard is held, then releases it in one of several ways.
     async fn hold(&mut self, names: Vec<String>, guard: Result<Option<LockGuard>, Error>, ask: Ask) {
         let guard = match guard {
             Ok(Some(guard)) => guard,
@@ -357,7 +357,7 @@ impl App {
             Err(error) => return self.not_granted(&error, ask),
         };
         let name = names[0].clone();
-        // In the calm phase every client wants every lock.
+        // No lock is marked done in the calm phase, because every client must acquire every lock.
         let may_close = names.len() == 1 && !self.is_calm;
         let hold = self.granted(names, guard.token().get(), ask);
         for _ in 0..self.rng.u8(0..3) {
@@ -378,7 +378,7 @@ impl App {
         }
         if guard.state() == GuardState::Revoked {
             self.count("holders told of their revocation");
-            // Some give the lock back in time. The others lose it when its lease is over.
+            // Half of the revoked holders release in time. The others keep working until their lease expires.
             if self.rng.bool() {
                 while self.work(hold, &guard).await {}
             }
@@ -476,7 +476,7 @@ impl App {
             let (ask, guard) = loop {
                 let ask = self.asks(std::slice::from_ref(&name));
                 match self.shared.client.lock(&name).ttl(ttl).wait(CALM_WAIT).await {
-                    // Work that was finished before: its lock opens soon.
+                    // The lock was marked done before the calm phase, and the mark expires soon.
                     Err(error @ Error::Done(_)) => self.not_granted(&error, ask),
                     guard => break (ask, guard),
                 }

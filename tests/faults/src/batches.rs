@@ -1,5 +1,5 @@
-//! Locks that an application takes as the Go, JavaScript and Java clients do: in `Batch` calls, relying on a grant without
-//! renewing it.
+//! A chaos workload that acquires locks as the Go, JavaScript and Java clients do: in `Batch` calls, relying on a grant without
+//! renewing it first.
 
 use std::slice::from_ref;
 use std::time::Duration;
@@ -15,16 +15,16 @@ use super::messages::{ClientReport, now};
 use super::nodes::connect;
 use raftlock_harness::batch;
 
-/// Short, because nobody renews or releases the lock when the client is killed or its response is lost.
+/// The TTL is short, because the lock stays held until it expires if the client is killed or the response is lost.
 const TTL_MS: i64 = 3_000;
 
 const WAIT_MS: i64 = 2_000;
 
-/// Limit for one call: longer than the wait.
+/// The timeout for one call. It must exceed `WAIT_MS`.
 const LIMIT: Duration = Duration::from_secs(4);
 
 impl App {
-    /// Waits for a lock on any one server, holds it for a moment, and releases it.
+    /// Waits for a lock on a random server, holds it briefly, and releases it.
     pub(super) async fn lock_in_batch(&mut self) {
         let endpoints: Vec<String> = self.args().endpoints.split(',').map(str::to_owned).collect();
         let endpoint = &endpoints[self.rng.usize(0..endpoints.len())];
@@ -50,7 +50,7 @@ impl App {
                 false => ClientReport::Refused { call: ask.call, names: vec![name], asked: ask.asked },
             });
         }
-        // A tenth of the lease is for clocks that differ.
+        // A tenth of the lease is reserved for clock drift.
         let lease = Duration::from_millis(answer.remaining_ms as u64 / 10 * 9);
         let left = |at: u64| lease.saturating_sub(Duration::from_nanos(at - sent));
         if left(now()).is_zero() {
@@ -67,7 +67,7 @@ impl App {
         self.say(ClientReport::Releasing { hold });
         let fencing_token = answer.fencing_token;
         let unlock = UnlockRequest { resource_id: name, client_id, request_id, fencing_token, keep_ms: 0 };
-        // Twice, as after a retry.
+        // Send the unlock twice, to simulate a retry.
         let released = timeout(LIMIT, batch::outcomes(&mut server, vec![Operation::Unlock(unlock); 2])).await;
         if let Ok(Ok([Outcome::Unlock(_), ..])) = released.as_ref().map(|outcomes| outcomes.as_deref()) {
             self.say(ClientReport::Released { hold });

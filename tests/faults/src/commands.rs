@@ -1,5 +1,5 @@
-//! Locks that an application takes with the program's commands `lock`, `renew` and `unlock`. They use unary calls: a server waits for the
-//! lock, not the SDK.
+//! A chaos workload that runs `raftlock lock`, `renew` and `unlock`. These commands make unary calls, so the server manages the
+//! wait for the lock instead of the SDK.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -9,17 +9,17 @@ use std::time::Duration;
 use super::app::App;
 use super::messages::{ClientReport, now};
 
-/// The lease. It is short because nobody renews it when the client is killed.
+/// The TTL is short, because the lock stays held until it expires if the client is killed.
 const TTL: Duration = Duration::from_secs(5);
 
-/// How much earlier a client stops relying on it, because clocks differ.
+/// The safety margin for clock drift: the client stops relying on a lease this long before it expires.
 const RESERVE: Duration = Duration::from_millis(100);
 
-/// Limit for one command: longer than it waits for the lock and for an answer.
+/// The timeout for one command. It exceeds the command's own timeouts for the lock and for a response.
 const LIMIT: Duration = Duration::from_secs(30);
 
 impl App {
-    /// The program with these arguments, for the servers of this client.
+    /// Builds a `raftlock` command with these arguments, and with this client's endpoints, name and certificates.
     pub(super) fn program(&self, arguments: &[&str]) -> tokio::process::Command {
         let super::app::Args { binary, tls, endpoints, name, .. } = self.args();
         let mut command = tokio::process::Command::new(binary);
@@ -46,7 +46,8 @@ impl App {
                 false => ClientReport::Refused { call: ask.call, names: vec![name], asked: ask.asked },
             });
         }
-        // Nobody knows at which moment of the wait the lease began. It counts from before this command.
+        // The client cannot tell when during the wait the lease began. So it renews, and counts the lease from before the
+        // renewal.
         let (renewed, token_text) = (now(), token.to_string());
         let renewal = self.answer(&["renew", &name, "--token", &token_text, "--ttl", &ttl]).await;
         let left = |at: u64| (TTL - RESERVE).saturating_sub(Duration::from_nanos(at - renewed));
@@ -66,7 +67,7 @@ impl App {
         }
     }
 
-    /// Runs a command, and reads the JSON that it prints. `None`: it had no answer from a server.
+    /// Runs a command and parses its JSON output. Returns `None` if the command got no response from a server.
     async fn answer(&self, arguments: &[&str]) -> Option<serde_json::Value> {
         let mut command = self.program(arguments);
         command.arg("--json").stdout(Stdio::piped()).stderr(Stdio::piped());

@@ -1,8 +1,8 @@
-//! The harness's side of the client processes: it starts them, reads their reports, is the resource that they write to, and
-//! records the history.
+//! Manages the client processes of a chaos run: starts them, reads their reports, acts as the fenced resource that they write to,
+//! and records the history.
 //!
-//! A client's belief to hold a lock ends at its last successful check of the guard. So a process that was stopped, killed or
-//! not scheduled did not believe anything meanwhile, and the checks need no exception for it.
+//! In the history, a hold ends at the client's last successful check of its guard. So a process that is paused, killed or not
+//! scheduled does not count as a holder beyond that check, and the history checks need no special case for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -26,18 +26,19 @@ use raftlock_sim::history::{AcquireId, Answer, ExtensionId, History, HoldId};
 use raftlock_sim::tally::Tally;
 use raftlock_sim::world::lock;
 
-/// Locks that all clients share.
+/// The number of locks that the clients contend for.
 pub(crate) const LOCKS: usize = 4;
 
-/// Limit for the calm phase, in which every client waits for all others, for every lock.
+/// The timeout for the calm phase after the faults, in which every client must acquire every lock.
 const CALM_LIMIT: Duration = Duration::from_secs(60);
 
-/// The part of a reported remaining lease that is certain, if the client's clock is off by less than one percent.
+/// The fraction of a reported remaining lease that is guaranteed, provided the client's clock drifts by less than one percent.
 const CLOCK_OFF: f64 = 0.99;
 
-/// Between two checks, 10 ms apart, a clock that is off by half a percent causes a difference of 50 µs. A larger difference
-/// comes from a renewal, or from a thread that was not scheduled between two readings. The next pair of checks cancels the
-/// latter. In nanoseconds.
+/// The threshold, in nanoseconds, above which a sample is excluded from the measurement of a client's clock rate.
+///
+/// Between two guard checks 10 ms apart, a drift of 0.5% amounts to only 50 µs. A larger difference comes from a renewal, or from
+/// a thread that was descheduled between two clock readings. Scheduling errors cancel out in the next sample.
 const MOVED: i64 = 2_000_000;
 
 /// How long a client may take to release everything and exit.
@@ -52,14 +53,14 @@ pub(crate) struct Crowd {
     pub(crate) write_time: Duration,
     /// Whether clients revoke each other's locks.
     pub(crate) revokes: bool,
-    /// Whether clients end right after work that is done once.
+    /// Whether clients kill themselves right after a run-once job finishes.
     pub(crate) ends: bool,
     /// All faults have ended.
     is_calm: bool,
-    /// The release binary: clients use its commands too.
+    /// The `raftlock` binary, for clients that run CLI commands.
     binary: PathBuf,
     folder: PathBuf,
-    /// The TLS folder of all clients.
+    /// The certificate directory of all clients.
     tls: Option<PathBuf>,
     clients: Vec<Process>,
     seen: Arc<Seen>,
@@ -76,7 +77,7 @@ struct Process {
     listener: JoinHandle<()>,
 }
 
-/// What all clients reported.
+/// Everything that the clients have reported.
 struct Seen {
     history: History,
     /// The current time of the history: the timestamp of the report that is being processed.
@@ -87,9 +88,9 @@ struct Seen {
 #[derive(Default)]
 struct State {
     tally: Tally,
-    /// By client and number.
+    /// The acquires, by client name and call number.
     calls: BTreeMap<(String, u64), AcquireId>,
-    /// By client and number.
+    /// The holds, by client name and hold number.
     holds: BTreeMap<(String, u64), Held>,
     resources: BTreeMap<String, u64>,
     kept: BTreeMap<String, u64>,
@@ -103,7 +104,7 @@ struct State {
 
 struct Held {
     ids: Vec<HoldId>,
-    /// Extensions without an answer.
+    /// The lease extensions that are not confirmed yet.
     extensions: Vec<ExtensionId>,
     /// When the client last checked the guard and still held it.
     believed: u64,
@@ -112,7 +113,7 @@ struct Held {
     open: bool,
 }
 
-/// How fast a client's leases run out, by its own clock and by the correct one, in nanoseconds.
+/// Measures a client's clock rate: the lease time that has elapsed on its own clock and in real time, in nanoseconds.
 #[derive(Clone, Copy, Default)]
 struct Pace {
     own: i64,
@@ -131,7 +132,7 @@ impl Pace {
 }
 
 impl Crowd {
-    /// Creates the harness's side, without clients.
+    /// Creates an empty set of clients.
     pub(crate) fn new(seed: u64, ttl: Duration, binary: &Path, folder: &Path, tls: Option<PathBuf>) -> Crowd {
         let clock = Arc::new(AtomicU64::new(0));
         let read = clock.clone();
@@ -224,7 +225,7 @@ impl Crowd {
         signal_process(pid, Signal::CONT)
     }
 
-    /// Kills a client with `kill -9`, and starts another in its place.
+    /// Kills a client with `kill -9`, and starts a new one on the same host.
     pub(crate) async fn kill(&mut self, host: Host) -> anyhow::Result<()> {
         let at = self.clients.iter().position(|client| client.host == host).context("no client is there")?;
         self.clients[at].child.kill().await?;
@@ -232,7 +233,7 @@ impl Crowd {
         self.replace(at).await
     }
 
-    /// Starts a client in the place of one whose process has ended.
+    /// Replaces a client whose process has exited.
     async fn replace(&mut self, at: usize) -> anyhow::Result<()> {
         let client = self.clients.remove(at);
         client.listener.await?;
@@ -252,7 +253,7 @@ impl Crowd {
         kept.await.with_context(|| format!("{} did not get {name} to keep", client.name))
     }
 
-    /// The names and tokens of the locks that clients keep.
+    /// The names and fencing tokens of the locks acquired with [`keep`](Self::keep).
     pub(crate) fn kept(&self) -> BTreeMap<String, u64> {
         lock(&self.seen.state).kept.clone()
     }
@@ -260,7 +261,7 @@ impl Crowd {
     /// Makes every client take every lock once, after all faults have ended.
     pub(crate) async fn calm(&mut self) -> anyhow::Result<()> {
         self.is_calm = true;
-        // One that has just ended has a successor, which is told too.
+        // Sending fails if a client has just exited. Its replacement gets the command when it starts.
         self.clients.iter().for_each(|client| drop(client.tell(&HarnessCommand::Calm)));
         let all_served = within(CALM_LIMIT, async || {
             if let Err(error) = self.check_alive().await {
@@ -299,19 +300,19 @@ impl Crowd {
         Ok(())
     }
 
-    /// What clients saw, as input for `tests/sim/run history`.
+    /// The recorded history, in the input format of `tests/sim/run history`.
     pub(crate) fn history(&self) -> String {
         self.seen.history.lines()
     }
 
-    /// H10: every lock that a client holds by the history is held in the cluster, with the same token, and no hold that is
-    /// over.
+    /// History check H10 (durability): the cluster has every hold that is open in the history, with the same fencing token, and
+    /// no hold that has ended.
     pub(crate) fn check_durable(&self, holders: &BTreeSet<(String, u64)>) -> anyhow::Result<()> {
         self.seen.history.check_durable(holders).map_err(|violation| anyhow!("{violation}"))?;
         Ok(())
     }
 
-    /// Replaces the clients that ended right after their work. Fails if another one has exited by itself: it found an error.
+    /// Replaces the clients that killed themselves after a run-once job. Any other exit is an error.
     pub(crate) async fn check_alive(&mut self) -> anyhow::Result<()> {
         for host in self.up() {
             let at = self.clients.iter().position(|client| client.host == host).context("it is up")?;
@@ -330,7 +331,7 @@ impl Crowd {
         lock(&self.seen.state).losses.clone()
     }
 
-    /// Calls that failed so far, without wait timeouts.
+    /// The calls that have failed so far, excluding wait timeouts.
     pub(crate) fn failures(&self) -> Vec<String> {
         lock(&self.seen.state).failures.clone()
     }
@@ -343,7 +344,7 @@ impl Crowd {
         Ok(pace.own as f64 / pace.real as f64 - 1.0)
     }
 
-    /// The counts of the run.
+    /// The event counts of the run.
     pub(crate) fn tally(&self) -> Tally {
         let mut tally = lock(&self.seen.state).tally.clone();
         tally.add("unknown operations", self.seen.history.unknown() as u64);
@@ -400,7 +401,7 @@ impl Seen {
                 let held = state.hold(key(hold));
                 let since = line.at.saturating_sub(std::mem::replace(&mut held.believed, line.at));
                 let before = held.left.replace(left);
-                // Reduced by the possible error of the client's clock.
+                // Allow for the drift of the client's clock.
                 let sure = Duration::from_nanos(left).mul_f64(CLOCK_OFF);
                 held.ids.iter().for_each(|id| self.history.promised(*id, sure));
                 if let Some(before) = before {
@@ -459,7 +460,7 @@ impl Seen {
                 state.tally.add(if accepted { "writes accepted" } else { "stale writes refused" }, 1);
                 self.history.wrote(&name, client, token, accepted);
                 drop(state);
-                // A client that was killed meanwhile does not read the answer.
+                // Sending fails if the client has been killed meanwhile.
                 let _ = tell(answers, &HarnessCommand::Wrote { number, accepted });
             }
             ClientReport::Served => drop(state.served.insert(client.to_owned())),
@@ -476,7 +477,7 @@ impl Seen {
         }
     }
 
-    /// Ends all holds of a killed process. Its locks become free when their leases end.
+    /// Ends all holds of a killed process in the history. The cluster frees its locks when their leases expire.
     fn died(&self, client: &str) {
         let mut state = lock(&self.state);
         let theirs = state.holds.iter_mut().filter(|((owner, _), _)| owner == client);

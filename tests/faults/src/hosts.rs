@@ -1,6 +1,6 @@
 //! Hosts: each is a network namespace that is connected only to the harness's own namespace.
 //!
-//! Host `h` has the address `10.77.h.2`, and the harness has `10.77.h.1`. Other hosts reach a node at its shared address,
+//! Host `h` has the address `10.77.h.2`, and the harness has `10.77.h.1`. Other hosts reach a server at its shared address,
 //! `10.77.0.h`, which belongs to the harness. So all traffic between hosts goes through the harness's proxies, which recognize
 //! the sender by its address.
 //!
@@ -17,34 +17,34 @@ use anyhow::{Context, bail, ensure};
 pub(crate) const CLIENT_PORT: u16 = 50051;
 pub(crate) const PEER_PORT: u16 = 50052;
 
-/// The most nodes and clients in a run.
+/// The maximum numbers of servers and clients in a run.
 pub(crate) const NODES: usize = 5;
 pub(crate) const CLIENTS: usize = 6;
 
 /// Hosts with this number or a higher one are clients.
 const FIRST_CLIENT: u8 = 100;
 
-/// One host.
+/// The host of one server or client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Host(u8);
 
 impl Host {
-    /// The node with this index, from zero.
+    /// The server host with this zero-based index.
     pub fn node(at: usize) -> Host {
         Host(at as u8 + 1)
     }
 
-    /// The client with this index, from zero.
+    /// The client host with this zero-based index.
     pub fn client(at: usize) -> Host {
         Host(FIRST_CLIENT + at as u8)
     }
 
-    /// All nodes.
+    /// All server hosts.
     pub(crate) fn nodes() -> impl Iterator<Item = Host> {
         (0..NODES).map(Host::node)
     }
 
-    /// All clients.
+    /// All client hosts.
     pub(crate) fn clients() -> impl Iterator<Item = Host> {
         (0..CLIENTS).map(Host::client)
     }
@@ -53,7 +53,7 @@ impl Host {
         self.0 < FIRST_CLIENT
     }
 
-    /// Its index among the nodes, or among the clients.
+    /// The host's index among the servers, or among the clients.
     pub(crate) fn at(self) -> usize {
         usize::from(if self.is_node() { self.0 - 1 } else { self.0 - FIRST_CLIENT })
     }
@@ -63,12 +63,12 @@ impl Host {
         format!("{}{}", if self.is_node() { 'n' } else { 'c' }, self.at() + 1)
     }
 
-    /// The address inside its namespace.
+    /// The host's address inside its own namespace.
     pub(crate) fn inside(self) -> Ipv4Addr {
         Ipv4Addr::new(10, 77, self.0, 2)
     }
 
-    /// The address at which other hosts reach it.
+    /// The proxy address at which other hosts reach this host.
     pub(crate) fn shared(self) -> Ipv4Addr {
         Ipv4Addr::new(10, 77, 0, self.0)
     }
@@ -81,7 +81,7 @@ impl Host {
         }
     }
 
-    /// A command that runs on this host, without input.
+    /// Builds a command that runs on this host, with an empty stdin.
     pub(crate) fn command(self, program: &str) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.name(), program]).stdin(Stdio::null());
@@ -92,10 +92,10 @@ impl Host {
 /// This environment variable marks a harness that already runs in its own namespaces.
 const INSIDE: &str = "RAFTLOCK_CHAOS_INSIDE";
 
-/// Restarts this program in its own namespaces, unless it already runs there. Then creates the hosts.
+/// Re-executes the harness in its own namespaces, unless it already runs there. Then creates the hosts.
 ///
 /// # Errors
-/// What this machine lacks.
+/// Fails without root privileges, or if `unshare`, `mount` or `ip` fails.
 pub(crate) fn enter() -> anyhow::Result<()> {
     if std::env::var_os(INSIDE).is_some() {
         return make_hosts();
@@ -116,7 +116,7 @@ pub(crate) fn enter() -> anyhow::Result<()> {
         "--mount-proc",
     ]);
     again.arg(std::env::current_exe().context("the path of this program")?).args(std::env::args_os().skip(1));
-    // `exec` replaces this process, so that a signal to it ends everything.
+    // `exec` keeps the process ID, so killing this process terminates the whole run.
     Err(again.env(INSIDE, "1").exec()).context("unshare, of util-linux")
 }
 

@@ -1,26 +1,28 @@
 //! Runs processes of the release binary on a real network and disk, and injects faults: scenarios P1 to P18.
 //!
-//! Every node and every client is a process in its own network namespace. All their traffic goes through proxies of the
-//! harness, which can block, delay and cut each direction. Clients report to the harness what they see, with timestamps of a
-//! clock that no fault changes. The harness is the resource that they write to, and records the history. After its faults, each
-//! scenario has a calm phase, in which every client gets every lock; then all nodes are killed, and no lock may be lost; then
-//! all clients close, and nothing may be left.
+//! Every server and every client is a process in its own network namespace. All their traffic goes through the harness's proxies,
+//! which can block, delay and cut each direction. Clients report what they observe, with timestamps from a clock that no fault
+//! affects. The harness records this history, and acts as the fenced resource that the clients write to.
+//!
+//! After its faults, each scenario has a calm phase, in which every client must acquire every lock. Then all servers are killed,
+//! and no lock may be lost. Finally all clients close, and no session, lock or waiter may remain.
 //!
 //! ```text
-//! hosts      hosts: network namespaces, and addresses that lead through the harness
-//! links      the proxies, and their weather
-//! nodes      processes of the server
-//! app        a client process: an application with the real SDK
-//! commands   locks that an application takes with commands, without the SDK
-//! managed_work  work that an application leaves to the SDK: `lead` and `once`
-//! messages   what it tells the harness
-//! crowd      the harness's side of it: the resource and the history
-//! tools      strace and libfaketime: disks that fail and clocks that lie
-//! stage      a scenario from its beginning to the verdict
-//! scenarios  what goes wrong
+//! hosts         network namespaces, and addresses that route through the harness
+//! links         the fault-injecting proxies
+//! servers       manages the server processes
+//! clients       manages the client processes, the fenced resource and the history
+//! app           a client process: an application that uses the real SDK
+//! batches       the workload that uses `Batch` calls
+//! commands      the workload that uses the CLI
+//! managed_work  the workload that uses the SDK's `lead` and `once`
+//! messages      the protocol between a client process and the harness
+//! tools         disk and clock faults, injected with strace and libfaketime
+//! testbed       runs one scenario, from startup to the final checks
+//! scenarios     the faults that each scenario injects
 //! ```
 //!
-//! Half of the scenarios run with TLS and a rights file, and the other half with the next seed.
+//! Half of the scenarios run with TLS and an ACL file. The halves swap with each consecutive seed.
 //!
 //! The suite needs root, `ip`, `unshare`, `strace` and libfaketime (`tests/faults/install` installs them), and fails without them.
 
@@ -45,7 +47,7 @@ pub use hosts::Host;
 pub use links::{Links, Weather};
 use raftlock_sim::tally::Tally;
 
-/// What clients do to one another, beside all faults.
+/// Counters of client features that a run must exercise, in addition to its faults.
 const COORDINATED: [&str; 7] = [
     "annotations",
     "holders told of their revocation",
@@ -56,15 +58,15 @@ const COORDINATED: [&str; 7] = [
     "work finished",
 ];
 
-/// So many scenarios contain all of [`COORDINATED`], also short ones.
+/// A run with at least this many scenarios, however short, must exercise all of [`REQUIRED_FEATURES`].
 const COORDINATED_IN: u64 = 6;
 
-/// Names and meanings of the scenarios.
+/// The names and descriptions of the scenarios.
 pub fn scenarios() -> impl Iterator<Item = (&'static str, &'static str)> {
     scenarios::ALL.iter().map(|scenario| (scenario.name, scenario.what))
 }
 
-/// Runs the scenarios with these names, or all, each for `scale` of its full length. Prints how each ended.
+/// Runs the scenarios named in `only` (all, if it is empty), each for `scale` times its full duration, and prints the results.
 ///
 /// # Errors
 /// The names of the scenarios that failed, after all have run.
@@ -84,7 +86,8 @@ pub fn run(binary: &Path, only: &[String], seed: u64, scale: f64) -> anyhow::Res
                 continue;
             }
             let began = tokio::time::Instant::now();
-            // Half of them, and the others with the next seed. When clocks jump by years, certificates are not valid.
+            // The seed selects which half of the scenarios use TLS. P11 never does, because its clock jumps invalidate the
+            // certificates.
             let has_tls = (at as u64 / 2).wrapping_add(seed).is_multiple_of(2) && scenario.name != "P11";
             let played = scenario.play(&binary, &links, seed, scale, has_tls).await;
             let took = began.elapsed().as_secs();

@@ -1,9 +1,9 @@
-//! The links between hosts. There is a proxy for every shared address, and each direction between two hosts has its own faults
-//! (`Weather`).
+//! Fault-injecting TCP proxies between hosts. There is a proxy for every server port, and each direction between two hosts has
+//! its own faults (`Weather`).
 //!
-//! TCP repairs the loss, duplication and reordering of packets. Programs see only delays, silence and closed connections, so
-//! the proxies create only these. A lost packet is the delay of its retransmission. Blocked data waits, as unacknowledged
-//! segments do, and continues when the link is open again.
+//! TCP hides packet loss, duplication and reordering. Applications see only delays, silence and closed connections, so the
+//! proxies inject only these. Packet loss is modeled as a retransmission delay. Blocked data is buffered, like unacknowledged
+//! segments, and is delivered when the link is unblocked.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -23,11 +23,11 @@ use super::hosts::{CLIENT_PORT, Host, PEER_PORT};
 use raftlock_sim::tally::Tally;
 use raftlock_sim::world::lock;
 
-/// Pieces that may be in transit in one direction of a connection. Beyond that the proxy stops reading, and the sender's window
-/// closes.
+/// The number of chunks that may be in transit in one direction of a connection. Beyond that the proxy stops reading, and the
+/// sender's window closes.
 const UNDER_WAY: usize = 64;
 
-/// Data is delayed in pieces of at most this many bytes.
+/// Data is forwarded in chunks of at most this many bytes.
 const PIECE: usize = 16 * 1024;
 
 /// The delay of a lost segment: its retransmission comes after 200 ms at the earliest, and may be lost too.
@@ -40,16 +40,16 @@ pub struct Weather {
     pub blocked: bool,
     /// The shortest and the longest delay, in milliseconds.
     pub delay_ms: Option<(u64, u64)>,
-    /// Percentage of pieces that are lost and retransmitted.
+    /// The percentage of chunks that are lost and retransmitted.
     pub lost_percent: u8,
-    /// Of a thousand pieces, so many never arrive: the connection ends instead.
+    /// The chance, per thousand chunks, that the connection is closed instead of delivering a chunk.
     pub cut_permille: u16,
 }
 
 /// The faults, by sender and receiver.
 type Sky = BTreeMap<(Host, Host), Weather>;
 
-/// All links. Clones share them.
+/// A handle to all links. Clones share the same state.
 #[derive(Clone)]
 pub struct Links {
     sky: Arc<watch::Sender<Sky>>,
@@ -64,7 +64,7 @@ impl Links {
         Links { sky: Arc::new(watch::Sender::new(Sky::new())), tally: Arc::default(), rng }
     }
 
-    /// Opens the shared addresses of all nodes.
+    /// Starts a proxy for the client port and the peer port of every server.
     pub(crate) async fn open(seed: u64) -> anyhow::Result<Links> {
         let links = Links::new(seed);
         for host in Host::nodes() {
@@ -109,7 +109,7 @@ impl Links {
         *lock(&self.tally) = Tally::default();
     }
 
-    /// Counts of what happened to connections and pieces.
+    /// The counts of the faults injected so far.
     pub fn tally(&self) -> Tally {
         lock(&self.tally).clone()
     }
@@ -120,7 +120,7 @@ impl Links {
 
     async fn serve(self, listener: TcpListener, to: Host, port: u16) {
         loop {
-            // No file descriptors are left: the harness is broken, and the scenario will fail by itself.
+            // `accept` fails if the harness runs out of file descriptors, in which case the scenario fails anyway.
             let Ok((near, address)) = listener.accept().await else { continue };
             let IpAddr::V4(address) = address.ip() else { continue };
             let Some(from) = Host::at_address(address) else { continue };
@@ -128,7 +128,7 @@ impl Links {
         }
     }
 
-    /// Proxies one connection of `from` to `to`, which listens at `target`, until the connection closes.
+    /// Proxies a connection from host `from` to host `to`, which listens at `target`, until the connection closes.
     pub async fn forward(self, near: TcpStream, from: Host, to: Host, target: SocketAddr) {
         self.way(from, to).open().await;
         let Ok(far) = TcpStream::connect(target).await else { return };
@@ -178,7 +178,7 @@ impl Way {
         let _ = sky.wait_for(is_open).await;
     }
 
-    /// When a piece that is sent now arrives; `None`: never, and the connection ends.
+    /// Returns the arrival time of a chunk that is sent now, or `None` if the connection is to be closed instead.
     fn arrival(&self) -> Option<Instant> {
         let Weather { delay_ms, lost_percent, cut_permille, .. } = self.weather();
         let mut rng = lock(&self.links.rng);

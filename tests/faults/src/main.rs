@@ -14,7 +14,7 @@ struct Cli {
     /// How long each scenario lasts, as a fraction of its full length
     #[arg(long, default_value_t = 1.0)]
     scale: f64,
-    /// The seed of the random faults. Real processes do not repeat exactly
+    /// The seed of the random faults. Runs with real processes are not exactly reproducible
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// The server binary

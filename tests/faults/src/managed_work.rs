@@ -1,4 +1,5 @@
-//! Work that an application leaves to the SDK: `lead` and `once` run it while they hold the lock, and drop it when the lock is lost.
+//! Records the history of work that runs under the SDK's `lead` and `once`. These acquire the lock themselves, run the work while
+//! it is held, and cancel the work if the lock is lost.
 
 use std::slice::from_ref;
 
@@ -8,18 +9,18 @@ use raftlock::{LockGuard, LostReason};
 use super::app::{App, Ask};
 use super::messages::ClientReport;
 
-/// The work for one lock. `lead` runs it again in each of its terms.
+/// The work for one lock. `lead` runs it again each time it reacquires the lock.
 pub(super) struct Duty<'a> {
     app: &'a mut App,
     lock: String,
-    /// The acquire that the SDK makes now.
+    /// The SDK's current or next acquire.
     ask: Ask,
-    /// The hold of the present term, or of one that was lost, and the end of that.
+    /// The number of the current hold, and a future for its loss. Stays set after a loss until that has been reported.
     hold: Option<(u64, BoxFuture<'static, LostReason>)>,
 }
 
 impl Duty<'_> {
-    /// To be made just before the SDK asks for the lock.
+    /// Reports the first acquire. Call this just before the SDK requests the lock.
     pub(super) fn new<'a>(app: &'a mut App, lock: &str) -> Duty<'a> {
         let lock = lock.to_owned();
         let ask = app.asks(from_ref(&lock));
@@ -29,13 +30,13 @@ impl Duty<'_> {
     /// Does the work. The caller then releases the lock. Returns the number of the hold.
     pub(super) async fn run(&mut self, guard: &LockGuard) -> u64 {
         self.end_lost().await;
-        // If the lock is lost, the SDK asks again, from now on at the earliest.
+        // If the lock is lost, the SDK requests it again without notice, so that acquire is reported in advance.
         let next = self.app.asks(from_ref(&self.lock));
         let ask = std::mem::replace(&mut self.ask, next);
         let hold = self.app.granted(vec![self.lock.clone()], guard.token().get(), ask);
         self.hold = Some((hold, Box::pin(guard.lost())));
         if !self.app.work(hold, guard).await {
-            // The SDK drops this future.
+            // The lock was lost. Wait for the SDK to drop this future.
             std::future::pending::<()>().await;
         }
         self.hold = None;
@@ -43,7 +44,7 @@ impl Duty<'_> {
         hold
     }
 
-    /// The SDK does not ask for the lock any more. Returns what it asked last.
+    /// Reports that the SDK has stopped requesting the lock. Returns its last acquire.
     pub(super) async fn end(mut self) -> Ask {
         self.end_lost().await;
         self.app.say(ClientReport::Withdrawn { call: self.ask.call });

@@ -1,7 +1,7 @@
-//! The messages between a client process and the harness: one line of JSON each, over the client's output and input.
+//! The messages between a client process and the harness: one line of JSON each, over the client's stdout and stdin.
 //!
-//! Timestamps are nanoseconds of the machine's boot-time clock. It continues during sleep, and it cannot be set. They are read
-//! with a direct system call, so that a library that fakes the clocks of the process does not change them.
+//! Timestamps are nanoseconds of `CLOCK_BOOTTIME`, which keeps running during suspend and cannot be set. The clock is read
+//! without libc, so that libraries that fake the process's clocks do not affect it.
 
 use std::io::Write;
 use std::sync::{Mutex, MutexGuard};
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 /// One line from a client.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Line {
-    /// When it happened.
+    /// The time of the event.
     pub(crate) at: u64,
     pub(crate) what: ClientReport,
 }
@@ -28,33 +28,33 @@ pub(crate) enum ClientReport {
     Granted { call: u64, hold: u64, names: Vec<String>, token: u64, asked: u64 },
     /// The client checked the guard: it is held for `left` more nanoseconds.
     Held { hold: u64, left: u64 },
-    /// The client is about to request a lease of another length, in nanoseconds.
+    /// The client is about to change its TTL to `ttl` nanoseconds.
     Extending { hold: u64, ttl: u64 },
     /// The extension was confirmed.
     Extended { hold: u64 },
     /// The client is about to send its release.
     Releasing { hold: u64 },
-    /// The release was answered.
+    /// The release was confirmed.
     Released { hold: u64 },
-    /// The release was answered: the work is finished, and the lock is closed for `keep` nanoseconds.
+    /// The release was confirmed, and the lock is marked done for `keep` nanoseconds.
     Finished { hold: u64, keep: u64 },
     /// The client was told that the guard is lost.
     Lost { hold: u64, why: String },
-    /// The request failed: the lock is closed, because its work was finished under `token`.
+    /// The request failed: the lock was marked done by the holder of fencing token `token`.
     FoundClosed { call: u64, name: String, token: Option<u64>, asked: u64 },
-    /// The client does not request the locks of this call any more.
+    /// The client has stopped requesting the locks of this call.
     Withdrawn { call: u64 },
-    /// The client is about to revoke this token, or to open the lock that was closed under it.
+    /// The client is about to revoke the hold with this fencing token, or to clear its done mark.
     Revoking { token: u64, at_once: bool },
-    /// Something happened that is only counted.
+    /// An event that is counted, but not recorded in the history.
     Counted { what: String },
-    /// A call ended without a grant.
+    /// A call failed with an error.
     Failed { what: String, kind: String },
-    /// The client was told who holds a lock.
+    /// The client read a lock's state. `token` is the holder's fencing token, if there is a holder.
     Read { name: String, token: Option<u64>, asked: u64 },
     /// A write arrives at the resource.
     Write { number: u64, name: String, token: u64 },
-    /// The client got every lock in the calm phase.
+    /// The client has finished the calm phase, in which it acquires every lock once after the faults have ended.
     Served,
     /// The client did not get this lock in the calm phase.
     Unserved { name: String },
@@ -65,9 +65,9 @@ pub(crate) enum ClientReport {
 /// A message to a client.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum HarnessCommand {
-    /// The resource accepted or refused the write.
+    /// The resource accepted or rejected the write.
     Wrote { number: u64, accepted: bool },
-    /// Acquire this lock in addition, and hold it until the end.
+    /// Acquire this additional lock, and hold it until `Close`.
     Keep { name: String, ttl_ms: u64 },
     /// All faults have ended: take every lock once.
     Calm,
@@ -81,7 +81,7 @@ pub(crate) fn now() -> u64 {
     now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64
 }
 
-/// The output of a client. Each line is written as a whole.
+/// Writes a client's reports to stdout, one whole line at a time.
 pub(crate) struct Voice(Mutex<std::io::Stdout>);
 
 impl Voice {

@@ -1,4 +1,4 @@
-//! The nodes: processes of the release binary, one for each host.
+//! Starts, kills and queries the server processes of a chaos run. Each runs the `raftlock` binary on its own host.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -16,28 +16,28 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::hosts::{CLIENT_PORT, Host, PEER_PORT, run};
 
-/// Number of nodes that found the cluster.
+/// The number of servers that bootstrap the cluster.
 pub(crate) const FOUNDERS: usize = 3;
 
-/// The shortest election timeout by default.
+/// The default minimum election timeout.
 pub(crate) const ELECTION: Duration = Duration::from_millis(300);
 
-/// Limit for any operation while there are no faults. It is far above the usual time, because many processes share the machine.
+/// The timeout for any operation while there are no faults. It is generous, because many processes share the machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Limit for a node's answer to a status request.
+/// The timeout for connecting to a server, and for a status request.
 const ANSWER: Duration = Duration::from_secs(1);
 
-/// The exit code of a node whose disk failed, or whose disk no longer belongs to a member.
+/// The exit code of a server whose disk failed, or whose data no longer belongs to a member.
 pub(crate) const DISK_FAILED: i32 = 74;
 
-/// The exit code of a node that ended because its disk was full. It only needs a restart.
+/// The exit code of a server whose disk was full. Such a server only needs a restart.
 pub(crate) const DISK_FULL: i32 = 1;
 
-/// The rights file.
+/// The contents of the ACL file.
 const RIGHTS: &str = "[app]\nlock = [\"*\"]\nforce = [\"*\"]\n";
 
-/// All nodes of one cluster, including those that have not started yet.
+/// All servers of one cluster, including those that have not started yet.
 pub(crate) struct Nodes {
     binary: PathBuf,
     folder: PathBuf,
@@ -45,18 +45,18 @@ pub(crate) struct Nodes {
     nodes: Vec<Node>,
 }
 
-/// The files of a cluster with TLS and rights.
+/// The certificates and the ACL file of a cluster with TLS.
 pub(crate) struct Tls {
-    /// The TLS folder of all nodes.
+    /// The certificate directory of all servers.
     node: PathBuf,
-    /// The TLS folder of all clients. They can use all locks, and revoke them.
+    /// The certificate directory of all clients. Their principal may acquire and revoke any lock.
     pub(crate) client: PathBuf,
-    /// The rights file.
+    /// The path of the ACL file.
     auth: PathBuf,
 }
 
 impl Tls {
-    /// Makes the files in `folder`.
+    /// Generates the files in `dir`.
     pub(crate) fn new(binary: &Path, folder: &Path) -> anyhow::Result<Tls> {
         let folder = folder.join("tls");
         let addresses = Host::nodes().flat_map(|host| [host.inside(), host.shared()]);
@@ -83,14 +83,14 @@ struct Node {
     data: PathBuf,
     /// Environment variables in addition to the harness's own.
     environment: Vec<(String, String)>,
-    /// Size of its ballast file.
+    /// The size of the server's ballast file, which reserves disk space.
     ballast: &'static str,
     child: Option<Child>,
     starts: usize,
 }
 
 impl Nodes {
-    /// Creates the nodes without starting them.
+    /// Creates the servers without starting them.
     pub(crate) fn new(binary: &Path, folder: &Path, tls: Option<Tls>) -> Nodes {
         let node = |host: Host| {
             let data = folder.join("data").join(host.name());
@@ -104,29 +104,29 @@ impl Nodes {
         }
     }
 
-    /// If there is a rights file: how many new locks and sessions each node allows per second.
+    /// Limits how many new locks and sessions each server allows per second. Has no effect without an ACL file.
     pub(crate) fn limit_rate(&self, rate: u32) -> anyhow::Result<()> {
         let Some(tls) = &self.tls else { return Ok(()) };
         Ok(std::fs::write(&tls.auth, format!("{RIGHTS}rate = {rate}\n"))?)
     }
 
-    /// Sets environment variables for all later starts of a node.
+    /// Sets environment variables for all later starts of a server.
     pub(crate) fn set_environment(&mut self, host: Host, environment: &[(&str, String)]) {
         let owned = environment.iter().map(|(name, value)| ((*name).to_owned(), value.clone()));
         self.nodes[host.at()].environment = owned.collect();
     }
 
-    /// Sets the size of the ballast file for all later starts of a node.
+    /// Sets the size of the ballast file for all later starts of a server.
     pub(crate) fn set_ballast(&mut self, host: Host, ballast: &'static str) {
         self.nodes[host.at()].ballast = ballast;
     }
 
-    /// The data directory of a node.
+    /// The data directory of a server.
     pub(crate) fn data(&self, host: Host) -> &Path {
         &self.nodes[host.at()].data
     }
 
-    /// Starts a node that is down.
+    /// Starts a server that is down.
     pub(crate) fn start(&mut self, host: Host) -> anyhow::Result<()> {
         let founders: Vec<String> = founders().map(|host| format!("{}:{PEER_PORT}", host.shared())).collect();
         let advertised = host.shared();
@@ -158,13 +158,13 @@ impl Nodes {
         Ok(())
     }
 
-    /// Starts the founders, and waits until they serve.
+    /// Starts the initial members, and waits until they are ready.
     pub(crate) async fn found(&mut self) -> anyhow::Result<()> {
         founders().try_for_each(|host| self.start(host))?;
         self.ready().await
     }
 
-    /// The hosts whose nodes are up.
+    /// The hosts whose servers are up.
     pub(crate) fn up(&self) -> Vec<Host> {
         self.nodes.iter().filter(|node| node.child.is_some()).map(|node| node.host).collect()
     }
@@ -174,12 +174,12 @@ impl Nodes {
         Ok(child.with_context(|| format!("{} is down", host.name()))?.id())
     }
 
-    /// Sends a signal to a node that is up.
+    /// Sends a signal to a server that is up.
     pub(crate) fn signal(&self, host: Host, signal: Signal) -> anyhow::Result<()> {
         signal_process(self.pid(host)?, signal)
     }
 
-    /// Kills a node with `kill -9`, and waits for its end.
+    /// Kills a server with `kill -9`, and waits for it to exit.
     pub(crate) fn kill(&mut self, host: Host) -> anyhow::Result<()> {
         self.signal(host, Signal::KILL)?;
         let mut child = self.nodes[host.at()].child.take().expect("it had a process id");
@@ -187,7 +187,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// Waits until a node has exited, by itself or after a signal. Returns its exit code.
+    /// Waits until a server has exited, by itself or after a signal. Returns its exit code.
     pub(crate) async fn end_of(&mut self, host: Host, limit: Duration) -> anyhow::Result<Option<i32>> {
         let child = self.nodes[host.at()].child.as_mut().context("it is down")?;
         let ended = within(limit, async || child.try_wait().transpose()).await;
@@ -196,7 +196,7 @@ impl Nodes {
         Ok(status.code())
     }
 
-    /// Whether a node has exited by itself, and its exit code. The node counts as down from then on.
+    /// Whether a server has exited by itself, and its exit code. The server counts as down from then on.
     pub(crate) fn has_ended(&mut self, host: Host) -> anyhow::Result<Option<Option<i32>>> {
         let node = &mut self.nodes[host.at()];
         let Some(child) = &mut node.child else { return Ok(None) };
@@ -207,7 +207,7 @@ impl Nodes {
         Ok(status.map(|status| status.code()))
     }
 
-    /// Deletes the data of a node that is down.
+    /// Deletes the data of a server that is down.
     pub(crate) fn wipe(&self, host: Host) -> anyhow::Result<()> {
         let node = &self.nodes[host.at()];
         ensure!(node.child.is_none(), "{} is up", host.name());
@@ -218,13 +218,13 @@ impl Nodes {
         Ok(())
     }
 
-    /// Connects as a server does. Not through the proxies.
+    /// Connects directly, bypassing the proxies, and authenticates with the servers' certificate.
     async fn connect(&self, host: Host) -> anyhow::Result<ServerChannel> {
         connect(&format!("{}:{CLIENT_PORT}", host.inside()), self.tls.as_ref().map(|tls| tls.node.as_path()))
             .await
     }
 
-    /// A node's own status, if it answers. The request does not go through the proxies.
+    /// Returns a server's status, or `None` if it does not respond. The request bypasses the proxies.
     pub(crate) async fn status(&self, host: Host) -> Option<StatusResponse> {
         let asked = async {
             let mut admin = AdminClient::new(self.connect(host).await.ok()?);
@@ -241,12 +241,12 @@ impl Nodes {
             .get_lock(GetLockRequest { resource_id: name.to_owned(), ..Default::default() })
             .await?
             .into_inner();
-        // Nobody holds a lock that is closed after finished work.
+        // A done mark is listed as a holder, but does not count as one.
         let holder = answer.holders.first().filter(|holder| !holder.done);
         Ok(holder.map(|holder| holder.fencing_token))
     }
 
-    /// Waits until every node that is up serves.
+    /// Waits until every running server is ready.
     pub(crate) async fn ready(&self) -> anyhow::Result<()> {
         for host in self.up() {
             let ready =
@@ -256,7 +256,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// The node that reports itself as a ready leader.
+    /// The server that reports itself as a ready leader.
     pub(crate) async fn leader(&self) -> anyhow::Result<Host> {
         let found = within(PATIENCE, async || {
             for host in self.up() {
@@ -270,13 +270,13 @@ impl Nodes {
         found.await.with_context(|| format!("nobody leads after {PATIENCE:?}"))
     }
 
-    /// A node that is not the leader.
+    /// A server that is not the leader.
     pub(crate) async fn follower(&self) -> anyhow::Result<Host> {
         let leader = self.leader().await?;
         self.up().into_iter().find(|host| *host != leader).context("a follower")
     }
 
-    /// Whether no session, lock or waiter exists, and all nodes have applied the same entries.
+    /// Whether no session, lock or waiter exists, and all servers have applied the same entries.
     pub(crate) async fn is_quiet(&self) -> bool {
         let mut views = Vec::new();
         for host in self.up() {
@@ -306,7 +306,7 @@ impl Nodes {
         Ok(said)
     }
 
-    /// Waits until exactly these nodes are voters, under their current ids and not under the ids from before a lost disk.
+    /// Waits until exactly these servers are voters, each under its current ID and not one from before a disk replacement.
     pub(crate) async fn vote(&self, hosts: &[Host]) -> anyhow::Result<()> {
         let all_vote = within(PATIENCE, async || {
             let leader = self.leader().await.ok()?;
@@ -324,7 +324,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// The status of every node, for error messages.
+    /// The status of every server, for error messages.
     pub(crate) async fn scene(&self) -> String {
         let mut scene = String::new();
         for node in &self.nodes {
@@ -350,13 +350,13 @@ impl Nodes {
         scene
     }
 
-    /// The log output of a node since its last start.
+    /// The log output of a server since its last start.
     pub(crate) fn log(&self, host: Host) -> String {
         std::fs::read_to_string(log_file(&self.folder, host, self.nodes[host.at()].starts))
             .unwrap_or_default()
     }
 
-    /// Checks that no node has panicked since its first start.
+    /// Checks that no server has panicked since its first start.
     pub(crate) fn check_logs(&self) -> anyhow::Result<()> {
         for node in &self.nodes {
             for start in 1..=node.starts {
@@ -379,7 +379,7 @@ impl Drop for Nodes {
     }
 }
 
-/// The hosts of the founders.
+/// The hosts of the servers that bootstrap the cluster.
 pub(crate) fn founders() -> impl Iterator<Item = Host> {
     Host::nodes().take(FOUNDERS)
 }
@@ -388,13 +388,13 @@ fn log_file(folder: &Path, host: Host, start: usize) -> PathBuf {
     folder.join(format!("{}.{start}.log", host.name()))
 }
 
-/// Sends a signal to a process that the harness started and has not waited for.
+/// Sends a signal to a child process that has not been reaped yet.
 pub(crate) fn signal_process(pid: u32, signal: Signal) -> anyhow::Result<()> {
     let pid = Pid::from_raw(pid as i32).context("a process id")?;
     kill_process(pid, signal).with_context(|| format!("signal {signal:?} to process {pid:?}"))
 }
 
-/// Repeats `look` until it returns a value, or the limit is over.
+/// Calls `poll` until it returns a value. Returns `None` once `limit` has elapsed.
 pub(crate) async fn within<T>(limit: Duration, mut look: impl AsyncFnMut() -> Option<T>) -> Option<T> {
     let until = tokio::time::Instant::now() + limit;
     loop {

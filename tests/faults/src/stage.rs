@@ -1,4 +1,5 @@
-//! One scenario: a cluster and its clients at work, faults, the calm phase, a kill of all nodes, and the checks after it.
+//! Runs one chaos scenario. It starts a cluster and its clients, and injects the faults. In the calm phase that follows, every
+//! client must acquire every lock. Finally it crashes all servers, and checks durability and the recorded history.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -16,14 +17,14 @@ use raftlock_sim::tally::Tally;
 /// The shortest lease that clients request. The longest is twice as long.
 pub(crate) const TTL: Duration = Duration::from_millis(1_500);
 
-/// The lease of the locks that clients keep, also while all nodes are killed.
+/// The TTL of the locks that clients keep holding across a crash of all servers.
 pub(crate) const KEPT_TTL: Duration = Duration::from_secs(60);
 
-/// Limit for what follows the faults: the calm phase, the kill of all nodes, and the quiet phase. A scenario that exceeds it
-/// hangs.
+/// The timeout for everything after the faults: the calm phase, the crash of all servers, and the final checks. A scenario that
+/// exceeds it is considered hung.
 const BEYOND: Duration = Duration::from_secs(240);
 
-/// Limit until no lock is left after all clients have closed: the longest lease of a killed client.
+/// How long locks may remain after all clients have closed. This covers the longest lease of a killed client.
 const QUIET_LIMIT: Duration = Duration::from_secs(30);
 
 /// The faults of a scenario, and how long they last.
@@ -32,13 +33,13 @@ pub(crate) struct Scenario {
     pub(crate) name: &'static str,
     /// The description.
     pub(crate) what: &'static str,
-    /// The full length, in seconds.
+    /// The full duration, in seconds.
     pub(crate) secs: u64,
-    /// Runs before the nodes start.
+    /// Runs before the servers start.
     pub(crate) prepare: fn(&mut Stage) -> anyhow::Result<()>,
-    /// Injects the faults for this time.
+    /// Injects the faults for the given duration.
     pub(crate) run: for<'a> fn(&'a mut Stage, Duration) -> LocalBoxFuture<'a, anyhow::Result<()>>,
-    /// How often each of these events must have happened at least, at full length.
+    /// The minimum count of each event in a full-length run, as evidence that the faults took effect.
     pub(crate) bites: &'static [(&'static str, u64)],
 }
 
@@ -49,16 +50,16 @@ pub(crate) struct Stage {
     pub(crate) crowd: Crowd,
     pub(crate) rng: fastrand::Rng,
     pub(crate) folder: PathBuf,
-    /// The hosts whose nodes must be up at the end.
+    /// The hosts whose servers must be up at the end.
     pub(crate) members: Vec<Host>,
     tally: Tally,
 }
 
 impl Scenario {
-    /// Runs the scenario for `scale` of its full length.
+    /// Runs the scenario for `scale` times its full duration.
     ///
     /// # Errors
-    /// The check that failed, and the folder with all logs.
+    /// The error names the check that failed, and the directory with all logs.
     pub(crate) async fn play(
         &self,
         binary: &Path,
@@ -108,7 +109,7 @@ impl Scenario {
         stage.finish().await
     }
 
-    /// A run whose faults had no effect proves nothing.
+    /// Checks `min_counts`, because a run whose faults had no effect proves nothing.
     fn check_bites(&self, stage: &Stage, scale: f64) -> anyhow::Result<()> {
         let tally = stage.tally();
         for (what, least) in self.bites {
@@ -153,13 +154,13 @@ impl Stage {
         of[self.rng.usize(0..of.len())]
     }
 
-    /// Kills a node with `kill -9`.
+    /// Kills a server with `kill -9`.
     pub(crate) fn kill(&mut self, host: Host) -> anyhow::Result<()> {
         self.count("nodes killed");
         self.nodes.kill(host)
     }
 
-    /// Makes every client acquire a lock of its own and keep it, with this lease.
+    /// Makes every client acquire a lock of its own with this TTL, and keep it until the client closes.
     pub(crate) async fn everybody_keeps(&mut self, what: &str, ttl: Duration) -> anyhow::Result<()> {
         for host in self.crowd.up() {
             self.crowd.keep(host, &format!("kept-{what}-{}", host.name()), ttl).await?;
@@ -167,7 +168,7 @@ impl Stage {
         Ok(())
     }
 
-    /// Kills all nodes at once and starts them again.
+    /// Kills all servers together and restarts them.
     pub(crate) async fn kill_all(&mut self) -> anyhow::Result<()> {
         let up = self.nodes.up();
         up.iter().try_for_each(|host| self.kill(*host))?;
@@ -175,7 +176,7 @@ impl Stage {
         self.nodes.ready().await
     }
 
-    /// Checks that every kept lock is held, with its token.
+    /// Checks that every kept lock is still held, with the same fencing token.
     pub(crate) async fn check_kept(&mut self) -> anyhow::Result<()> {
         for (name, token) in self.crowd.kept() {
             let holder = self.nodes.holder(&name).await?;
@@ -197,12 +198,12 @@ impl Stage {
         self.crowd.calm().await
     }
 
-    /// Every client holds a lock while all nodes are killed.
+    /// Checks that a lock held by each client survives a crash of all servers.
     async fn survive(&mut self) -> anyhow::Result<()> {
         self.everybody_keeps("over-death", KEPT_TTL).await?;
         self.kill_all().await?;
         self.check_kept().await?;
-        // The cluster ends a hold a little later than the client that lost it.
+        // The check is retried, because a lease expires slightly later in the cluster than on its client.
         match within(PATIENCE, async || self.check_durable().await.ok()).await {
             Some(()) => Ok(()),
             None => self.check_durable().await,

@@ -1,5 +1,5 @@
-//! Faults that other programs inject: strace makes system calls of a process fail or take longer, and libfaketime changes its
-//! clocks. `tests/faults/install` installs both.
+//! Fault injection with external tools: strace makes a process's system calls fail or stall, and libfaketime changes its clocks.
+//! `tests/faults/install` installs both.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -13,7 +13,7 @@ use super::nodes::{signal_process, within};
 /// Limit for strace to attach to a process.
 const ATTACH_LIMIT: Duration = Duration::from_secs(5);
 
-/// What happens to the calls that write data to the disk. SQLite chooses between `fsync` and `fdatasync`, so both are changed.
+/// A fault to inject into fsync calls. SQLite may use either `fsync` or `fdatasync`, so both are affected.
 #[derive(Clone, Debug)]
 pub(crate) enum SyncFault {
     /// The next call fails.
@@ -38,7 +38,7 @@ impl SyncFault {
     }
 }
 
-/// A fault in a process. It ends when this is dropped.
+/// An strace process that injects a fault. Dropping this value ends the fault.
 pub(crate) struct Traced {
     child: Child,
     log: PathBuf,
@@ -53,14 +53,14 @@ impl Traced {
         strace.args(["-p", &pid.to_string(), "-o"]).arg(&log).stdin(Stdio::null());
         let child = strace.stdout(Stdio::null()).stderr(Stdio::null()).spawn().context("strace")?;
         let traced = Traced { child, log };
-        // A process that fails at once may be gone before the first look.
+        // The fault can make the process exit before the first poll, so an injected fault also counts as attached.
         let attached =
             within(ATTACH_LIMIT, async || (is_traced(pid) || traced.hits() > 0).then_some(())).await;
         attached.with_context(|| format!("strace has no hold of process {pid} after {ATTACH_LIMIT:?}"))?;
         Ok(traced)
     }
 
-    /// How many calls strace has changed.
+    /// The number of calls that strace has failed or delayed.
     pub(crate) fn hits(&self) -> u64 {
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
         log.lines().filter(|line| line.contains("INJECTED") || line.contains("DELAYED")).count() as u64
@@ -103,7 +103,7 @@ impl FakeTime {
         Ok(FakeTime { library, offset })
     }
 
-    /// The environment variables with which the process starts, so that only its wall clock can be set.
+    /// The environment variables that put a process's wall clock, but no other clock, under the control of [`jump`](Self::jump).
     pub(crate) fn wall(&self) -> [(&'static str, String); 4] {
         [
             ("LD_PRELOAD", self.library.display().to_string()),
@@ -124,14 +124,14 @@ impl FakeTime {
     }
 }
 
-/// Changes the clocks of processes as a time service that slews does.
+/// A preloaded library that simulates clock slewing by a time daemon such as chrony.
 pub(crate) struct Slewed(PathBuf);
 
 impl Slewed {
     /// Part of the library's file name.
     pub(crate) const NAME: &str = "libslewed";
 
-    /// Compiles the library into a folder.
+    /// Compiles the library into `dir`.
     pub(crate) fn build(folder: &Path) -> anyhow::Result<Slewed> {
         let (source, library) = (folder.join("slewed.c"), folder.join(format!("{}.so", Self::NAME)));
         std::fs::write(&source, include_str!("slewed.c"))?;
@@ -147,7 +147,7 @@ impl Slewed {
     }
 }
 
-/// Fails unless all programs are installed.
+/// Fails unless `ip`, `strace` and `unshare` are installed.
 pub(crate) fn probe() -> anyhow::Result<()> {
     for (program, option) in [("ip", "-V"), ("strace", "-V"), ("unshare", "-V")] {
         let found = Command::new(program).arg(option).stdout(Stdio::null()).stderr(Stdio::null()).status();

@@ -1,4 +1,4 @@
-//! A cluster whose nodes run in this process.
+//! A test cluster whose servers run in this process.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ pub struct Cluster {
     /// Controls the network links between the servers.
     pub switchboard: Arc<Switchboard>,
     environment: Box<dyn Fn(usize, Environment) -> Environment + Send + Sync>,
-    /// Held, so that a node that is down comes back to its own.
+    /// Keeps the ports reserved, so that a server can restart on the same ones.
     _ports: FreePorts,
     _dir: tempfile::TempDir,
 }

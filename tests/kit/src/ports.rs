@@ -1,4 +1,4 @@
-//! Addresses that stay free.
+//! Reserves loopback ports for test servers.
 
 use std::io;
 
@@ -39,7 +39,7 @@ impl FreePorts {
 
 fn bound() -> io::Result<TcpSocket> {
     let socket = TcpSocket::new_v4()?;
-    // As every listener of ours: it is what lets two sockets have one address while only one listens.
+    // The server's listeners set `SO_REUSEADDR` too. It lets two sockets bind the same address as long as only one listens.
     socket.set_reuseaddr(true)?;
     socket.bind(([127, 0, 0, 1], 0).into())?;
     Ok(socket)

@@ -1,4 +1,4 @@
-//! A cluster whose servers are processes.
+//! A test cluster whose servers run as child processes.
 
 use std::fs::File;
 use std::process::{Child, Command, Stdio};
@@ -12,7 +12,7 @@ use raftlock_proto::v1::{StatusRequest, StatusResponse};
 use crate::ports::FreePorts;
 use crate::wait;
 
-/// How long a server may take to say how it is.
+/// The timeout for a status request.
 const ANSWER_LIMIT: Duration = Duration::from_secs(1);
 
 /// A cluster of `raftlock` child processes that can be killed, paused and restarted. Dropping this kills the servers and deletes
@@ -69,7 +69,7 @@ impl Servers {
         let (listens, peers) = self.ports.addresses.split_at(self.children.len());
         let program = std::env::var_os("RAFTLOCK_PROGRAM").unwrap_or_else(|| "raftlock".into());
         let mut command = Command::new(&program);
-        // Variables for the test's clients are not meant for its servers.
+        // `RAFTLOCK_*` environment variables are meant for the test's clients, and must not configure the servers.
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("RAFTLOCK_") {
                 command.env_remove(name);
@@ -159,7 +159,7 @@ impl Servers {
         self.ports.addresses[..self.children.len()].join(",")
     }
 
-    /// What a server says of itself, if it answers.
+    /// Returns a server's status, or `None` if it does not respond.
     async fn status(&self, at: usize) -> Option<StatusResponse> {
         let target = ConnectTarget::named(&self.ports.addresses[at]);
         let asked = async {
@@ -170,7 +170,7 @@ impl Servers {
         tokio::time::timeout(ANSWER_LIMIT, asked).await.ok()?
     }
 
-    /// Panics if a server has ended by itself.
+    /// Panics if the server has exited unexpectedly.
     fn check(&mut self, at: usize) {
         let ended =
             self.children[at].as_mut().and_then(|child| child.try_wait().expect("failed to poll the server"));

@@ -1,4 +1,4 @@
-//! How tests wait: for a condition, and for at most [`PATIENCE`]. Reaching that limit fails the test.
+//! Helpers that wait for a condition, and fail the test if it is not met within [`PATIENCE`].
 
 use std::fmt::Display;
 use std::future::Future;
@@ -6,23 +6,24 @@ use std::time::{Duration, Instant};
 
 use crate::PATIENCE;
 
-/// Pause between two looks at a condition.
+/// The interval at which a condition is polled.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Asserts a bound on real time, which only the performance suite may do. The SDK tests of release b0a9be4 also call it.
+/// Asserts that `took` is below `limit`. Only performance tests may assert on real time, but the compatibility suite also builds
+/// the SDK tests of release b0a9be4, which call this function.
 #[track_caller]
 pub fn at_most(what: impl Display, took: Duration, limit: Duration) {
     assert!(took < limit, "{what}: {took:?}, but the limit is {limit:?}");
 }
 
-/// Waits for `future`, at most for [`PATIENCE`].
+/// Waits for `future`. Panics after [`PATIENCE`].
 pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
     tokio::time::timeout(PATIENCE, future)
         .await
         .unwrap_or_else(|_| panic!("timed out after {PATIENCE:?}: {what}"))
 }
 
-/// Repeats `ask` until it returns an answer, at most for [`PATIENCE`].
+/// Calls `poll` until it returns a value. Panics after [`PATIENCE`].
 pub async fn eventually<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
     let asked = async {
         loop {
@@ -35,7 +36,7 @@ pub async fn eventually<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) 
     soon(what, asked).await
 }
 
-/// Blocks the thread until `is_so` is true, at most for [`PATIENCE`].
+/// Blocks the thread until `condition` is true. Panics after [`PATIENCE`].
 #[track_caller]
 #[allow(clippy::disallowed_methods, reason = "a test's patience, not the code's clock")]
 pub fn until(what: &str, mut is_so: impl FnMut() -> bool) {

@@ -13,7 +13,7 @@ use raftlock_server::net::{BoxFuture, Connection, Listen, Net, TcpNet};
 
 pub use crate::ports::FreePorts;
 
-/// A link or a direction: two peer addresses.
+/// Two peer addresses, `(from, to)`.
 type Pair = (String, String);
 
 /// Tracks which links are cut or muted, and counts their traffic. A link is identified by the peer addresses of the dialing
@@ -26,9 +26,9 @@ pub struct Switchboard {
 
 #[derive(Debug, Default)]
 struct Trouble {
-    /// By who dials and whom.
+    /// The cut links, as `(dialing server, target)`.
     cut: BTreeSet<Pair>,
-    /// By who speaks and to whom, whoever dialled.
+    /// The muted directions, as `(sender, receiver)`, regardless of which side opened the connection.
     muted: BTreeSet<Pair>,
 }
 
@@ -36,7 +36,7 @@ struct Trouble {
 struct LinkCounts {
     dials: u64,
     bytes: u64,
-    /// The link is cut by itself after so many more bytes.
+    /// The number of bytes left until the link is cut automatically.
     cut_after: Option<u64>,
 }
 
@@ -159,7 +159,7 @@ impl Net for WiredNet {
     }
 }
 
-/// Something that happens to a connection once, for good.
+/// A latch for a connection fault: once the future completes, the fault is permanent.
 struct Severed {
     happens: Pin<Box<dyn Future<Output = ()> + Send>>,
     happened: bool,
@@ -176,16 +176,15 @@ impl Severed {
     }
 }
 
-/// A connection that turns silent when its link is cut or muted: what should come does not, what goes is lost, and
-/// nobody is told.
+/// A connection that silently drops traffic when its link is cut or muted. Reads hang and writes are discarded, without an error.
 struct TroubledWire {
     wire: Connection,
     switchboard: Arc<Switchboard>,
     link: Pair,
     cut: Severed,
-    /// Nothing comes any more.
+    /// Once triggered, reads hang.
     deaf: Severed,
-    /// What goes is lost.
+    /// Once triggered, writes are discarded.
     mute: Severed,
 }
 
@@ -204,7 +203,7 @@ impl AsyncRead for TroubledWire {
 
 impl AsyncWrite for TroubledWire {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        // A packet that is lost looks like one that was sent.
+        // Report success, because a sender cannot tell that a packet was lost.
         if self.cut.poll(cx) | self.mute.poll(cx) {
             return Poll::Ready(Ok(buf.len()));
         }

@@ -1,4 +1,4 @@
-//! Wrong clocks.
+//! Chaos scenarios for clock faults: wall clock jumps, drift, and slewing by a time daemon.
 
 use std::time::Duration;
 
@@ -42,10 +42,10 @@ pub(super) const SLEWED: Scenario = Scenario {
 /// How long a new process may take to load its libraries: milliseconds, but more on a busy machine.
 const LOAD_LIMIT: Duration = Duration::from_secs(10);
 
-/// How much the rate of a clock may be off by the contract.
+/// The clock drift to inject, which RaftLock guarantees to tolerate.
 const OFF: f64 = 0.005;
 
-/// The largest slew of chrony by default (`maxslewrate`).
+/// chrony's default maximum slew rate (`maxslewrate`).
 const SLEW: f64 = 0.0833;
 
 fn wall_clocks(stage: &mut Stage) -> anyhow::Result<()> {
@@ -72,7 +72,7 @@ async fn jumps(stage: &mut Stage, length: Duration) -> anyhow::Result<()> {
             clock.jump(offset)?;
             stage.count("jumps of wall clocks");
         }
-        // The timestamps in a node's log output prove that the node sees the wrong time.
+        // The timestamps in a server's log output prove that the server sees the wrong time.
         if offset.ends_with('y') {
             let follower = stage.nodes.follower().await?;
             stage.nodes.order(&["transfer-leader", &follower.name()]).await?;
@@ -93,7 +93,7 @@ async fn jumps(stage: &mut Stage, length: Duration) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Counts the lines whose timestamp has another decade than the first one, which was written before all jumps.
+/// Counts the log lines dated in a different decade than the first line, which was written before any jump.
 fn lines_of_another_decade(log: &str) -> u64 {
     let decade = |line: &str| {
         line.get(..3).filter(|start| start.bytes().all(|b| b.is_ascii_digit())).map(str::to_owned)
@@ -103,7 +103,7 @@ fn lines_of_another_decade(log: &str) -> u64 {
     decades.filter(|decade| *decade != first).count() as u64
 }
 
-/// The clock of one node and of one client: one is fast, the other slow.
+/// Makes the clocks of one server and one client drift in opposite directions.
 fn rates(stage: &mut Stage) -> anyhow::Result<()> {
     let (fast, slow) = if stage.rng.bool() { (1.0 + OFF, 1.0 - OFF) } else { (1.0 - OFF, 1.0 + OFF) };
     let time = FakeTime::new(&stage.folder, "rates")?;
@@ -133,7 +133,7 @@ async fn at_rates(stage: &mut Stage, length: Duration) -> anyhow::Result<()> {
         }
         stage.pause(2_000..4_000).await?;
     }
-    // Proves that this client's leases follow the wrong clock, and those of all others the correct one.
+    // Check that the fault took effect: only the first client's leases follow the drifting clock.
     for host in stage.crowd.up() {
         let pace = stage.crowd.pace(host)?;
         let expected = if host == Host::client(0) { OFF } else { 0.0 };
@@ -159,7 +159,7 @@ fn slewed(stage: &mut Stage) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A lease must not last too long for its holder, nor end too early in the cluster.
+/// Checks that slewing makes a lease neither expire late on its holder nor early in the cluster.
 async fn while_slewed(stage: &mut Stage, length: Duration) -> anyhow::Result<()> {
     let mut pids = founders().map(|host| stage.nodes.pid(host)).collect::<anyhow::Result<Vec<_>>>()?;
     for host in stage.crowd.up() {

@@ -1,4 +1,4 @@
-//! Disks that are full, slow or damaged, or that fail.
+//! Chaos scenarios for disk faults: full disks, I/O errors, slow fsyncs and corruption.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -55,10 +55,10 @@ pub(super) const DAMAGED: Scenario = Scenario {
 const SECTOR: usize = 512;
 const PAGE: usize = 4096;
 
-/// How long a node may continue to serve after its disk has failed.
+/// How long a server may continue to serve after its disk has failed.
 const FAILED_FOR: Duration = Duration::from_secs(2);
 
-/// The most elections that one slow disk may cause. The node with this disk may become leader again.
+/// The maximum number of elections that one slow disk may cause. There can be several, because its server may be reelected.
 const ELECTIONS_OF_A_SLOW_DISK: u64 = 12;
 
 fn small_disks(stage: &mut Stage) -> anyhow::Result<()> {
@@ -86,7 +86,7 @@ async fn full(stage: &mut Stage, length: Duration) -> anyhow::Result<()> {
         }
         stage.pause(2_000..3_000).await?;
         for host in &hosts {
-            // Either the node noticed in time and grants no new locks, or it wrote meanwhile and had to exit.
+            // Either the server noticed in time and grants no new locks, or it wrote meanwhile and had to exit.
             let ended = stage.nodes.has_ended(*host)?;
             let is_low = stage.nodes.status(*host).await.is_some_and(|seen| seen.disk_low);
             ensure!(ended.is_none_or(|code| code == Some(DISK_FULL)), "{} ended with {ended:?}", host.name());
@@ -141,7 +141,7 @@ async fn errors(stage: &mut Stage, length: Duration) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Gives an empty disk to a node that is down. The node returns as a new member with its old name.
+/// Gives an empty disk to a server that is down. The server returns as a new member with its old name.
 pub(super) async fn replace_disk(stage: &mut Stage, host: Host) -> anyhow::Result<()> {
     stage.nodes.wipe(host)?;
     stage.nodes.start(host)?;
@@ -190,8 +190,8 @@ async fn damaged(stage: &mut Stage, length: Duration) -> anyhow::Result<()> {
         };
         stage.count("damaged disks");
         stage.nodes.start(host)?;
-        // A node that detects the damage refuses to start. A node that does not reads an older state, which was correct once.
-        // Its operator knows of the damage and replaces the disk in any case.
+        // A server that detects the corruption refuses to start. Otherwise it reads an older state that was once valid. Either
+        // way, the scenario then replaces the disk, as an operator would.
         let ended = within(Duration::from_secs(3), async || stage.nodes.has_ended(host).transpose()).await;
         match ended.transpose()? {
             Some(Some(DISK_FAILED)) => stage.count("damaged disks refused"),
@@ -205,12 +205,12 @@ async fn damaged(stage: &mut Stage, length: Duration) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Flips a bit in every sector of a node's log, so that everything the node reads is damaged. The node was stopped cleanly, so
+/// Flips a bit in every sector of a server's log, so that everything the server reads is damaged. The server was stopped cleanly, so
 /// its whole log is in this file.
 fn spoil(stage: &mut Stage, host: Host) -> anyhow::Result<String> {
     let path = stage.nodes.data(host).join("raft.db");
     let mut bytes = fs::read(&path)?;
-    // The first page stays intact: SQLite refuses a file without a valid header before the store reads any row.
+    // The first page stays intact. Without a valid header, SQLite would reject the file before the store reads any row.
     for sector in bytes.chunks_mut(SECTOR).skip(PAGE / SECTOR) {
         sector[stage.rng.usize(0..SECTOR)] ^= 1 << stage.rng.u8(0..8);
     }
@@ -218,7 +218,7 @@ fn spoil(stage: &mut Stage, host: Host) -> anyhow::Result<String> {
     Ok(format!("{} with a bit flipped in every sector", path.display()))
 }
 
-/// Flips a bit in one of a node's files, or truncates the file.
+/// Flips a bit in one of a server's files, or truncates the file.
 fn damage(stage: &mut Stage, host: Host) -> anyhow::Result<String> {
     let entries = fs::read_dir(stage.nodes.data(host))?.collect::<Result<Vec<_>, _>>()?;
     let is_data = |path: &PathBuf| {

@@ -1,4 +1,4 @@
-//! The faults of P1 to P7 at the same time.
+//! A chaos scenario that overlaps the faults of scenarios P1 to P7: kills, pauses and network faults.
 
 use std::time::Duration;
 
@@ -58,7 +58,7 @@ async fn begin_something(stage: &mut Stage, undo: &mut Vec<(Instant, Undo)>) -> 
     match stage.rng.u8(0..12) {
         0..=2 => {
             let up = stage.nodes.up();
-            // Do not kill a stopped node: the later SIGCONT would go to another process.
+            // Do not kill a paused server: the pending SIGCONT would go to a different process.
             if up.len() == founders().count() && !is_stopped {
                 let host = stage.any(&up);
                 stage.kill(host)?;
@@ -91,7 +91,7 @@ async fn begin_something(stage: &mut Stage, undo: &mut Vec<(Instant, Undo)>) -> 
             stage.crowd.kill(host).await?;
         }
         8 | 9 => {
-            // A partition needs a leader to choose its sides.
+            // The sides of a partition are chosen relative to the leader, and other active faults could prevent an election.
             if undo.is_empty() {
                 part_somehow(stage).await?;
                 undo.push((after(stage, 500..4_000), Undo::Heal));

@@ -1,4 +1,4 @@
-//! `kill -9`.
+//! Chaos scenarios that crash servers with `kill -9`, one at a time or all together.
 
 use std::time::Duration;
 

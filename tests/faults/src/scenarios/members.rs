@@ -1,4 +1,4 @@
-//! Changes of the membership under load.
+//! Chaos scenarios for membership changes and rolling restarts under load.
 
 use std::time::Duration;
 
@@ -79,7 +79,7 @@ fn replacement(old: Host, new: Host) -> [String; 4] {
     ["members".to_owned(), "replace".to_owned(), old.name(), new.name()]
 }
 
-/// Waits until the leader lists a newly started node as a member.
+/// Waits until the leader lists a newly started server as a member.
 async fn learns(stage: &Stage, host: Host) -> anyhow::Result<()> {
     let known = within(PATIENCE, async || {
         let leader = stage.nodes.leader().await.ok()?;
@@ -89,13 +89,14 @@ async fn learns(stage: &Stage, host: Host) -> anyhow::Result<()> {
     known.await.with_context(|| format!("{} does not join", host.name()))
 }
 
-/// Repeats the command until the replacement is complete, whatever happened to the first one when a node was killed. The old
-/// member exits by itself, and its disk is wiped for another node.
+/// Retries `members replace` until the replacement is complete, however far the interrupted attempt got. Then waits for the old
+/// member to exit, and wipes its disk so that the host can be reused.
 async fn complete(stage: &mut Stage, old: Host, new: Host, members: &[Host]) -> anyhow::Result<()> {
     let done = within(PATIENCE, async || {
         // If the replacement is already complete, the command fails because the old member no longer exists.
         let said = stage.nodes.order(&replacement(old, new)).await;
-        // A leader that has restarted since the vote moved takes the retry for swapped names.
+        // If the leader restarted after the new member became a voter, it rejects the retry because the two names look swapped.
+        // Only the removal of the old member is left to do.
         if said.is_err_and(|error| error.to_string().contains("Did you mean")) {
             let _ = stage.nodes.order(&["members", "remove", &old.name()]).await;
         }

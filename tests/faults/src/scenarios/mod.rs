@@ -1,4 +1,4 @@
-//! The scenarios: P1 to P18.
+//! The list of chaos scenarios, P1 to P18, and their shared setup functions.
 
 mod clocks;
 mod disks;
@@ -41,19 +41,19 @@ fn as_it_is(_: &mut Stage) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// For scenarios in which clients end right after work that is done once, and ask for new locks faster than they may.
+/// Makes clients kill themselves right after a run-once job, and sets a rate limit that they exceed.
 fn hasty(stage: &mut Stage) -> anyhow::Result<()> {
     stage.crowd.ends = true;
     stage.nodes.limit_rate(10)
 }
 
-/// For scenarios in which nothing may cost a lock or a call: nobody revokes anything.
+/// Disables revocations, for scenarios which check that no lock is lost or that no call fails.
 fn left_alone(stage: &mut Stage) -> anyhow::Result<()> {
     stage.crowd.revokes = false;
     Ok(())
 }
 
-/// The end of a period that begins now.
+/// The time at which a scenario stops injecting faults.
 struct Until(Instant);
 
 impl Until {

@@ -1,4 +1,4 @@
-//! Network faults: partitions, delays, losses, and answers that never arrive.
+//! Chaos scenarios for network faults: partitions, delays, packet loss and lost responses.
 
 use std::time::Duration;
 
@@ -56,7 +56,7 @@ pub(super) async fn part_somehow(stage: &mut Stage) -> anyhow::Result<()> {
     match stage.rng.u8(0..7) {
         0 => stage.links.part(&[leader], &followers),
         1 => {
-            // Half of the clients are on the leader's side, and cannot reach the other nodes either.
+            // Half of the clients are on the leader's side, and cannot reach the other servers either.
             let theirs = [&[leader], &clients[..clients.len() / 2]].concat();
             let others = [&followers, &clients[clients.len() / 2..]].concat();
             stage.links.part(&theirs, &others);
@@ -88,7 +88,8 @@ async fn bad(stage: &mut Stage, length: Duration) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Creates delays and losses at the clients, between all nodes, or around one follower. The caller must heal them.
+/// Injects delays and packet loss on the clients' links (`kind` 0), between all servers (1), or on one follower's links (2). The
+/// caller must heal the links.
 pub(super) async fn weather_somewhere(stage: &mut Stage, kind: u8) -> anyhow::Result<()> {
     let weather =
         |from, to, lost_percent| Weather { delay_ms: Some((from, to)), lost_percent, ..Weather::default() };
@@ -126,8 +127,8 @@ async fn lost_answers(stage: &mut Stage, length: Duration) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Of a thousand pieces from nodes to clients, `cut_permille` are lost together with their connection. The caller must heal
-/// this.
+/// Drops `cut_permille` of every thousand chunks of data from servers to clients, and closes the affected connections. The caller
+/// must heal the links.
 pub(super) fn cut_answers(stage: &Stage, cut_permille: u16) {
     let weather = Weather { cut_permille, ..Weather::default() };
     for client in stage.crowd.up() {

@@ -1,4 +1,4 @@
-//! Processes that are frozen with SIGSTOP, and continued with SIGCONT.
+//! Chaos scenarios that pause the leader or clients with SIGSTOP, and resume them with SIGCONT.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ pub(super) const CLIENTS: Scenario = Scenario {
     bites: &[("clients frozen", 40), ("stale writes refused", 1)],
 };
 
-/// Slow writes, so that some are in transit when their client is stopped.
+/// Delays writes to the fenced resource, so that some are in flight when their client is paused.
 pub(super) fn slow_writes(stage: &mut Stage) -> anyhow::Result<()> {
     stage.crowd.write_time = Duration::from_millis(600);
     Ok(())
@@ -50,7 +50,7 @@ async fn leader(stage: &mut Stage, length: Duration) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Freezes a node for some time.
+/// Pauses a server for `time`.
 pub(super) async fn stop(
     stage: &mut Stage,
     host: super::super::hosts::Host,
