@@ -9,16 +9,16 @@ use std::time::Duration;
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use lock_table::*;
 
-/// The budget of one step, as on a node.
+/// The work budget of one `LockTable::step`, the same as in the server.
 const STEP_BUDGET: usize = 2_048;
 
-/// The most records in one step of a snapshot, as on a node.
+/// The maximum number of records in one snapshot step, the same as in the server.
 const SNAPSHOT_STEP_RECORDS: usize = 4_096;
 
-/// As many names as the largest batch of this bench has commands.
+/// The number of names in the hash map baseline. It equals the size of the largest batch in this bench.
 const FLOOR_NAMES: u64 = 1024;
 
-/// The number of locks in a table that is built anew, of the sessions that hold them, and of the locks in one batch.
+/// The restart benchmarks build a table of `HELD` locks, held by `HOLDERS` sessions, in batches of `HELD_PER_BATCH`.
 const HELD: u64 = 200_000;
 const HOLDERS: u64 = 1_000;
 const HELD_PER_BATCH: u64 = 200;
@@ -155,7 +155,7 @@ fn table_with_held(batches: Vec<Vec<u8>>) -> LockTable {
     table
 }
 
-/// The next ticket and the next token.
+/// The next ticket and the next fencing token.
 struct Next {
     ticket: u64,
     token: u64,

@@ -1,7 +1,7 @@
-//! Measures acquire and release through the SDK, with several pairs in parallel, each on its own lock.
+//! Measures acquire/release pairs through the SDK. Several pairs run concurrently, each on its own lock.
 //!
-//! Each pair takes two round trips and two log entries. Every entry is synced to disk before its answer. With more pairs in
-//! parallel, more entries share a sync.
+//! Each pair takes two round trips and two log entries. Every entry is fsynced before its response. The more pairs run
+//! concurrently, the more entries share an fsync.
 
 use criterion::{BenchmarkId, Criterion, SamplingMode, Throughput, criterion_group, criterion_main};
 use futures_util::future::join_all;

@@ -11,7 +11,7 @@ use raftlock_proto::v1::{
     session_event, session_op, ticket_outcome,
 };
 
-/// Operations in a message: a single one, and as many as a busy client sends at once.
+/// Operations per message: the minimum, and the number that a busy client sends.
 const OPERATIONS: [u64; 2] = [1, 64];
 
 fn session_codec(c: &mut Criterion) {

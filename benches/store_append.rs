@@ -1,8 +1,8 @@
-//! Appends batches to the log on disk. A batch is one row, and each append is committed. For comparison, the bench also
-//! measures a bare write and sync of as many bytes: no commit can be faster.
+//! Measures appending batches to the log on disk. A batch is one row, and each append is committed. The baseline is a bare write
+//! and fsync of the same number of bytes: no commit can be faster.
 //!
-//! The bare sync is measured alone, and in parallel with two other writers, as with three nodes on one machine. On a virtual
-//! disk the two results can differ a lot, in either direction: an idle disk may answer only at the next tick of a timer.
+//! The baseline is measured alone, and concurrently with two other writers, as with three servers on one machine. On a virtual
+//! disk the two results can differ a lot, in either direction: an idle disk may complete a write only at the next timer tick.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -19,7 +19,7 @@ use raftlock_server::store::{Store, StoreError, StoreOptions};
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 
-/// Bytes of a batch, and of each operation in it: an acquire of a name of 16 bytes.
+/// The fixed overhead of a batch, and the size of each operation in it (an acquire of a 16-byte lock name).
 const BATCH_BYTES: usize = 60;
 const OPERATION_BYTES: usize = 40;
 

@@ -96,7 +96,7 @@ async fn take_part(me: &Me, coordinator: &Coordinator) -> Result<()> {
     let wait = until(me.start);
     me.says(format_args!("joined the cluster; starting in {} s, at {}", wait.as_secs(), me.start));
     tokio::time::sleep(wait).await;
-    // Read the members after the wait: a new node does not know all of them at once.
+    // Read the members only after the wait: a new server takes a moment to learn about all of them.
     let members: Vec<String> = coordinator.members().into_iter().map(|member| member.name).collect();
     me.says(format_args!("is starting; cluster members: {}", members.join(", ")));
     tokio::select! {
@@ -106,18 +106,18 @@ async fn take_part(me: &Me, coordinator: &Coordinator) -> Result<()> {
     }
 }
 
-/// How long until it is `start` here. The leases of the locks do not depend on this clock.
+/// The time until the local clock shows `start`. Leases do not depend on this clock.
 fn until(start: NaiveTime) -> Duration {
     let now = Local::now();
     let on_day = |days| (now.date_naive() + TimeDelta::days(days)).and_time(start).and_local_timezone(Local);
-    // Shortly after midnight, the time may be late yesterday. On the day when clocks go forward, there may be
-    // no such time.
+    // Shortly after midnight, `start` may refer to late yesterday. On the day when daylight saving time
+    // begins, `start` may not exist.
     let mut ahead = (-1..=2).filter_map(|days| Some(on_day(days).latest()? - now));
     let next = ahead.find(|ahead| *ahead > -LATE_LIMIT);
     next.and_then(|ahead| ahead.to_std().ok()).unwrap_or_default()
 }
 
-/// The settings of this process, and its output.
+/// The settings of this process, and the name with which it prefixes its output.
 struct Me {
     name: String,
     start: NaiveTime,

@@ -1,5 +1,5 @@
-//! Three processes of the service, on three lock servers and PostgreSQL. `DATABASE_URL` names an empty database. The program `raftlock` must be
-//! in `PATH`.
+//! Tests three instances of the service against three RaftLock servers and PostgreSQL. `DATABASE_URL` must point to an empty
+//! database, and the `raftlock` binary must be in `PATH`.
 
 use std::process::{Child, Command};
 use std::time::Duration;
@@ -49,7 +49,7 @@ async fn payments_are_charged_once_and_settled_by_one_process_at_a_time() {
     let mut services =
         [Service::start(&locks).await, Service::start(&locks).await, Service::start(&locks).await];
 
-    // All three get each payment, and the leader of the lock servers dies meanwhile.
+    // Every payment is sent to all three instances. Halfway through, the RaftLock leader is killed.
     let leader = locks.leader().await;
     for payment in 1..=20 {
         if payment == 10 {
@@ -62,7 +62,7 @@ async fn payments_are_charged_once_and_settled_by_one_process_at_a_time() {
         assert_eq!(answers, [200, 409, 409], "payment {payment}");
     }
 
-    // One after the other ends in order, in the middle of a settlement.
+    // Shut down the instances gracefully, one at a time, while a settlement is in progress.
     for service in &mut services {
         tokio::time::sleep(Duration::from_millis(700)).await;
         kill_process(Pid::from_child(&service.process), Signal::TERM).expect("it runs");

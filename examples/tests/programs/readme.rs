@@ -1,4 +1,5 @@
-//! The code in README.md and docs/comparison.md, copied without changes, and the SQL in docs/guides/fencing.md.
+//! Compiles and tests verbatim copies of the Rust code in README.md and docs/comparison.md, and checks the SQL in
+//! docs/guides/fencing.md.
 
 use std::error::Error;
 use std::time::Duration;
@@ -14,7 +15,7 @@ const FENCING: &str = include_str!("../../../docs/guides/fencing.md");
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The files that contain the Rust code of both pages, so that it is compiled.
+/// Every Rust snippet in the README and the comparison must appear in one of these files, which proves that it compiles.
 const COMPILED: [&str; 2] = [include_str!("../../first_lock.rs"), include_str!("readme.rs")];
 
 type Outcome<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
@@ -52,7 +53,7 @@ async fn report(client: &Client, send_report: impl AsyncFn(FencingToken) -> Outc
     Ok(sent)
 }
 
-/// The blocks of a page in this language.
+/// The fenced code blocks in a Markdown page that are tagged with `language`.
 fn blocks(page: &str, language: &str) -> Vec<String> {
     let parts = page.split("```").skip(1).step_by(2);
     parts.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).map(unindented).collect()

@@ -1,23 +1,23 @@
-//! Runs an example as a user does, and finds what it prints.
+//! Helpers that run an example as a child process and search its output.
 
 use std::path::PathBuf;
 use std::process::Command;
 
-/// The result of an example.
+/// The exit code and output of an example.
 pub struct Ended {
     pub code: Option<i32>,
     pub output: String,
 }
 
 impl Ended {
-    /// What follows `what` in the lines that contain it, up to the next comma.
+    /// For each output line that contains `what`, the text between `what` and the next comma.
     pub fn all(&self, what: &str) -> Vec<&str> {
         let after = |line| str::split_once(line, what)?.1.split(',').next();
         self.output.lines().filter_map(after).collect()
     }
 }
 
-/// Runs the example to its end.
+/// Runs the example until it exits.
 pub fn example(name: &str, arguments: &[&str]) -> Ended {
     let path = built(name);
     let output = Command::new(&path).args(arguments).output();
@@ -28,7 +28,7 @@ pub fn example(name: &str, arguments: &[&str]) -> Ended {
     Ended { code: output.status.code(), output: text(&output.stderr) + &text(&output.stdout) }
 }
 
-/// The path of an example. Cargo builds examples next to the folder of this test.
+/// The path of an example's binary. Cargo puts `examples` next to `deps`, the directory of this test binary.
 pub fn built(name: &str) -> PathBuf {
     let test = std::env::current_exe().expect("a test has a path");
     let profile = test.parent().and_then(|deps| deps.parent());

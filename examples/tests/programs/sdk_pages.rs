@@ -1,4 +1,5 @@
-//! Checks that each public type of the SDK, and each method with a future, has an example that runs. `cargo test --doc` runs them.
+//! Checks that each public type of the SDK, and each method that returns a future, has a runnable doc example. `cargo test --doc`
+//! runs the examples.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,7 +9,7 @@ fn read(file: &str) -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file)).expect(file)
 }
 
-/// The files of the modules that `lib.rs` shows, or shows something of.
+/// The source files of the modules that `lib.rs` exports, or re-exports items from.
 fn shown_files(lib: &str) -> BTreeSet<String> {
     let shown = lib.lines().zip(lib.lines().skip(1)).filter(|(above, _)| *above != "#[doc(hidden)]");
     let paths = shown.filter_map(|(_, line)| line.strip_prefix("pub use ").or(line.strip_prefix("pub mod ")));
@@ -16,7 +17,7 @@ fn shown_files(lib: &str) -> BTreeSet<String> {
     modules.filter(|module| *module != "tokio_util").map(|module| format!("client/src/{module}.rs")).collect()
 }
 
-/// What is wrong with the examples of one file.
+/// Returns a message for each doc example in a source file that is missing, does not run, or asserts nothing.
 fn faults(text: &str) -> Vec<String> {
     let lines: Vec<&str> = text.lines().map(str::trim).collect();
     let mut faults: Vec<String> = Vec::new();

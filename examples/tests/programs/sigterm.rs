@@ -1,4 +1,4 @@
-//! What SIGTERM does to a program that has called `stop_on_sigterm`.
+//! How an application that has called `stop_on_sigterm` shuts down on SIGTERM.
 
 use std::io::Read;
 use std::os::unix::process::ExitStatusExt;
@@ -12,17 +12,17 @@ use raftlock_testing::{Cluster, wait};
 
 use crate::run::built;
 
-/// As systemd does, if the program was started by another one that passes the signal on.
+/// Sends SIGTERM twice. This happens under systemd, which signals both the application and a wrapper that forwards signals.
 async fn terminate_twice(program: &Child) {
     for _ in 0..2 {
-        // SAFETY: a signal to a child that was not waited for yet.
+        // SAFETY: `kill` touches no memory, and the child has not been reaped, so its PID is still valid.
         assert_eq!(unsafe { libc::kill(program.id() as i32, libc::SIGTERM) }, 0);
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Waits until the program has printed `text`, and leaves the rest of its output unread. The cluster shows a grant before its holder
-/// knows of it.
+/// Waits until the child has printed `text`, and leaves the rest of its output unread. Polling the cluster would not be enough,
+/// because the cluster shows a grant before the holder has received it.
 async fn after_printing(mut program: Child, text: &'static str) -> Child {
     let read = tokio::task::spawn_blocking(move || {
         let (mut printed, mut byte) = (Vec::new(), [0]);
@@ -35,7 +35,7 @@ async fn after_printing(mut program: Child, text: &'static str) -> Child {
     wait::soon(text, read).await.expect("no panic")
 }
 
-/// Returns what it has printed, after the signal has ended it.
+/// Waits until SIGTERM has terminated the child, and returns its remaining output.
 async fn output(program: Child) -> String {
     let ended = tokio::task::spawn_blocking(|| program.wait_with_output());
     let ended = wait::soon("the program ends", ended).await.expect("no panic").expect("ours");
@@ -43,7 +43,7 @@ async fn output(program: Child) -> String {
     String::from_utf8(ended.stdout).expect("text")
 }
 
-/// Three candidates in one process; the second gets no turn.
+/// The example runs three candidates in one process. After SIGTERM, neither of the waiting candidates may become the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_work_of_the_leader_ends_before_the_next_one_leads() {
     let cluster =

@@ -1,5 +1,5 @@
-//! The example with embedded nodes, in three real processes: one gets the lock, and the lock passes on when a
-//! process ends.
+//! Runs the `simultaneous` example, which embeds a server, in three processes. One process acquires the lock, and the next waiter
+//! takes over when the holder exits or is killed.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -12,12 +12,12 @@ use crate::run;
 use raftlock_testing::PATIENCE;
 use raftlock_testing::wires::FreePorts;
 
-/// How the three nodes form a cluster.
+/// How the three servers form a cluster.
 #[derive(Clone, Copy, PartialEq)]
 enum How {
-    /// The first node's only seed is itself. The others join it.
+    /// The first server's only seed is itself. The others join it.
     Joining,
-    /// All nodes found the cluster together.
+    /// All servers bootstrap the cluster together.
     Together,
 }
 
@@ -32,7 +32,7 @@ struct Line {
 struct Terminals {
     processes: Vec<Option<Child>>,
     names: Vec<String>,
-    /// When all of them ask for the lock.
+    /// The time at which all processes request the lock.
     start: DateTime<Local>,
     lines: Receiver<Line>,
     /// All lines so far, for the message of a failed test.
@@ -76,7 +76,7 @@ impl Terminals {
         terminals
     }
 
-    /// Waits for a line from which `tells` returns a value.
+    /// Waits for an output line for which `tells` returns a value.
     #[allow(clippy::disallowed_methods, reason = "the test has patience of its own")]
     fn wait_for<T>(&mut self, what: &str, mut tells: impl FnMut(&Line) -> Option<T>) -> T {
         let begun = Instant::now();
@@ -119,11 +119,11 @@ impl Terminals {
 
     fn signal(&self, who: usize, signal: i32) {
         let id = self.processes[who].as_ref().expect("it runs").id();
-        // SAFETY: it takes two numbers. The process is not reaped yet, so nobody else has its id.
+        // SAFETY: `kill` touches no memory. The child has not been reaped, so its PID cannot have been reused.
         assert_eq!(unsafe { libc::kill(i32::try_from(id).expect("an id"), signal) }, 0);
     }
 
-    /// Sends Ctrl+C, and waits for the end of the process.
+    /// Sends SIGINT (Ctrl+C), and waits for the process to exit.
     fn leaves(&mut self, who: usize) {
         self.signal(who, libc::SIGINT);
         let ended = self.processes[who].take().expect("it runs").wait().expect("it ends");
@@ -150,7 +150,8 @@ fn read(who: usize, output: impl BufRead + Send + 'static, hear: Sender<Line>) {
     });
 }
 
-/// One process gets the lock, renews it, and leaves. The next one gets it although no test outlasts the TTL.
+/// One process acquires the lock, renews it, and exits. The TTL is longer than the test, so the next waiter can get the lock only
+/// if it was released.
 fn passes_on(how: How, order: [usize; 3]) {
     let mut three = Terminals::start(how, order, &["--ttl=600", "--renew-after=3", "--every=1"]);
     let (winner, token) = three.winner();
@@ -163,7 +164,7 @@ fn passes_on(how: How, order: [usize; 3]) {
     let (next, higher) = three.winner();
     assert!(next != winner && higher > token);
 
-    // The third still waits, and is the last to win.
+    // The third process is still waiting, and acquires the lock last.
     let last = 3 - winner - next;
     three.wait_for_waiters(next, &[&names[last]]);
     three.leaves(next);
@@ -172,7 +173,7 @@ fn passes_on(how: How, order: [usize; 3]) {
     three.leaves(last);
 }
 
-/// One process gets the lock and is killed. The next one gets it when the lease ends, and not earlier.
+/// One process acquires the lock and is killed. The next waiter gets the lock when the lease expires, and not earlier.
 fn is_followed_when_killed(how: How) {
     let ttl = Duration::from_secs(6);
     let mut three = Terminals::start(how, [0, 1, 2], &["--ttl=6", "--renew-after=3600", "--every=1"]);

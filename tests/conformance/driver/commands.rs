@@ -1,4 +1,4 @@
-//! Executes the driver's commands.
+//! Executes the commands of the conformance suite with the Rust SDK.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -40,7 +40,7 @@ impl Driver {
         Driver { client, stub, skips: skips.into(), held: Mutex::default(), waiting: Mutex::default() }
     }
 
-    /// Returns the command's last line, if it has one.
+    /// Executes a command, and returns its final output line, if it has one.
     pub async fn run(self: Arc<Self>, id: &str, command: &[&str]) -> anyhow::Result<Option<String>> {
         let client = &self.client;
         Ok(Some(match *command {
@@ -89,7 +89,7 @@ impl Driver {
             }
             ["starve", ms] => {
                 println!("{id} starving renews");
-                // The runtime has one worker.
+                // The runtime has a single worker thread, so this blocks all tasks.
                 std::thread::sleep(millis(ms)?);
                 "recovered".into()
             }
@@ -209,7 +209,8 @@ impl Driver {
     }
 }
 
-/// Reports the loss of a leader, whose work the SDK drops.
+/// Prints `lost` when an elected leader loses its lock. This must happen on drop, because the SDK cancels the work by dropping
+/// it.
 struct Term<'a> {
     id: &'a str,
     guard: &'a LockGuard,

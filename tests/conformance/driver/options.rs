@@ -1,4 +1,4 @@
-//! The options of a command.
+//! Parses the `KEY=VALUE` options of a driver command into a lock request.
 
 use std::time::Duration;
 

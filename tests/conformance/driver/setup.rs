@@ -1,4 +1,4 @@
-//! Makes the client that the `DRIVER_…` variables describe, and prints its events and warnings.
+//! Builds the client that the `DRIVER_…` environment variables describe, and prints its events and warnings.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -37,7 +37,7 @@ pub fn driver(fixture: Option<&Servers>) -> anyhow::Result<Driver> {
         let log = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_ansi(false);
         log.with_writer(|| LogLine).init();
     }
-    // Only the event tells when the last run of a skipped job started.
+    // `every` does not return when a skipped job last ran, so take that time from the `Skipped` event.
     let (skipped, skips) = mpsc::unbounded_channel();
     let builder = builder.on_event(move |event| {
         if let LockEvent::Skipped { name, last_run, .. } = event {
@@ -74,7 +74,7 @@ fn hook(mode: &str, event: &LockEvent) {
     assert_ne!(mode, "throw", "DRIVER_EVENTS asks for this panic");
 }
 
-/// The subscriber writes each line with one call.
+/// Prints each log record as one `log …` line. Relies on `tracing_subscriber` writing each record with a single call.
 struct LogLine;
 
 impl Write for LogLine {

@@ -1,4 +1,4 @@
-//! `Batch` calls, for the suites that check them.
+//! Helpers that send unary operations through the `Batch` RPC.
 
 use raftlock_proto::v1::batch_operation::Operation;
 use raftlock_proto::v1::batch_result::Outcome;
@@ -21,7 +21,7 @@ impl<
 {
 }
 
-/// The request with these operations.
+/// Builds a `Batch` request from these operations.
 pub fn request(operations: impl IntoIterator<Item = Operation>) -> BatchRequest {
     let operations = operations.into_iter().map(|operation| BatchOperation { operation: Some(operation) });
     BatchRequest { operations: operations.collect() }
@@ -44,8 +44,8 @@ pub async fn outcomes(
     outcomes.into_iter().collect::<Option<_>>().ok_or_else(|| Status::unavailable("the call ended early"))
 }
 
-/// Sends a `Lock` request that shares its call with the renewal of a lock that nobody holds, so that a follower
-/// forwards a `Batch` too.
+/// Sends a `Lock` request in a batch. The batch also renews a free lock, which has no effect but makes a follower forward both
+/// operations as a `Batch` too.
 pub async fn lock(
     client: &mut RaftLockClient<impl BatchTransport>,
     request: LockRequest,

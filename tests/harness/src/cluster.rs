@@ -1,4 +1,5 @@
-//! The cluster of `raftlock_testing`, with raw gRPC clients, which only our own tests need.
+//! Extends the in-process cluster of `raftlock_testing` with helpers that only this repository's tests need, such as raw gRPC
+//! clients.
 
 use std::ops::{Deref, DerefMut};
 use std::path::Path;
@@ -12,21 +13,22 @@ pub use raftlock_testing::PATIENCE;
 pub use raftlock_testing::wait::{eventually, soon, until};
 use tonic::transport::Channel;
 
-/// Nodes in one process. Their long election timeouts prevent unplanned elections on a busy machine: see [`calm`].
+/// Servers in the test's process. Their long election timeouts prevent unplanned elections on a busy machine: see [`calm`].
 pub struct TestCluster(Cluster);
 
 impl TestCluster {
-    /// Starts `count` nodes that found one cluster, and waits until all of them serve.
+    /// Bootstraps a cluster of `count` servers, and waits until all are ready.
     pub async fn start(count: usize) -> TestCluster {
         TestCluster::start_with(count, |_| {}).await
     }
 
-    /// The same; `change` edits each node's configuration.
+    /// Like [`TestCluster::start`], but `change` edits each server's configuration.
     pub async fn start_with(count: usize, change: impl Fn(&mut Config)) -> TestCluster {
         TestCluster::start_on(count, change, |_, environment| environment).await
     }
 
-    /// The same; `environment` replaces parts of each node, such as its clock or its view of the free disk space.
+    /// Like [`TestCluster::start_with`], but `environment` replaces parts of each server, such as its clock or its free disk
+    /// space.
     pub async fn start_on(
         count: usize,
         change: impl Fn(&mut Config),
@@ -46,7 +48,8 @@ impl TestCluster {
         TestCluster(cluster)
     }
 
-    /// Nodes with these configurations, which are down until `restart` starts them. For tests of how nodes find or reject each other.
+    /// Servers with these configurations, which are down until `restart` starts them. For tests of how servers discover or reject
+    /// each other.
     pub async fn of(
         configs: Vec<Config>,
         environment: impl Fn(usize, Environment) -> Environment + Send + Sync + 'static,
@@ -57,19 +60,19 @@ impl TestCluster {
         TestCluster(cluster)
     }
 
-    /// Starts one node with this configuration, and does not wait until it serves.
+    /// Starts one server with this configuration, without waiting until it is ready.
     pub async fn launch(config: Config) -> TestCluster {
         let mut cluster = TestCluster::of(vec![config], |_, environment| environment).await;
         cluster.restart(0).await;
         cluster
     }
 
-    /// A raw client of one node.
+    /// Connects a raw gRPC client to one server.
     pub async fn client(&self, at: usize) -> RaftLockClient<Channel> {
         RaftLockClient::connect(format!("http://{}", self.address(at))).await.expect("the node listens")
     }
 
-    /// Ends every node as a crash does. A graceful stop would wait seconds for the streams that a test left open.
+    /// Stops every server abruptly, as in a crash. A graceful shutdown would wait seconds for the streams that a test left open.
     pub async fn end(mut self) {
         for node in self.nodes.iter_mut().filter_map(Option::take) {
             node.abandon().await;
@@ -99,17 +102,17 @@ pub fn calm(config: &mut Config) {
     config.election_max = Duration::from_secs(3);
 }
 
-/// Sets the default election timeouts, for a test that waits for several elections and tolerates one more.
+/// Restores the default election timeouts, for tests that wait for several elections and can tolerate an unplanned one.
 pub fn lively(config: &mut Config) {
     let usual = Config::new(&config.node_name, &config.data_dir);
     (config.heartbeat, config.election_min, config.election_max) =
         (usual.heartbeat, usual.election_min, usual.election_max);
 }
 
-/// Pause between two calls of a client that creates load. Without it the clients take the CPU from the nodes under test.
+/// The pause between two calls of a load-generating client. Without it, the clients would starve the servers of CPU time.
 pub const PAUSE: Duration = Duration::from_millis(5);
 
-/// Copies the files of one folder into another, as a backup of a data directory does.
+/// Copies the files of one directory into another, like a backup of a data directory.
 pub fn copy_folder(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("a folder");
     for entry in std::fs::read_dir(from).expect("a folder") {

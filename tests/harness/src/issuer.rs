@@ -54,7 +54,7 @@ impl SigningKey {
         }
     }
 
-    /// The key ID. For an RSA key, Kubernetes computes the same.
+    /// The key ID. For an RSA key, it is the same ID that Kubernetes would compute.
     pub fn id(&self) -> String {
         encode(digest::digest(&digest::SHA256, &self.public_bytes()))
     }

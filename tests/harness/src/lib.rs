@@ -1,4 +1,4 @@
-//! What the Rust tests share.
+//! Helpers that the Rust test suites share.
 //!
 //! - [`cluster`]: starts servers in the test's process, on real ports, and kills, restarts and partitions them. It wraps the
 //!   published test kit, `raftlock_testing`.

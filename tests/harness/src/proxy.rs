@@ -1,4 +1,5 @@
-//! A TCP proxy between clients and one server. Links between in-process servers are in [`wires`](crate::wires).
+//! A TCP proxy that injects faults between clients and one server. For links between in-process servers, see
+//! [`wires`](crate::wires).
 
 use std::io;
 use std::sync::Arc;
@@ -10,9 +11,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 
-/// Runs on its own thread until it is dropped, so a test may block.
+/// The proxy runs on its own thread until it is dropped, so the test's thread may block.
 ///
-/// Faults are silent: connections stay open. One that has dropped data never recovers, as behind a firewall that has forgotten it.
+/// Faults are silent: connections stay open. A connection that has dropped data never recovers, as if a firewall had lost its
+/// state.
 pub struct Proxy {
     /// Where clients connect.
     pub address: String,
@@ -108,7 +110,7 @@ async fn copy(
         _ = link.wait_for(drops) => {}
         ended = copied => return ended,
     }
-    // The receiver must not even learn of a reset.
+    // Discard all further data, and ignore errors so that not even a connection reset reaches the receiver.
     let _ = tokio::io::copy(&mut from, &mut tokio::io::sink()).await;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Unary calls and session streams without the SDK.
+//! Helpers for tests that make unary calls and open session streams directly, without the SDK.
 
 use std::collections::VecDeque;
 
@@ -30,7 +30,7 @@ pub fn reason(status: &Status) -> String {
     status.get_error_details().error_info().map(|info| info.reason.clone()).unwrap_or_default()
 }
 
-/// A session stream on a node, without the SDK.
+/// A session stream to one server, without the SDK.
 pub struct Stream {
     pub send: mpsc::Sender<SessionRequest>,
     receive: tonic::Streaming<SessionResponse>,
@@ -53,7 +53,7 @@ impl Stream {
         self.send.send(SessionRequest { ops }).await.expect("the stream is open");
     }
 
-    /// The next event. An error is the end of the stream.
+    /// The next event. An error means that the stream has closed.
     pub async fn next(&mut self) -> Result<Event, Status> {
         loop {
             if let Some(event) = self.waiting.pop_front() {

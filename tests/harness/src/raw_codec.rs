@@ -1,4 +1,4 @@
-//! A gRPC codec that does not encode: with it tests send what no generated client can send.
+//! A pass-through gRPC codec, which lets tests send messages that no generated client can produce.
 
 use bytes::{Buf, BufMut};
 use tonic::Status;

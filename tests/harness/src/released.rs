@@ -1,7 +1,8 @@
-//! What programs written for a released version depend on. `tests/compat/COMMIT/` has it as lists: a line for each field, flag or
-//! function, with its number, default or type. Every line of every release must still be true. New lines are no break.
+//! Checks backward compatibility with every release. `tests/compat/COMMIT/` records a release's interfaces as lists, with one
+//! line for each field, flag or function, including its number, default or type. Every recorded line must still hold. Additions
+//! are allowed.
 //!
-//! `CONTRIBUTING.md` says how to freeze a new release.
+//! `CONTRIBUTING.md` explains how to record a new release.
 
 #[cfg(test)]
 mod helm;
@@ -14,12 +15,12 @@ pub fn commits() -> impl Iterator<Item = &'static str> {
     include_str!("../../compat/commits").lines()
 }
 
-/// The directory with a subdirectory for each of [`commits`]: its lists, and what its servers stored.
+/// `tests/compat`, which has a subdirectory for each of [`commits`], with the release's interface lists and server data.
 pub fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("compat")
 }
 
-/// The release that `tests/compat/make` is freezing, whose files are to be written.
+/// The release that `tests/compat/make` is recording, if any. Tests then write that release's files before checking them.
 pub fn being_frozen() -> Option<String> {
     std::env::var("UPDATE_RELEASED").ok()
 }
@@ -31,7 +32,7 @@ pub fn program() -> PathBuf {
         .into()
 }
 
-/// Panics if a line of this list, in any release, is not true today. `today` has all lines that are.
+/// Panics unless `today`, the lines that describe the current interface, includes every line of each release's file `list`.
 pub fn keeps(list: &str, today: impl IntoIterator<Item = impl Into<String>>) {
     keeps_since("23e4108", list, today);
 }
@@ -70,7 +71,7 @@ mod tests {
         let read =
             |file| std::fs::read_to_string(folder().join("../../proto/src").join(file)).expect("a file");
         let (fields, errors) = (read("gen/wire"), read("reason.rs"));
-        // Clients decide by the reasons of errors, and servers and clients by three keys of metadata.
+        // Clients also depend on the error reasons, and both servers and clients depend on three gRPC metadata keys.
         let reasons =
             errors.lines().filter_map(|line| Some(format!("reason {}", line.split_once("&str = ")?.1)));
         let keys =
@@ -89,10 +90,10 @@ mod tests {
         };
         let crates = ["raftlock", "raftlock_fence", "raftlock_server", "raftlock_testing"];
         let items: BTreeSet<String> = crates.into_iter().flat_map(of_crate).collect();
-        // The compiler implements these traits, and nobody names them.
+        // Skip auto traits that applications do not refer to.
         let is_named =
             |item: &&String| !["UnwindSafe", "Freeze", "Unpin"].iter().any(|name| item.contains(name));
-        // A program may name all values of an enum, unless it is `non_exhaustive`.
+        // An application may match an enum exhaustively, so a new variant breaks it unless the enum is `non_exhaustive`.
         let enums = items.iter().filter_map(|item| item.strip_prefix("pub enum ")).map(|name| {
             let start = format!("pub {name}::");
             let values: Vec<&str> = items.iter().filter_map(|item| item.strip_prefix(&start)).collect();
@@ -115,7 +116,7 @@ mod tests {
         folder().join(format!("../../target/doc/{crate_name}.json"))
     }
 
-    /// A line for each struct that a program can write as a literal. A new field, even a private one, breaks that program.
+    /// A line for each struct that applications can construct with a literal. A new field, even a private one, would break them.
     fn struct_literals(crate_name: &str, public: &BTreeSet<String>) -> Vec<String> {
         let text = std::fs::read(rustdoc_json(crate_name)).expect("rustdoc has described the crate");
         let described: Value = serde_json::from_slice(&text).expect("JSON");
@@ -125,7 +126,7 @@ mod tests {
             if plain["has_stripped_fields"] != false || item["attrs"].to_string().contains("non_exhaustive") {
                 return None;
             }
-            // rustdoc also describes structs that no program can name.
+            // Skip structs that rustdoc describes although they are not exported.
             let (start, end) =
                 (format!("pub struct {crate_name}::"), format!("::{}", item["name"].as_str()?));
             public.iter().find(|line| line.starts_with(&start) && line.ends_with(&end))?;

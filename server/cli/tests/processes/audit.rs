@@ -1,4 +1,4 @@
-//! What operators read in the logs of the servers.
+//! The audit log: how servers log revocations, cluster changes, and done marks that are cleared early.
 
 use raftlock_harness::cluster::eventually;
 
@@ -54,7 +54,7 @@ async fn changes_of_the_cluster_are_logged_once_and_as_they_were_typed() {
     let refused = "\"members voters 1\" answer=\"this would leave a single voter";
     assert!(lines.iter().any(|line| line.starts_with(refused)), "{lines:?}");
 
-    // Without a quorum, the command asks again and again.
+    // Without a quorum, the command keeps retrying. These attempts must not be logged.
     nodes.kill(1);
     nodes.kill(2);
     eventually("it knows", async || nodes.status(0).await.filter(|status| !status.ready)).await;
@@ -69,7 +69,7 @@ async fn a_done_mark_that_a_shorter_period_clears_is_logged() {
         let line = format!("once --endpoints {} {flags} -- echo ran", nodes.endpoints());
         assert_eq!(finish(raftlock(line.split(' '))).exits(0).stdout, "ran\n");
     };
-    // This mark is replaced on schedule.
+    // This done mark is replaced on schedule, which must not be logged.
     once("due --every 1d --started-at 21h");
     once("due --every 1d");
     once("early --every 1d --started-at 2h --id ann");

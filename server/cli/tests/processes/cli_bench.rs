@@ -1,4 +1,4 @@
-//! `raftlock bench`: it prints results, leaves nothing behind, and refuses arguments that do not fit together.
+//! `raftlock bench` prints results, cleans up its data, and rejects incompatible arguments.
 
 use std::fs;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::cli_support::{finish, raftlock};
 use serde_json::Value;
 
-/// A folder on a disk: `bench` refuses a data folder in memory.
+/// A temporary directory on a real disk, because `bench` rejects an in-memory data directory.
 fn folder() -> tempfile::TempDir {
     tempfile::tempdir_in(Path::new(env!("CARGO_TARGET_TMPDIR"))).expect("a folder")
 }
@@ -19,7 +19,7 @@ fn lines(stdout: &str) -> Vec<Value> {
 fn pairs_are_measured_on_nodes_of_its_own_and_nothing_is_left() {
     let folder = folder();
     let mut command = raftlock(["bench", "pairs", "--clients", "1,8", "--secs", "1", "--json"]);
-    // Variables for another server: the nodes of the bench must ignore them.
+    // These variables are meant for some other server. The servers that `bench` starts must ignore them.
     command.current_dir(folder.path()).env("RAFTLOCK_BOOTSTRAP_EXPECT", "5").env("NODE_ID", "7");
     let rows = lines(&finish(command).exits(0).stdout);
     assert_eq!(rows.len(), 2);
@@ -50,7 +50,8 @@ fn a_killed_leader_is_a_gap_without_grants() {
 #[test]
 fn a_mix_of_renewals_reads_and_pairs_is_measured() {
     let folder = folder();
-    // Each client starts at another one of the hundred positions of the mix, so the first operations include every kind.
+    // The mix is a cycle of 100 operations, and each client starts at a different offset, so even a short run includes every
+    // kind.
     let mut command =
         raftlock(["bench", "mixed", "--clients", "100", "--secs", "1", "--local", "1", "--json"]);
     command.current_dir(folder.path());

@@ -1,4 +1,4 @@
-//! The client commands against a real server: their answers and exit codes.
+//! The output and exit codes of the client commands, against a real server.
 
 #![allow(clippy::disallowed_methods, reason = "tests measure how long things take")]
 
@@ -106,7 +106,7 @@ fn no_error_shows_the_token_of_a_client() {
     );
     told("RAFTLOCK_AUTH_TOKEN", &format!("'{token}'"), &["get", "a"], &["RAFTLOCK_AUTH_TOKEN: ", "quotes"]);
     told("RAFTLOCK_PORT", &token, &["get", "a"], &["'rlk_…' for 'RAFTLOCK_PORT'"]);
-    // It looked like an outage.
+    // A missing auth token file must be reported as a usage error, not as an outage.
     told("RAFTLOCK_AUTH_TOKEN_FILE", "/nonexistent", &["get", "a"], &["/nonexistent: No such file"]);
 }
 
@@ -189,7 +189,7 @@ fn status_members_and_health_tell_of_the_node() {
     }
 }
 
-/// A client that has the port for other servers, or the one for probes.
+/// The client is pointed at the peer port, or at the HTTP port for probes and metrics.
 #[test]
 fn a_wrong_port_is_named() {
     let server = Server::start();
@@ -256,7 +256,7 @@ fn without_any_server_it_is_69_and_nothing_was_done() {
     lock.complains(&[&dead, "Connection refused", &frozen.address(), "sent nothing", "nothing was done"]);
 }
 
-/// A learner may take a minute to catch up, but the command waits for a leader no longer than any other call does.
+/// A membership change may wait a minute for a learner to catch up. Without a leader, it must fail as quickly as any other call.
 #[test]
 fn a_change_without_a_leader_is_69_in_seconds() {
     finish(raftlock(["members", "voters", "1", "--endpoints", &dead_endpoint()]))
@@ -287,8 +287,8 @@ fn accepted(port: &TcpListener, server: &str) -> (TcpStream, TcpStream) {
     (server, client)
 }
 
-/// Closes the first connection when the answer to its call arrives, which is an HTTP/2 HEADERS frame. Forwards everything on
-/// the next connections.
+/// Proxies to `address`, but closes the first connection when its response (an HTTP/2 HEADERS frame) arrives. Later connections
+/// are forwarded in full.
 fn lose_the_first_answer(port: &TcpListener, address: &str) {
     let (mut server, mut client) = accepted(port, address);
     loop {
@@ -309,7 +309,7 @@ fn lose_the_first_answer(port: &TcpListener, address: &str) {
     }
 }
 
-/// An address of the server whose first answer is lost.
+/// Starts a proxy that drops the server's first response, and returns the proxy's address.
 pub fn without_first_answer(server: &Server) -> String {
     let port = TcpListener::bind("127.0.0.1:0").expect("a port");
     let (address, behind) = (port.local_addr().expect("bound").to_string(), server.address.clone());
@@ -317,7 +317,7 @@ pub fn without_first_answer(server: &Server) -> String {
     address
 }
 
-/// Runs a command that does not get the first answer.
+/// Runs a command through a proxy that drops the first response.
 fn run_without_first_answer(server: &Server, arguments: &[&str]) -> Done {
     let address = without_first_answer(server);
     finish(raftlock([arguments, &["--endpoints", &address]].concat()))

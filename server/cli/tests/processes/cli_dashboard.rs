@@ -1,4 +1,4 @@
-//! `raftlock dashboard`: who may ask for the page, and what it gets. `tests/external/dashboard` opens it in a browser.
+//! `raftlock dashboard`: its access control and its API. `tests/external/dashboard` tests the dashboard in a browser.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -7,12 +7,12 @@ use std::process::Command;
 use crate::cli_client::without_first_answer;
 use crate::cli_support::{Running, Server};
 
-/// A running command: its address, and the key of the page.
+/// Starts `raftlock dashboard` for `server`. See [`with_page`].
 fn start(server: &Server, flags: &[&str]) -> (Running, String, String) {
     with_page(server.command([&["dashboard"], flags].concat()))
 }
 
-/// The same for any command that serves the page.
+/// Starts any command that serves the dashboard. Returns the process, the dashboard's address, and its access key.
 pub fn with_page(command: Command) -> (Running, String, String) {
     let dashboard = Running::printing(command);
     let address = dashboard.line(|line| {
@@ -22,7 +22,7 @@ pub fn with_page(command: Command) -> (Running, String, String) {
     (dashboard, address.0, address.1)
 }
 
-/// Sends a call of the page, with other headers in place of the right ones. Returns the status and the answer.
+/// Calls the dashboard's API, and returns the HTTP status and the body. The headers in `other` extend or override the valid ones.
 pub fn call(address: &str, key: &str, path: &str, body: &str, other: &[(&str, &str)]) -> (String, String) {
     let (authorization, length) = (format!("Bearer {key}"), body.len().to_string());
     let right = [
@@ -87,7 +87,7 @@ fn it_revokes_unless_it_only_reads() {
         format!(r#"{{"name":"a","token":{},"reason":"stuck","at_once":true}}"#, taken["fencing_token"]);
     let (_reader, address, key) = start(&server, &["--read-only"]);
     assert_eq!(call(&address, &key, "/api/revoke", &revoke, &[]).0, "403");
-    // The answer to the first try is lost. The repeat finds the lock free.
+    // The response to the first attempt is lost. The retry finds the lock free, and must still report success.
     let (_page, address, key) = start(&server, &["--endpoints", &without_first_answer(&server)]);
     let (status, answer) = call(&address, &key, "/api/revoke", &revoke, &[]);
     assert!(status == "200" && answer.contains(r#""success":true"#), "{status} {answer}");

@@ -1,4 +1,4 @@
-//! `raftlock demo`: it succeeds, and leaves nothing behind.
+//! `raftlock demo` succeeds, both in the terminal and in the dashboard, and removes its data afterwards.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! `raftlock elect`: one of many hosts leads and runs the command, and stands again after a loss.
+//! `raftlock elect`: one of many hosts becomes the leader and runs the command. A leader that loses the lock campaigns again.
 
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, reason = "tests measure how long things take")]
@@ -39,7 +39,8 @@ fn when_its_command_dies_the_next_host_leads_at_once() {
     kill_the_command();
 }
 
-/// Returns how long the next command took to start. No test outlasts the lease, so only a release can free the lock.
+/// Kills the leader's command, and returns how long the next leader's command took to start. The lease is longer than the test,
+/// so only a release can free the lock.
 pub fn kill_the_command() -> Duration {
     let server = Server::start();
     let mut first = Held::start(elect(&server, &["--ttl", "1h"], PATIENT));
@@ -93,7 +94,7 @@ async fn after_an_outage_longer_than_its_lease_it_leads_again() {
     outlast_an_outage().await;
 }
 
-/// Returns how long the command took to start again once the server was ready. The TTL is 6 s.
+/// Keeps the server down for longer than the TTL of 6 s. Returns how long the command took to restart once the server was ready.
 pub async fn outlast_an_outage() -> Duration {
     const TTL: Duration = Duration::from_secs(6);
     let mut processes = Processes::start(1, &[]).await;
@@ -104,7 +105,7 @@ pub async fn outlast_an_outage() -> Duration {
     processes.kill(0);
     leader.run.line(|line| line.contains("waiting for the lock again").then_some(()));
     fs::remove_file(leader.folder.path().join("child")).expect("it is there");
-    // The lease of the client ends meanwhile. For the cluster, no time passes.
+    // The lease expires on the client's clock, but not in the cluster: cluster time does not advance during an outage.
     tokio::time::sleep(TTL).await;
     processes.spawn(0);
     processes.ready().await;

@@ -1,4 +1,4 @@
-//! `raftlock once --every` runs a job that is due, whatever happened to the cluster, and reports a skip that nobody expects.
+//! `raftlock once --every` runs a job that is due, even after an outage or a restore, and warns about unexpected skips.
 //!
 //! `--started-at` moves runs into the past, so that no test has to wait for a period.
 
@@ -23,7 +23,7 @@ async fn an_outage_between_two_runs_skips_neither() {
         format!("once job --every 12s --min-gap 3s --endpoints {} -- echo ran", processes.nodes[0].listen);
     assert_eq!(finish(raftlock(line.split(' '))).exits(0).stdout, "ran\n");
     let due = Instant::now() + Duration::from_secs(3);
-    // The outage itself is what takes time here: cluster time stalls, so the mark is still there afterwards.
+    // The server is down until the job is due. Cluster time stalls meanwhile, so the done mark has not expired after the restart.
     processes.kill(0);
     tokio::time::sleep_until(due).await;
     processes.spawn(0);

@@ -1,4 +1,4 @@
-//! The client commands on every node of a cluster of processes: all nodes give the same answers, whichever is the leader.
+//! Runs the client commands against each server of a cluster. The leader and the followers must give the same responses.
 
 use std::time::Duration;
 
@@ -7,13 +7,13 @@ use crate::support::{CALM, Processes};
 use raftlock_testing::wait::eventually;
 use serde_json::Value;
 
-/// One node, and the flags that select it.
+/// The flags that direct a command to one server.
 struct At<'a> {
     flags: &'a [&'a str],
 }
 
 impl At<'_> {
-    /// Runs the command with the node's flags before it, where the seed project has them.
+    /// Runs a command, with the flags placed before the subcommand.
     fn run(&self, arguments: &[&str]) -> Done {
         finish(raftlock(self.flags.iter().chain(arguments)))
     }
@@ -50,8 +50,8 @@ async fn health_passes_without_a_dead_voter_and_names_it() {
     eventually("it warns", async || health().contains(&warning).then_some(())).await;
 }
 
-/// A lock is acquired, refused to other clients and to a second call of the same one, read, renewed and released. Returns its
-/// token.
+/// Acquires a lock, checks that neither another client nor the holder can acquire it again, and then renews, reads and releases
+/// it. Returns its fencing token.
 fn the_life_of_a_lock(at: &At<'_>) -> u64 {
     let taken = at.run(&["lock", "job", "--ttl", "60"]).exits(0).stdout;
     let token =
@@ -81,7 +81,7 @@ fn the_life_of_a_lock(at: &At<'_>) -> u64 {
     token.parse().expect("a number")
 }
 
-/// A refusal names the holder, its token, and what is left of its lease.
+/// Asserts that a rejection names the holder, its fencing token, and its remaining lease.
 fn says_who_has_it(refused: &Done, token: &str) {
     let said = refused.stderr.lines().next().unwrap_or_default();
     let left = said.strip_prefix("error: Lock not acquired: job is held by cli-client for another ");
@@ -106,8 +106,8 @@ fn what_the_node_says(at: &At<'_>, name: &str, leader: &str) {
     assert!(health.ends_with(&format!(" is healthy; the leader is {leader}\n")), "{health}");
 }
 
-/// Runs `raftlock` in place of `go run cmd/client/main.go`, and two dashes in place of one. A test in
-/// `server/cli/src/args/target.rs` checks the default values of these flags, `localhost` and 50051.
+/// The simplest command lines, with the server selected by host and port. A test in `server/cli/src/args/target.rs` checks the
+/// defaults of `--host` and `--port`, which are `localhost` and 50051.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_seeds_examples_work_on_every_node() {
     let processes = Processes::start(3, CALM).await;

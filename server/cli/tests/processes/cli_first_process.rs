@@ -1,4 +1,5 @@
-//! Commands as the first process of a PID namespace, as in a container. The kernel gives it only the signals that it handles.
+//! Commands that run as PID 1 of a PID namespace, as in a container. The kernel delivers a signal to PID 1 only if it has a
+//! handler.
 
 #![cfg(target_os = "linux")]
 
@@ -7,10 +8,10 @@ use std::process::{Command, Stdio};
 
 use crate::cli_support::{Running, Server, until, with_usual_signals};
 
-/// Runs a command as a container does. `None` where this user may not: CI may.
+/// A command in its own PID namespace. `start` returns `None` if the user may not create one, except in CI, where it panics.
 struct Container {
     unshare: Running,
-    /// The command, as this namespace knows it.
+    /// The command's PID in the test's namespace.
     first: i32,
 }
 

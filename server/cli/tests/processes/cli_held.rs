@@ -1,4 +1,5 @@
-//! A command that runs while its lock is held, under `raftlock run`, `once` or `elect`, and the processes that it started.
+//! Helpers for the tests of `raftlock run`, `once` and `elect`: shell scripts to run under a lock, and ways to inspect their
+//! processes.
 
 #![cfg(target_os = "linux")]
 
@@ -19,17 +20,17 @@ pub const STUBBORN: &str = r#"
     wait
 "#;
 
-/// A command that runs until SIGTERM ends it.
+/// A command that writes its PID to the file `child`, and runs until a signal terminates it.
 pub const PATIENT: &str = "echo $$ > child.new; mv child.new child; while :; do sleep 0.05; done";
 
 /// A command that prints which of the processes in its arguments are alive.
 pub const WHO_LIVES: &str = r#"for process; do grep -Hs "^State:.[^ZX]" /proc/$process/status; done; exit 0"#;
 
-/// Flags with which only the end of the lease makes `raftlock` kill [`STUBBORN`]. The margin grows with the TTL, and is at its maximum
-/// here: SIGKILL comes a second before the lease ends, or half a second from the watchdog.
+/// With these flags, `raftlock` kills [`STUBBORN`] only because the lease is about to expire. The safety margin grows with the
+/// TTL, and is at its maximum here: SIGKILL is sent 1 s before the lease expires, or 0.5 s before if the watchdog has to send it.
 pub const KILLED_BY_LEASE: &[&str] = &["--ttl=20s", "--kill-after=1h"];
 
-/// A `raftlock` that runs a script, in a folder of its own.
+/// A `raftlock` process that runs a script under a lock, in its own working directory.
 pub struct Held {
     pub run: Running,
     pub folder: TempDir,
@@ -47,14 +48,14 @@ impl Held {
         ["child", "grandchild", "daemon"].map(|name| self.process(name))
     }
 
-    /// The process that wrote its id into this file.
+    /// Waits until the script has written a PID to the file `name`, and returns the PID.
     pub fn process(&self, name: &str) -> i32 {
         until("the command has started", || self.has(name));
         let path = self.folder.path().join(name);
         fs::read_to_string(path).expect("readable").trim().parse().expect("a process id")
     }
 
-    /// Whether the script has made this file.
+    /// Whether the script has created the file `name`.
     pub fn has(&self, name: &str) -> bool {
         self.folder.path().join(name).exists()
     }

@@ -1,4 +1,4 @@
-//! `raftlock history` is right, or says what it does not know.
+//! `raftlock history` reports past holds accurately, and says so when its data is incomplete. Also covers a full `history.db`.
 
 #![cfg(target_os = "linux")]
 
@@ -80,14 +80,16 @@ async fn a_file_that_cannot_be_opened_is_reported() {
     assert_eq!(ask(&cluster, 0, "history job --json").json()["unreadable"], true);
 }
 
-/// SQLite accepts this directory for temporary files, whatever the user, but cannot create any there.
+/// SQLite accepts this as its temporary directory, but cannot create files in it, even as root.
 const NO_TEMP_FILES: &str = "/proc/self/fd";
 
-/// The size of a part in a history of 1 GiB. Dropping a smaller one needs no temporary file.
+/// The history is stored in parts, and a full history drops its oldest part. This is the part size with `--history=1GiB`. Smaller
+/// parts would prove nothing, because SQLite can drop them without a temporary file.
 const PART_BYTES: i64 = 64 << 20;
 
-/// Fills a new file with 15 parts that count as full, so that the next hold makes the server drop the oldest. Only `filled` of them
-/// really are: the oldest and the newest ones. A hold ended in each millisecond until now. Returns the end of the first hold.
+/// Fills a new history file with 15 parts that are recorded as full, so that the next hold makes the server drop the oldest part.
+/// Only `filled` parts really contain rows: the oldest part and the newest ones. There is one hold per millisecond, up to the
+/// present. Returns the time at which the first hold ended.
 fn fill(file: &Path, filled: i64, owner_bytes: usize) -> i64 {
     let db = Connection::open(file).expect("a SQLite file");
     let number = |sql: &str| -> i64 { db.query_row(sql, [], |row| row.get(0)).expect("a number") };
@@ -126,7 +128,8 @@ fn fill(file: &Path, filled: i64, owner_bytes: usize) -> i64 {
     first_ms
 }
 
-/// Starts a server without a temporary directory on a full history, and waits until it has dropped the oldest part and written on.
+/// Starts a server with a full history and no usable temporary directory. Waits until it has dropped the oldest part and recorded
+/// another hold. Also returns the result of [`fill`].
 pub fn server_with_full_history(filled: i64, owner_bytes: usize) -> (Server, i64) {
     let mut server = Server::with(|serve| {
         serve.arg("--history=1GiB");
@@ -138,7 +141,7 @@ pub fn server_with_full_history(filled: i64, owner_bytes: usize) -> (Server, i64
     });
     let db = Connection::open(server.data.join("history.db")).expect("a SQLite file");
     let is_so = |sql: &str| db.query_row(sql, [], |row| row.get(0)).unwrap_or(false);
-    // The server first checks the whole file.
+    // The server first checks the whole file, so the deadline grows with the file's size.
     let deadline = Instant::now() + PATIENCE * u32::try_from(filled).expect("a count");
     while !is_so("SELECT min(number) > 1 FROM part") {
         assert!(Instant::now() < deadline, "the oldest part was not dropped");

@@ -1,4 +1,4 @@
-//! `raftlock hold`: a program in any language holds a lock through a child process.
+//! `raftlock hold`: an application in any language holds a lock through a child process.
 
 #![allow(clippy::disallowed_methods, reason = "tests measure how long things take")]
 
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::cli_support::{Running, Server, until};
 use crate::support::until_idle;
 
-/// Starts `hold` as a program does: with two pipes.
+/// Starts `hold` as an application would, with pipes for stdin and stdout.
 fn hold(server: &Server, arguments: &[&str]) -> Running {
     let mut command = server.command(["hold"].iter().chain(arguments));
     command.stdin(Stdio::piped());
@@ -35,7 +35,7 @@ fn without_stdin_it_prints_one_line_and_releases() {
     assert_eq!(held["names"], json!(["x"]));
     assert!(held["token"].as_str().is_some_and(|token| token.parse::<u64>().is_ok()), "{held}");
     assert_eq!(lock(&server, "x")["free"], true);
-    // It does not wait for a lock that nobody wants any more.
+    // With stdin already closed, `hold` does not wait for a lock that is held.
     server.run(["lock", "x", "--ttl", "60"]).exits(0);
     server.run(["hold", "x"]).exits(75).complains(&["held by cli-client"]);
 }
@@ -49,7 +49,7 @@ fn the_locks_are_held_until_stdin_ends() {
         assert_eq!(lock(&server, name)["holders"][0]["owner"], "me");
         assert_eq!(lock(&server, name)["holders"][0]["metadata"]["addr"], "n1");
     }
-    // A program that ends well gets its signals together with its children, and still works then.
+    // These signals often go to the whole process group. `hold` must keep the lock while its application shuts down gracefully.
     [libc::SIGINT, libc::SIGTERM, libc::SIGHUP].into_iter().for_each(|signal| held.signal(signal));
     let mut waiting = hold(&server, &["b"]);
     until("it waits", || lock(&server, "b")["queue_length"] == 1);
@@ -61,7 +61,7 @@ fn the_locks_are_held_until_stdin_ends() {
     assert_eq!(lock(&server, "b")["free"], true);
 }
 
-/// A process that the program has forked keeps the pipe open.
+/// Closing stdin is not always enough, because a process that the application has forked can keep the pipe open.
 #[test]
 fn a_line_on_stdin_releases_the_lock_too() {
     let server = Server::start();
@@ -77,7 +77,7 @@ fn when_its_program_is_killed_the_lock_is_free() {
     kill_the_program();
 }
 
-/// Returns how long `hold` took to release the lock and exit.
+/// Kills the application, and returns how long `hold` took to release the lock and exit.
 pub fn kill_the_program() -> Duration {
     let server = Server::start();
     let mut program = Command::new("sleep").arg("600").stdout(Stdio::piped()).spawn().expect("sleep");
@@ -111,7 +111,8 @@ fn it_tells_of_the_loss_before_the_next_holder_begins() {
     assert_eq!(held.wait().code(), Some(76));
 }
 
-/// `hold` sees the loss and the end of stdin at once, and may take either first. So this needs several tries.
+/// On resuming, `hold` sees both the expired lease and the closed stdin, and may handle either first. Ten processes cover both
+/// orders.
 #[test]
 fn who_stood_still_for_longer_than_the_lease_is_told_of_the_loss() {
     let server = Server::start();
@@ -132,7 +133,7 @@ fn who_stood_still_for_longer_than_the_lease_is_told_of_the_loss() {
     }
 }
 
-/// So what the lock protects can refuse what it writes when it goes on.
+/// The lower fencing token lets the protected resource reject the frozen holder's writes after it resumes.
 #[test]
 fn who_stands_still_has_a_lower_token_than_the_next_holder() {
     let server = Server::start();

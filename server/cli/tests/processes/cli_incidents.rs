@@ -1,4 +1,5 @@
-//! Operator commands during an incident: empty variables, hostile lock names, no leader, and a lost cluster.
+//! Operator commands during an incident: empty shell variables, lock names with shell syntax, a missing leader, and a lost
+//! cluster.
 
 #![cfg(target_os = "linux")]
 
@@ -89,7 +90,7 @@ fn the_longest_queue_comes_first_whatever_the_limit() {
     for name in ["a", "b"] {
         server.run(["lock", name, "--ttl=1h"]).exits(0);
     }
-    // Servers order queues by powers of two, so two and three waiters rank alike.
+    // Servers group queue lengths by powers of two, so queues of two and three waiters have the same rank there.
     let _waiting =
         ["a", "a", "b", "b", "b"].map(|name| Running::start(server.command(["lock", name, "--wait=10m"])));
     let waiters = |name| server.run(["get", name, "--json"]).exits(0).json()["queue_length"].clone();
@@ -134,7 +135,7 @@ fn the_restore_script_keeps_done_marks_under_any_limits() {
 
     let commands = list_stopped(&old, &["--commands", "--json"]).json();
     assert_eq!(commands[0], "raftlock limits table_bytes_max 2147483648");
-    // Without any lease to go by, only the longest TTL is safe.
+    // The data has no lease from which to derive a delay, so the only safe suggestion is the maximum TTL.
     list_stopped(&old, &[]).complains(&["--grant-after 10s "]);
 }
 

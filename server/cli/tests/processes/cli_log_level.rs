@@ -1,4 +1,4 @@
-//! `raftlock log-level`.
+//! `raftlock log-level` temporarily changes the log level of running servers.
 
 use crate::cli_support::{Server, dead_endpoint, finish, raftlock};
 

@@ -1,4 +1,4 @@
-//! `raftlock once`: of many hosts one runs the command, and none runs it again after it has succeeded.
+//! `raftlock once`: one of many hosts runs the command, and no host runs it again after it has succeeded.
 
 #![cfg(target_os = "linux")]
 
@@ -13,7 +13,7 @@ use crate::cli_held::{Held, PATIENT, STUBBORN, WHO_LIVES, is_dead, state};
 use crate::cli_support::{Running, Server, finish, raftlock, until};
 use crate::support::Processes;
 
-/// A command that notes that it has started, and ends when the test makes the file `end`.
+/// A command that appends a line to the file `started`, and exits when the test creates the file `end`.
 const WORK: &str = "echo $$ >> started; while ! [ -e end ]; do sleep 0.01; done";
 
 fn once(server: &Server, flags: &[&str], script: &str) -> Command {
@@ -22,12 +22,12 @@ fn once(server: &Server, flags: &[&str], script: &str) -> Command {
     command
 }
 
-/// How many wait for the lock `job`.
+/// The number of waiters for the lock `job`.
 fn waiting(server: &Server) -> Option<u64> {
     server.run(["get", "job", "--json"]).exits(0).json()["queue_length"].as_u64()
 }
 
-/// How often [`WORK`] has started in this folder.
+/// How many times [`WORK`] has started in this directory.
 fn starts(folder: &Path) -> usize {
     fs::read_to_string(folder.join("started")).unwrap_or_default().lines().count()
 }
@@ -47,7 +47,7 @@ fn one_host_runs_the_command_and_all_succeed() {
     fs::write(folder.path().join("end"), "").expect("a file");
     hosts.iter_mut().for_each(|host| assert_eq!(host.wait().code(), Some(0)));
 
-    // Cron would send what they print by mail.
+    // No host may print anything, because cron would email the output.
     let late = finish(host("late")).exits(0);
     let printed = hosts.iter().map(Running::rest).collect::<String>() + &late.stdout + &late.stderr;
     assert_eq!((starts(folder.path()), printed.as_str()), (1, ""));
@@ -104,7 +104,8 @@ fn a_command_that_was_asked_to_stop_is_not_done() {
     assert_eq!(finish(once(&server, &[], "echo ran")).exits(0).stdout, "ran\n");
 }
 
-/// A service manager signals all processes of a service. `once` may see the end of its command first, so this needs several tries.
+/// A service manager signals all processes of a service, so `once` may see its command exit before it sees its own signal. Ten
+/// processes cover both orders.
 #[test]
 fn a_command_that_was_asked_to_stop_together_with_once_is_not_done() {
     let server = Server::start();

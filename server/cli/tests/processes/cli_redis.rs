@@ -1,5 +1,5 @@
-//! `raftlock redis`: its flags, why it refuses to start, signals, TLS, and its locks in the other commands. The crate's own tests are in
-//! `gateway/tests`.
+//! `raftlock redis`: flags, startup checks, signals, TLS, and how its locks appear in other commands. The gateway crate's own
+//! tests are in `gateway/tests`.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -221,7 +221,7 @@ async fn a_clients_expired_jwt_does_not_close_the_shared_connection() {
     let exp = unix_now();
     let reply = ask(&mut expired, &format!("AUTH {}", key.sign(&claims(ISSUER, exp))));
     assert!(reply.starts_with("-NOAUTH") && reply.contains("expired"), "{reply}");
-    // A server keeps every connection for at least a second.
+    // A server keeps every connection for at least a second, so wait longer than that.
     sleep_until_unix(exp + 3).await;
     assert_eq!(ask(&mut other, "DEL job"), ":1");
     assert_eq!(proxy.connections(), 1);

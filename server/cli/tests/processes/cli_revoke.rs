@@ -1,4 +1,4 @@
-//! `raftlock revoke`: somebody's hold ends, its holder is told, and there are never two holders.
+//! `raftlock revoke` takes a lock away from its holder. The holder is notified, and there are never two holders.
 
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, reason = "tests measure how long things take")]
@@ -16,7 +16,7 @@ fn run(server: &Server, flags: &[&str], script: &str) -> Command {
     command
 }
 
-/// Takes the lock `k` with a single call, and returns its token.
+/// Acquires the lock `k` with `raftlock lock`, and returns its fencing token.
 fn take(server: &Server, flags: &[&str]) -> String {
     let taken = server.run([&["lock", "k", "--json"], flags].concat()).exits(0).json();
     taken["fencing_token"].to_string()
@@ -43,7 +43,8 @@ fn a_polite_command_lets_go_at_once() {
     revoke_a_polite_command();
 }
 
-/// Returns how long the revocation and the next command took. No test outlasts the lease, so only a release can free the lock.
+/// Revokes the lock of a command that exits on SIGTERM. Returns the time until the next holder's command has run. The lease is
+/// longer than the test, so only a release can free the lock.
 pub fn revoke_a_polite_command() -> Duration {
     let server = Server::start();
     let first = Held::start(run(&server, &["--ttl", "1h", "--id", "a"], PATIENT));

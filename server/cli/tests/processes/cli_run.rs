@@ -1,4 +1,6 @@
-//! `raftlock run`: exit codes, signals, and that the command is dead before another client can get the lock.
+//! `raftlock run`: exit codes, signals, and the guarantee that the command is dead before another client can get the lock.
+//!
+//! The watchdog is a helper process between `run` and the command. It kills the command if `run` dies or freezes.
 
 #![cfg(target_os = "linux")]
 
@@ -19,7 +21,7 @@ fn run_shell(server: &Server, flags: &[&str], script: &str) -> Command {
     command
 }
 
-/// `raftlock run` with a script, in its own folder.
+/// Starts `raftlock run` with a script, in its own working directory.
 fn hold(server: &Server, flags: &[&str], script: &str) -> Held {
     Held::start(run_shell(server, flags, script))
 }
@@ -29,9 +31,9 @@ fn with_signals_refused(command: &mut Command) {
     use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_JUMP, BPF_K, BPF_LD, BPF_RET, BPF_STMT, BPF_W};
     let load = (BPF_LD | BPF_W | BPF_ABS) as u16;
     let (if_equal, give) = ((BPF_JMP | BPF_JEQ | BPF_K) as u16, (BPF_RET | BPF_K) as u16);
-    // SAFETY: these functions build numbers.
-    // These are the offsets of the system call's number and of its second argument in `seccomp_data`. Signal 0 only tests
-    // whether a process exists, and stays allowed.
+    // A seccomp filter that fails kill(2), except for signal 0, which only tests whether a process exists. The two loads read the
+    // system call number and the second argument from `seccomp_data`.
+    // SAFETY: these functions only build structs from integers.
     let mut rules = unsafe {
         [
             BPF_STMT(load, 0),
@@ -42,7 +44,7 @@ fn with_signals_refused(command: &mut Command) {
             BPF_STMT(give, libc::SECCOMP_RET_ALLOW),
         ]
     };
-    // SAFETY: between fork and exec the closure makes system calls only. The kernel copies the rules, which the closure owns.
+    // SAFETY: between fork and exec the closure makes system calls only. The kernel copies the filter, which the closure owns.
     unsafe {
         command.pre_exec(move || {
             let program = libc::sock_fprog { len: rules.len() as u16, filter: rules.as_mut_ptr() };
@@ -102,7 +104,8 @@ fn a_lock_that_is_held_is_75() {
     finish(run_shell(&server, &["--wait", "0"], "echo ran")).exits(75);
 }
 
-/// After a wait, a lock is first granted for ten seconds. A command with this much time to end needs more.
+/// A lock that is granted after a wait starts with a lease of only 10 s. That is less than this `--kill-after`, but the command
+/// must still run.
 #[test]
 fn who_has_waited_runs_its_command() {
     let server = Server::start();
@@ -120,7 +123,8 @@ fn who_has_waited_runs_its_command() {
     assert_eq!(waiting.wait().code(), Some(3));
 }
 
-/// `flock` finds out: the kernel gives its lock to one process at a time, and takes it back when the last one that has it is dead.
+/// `flock` detects any overlap: the kernel grants a file lock exclusively, and releases it when the last process that inherited
+/// it exits.
 #[test]
 fn commands_of_one_lock_never_run_at_once() {
     const TWO_AT_ONCE: i32 = 99;
@@ -277,8 +281,8 @@ fn who_starts_another_one_before_it_dies_does_not_get_away() {
     output.read_exact(&mut [0; 5 * "alive\n".len()]).expect("five lived");
     run.signal(libc::SIGTERM);
     assert_eq!(run.wait().code(), Some(143));
-    // The pipe ends when the last process that holds it exits. If one were still alive, the read would have to wait.
-    // SAFETY: takes and returns numbers.
+    // The pipe reaches EOF when its last writer exits. If a writer were still alive, the non-blocking read would fail.
+    // SAFETY: this `fcntl` takes and returns only integers.
     assert_eq!(unsafe { libc::fcntl(output.as_raw_fd(), libc::F_SETFL, libc::O_NONBLOCK) }, 0);
     output.read_to_end(&mut Vec::new()).expect("nobody is left");
 }
@@ -311,7 +315,7 @@ fn the_lock_stays_held_while_somebody_lives_who_cannot_be_killed() {
 
     held.run.signal(libc::SIGTERM);
     says(&held.run, "signal 15 did not reach the command");
-    // The command exits by itself, and leaves a process.
+    // The command exits by itself, and leaves a child process behind.
     fs::remove_file(held.folder.path().join("child")).expect("it is there");
     says(&held.run, &format!("cannot kill {left} (sh)"));
     let is_free = || server.run(["get", "k", "--json"]).exits(0).json()["free"] == true;
@@ -351,7 +355,7 @@ fn without_its_watchdog_run_leaves_the_lock_to_its_lease() {
     assert_eq!(held.run.wait().code(), Some(76));
     until("the command and its group are dead", || is_dead(child) && is_dead(grandchild));
     assert_eq!(server.run(["get", "k", "--json"]).exits(0).json()["free"], false);
-    // The process writes to the same stderr, which ends with it.
+    // The daemon shares the stderr of `run`, so `rest` would block as long as the daemon is alive.
     kill(daemon);
     assert!(held.run.rest().contains("the lock k is not released"));
 }
@@ -371,7 +375,8 @@ fn a_watchdog_that_was_killed_during_the_wait_leaves_the_lock_free() {
     assert_eq!(server.run(["get", "k", "--json"]).exits(0).json()["free"], true);
 }
 
-/// `run` sees both at once if it stood still meanwhile. It may take either first, so this needs several tries.
+/// A frozen `run` resumes to find both a dead watchdog and a SIGTERM, and may handle either first. Twenty processes cover both
+/// orders.
 #[test]
 fn a_signal_at_the_same_time_does_not_free_that_lock() {
     let server = Server::start();
@@ -406,7 +411,7 @@ fn killing_run_kills_all_that_the_command_started() {
     until("all are dead", || all.into_iter().all(is_dead));
 }
 
-/// Waits for the lock, and returns which of these processes were alive when its next command started.
+/// Waits for the lock, and returns which of `processes` were still alive when the next holder's command started.
 fn alive_for_the_next_holder(server: &Server, processes: [i32; 3]) -> String {
     let mut next = run_shell(server, &["--wait", "60s"], WHO_LIVES);
     next.arg("sh").args(processes.map(|process| process.to_string()));
@@ -440,7 +445,7 @@ fn all_are_dead_before_the_next_holder_starts_though_run_is_frozen() {
 #[test]
 fn a_suspended_run_suspends_its_command_and_both_go_on() {
     let server = Server::start();
-    // Use a single process: a shell that has just forked and waits for a child that is stopped too is not shown as stopped.
+    // `exec` leaves a single process. A shell that has just forked a child that is also stopped would not appear as stopped.
     let mut held =
         hold(&server, &["--ttl", "30s"], "echo $$ > child.new; mv child.new child; exec sleep 600");
     let (run, child) = (held.run.id(), held.process("child"));

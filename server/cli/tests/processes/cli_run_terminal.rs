@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex};
 use crate::cli_support::{Server, until, with_usual_signals};
 use tempfile::TempDir;
 
-/// A shell script with its own terminal, in its own folder.
+/// A shell script with its own pseudo-terminal and working directory.
 struct Script {
     shell: Child,
     keyboard: File,
@@ -66,7 +66,7 @@ impl Script {
         });
     }
 
-    /// The process that wrote its id into this file.
+    /// Waits until the script has written a PID to the file `name`, and returns the PID.
     fn process(&self, name: &str) -> i32 {
         let path = self.folder.path().join(name);
         until("the command has started", || path.exists());
@@ -87,10 +87,10 @@ impl Drop for Script {
 
 fn pseudo_terminal() -> (OwnedFd, OwnedFd) {
     let (mut master, mut slave) = (-1, -1);
-    // SAFETY: both numbers outlive the call, and the null pointers ask for what is usual.
+    // SAFETY: both output variables outlive the call, and the null pointers select the defaults.
     let made = unsafe { libc::openpty(&raw mut master, &raw mut slave, null_mut(), null(), null()) };
     assert_eq!(made, 0, "{}", io::Error::last_os_error());
-    // SAFETY: the kernel has just opened the two, and nobody else knows of them.
+    // SAFETY: the kernel has just opened both descriptors, and nothing else owns them.
     unsafe {
         // Child processes of other tests must not keep this terminal open.
         libc::fcntl(master, libc::F_SETFD, libc::FD_CLOEXEC);
@@ -166,9 +166,10 @@ fn a_job_that_was_suspended_goes_on_and_its_command_may_read() {
         if by_key {
             script.types("\x1a");
         } else {
-            // The watchdog is between `run` and its command.
+            // The command's parent is the watchdog process, whose parent is `run`.
             let run = parent(child).and_then(parent).expect("it runs");
-            // SAFETY: a signal to a process that waits for its child, which waits for us.
+            // SAFETY: `kill` touches no memory. The PID is still valid, because `run` waits for its command, which waits for
+            // input.
             assert_eq!(unsafe { libc::kill(run, libc::SIGTSTP) }, 0);
         }
         script.shows("suspended");

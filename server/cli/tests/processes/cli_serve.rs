@@ -1,4 +1,4 @@
-//! `raftlock serve` as an operator uses it: settings, signals, refusals.
+//! `raftlock serve` as an operator uses it: settings, signals and startup errors.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -71,7 +71,7 @@ fn node_id_and_cluster_nodes_are_understood_below_ours() {
     };
     told("NODE_ID", "first");
     told("CLUSTER_NODES", "node1");
-    // Variables that are not needed cause no error.
+    // Invalid values cause no error if `RAFTLOCK_…` variables override them.
     let server = Server::with(|serve| {
         serve.env("NODE_ID", "first").env("CLUSTER_NODES", "node1").env("RAFTLOCK_NODE_NAME", "ours");
         serve.env("RAFTLOCK_SEEDS", &port).args(["--peer-listen", &port]);
@@ -119,7 +119,7 @@ fn what_would_found_another_cluster_stops_a_new_server_but_not_an_old_one() {
     finish(at_home).exits(2).complains(&["~/locks", &format!("use {}/locks", folder.path().display())]);
     assert_eq!(fs::read_dir(folder.path()).expect("ours").count(), 1, "nothing was made");
 
-    // Both have been running so.
+    // A server with existing data may have been running with these settings all along, so it only warns.
     let starts = |command: Command, doubt: Option<&str>| {
         let mut node = Running::start(command);
         for text in doubt.into_iter().chain(["\"listen\""]) {
@@ -179,7 +179,7 @@ fn a_signal_ends_it_in_order_and_its_data_outlives_it() {
     }
 }
 
-/// The socket of systemd is a file, or has only a name, which is written with an @.
+/// systemd's notification socket is either a file or an abstract socket, whose name is prefixed with `@`.
 #[test]
 fn systemd_learns_when_it_has_started_and_when_it_stops() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -287,7 +287,7 @@ fn a_node_whose_log_nobody_reads_goes_on() {
     }
 }
 
-/// The limit for the size of a file refuses a write as a quota does. `trap` prevents that the kernel ends the process for it.
+/// `ulimit -f` makes writes fail, as a disk quota does. The `trap` keeps SIGXFSZ from terminating the server.
 #[test]
 fn a_quota_is_no_failed_disk() {
     let (data, ports) = (tempfile::tempdir().expect("a folder"), FreePorts::take(1));

@@ -111,7 +111,7 @@ fn waiting_commands_survive_reload_signals() {
     for held in &waiting {
         RELOADS.into_iter().for_each(|signal| held.run.signal(signal));
     }
-    // Gives each process a round trip to the server, in which to take its signals.
+    // This round trip to the server gives each process time to handle its signals.
     until_counts(&server, 1, 3);
     server.run(["unlock", "k"]).exits(0);
     for held in &mut waiting {

@@ -1,4 +1,4 @@
-//! Runs the binary as a user does: runs commands, and reads their output.
+//! Helpers that run `raftlock` commands as a user would, and read their output.
 
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -16,12 +16,12 @@ use tokio::time::Instant;
 
 use crate::support::{Processes, SERVE};
 
-/// The binary, without variables that the owner of this machine may have set for it.
+/// A command for the binary under test. See [`clean_command`].
 pub fn raftlock<I: AsRef<OsStr>>(arguments: impl IntoIterator<Item = I>) -> Command {
     clean_command(env!("CARGO_BIN_EXE_raftlock").as_ref(), arguments)
 }
 
-/// The same for any program.
+/// A command that inherits neither RaftLock's environment variables nor ignored signals from the test run.
 pub fn clean_command<I: AsRef<OsStr>>(program: &Path, arguments: impl IntoIterator<Item = I>) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
@@ -35,8 +35,8 @@ pub fn clean_command<I: AsRef<OsStr>>(program: &Path, arguments: impl IntoIterat
     command
 }
 
-/// Restores the default handling of signals. A test run that was started by nohup, or in the background by a shell, ignores
-/// SIGHUP and SIGINT; its child processes would inherit that, and `run` respects it.
+/// Restores the default signal handling. A test run that was started by nohup, or as a background job, ignores SIGHUP or SIGINT.
+/// Child processes would inherit that, and `raftlock run` keeps ignored signals ignored.
 pub fn with_usual_signals(command: &mut Command) {
     // SAFETY: between fork and exec the closure calls only signal(2), which is async-signal-safe, and allocates nothing.
     unsafe {
@@ -69,7 +69,7 @@ impl Done {
         self
     }
 
-    /// Asserts that stderr names all of these.
+    /// Asserts that stderr contains all of these strings.
     #[track_caller]
     pub fn complains(self, of: &[&str]) -> Done {
         for text in of {
@@ -88,7 +88,7 @@ pub fn finish(mut command: Command) -> Done {
     }
 }
 
-/// A port on which no process listens, as long as this process lives.
+/// An address on which nothing listens. Its port stays reserved until the test process exits.
 pub fn dead_endpoint() -> String {
     let port = FreePorts::take(1);
     let address = port.addresses[0].clone();
@@ -103,21 +103,21 @@ pub struct Running {
 }
 
 impl Running {
-    /// Starts it and reads its stderr, line by line.
+    /// Starts the command and captures its stderr, line by line.
     pub fn start(mut command: Command) -> Running {
         let mut child = command.stderr(Stdio::piped()).spawn().expect("the binary starts");
         let lines = lines_of(child.stderr.take().expect("piped"));
         Running { child, lines }
     }
 
-    /// Starts it and reads its stdout instead.
+    /// Starts the command and captures its stdout, line by line.
     pub fn printing(mut command: Command) -> Running {
         let mut child = command.stdout(Stdio::piped()).spawn().expect("the binary starts");
         let lines = lines_of(child.stdout.take().expect("piped"));
         Running { child, lines }
     }
 
-    /// Starts it with a stderr that the test does not read.
+    /// Starts the command with a stderr that the test does not read.
     pub fn unread(mut command: Command, stderr: impl Into<Stdio>) -> Running {
         let child = command.stderr(stderr).spawn().expect("the binary starts");
         Running { child, lines: channel().1 }
@@ -132,12 +132,12 @@ impl Running {
         assert_eq!(unsafe { libc::kill(self.id(), signal) }, 0);
     }
 
-    /// Writes a line to its stdin, which is a pipe.
+    /// Writes a line to the process's stdin, which must be a pipe.
     pub fn say(&mut self, line: &str) {
         writeln!(self.child.stdin.as_mut().expect("a pipe"), "{line}").expect("it reads");
     }
 
-    /// Closes its stdin, if that is a pipe.
+    /// Closes the process's stdin, if it is a pipe.
     pub fn close_stdin(&mut self) {
         drop(self.child.stdin.take());
     }
@@ -159,7 +159,7 @@ impl Running {
         picked.expect("the process closed its output without the line")
     }
 
-    /// The rest of stderr, after the process has exited.
+    /// Waits until the captured output is closed, and returns its unread lines.
     pub fn rest(&self) -> String {
         self.lines().collect::<Vec<_>>().join("\n")
     }
@@ -199,11 +199,11 @@ fn lines_of(output: impl Read + Send + 'static) -> Receiver<String> {
     lines
 }
 
-/// [`Processes`] with one server that has no seeds, for tests that block and mostly run commands.
+/// A single server without seeds. A blocking wrapper around [`Processes`], for tests that mostly run commands.
 pub struct Server {
     processes: Processes,
     pub address: String,
-    /// Its port for probes and metrics.
+    /// The HTTP address for probes and metrics.
     pub http: String,
     pub data: PathBuf,
     /// The certificate directory of the server and of the commands.
@@ -234,7 +234,7 @@ impl Server {
         server
     }
 
-    /// Starts the server while it is down, and waits until it serves. Earlier changes no longer apply.
+    /// Starts the stopped server, and waits until it is healthy. `change` applies to this start only.
     pub fn start_with(&mut self, change: impl FnOnce(&mut Command)) {
         self.processes.spawn_with(0, change);
         self.logs("http=\"");
@@ -269,13 +269,13 @@ impl Server {
         command
     }
 
-    /// Runs a command against this server to its end.
+    /// Runs a command against this server, and waits for it to exit.
     pub fn run<I: AsRef<OsStr>>(&self, arguments: impl IntoIterator<Item = I>) -> Done {
         finish(self.command(arguments))
     }
 }
 
-/// `raftlock serve` on free ports, for tests of how that command starts or refuses to.
+/// `raftlock serve` on free ports, for tests of startup and startup errors.
 pub fn serve(data: &Path) -> Command {
     let mut command = raftlock(SERVE);
     command

@@ -1,4 +1,4 @@
-//! Many teams on one cluster: quotas, who has what, the locks that hang, and who had a lock.
+//! Commands for a cluster that many principals share: quotas, usage per principal (`raftlock teams`), stuck locks, and history.
 
 #![cfg(target_os = "linux")]
 
@@ -16,14 +16,14 @@ use tempfile::TempDir;
 
 use crate::cli_support::{Done, Running, Server, finish, raftlock, until};
 
-/// A server whose rights file has teams with a token each.
+/// A server whose ACL file defines several principals, each with an auth token.
 struct Teams {
     server: Server,
     tokens: TempDir,
 }
 
 impl Teams {
-    /// `tables`: the name of each team, and the rest of its table.
+    /// `tables` has the name of each principal, and additional lines for its section of the ACL file.
     fn start(tables: &[(&str, &str)], flags: &[&str]) -> Teams {
         let tokens = tempfile::tempdir().expect("a folder");
         let mut file = "[anonymous]\nlock = [\"*\"]\nforce = [\"*\"]\noperate = true\n".to_owned();
@@ -98,7 +98,7 @@ fn a_team_gets_no_more_than_its_quota_and_keeps_what_it_has() {
         .exits(1)
         .complains(&["wild has reached its lock quota: 3 in use, limit 3"]);
     teams.run("wild", &["run", "d", "--", "true"]).exits(1).complains(&["in use, limit 3"]);
-    // What adds nothing is answered as ever: a renewal, or a try for what another one has.
+    // The quota does not affect requests that add no lock: a renewal, or a try-lock of a lock that is already held.
     teams.run("wild", &["renew", "a"]).exits(0);
     teams.run("wild", &["lock", "a", "--id", "another"]).exits(75).complains(&["held by wild/cli-client"]);
     teams.run("billing", &["lock", "d"]).exits(0);
@@ -136,7 +136,7 @@ fn memory_and_streams_are_limited_too() {
     until("their places are free", || teams.team("wild")["streams"] == 0);
 }
 
-/// Clients that were refused go on, and must not keep others out. A repeat is no new call.
+/// A rejected client stays connected, and must not occupy a slot of the `streams` quota. A retried call needs no second slot.
 #[tokio::test]
 async fn only_who_got_something_takes_a_place() {
     let teams = Teams::start(&[("wild", "streams = 1")], &[]);
@@ -244,7 +244,7 @@ fn the_lock_that_hangs_is_found_and_freed() {
     let now = teams.server.run(["history", "web:7"]).exits(0).stdout;
     assert!(now.contains("now") && now.contains("still held"), "{now}");
 
-    // Many at once: first how many, then all of them, and nobody else's.
+    // A bulk revocation first reports how many locks match. With `--yes`, it revokes exactly those.
     let revoke = ["revoke", "--holder", "web/w", "--now"];
     teams.server.run(revoke).exits(2).complains(&["30 locks from 3 holders", "add --yes to confirm"]);
     let all = teams.server.run([&revoke[..], &["--yes"]].concat()).exits(0).stdout;

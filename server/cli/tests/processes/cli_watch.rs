@@ -1,4 +1,4 @@
-//! `raftlock watch`: one line for each state of a lock.
+//! `raftlock watch` prints one line for each state of a lock.
 
 use std::process::{Command, Stdio};
 

@@ -1,4 +1,4 @@
-//! `raftlock why`: rings of processes that wait for each other, and the way out.
+//! `raftlock why` finds deadlocks, and suggests a command that breaks each of them.
 
 #![cfg(target_os = "linux")]
 
@@ -7,7 +7,8 @@ use std::process::Command;
 use crate::cli_held::Held;
 use crate::cli_support::{Server, until};
 
-/// Takes the first lock, and then each next one inside it, when all processes of the ring have their first.
+/// A command that acquires the first lock, runs the shell code `when`, and then acquires the second lock while holding the first.
+/// `when` waits until another process holds the second lock.
 fn nested(server: &Server, id: Option<&str>, names: [&str; 2], when: &str) -> Command {
     let program = env!("CARGO_BIN_EXE_raftlock");
     let inner = format!("{when}; exec {program} run {} -- true", names[1]);
@@ -32,7 +33,7 @@ fn rings_are_named_and_the_proposed_commands_free_them() {
     let waited_for = |name: &str| server.run(["get", name, "--json"]).exits(0).json()["queue_length"] == 1;
     until("all wait", || ["ledger", "audit", "x", "y", "z"].into_iter().all(waited_for));
 
-    // One waits for a lock of a ring, and is in none.
+    // With a lock name, `why` shows only the deadlock that involves this lock.
     let chain = server.run(["why", "x"]).exits(0).stdout;
     for link in ["a has waited ", " for y, which b has held for ", "b has waited ", "c has waited "] {
         assert!(chain.contains(link), "{link}: {chain}");

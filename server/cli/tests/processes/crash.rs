@@ -1,5 +1,5 @@
-//! Kills and freezes real processes: acknowledged locks stay, the queue keeps its order, and a holder notices the loss of its
-//! lock.
+//! Kills and freezes real server processes. Acknowledged locks must survive, the queue must keep its order, and a holder must
+//! notice when it loses its lock. H1, H2 and so on are the history checks in `tests/sim/README.md`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ async fn client(processes: &Processes, owner: &str) -> Client {
     Client::builder().endpoints(processes.endpoints()).owner(owner).connect().await.expect("a server answers")
 }
 
-/// The held locks in the replicated state, read through one node.
+/// The name and fencing token of every held lock.
 async fn held(client: &Client) -> BTreeSet<(String, u64)> {
     let locks = eventually("the locks can be listed", async || client.list("").await.ok()).await;
     let mut held = BTreeSet::new();
@@ -75,7 +75,7 @@ async fn the_leader_is_killed_under_a_held_guard_and_twenty_waiters() {
     let order: Vec<String> = info.waiters.iter().map(|waiter| waiter.owner.clone()).collect();
     let expected: Vec<String> = (0..20).map(|at| format!("w{at:02}")).collect();
     assert_eq!(order, expected);
-    // The client has renewed at the new leader: the lock is still held after the lease that the old leader knew.
+    // Outlast the lease that the old leader granted, to prove that the client renews with the new leader.
     tokio::time::sleep(TTL + Duration::from_secs(1)).await;
     assert!(guard.is_held(), "{:?}", guard.state());
 
@@ -88,7 +88,7 @@ async fn the_leader_is_killed_under_a_held_guard_and_twenty_waiters() {
     let summary = history.check().expect("H1 to H3");
     assert_eq!(summary.grants, 21);
 
-    // After a restart from disk all nodes agree.
+    // After a restart from disk, all servers report the same locks.
     let last = holder.lock("after").ttl(Duration::from_secs(600)).await.expect("granted");
     let survivors: Vec<usize> = (0..3).filter(|at| *at != leader).collect();
     survivors.iter().for_each(|at| processes.kill(*at));
@@ -174,7 +174,7 @@ async fn take_and_keep(
         let (name, asked) = (format!("lock-{number}"), history.now());
         let guard = match client.lock(&name).ttl(TTL).await {
             Ok(guard) => guard,
-            // No server was available for too long. The lock may have been granted, but no client was told so.
+            // The cluster was unavailable for too long. The lock may have been granted, but the grant was never acknowledged.
             Err(error) if error.kind() == ErrorKind::Unavailable => continue,
             Err(error) => panic!("{owner}: {name}: {error}"),
         };

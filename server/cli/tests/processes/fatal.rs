@@ -1,4 +1,5 @@
-//! A real server process whose Raft cannot continue: it exits by itself, with an exit code and an error message.
+//! How a server process exits when it cannot continue: after a fatal Raft error, its removal from the cluster, or a restore of
+//! stale data.
 
 use crate::cli_support::{finish, raftlock};
 use crate::support::Processes;
@@ -11,7 +12,7 @@ use raftlock_proto::v1::LockRequest;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use rusqlite::Connection;
 
-/// Replaces the last row of a log by one that no version of the table can decode, with a correct checksum.
+/// Replaces the last log entry with a batch that the lock table cannot decode, but whose checksum is correct. Returns its index.
 fn spoil_last_batch(data: &std::path::Path) -> i64 {
     let connection = Connection::open(data.join("raft.db")).expect("a SQLite file");
     let last = "SELECT idx, data FROM log ORDER BY idx DESC LIMIT 1";
@@ -28,15 +29,15 @@ fn spoil_last_batch(data: &std::path::Path) -> i64 {
     index
 }
 
-/// A node that is about to find that it cannot apply its last entry, which has the returned index.
+/// Starts a server that will fail to apply its last log entry. Also returns the index of that entry.
 async fn about_to_fail() -> (Processes, i64) {
     let mut processes = Processes::start(1, &[]).await;
     let address = format!("http://{}", processes.nodes[0].listen);
     let mut client = RaftLockClient::connect(address).await.expect("it listens");
     let lock = LockRequest { resource_id: "k".into(), client_id: "a".into(), ..Default::default() };
     assert!(client.lock(lock).await.expect("granted").into_inner().success);
-    // After the kill the node does not know that the last entry is committed. It applies the entry only when it is the leader
-    // again.
+    // After the kill, the server does not know that the last entry is committed. So it starts normally, and applies the entry
+    // only when it is the leader again.
     processes.kill(0);
     let index = spoil_last_batch(&processes.nodes[0].data);
     processes.spawn(0);

@@ -1,5 +1,5 @@
-//! Hostile clients at the ports of a real node: silent connections, invalid HTTP/2, and floods. The node must still serve
-//! others, and its memory must stay bounded.
+//! Misbehaving clients on the ports of a real server: idle connections, invalid HTTP/2, and floods. The server must keep serving
+//! other clients, and its memory must stay bounded.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -30,7 +30,7 @@ async fn dial(address: &str, from: [u8; 4]) -> TcpStream {
     socket.connect(address.parse().expect("an address")).await.expect("it listens")
 }
 
-/// Waits until the node has closed `count` of the connections, whatever it sends first. Returns their positions.
+/// Waits until the server has closed `count` of the connections, and returns their indexes. Discards any data that it sends.
 async fn first_closed(streams: &mut [TcpStream], count: usize) -> Vec<usize> {
     let closed = streams.iter_mut().enumerate().map(async |(at, stream)| {
         let _ = stream.read_to_end(&mut Vec::new()).await;
@@ -39,14 +39,14 @@ async fn first_closed(streams: &mut [TcpStream], count: usize) -> Vec<usize> {
     soon("the node closes connections", FuturesUnordered::from_iter(closed).take(count).collect()).await
 }
 
-/// The most memory for one open stream. Measured without optimisation: 8 kB for a call, 14 kB for a session stream.
+/// The memory limit for one open stream. An unoptimized build needs 8 kB for a unary call, and 14 kB for a session stream.
 const STREAM_BYTES: usize = 24 * 1024;
 
-/// The most memory for all floods of frames together. They send some megabytes, of which a node keeps about a hundred kilobytes.
+/// The memory limit for all frame floods together. They send several megabytes, of which the server keeps about 100 kB.
 const FLOODS_BYTES: usize = 4 * 1024 * 1024;
 
-/// The most memory for a client that does not read: 4 MiB of events wait for it, and as structures in memory they are a few
-/// times larger.
+/// The memory limit for a client that stops reading. The server queues up to 4 MiB of events for it, measured by their encoded
+/// size. In memory they are several times larger.
 const SLOW_CONSUMER_BYTES: usize = 48 * 1024 * 1024;
 
 fn assert_grew_less(pid: u32, before: usize, most: usize) {
@@ -73,7 +73,7 @@ fn framed(message: &impl Message, compressed: bool) -> Bytes {
     bytes.freeze()
 }
 
-/// The same, for a message that is encoded already, compressed.
+/// Compresses an encoded message, and adds the prefix that gRPC uses.
 fn gzipped(message: &[u8]) -> Bytes {
     let mut packed = Vec::new();
     GzEncoder::new(message, Compression::best()).read_to_end(&mut packed).expect("from memory to memory");
@@ -87,7 +87,7 @@ fn gzipped(message: &[u8]) -> Bytes {
 /// The result of a call: the HTTP status, and the gRPC status if there was one.
 type Answer = Result<(u16, Option<String>), h2::Error>;
 
-/// One well-formed HTTP/2 request with any headers.
+/// Sends one well-formed HTTP/2 request with the given headers.
 async fn call(stream: TcpStream, path: &str, headers: &[(&str, &str)], body: Bytes) -> Answer {
     let (client, connection) = h2::client::handshake(stream).await?;
     let connection = tokio::spawn(connection);
@@ -117,7 +117,7 @@ async fn call(stream: TcpStream, path: &str, headers: &[(&str, &str)], body: Byt
 
 const GRPC: [(&str, &str); 2] = [("content-type", "application/grpc"), ("te", "trailers")];
 
-/// Checks that a lock is granted to a client with its own address.
+/// Asserts that a `Lock` call from the source address `from` succeeds.
 async fn serves(address: &str, from: [u8; 4], name: &str) {
     let answer = call(dial(address, from).await, LOCK, &GRPC, lock_message(name, false)).await;
     assert_eq!(answer.expect(name), (200, Some("0".to_owned())), "{name}");
@@ -131,7 +131,7 @@ async fn who_only_connects_takes_nobody_elses_place_and_is_shown_out() {
     node.spawn(0);
     node.ready().await;
     let address = node.nodes[0].listen.clone();
-    // The node may open 256 descriptors. 160 are for clients, and half of these for any single address.
+    // The server may open 256 descriptors. 160 are for clients, and a single source address may use half of those.
     let mut crowd = Vec::new();
     for _ in 0..400 {
         crowd.push(dial(&address, HOME).await);
@@ -159,12 +159,12 @@ async fn a_connection_whose_other_end_is_gone_is_closed() {
     ignore_pings().await;
 }
 
-/// Returns how long the connection lasted.
+/// Opens a connection that ignores pings, and returns how long the server took to close it.
 pub async fn ignore_pings() -> Duration {
     let node = Processes::start(1, &[]).await;
     let begun = tokio::time::Instant::now();
     let mut raw = Raw::greet(&node.nodes[0].listen).await;
-    // The client reads, but answers no ping.
+    // The client reads every frame, but never acknowledges a ping.
     soon("the node closes it", async { while raw.hear().await.is_some() {} }).await;
     let took = begun.elapsed();
     // The first ping must not come before a renewal is due, at up to 11 s. The server then waits 10 s for the response.
@@ -225,7 +225,7 @@ async fn what_is_no_call_of_ours_gets_an_answer_that_says_so() {
     let heard = String::from_utf8_lossy(&heard);
     assert!(heard.starts_with("HTTP/1.1 405") && heard.contains("gRPC"), "{heard}");
 
-    // HTTP/1 has no flow control: the server must not keep what never ends.
+    // HTTP/1 has no flow control, so the server must close the connection instead of buffering an endless header.
     let mut endless = dial(&address, HOME).await;
     endless.write_all(b"POST / HTTP/1.1\r\nHost: node\r\nx: ").await.expect("it is open");
     let written = async {
@@ -240,10 +240,10 @@ async fn what_is_no_call_of_ours_gets_an_answer_that_says_so() {
     serves(&address, HOME, "k").await;
 }
 
-/// HTTP/2 frame by frame (RFC 9113, section 4.1).
+/// An HTTP/2 connection that sends and receives raw frames (RFC 9113, section 4.1).
 struct Raw {
     stream: TcpStream,
-    /// The most concurrent streams that the node allows.
+    /// The maximum number of concurrent streams that the server allows.
     streams_max: u32,
 }
 
@@ -300,13 +300,13 @@ impl Raw {
         Raw { stream, streams_max }
     }
 
-    /// The next frame: its type, its stream and its payload. `None` at the end.
+    /// The type, stream ID and payload of the next frame. `None` once the connection is closed.
     async fn hear(&mut self) -> Option<(u8, u32, Vec<u8>)> {
         hear(&mut self.stream).await
     }
 
-    /// Sends all frames, or until the node closes the connection. Reads the node's frames meanwhile, until it has answered a
-    /// last ping and is silent.
+    /// Sends the frames and a final ping, unless the server closes the connection first. Concurrently reads the server's frames,
+    /// until the server has acknowledged that ping and gone quiet.
     async fn flood(self, words: impl Iterator<Item = Vec<u8>>) -> Heard {
         let (mut read, mut write) = self.stream.into_split();
         let listen = tokio::spawn(async move {
@@ -353,11 +353,11 @@ async fn hear(stream: &mut (impl AsyncReadExt + Unpin)) -> Option<(u8, u32, Vec<
     Some((head[3], u32::from_be_bytes([head[5], head[6], head[7], head[8]]), payload))
 }
 
-/// What the node sent during a flood.
+/// A summary of the server's reaction to a flood.
 #[derive(Debug, Default)]
 struct Heard {
     said: usize,
-    /// The error code of its GOAWAY frame.
+    /// The error code of the server's GOAWAY frame.
     goodbye: Option<u32>,
     hung_up: bool,
     /// The error code of each stream that was reset.
@@ -417,7 +417,7 @@ async fn floods_end_the_connection_and_cost_little_memory() {
     let heard = Raw::greet(&address).await.flood(empty).await;
     assert!(calmed(&heard), "empty DATA: {heard:?}");
 
-    // The node answers each of these frames, and keeps no memory of them.
+    // The server acknowledges each of these frames and keeps no state for them, so the connection can stay open.
     for polite in [frame(SETTINGS, 0, 0, &[]), frame(PING, 0, 0, &[0; 8])] {
         let heard = Raw::greet(&address).await.flood((0..100_000).map(|_| polite.clone())).await;
         assert!(!heard.hung_up && heard.others >= 100_000, "{heard:?}");
@@ -451,7 +451,7 @@ async fn streams_that_are_opened_and_say_nothing_cost_little_memory() {
     serves(&address, HOME, "k").await;
 }
 
-/// A message with as many requests as possible. The refusal of each is longer than the request.
+/// A large message full of invalid requests. Each rejection is longer than its request.
 fn many_refused() -> Bytes {
     let open = |key| SessionOp { op: Some(Op::Open(OpenSession { key, ..OpenSession::default() })) };
     let mut message = SessionRequest::default();
@@ -469,7 +469,7 @@ async fn who_does_not_read_is_cut_off_and_holds_nobody_up() {
     flood_without_reading().await;
 }
 
-/// Returns the longest time that another client waited for a lock meanwhile.
+/// Floods a session stream without reading from it. Returns the longest time that another client waited for a lock meanwhile.
 pub async fn flood_without_reading() -> Duration {
     let node = Processes::start(1, &[]).await;
     let address = node.nodes[0].listen.clone();
@@ -484,7 +484,7 @@ pub async fn flood_without_reading() -> Duration {
     let request = request.body(()).expect("it is well-formed");
     let (response, mut send) =
         client.ready().await.expect("it is open").send_request(request, false).expect("a stream");
-    // Send many times more than may wait for one client, and read no answer.
+    // Provoke far more responses than the server queues for one client, and read none of them.
     let (message, mut longest) = (many_refused(), Duration::ZERO);
     for at in 0..100 {
         send.reserve_capacity(message.len());

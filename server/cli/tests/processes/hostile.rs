@@ -31,14 +31,15 @@ const ACL: &str = "[anonymous]\nlock = [\"*\"]\nforce = [\"*\"]\nobserve = true\
 const CALLERS: u64 = 32;
 const ROUNDS: u8 = 6;
 
-/// Each ticket has 64 names, so closing the session takes several steps of one batch.
+/// The number of acquires in the large session. Each has 64 lock names, so the lock table needs several steps to close the
+/// session.
 const TICKETS: u64 = 192;
 
-/// What the SDK accepts.
+/// The largest response that the SDK accepts.
 const RESPONSE_BYTES_MAX: usize = 512 * 1024;
 const MEMORY_BYTES_MAX: usize = 256 << 20;
 
-/// Its done mark has the largest metadata.
+/// A lock that is marked done with the largest possible metadata, which every rejection includes.
 const DONE: &str = "done";
 
 type Client = RaftLockClient<ServerChannel>;
@@ -50,7 +51,7 @@ struct Hold {
     token: u64,
 }
 
-/// The latest holds of the large session, and of unary calls.
+/// Two lists of granted holds: those of the large session, and those of unary calls.
 #[derive(Default)]
 struct Holds([Mutex<Vec<Hold>>; 2]);
 
@@ -145,7 +146,7 @@ async fn call(client: &mut Client, rng: &mut StdRng, holds: &Holds) -> Result<()
                 at_once: rng.random(),
                 reason: String::new(),
             };
-            // Revoking the large session's holds would leave nothing for its close to do.
+            // Spare the large session's holds, so that closing the session still has many locks to release.
             if request.resource_id.starts_with('k') {
                 client.revoke(request).await?;
             }
@@ -203,7 +204,7 @@ async fn call_forever(mut client: Client, seed: u64, holds: &Holds) {
     }
 }
 
-/// Opens a session, acquires many locks, is rejected by the done mark, and closes the session.
+/// Opens a session, acquires many locks, fails to acquire [`DONE`], and closes the session.
 async fn large_session(client: &mut Client, round: u8, holds: &Holds) {
     let (requests, receiver) = mpsc::channel(TICKETS as usize);
     let send = async |op| {

@@ -1,4 +1,4 @@
-//! The port for probes and metrics of a real server: who may use it, and what it shows.
+//! The HTTP port for probes and metrics on a real server: its endpoints, its metrics, slow clients and TLS.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use crate::cli_support::{Running, Server, finish, raftlock, serve};
 use crate::support::Processes;
 
-/// A server that knows that it has the whole log, and that has granted a lock: some metrics appear only then.
+/// Starts a server, waits until it has caught up with its log, and acquires a lock. Some metrics appear only after that.
 async fn ready() -> Server {
     let server = Server::start();
     eventually("it is ready", async || (get(&server.http, "/readyz").await.0 == 200).then_some(())).await;
@@ -38,7 +38,7 @@ async fn thousands_of_names_add_no_series() {
     drop(locks);
 }
 
-/// The names of our metrics in a text.
+/// The RaftLock metric names that occur in `text`.
 fn metrics(text: &str) -> BTreeSet<&str> {
     let words = text.split(|c: char| !c.is_ascii_lowercase() && c != '_');
     words.filter(|word| word.starts_with("raftlock_")).collect()
@@ -49,7 +49,7 @@ async fn alerts_and_dashboard_use_metrics_that_exist() {
     let server = ready().await;
     let page = get(&server.http, "/metrics").await.1;
     let samples: String = page.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>().join("\n");
-    // Only a server with TLS or a rights file has them.
+    // These metrics exist only on a server with TLS or an ACL file.
     let others = [
         "raftlock_tls_not_after_timestamp_seconds",
         "raftlock_reload_failed",
@@ -88,7 +88,7 @@ async fn a_taken_port_is_an_error_only_if_it_was_asked_for() {
     taken.args(["--http-listen", &server.http]);
     finish(taken).exits(1).complains(&["--http-listen: cannot listen on", &server.http]);
 
-    // If this fails, another process has the port, which is the same for the server.
+    // Occupy the default HTTP port. If the bind fails, another process has the port, which works just as well.
     let _taken = TcpListener::bind("127.0.0.1:50053").await;
     let mut command = raftlock(["serve", "--listen=127.0.0.1:0", "--peer-listen=127.0.0.1:0"]);
     command.args(["--allow-volatile-data", "--ballast=0", "--data-dir"]).arg(data.path());
@@ -102,7 +102,7 @@ async fn clients_that_send_nothing_or_too_slowly_are_closed() {
     send_too_slowly().await;
 }
 
-/// Returns how long the longer of two such connections lasted.
+/// Opens one connection that sends nothing and one that sends a byte per second. Returns how long the server took to close both.
 pub async fn send_too_slowly() -> Duration {
     let server = ready().await;
     let closed_after = async |pause: Option<Duration>| {

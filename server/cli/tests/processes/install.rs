@@ -1,4 +1,5 @@
-//! `cargo install` builds what we test. It ignores `Cargo.lock`, as does an application that embeds a server, and uses the `release` profile.
+//! Checks that `cargo install` builds what we test. It uses the `release` profile and ignores our `Cargo.lock`. Applications that
+//! embed a server ignore our `Cargo.lock` too.
 
 use std::process::Command;
 
@@ -7,7 +8,7 @@ use serde_json::Value;
 /// Runs a Cargo command that prints JSON and builds nothing.
 fn cargo(line: &str) -> Value {
     let mut cargo = Command::new(env!("CARGO"));
-    // Stable Cargo has no other way to print the settings of each crate than `--unit-graph`.
+    // Only the unstable `--unit-graph` prints the settings of each crate. `RUSTC_BOOTSTRAP` enables it on stable Cargo.
     cargo.args(line.split(' ')).args(["--offline", "--locked"]).env("RUSTC_BOOTSTRAP", "1");
     let output = cargo.current_dir(env!("CARGO_MANIFEST_DIR")).output().expect("Cargo starts");
     assert!(output.status.success(), "cargo {line}: {}", String::from_utf8_lossy(&output.stderr));

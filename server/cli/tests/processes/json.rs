@@ -1,4 +1,4 @@
-//! What clients without gRPC need: waits in parts, watches as lines, and when to ask again.
+//! The JSON API for clients without gRPC: long polling, streamed responses as JSON lines, and retry delays.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::support::{CALM, Processes};
 
-/// A call under way. Dropping it hangs up.
+/// A call in progress. Dropping it closes the connection.
 struct Call(Lines<BufReader<TcpStream>>);
 
 impl Call {
@@ -44,7 +44,7 @@ fn of(owner: &str) -> Value {
     json!({ "resourceId": "k", "clientId": owner, "requestId": "1" })
 }
 
-/// A part of a wait.
+/// A long-polling `Lock` request. If it is still waiting after `answer_ms`, the server responds with `queued`.
 fn part(owner: &str, answer_ms: i64) -> Value {
     json!({
         "resourceId": "k", "clientId": owner, "requestId": "1", "ttlSeconds": 600, "waitMs": 600_000,
@@ -83,7 +83,7 @@ async fn a_wait_in_parts_keeps_its_place_on_every_server() {
             assert!(began.elapsed() >= Duration::from_millis(50));
         }
     }
-    // The grant comes between two parts.
+    // The lock is granted to `first` between two of its polls.
     call(at, "Unlock", of("holder")).await;
     assert_eq!(call(at, "Lock", part("second", 1)).await["queued"], true);
     let granted = call(at, "Lock", part("first", 1)).await;
@@ -113,7 +113,8 @@ async fn open_poll(nodes: &Processes, owner: &str, headers: &str) -> Call {
     poll
 }
 
-/// `headers` are those of the stale poll, which reaches the leader after the live one.
+/// Opens a live poll for a request and then a stale one, as a delayed follower could forward it. The stale poll has `headers`,
+/// and `end` ends it. The request must keep its queue position.
 async fn a_stale_poll_ends(headers: &str, end: impl AsyncFnOnce(Call)) {
     let nodes = Processes::start(1, &[]).await;
     let at = &nodes.nodes[0].listen;
@@ -121,11 +122,12 @@ async fn a_stale_poll_ends(headers: &str, end: impl AsyncFnOnce(Call)) {
     let live = open_poll(&nodes, "first", "").await;
     let _second = open_poll(&nodes, "second", "").await;
     end(open_poll(&nodes, "first", headers).await).await;
-    // This poll outlasts the delay of an abandon.
+    // This poll takes longer than the 2 s after which the leader would remove a canceled request from the queue.
     assert_eq!(call(at, "Lock", part("third", 3_000)).await["queued"], true);
     assert_eq!(waiters(at).await[0]["owner"], "first");
 
-    // The lock table knows the request by the stale poll. Without an abandon of that poll, the place would last until it expires.
+    // The lock table identifies the request by its latest poll, which is the stale one. When the live poll is canceled, the
+    // leader must therefore cancel the stale poll too. Otherwise the request would stay queued until it expires.
     let began = Instant::now();
     drop(live);
     eventually("the place is free", async || (waiters(at).await[0]["owner"] == "second").then_some(())).await;
@@ -152,7 +154,7 @@ async fn parts_that_cannot_work_are_refused() {
         let refusal = call(&nodes.nodes[0].listen, "Lock", wrong).await;
         assert!(refusal["message"].to_string().contains("answer_ms"), "{refusal}");
     }
-    // These have rules 1.
+    // This data has state machine version 1, which does not support long polling.
     let nodes =
         Processes::start_from(&raftlock_harness::released::folder().join("23e4108/data.tar.gz")).await;
     let refusal = call(&nodes.nodes[nodes.leader().await].listen, "Lock", part("me", 1)).await;

@@ -1,4 +1,5 @@
-//! A cluster of real processes through its life: restarts, crashes, empty or old disks, and new nodes.
+//! The lifecycle of a cluster of real processes: rolling restarts, upgrades and downgrades, failover, and failure detection. H1
+//! to H3 are history checks from `tests/sim/README.md`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -19,7 +20,7 @@ pub async fn client(processes: &Processes, owner: &str) -> Client {
     Client::builder().endpoints(processes.endpoints()).owner(owner).connect().await.expect("a server answers")
 }
 
-/// Clients that constantly lock and release. A call that fails is a panic.
+/// Clients that constantly acquire and release locks. They panic if a call fails.
 pub struct Load {
     stop: Arc<AtomicBool>,
     history: History,
@@ -55,7 +56,7 @@ impl Load {
         load
     }
 
-    /// Waits until more calls are answered.
+    /// Waits until the clients have been granted more locks.
     pub async fn goes_on(&self) {
         let before = self.history.check().expect("H1 to H3").grants;
         eventually("the load goes on", async || {
@@ -94,7 +95,8 @@ async fn rolling_restarts_fail_no_call() {
     println!("{ROUNDS} rolling restarts: longest gap between two grants of a client {:?}", load.end().await);
 }
 
-/// Waits until the leader has pinged a restarted server and replicated to it. Older releases reject a transfer before that.
+/// Waits until the leader has pinged a restarted server and replicated to it. Until then, older releases reject a leadership
+/// transfer.
 async fn leader_has_reconnected(processes: &Processes, at: usize) {
     let (restarted, leader) = (tokio::time::Instant::now(), processes.leader().await);
     let index = eventually("a status", async || processes.status(leader).await).await.applied_index;
@@ -182,8 +184,8 @@ async fn servers_of_two_versions_are_one_cluster() {
     }
 }
 
-/// The kernel closes the connections of a killed leader, so no follower waits for the election timeout, which no test outlasts.
-/// From the second kill on, one of the followers has just restarted, and may have received only heartbeats from the leader.
+/// The kernel closes a killed leader's connections, so the followers need not wait for the election timeout, which is longer than
+/// this test. In later rounds, one of the followers has just restarted, and may have received only heartbeats from the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_leader_is_followed_at_once() {
     let mut processes =
@@ -206,7 +208,7 @@ async fn every_other_server_reports_a_killed_member_as_dead() {
     kill_members().await;
 }
 
-/// Returns the longest time that a server took to report a death.
+/// Kills the leader and then another server. Returns the longest time that a surviving server took to report one as dead.
 #[allow(clippy::disallowed_methods, reason = "the harness measures with its own clock")]
 pub async fn kill_members() -> Duration {
     let mut processes = Processes::start(3, &[]).await;

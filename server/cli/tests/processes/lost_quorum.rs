@@ -1,4 +1,5 @@
-//! Most servers of a cluster are lost for good: what the page "When most servers are lost" says to do.
+//! Follows the "Quorum loss" runbook in `docs/operations/disaster-recovery.md`, after a majority of the servers is permanently
+//! lost.
 
 #![cfg(target_os = "linux")]
 
@@ -10,13 +11,13 @@ use raftlock_harness::cluster::eventually;
 use crate::cli_support::{Running, finish, raftlock};
 use crate::support::Processes;
 
-/// The times that a worker has written, in nanoseconds.
+/// The timestamps that a [`worker`] has written, in nanoseconds.
 fn times(file: &Path) -> Vec<u128> {
     let text = std::fs::read_to_string(file).unwrap_or_default();
     text.lines().filter_map(|line| line.parse().ok()).collect()
 }
 
-/// Writes the time to a file, under the lock of that name.
+/// A command that holds the lock `name` and keeps appending timestamps to `file`. It runs the shell code `again` after each one.
 fn worker(name: &str, file: &Path, again: &str, endpoints: &str) -> Command {
     let script = format!("while :; do date +%s%N >> {}; {again}; done", file.display());
     let mut run = raftlock(["run", name, "--ttl=8s", "--endpoints", endpoints, "--", "sh", "-c", &script]);
@@ -42,7 +43,7 @@ async fn a_new_cluster_grants_no_lock_while_its_old_holder_may_work() {
         eventually("it works", async || (times(&file(name)).len() > 3).then_some(())).await;
     };
     work("early").await;
-    // The server that is left lags: it does not know of the last lock.
+    // Freeze the server that will survive, so that it never learns of the lock `late`.
     let left = (old.leader().await + 1) % 3;
     old.signal(left, libc::SIGSTOP);
     work("late").await;
@@ -63,7 +64,8 @@ async fn a_new_cluster_grants_no_lock_while_its_old_holder_may_work() {
         told.lines().find(|line| line.starts_with("raftlock once --keep ")).expect("the finished work");
     assert!(done.ends_with(" -- '-it'\\''s done' true"), "{told}");
 
-    // On new machines, so that the old clients do not learn of it. All servers begin with the flags that were printed.
+    // The new cluster has new addresses, so the old clients cannot reach it. Its servers start with the flags that `list`
+    // suggested.
     let (_, flags) = known.stderr.trim_end().rsplit_once("with: ").expect("what to do");
     assert!(flags.starts_with("--grant-after 8s --token-floor "), "{known:?}");
     let mut new = Processes::of(3, &flags.split(' ').collect::<Vec<_>>());

@@ -1,4 +1,4 @@
-//! Runs the program `raftlock` as its users do: every command, and clusters of `serve` processes that are killed and frozen.
+//! End-to-end tests of the `raftlock` binary: every command, and clusters of `serve` processes that are killed and frozen.
 
 mod cli_held;
 mod cli_support;

@@ -1,5 +1,5 @@
-//! The additions of rules 3 in a cluster that still has released servers, as leaders and as followers. They work through every
-//! server if the release has rules 3, and otherwise through none.
+//! The features of state machine version 3 in a cluster that mixes current and released servers, with either kind as the leader.
+//! If the release supports version 3, they work through every server. Otherwise they work through none.
 
 use raftlock_harness::{batch, released};
 use raftlock_proto::v1::batch_operation::Operation;
@@ -20,7 +20,7 @@ fn run(processes: &Processes, line: &str) -> Done {
     finish(command)
 }
 
-/// Acquires and renews a new lock through one server. The new fields must have no effect, and must not be confirmed.
+/// Acquires and renews a new lock through one server. The version 3 fields must have no effect, and `lease_version` must stay 0.
 async fn ignores_rules_3(processes: &Processes, at: usize, name: &str) {
     let mut client = RaftLockClient::new(processes.channel(at).await.expect("it listens"));
     let (resource_id, client_id) = (name.to_owned(), "cli-client".to_owned());
@@ -44,7 +44,7 @@ async fn ignores_rules_3(processes: &Processes, at: usize, name: &str) {
     assert_eq!(renewed["remaining_ms"], 4 * MINUTE_MS);
 }
 
-/// Acquires and renews a new lock through one server. The new fields must take effect.
+/// Acquires and renews a new lock through one server. The version 3 fields must take effect.
 async fn uses_rules_3(processes: &Processes, at: usize, name: &str) {
     let mut client = RaftLockClient::new(processes.channel(at).await.expect("it listens"));
     let (resource_id, client_id) = (name.to_owned(), "cli-client".to_owned());
@@ -64,14 +64,14 @@ async fn uses_rules_3(processes: &Processes, at: usize, name: &str) {
     run(processes, &format!("renew {name} --ttl 1h --extend-only")).exits(0);
 }
 
-/// A server that has `Batch` executes it whoever leads, and an older one rejects it.
+/// A server that implements `Batch` must execute it even if the leader does not. An older server rejects it.
 async fn batches(processes: &Processes, at: usize, name: &str, has_batch: bool) {
     let mut client = RaftLockClient::new(processes.channel(at).await.expect("it listens"));
     let lock = |number| {
         let (resource_id, client_id) = (format!("{name}-{number}"), "batch".to_owned());
         Operation::Lock(LockRequest { resource_id, client_id, wait_ms: 1_000, ..Default::default() })
     };
-    // The second time, a follower knows whether its leader has the method.
+    // Call twice: by the second call, a follower has learned whether the leader implements `Batch`.
     for first in [0, 2] {
         match batch::outcomes(&mut client, [first, first + 1].map(lock)).await {
             Ok(all) => {
@@ -88,19 +88,19 @@ async fn batches(processes: &Processes, at: usize, name: &str, has_batch: bool) 
 #[ignore = "needs the released program: .ci/run upgrade"]
 async fn servers_of_two_versions_use_rules_3_only_if_both_have_them() {
     let mut processes = Processes::start_released(3, PATIENT).await;
-    // The release that added rules 3 also added `Batch`.
+    // The release that added state machine version 3 also added `Batch`.
     let has_rules_3 = eventually("a status", async || processes.status(0).await).await.rules >= 3;
     processes.nodes[0].args.push(format!("--token-floor={FLOOR}"));
     // An upgrade of the first server, then its downgrade.
     for (step, program) in [("upgraded", None), ("downgraded", Some(released::program()))] {
         processes.restart_with(0, program).await;
         for leader in [0, 1] {
-            // A released leader fails to transfer to a restarted server until it has reconnected to it.
+            // A released leader cannot transfer leadership to a restarted server until it has reconnected, so retry.
             let transfer = format!("transfer-leader {}", processes.nodes[leader].name);
             let leads =
                 async || processes.leader().await == leader || run(&processes, &transfer).code == Some(0);
             eventually("that server leads", async || leads().await.then_some(())).await;
-            // Returns once every server routes calls to the new leader.
+            // These reads complete only when every server routes calls to the new leader.
             for node in &processes.nodes {
                 run(&processes, &format!("get any --endpoints {}", node.listen)).exits(0);
             }
@@ -113,7 +113,7 @@ async fn servers_of_two_versions_use_rules_3_only_if_both_have_them() {
                 batches(&processes, at, &name, has_rules_3 || (step == "upgraded" && at == 0)).await;
             }
         }
-        // A server whose fingerprint differs from the leader's exits.
+        // A server exits if the hash of its lock table differs from the leader's, so this proves that all servers agree.
         assert!((0..3).all(|at| processes.ended(at).is_none()));
     }
 }

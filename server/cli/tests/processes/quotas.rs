@@ -1,4 +1,4 @@
-//! Quotas, pending revocations and auth token rotation on a real server. The rules themselves are tested in
+//! Quotas, pending revocations and auth token rotation on a real server. The quota logic itself is tested in
 //! `server/src/leader/properties.rs`.
 
 #![cfg(target_os = "linux")]

@@ -1,5 +1,5 @@
-//! Servers open what the released ones have stored. `tests/compat/COMMIT` has the data directories of three servers (`data.tar.gz`),
-//! and what those servers reported about their locks, their state machine version and their history (`data.json`).
+//! Current servers must open the data that released servers wrote. `tests/compat/COMMIT` has the data directories of three
+//! servers (`data.tar.gz`), and what those servers reported about their locks, state machine version and history (`data.json`).
 
 mod gateway;
 
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::cli_support::{Running, finish, with_usual_signals};
 use crate::support::Processes;
 
-/// Command lines that leave locks of every kind. Those with `hold` have a session, and die while they hold or wait.
+/// Command lines that create locks of every kind. The `hold` commands use sessions, and are killed while they hold or wait.
 const IN_THE_SNAPSHOT: &[&str] = &[
     "lock exclusive --id ann --metadata ticket=7",
     "lock shared --shared --id ann",
@@ -29,7 +29,7 @@ const IN_THE_SNAPSHOT: &[&str] = &[
     "unlock done --id cat --keep 366d",
     "lock stuck --id ann",
     "revoke stuck --id ops --reason because",
-    // Only `history.db` knows of these two: the snapshot has no holds that have ended.
+    // The locks `past` and `taken` appear only in `history.db`, because a snapshot does not contain holds that have ended.
     "lock past --id ann",
     "unlock past --id ann",
     "lock taken --id bob",
@@ -74,7 +74,7 @@ async fn opens(release: &Path) {
         .await;
     }
 
-    // They go on from there.
+    // The cluster accepts new requests, and its fencing tokens keep increasing.
     let token = |value: &Value| value["fencing_token"].as_u64().expect("a token");
     let highest = locks.iter().map(token).max().expect("locks");
     run(&processes, "unlock stuck --id ann");
@@ -82,7 +82,8 @@ async fn opens(release: &Path) {
     assert!(token(&next) > highest, "{next}");
 }
 
-/// All that the released value says is still there. Time has passed, but the times in the history are the same.
+/// Asserts that `now` contains everything in `before`. Durations may have advanced, but history timestamps must be equal. `at` is
+/// the JSON path of both values.
 fn keeps(at: &str, before: &Value, now: &Value) {
     match (before, now) {
         (Value::Object(fields), Value::Object(_)) => {
@@ -125,13 +126,13 @@ fn command(processes: &Processes, line: &str) -> Command {
     command
 }
 
-/// Runs a command of the program that the servers have. Returns the JSON that it prints, if it does.
+/// Runs a command with the same binary as the servers. Returns its JSON output, or null if the output is not JSON.
 fn run(processes: &Processes, line: &str) -> Value {
     let done = finish(command(processes, line)).exits(0);
     serde_json::from_str(&done.stdout).unwrap_or_default()
 }
 
-/// Writes the files of a release, with its binary.
+/// Records `data.tar.gz` and `data.json` for a new release, using that release's binary.
 async fn write(release: &Path) {
     let mut processes = Processes::start_released(3, &["--snapshot-log-bytes=1", WITH_HISTORY]).await;
     let mut holders = Vec::new();
@@ -156,7 +157,7 @@ async fn write(release: &Path) {
     processes.pack(&release.join("data.tar.gz"));
 }
 
-/// Kills all servers, and starts them without snapshots.
+/// Kills all servers, and restarts them with a threshold so high that they take no more snapshots.
 async fn restart(processes: &mut Processes) {
     for at in 0..3 {
         processes.kill(at);

@@ -1,4 +1,4 @@
-//! Rights on real nodes: what a client tries with its own credentials to reach what belongs to others.
+//! Authorization on real servers: a client with valid credentials must not be able to access other principals' locks or sessions.
 
 mod waiters;
 
@@ -24,10 +24,10 @@ use tonic::{Code, Status, Streaming};
 use crate::cli_support::{finish, raftlock};
 use crate::support::{CALM, Processes};
 
-/// Three nodes with TLS and this rights file, and certificates for the clients `billing` and `reports`.
+/// Starts three servers with TLS and this ACL file, and creates certificates for the principals `billing` and `reports`.
 async fn start(rights: &str) -> (Processes, AclFile) {
     let file = AclFile::new(rights);
-    // A call that comes during an election would fail.
+    // `CALM` prevents elections, which would fail the calls of a client that does not retry.
     let nodes = Processes::start_with_tls(3, &[CALM, &[&file.flag()]].concat()).await;
     certify(&nodes, "billing,reports");
     (nodes, file)
@@ -49,7 +49,7 @@ impl AclFile {
         file
     }
 
-    /// Replaces the file at once, as a careful tool does.
+    /// Replaces the file atomically.
     fn write(&self, content: &str) {
         let new = self.0.path().join("new");
         std::fs::write(&new, content).expect("written");
@@ -69,7 +69,7 @@ async fn connect(address: &str, tls: &Path) -> ServerChannel {
     raftlock::channel(connection, &target, None, Duration::from_secs(10)).await.expect("it serves")
 }
 
-/// A client that sends what it likes.
+/// A gRPC client that can send arbitrary requests, without the SDK's checks and retries.
 struct RawClient {
     locks: RaftLockClient<ServerChannel>,
     admin: AdminClient<ServerChannel>,
@@ -86,7 +86,7 @@ impl RawClient {
         RawClient { locks, admin: AdminClient::new(channel), requests, events }
     }
 
-    /// The first answer to an operation.
+    /// Sends an operation on the session stream, and returns the first event of the response.
     async fn ask(&mut self, op: Op) -> Event {
         self.requests.send(SessionRequest { ops: vec![SessionOp { op: Some(op) }] }).await.expect("open");
         let answer = self.events.message().await.expect("open").expect("an answer");
@@ -117,7 +117,7 @@ impl RawClient {
         .await
     }
 
-    /// The token, or the reason of the refusal.
+    /// Returns the fencing token, or the reason for the rejection.
     async fn acquire(&mut self, session: u64, ticket: u64, names: &[&str]) -> Result<u64, String> {
         let names = names.iter().map(ToString::to_string).collect();
         let acquire = v1::Acquire { session, ticket, names, ..Default::default() };
@@ -174,7 +174,7 @@ async fn a_client_reaches_only_its_own_locks_on_every_node_and_after_a_fail_over
     for has_failed_over in [false, true] {
         for at in (0..3).filter(|at| !has_failed_over || *at != leader) {
             let mut reports = RawClient::new(&nodes, at, "reports").await;
-            // The answer does not depend on whether the lock is held, free, or was never there.
+            // The response must not reveal whether the lock is held, free, or has never existed.
             for name in ["payment:1", "payment:4", "payment:", "report", "x"] {
                 let text = denied(reports.lock(name, "w").await);
                 assert_eq!(text, format!("reports does not have permission to lock {name:?}"));
@@ -197,7 +197,8 @@ async fn a_client_reaches_only_its_own_locks_on_every_node_and_after_a_fail_over
             denied(reports.admin.status(v1::StatusRequest {}).await);
             denied(reports.admin.change_members(v1::ChangeMembersRequest::default()).await);
 
-            // Somebody else's session, with its secret, or with what is on disk.
+            // Another principal's session cannot be resumed, either with its secret or with the form of it that is stored on
+            // disk.
             for stolen in [&secret[..], &on_disk] {
                 let answer = reports.resume(session, stolen).await;
                 assert!(
@@ -224,7 +225,7 @@ async fn a_client_reaches_only_its_own_locks_on_every_node_and_after_a_fail_over
     assert_eq!(billing.lock("payment:1", "w").await.expect("its own").fencing_token, token);
 }
 
-/// The secret of the only session, as it is in the data directory.
+/// The secret of the only session, in the form that is stored in the data directory.
 fn bound_secret(data: &Path) -> Vec<u8> {
     let files = std::fs::read_dir(data).expect("a folder").map(|entry| entry.expect("a file").path());
     let found = files.filter(|path| path.is_file()).find_map(|path| {
@@ -306,7 +307,7 @@ async fn a_client_without_rights_can_call_nothing() {
         for method in &service.method {
             calls += 1;
             let path = format!("/raftlock.v1.{}/{}", service.name(), method.name());
-            // Each operation of a session stream or a batch has rights of its own.
+            // Session streams and batches are authorized per operation, not per call.
             if !method.client_streaming() && method.name() != "Batch" {
                 assert_eq!(call(channel.clone(), &path).await, Code::PermissionDenied, "{path}");
             }
@@ -337,7 +338,7 @@ async fn a_client_without_rights_can_call_nothing() {
     }
 }
 
-/// Sends an empty message.
+/// Calls the method at `path` with an empty message, and returns the status code.
 async fn call(channel: ServerChannel, path: &str) -> Code {
     let mut client = tonic::client::Grpc::new(channel);
     client.ready().await.expect("it serves");
@@ -355,7 +356,7 @@ async fn a_token_that_is_taken_out_of_the_file_ends_its_clients() {
     let token = made.stdout.trim();
     let rights = |lines: &str| format!("{lines}\nlock = [\"a\"]\n");
     let (nodes, file) = start(&rights(&made.stderr)).await;
-    // Without a certificate: only the CA.
+    // The client has no certificate of its own, only the CA's.
     let ca = nodes.ca_only();
     let builder =
         Client::builder().endpoints(nodes.endpoints()).tls(ca.path()).default_ttl(Duration::from_secs(5));
@@ -363,7 +364,7 @@ async fn a_token_that_is_taken_out_of_the_file_ends_its_clients() {
     let guard = client.lock("a").await.expect("granted");
     let info = client.get("a").await.expect("it may read it");
     assert!(info.holders[0].owner.starts_with("worker/"), "{info:?}");
-    // A pipe can be read only once.
+    // The auth token file may be a pipe, which can be read only once.
     let mut piped = std::process::Command::new("sh");
     let line =
         "printf %s \"$TOKEN\" | \"$0\" get a --auth-token-file /dev/stdin --tls \"$1\" --endpoints \"$2\"";
@@ -444,7 +445,7 @@ async fn a_running_cluster_gets_rights_and_no_lock_is_lost() {
             })
             .await;
         }
-        // A new connection to another node, which must find the session from before the rights.
+        // Force the client to reconnect to another server, which must resume a session that predates the ACL file.
         let leader = nodes.leader().await;
         nodes.kill(leader);
         nodes.leader().await;
@@ -471,7 +472,7 @@ async fn a_follower_without_a_rights_file_passes_nothing_on() {
         nodes.use_tls(at, &[&file.flag()]);
         nodes.spawn(at);
     }
-    // If it leads now, another node leads while it restarts.
+    // If the server without an ACL file has become the leader, restart it so that another server takes over.
     if nodes.leader().await == open {
         nodes.kill(open);
         nodes.leader().await;
@@ -510,7 +511,7 @@ async fn whoever_asks_too_fast_keeps_its_locks_and_delays_nobody() {
     guard.release().await.expect("releases are free");
 }
 
-/// A client repeats what it asked for after a lost answer. If it were refused, it would forget a lock that it holds.
+/// A client retries an acquire whose response was lost. If the retry were rejected, the client would hold a lock without knowing.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_holder_can_retry_renew_and_release_whatever_its_rate_and_permissions() {
     let oncall = "[billing]\nread = [\"*\"]\n";

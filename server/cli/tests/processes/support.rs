@@ -1,4 +1,4 @@
-//! Runs `raftlock serve` as real processes, which can be started, killed, frozen, continued and stopped cleanly.
+//! Runs clusters of real `raftlock serve` processes, which tests can start, kill, freeze, resume and shut down gracefully.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -22,11 +22,11 @@ use tokio_rustls::rustls::pki_types::ServerName;
 
 use crate::cli_support::{clean_command, finish, raftlock};
 
-/// A cluster of processes. Dropping it kills the processes that still run, by id.
+/// A cluster of server processes. Dropping it kills those that are still running.
 pub struct Processes {
     pub nodes: Vec<NodeProcess>,
     dir: tempfile::TempDir,
-    /// Keeps the ports reserved while a node is down.
+    /// Keeps the ports reserved while a server is down.
     ports: Vec<FreePorts>,
 }
 
@@ -36,20 +36,20 @@ pub struct NodeProcess {
     pub peer: String,
     pub data: PathBuf,
     pub args: Vec<String>,
-    /// The program, if it is not the one under test.
+    /// The binary to run. `None` means the binary under test.
     pub program: Option<PathBuf>,
-    /// The most open files and connections, if not the same as for the test.
+    /// The server's file descriptor limit. `None` inherits the test's limit.
     pub descriptors_max: Option<u32>,
-    /// Connects to the node.
+    /// Opens a connection to the server, with TLS if the server uses it.
     dial: Dial,
     child: Option<Child>,
     starts: usize,
 }
 
-/// How the command line of every test server begins.
+/// The arguments that all test servers share.
 pub const SERVE: [&str; 4] = ["serve", "--allow-volatile-data", "--ballast=0", "--http-listen=127.0.0.1:0"];
 
-/// For tests that need no election: on a busy machine, a leader may be late by more than the default timeout.
+/// Long timeouts for tests that must have no election: on a busy machine, a heartbeat can be delayed beyond the default timeout.
 pub const CALM: &[&str] = &["--heartbeat=1s", "--election-min=20s", "--election-max=30s"];
 
 /// For tests that transfer leadership or restart servers. A leader gives up a transfer if its target has not caught up within
@@ -57,19 +57,19 @@ pub const CALM: &[&str] = &["--heartbeat=1s", "--election-min=20s", "--election-
 pub const PATIENT: &[&str] = &["--heartbeat=300ms", "--election-min=3s", "--election-max=5s"];
 
 impl Processes {
-    /// Starts `count` nodes that found one cluster, with additional `flags`, and waits until all serve.
+    /// Bootstraps a cluster of `count` servers with additional `flags`, and waits until all are ready.
     pub async fn start(count: usize, flags: &[&str]) -> Processes {
         let mut processes = Processes::of(count, flags);
         processes.spawn_all().await;
         processes
     }
 
-    /// As [`Processes::start`], with the released program.
+    /// Like [`Processes::start`], with the released binary.
     pub async fn start_released(count: usize, flags: &[&str]) -> Processes {
         Processes::start_program(count, flags, released::program()).await
     }
 
-    /// As [`Processes::start`], with another binary.
+    /// Like [`Processes::start`], with another binary.
     pub async fn start_program(count: usize, flags: &[&str], program: PathBuf) -> Processes {
         let mut processes = Processes::of(count, flags);
         processes.nodes.iter_mut().for_each(|node| node.program = Some(program.clone()));
@@ -77,12 +77,12 @@ impl Processes {
         processes
     }
 
-    /// Starts three nodes with the data that [`Processes::pack`] has packed.
+    /// Starts three servers from an archive that [`Processes::pack`] has created.
     pub async fn start_from(archive: &Path) -> Processes {
         Processes::start_from_with(archive, &[]).await
     }
 
-    /// As [`Processes::start_from`], with additional `flags`.
+    /// Like [`Processes::start_from`], with additional `flags`.
     pub async fn start_from_with(archive: &Path, flags: &[&str]) -> Processes {
         let mut processes = Processes::of(3, flags);
         processes.tar("-xzf", archive, &[]);
@@ -90,7 +90,7 @@ impl Processes {
         processes
     }
 
-    /// Puts the data of all nodes, which are down, into an archive.
+    /// Archives the data directories of all servers, which must be stopped.
     pub fn pack(&self, archive: &Path) {
         let names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
         self.tar("-czf", archive, &names);
@@ -102,7 +102,7 @@ impl Processes {
         finish(tar).exits(0);
     }
 
-    /// As [`Processes::start`], with TLS.
+    /// Like [`Processes::start`], with TLS.
     pub async fn start_with_tls(count: usize, flags: &[&str]) -> Processes {
         let mut processes = Processes::of(count, flags);
         processes.certify("");
@@ -113,7 +113,7 @@ impl Processes {
         processes
     }
 
-    /// Nodes that are not started yet.
+    /// Configures a cluster without starting its servers.
     pub fn of(count: usize, flags: &[&str]) -> Processes {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let ports = FreePorts::take(count * 2);
@@ -128,7 +128,8 @@ impl Processes {
         Processes { nodes: nodes.collect(), dir, ports: vec![ports] }
     }
 
-    /// One node that is not started yet. It has no seeds and the default name, so that a test can set them in any way.
+    /// Configures one server without starting it. It has no flags for its seeds or name, so that a test can set them by any
+    /// means.
     pub fn alone() -> Processes {
         let mut processes = Processes::of(1, &[]);
         let node = &mut processes.nodes[0];
@@ -143,7 +144,7 @@ impl Processes {
         self.ready().await;
     }
 
-    /// Makes certificates for all nodes and for a client, in [`Processes::tls`]. `ca` names the folder of the CA in it.
+    /// Creates certificates for all servers and one client. They and their CA go into the directory `self.tls(ca)`.
     pub fn certify(&self, ca: &str) {
         let names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
         let mut cert = raftlock(["cert", "--node", &names.join(","), "--client", "client"]);
@@ -152,24 +153,24 @@ impl Processes {
         assert_eq!(finish(cert).exits(0).stderr.contains("a new CA"), is_first);
     }
 
-    /// The folder with a TLS folder for each node, and one named `client`.
+    /// The certificate directory of a server or client, such as `n1` or `client`. An empty name gives the parent directory.
     pub fn tls(&self, name: &str) -> PathBuf {
         self.dir.path().join("tls").join(name)
     }
 
-    /// Makes a node use TLS from its next start on, with additional `flags`.
+    /// Enables TLS and adds `flags`, effective from the server's next start.
     pub fn use_tls(&mut self, at: usize, flags: &[&str]) {
         let own = self.tls(&self.nodes[at].name);
         let node = &mut self.nodes[at];
         node.args.retain(|arg| !arg.starts_with("--tls"));
         node.args.push(format!("--tls={}", own.display()));
         node.args.extend(flags.iter().map(ToString::to_string));
-        // Only servers can change the cluster.
+        // Connect with the server's own certificate, because only server certificates may change the cluster.
         let folder = TlsDirectory::open(&own, TlsFiles::client_config).expect("it was made");
         node.dial = tls::over(ClientEnvironment::production().dial, folder);
     }
 
-    /// A connection to a node, if it answers.
+    /// Connects to a server. Returns `None` if it is unreachable.
     pub async fn channel(&self, at: usize) -> Option<ServerChannel> {
         let node = &self.nodes[at];
         let connection = (node.dial)(ConnectTarget::named(&node.listen)).await.ok()?;
@@ -178,7 +179,7 @@ impl Processes {
             .ok()
     }
 
-    /// Starts one more node, which joins through the node `seed`.
+    /// Starts an additional server, which joins through the server `seed`. Returns its index.
     pub fn add(&mut self, seed: usize) -> usize {
         let ports = FreePorts::take(2);
         let at = self.nodes.len();
@@ -191,12 +192,12 @@ impl Processes {
         at
     }
 
-    /// Starts a node that is down.
+    /// Starts a server that is down.
     pub fn spawn(&mut self, at: usize) {
         self.spawn_with(at, |_| {});
     }
 
-    /// The same; `change` adds flags or variables for this start.
+    /// Like [`Processes::spawn`], but `change` adds flags or environment variables for this start.
     pub fn spawn_with(&mut self, at: usize, change: impl FnOnce(&mut Command)) {
         let dir = self.dir.path().to_owned();
         let node = &mut self.nodes[at];
@@ -214,7 +215,7 @@ impl Processes {
                 shell
             }
         };
-        // The default depends on the machine. Released binaries have no threads to configure.
+        // Fix the thread count, whose default depends on the machine. Released binaries do not have this setting.
         if node.program.is_none() || node.program == Some(chosen_program()) {
             command.env("RAFTLOCK_THREADS", std::env::var_os("SERVER_THREADS").unwrap_or("3".into()));
         }
@@ -227,14 +228,13 @@ impl Processes {
         node.child = Some(child);
     }
 
-    /// Kills a node with `kill -9`, and waits for its end.
+    /// Kills a server with SIGKILL, and waits for it to exit.
     pub fn kill(&mut self, at: usize) {
         let mut child = self.nodes[at].child.take().expect("it is up");
         child.kill().expect("ours");
         child.wait().expect("ours");
     }
 
-    /// Sends a signal by number.
     pub fn signal(&self, at: usize, signal: i32) {
         signal_process(self.pid(at), signal);
     }
@@ -246,7 +246,8 @@ impl Processes {
         eventually("the node ends", async || child.try_wait().expect("ours")).await.code()
     }
 
-    /// One step of a rolling upgrade or downgrade: restarts a node gracefully with another binary. `None` is the one under test.
+    /// One step of a rolling upgrade or downgrade: restarts a server gracefully with another binary. `None` is the binary under
+    /// test.
     pub async fn restart_with(&mut self, at: usize, program: Option<PathBuf>) {
         assert_eq!(self.terminate(at).await, Some(0));
         self.nodes[at].program = program;
@@ -254,7 +255,7 @@ impl Processes {
         self.ready().await;
     }
 
-    /// The exit code of a node that has exited by itself. The inner `None` means that a signal ended it.
+    /// The exit code of a server, or `None` while it is running. `Some(None)` means that a signal terminated it.
     pub fn ended(&mut self, at: usize) -> Option<Option<i32>> {
         let child = self.nodes[at].child.as_mut().expect("it was started");
         child.try_wait().expect("ours").map(|status| status.code())
@@ -264,7 +265,7 @@ impl Processes {
         self.nodes[at].child.as_ref().expect("it is up").id()
     }
 
-    /// Waits until every node that is up serves.
+    /// Waits until every running server is ready.
     pub async fn ready(&self) {
         for (at, _) in self.nodes.iter().enumerate().filter(|(_, node)| node.child.is_some()) {
             let ready =
@@ -273,7 +274,7 @@ impl Processes {
         }
     }
 
-    /// A node's own status, if it answers.
+    /// A server's status, or `None` if it does not respond within a second.
     pub async fn status(&self, at: usize) -> Option<StatusResponse> {
         let asked = async {
             let mut admin = AdminClient::new(self.channel(at).await?);
@@ -282,7 +283,7 @@ impl Processes {
         tokio::time::timeout(Duration::from_secs(1), asked).await.ok()?
     }
 
-    /// The node that reports itself as the leader.
+    /// Waits until a server is ready and reports itself as the leader, and returns its index.
     pub async fn leader(&self) -> usize {
         eventually("somebody leads", async || {
             for at in 0..self.nodes.len() {
@@ -311,7 +312,7 @@ impl Processes {
         endpoints.join(",")
     }
 
-    /// Waits until the node `seen_by` sees this number of voters, with the named one among them.
+    /// Waits until the server `seen_by` reports exactly `voters` voters, including a live one called `name`.
     pub async fn votes(&self, seen_by: usize, name: &str, voters: usize) {
         eventually(&format!("{name} votes, one of {voters}"), async || {
             let members = self.status(seen_by).await?.members;
@@ -322,14 +323,14 @@ impl Processes {
         .await;
     }
 
-    /// Where a node answers probes and requests for metrics. Its log says so.
+    /// A server's HTTP address for probes and metrics, taken from its log.
     pub fn http(&self, at: usize) -> String {
         let log = self.log(at);
         let address = log.split_once("http=\"").and_then(|(_, rest)| rest.split_once('"'));
         address.unwrap_or_else(|| panic!("no address: {log}")).0.to_owned()
     }
 
-    /// Asks the HTTP port of a node with TLS, as a program that has only the CA.
+    /// Sends a GET request to a server's HTTP port over TLS, without a client certificate.
     pub async fn get(&self, at: usize, path: &str) -> (u16, String) {
         let folder = self.ca_only();
         let config = TlsDirectory::open(folder.path(), TlsFiles::client_config).expect("a CA is enough");
@@ -341,19 +342,19 @@ impl Processes {
         ask(stream, "GET", path).await
     }
 
-    /// How many sessions a node without TLS has expired as the leader. A waiting call is a session too.
+    /// How many sessions a server has expired as the leader. A waiting call counts as a session. Works only without TLS.
     pub async fn expired_sessions(&self, at: usize) -> u64 {
         metric(&self.http(at), "raftlock_session_ends_total{cause=\"expired\"}").await
     }
 
-    /// A TLS folder without a certificate.
+    /// A certificate directory that contains only `ca.crt`.
     pub fn ca_only(&self) -> tempfile::TempDir {
         let folder = tempfile::tempdir().expect("a folder");
         std::fs::copy(self.tls("client").join("ca.crt"), folder.path().join("ca.crt")).expect("copied");
         folder
     }
 
-    /// The log output of a node since its last start.
+    /// The log output of a server since its last start.
     pub fn log(&self, at: usize) -> String {
         let node = &self.nodes[at];
         let path = self.dir.path().join(format!("{}.{}.log", node.name, node.starts));
@@ -434,7 +435,7 @@ pub fn until_idle(pid: i32) {
     });
 }
 
-/// Processor time that a process has used, in seconds.
+/// The CPU time that a process has used, in seconds.
 pub fn cpu_seconds(pid: u32) -> f64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("it runs");
     let fields: Vec<&str> = stat.rsplit(')').next().expect("a name in brackets").split_whitespace().collect();

@@ -1,5 +1,4 @@
-//! TLS on real nodes: certificates that `raftlock cert` makes, certificates that must be refused, and files that are replaced while the
-//! nodes run.
+//! TLS on real servers: certificates from `raftlock cert`, certificates that must be rejected, and rotation without a restart.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::symlink;
@@ -28,14 +27,14 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use crate::cli_support::{Done, Server, finish, raftlock};
 use crate::support::{PATIENT, Processes};
 
-/// A client of the SDK with this TLS folder.
+/// Connects an SDK client that uses this certificate directory.
 pub async fn client(nodes: &Processes, folder: &Path) -> Result<Client, raftlock::Error> {
     Client::builder().endpoints(nodes.endpoints()).tls(folder).connect().await
 }
 
 #[tokio::test]
 async fn a_cluster_with_tls_serves_and_survives_its_leader() {
-    // The certificates have the name of the cluster in small letters.
+    // The certificates contain the cluster name in lowercase, so this also checks that case is ignored.
     let mut nodes = Processes::start_with_tls(3, &["--cluster-name=RaftLock"]).await;
     let client = client(&nodes, &nodes.tls("client")).await.expect("it has a certificate");
     let guard = client.lock("a").await.expect("granted");
@@ -47,7 +46,7 @@ async fn a_cluster_with_tls_serves_and_survives_its_leader() {
     guard.release().await.expect("it was held all the time");
 }
 
-/// Makes certificates as `raftlock cert` does not.
+/// A CA for certificates that `raftlock cert` would not issue, such as expired ones.
 struct TestCa {
     pem: String,
     issuer: Issuer<'static, KeyPair>,
@@ -64,7 +63,7 @@ impl TestCa {
         TestCa { pem, issuer: Issuer::new(params, key) }
     }
 
-    /// A certificate for a node and a client, and its key.
+    /// Returns a certificate and its key. It is valid for both servers and clients, unless `change` alters that.
     fn certify(&self, change: impl FnOnce(&mut CertificateParams)) -> (String, String) {
         let names = ["localhost", "127.0.0.1", "peer.raftlock.raftlock"].map(str::to_owned);
         let mut params = CertificateParams::new(names).expect("sound names");
@@ -103,14 +102,14 @@ fn folder(of: &Path, name: &str, ca: &str, (certificate, key): &(String, String)
     folder
 }
 
-/// Runs `status` against `address` with this TLS folder.
+/// Runs `raftlock status` against `address` with this certificate directory.
 fn status(address: &str, tls: &Path) -> Done {
     let mut command = raftlock(["status", "--endpoints", address, "--tls"]);
     command.arg(tls);
     finish(command)
 }
 
-/// Connects as a client that does not check its own certificate, and reads. Returns the alert or what else ended it.
+/// Presents a client certificate without validating it first. Returns `accepted`, or the TLS alert or other error.
 async fn refusal(address: &str, ca: &str, (certificate, key): &(String, String)) -> String {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca.as_bytes()).expect("a CA")).expect("a CA");
@@ -124,9 +123,9 @@ async fn refusal(address: &str, ca: &str, (certificate, key): &(String, String))
     let name = ServerName::try_from("localhost").expect("a name");
     let mut stream =
         TlsConnector::from(Arc::new(config)).connect(name, stream).await.expect("the server is right");
-    // HTTP/2 begins with this, and with SETTINGS (RFC 9113, section 3.4).
+    // The HTTP/2 connection preface, including an empty SETTINGS frame (RFC 9113, section 3.4).
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-    // If the certificate is refused, the next read tells why.
+    // If the server rejects the certificate, the read below returns the reason.
     let _ = stream.write_all(preface).await;
     match stream.read_u8().await {
         Ok(_) => "accepted".to_owned(),
@@ -134,7 +133,7 @@ async fn refusal(address: &str, ca: &str, (certificate, key): &(String, String))
     }
 }
 
-/// Accepts one connection after the other with this certificate, and says nothing. Returns the address.
+/// Starts a server that presents this certificate and closes each connection after the handshake. Returns its address.
 async fn wrong_server((certificate, key): &(String, String)) -> String {
     let config = ServerConfig::builder_with_provider(raftlock::tls::provider());
     let config = config.with_protocol_versions(&[&TLS13]).expect("TLS 1.3").with_no_client_auth();
@@ -166,7 +165,7 @@ async fn every_wrong_certificate_is_refused_on_both_sides_in_its_own_words() {
     let early = ca.certify(|params| params.not_before = date_time_ymd(2100, 1, 1));
     let half = ca.certify(|params| params.extended_key_usages.truncate(1));
     let other_half = ca.certify(|params| drop(params.extended_key_usages.remove(0)));
-    // The certificate, how the server refuses it, how a client refuses it, and how its owner refuses it.
+    // Each certificate with three errors: from a server that receives it, a client that receives it, and a server that loads it.
     let table = [
         ("ended", &ended, "CertificateExpired", "expired ", "expired "),
         ("early", &early, "CertificateExpired", "is not valid for another ", "is not valid for another "),
@@ -207,7 +206,7 @@ async fn every_wrong_certificate_is_refused_on_both_sides_in_its_own_words() {
         serve.arg(&own).arg("--data-dir").arg(dir.path().join("none"));
         finish(serve).exits(2).complains(&["--tls: ", "tls.crt: ", by_owner]);
     }
-    // A client of another CA cannot know that it will be refused. The server says it, and the client repeats it at once.
+    // A client cannot know that the server distrusts its CA. It must report the server's alert immediately.
     let stranger = folder(dir.path(), "stranger", &ca.pem, &foreign.certify(|_| {}));
     status(&server.address, &stranger)
         .exits(69)
@@ -220,7 +219,7 @@ async fn every_wrong_certificate_is_refused_on_both_sides_in_its_own_words() {
     fs::write(stranger.join("tls.key"), &ended.1).expect("written");
     status(&server.address, &stranger).exits(2).complains(&["tls.key: key does not match tls.crt"]);
     fs::write(stranger.join("tls.key"), good.1.replace('\n', "")).expect("written");
-    // Exactly this text: the error of the PEM parser contains the key.
+    // Nothing may follow this message, because the PEM parser's own error would reveal the key.
     status(&server.address, &stranger)
         .exits(2)
         .complains(&["tls.key: malformed PEM: the file is truncated or has lost its line breaks\n"]);
@@ -294,7 +293,7 @@ async fn a_node_without_a_certificate_does_not_join() {
 async fn who_is_wrong_about_tls_is_told_at_once() {
     let nodes = Processes::start_with_tls(1, &[]).await;
     let plain = Server::start();
-    // A command that has retried says for how long: "within 5s".
+    // The commands must not retry. If they did, their errors would contain "within 5s".
     let mut lock = raftlock(["lock", "x", "--endpoints", &plain.address, "--tls"]);
     lock.arg(nodes.tls("client"));
     let told = finish(lock).exits(69).complains(&["remote host is not using TLS", "nothing was done"]);
@@ -323,7 +322,7 @@ async fn handshakes_are_counted_by_what_to_do_about_them() {
         })
         .await;
     }
-    // Who was refused, by its address and the names in its certificate. At most one line a second.
+    // The log identifies a rejected client by its address and certificate names, but is limited to one such line per second.
     let ours = fs::read_to_string(nodes.ca_only().path().join("ca.crt")).expect("a CA");
     let stranger = folder(dir.path(), "refused", &ours, &foreign.certify(|_| {}));
     eventually("the log names it", async || {
@@ -355,7 +354,7 @@ async fn the_end_of_a_clients_certificate_is_told_before_it_comes() {
     assert_eq!(page.lines().filter(|line| line.starts_with(metric)).count(), 1, "{page}");
 }
 
-/// Makes handshakes as the client with this folder.
+/// Performs TLS handshakes with a client's certificate directory.
 pub struct Dialer {
     config: Arc<ClientConfig>,
     address: String,
@@ -375,12 +374,12 @@ impl Dialer {
         Box::new(TcpStream::connect(&self.address).await.expect("it listens"))
     }
 
-    /// Fails if the server closes the connection.
+    /// Connects and completes a handshake. Fails if the server closes the connection.
     pub async fn secure(&self) -> io::Result<Connection> {
         raftlock::tls::connect(self.plain().await, self.config.clone(), Dialer::name()).await
     }
 
-    /// The first message of a handshake.
+    /// The bytes of a ClientHello message.
     fn hello(&self) -> Vec<u8> {
         let mut hello = Vec::new();
         let connection = ClientConnection::new(self.config.clone(), Dialer::name());
@@ -394,7 +393,8 @@ async fn connections_that_stop_before_a_call_are_closed_and_delay_nobody() {
     stop_before_a_call().await;
 }
 
-/// Returns how long a client took to connect beside such connections, and how long the server then took to close them.
+/// Stalls connections before, during and after their handshakes. Returns how long another client then took to connect, and how
+/// much longer the server took to close the stalled connections.
 pub async fn stop_before_a_call() -> (Duration, Duration) {
     const OF_EACH_KIND: usize = 100;
     let nodes = Processes::start_with_tls(1, &[]).await;
@@ -418,7 +418,7 @@ pub async fn stop_before_a_call() -> (Duration, Duration) {
     let connecting = began.elapsed();
     let guard = connected.expect("accepted").lock("a").await.expect("granted");
     let closed = silent.iter_mut().map(|connection| async {
-        // The server's part of the handshake comes first.
+        // Discard the server's handshake messages until it closes the connection.
         let _ = connection.read_to_end(&mut Vec::new()).await;
     });
     soon("all are closed", join_all(closed)).await;
@@ -441,7 +441,7 @@ async fn hold(client: &Client, name: &str) -> LockGuard {
     client.lock(name).await.expect("granted")
 }
 
-/// Writes the CAs of `cas` into the `ca.crt` of each node and client.
+/// Writes the CAs in `cas` into the `ca.crt` of each server and client.
 fn trust(nodes: &Processes, cas: &[&str]) {
     let all: String =
         cas.iter().map(|ca| fs::read_to_string(nodes.tls(ca).join("ca.crt")).expect("it was made")).collect();
@@ -465,7 +465,7 @@ async fn a_new_ca_takes_over_without_a_restart() {
     trust(&nodes, &["", "new"]);
     eventually("all nodes use the new file", async || {
         for at in 0..3 {
-            // A node looks for new files when somebody connects.
+            // A server checks for new files when it accepts a connection.
             nodes.status(at).await?;
         }
         (0..3).all(|at| nodes.log(at).contains("reloaded TLS certificates")).then_some(())
@@ -489,7 +489,7 @@ async fn a_new_ca_takes_over_without_a_restart() {
     load.abort();
 }
 
-/// Kubernetes replaces the files of a secret by changing where a link leads.
+/// Kubernetes updates the files of a Secret by swapping a symlink.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_folder_is_replaced_at_once_and_files_that_do_not_fit_change_nothing() {
     let nodes = Processes::start_with_tls(1, &[]).await;
@@ -518,7 +518,7 @@ async fn a_folder_is_replaced_at_once_and_files_that_do_not_fit_change_nothing()
     eventually("the metric says so", async || (metric(failed).await == "1").then_some(())).await;
     assert_eq!(metric(end).await, before.0, "the old certificate is in use");
 
-    // Certificates of a later second end later.
+    // The new certificate is issued at least a second after the old one, so its expiry time differs.
     fs::remove_file(&folder).expect("a link");
     nodes.certify("");
     eventually("the new certificate is in use", async || (metric(end).await != before.0).then_some(())).await;

@@ -1,4 +1,4 @@
-//! The values of the Helm chart: which ones the schema accepts, and their defaults. Needs no Helm.
+//! Checks that the Helm chart still accepts the values of every release, with the same defaults. Does not need Helm.
 
 use serde_json::Value;
 
@@ -34,7 +34,7 @@ fn accepted(path: &str, schema: &Value, lines: &mut Vec<String>) {
     }
 }
 
-/// Understands only the YAML that `values.yaml` uses: `key: value` lines, nested by two spaces.
+/// Returns a line for each default. Parses only the YAML that `values.yaml` uses: `key: value` lines, nested by two spaces.
 fn defaults(yaml: &str) -> Vec<String> {
     let (mut path, mut lines) = (Vec::new(), Vec::new());
     for line in yaml.lines().filter(|line| !line.trim().is_empty() && !line.trim().starts_with('#')) {

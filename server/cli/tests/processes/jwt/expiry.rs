@@ -1,4 +1,4 @@
-//! What happens to open calls, streams and connections when their token expires.
+//! What happens to open calls, streams and connections when their JWT expires.
 
 use std::error::Error;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::{IssuerFiles, connect, get, lasting_token, verifications};
 /// Long enough to open a few calls on a slow machine.
 const LIFETIME_SECONDS: u64 = 6;
 
-/// Longer than the two seconds for which a cancelled call keeps its place.
+/// Longer than the two seconds for which a canceled call keeps its queue position.
 const AWAY: Duration = Duration::from_secs(3);
 
 fn assert_expired(status: &Status) {
@@ -52,14 +52,15 @@ async fn streams_end_with_unavailable_and_their_connection_closes() {
     assert_expired(&end_of(watch.expect("accepted").into_inner()).await);
     assert!(unix_now() >= exp, "the watch ended early");
     assert_expired(&end_of(session.expect("accepted").into_inner()).await);
-    // Only a failed connection has a source.
+    // A status has a `source` only if the connection has failed, not if the server has rejected the call.
     let is_closed = async || get(&mut client, "job").await.expect_err("expired").source().map(drop);
     eventually("the connection closes", is_closed).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_sdk_sends_no_expired_token_on_its_standby_connection() {
-    // The expired token always adds a verification. So can a slow standby server, because the SDK then also dials the leader.
+    // Sending the expired JWT would add a second verification in every attempt. A slow standby server can occasionally add one
+    // too, because the SDK then also dials the leader. So one attempt with a single verification is enough.
     let is_one = async || (verifications_of_a_reconnect().await == 1).then_some(());
     eventually("only the new token is verified", is_one).await;
 }

@@ -68,12 +68,12 @@ impl IssuerFiles {
     }
 }
 
-/// A token that outlasts any test.
+/// A JWT that is valid for longer than any test runs.
 fn lasting_token(key: &SigningKey) -> String {
     key.sign(&claims(ISSUER, unix_now() + 3_600))
 }
 
-/// One connection, with one token.
+/// Opens a connection that sends this auth token with every call.
 async fn connect(address: &str, token: &str) -> RaftLockClient<ServerChannel> {
     let (target, token) =
         (ConnectTarget::named(address), AuthToken::new(TokenSource::Text(token.into()), false));
@@ -87,7 +87,8 @@ async fn get(client: &mut RaftLockClient<ServerChannel>, name: &str) -> Result<G
     Ok(client.get_lock(request).await?.into_inner())
 }
 
-/// Makes a call that causes a read of the JWKS file. Retries only if the server waited its full second for that read, and gave up.
+/// Makes a call that causes the server to reload the JWKS file. The server waits only 1 s for the reload, which a busy machine
+/// can exceed. The call is retried in that case only.
 async fn reloading<T: Debug>(mut call: impl AsyncFnMut() -> T) -> T {
     eventually("the server reads the JWKS file", async || {
         let (began, response) = (Instant::now(), call().await);

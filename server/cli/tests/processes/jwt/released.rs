@@ -1,4 +1,5 @@
-//! The released Rust SDK, in the released binary, with JWTs. `.ci/run upgrade` runs this.
+//! Checks that the Rust SDK inside a released binary copes with expiring JWTs and key rotation. `.ci/run long-upgrade` runs this
+//! test.
 
 use std::process::{Command, Stdio};
 

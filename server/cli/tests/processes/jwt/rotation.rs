@@ -1,4 +1,5 @@
-//! Plays the kubelet and the API server: replaces a token file with tokens of a few seconds, and rotates the signing key.
+//! Simulates the kubelet and the Kubernetes API server: keeps writing short-lived JWTs to a token file, and rotates the signing
+//! key.
 //!
 //! `JWT_SIGNING_KEY` names a PEM file with the RSA key to start with, and `JWT_ISSUER` sets the issuer. Both are optional.
 
@@ -25,7 +26,7 @@ pub struct TokenRotation {
     pub token_file: PathBuf,
     files: IssuerFiles,
     key: SigningKey,
-    /// Of the last short-lived token.
+    /// The expiry time of the latest short-lived JWT, in Unix seconds.
     exp: Cell<u64>,
 }
 
@@ -62,7 +63,7 @@ impl TokenRotation {
         }
     }
 
-    /// Lets tokens expire, and then replaces the signing key. Every open call and stream is ended several times.
+    /// Lets JWTs expire, and then replaces the signing key. This interrupts every open call and stream several times.
     pub async fn expire_and_rotate(&mut self) {
         // The file is replaced only after its token has expired, so clients retry with the expired one.
         for _ in 0..2 {
@@ -71,7 +72,7 @@ impl TokenRotation {
             sleep(Duration::from_millis(300)).await;
         }
 
-        // All clients switch to a token that only the removal of its key ends.
+        // All clients switch to a long-lived JWT, which becomes invalid only when its signing key is removed.
         self.write(unix_now() + 3_600);
         sleep_until_unix(self.exp.get() + 2).await;
         let next = SigningKey::p256();

@@ -1,4 +1,5 @@
-//! The program around the client that is tested.
+//! Controls a driver: a small process that wraps the client under test. It reads commands from stdin and prints results on
+//! stdout, each prefixed with a command ID. `README.md` in this directory specifies the protocol.
 
 use std::collections::{HashMap, VecDeque};
 use std::io::{BufRead, BufReader, Write};
@@ -11,10 +12,11 @@ use tokio::time::Instant;
 
 use crate::support::Processes;
 
-/// Dropping it kills the program.
+/// A running driver. Dropping it kills the process.
 pub struct Driver {
     child: Child,
-    /// Unbounded, so that each line has the time at which it came. A command causes a few of them.
+    /// Output lines and their arrival times. The channel is unbounded so that the reader never blocks, which would distort the
+    /// times. Each command produces only a few lines.
     lines: mpsc::UnboundedReceiver<(String, Instant)>,
     unread: HashMap<String, VecDeque<(String, Instant)>>,
 }
@@ -24,7 +26,7 @@ impl Driver {
         Driver::with(endpoints, &[]).await
     }
 
-    /// With the variables that `README.md` lists, such as `DRIVER_TTL`.
+    /// Starts the driver with environment variables from `README.md`, such as `DRIVER_TTL`.
     pub async fn configured(endpoints: &str, variables: &[(&str, &str)]) -> Driver {
         let variables: Vec<_> = variables.iter().map(|(name, value)| (*name, value.as_ref())).collect();
         Driver::with(endpoints, &variables).await
@@ -55,7 +57,7 @@ impl Driver {
         stdin.write_all(format!("{id} {command}\n").as_bytes()).expect("it reads");
     }
 
-    /// Expects that the next line for `id` begins with these words. Returns the rest of it, and when it came.
+    /// Asserts that the next line for `id` begins with `words`. Returns the rest of the line, and its arrival time.
     pub async fn says(&mut self, id: &str, words: &str) -> (String, Instant) {
         loop {
             if let Some((line, at)) = self.unread.get_mut(id).and_then(VecDeque::pop_front) {
@@ -70,7 +72,7 @@ impl Driver {
         }
     }
 
-    /// Expects an answer that begins with these words, and returns the rest of it.
+    /// Sends a command, asserts that the response begins with `words`, and returns the rest of the response.
     pub async fn ask(&mut self, id: &str, command: &str, words: &str) -> String {
         self.tell(id, command);
         self.says(id, words).await.0
@@ -88,17 +90,17 @@ impl Driver {
         soon(&format!("{id} says {words:?}"), said).await
     }
 
-    /// Expects an answer of these words and a number, and returns the number.
+    /// Sends a command whose response must be `words` followed by a number, and returns the number.
     pub async fn number(&mut self, id: &str, command: &str, words: &str) -> u64 {
         self.ask(id, command, words).await.parse().expect("a number")
     }
 
-    /// Expects a line with a token after this word.
+    /// Reads the next line for `id`, which must be `word` followed by a fencing token, and returns the token.
     pub async fn token(&mut self, id: &str, word: &str) -> u64 {
         self.says(id, word).await.0.parse().expect("a token")
     }
 
-    /// Takes `count` locks, whose names are their ids. Returns names and tokens.
+    /// Acquires `count` locks, using each lock name as the command ID. Returns the names and fencing tokens.
     pub async fn hold(&mut self, count: usize, options: &str) -> Vec<(String, u64)> {
         let names: Vec<String> = (0..count).map(|number| format!("lock-{number}")).collect();
         let mut held = Vec::new();
@@ -111,14 +113,14 @@ impl Driver {
         held
     }
 
-    /// Expects that it has told of no loss, and counts on each lock.
+    /// Asserts that the client has reported no loss, and still considers each lock valid.
     pub async fn still_holds(&mut self, held: &[(String, u64)]) {
         for (name, _) in held {
             self.ask(name, "check", "valid").await;
         }
     }
 
-    /// Expects that the program closes its client, and ends by itself.
+    /// Closes stdin, and asserts that the driver closes its client and exits successfully.
     pub async fn end(mut self) {
         drop(self.child.stdin.take());
         let status = eventually("the driver ends", async || self.child.try_wait().expect("ours")).await;
@@ -132,7 +134,7 @@ impl Drop for Driver {
     }
 }
 
-/// Servers, a driver, and a client of the SDK.
+/// Starts a cluster, a driver, and a Rust SDK client.
 pub async fn start(servers: usize) -> (Processes, Driver, Client) {
     let nodes = Processes::start(servers, &[]).await;
     let (driver, sdk) = (Driver::start(&nodes.endpoints()).await, sdk(&nodes).await);
@@ -143,7 +145,7 @@ pub async fn sdk(nodes: &Processes) -> Client {
     Client::connect(nodes.endpoints()).await.expect("it serves")
 }
 
-/// Waits until the cluster has so many waiters.
+/// Waits until the cluster has exactly `count` waiters.
 pub async fn waiters(nodes: &Processes, count: usize) {
     let leader = nodes.leader().await;
     let are_there = async || (nodes.status(leader).await?.waiters == count as u64).then_some(());

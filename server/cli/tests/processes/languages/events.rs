@@ -1,4 +1,4 @@
-//! The event hook and the log report what happens to each lock, and why. Neither can harm a lock.
+//! The event hook and the log report what happens to each lock, and why. A hook that fails or blocks must not affect any lock.
 
 use raftlock_testing::wait::eventually;
 
@@ -24,7 +24,7 @@ async fn the_hook_gets_wait_times_hold_times_and_skipped_jobs() {
     let (began, busy) = (tokio::time::Instant::now(), sdk.lock("job").await.expect("free"));
     driver.tell("1", "lock job");
     waiters(&nodes, 1).await;
-    // Takes 300 ms, and causes no event.
+    // This attempt times out without an event, and makes the first command wait at least 300 ms.
     driver.ask("2", "lock job wait=300", "busy").await;
     busy.release().await.expect("released");
     let token = driver.token("1", "held").await;
@@ -57,7 +57,7 @@ async fn a_loss_is_reported_once_and_logged_with_its_cause() {
         }
         assert_eq!(driver.eventually_says(cause, "lost").await, cause);
         driver.ask(cause, "release", "released").await;
-        // A second event for the previous lock would come first.
+        // If the previous loss had been reported twice, the duplicate would appear here instead.
         driver.says("event", &format!("acquired {name} {token}")).await;
         let lost = driver.says("event", &format!("lost {name} {token}")).await.0;
         assert_eq!(lost.split(' ').nth(1), Some(cause), "{lost}");
@@ -82,7 +82,8 @@ async fn a_loss_names_the_rejected_auth_token_without_revealing_it() {
         .expect("written");
     };
     let (token, hash) = raftlock_server::rights::new_token();
-    // The last renewal has little time left. If it times out instead of being rejected, that is the cause to report.
+    // The last renewal before expiry has a short deadline. If it times out before it is rejected, the client rightly reports the
+    // timeout as the cause, and the test tries again.
     eventually("a loss names the auth token", async || {
         admit(&hash);
         let nodes = Processes::start(1, &[&format!("--auth={}", acl.display())]).await;

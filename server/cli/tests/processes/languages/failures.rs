@@ -1,4 +1,4 @@
-//! Servers fail, and clients keep their locks and their places.
+//! Clients keep their locks and their queue positions when servers fail.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::driver::{Driver, sdk, start, waiters};
 use crate::support::{Processes, cpu_seconds};
 
-/// Waits until the cluster has renewed each lock, under its token.
+/// Waits until each lock has been renewed, and asserts that its fencing token is unchanged.
 pub async fn are_renewed(sdk: &Client, held: &[(String, u64)]) {
     let remaining = async |(name, token): &(String, u64)| {
         let holders = eventually("it answers", async || sdk.get(name).await.ok()).await.holders;
@@ -29,7 +29,8 @@ pub async fn are_renewed(sdk: &Client, held: &[(String, u64)]) {
     soon("all are renewed", futures_util::future::join_all(renewed)).await;
 }
 
-/// The driver holds locks, watches one, and waits for it before somebody else does. It knows the leader as its first server.
+/// Injects `failure` into the leader, which is the driver's first endpoint. The driver holds 20 locks, and both watches and waits
+/// for another lock, ahead of a second waiter. Its locks, its watch and its queue position must survive.
 async fn outlasts(mut nodes: Processes, failure: impl AsyncFnOnce(&mut Processes, usize)) {
     let (leader, sdk) = (nodes.leader().await, sdk(&nodes).await);
     let endpoints = [0, 1, 2].map(|after| nodes.nodes[(leader + after) % 3].listen.clone());
@@ -82,7 +83,7 @@ async fn a_ttl_of_30_seconds_survives_an_outage_of_16_seconds() {
     let (nodes, mut driver, sdk) = start(1).await;
     let asked = Instant::now();
     let held = driver.hold(3, "ttl=30000").await;
-    // The outage begins shortly before the first renewal, when the least of the lease is left.
+    // The outage begins at the worst moment: shortly before the first renewal, when the remaining lease is shortest.
     let outage = asked + Duration::from_secs(9);
     sleep_until(outage).await;
     nodes.signal(0, libc::SIGSTOP);
@@ -95,7 +96,7 @@ async fn a_ttl_of_30_seconds_survives_an_outage_of_16_seconds() {
     driver.end().await;
 }
 
-/// They know neither `answer_ms` nor `Watch` in JSON.
+/// The oldest released servers support neither long polling (`answer_ms`) nor `Watch` over JSON.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn released_servers_serve_it_too() {
@@ -138,14 +139,15 @@ async fn sixteen_workers_are_never_two_inside_while_ten_leaders_die() {
     }
 }
 
-/// Belongs to the performance suite, but needs a client. Run it alone: a debug server needs most of a core for these renewals.
+/// A performance test, which is here because it needs a driver. Run it alone: a debug server needs most of a core for these
+/// renewals.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn ten_thousand_locks_take_less_than_a_fifth_of_a_core() {
     const TTL: Duration = Duration::from_secs(30);
     let (nodes, mut driver, _) = start(1).await;
     let held = driver.hold(10_000, "ttl=30000").await;
-    // In the first rounds of renewals, some languages still compile their code.
+    // Warm up: JIT compilers are still busy during the first rounds of renewals.
     sleep(TTL).await;
     let cpu_times = || [driver.pid(), nodes.pid(0)].map(|pid| Duration::from_secs_f64(cpu_seconds(pid)));
     let (began, before) = (Instant::now(), cpu_times());
@@ -156,6 +158,7 @@ async fn ten_thousand_locks_take_less_than_a_fifth_of_a_core() {
     println!("10,000 locks: {:.1} % of a core, and {:.1} % in the server", percent(used), percent(server));
     driver.still_holds(&held).await;
     assert_eq!(eventually("it answers", async || nodes.status(0).await).await.locks, 10_000);
-    // On a slow machine the released clients need more than a fifth too. There, the server's work for the same renewals is the yardstick.
+    // On a slow machine, even the released clients need more than a fifth of a core. The limit is then relative to the server's
+    // CPU time for the same renewals.
     at_most("CPU time of the client", used, (took / 5).max(server * 2 / 3));
 }

@@ -17,7 +17,7 @@ async fn lease(sdk: &Client, name: &str) -> Duration {
     sdk.get(name).await.expect("a response").holders.first().expect("a holder").remaining
 }
 
-/// Waits for the lock, and returns when it was granted.
+/// Waits for the lock, and returns the time of the grant.
 async fn acquired_at(sdk: &Client, name: &str) -> Instant {
     let _guard = soon("the next holder gets the lock", sdk.lock(name).acquire()).await.expect("granted");
     Instant::now()
@@ -27,7 +27,7 @@ async fn acquired_at(sdk: &Client, name: &str) -> Instant {
 #[ignore = "needs a client: tests/conformance/run"]
 async fn locks_are_listed_checked_and_revoked() {
     let (_nodes, mut driver, sdk) = start(1).await;
-    // More than the largest page.
+    // More locks than fit in one page of `ListLocks`.
     let names: Vec<_> = (0..1_100).map(|number| format!("job/{number:04}")).collect();
     let guards = futures_util::future::try_join_all(names.iter().map(|name| sdk.lock(name).acquire()));
     let (guards, _other) = (guards.await.expect("free"), sdk.lock("other").await.expect("free"));
@@ -85,7 +85,8 @@ async fn a_lease_is_extended_and_its_remaining_time_is_known() {
 #[ignore = "needs a client: tests/conformance/run"]
 async fn a_lock_without_renewal_expires_and_is_never_reacquired() {
     let (_nodes, mut driver, sdk) = start(1).await;
-    // The lock delay gives the driver time to report: Rust and Python end this lease only 50 ms before the cluster does.
+    // The lock delay gives the driver time to report the loss: the Rust and Python clients expire this lease only 50 ms before
+    // the cluster does.
     driver.ask("1", "lock job ttl=5000 renew=0 delay=2000", "held").await;
     let began = acquired_at(&sdk, "job").await;
     assert!(driver.says("1", "lost expired").await.1 < began);
@@ -183,12 +184,12 @@ async fn work_that_ignores_its_maximum_hold_time_keeps_others_out_until_the_leas
     let (_nodes, mut driver, sdk) = start(1).await;
     let other = driver.hold(1, "ttl=6000").await;
     let asked = Instant::now();
-    // Longer than the TTL, so the lease must be renewed until then.
+    // The maximum hold time exceeds the TTL, so the client must renew the lease to reach it.
     driver.ask("1", "lock job ttl=6000 max=7000", "held").await;
     let told = driver.says("1", "lost max_hold").await.1;
     assert!(told - asked >= Duration::from_millis(6_900));
     driver.ask("1", "check", "invalid").await;
-    // The last renewal was at most a third of the TTL earlier.
+    // The last renewal was at most a third of the TTL before the maximum hold time, so the lease lasts well beyond that time.
     assert!(acquired_at(&sdk, "job").await - asked > Duration::from_millis(9_900));
     are_renewed(&sdk, &other).await;
     driver.still_holds(&other).await;

@@ -1,4 +1,4 @@
-//! Periodic jobs run once in each period, and candidates stay in their election.
+//! Periodic jobs run once in each period, and election candidates keep campaigning while their quota is full.
 
 use std::time::Duration;
 
@@ -8,7 +8,8 @@ use tokio::time::sleep_until;
 use super::driver::{Driver, start, waiters};
 use crate::support::Processes;
 
-/// ShedLock's standard example, at 300 ms a minute: every 15 minutes, at least 14 apart, a job of 3.
+/// ShedLock's standard example, with a minute scaled down to 300 ms: a 3-minute job runs every 15 minutes, at least 14 minutes
+/// apart.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn a_periodic_job_runs_once_in_each_period() {
@@ -33,7 +34,7 @@ async fn a_periodic_job_runs_once_in_each_period() {
         sleep_until(started + JOB).await;
         runner.ask(&id, "finish", "ran").await;
         standby.says(&id, "done").await;
-        // From the actual start, so that a slow machine cannot shorten a period.
+        // Measure from the job's actual start, so that a slow machine cannot shorten the period.
         sleep_until(started + PERIOD).await;
     }
 }
@@ -55,7 +56,8 @@ async fn a_periodic_job_runs_as_soon_as_its_period_is_shortened() {
     driver.ask("3", "finish", "ran").await;
 }
 
-/// Releases without rules 3 reject `schedule`, which clients recognize by the text. They do not report when the last run started.
+/// Servers older than state machine version 3 reject the `schedule` field, and clients detect this from the error message. Such
+/// servers do not report when the last run started.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client and a released binary: .ci/run upgrade"]
 async fn released_servers_run_jobs_with_or_without_their_schedule() {

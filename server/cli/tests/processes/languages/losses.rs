@@ -1,4 +1,4 @@
-//! A holder that loses its lock is told before the next one begins.
+//! A holder that loses its lock is notified before the next holder acquires it.
 
 use std::time::Duration;
 
@@ -12,10 +12,12 @@ use super::driver::{Driver, sdk, start, waiters};
 use crate::cli_support::{finish, raftlock};
 use crate::support::{Processes, signal_process};
 
-/// A holder is told a tenth of it early. That must be more than a busy machine needs to pass a line on.
+/// Clients report a loss a tenth of the TTL early. That margin must exceed the time that the driver's output takes to reach the
+/// test on a busy machine.
 const TTL: &str = "ttl=10000";
 
-/// The SDK waits for each lock. Each task returns when it got its lock, with a higher token.
+/// Queues a Rust SDK waiter for each lock. Each task checks that it gets a higher fencing token, and returns the time of its
+/// grant.
 pub async fn successors(nodes: &Processes, sdk: &Client, held: &[(String, u64)]) -> Vec<JoinHandle<Instant>> {
     let wait = |(name, token): (String, u64)| {
         let sdk = sdk.clone();
@@ -75,7 +77,7 @@ async fn a_holder_is_told_while_all_servers_are_frozen() {
         driver.says(name, "lost").await;
     }
     (0..3).for_each(|at| nodes.signal(at, libc::SIGCONT));
-    // The answers to its renewals come now, and revive nothing.
+    // The responses to the pending renewals arrive now. They must not make a lost lock valid again.
     for ((name, _), next) in held.iter().zip(next) {
         driver.ask(name, "check", "invalid").await;
         next.await.expect("no panic");

@@ -1,5 +1,7 @@
-//! One suite for the clients of all languages. The variable `DRIVER` is the command of a small program around one client: `README.md` beside
-//! this file says what it does. `tests/conformance/run` runs the suite for each language. The Rust SDK is the one who waits.
+//! The conformance suite for the clients in all languages. `tests/conformance/run` runs it once per language.
+//!
+//! The environment variable `DRIVER` is the command line of a driver: a small process that wraps the client under test, as
+//! specified in `README.md` in this directory. When a test needs a competing client, it uses the Rust SDK.
 
 mod driver;
 

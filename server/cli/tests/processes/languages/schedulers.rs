@@ -1,4 +1,5 @@
-//! The application keeps its language's scheduler busy, and later recovers. These tests can saturate the CPU, so they run one at a time.
+//! How a client behaves while its application starves the language's scheduler, and afterwards. These tests can saturate the CPU,
+//! so they run one at a time.
 
 use std::time::Duration;
 
@@ -31,7 +32,8 @@ async fn a_starved_holder_keeps_its_lock_or_knows_at_its_first_check() {
     driver.ask("again", "lock again", "held").await;
 }
 
-/// Only for Java, whose leader runs on a thread that the scheduler does not own. A revocation ends the lease while the load continues.
+/// Java only. The elected leader's work runs on a thread outside the virtual thread scheduler, so it must be interrupted on time
+/// even while that scheduler is saturated. The test revokes the lock to make the lease expire during the load.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn virtual_threads_do_not_delay_the_interrupt_of_a_leader() {

@@ -1,6 +1,7 @@
-//! The application runs out of threads or file descriptors, and later recovers.
+//! How a client behaves while its application is out of threads or file descriptors, and afterwards.
 //!
-//! Go starts its threads without libc, so it never sees the thread shortage. At a real limit, its runtime exits the process.
+//! The thread shortage is injected into libc with `LD_PRELOAD`. Go starts its threads without libc, so it is unaffected. At a
+//! real thread limit, the Go runtime exits the process.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -14,7 +15,8 @@ use super::failures::are_renewed;
 use super::losses::successors;
 use crate::support::Processes;
 
-/// The lock delay gives the driver time to report a loss: Rust and Python end this lease only 50 ms before the cluster does.
+/// The lock delay gives the driver time to report a loss: the Rust and Python clients expire this lease only 50 ms before the
+/// cluster does.
 const LEASE: &str = "ttl=5000 delay=2000";
 
 #[derive(Clone, Copy, PartialEq)]
@@ -23,7 +25,7 @@ enum Resource {
     Descriptors,
 }
 
-/// Denies a driver one resource, from outside. So it works with the driver of any release.
+/// Deprives a driver of one resource. This needs no support from the driver, so it works with the driver of any release.
 struct Shortage {
     resource: Resource,
     pid: u32,
@@ -31,8 +33,9 @@ struct Shortage {
 }
 
 impl Shortage {
-    /// The shortage has not begun yet. A lookup needs a thread, so that shortage gets a host name. The other does not: a resolver that
-    /// cannot open `/etc/hosts` would ask a name server.
+    /// Starts a driver, without beginning the shortage. For a thread shortage the endpoints use a host name, because a DNS lookup
+    /// needs a thread. For a descriptor shortage they do not, because a resolver that cannot open `/etc/hosts` would query a name
+    /// server.
     async fn start_driver(resource: Resource, endpoints: &str) -> (Shortage, Driver) {
         let mut shortage = Shortage { resource, pid: 0, directory: TempDir::new().expect("a directory") };
         let (source, library) = (shortage.file("no_threads.c"), shortage.file("no_threads.so"));
@@ -50,7 +53,7 @@ impl Shortage {
     fn begin(&self) {
         match self.resource {
             Resource::Threads => std::fs::write(self.file("marker"), "").expect("written"),
-            // Only the standard streams fit, so even a descriptor that the client closes is gone.
+            // The limit allows only stdin, stdout and stderr, so the client cannot even reuse a descriptor that it closes.
             Resource::Descriptors => self.limit_descriptors(3),
         }
     }
@@ -72,7 +75,7 @@ impl Shortage {
     }
 }
 
-/// Tries until an acquire succeeds: the client may still be pausing after its last failure.
+/// Retries until an acquire succeeds, because the client may still be backing off after its last failure.
 async fn works_again(driver: &mut Driver) {
     let acquired = async { while !driver.ask("again", "lock again", "").await.starts_with("held") {} };
     soon("the client works again", acquired).await;
@@ -95,7 +98,7 @@ async fn holders_are_told_first(resource: Resource) {
         driver.tell(&format!("watch-{number}"), "watch busy");
         driver.tell(&format!("wait-{number}"), "lock busy");
     }
-    // Without descriptors, a client that has no connection for renewals yet loses its locks.
+    // Renewals are only required without threads. Without descriptors, a client may be unable to open a connection for them.
     if resource == Resource::Threads {
         are_renewed(&sdk, &held).await;
     }

@@ -1,4 +1,5 @@
-//! JWTs that expire, signing keys that rotate, and tokens that are rejected. Uses only what the drivers of 31d5096 can do, unless noted.
+//! How clients handle expiring JWTs, signing key rotation, and rejected auth tokens. Unless noted, these tests also work with the
+//! drivers of release 31d5096.
 
 use std::fs::File;
 use std::io::Write;
@@ -48,7 +49,7 @@ async fn expiry_and_key_rotation_interrupt_no_lock_wait_or_watch() {
             blocker.release().await.expect("released");
             let token = driver.token("wait", "held").await;
             assert!(!second.is_finished(), "the waiter lost its place");
-            // The next line, so the watch has reported no error and no shorter queue meanwhile.
+            // This must be the very next line, which proves that the watch has reported no error and no shorter queue meanwhile.
             driver.says("watch", &format!("state 1 {token}")).await;
             driver.end().await;
         }
@@ -90,21 +91,22 @@ async fn a_new_client_waits_for_a_key_that_is_not_in_the_file_yet() {
             nodes.log(0).contains("not in the JWKS file").then_some(())
         })
         .await;
-        // Longer than a new client looks for a cluster.
+        // Longer than a new client's connect timeout.
         tokio::time::sleep(std::time::Duration::from_secs(7)).await;
         publish(&files.jwks(), &[&old, &new]);
     };
     tokio::join!(driver.ask("1", "lock job", "held"), publish_late);
 }
 
-/// A server cannot explain this rejection, because its HTTP/2 library discards such a request. Released clients do not check it.
+/// The server cannot explain this rejection, because its HTTP/2 library discards such a request. Released clients lack this
+/// check.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn the_client_rejects_a_token_that_exceeds_the_header_limit() {
     let files = IssuerFiles::new(ISSUER, &[&SigningKey::p256()]);
     let nodes = files.start(1).await;
     let output = File::create(files.path("output")).expect("a file");
-    // Some drivers fail before they are ready.
+    // `Driver` cannot be used here, because some drivers fail before they print `ready`.
     let mut command = Command::new("sh");
     command.args(["-c", &format!("exec {} 2>&1", std::env::var("DRIVER").expect("a driver"))]);
     command.env("RAFTLOCK_ENDPOINTS", nodes.endpoints()).env("RAFTLOCK_AUTH_TOKEN", "x".repeat(20_000));

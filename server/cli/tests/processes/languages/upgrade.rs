@@ -1,5 +1,5 @@
-//! A client works through a rolling upgrade of released servers, and through the downgrade. `.ci/run upgrade` runs this with today's
-//! clients and with the released ones.
+//! A client keeps working during a rolling upgrade of released servers, and during the downgrade. `.ci/run upgrade` runs this
+//! test with both the current and the released clients.
 
 use raftlock_harness::released;
 

@@ -1,4 +1,4 @@
-//! Each use of a client means to the cluster what it means in the SDK.
+//! The basic operations of every client (locks, jobs, elections and authentication) behave as they do in the Rust SDK.
 
 use std::time::Duration;
 
@@ -131,13 +131,13 @@ async fn certificates_and_tokens_give_their_rights_at_their_rate() {
     }
     Driver::with(&nodes.endpoints(), &by_token[..1]).await.ask("1", "lock lock-1", "error denied").await;
 
-    // A server that another CA has certified gets no token.
+    // The client must not send its auth token to a server whose certificate is signed by an untrusted CA.
     nodes.certify("other");
     std::fs::copy(nodes.tls("other/client/ca.crt"), ca.path().join("ca.crt")).expect("copied");
     Driver::with(&nodes.endpoints(), &by_token).await.ask("1", "lock lock-1", "error").await;
 }
 
-/// Clients read the longest wait from the text of the refusal.
+/// Clients parse the maximum wait from the server's error message.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn narrower_limits_end_no_lock_and_no_endless_wait() {

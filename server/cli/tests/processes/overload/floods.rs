@@ -1,4 +1,5 @@
-//! The load: each connection sends its next request as soon as it has a response, or after the suggested delay if it was rejected.
+//! Generates the load for the overload tests. Each connection sends its next request as soon as it has a response, or after the
+//! suggested retry delay if it was rejected.
 
 use std::io;
 use std::sync::Arc;
@@ -33,7 +34,7 @@ pub const RENEWED: &str = "renewed";
 /// The lock that [`FloodKind::LargeResponses`] asks for.
 pub const DONE: &str = "done";
 
-/// Stands for the part of a lock name that is different in each request.
+/// A placeholder for the part of a lock name that differs in each request.
 const UNIQUE: &str = "############";
 
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +52,7 @@ pub enum FloodKind {
     LargeResponses,
 }
 
-/// Runs on a thread of its own, so that it does not delay the holders.
+/// A running flood. It has its own thread, so that it does not delay the renewals of the test's lock holders.
 pub struct Flood {
     stop: CancellationToken,
     thread: JoinHandle<u64>,
@@ -72,7 +73,7 @@ impl Flood {
         Flood { stop, thread }
     }
 
-    /// Returns how many responses had a rejection. Panics if one had an error that is not retryable.
+    /// Stops the flood, and returns how many responses contained a rejection. Panics if any error was not retryable.
     pub fn stop(self) -> u64 {
         self.stop.cancel();
         self.thread.join().expect("the flood gets only retryable errors")
@@ -206,7 +207,7 @@ impl Load {
                         }
                     }
                     Event::Spread(_) => {}
-                    // After an election, which the test reports.
+                    // Other events occur only after an election, which the test detects separately.
                     other => return Err(format!("{other:?}").into()),
                 }
             }

@@ -1,4 +1,5 @@
-//! Holders that renew a lock on time: with unary calls and batches through each server, with the SDK, and through the gateway.
+//! Well-behaved holders that must keep their locks during a flood. They renew on time: with unary calls, batches and the SDK
+//! through each server, and through the Redis gateway.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -73,7 +74,8 @@ pub async fn acquire(deployment: &Deployment) -> Holders {
 }
 
 impl Holders {
-    /// Panics if a holder loses its lock, or a renewal is rejected. Returns the duration of the slowest renewal.
+    /// Renews all locks until `end`, and returns the duration of the slowest renewal. Panics if a lock is lost or a renewal is
+    /// rejected.
     pub async fn keep_until(self, end: Instant) -> Duration {
         let (slowest, ()) = tokio::join!(
             join_all(self.manual.into_iter().map(|holder| holder.keep_until(end))),

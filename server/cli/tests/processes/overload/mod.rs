@@ -1,4 +1,4 @@
-//! Floods that saturate the leader's CPU cause no election, and cost no holder its lock.
+//! Floods that saturate the leader's CPU must not cause an election, or make any holder lose its lock.
 //!
 //! Three servers with default timeouts share one core, so that a flood saturates a fast machine too. The tests depend on real time, and
 //! need an optimized binary in `RAFTLOCK_PROGRAM` and an otherwise idle machine: `.ci/run overload` runs them one at a time.
@@ -71,7 +71,8 @@ impl Deployment {
         RaftLockClient::new(self.servers.channel(self.leader).await.expect("it serves"))
     }
 
-    /// Runs a flood against the holders, and checks every promise. Returns how many requests were rejected.
+    /// Runs a flood, and checks that no lock is lost, no election happens, and memory stays bounded. Returns the number of
+    /// rejections.
     async fn survives(&self, kind: FloodKind, address: &str) -> u64 {
         let holders = holders::acquire(self).await;
         let (before, flood) = (self.status().await.last_token, Flood::start(kind, address));
@@ -99,7 +100,7 @@ fn affinity() -> libc::cpu_set_t {
     }
 }
 
-/// Applies to this thread, and to the processes that it starts.
+/// Sets the CPU affinity of this thread, which the processes that it starts inherit.
 fn set_affinity(cores: &libc::cpu_set_t) {
     // SAFETY: the call reads the given size.
     assert_eq!(unsafe { libc::sched_setaffinity(0, size_of::<libc::cpu_set_t>(), cores) }, 0);

@@ -1,4 +1,4 @@
-//! How quickly commands and the SDK hand a lock on, report a loss, and search the history.
+//! How quickly commands and the SDK hand over a lock, report a loss, and search the history.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -25,7 +25,8 @@ async fn after_an_outage_elect_does_not_wait_for_its_own_old_lease() {
     at_most("the next term", cli_elect::outlast_an_outage().await, Duration::from_secs(2));
 }
 
-/// Without health checks, the command notices the frozen server when a ping times out, after about 4 s.
+/// The limit proves that the command's health checks work: a ping timeout alone would detect the frozen server only after about 4
+/// s.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "performance suite"]
 async fn a_waiting_command_leaves_a_frozen_follower_within_three_seconds() {

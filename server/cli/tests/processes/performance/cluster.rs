@@ -1,4 +1,4 @@
-//! How quickly servers start, join, hand over and notice failures.
+//! How quickly servers start, join, transfer leadership and detect failures.
 
 use std::time::{Duration, Instant};
 
@@ -27,8 +27,8 @@ async fn stopping_the_leader_delays_no_call_by_half_a_second() {
     at_most("the longest gap", load.end().await, Duration::from_millis(500));
 }
 
-/// If a follower contacts a new leader before it serves, the leader lets the follower wait. Otherwise the follower would try
-/// again after 50 ms. The best of several transfers shows this, even on a slow machine.
+/// If a follower contacts a new leader that is not serving yet, the leader holds the request. A rejection would make the follower
+/// retry after 50 ms. Taking the best of several transfers shows the difference even on a slow machine.
 #[ignore = "performance suite"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_planned_hand_over_is_hardly_noticed() {
@@ -66,7 +66,7 @@ async fn a_dead_peer_costs_the_leader_next_to_nothing() {
     assert!(beside < alone + 2.0, "{alone:.1} % of a core became {beside:.1} %");
 }
 
-/// A ping is due after the shortest election timeout, here 2 s, and its response may take as long.
+/// A ping is due after the minimum election timeout, here 2 s, and times out after the same time again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "performance suite"]
 async fn a_link_that_is_silent_one_way_is_replaced_within_nine_seconds() {
@@ -90,12 +90,12 @@ async fn a_link_that_is_silent_one_way_is_replaced_within_nine_seconds() {
     cluster.end().await;
 }
 
-/// Restarts a server that ran alone, with itself and `seed` as its seeds.
+/// Restarts the only server of a cluster, with itself and `seed` as its seeds.
 async fn restart_with_seed(server: &mut Processes, seed: &str) {
     assert_eq!(server.terminate(0).await, Some(0));
     let node = &mut server.nodes[0];
     if let Some(seeds) = node.args.iter().position(|arg| arg.starts_with("--seeds")) {
-        // With `--bootstrap-expect`, which comes after it.
+        // This also removes `--bootstrap-expect`, which follows `--seeds`.
         node.args.truncate(seeds);
     }
     node.args.push(format!("--seeds={},{seed}", node.peer));
@@ -127,7 +127,7 @@ async fn a_server_that_ran_alone_serves_within_ten_seconds_whatever_its_seeds_do
     at_most("another server that ran alone", began.elapsed(), Duration::from_secs(10));
 }
 
-/// Takes so many locks, for an hour, by four clients. They are named `held-CLIENT-NUMBER`.
+/// Acquires `locks` locks with a TTL of one hour, spread over four clients. The lock names are `held-CLIENT-NUMBER`.
 pub async fn hold_many(processes: &Processes, locks: usize) -> (Vec<LockGuard>, Vec<Client>) {
     use futures_util::StreamExt;
     const HOLDERS: usize = 4;

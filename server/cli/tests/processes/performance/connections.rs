@@ -1,4 +1,4 @@
-//! How quickly servers and gateways get rid of bad clients, and how little those delay the others.
+//! Servers and gateways must drop misbehaving clients quickly, without delaying other clients.
 
 use std::time::{Duration, Instant};
 
@@ -49,7 +49,7 @@ async fn a_crowd_of_handshakes_costs_no_election() {
     assert!(guard.is_held());
 }
 
-/// Scripts with slow instructions, which only the time budget stops quickly.
+/// Endless Lua scripts whose individual instructions are slow, so that only the gateway's time budget can stop them quickly.
 const GREEDY: [&str; 2] = [
     "local s = '\\0' for i = 1, 17 do s = s .. s end local t = s .. 'x' while s < t do end",
     "local s = ' ' for i = 1, 18 do s = s .. s end while true do tonumber(s) end",
@@ -78,7 +78,7 @@ async fn greedy_scripts_fail_quickly_and_delay_no_other_connection() {
             at_most("a lock and its release", began.elapsed(), Duration::from_secs(4));
         }
     };
-    // One after the other with their full budgets, these would take 24 s.
+    // If these scripts ran sequentially and each used its full time budget, they would take 24 s.
     tokio::select! {
     _ = join_all(GREEDY.into_iter().cycle().take(240).map(is_rejected)) => {}
     () = locks => {}

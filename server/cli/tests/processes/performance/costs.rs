@@ -1,4 +1,5 @@
-//! What a lock and its release cost three servers in processor time, by each way to ask. 64 ask at once, at the leader.
+//! Compares the CPU time that three servers spend on an acquire/release pair through the SDK, unary gRPC and JSON. 64 concurrent
+//! callers send their requests to the leader.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::support::{CALM, Processes, cpu_seconds};
 
 const GRPC: &str = "application/grpc";
 
-/// Makes a call, and expects `word` in its answer.
+/// Makes a call, and asserts that the response contains `word`.
 async fn call(server: &SendRequest<Bytes>, method: &str, kind: &str, mut body: Vec<u8>, word: &[u8]) {
     if kind == GRPC {
         body = [&[0], &(body.len() as u32).to_be_bytes()[..], &body].concat();
@@ -33,7 +34,7 @@ async fn call(server: &SendRequest<Bytes>, method: &str, kind: &str, mut body: V
     assert!(all.windows(word.len()).any(|it| it == word), "{method}: {}", String::from_utf8_lossy(&all));
 }
 
-/// Microseconds of all servers for one `pair`.
+/// The CPU time that all servers together spend on one call of `pair`, in microseconds.
 async fn cost(nodes: &Processes, pair: impl AsyncFn(&str)) -> f64 {
     let used = || (0..3).map(|at| cpu_seconds(nodes.pid(at))).sum::<f64>();
     let (before, end) = (used(), Instant::now() + Duration::from_secs(1));
@@ -84,7 +85,7 @@ async fn unary_calls_cost_little_more_than_empty_ones() {
         let (sdk, empty) = (cost(&nodes, &sdk).await, cost(&nodes, &empty).await);
         rounds.push([sdk, empty, cost(&nodes, &grpc).await, cost(&nodes, &json).await]);
     }
-    // The machine's pace changes by half within seconds. So only costs of the same round are compared.
+    // The machine's speed can vary by 50% within seconds, so only costs from the same round are compared.
     let mut middle = |ratio: fn(&[f64; 4]) -> f64| {
         rounds.sort_by(|a, b| ratio(a).total_cmp(&ratio(b)));
         rounds[rounds.len() / 2].map(|micros| Duration::from_secs_f64(micros / 1e6))

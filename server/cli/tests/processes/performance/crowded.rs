@@ -1,4 +1,5 @@
-//! Many teams on one cluster, with figures: a wild team slows no other one down, and the locks that hang are found among a million.
+//! The performance of a large shared cluster: stuck locks are found quickly among a million, and a principal that keeps exceeding
+//! its quotas does not slow down the others.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -30,7 +31,8 @@ async fn the_locks_that_hang_are_found_among_a_million() {
         })
         .collect();
     let ask = |line: &[&str]| {
-        // Without `raftlock`, whose fork would copy the page tables of a million locks.
+        // Avoid the `raftlock` helper: it forces a fork, which would copy the page tables of this process with its million
+        // guards.
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_raftlock"));
         command.args(["--endpoints", &endpoints]).args(line);
         tokio::task::spawn_blocking(move || {
@@ -61,18 +63,19 @@ async fn the_locks_that_hang_are_found_among_a_million() {
     std::mem::forget(held);
 }
 
-/// Makes calls at a steady rate until it is stopped.
+/// A principal that makes calls at a steady rate until it is stopped.
 struct Team {
     stop: Arc<AtomicBool>,
     calls: Arc<AtomicU64>,
     task: tokio::task::JoinHandle<()>,
 }
 
-/// How often a team asks for something.
+/// The interval between a principal's calls.
 const EVERY: Duration = Duration::from_millis(2);
 
 impl Team {
-    /// Takes all that it can if `wild`, otherwise locks and releases.
+    /// A `wild` principal takes as many locks, watches and connections as it can. Any other principal acquires and releases
+    /// locks.
     fn start(endpoints: &str, token: PathBuf, wild: bool) -> Team {
         let (stop, calls) = (Arc::<AtomicBool>::default(), Arc::<AtomicU64>::default());
         let (endpoints, until, count) = (endpoints.to_owned(), stop.clone(), calls.clone());
@@ -82,7 +85,7 @@ impl Team {
                 client.connect().await.expect("a server answers")
             };
             let client = connect().await;
-            // What the wild team never gives back, and the newest clients that it opens for nothing.
+            // The locks and watches that a `wild` principal never gives up, and its most recent idle clients.
             let held = Arc::new(std::sync::Mutex::new(Vec::<LockGuard>::new()));
             let (mut watches, mut clients) = (Vec::new(), VecDeque::new());
             let mut tick = tokio::time::interval(EVERY);
@@ -127,7 +130,7 @@ impl Team {
         Team { stop, calls, task }
     }
 
-    /// Returns how often it has asked.
+    /// Stops the load, and returns the number of calls.
     async fn end(self) -> u64 {
         self.stop.store(true, Ordering::Relaxed);
         self.task.await.expect("it goes on");
@@ -187,7 +190,7 @@ async fn a_team_that_takes_all_it_can_is_stopped_and_slows_no_other_one() {
     at_most("the other team", Duration::from_micros(beside_wild), limit);
 }
 
-/// The 99th percentile of a lock and its release, in microseconds.
+/// The 99th percentile latency of an acquire/release pair, in microseconds.
 async fn percentile(endpoints: &str, token: &Path) -> u64 {
     let mut bench =
         raftlock(["bench", "pairs", "--clients=16", "--secs=3", "--json", "--endpoints", endpoints]);

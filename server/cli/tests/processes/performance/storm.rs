@@ -1,10 +1,12 @@
 //! A fleet of SDK clients with mTLS and the default TTL keeps every lock through a leader crash and a rolling restart.
 //!
-//! `STORM_CLIENTS` sets the size of the fleet, and `RAFTLOCK_PROGRAM` the server binary. The clients run in child processes, because each has two connections, and a process may
-//! have only 20,000 descriptors. Each process connects from its own address.
+//! `STORM_CLIENTS` sets the size of the fleet, and `RAFTLOCK_PROGRAM` the server binary. The clients run in child processes,
+//! because each client has two connections, and a process may be limited to 20,000 descriptors. Each process connects from its
+//! own address.
 //!
-//! Each fault hits a settled fleet, in which 99% of the clients have their standby connection. Two cores that run the servers and all
-//! clients cannot complete 10,000 handshakes within a lease.
+//! Before each fault, the test waits until 99% of the clients have opened their standby connection to a second server. Otherwise
+//! the fault would require 10,000 handshakes within one lease, which is too many for two cores that run the servers and all
+//! clients.
 
 #![cfg(target_os = "linux")]
 
@@ -26,7 +28,7 @@ use crate::support::{Processes, chosen_program, cpu_seconds, peak_memory};
 const TEST: &str = "performance::storm::a_fleet_keeps_its_locks_through_a_leader_crash_and_a_rolling_restart";
 const FLEET_PROCESSES: usize = 4;
 
-/// Each process starts a client this often. A new client needs up to three handshakes.
+/// The interval at which each process starts clients. A new client needs up to three handshakes.
 const START_INTERVAL: Duration = Duration::from_millis(16);
 
 /// A client of a large fleet opens its standby connection within 75 s, and may have to try twice.
@@ -35,7 +37,7 @@ const SETTLE_LIMIT: Duration = Duration::from_secs(180);
 /// The connections that this process has dialed since its last report.
 static DIALS: AtomicUsize = AtomicUsize::new(0);
 
-/// A part of the fleet.
+/// A child process that runs a share of the fleet's clients.
 struct FleetProcess {
     child: Child,
     reports: Lines<BufReader<ChildStdout>>,
@@ -52,7 +54,7 @@ impl FleetProcess {
         FleetProcess { child, reports }
     }
 
-    /// How many of its clients hold their lock.
+    /// Reads the process's next report: the number of its clients that hold their lock.
     fn report(&mut self) -> usize {
         let mut lines = self.reports.by_ref().map_while(Result::ok);
         lines.find_map(|line| line.split_once("holders: ")?.1.parse().ok()).expect("the fleet is running")
@@ -72,7 +74,7 @@ async fn run_fleet(settings: &str) {
         panic!("wrong settings: {settings}")
     };
     raftlock_server::host::raise_descriptors_max().expect("within the hard limit");
-    // Real clients have their own machines, and take no CPU time from the servers' handshake threads, which have this priority.
+    // Match the low priority of the servers' handshake threads. Real clients run on other machines, and would not starve them.
     rustix::process::setpriority_process(None, 10).expect("a lower priority is allowed");
     let source = Ipv4Addr::new(127, 0, 1, 1 + number.parse::<u8>().expect("a number"));
     let mut environment = ClientEnvironment::production();
@@ -102,7 +104,7 @@ async fn run_fleet(settings: &str) {
         let Ok(Some(_)) = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await else {
             return;
         };
-        // Only a renewal that was sent from now on can give a lease that ends later than this.
+        // A lease that expires more than one TTL after this moment must come from a renewal that was sent after this moment.
         let asked = Instant::now();
         let is_renewed = |guard: &LockGuard| guard.remaining() + asked.elapsed() > Duration::from_secs(30);
         let mut shortest = Duration::MAX;
@@ -181,7 +183,7 @@ async fn a_fleet_keeps_its_locks_through_a_leader_crash_and_a_rolling_restart() 
 
     for at in (1..=3).map(|step| (crashed + step) % 3) {
         settle(&fleet, size).await;
-        // A leader transfers its leadership, which takes one term.
+        // A leader that shuts down transfers its leadership, which increments the term.
         expected_term += u64::from(servers.leader().await == at);
         servers.restart_with(at, Some(chosen_program())).await;
         check(&mut fleet, &format!("{} restarted", servers.nodes[at].name));

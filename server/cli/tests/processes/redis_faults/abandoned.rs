@@ -1,4 +1,5 @@
-//! Commands that outlive their client's patience. The client's next try uses the same value, as in Redlock libraries.
+//! Commands that the gateway is still executing after their Redis client has timed out. The client's next attempt uses the same
+//! value, as Redlock libraries do, so the late command must not affect the new hold.
 
 use std::time::Duration;
 
@@ -51,7 +52,7 @@ async fn a_release_with_a_slow_read_does_not_free_the_next_try() {
 async fn a_release_behind_a_slow_command_does_not_free_the_next_try() {
     let mut rig = Rig::start().await;
     let filler = "x".repeat(40_000);
-    // With two, the release does not fit into the gateway's buffer.
+    // Behind two filler commands, the release does not fit into the gateway's buffer.
     for fillers in [0, 2] {
         let mut leaver = connect(&rig.gateways[0]).await;
         let mut trap = rig.interceptor.trap("GetLock");
@@ -120,7 +121,7 @@ async fn an_abandoned_shorter_ttl_does_not_undo_a_later_renewal() {
         let mut trap = rig.interceptor.trap(slow);
         send(&mut leaver, &[&["PEXPIRE", "job", "60000"]]).await;
         let mut caught = trap.next().await;
-        // Later calls pass, while the first stays in the network.
+        // Let later calls through, while the caught call is still held back.
         drop(trap);
         sleep(TIMEOUT).await;
         let renewed = call(&mut connect(&rig.gateways[renewer]).await, &["PEXPIRE", "job", "3600000"]).await;
@@ -142,7 +143,7 @@ async fn a_slow_cluster_shortens_this_gateways_hold_and_any_other_at_the_second_
         assert_eq!(call(&mut connect(&rig.gateways[acquirer]).await, SET_NX).await, Reply::Okay);
         let mut replies = Vec::new();
         for _ in 0..=acquirer {
-            // So that the version of the previous command is clearly older, even if the gateway stalls.
+            // Make the lease version from the previous command clearly older than the next command, even if the gateway stalls.
             sleep(TIMEOUT).await;
             let mut trap = rig.interceptor.trap("GetLock");
             send(&mut rig.ann, &[&["PEXPIRE", "job", "60000"]]).await;
@@ -170,7 +171,7 @@ async fn a_closed_connections_release_is_executed_and_its_acquires_are_not() {
     let token = rig.holder().await.expect("held").token.get();
     let mut leaver = connect(&rig.gateways[0]).await;
     let mut trap = rig.interceptor.trap("GetLock");
-    // On the lock of the slow read, so that it is still buffered when the client leaves.
+    // This acquire has the same key as the slow read, so it is still queued behind that read when the client disconnects.
     let acquire: &[&str] = &["SET", "other", "1", "NX", "EX", "600"];
     send(&mut leaver, &[SLOW_READ, acquire, SLOW_READ, acquire, RELEASES[0]]).await;
     let mut read = trap.next().await;

@@ -1,5 +1,6 @@
-//! One lost, late or repeated call between a gateway and its server. Ann uses the gateway whose calls are intercepted, and Bob uses
-//! another. Both use the same value, so only the gateway's use of fencing tokens can tell their holds apart.
+//! Each test loses, delays or duplicates one call between a gateway and its server. There are two Redis clients: Ann uses the
+//! gateway whose calls are intercepted, and Bob uses another gateway. Both use the same value, so only fencing tokens can tell
+//! their holds apart.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use super::interceptor::{CaughtCall, Interceptor};
 use super::redis::{ACQUIRE, EXTEND, RELEASE, RedisConnection, Reply};
 use crate::cli_support::Server;
 
-/// No test lasts as long as this lease of ten minutes.
+/// Acquires the lock for ten minutes, which is longer than any test runs.
 pub(super) const SET_NX: &[&str] = &["SET", "job", "1", "NX", "PX", "600000"];
 pub(super) const SET_NX_BRIEFLY: &[&str] = &["SET", "job", "1", "NX", "PX", "1000"];
 const ACQUIRES: [&[&str]; 2] = [SET_NX, &["EVAL", ACQUIRE, "1", "job", "1", "600000"]];
@@ -75,7 +76,7 @@ impl Rig {
         self.observer.get("job").await.expect("the server is up").holders.into_iter().next()
     }
 
-    /// Waits until the server has granted so many locks in total, even if they have expired since.
+    /// Waits until the server has granted `count` locks in total, even if they have expired since.
     pub async fn wait_for_grants(&self, count: u64) {
         let granted = async || metric(&self.server.http, "raftlock_grants_total").await;
         eventually("the lock is granted", async || (granted().await >= count).then_some(())).await;
@@ -290,7 +291,7 @@ async fn a_response_that_arrives_after_the_lease_is_not_reported_as_success() {
     assert_eq!(rig.intercept(SET_NX_BRIEFLY, "Lock", respond_late).await.0, Reply::Nil);
     assert_eq!(rig.bob(DEL).await, Reply::Integer(1));
 
-    // A grant that takes longer than its lease is not reported either.
+    // Retry, because the gateway also withholds Bob's grant if it takes longer than its short lease.
     eventually("Bob acquires the lock", async || {
         (rig.bob(SET_NX_BRIEFLY).await == Reply::Okay).then_some(())
     })
@@ -407,7 +408,7 @@ async fn concurrent_acquires_survive_a_lost_batch_response_and_a_server_without_
         let mut clients = join_all((0..8).map(|_| connect(&rig.gateways[0]))).await;
         assert_eq!(rig.ann(&["GET", "job"]).await, Reply::Nil);
         let mut trap = rig.interceptor.trap("Batch");
-        // The gateway finds all commands waiting when it resumes.
+        // Freeze the gateway, so that it finds all commands waiting and sends them in one batch.
         rig.gateways[0].process().signal(libc::SIGSTOP);
         for client in &mut clients {
             client.send(SET_NX).await.expect("the gateway is up");
@@ -432,10 +433,10 @@ async fn concurrent_acquires_survive_a_lost_batch_response_and_a_server_without_
 async fn an_acquire_of_a_lock_that_keeps_changing_hands_gets_nil() {
     let mut rig = Rig::start().await;
     assert_eq!(rig.bob(SET_NX).await, Reply::Okay);
-    // From now on, Ann's `SET NX` reads first.
+    // After this rejection, Ann's gateway reads the lock before it tries to acquire it.
     assert_eq!(rig.ann(SET_NX).await, Reply::Nil);
     for acquire in ACQUIRES {
-        // One recorded response shows the lock as free to every read.
+        // Replay a read of a free lock in response to every read, so that the lock always looks free but can never be acquired.
         let (_, free) = rig.intercept(&["GET", "free"], "GetLock", async |_, _| {}).await;
         let mut trap = rig.interceptor.trap("GetLock");
         let mislead = async {

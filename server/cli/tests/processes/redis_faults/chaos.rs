@@ -1,7 +1,8 @@
-//! Redis clients on two gateways and native clients contend for the same locks while servers and gateways fail. The history checks of
-//! `tests/sim/README.md` judge what the clients observed.
+//! Redis clients on two gateways and native (Rust SDK) clients contend for the same locks while servers and gateways fail. The
+//! history checks of `tests/sim/README.md` verify what the clients observed.
 //!
-//! A round has every fault once, in an order that the seed chooses. Real processes do not repeat exactly. For a longer run:
+//! Each round injects every fault once, in an order that the seed determines. Runs with real processes are not exactly
+//! reproducible. For a longer run:
 //!
 //! ```sh
 //! CHAOS_ROUNDS=20 CHAOS_SEED=7 cargo test --workspace --test processes redis_faults::chaos::no_lock -- --nocapture
@@ -45,7 +46,7 @@ enum Fault {
 const FAULTS: [Fault; 5] = [Fault::Kill, Fault::Freeze, Fault::Partition, Fault::Delay, Fault::LoseResponses];
 
 struct Run {
-    // Before the deployment, so that the clients stop first.
+    // Declared before `deployment`, so that the clients are dropped first.
     clients: JoinSet<()>,
     deployment: Deployment,
     observations: Arc<Mutex<Observations>>,

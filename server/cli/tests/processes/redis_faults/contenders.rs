@@ -25,7 +25,7 @@ const PAUSE_MS: Range<u64> = 10..80;
 const REPLY_TIMEOUTS_MS: [u64; 8] = [100, 500, 1_000, 1_000, 3_000, 3_000, 7_000, 7_000];
 /// How long a native client waits for a lock or a read.
 const NATIVE_WAIT: Duration = Duration::from_secs(1);
-/// The part of its TTL on which an honest Redis client relies. Redlock libraries allow the same for clock drift.
+/// The fraction of its TTL on which a correct Redis client relies. Redlock libraries leave the same margin for clock drift.
 pub const HONEST: f64 = 0.99;
 
 pub const NATIVE_GRANTS: &str = "native grants";
@@ -87,11 +87,11 @@ struct Tenure {
 enum Ending {
     /// The client sent no release while it held the lock.
     Expired,
-    /// With the time of the response, if there was one.
+    /// The client sent a release. Contains the time of the response, if there was one.
     Released(Option<Instant>),
 }
 
-/// What both kinds of client have.
+/// The state that Redis clients and native clients have in common.
 pub struct Contender {
     pub name: String,
     pub locks: usize,
@@ -177,7 +177,7 @@ impl Contender {
         let answered = self.asks(&lock, asked);
         let Ok(guard) = client.lock(&lock).ttl(ttl).wait(NATIVE_WAIT).await else { return };
         let (granted, token) = (Instant::now(), guard.token().get());
-        // The time is read before the guard, so the client held the lock at least until then.
+        // `granted` was read before `remaining`, so the lease lasts at least until this deadline.
         let deadline = granted + guard.remaining();
         if deadline == granted {
             return;
@@ -197,7 +197,7 @@ impl Contender {
 
 pub struct RedisContender {
     contender: Contender,
-    /// The part of its TTL on which the client relies: [`HONEST`], or more than 1 to overstay.
+    /// The fraction of its TTL on which the client relies: [`HONEST`], or more than 1 to keep using an expired lease.
     reliance: f64,
     /// Each gateway's address, and the connection to it.
     gateways: Vec<(String, Option<RedisConnection>)>,
@@ -254,7 +254,7 @@ impl RedisContender {
         self.contender.count(&grants_of_gateway(home));
     }
 
-    /// The hold's fencing token, which the history needs. `None` if no gateway tells it within the lease.
+    /// The hold's fencing token, which the history needs. `None` if no gateway returns it before the lease expires.
     async fn token(&mut self, home: usize, lock: &str, value: &str, deadline: Instant) -> Option<u64> {
         let mut gateway = home;
         while Instant::now() < deadline {
@@ -317,7 +317,7 @@ impl RedisContender {
     /// Returns `None` if the outcome is unknown.
     async fn call(&mut self, gateway: usize, command: &[&str]) -> Option<Reply> {
         let limit = REPLY_TIMEOUTS_MS[self.contender.rng.random_range(0..REPLY_TIMEOUTS_MS.len())];
-        // As on a connection that several callers share.
+        // Sometimes pipeline a `GET` ahead of the command, as on a connection that several callers share.
         let ahead = self.contender.rng.random_ratio(1, 3).then(|| self.contender.any_lock());
         let (address, idle) = &mut self.gateways[gateway];
         let exchange = async {

@@ -1,8 +1,8 @@
 //! Three servers and two gateways on loopback, connected through the proxies of the `chaos` suite.
 //!
-//! That suite recognizes a sender by its address, which takes network namespaces and root. Here every sender has the same address, so
-//! each sender gets its own proxies. Peers cannot, because a server advertises one address to all of them: the proxy of a peer port
-//! looks up the process that owns the connection.
+//! That suite identifies a sender by its address, which requires network namespaces and root. Here all senders have the same
+//! address, so each sender gets its own proxies instead. That is impossible between servers, because a server advertises one
+//! address to all its peers. The proxy of a peer port therefore looks up which process owns each connection.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -34,7 +34,7 @@ pub fn clients_host() -> Host {
 pub struct Deployment {
     pub servers: Processes,
     pub gateways: Vec<GatewayProcess>,
-    /// The proxies of the gateways.
+    /// The addresses of the proxies in front of the gateways.
     pub gateway_addresses: Vec<String>,
     pub links: Links,
     pids: Pids,
@@ -83,7 +83,7 @@ impl Deployment {
     }
 }
 
-/// Who connects to a proxy.
+/// How a proxy identifies the host that connects to it.
 enum Sender {
     Known(Host),
     Peer(Pids),

@@ -10,7 +10,7 @@ use crate::cli_support::{Running, raftlock};
 pub struct GatewayProcess {
     endpoints: String,
     port: FreePorts,
-    /// The stderr of all its starts.
+    /// The gateway's stderr, across all restarts.
     log: NamedTempFile,
     process: Option<Running>,
 }

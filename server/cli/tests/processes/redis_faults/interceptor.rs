@@ -14,13 +14,13 @@ use tokio::sync::mpsc;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-/// A gateway makes far fewer attempts for one command.
+/// The capacity of a [`Trap`]. A gateway makes far fewer attempts than this for one command.
 const CAUGHT_MAX: usize = 1024;
 
 /// The method to catch, and where its calls go.
 type Rule = Arc<Mutex<Option<(&'static str, mpsc::Sender<CaughtCall>)>>>;
 
-/// Runs until the test's runtime shuts down.
+/// The proxy. It runs until the test's runtime shuts down.
 pub struct Interceptor {
     pub address: String,
     rule: Rule,
@@ -114,7 +114,7 @@ impl CaughtCall {
         }
     }
 
-    /// Has no effect if the caller has given up.
+    /// Sends a response to the caller. Has no effect if the caller has given up.
     pub fn respond(&mut self, Executed { head, body, trailers }: Executed) {
         let Some(mut caller) = self.caller.take() else { return };
         let sent = caller.send_response(Response::from_parts(head, ()), trailers.is_none());

@@ -1,13 +1,13 @@
 //! `raftlock redis` never lets a lock have two holders, whatever fails.
 //!
 //! ```text
-//! calls        one lost, late or repeated call per test
+//! calls        one lost, delayed or duplicated call per test
 //! abandoned    commands whose client has given up
 //! pipelined    replies that wait behind a slow command
-//! interceptor  the proxy that loses, delays and repeats those calls
-//! chaos        random faults under contention, judged by the history checks
-//! contenders   its Redis clients and native clients
-//! deployment   its servers and gateways, and the links between them
+//! interceptor  the proxy that loses, delays and duplicates gRPC calls
+//! chaos        random faults under contention, verified by the history checks
+//! contenders   the Redis clients and SDK clients of `chaos`
+//! deployment   the servers and gateways of `chaos`, and the links between them
 //! gateway      a gateway process
 //! redis        a minimal Redis client
 //! ```

@@ -1,4 +1,4 @@
-//! Commands whose replies wait behind that of a slow command on the same connection.
+//! Pipelined Redis commands whose replies must wait for an earlier, slow command on the same connection.
 
 use raftlock_harness::cluster::{eventually, soon};
 
@@ -71,7 +71,8 @@ async fn a_release_does_not_wait_for_a_slow_command_on_another_lock() {
     );
 }
 
-/// Otherwise the commands behind a stall would renew one after another, and the connection would never catch up.
+/// If each lease were renewed only when its reply is next, the renewals would run sequentially, and the connection would never
+/// catch up after a stall.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_lease_is_renewed_while_its_reply_waits() {
     let mut rig = start().await;

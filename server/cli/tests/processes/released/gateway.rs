@@ -50,7 +50,7 @@ const STORED: &[(&str, &str)] = &[
     ("SELECT 3; SET text v NX EX 600", "text@db3"),
 ];
 
-/// The metadata of locks that another gateway has acquired, with a TTL of one hour.
+/// Metadata that another gateway may have stored, and that this gateway must understand. Each lock has a TTL of one hour.
 const READ: &[&str] = &[
     "redis-value=v",
     "redis-value-base64=dg==",
@@ -59,7 +59,7 @@ const READ: &[&str] = &[
     "redis-value=v redis-token=1",
 ];
 
-/// A server and a gateway: those of the release while it is being recorded.
+/// Starts a server and a gateway. Uses the released binary while a release is being recorded, and the current binary otherwise.
 async fn start() -> (Processes, Running, String) {
     let nodes = match being_frozen() {
         Some(_) => Processes::start_released(1, &[]).await,
@@ -83,7 +83,8 @@ fn replies(address: &str, case: &str) -> String {
     case.split("; ").map(ask).collect::<Vec<_>>().join("; ")
 }
 
-/// One reply, on one line. Only the first word of an error is protocol.
+/// Reads a reply, and formats it as one line. Keeps only the first word of an error, because the rest may change between
+/// versions.
 fn reply(redis: &mut BufReader<TcpStream>) -> String {
     let mut line = String::new();
     redis.read_line(&mut line).expect("the gateway replies");

@@ -29,7 +29,7 @@ impl RawClient {
         };
     }
 
-    /// Expects the denial of a ticket and then its end, and nothing else.
+    /// Asserts that the next events are exactly a `PERMISSION_DENIED` error and then `Finished`, both for this ticket.
     async fn is_denied(&mut self, ticket: u64) {
         let mut outcomes = Vec::new();
         while outcomes.len() < 2 {
