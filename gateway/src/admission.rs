@@ -16,7 +16,7 @@ const RUNNING_KEYS_MAX: usize = 256;
 /// How long an acquire waits. Longer than an election, and leaves most of the command's time for the cluster.
 const WAIT_LIMIT: Duration = Duration::from_secs(2);
 
-/// Only acquires wait, in FIFO order.
+/// A limit on the keys that running commands use. At the limit, acquires wait in FIFO order, and other commands run anyway.
 pub struct Admission(Semaphore);
 
 /// A running command's share of the limit.
@@ -29,7 +29,8 @@ impl Admission {
 
     pub async fn admit(&self, work: &Work) -> Result<Admitted<'_>, Rejection> {
         let keys = u32::try_from(work.declared_keys().clamp(1, RUNNING_KEYS_MAX)).expect("it was clamped");
-        // Recognizing an acquire takes an extra run of a script, so every command counts while there is room.
+        // Recognizing an acquire takes an extra run of its script. So while permits are available, every command simply takes
+        // them.
         if let Ok(permit) = self.0.try_acquire_many(keys) {
             return Ok(Admitted(Some(permit)));
         }
@@ -42,12 +43,12 @@ impl Admission {
 }
 
 impl Admitted<'_> {
-    /// A command that waits for its connection must not keep other clients waiting.
+    /// Returns the permits early. A command that waits for earlier replies on its connection must not keep other clients waiting.
     pub fn release(&mut self) {
         self.0 = None;
     }
 
-    /// Keys are read concurrently, but changed one at a time.
+    /// Returns all permits but one: keys are read concurrently, but changed one at a time.
     pub fn finish_reading(&mut self) {
         if let Some(permit) = self.0.as_mut().filter(|permit| permit.num_permits() > 1) {
             drop(permit.split(permit.num_permits() - 1));

@@ -1,4 +1,5 @@
-//! Bounds how long a request may have waited before the gateway read it. A release must not free a hold that is newer than itself.
+//! Computes the earliest time at which a request can have arrived. A release must not free a lock that was granted after the
+//! release arrived.
 //!
 //! The time of the read is not enough: while the gateway is frozen or overloaded, requests wait in the sockets, and their clients give up.
 
@@ -12,8 +13,9 @@ use tokio::time::{Instant, sleep};
 /// How often an idle gateway advances the watermark. A request can seem this much older than it is.
 const TICK: Duration = Duration::from_millis(20);
 
-/// The turns of the event loop within which every readable socket is read. After a freeze, the first poll is interrupted, the second
-/// returns at most 1,024 sockets, and the third has the rest. One more is for a connection that has just yielded.
+/// The number of event loop turns within which every readable socket is read. After the process was frozen, the first poll is
+/// interrupted, the second returns at most 1,024 sockets, and the third returns the rest. The fourth turn is for a connection
+/// whose task has just yielded.
 const TURNS: usize = 4;
 
 /// Stands in for a turn on a runtime with several threads, where a yield does not wait for the other threads' tasks.
@@ -22,7 +24,7 @@ const PARALLEL_TURN: Duration = Duration::from_millis(1);
 /// If [`TURNS`] turns take less than this, the event loop has no backlog.
 const CAUGHT_UP: Duration = Duration::from_millis(10);
 
-/// The time up to which the event loop has read all input. Whatever it reads next arrived later. Stands still during a stall.
+/// The time up to which the event loop has read all input, so any further input arrived later. Does not advance during a stall.
 #[derive(Clone)]
 pub struct Watermark(Arc<Mutex<Instant>>);
 
@@ -53,7 +55,7 @@ impl Watermark {
     }
 }
 
-/// Dates the input of one socket. The watermark covers a socket only while the gateway is reading it.
+/// Bounds the arrival time of one socket's input. The watermark applies to a socket only while the gateway is reading from it.
 #[derive(Clone)]
 pub struct ArrivalClock {
     watermark: Watermark,

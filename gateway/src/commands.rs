@@ -81,7 +81,7 @@ pub fn run(draft: &mut Draft, command: &str, arguments: &[Word]) -> Result<Reply
         ("keys" | "scan" | "dbsize", _) => {
             return Err(Rejection::NotALock("to list locks, use `raftlock list`".to_owned()).into());
         }
-        // What a cache sends. With `ERR`, phpredis would ignore the failure.
+        // Typical cache commands. They are not rejected with `ERR`, because phpredis would ignore that failure.
         ("incr" | "incrby" | "decr" | "decrby" | "flushdb" | "flushall", _) => {
             let why = format!("'{command}' is not a lock command; keep your cache in Redis");
             return Err(Rejection::NotALock(why).into());
@@ -154,7 +154,7 @@ impl<'a> SetOptions<'a> {
 }
 
 fn set(draft: &mut Draft, key: &[u8], value: &[u8], options: &SetOptions<'_>) -> Result<Reply, Stop> {
-    // A lock's script checks the key first. A cache does not.
+    // A lock library's script reads the key before it writes unconditionally. A cache client does not.
     if options.condition == Condition::Always && !draft.has_used(key)? {
         let why = "unconditional writes are not supported, because RaftLock stores only locks; use SET NX for locks, and keep your cache in Redis";
         return Err(Rejection::NotALock(why.to_owned()).into());
@@ -228,7 +228,7 @@ fn unsupported(command: &str, option: &[u8]) -> Rejection {
     ))
 }
 
-/// Both ends are inclusive, and negative ones count from the end.
+/// The substring for `GETRANGE`. Both indexes are inclusive, and negative indexes count from the end.
 fn range(value: &[u8], first: i64, last: i64) -> &[u8] {
     if last < first && first < 0 {
         return &[];

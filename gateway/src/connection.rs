@@ -111,7 +111,7 @@ impl ClientLoop<'_> {
             && self.outbox.failed_at.is_none_or(|since| since.elapsed() < PATIENCE)
     }
 
-    /// Returns false if there is no request, or if it must wait.
+    /// Starts the next request. Returns false if there is none, or if it must wait.
     async fn start_next(&mut self) -> bool {
         match self.waiting.take().or_else(|| self.next_request()) {
             Some(NextRequest::Concurrent(command)) => match self.window.vacancy(&command.scope) {
@@ -119,7 +119,7 @@ impl ClientLoop<'_> {
                 None => self.waiting = Some(NextRequest::Concurrent(command)),
             },
             Some(NextRequest::Serial(request)) if self.window.is_empty() && self.outbox.is_empty() => {
-                // Boxed, or every connection's task would have room for this future.
+                // Boxed, so that this large future does not increase the size of every connection's task.
                 Box::pin(self.execute_serial(request)).await;
                 return true;
             }
@@ -150,7 +150,7 @@ impl ClientLoop<'_> {
         self.session.is_over = request.is_err();
         let execute = async {
             let handled = async { self.session.execute(&request?).await }.await;
-            // A pipeline of commands that need no I/O must not keep the thread.
+            // A pipeline of commands that need no I/O must not monopolize the thread.
             tokio::task::yield_now().await;
             handled
         };

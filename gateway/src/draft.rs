@@ -38,7 +38,7 @@ pub struct Draft {
 
 #[derive(Clone)]
 pub struct Key {
-    /// What was read.
+    /// The hold as it was read from the cluster.
     pub hold: Option<Hold>,
     pub value: Option<Vec<u8>>,
     pub expiry: Expiry,
@@ -56,7 +56,7 @@ pub enum Expiry {
 pub enum Changes {
     Nothing,
     Acquire(Vec<Acquisition>),
-    /// Each hold is a Redis client's.
+    /// Releases or renewals. Each of the holds belongs to a Redis client.
     Update(Vec<(String, Hold, HoldUpdate)>),
 }
 
@@ -76,7 +76,7 @@ pub struct Acquisition {
     pub is_default_ttl: bool,
 }
 
-/// The database is a suffix, so that permissions by prefix apply in every database.
+/// Maps a key to its lock name. The database number becomes a suffix, so that permissions by prefix apply in every database.
 pub fn lock_name(key: &[u8], database: u16) -> Result<String, Rejection> {
     let name = match str::from_utf8(key) {
         Ok(key) if key.is_empty() || key.contains(char::is_control) => None,
@@ -149,7 +149,8 @@ impl Draft {
                 (Some(hold), None) => updates.push((name, hold, HoldUpdate::Release)),
                 (Some(hold), Some(value)) if value == hold.value => {
                     let update = match key.expiry {
-                        // PTTL understates. A script that adds to it must not get a shorter lease than it would from Redis.
+                        // PTTL understates the lease by up to `CLOCK_LAG`. A script that adds to the PTTL must not get a shorter
+                        // lease than it would from Redis.
                         _ if key.has_shown_lease => HoldUpdate::Extend((ttl()? + CLOCK_LAG).min(TTL_MAX)),
                         Expiry::After(_) => HoldUpdate::SetTtl(ttl()?),
                         Expiry::Never | Expiry::Unchanged => HoldUpdate::Extend(ttl()?),

@@ -144,7 +144,8 @@ impl Gateway {
         let _ = timeout(SHUTDOWN_LIMIT, finish).await;
     }
 
-    /// A connection can receive requests while it waits to be accepted. So `backlog` stays paused from when the queue was last empty.
+    /// Accepts the next connection. Requests can arrive while a connection waits in the accept queue, so `backlog` keeps the time
+    /// at which that queue was last empty.
     async fn accept(&self, backlog: &mut ArrivalClock) -> Accepted {
         coop::consume_budget().await;
         if let Some(accepted) = coop::unconstrained(self.listener.accept()).now_or_never() {
@@ -183,7 +184,7 @@ async fn serve_client(
                 session.tls_name = stream.get_ref().1.server_name().map(str::to_owned);
                 Box::new(stream)
             }
-            // Port checks connect and leave.
+            // TCP health checks disconnect without a handshake.
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return,
             Err(error) => {
                 session

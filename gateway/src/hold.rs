@@ -18,7 +18,8 @@ const TEXT_VALUE: &str = "redis-value";
 const BINARY_VALUE: &str = "redis-value-base64";
 /// The TTL in milliseconds that `--ttl-if-missing` gave the lock.
 const DEFAULT_TTL: &str = "redis-default-ttl";
-/// The fencing token that a repeated `Lock` was meant to renew. With any other token, the hold belongs to nobody.
+/// The fencing token that a resent `Lock` was meant to renew. If the hold has another token, the call created it by accident, and
+/// no client knows about it.
 const RENEWED_TOKEN: &str = "redis-token";
 
 /// A key that exists. Its value never changes under one fencing token.
@@ -28,7 +29,7 @@ pub struct Hold {
     pub token: u64,
     /// The lock was granted no later than this.
     pub granted_by: Instant,
-    /// What the lease had left when it was read, at least.
+    /// A lower bound on the remaining lease at the time of the read.
     pub remaining: Duration,
     /// The lease does not expire before this.
     pub lasts_until: Instant,
@@ -36,7 +37,7 @@ pub struct Hold {
     pub claim: Option<Claim>,
 }
 
-/// What a Redis client's `Lock` call says about itself.
+/// The identity and metadata with which the gateway calls `Lock` for a Redis client.
 #[derive(Clone, Debug)]
 pub struct Claim {
     pub client_id: String,
@@ -44,7 +45,7 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// Every claim has a new `client_id`, because a `Lock` call of the current holder succeeds.
+    /// Every claim gets a new `client_id`. With the current holder's ID, a `Lock` call would count as a retry and succeed.
     pub fn new(client: &str, value: &[u8], default_ttl: Option<Duration>) -> Claim {
         let mut random = [0; 12];
         aws_lc_rs::rand::fill(&mut random).expect("AWS-LC aborts rather than fail");
@@ -81,7 +82,7 @@ impl Hold {
         let Some(value) = redis_value(&holder) else {
             return Some(Hold { granted_by, remaining, ..Hold::opaque(&holder.owner, holder.fencing_token) });
         };
-        // A client has set a longer TTL since.
+        // Drop the default TTL entry if a client has set another TTL since.
         holder.metadata.retain(|key, value| key != DEFAULT_TTL || *value == holder.ttl_ms.to_string());
         let client_id = holder.owner.rsplit('/').next().unwrap_or_default().to_owned();
         let claim = Some(Claim { client_id, metadata: holder.metadata });

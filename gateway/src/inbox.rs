@@ -13,7 +13,7 @@ use crate::arrival::ArrivalClock;
 use crate::rejection::Rejection;
 use crate::resp::{Framer, REQUEST_BYTES_MAX, Word};
 
-/// The least room for one read. Most requests are much smaller.
+/// The minimum free buffer space for one read. Most requests are much smaller.
 const READ_BYTES: usize = 2 << 10;
 
 /// The most arrival times that are kept for buffered input. Further input shares the last one, which only makes it seem older.
@@ -25,7 +25,7 @@ pub struct RedisRequest {
     pub arrived: Instant,
 }
 
-/// Buffers about one largest request. The rest of a pipeline waits in the socket.
+/// Buffers input up to about the maximum request size. The rest of a pipeline waits in the socket.
 pub struct Inbox {
     stream: ReadHalf<Connection>,
     input: BytesMut,
@@ -33,7 +33,8 @@ pub struct Inbox {
     clock: ArrivalClock,
     /// How many bytes were read so far.
     read_bytes: u64,
-    /// When the buffered input arrived, up to each value of `read_bytes`. The last entry covers the last byte.
+    /// For each chunk of buffered input, the value of `read_bytes` at its end and its arrival time. The last entry covers the
+    /// last byte.
     arrivals: VecDeque<(u64, Instant)>,
     /// The buffered input is known to be less than one request.
     is_incomplete: bool,

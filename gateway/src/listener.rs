@@ -1,4 +1,4 @@
-//! The socket on which Redis clients connect, and TLS in both directions.
+//! The socket on which Redis clients connect, and the TLS configurations for those clients and for the servers.
 
 use std::io;
 use std::net::SocketAddr;
@@ -66,7 +66,7 @@ impl Listener {
     }
 }
 
-/// For Redis clients. They authenticate with a password, not with a certificate.
+/// The TLS configuration for serving Redis clients. They authenticate with a password, not with a certificate.
 pub fn server_config(files: &TlsFiles) -> io::Result<Arc<ServerConfig>> {
     let (chain, key) =
         files.identity()?.ok_or_else(|| io::Error::other("tls.crt and tls.key: files not found"))?;
@@ -75,7 +75,7 @@ pub fn server_config(files: &TlsFiles) -> io::Result<Arc<ServerConfig>> {
     config.map(Arc::new).map_err(tls::wrong_key)
 }
 
-/// For the servers, without the gateway's certificate.
+/// The TLS configuration for connecting to the servers without presenting the gateway's certificate.
 pub fn ca_only_config(files: &TlsFiles) -> io::Result<Arc<ClientConfig>> {
     let config = ClientConfig::builder_with_provider(tls::provider()).with_protocol_versions(&[&TLS13]);
     let mut config = config
@@ -101,7 +101,7 @@ mod unix {
     }
 
     impl SocketFile {
-        /// Replaces a socket that a killed gateway has left, but no other file.
+        /// Listens on `path`. Replaces a stale socket that a killed gateway has left behind, but no other file.
         pub async fn bind(path: &str) -> io::Result<SocketFile> {
             if fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket())
                 && UnixStream::connect(path)

@@ -1,6 +1,8 @@
-//! Remembers the locks that were acquired through this gateway, so that their release needs no read, and knows exactly how old they are.
-//! Also remembers each lease's last version, with which a command can shorten the lease however slow the cluster is. Only hints: the
-//! calls are still conditional on the fencing token and the version.
+//! A cache of the locks that were acquired through this gateway. Releasing such a lock needs no read, and its age is known
+//! exactly.
+//!
+//! The cache also has each lease's last version, with which a command can shorten the lease however slow the cluster is. Entries
+//! are only hints: the calls are still conditional on the fencing token and the version.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,7 +15,8 @@ use crate::hold::Hold;
 /// The most grants that are remembered. Locks that expire leave their entries behind, so a full map is cleared.
 const GRANTS_MAX: usize = 8_192;
 
-/// Libraries use random values of a few dozen bytes. Longer ones are not worth their memory.
+/// The longest value that is cached. Libraries use random values of a few dozen bytes, and longer values are not worth the
+/// memory.
 const VALUE_BYTES_MAX: usize = 128;
 
 #[derive(Default)]
@@ -41,7 +44,8 @@ impl RecentGrants {
         let (name, version) = (lease.name.clone(), lease.version);
         let hold = lease.into_hold(value);
         let (token, grant) = (hold.token, Some(Grant { granted_by: hold.granted_by, connection }));
-        // `TTL` replies -1 for a default TTL, which a command on any gateway can replace.
+        // A hold with a default TTL is not cached: `TTL` replies -1 for it, which becomes wrong when any gateway sets an explicit
+        // TTL.
         let hold = (hold.value.len() <= VALUE_BYTES_MAX && !hold.has_default_ttl())
             .then(|| (credentials.clone(), hold));
         insert(&mut self.grants(), name, Remembered { token, grant, version, hold });

@@ -8,7 +8,8 @@ use tokio::time::Instant;
 /// How much of a client's own text an error quotes.
 const QUOTED_CHARS_MAX: usize = 200;
 
-/// The most rejections that are logged per [`LOG_PERIOD`]: enough to show each problem of an application that has just switched.
+/// The most rejections that are logged per [`LOG_PERIOD`]: enough to show each problem of an application that has just migrated
+/// from Redis.
 const LOG_LINES_MAX: u32 = 10;
 const LOG_PERIOD: Duration = Duration::from_secs(10);
 
@@ -83,7 +84,7 @@ struct LogPeriod {
 
 impl RejectionLog {
     pub fn note(&self, client: &str, rejection: &Rejection) {
-        // Libraries provoke these to find out what the server has.
+        // Libraries cause these errors routinely, when they probe for features or cached scripts.
         let is_probe =
             matches!(rejection, Rejection::Malformed(why) if why.starts_with("unknown subcommand"));
         if is_probe || *rejection == Rejection::NoScript {

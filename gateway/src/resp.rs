@@ -22,7 +22,7 @@ const DIGITS_MAX: usize = 9;
 /// Room for the type, the length or number, and the line ends of one encoded value.
 const ENVELOPE_BYTES: usize = 32;
 
-/// What load balancers and scripts send as a plain line.
+/// The commands that load balancers and health check scripts send as a plain line of text.
 const INLINE_COMMANDS: [&[u8]; 4] = [b"ping", b"auth", b"info", b"quit"];
 
 /// A command or one of its arguments.

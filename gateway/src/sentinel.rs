@@ -15,7 +15,8 @@ const PRIMARY_NAME: &str = "mymaster";
 pub struct Primary {
     pub host: String,
     pub port: u16,
-    /// Not an error, which would keep redis-py from asking the next sentinel.
+    /// The gateway is unhealthy. It reports the primary as down, because an error would keep redis-py from asking the next
+    /// sentinel.
     pub is_down: bool,
 }
 

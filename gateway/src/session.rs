@@ -27,7 +27,8 @@ const REDIS_VERSION: &str = "8.4.0";
 /// How much of a client's name goes into the owner of its locks, which has at most 256 bytes.
 const NAME_BYTES_MAX: usize = 100;
 
-/// How long a checked password allows scripts. The servers check it for every lock, but a script may never use one.
+/// How long a client may run scripts before its password is checked again. The servers check the password on every lock call, but
+/// a script may make no such call.
 const PASSWORD_TRUST: Duration = Duration::from_secs(1);
 
 /// What all connections of a gateway share.
@@ -36,7 +37,7 @@ pub struct Shared {
     pub health: Health,
     pub scripts: Arc<Scripts>,
     pub admission: Admission,
-    /// Room for the commands that run while an earlier one of their connection does.
+    /// Permits for pipelined commands, which start while an earlier command of their connection is still running.
     pub pipelined: Arc<Semaphore>,
     pub releaser: Releaser,
     pub grants: RecentGrants,
@@ -71,7 +72,7 @@ pub struct Session {
     pub tls_name: Option<String>,
     /// From `CLIENT SETNAME`.
     name: Option<String>,
-    /// The name, or else the address.
+    /// Identifies the client in logs and in lock owners: its name, or else its address.
     label: String,
     /// `None` until the client has authenticated, if it must.
     credentials: Option<Credentials>,
@@ -115,7 +116,7 @@ impl Session {
         self.origin.has_hung_up.store(true, Ordering::Relaxed);
     }
 
-    /// Returns `None` if the request needs [`execute`](Self::execute).
+    /// Prepares a request that can run concurrently with others. Returns `None` if the request needs [`execute`](Self::execute).
     pub fn key_command(&self, RedisRequest { words, arrived }: &RedisRequest) -> Option<KeyCommand> {
         let (command, arguments) = words.split_first()?;
         let (command, scripts) = (keyword(command), &self.shared.scripts);
@@ -195,7 +196,8 @@ impl Session {
         }
     }
 
-    /// In an outage, pipelined commands fail together. Otherwise, the time in a long pipeline does not count.
+    /// The deadline of a command. After a timeout it counts from the arrival, so that pipelined commands fail together in an
+    /// outage. Otherwise it counts from now, so that time spent waiting in a long pipeline is excluded.
     fn deadline(&self, arrived: Instant) -> Instant {
         let start = if self.has_timed_out { arrived } else { Instant::now() };
         start + PATIENCE
@@ -214,7 +216,7 @@ impl Session {
     pub fn reject(&self, rejection: &Rejection) -> Reply {
         self.shared.log.note(&self.label, rejection);
         Reply::Error(match rejection {
-            // The details describe the servers.
+            // Do not reveal details about the servers to an unauthenticated client.
             Rejection::NoLeader(_) if !self.is_authenticated() => {
                 "NOLEADER cannot check the password with the cluster; retry, or see the gateway's log"
                     .to_owned()
@@ -272,7 +274,7 @@ impl Session {
         Ok(Handled::Prepared(self.prepare(program, caller.credentials, arrived)))
     }
 
-    /// Returns `None` for any other command.
+    /// Executes a command that concerns only the connection. Returns `None` for any other command.
     fn connection_command(&mut self, command: &str, arguments: &[Word]) -> Result<Option<Reply>, Rejection> {
         Ok(Some(match (command, arguments) {
             ("echo", [text]) => Reply::Bulk(text.clone()),
@@ -296,7 +298,8 @@ impl Session {
                 ("id", []) => Reply::Integer(self.origin.connection),
                 (other, _) => return Err(Rejection::unknown_subcommand(other)),
             },
-            // The commands that follow would run immediately, while their client takes them for queued.
+            // Close the connection, or the following commands would run immediately while the client believes that they are
+            // queued.
             ("multi", _) => {
                 self.is_over = true;
                 return Err(Rejection::NotALock(

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raftlock::environment::ClientEnvironment;
 
-/// Not 6379, where a cache would find the gateway by accident.
+/// The default listen address. Its port is not 6379, so that a cache client does not connect to the gateway by accident.
 pub const DEFAULT_LISTEN: &str = "127.0.0.1:6380";
 
 /// The settings of a [`Gateway`](crate::Gateway). They correspond to the flags of `raftlock redis`.

@@ -4,11 +4,11 @@
 //! - An acquire that finds its lock taken reads again.
 //! - A release or renewal is bound to the fencing token that it first read. If that hold is gone, the run is repeated as if the key had
 //!   expired, and the lock is never read again: that could free the next holder's lock.
-//! - A release frees only a hold that is older than the command. Redlock libraries use one value for all tries, and release after each
-//!   failed try. A release that its client has given up on must not free the hold of the next try.
+//! - A release frees only a hold that is older than the command. Redlock libraries use one value for all attempts, and release
+//!   after each failed attempt. A release that its client has given up on must not free the hold of the next attempt.
 //! - Likewise, a shorter TTL replaces only renewals that are older than the command.
-//! - Success is reported only while every lease that it promises is running. Most libraries do not time their calls. A reply can wait
-//!   behind others on its connection, so this is checked when the reply is next.
+//! - Success is reported only while every lease that it promises is running, because most libraries do not time their calls. A
+//!   reply can wait behind others on its connection, so the leases are checked when the reply is the next to be written.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,8 +33,9 @@ use crate::work::{Plan, Work};
 /// How often an acquire may find a lock taken that it had read as free.
 const CONFLICTS_MAX: u32 = 16;
 
-/// How much newer than a release its hold may seem, or than a shorter TTL the renewal that it replaces. Neither time is known exactly, and a client can release right after the grant.
-/// Shorter than a library takes to give up on a release, pause, and acquire again.
+/// How long after a command's arrival a grant or renewal may appear to have happened, and still count as older than the command.
+/// Neither time is known exactly, and a client can release right after the grant. The tolerance is shorter than a library takes
+/// to give up on a release, pause, and acquire again.
 const RELEASE_TOLERANCE: Duration = Duration::from_millis(100);
 
 /// What the commands of one connection share.
@@ -92,7 +93,7 @@ impl Knowledge {
             && holds.any(|hold| hold.lasts_until <= Instant::now())
     }
 
-    /// An acquire found `hold` in its way.
+    /// Records that an acquire conflicted with `hold`.
     fn conflict(&mut self, name: &str, hold: Hold) {
         match self.settled.contains(name) {
             true => self.learn(name.to_owned(), Some(hold)),
@@ -133,7 +134,8 @@ impl Transaction<'_> {
             let is_committed = match changes {
                 Changes::Nothing => self.confirm_reads(has_shown_lease, &mut known).await,
                 Changes::Acquire(locks) => {
-                    // On a hot lock, the last attempt accepts "taken" as the answer if the reply does not depend on who holds the lock.
+                    // On a hot lock, the last attempt reports "taken" without another read, if the reply does not depend on the
+                    // holder.
                     if conflicts + 1 == CONFLICTS_MAX
                         && !Box::pin(self.work.is_reentrant(&locks, &reply, known.snapshot.clone())).await
                     {
@@ -193,7 +195,8 @@ impl Transaction<'_> {
         }
     }
 
-    /// A library can take its own value in a reply for a running lease, or rely on a `PTTL`. Returns false if the work must run again.
+    /// Waits until the reply is next, and checks that the reads are still valid. A library may treat its own value in a reply as
+    /// proof of a running lease, or rely on a `PTTL`. Returns false if the work must run again.
     async fn confirm_reads(&mut self, has_shown_lease: bool, known: &mut Knowledge) -> bool {
         if !self.turn().await {
             return true;
@@ -227,8 +230,8 @@ impl Transaction<'_> {
         if self.update(holds, known).await? {
             return Ok(Some(reply));
         }
-        // The lock may have changed hands through another gateway, so start over with a read. But a copy of the call may also have made
-        // room for the next holder, so there is no tolerance.
+        // The lock may have changed hands through another gateway, so start over with a read. But an earlier attempt of this
+        // release may itself have freed the lock for a new holder, so `RELEASE_TOLERANCE` no longer applies.
         *known = Knowledge::new(known.cutoff.min(started));
         Ok(None)
     }
@@ -273,7 +276,8 @@ impl Transaction<'_> {
             }
             return Ok(true);
         }
-        // The client's retry, through any gateway, may be using the locks by now. Releasing them would allow a second holder.
+        // If the work is reentrant, the client's retry through any gateway may be using the locks by now. Releasing them would
+        // allow a second holder.
         let is_kept = (was_granted || !doubtful.is_empty())
             && self.work.is_reentrant(locks, reply, known.snapshot.clone()).await;
         if !is_kept {
@@ -359,7 +363,7 @@ impl Transaction<'_> {
         if updated == Updated::Gone || !lease.needs_shortening() {
             return Ok(updated);
         }
-        // With this version, a new command succeeds.
+        // Remember the current lease version, so that the command succeeds when the client sends it again.
         self.grants.note_renewal(lease);
         Err(Rejection::Refused(format!(
             "the TTL of {:?} was not shortened, because the lock may have been renewed after this command arrived; send the command again",
@@ -377,7 +381,8 @@ impl Transaction<'_> {
         {
             return Ok(());
         }
-        // Not 0, which would tell a waiting client that its lock is gone. Not TRYAGAIN, which a library may retry for a caller that has left.
+        // A reply of 0 would tell a waiting client that its lock is gone. TRYAGAIN could make a library retry for a caller that
+        // has left.
         Err(Rejection::Refused(format!(
             "{name:?} was not released, because it may have been acquired after this command arrived; if you hold it, release it again"
         )))

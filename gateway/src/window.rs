@@ -19,8 +19,8 @@ use crate::resp::Reply;
 /// of its own, so counting commands would not protect other clients.
 const CONNECTION_KEYS_MAX: usize = 128;
 
-/// The same for all connections together, not counting each one's first command. Every command can hold a request and a reply, so this is at
-/// most as much memory again as the default number of connections can use.
+/// The most locks that the commands of all connections use at a time, not counting each connection's first command. Every command
+/// can hold a request and a reply, so pipelining at most doubles the memory that the default number of connections can use.
 pub const PIPELINED_KEYS_MAX: usize = 4_096;
 
 pub type Executed = Result<Reply, Rejection>;
@@ -39,7 +39,7 @@ pub struct Window {
     /// The number of the first slot.
     first: u64,
     reserved: Arc<Mutex<Reservations>>,
-    /// Room for [`PIPELINED_KEYS_MAX`].
+    /// [`PIPELINED_KEYS_MAX`] permits, shared by all connections.
     pipelined: Arc<Semaphore>,
 }
 
@@ -55,7 +55,7 @@ struct Slot {
 struct Reservations {
     /// The number of the command that uses each lock.
     by_name: HashMap<String, u64>,
-    /// No command starts until this one has its reply.
+    /// The number of a command that must have its reply before any further command starts.
     barrier: Option<u64>,
 }
 

@@ -74,7 +74,7 @@ impl Work {
         invocation.input.as_ref().map_or(0, |(keys, _)| keys.len())
     }
 
-    /// False if the work would acquire nothing although all its locks were free. A script that acquires is run only once to find out.
+    /// Returns false if the work would acquire nothing even if all its locks were free. A positive result for a script is cached.
     pub async fn may_acquire(&self) -> bool {
         let is_known = match &self.program {
             Program::Script(_, invocation) => Some(&invocation.script.is_acquire),
@@ -118,8 +118,9 @@ impl Work {
         lock_name(key, self.database).ok()
     }
 
-    /// Whether a retry of the work might accept the locks that it has acquired itself, as reentrant scripts and `SET NX GET` do. Only
-    /// the client knows what a reply means, so any reply counts that differs from the one for another client's locks.
+    /// Whether a retry of the work might recognize the locks of an earlier attempt as its own, as reentrant scripts and `SET NX
+    /// GET` do. Only the client knows what a reply means, so it is enough that the reply differs from the reply for another
+    /// client's locks.
     pub async fn is_reentrant(
         &self,
         locks: &[Acquisition],
@@ -132,7 +133,7 @@ impl Work {
         own == *success || self.reply_if_held(locks, snapshot, other_value).await != Some(own)
     }
 
-    /// The reply if each lock is held with a value derived from its own. `None` if that run fails or changes something.
+    /// The reply if each lock were held with the value `derive(value)`. `None` if that run fails or changes something.
     async fn reply_if_held(
         &self,
         locks: &[Acquisition],
@@ -153,7 +154,7 @@ impl Work {
     }
 }
 
-/// Differs in every byte, because some scripts compare only a prefix.
+/// Returns a value that differs from `value` in every byte, because some scripts compare only a prefix.
 fn other_value(value: &[u8]) -> Vec<u8> {
     value.iter().map(|byte| !byte).chain([0]).collect()
 }

@@ -170,7 +170,7 @@ fn fitting(calls: &[Waiting]) -> usize {
     calls.iter().take(BATCH_OPERATIONS_MAX).take_while(fits).count().max(1)
 }
 
-/// The status that the unary call would have had, as far as the gateway tells statuses apart.
+/// Converts an error in a batch to the status of the equivalent unary call. Maps only the codes that the gateway distinguishes.
 fn status(error: BatchError) -> Status {
     let code = match error.code.as_str() {
         "unavailable" => Code::Unavailable,

@@ -39,7 +39,7 @@ pub struct Called<A> {
 /// Determines when a call is given up before its deadline.
 #[derive(Clone, Copy)]
 pub(super) enum Purpose<'a> {
-    /// A new hold, which is useless once its client has left, and must make way in an overload.
+    /// An acquire is useless once its client has disconnected, and is shed first under overload.
     Acquire {
         has_hung_up: &'a AtomicBool,
     },
@@ -66,7 +66,8 @@ impl Caller {
         if !self.servers.dialer.is_public {
             return Ok(());
         }
-        // Each connection was checked, but a proxy can keep its connection open while the servers behind it lose their ACL file.
+        // `Dialer::dial` has checked that the server rejects invalid credentials. Check again, because a proxy can keep its
+        // connection open while the servers behind it restart without an ACL file.
         let stranger = Caller { credentials: Credentials::invented(), ..self.clone() };
         match stranger.call((), greet).await.response {
             Err(Rejection::NoAuth(_)) => Ok(()),
@@ -117,7 +118,7 @@ impl Caller {
                         Err(problem) => problem,
                     },
                     Err(Miss::Rejected(rejection)) => return Err(rejection),
-                    // The connection works, and other clients' renewals need it.
+                    // Keep the connection: it works, and other clients' renewals need it.
                     Err(Miss::Busy(_)) => {
                         let pause = purpose.busy_pause(busy_count).ok_or(Rejection::Overloaded)?;
                         busy_count += 1;

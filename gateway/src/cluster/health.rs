@@ -1,4 +1,4 @@
-//! Determines whether the gateway is cut off from the cluster, so that health checks can send its clients elsewhere.
+//! Determines whether the gateway is partitioned from the cluster, so that health checks can send its clients elsewhere.
 //!
 //! A check never waits, and an election does not fail it. The probe uses the credentials of the client that caused it, because the gateway
 //! may have none of its own.
@@ -24,7 +24,7 @@ pub struct Health {
 
 /// Calls the cluster until there is a response.
 struct HealthProbe {
-    /// Since when the gateway has been waiting for one.
+    /// When the gateway started waiting for a response.
     since: Instant,
     task: AbortOnDropHandle<()>,
 }
@@ -34,7 +34,8 @@ impl Health {
         Health { servers, probe: Mutex::default() }
     }
 
-    /// Fails if no leader has responded for [`PATIENCE`]. The caller has itself just `waited` in vain for that long.
+    /// Fails if no leader has responded for [`PATIENCE`]. `waited` is how long the caller has just waited without getting a
+    /// response.
     pub fn check(&self, credentials: &Credentials, waited: Duration) -> Result<(), Rejection> {
         let (now, responded) = (Instant::now(), self.servers.last_response());
         let mut probe = self.probe.lock().unwrap_or_else(PoisonError::into_inner);

@@ -24,7 +24,7 @@ const PING: Duration = Duration::from_secs(5);
 
 pub type LockClient = Arc<Batcher>;
 
-/// Who makes a call.
+/// The identity under which a call is made.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Credentials {
     /// The gateway's own certificate or auth token, if it has one.
@@ -42,7 +42,7 @@ impl Credentials {
         })
     }
 
-    /// Only a server without an ACL file accepts these. Unlike a wrong auth token, they leave nothing in the audit log.
+    /// Invalid credentials that only a server without an ACL file accepts. Unlike a wrong auth token, they are not audit-logged.
     pub fn invented() -> Credentials {
         Credentials::Client(AsciiMetadataValue::from_static("invented"))
     }
@@ -88,12 +88,13 @@ pub struct Link {
     client: LockClient,
     /// The gateway's auth token, as it was when the connection was opened.
     own_token: Option<AsciiMetadataValue>,
-    /// Whether nobody else can read the connection.
+    /// Whether the connection is safe from eavesdropping: it uses TLS or stays on this machine.
     is_confidential: bool,
 }
 
 impl Dialer {
-    /// A server cannot lose its ACL file without a restart, so one check covers the whole connection.
+    /// Connects to `target`. A public gateway also checks that the server has an ACL file. A server cannot lose that file without
+    /// a restart, so one check per connection is enough.
     pub async fn dial(&self, target: &ConnectTarget) -> Result<Link, DialError> {
         let own_token = self.own_token(target).await?;
         let open = async {
@@ -134,7 +135,7 @@ impl Dialer {
         send: impl Fn(LockClient, Request<Q>) -> F,
     ) -> Result<Response<A>, Miss> {
         let authorization = match credentials {
-            // An [anonymous] table would let the call through.
+            // Reject the call here, because the servers would allow it if their ACL file has an [anonymous] principal.
             Credentials::Gateway if self.is_public => {
                 return Err(Miss::Rejected(Rejection::NoAuth("Authentication required.".to_owned())));
             }

@@ -18,27 +18,28 @@ use super::caller::{Called, Caller, Purpose};
 use crate::hold::{CLOCK_LAG, Claim, Hold};
 use crate::rejection::Rejection;
 
-/// Each claim has its own `client_id`, so one ID is enough. With it, `Unlock` also cancels delayed copies of the `Lock` call, and
-/// cannot affect a native client.
+/// The `request_id` of all calls. A constant is enough, because each claim has its own `client_id`. An `Unlock` with this ID also
+/// cancels delayed copies of the `Lock` call, and cannot affect a native client.
 const REQUEST_ID: &str = "redis";
 
 /// The most releases that wait for the cluster in the background, and for how long. Beyond that, the leases expire.
 const BACKGROUND_MAX: usize = 4_096;
 const BACKGROUND_PATIENCE: Duration = Duration::from_secs(60);
 
-/// The reads that date a grant. Cluster time advances every 200 ms, so only a read just after such a step is accurate. These reads span
-/// three steps, and do not wait for each other: the result must not depend on the round-trip time. If too many are running, all but
-/// the last are skipped. A cluster with that much traffic advances its time with each commit anyway.
+/// The number and spacing of the reads that determine when a lock was granted. Cluster time advances every 200 ms, so only a read
+/// just after such a step is accurate. The reads span three steps, and do not wait for each other: the result must not depend on
+/// the round-trip time. If too many are running, all but the last are skipped. A cluster with that much traffic advances its time
+/// with each commit anyway.
 const DATING_READS: u32 = 20;
 const DATING_INTERVAL: Duration = Duration::from_millis(30);
 
 pub enum Acquired {
     Granted(Lease),
-    /// What is in the way, without its value.
+    /// The conflicting hold, without its Redis value.
     Taken(Hold),
 }
 
-/// A hold that a reply is about to promise for `ttl`.
+/// A hold whose lease must be running when the reply is sent, because the reply promises the client the lock for `ttl`.
 pub struct Lease {
     pub name: String,
     pub claim: Claim,
@@ -48,7 +49,7 @@ pub struct Lease {
     confirmed: Option<Instant>,
     /// Whether a slow response has already made it necessary to confirm the lease again.
     is_reconfirmed: bool,
-    /// From the last response. `None` before state machine version 3.
+    /// The lease version in the last response. `None` before state machine version 3.
     pub version: Option<IssuedVersion>,
     /// Whether that response showed a lease that is clearly longer than `ttl`.
     is_longer: bool,
@@ -96,13 +97,14 @@ impl Lease {
         Hold { value, token: self.token, granted_by: now, remaining, lasts_until, claim: Some(self.claim) }
     }
 
-    /// When half of the lease is over. Makes the lease due from then on.
+    /// Returns the time at which half of the lease will have elapsed, and makes the lease due for renewal at that time.
     pub fn expect_renewal(&mut self) -> Instant {
         self.is_reconfirmed = false;
         self.confirmed.map_or_else(Instant::now, |sent| sent + self.ttl / 2)
     }
 
-    /// Half of the lease should be left. If the cluster is always slower than that, any rest will do.
+    /// Whether the lease needs a renewal, because less than half of it is left. After a reconfirmation any remaining time is
+    /// enough, or a consistently slow cluster would cause endless renewals.
     fn is_due(&self) -> bool {
         let usable = if self.is_reconfirmed { self.ttl } else { self.ttl / 2 };
         self.confirmed.is_none_or(|sent| sent.elapsed() >= usable)
@@ -139,7 +141,7 @@ impl Caller {
             let Some((hold, latency)) = read else { continue };
             match hold.filter(|hold| hold.token == token && hold.granted_by > cutoff) {
                 None => return Ok(true),
-                // No read would be accurate enough.
+                // The grant is so far past the cutoff that a more accurate read would not change the result.
                 Some(hold) if hold.granted_by > cutoff + latency + CLOCK_LAG => break,
                 Some(_) => {}
             }
@@ -160,7 +162,7 @@ impl Caller {
         let response = response.map(|lock| match lock.success {
             true => {
                 let lease = Lease::unconfirmed(name.to_owned(), claim.clone(), lock.fencing_token, ttl);
-                // After a lost attempt, the response may be to a repeated `Lock`.
+                // After a lost attempt, this may be the response to a retry rather than to the `Lock` that got the grant.
                 let version = IssuedVersion::new(lock.lease_version, !has_lost_attempt);
                 Acquired::Granted(Lease { confirmed: Some(sent), version, ..lease })
             }
@@ -237,8 +239,8 @@ impl Caller {
         Ok(Updated::Done)
     }
 
-    /// State machine versions 1 and 2 ignore `at_least_ms`. A repeated `Lock` also only extends a lease, but if the hold has just ended, it
-    /// starts a new one.
+    /// Extends the lease by sending the `Lock` again, because state machine versions 1 and 2 ignore `at_least_ms`. Such a retry
+    /// never shortens a lease. But if the hold has just ended, the retry starts a new hold, which must be released.
     async fn repeat_lock(&self, lease: &Lease) -> Result<Updated, Rejection> {
         let Lease { ref name, ref claim, token, ttl, .. } = *lease;
         let repeated =
@@ -252,7 +254,8 @@ impl Caller {
         Ok(Updated::Gone)
     }
 
-    /// The servers respond to another principal's hold as to one that has ended. Asks only about this token.
+    /// Fails if the hold with this fencing token still exists. `Unlock` and `Renew` give the same response for another
+    /// principal's hold as for a hold that has ended, so only a read tells the two apart.
     async fn check_gone(&self, name: &str, token: u64) -> Result<(), Rejection> {
         match self.get_lock(name, token).await?.holders.iter().find(|holder| holder.fencing_token == token) {
             None => Ok(()),

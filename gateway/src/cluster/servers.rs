@@ -27,15 +27,16 @@ const SEARCH_PAUSE: Duration = Duration::from_millis(50);
 /// How often a busy gateway checks that its server is still the leader, and how long it then looks for the leader.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The interval after a search in vain, as behind a load balancer.
+/// The interval after a search that did not find the leader, which can happen behind a load balancer.
 const CHECK_BACKOFF: Duration = Duration::from_secs(10);
 
-/// The most optional reads at a time. After a stall, many releases are late, and their reads must not prolong it.
+/// The limit on concurrent optional reads in `was_granted_by`. After a stall, many releases are late and need such reads, which
+/// must not prolong the stall.
 const DATING_READS_MAX: usize = 32;
 
 pub struct Servers {
     pub(super) dialer: Dialer,
-    /// Room for the reads that determine the age of a hold.
+    /// Permits for the reads that determine the age of a hold.
     pub(super) dating_reads: Semaphore,
     endpoints: Vec<String>,
     state: Mutex<ServersState>,
@@ -46,7 +47,7 @@ pub struct Servers {
 #[derive(Default)]
 struct ServersState {
     current: Option<Arc<Link>>,
-    /// At most one for each address of each endpoint.
+    /// The open connections: at most one for each address of each endpoint.
     links: Vec<Arc<Link>>,
     /// The ID of the first cluster that responded. Another cluster would grant the same locks again.
     cluster: Option<AsciiMetadataValue>,
@@ -223,7 +224,7 @@ impl Servers {
                 Err(Miss::Rejected(rejection)) => return Err(rejection),
                 Err(Miss::Busy(why)) => self.note(&target.name, why),
                 Err(Miss::NotExecuted(why)) if Instant::now() < redial => self.note(&target.name, why),
-                // Also without a leader, now and then: a load balancer may choose a better server for the next connection.
+                // Also reconnect periodically to a server that has no leader: a load balancer may pick a better server next time.
                 Err(Miss::NotExecuted(why) | Miss::Unknown(why)) => {
                     self.discard(&link, why);
                     redial = Instant::now() + REDIAL_DELAY;

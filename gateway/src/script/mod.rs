@@ -30,7 +30,7 @@ const SOURCE_BYTES_MAX: usize = 32 << 10;
 /// The most cached scripts. The oldest is evicted, and its library loads it again after `NOSCRIPT`.
 const CACHED_MAX: usize = 256;
 
-/// A lock script takes a few dozen instructions for each key.
+/// The budget on the connection's own thread. A lock script takes a few dozen instructions for each key.
 const INLINE: Budget = Budget { instructions: 1_000, memory_bytes: 64 << 10, time: Duration::from_millis(1) };
 
 /// A connection runs many scripts in one task. Charging their time to tokio's budget of 128 units makes that task yield every millisecond.
@@ -42,7 +42,7 @@ const INLINE_SOURCE_BYTES_MAX: usize = 4 << 10;
 /// An inline state that has grown beyond this, with compiled scripts or garbage, is replaced.
 const INLINE_STATE_BYTES_MAX: usize = 192 << 10;
 
-/// Ample for a script with 64 keys.
+/// The budget on the background thread. Ample for a script with 64 keys.
 const FULL: Budget = Budget { instructions: 50_000, memory_bytes: 1 << 20, time: Duration::from_millis(100) };
 
 /// How long a script waits for the background thread.

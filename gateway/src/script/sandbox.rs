@@ -178,7 +178,8 @@ fn root_cause(error: &Error) -> &Error {
     }
 }
 
-/// Not `ERR`: the script may work in Redis, which has more commands and libraries.
+/// The error for a failed script. Its code is not `ERR`, because the script may work in Redis, which has more commands and
+/// libraries.
 fn failed(message: &str) -> Stop {
     let message = quoted(message.lines().next().unwrap_or_default().as_bytes());
     Rejection::NotALock(format!("the script failed and changed nothing: {message}")).into()

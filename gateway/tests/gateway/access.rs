@@ -16,7 +16,7 @@ const ANONYMOUS: &str = "[anonymous]\nlock = [\"*\"]\n";
 /// What a client without a valid password must not be able to do.
 const LOCKED_OUT: &str = "SET k v NX EX 600 => -NOAUTH\n GET k => -NOAUTH\n EVAL return(1) 0 => -NOAUTH\n SCRIPT LOAD return(1) => -NOAUTH\n INFO => -NOAUTH";
 
-/// A table of the ACL file.
+/// A principal's entry in the ACL file.
 fn principal(name: &str, token: &str, permissions: &str) -> String {
     let hash: String =
         digest(&SHA256, token.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::support::{RELEASE, RENEW, Redis, assert_starts, request, simple, start};
 
-/// Sends all commands at once, and checks their replies.
+/// Sends all commands in one write, and checks their replies.
 async fn check(redis: &mut Redis, dialog: &[(Vec<&str>, &str)]) {
     redis.write(&dialog.iter().flat_map(|(words, _)| request(words)).collect::<Vec<_>>()).await;
     for (words, expected) in dialog {

@@ -201,7 +201,7 @@ async fn greedy_scripts_fail_and_a_flood_of_them_is_shed() {
         let reply = redis.eval(script, "0").await;
         assert!(reply.starts_with("-REFUSED the script exceeded"), "{script}: {reply}");
     }
-    // One after the other with their full budgets, a round of these would take about ten seconds.
+    // Run sequentially with their full budgets, 240 of these scripts would take about ten seconds.
     let flood = join_all(GREEDY.iter().cycle().take(240).map(async |script| {
         let mut greedy = Redis::connect(&address).await;
         [greedy.eval(script, "0").await, greedy.eval(script, "0").await]

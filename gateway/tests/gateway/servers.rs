@@ -13,12 +13,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::support::{RELEASE, Redis, settings, start};
 
-/// What happens between the gateway and the servers.
+/// Observes the connections between the gateway and the servers, and injects faults.
 #[derive(Default)]
 struct Tap {
     /// How many bytes the gateway has sent to each address.
     sent: Mutex<BTreeMap<String, usize>>,
-    /// While this is set, responses are dropped, and so is the rest of their connection.
+    /// While this is set, responses are dropped. A connection that has lost one response also loses all later ones.
     drops_responses: AtomicBool,
 }
 
@@ -163,7 +163,7 @@ async fn a_gateway_that_is_cut_off_fails_health_checks_and_recovers() {
     let (mut checker, mut client) = (Redis::connect(&address).await, Redis::connect(&address).await);
     client.check("GET k => nil").await;
     tap.drops_responses.store(true, Ordering::SeqCst);
-    // As during an election.
+    // A short outage, such as an election, does not fail the health check.
     checker.check("PING => PONG").await;
     let mut ping = async || {
         checker.write(b"PING\r\n").await;

@@ -5,12 +5,12 @@
 //! - `commands`: one file or directory per subcommand.
 //! - `rpc`: unary calls to the cluster.
 //! - `args`: shared flags, environment variables and value parsers.
-//! - `os`: signals, DNS, temporary directories and the runtime.
+//! - `os`: signals, temporary directories and the runtime.
 //! - `output`: stdout, stderr, logging and exit codes.
 //!
-//! Only `main` ends the process. All other functions return their result.
+//! Only `main` exits the process. All other functions return their result.
 //!
-//! Windows has only the commands that need nothing of Unix.
+//! The Windows build omits the commands that depend on Unix.
 
 #![cfg_attr(windows, allow(dead_code, reason = "some functions are for commands that Windows does not have"))]
 
@@ -127,7 +127,7 @@ fn main() -> ExitCode {
     };
     let target = cli.target.settled(&matches);
     let code = execute(cli.command, target).unwrap_or_else(|failure| {
-        stderr::flush(); // makes room in the queue for the error line
+        stderr::flush(); // Make room in the stderr queue for the error message.
         let text = env::with_source(&failure.to_string(), env::source);
         print::aside(format_args!("error: {text}"));
         ExitCode::from(failure.exit_code())
@@ -141,11 +141,11 @@ fn program() -> clap::Command {
     help::with_groups(env::with_variables(target::hidden_from_serve(Cli::command())))
 }
 
-/// The process aborts this long after a panic, even if the reader of stderr does not read the message.
+/// The process aborts at most this long after a panic, even if writing the message to stderr blocks.
 const LAST_WORDS: Duration = Duration::from_secs(1);
 
-/// Aborts the process when a thread panics. tokio would end only the task that panicked, and a node with a broken invariant would
-/// go on.
+/// Aborts the process when a thread panics. tokio would stop only the task that panicked, and a server with a broken invariant
+/// would keep running.
 fn abort_on_panic() {
     let say = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -159,8 +159,8 @@ fn abort_on_panic() {
     }));
 }
 
-/// How many free bytes glibc keeps at the end of the heap. With the default of 128 KiB, each batch would return its memory to the
-/// kernel, and the next one would get it back page by page.
+/// How many free bytes glibc keeps at the top of the heap. With the default of 128 KiB, each batch would return its memory to the
+/// kernel, and the next batch would have to fault it back in.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 const FREE_AT_THE_END_MAX: libc::c_int = 8 * 1024 * 1024;
 
@@ -168,17 +168,17 @@ const FREE_AT_THE_END_MAX: libc::c_int = 8 * 1024 * 1024;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 const MAPPED_FROM: libc::c_int = 2 * 1024 * 1024;
 
-/// Call this before other threads start.
+/// Sets glibc's allocator thresholds. Call this before other threads start.
 fn tune_malloc() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    // SAFETY: sets two parameters of glibc's allocator. A value that it refuses changes nothing.
+    // SAFETY: sets two parameters of glibc's allocator, which ignores invalid values.
     unsafe {
         libc::mallopt(libc::M_MMAP_THRESHOLD, MAPPED_FROM);
         libc::mallopt(libc::M_TRIM_THRESHOLD, FREE_AT_THE_END_MAX);
     }
 }
 
-/// Prints the help, the version or an error of the command line.
+/// Prints the help, the version or a usage error.
 fn show(mut shown: clap::Error) -> ExitCode {
     env::explain(&mut shown);
     let text = shown.render().to_string();
@@ -195,7 +195,8 @@ fn show(mut shown: clap::Error) -> ExitCode {
 
 fn execute(command: Subcommands, target: Result<Target, Failure>) -> Result<ExitCode, Failure> {
     match command {
-        // `serve`, `cert`, `token`, `check` and `completions` need no server, so a wrong server address in the environment is no error for them.
+        // `serve`, `cert`, `token`, `check` and `completions` call no server, so they ignore invalid endpoints in the
+        // environment.
         Subcommands::Serve(_) if target.as_ref().is_ok_and(|target| target.is_named) => Err(Failure::Usage(
             "--host, --port and --endpoints are client options; to set the address of `serve`, use --listen ADDRESS:PORT".to_owned(),
         )),
@@ -242,7 +243,7 @@ fn execute(command: Subcommands, target: Result<Target, Failure>) -> Result<Exit
     }
 }
 
-/// Runs a command that asks the servers, and ends.
+/// Runs a client command that needs valid endpoints.
 fn ask(
     target: Result<Target, Failure>,
     command: impl AsyncFnOnce(&Target) -> Result<(), Failure>,
@@ -250,7 +251,7 @@ fn ask(
     ask_or_read(async || command(&target?).await)
 }
 
-/// Runs a command that may do without servers, and ends.
+/// Runs a client command with the default signal handling and logging.
 fn ask_or_read(command: impl AsyncFnOnce() -> Result<(), Failure>) -> Result<ExitCode, Failure> {
     signals::end_on_signals();
     logging::start("warn", LogFormat::Text)?;

@@ -1,4 +1,4 @@
-//! Every `raftlock` command in the manual and in the examples of `--help` parses.
+//! Tests that every `raftlock` command line in the manual and in the examples of `--help` parses.
 
 use clap::Command;
 use clap::error::ErrorKind;

@@ -1,4 +1,5 @@
-//! Lines that people have in their scripts: what they say must go on working. See `tests/harness/src/released.rs`.
+//! Tests that the commands, flags, defaults and exit codes of every release still work, because users' scripts depend on them.
+//! See `tests/harness/src/released.rs`.
 
 use clap::{Arg, ArgAction, Command, CommandFactory};
 use raftlock_harness::released::keeps;
@@ -16,7 +17,7 @@ fn the_command_line_is_kept() {
     lines.extend(
         EXIT_CODES.map(|(why, failure)| format!("exit code {}: {why}", failure(String::new()).exit_code())),
     );
-    // The settings of `serve` have their defaults here.
+    // The defaults of `serve` are in `Config`, not in the parser.
     lines.extend(
         format!("{:#?}", Config::new("NAME", "FOLDER")).lines().map(|line| format!("serve: {}", line.trim())),
     );
@@ -39,12 +40,12 @@ const EXIT_CODES: [(&str, Fails); 10] = [
     ("anything else", Failure::Other),
 ];
 
-/// What is true of a command, its arguments and its subcommands.
+/// Describes a command, its arguments and its subcommands, one fact per line.
 fn of_command(command: &Command) -> Vec<String> {
     let name = command.get_bin_name().unwrap_or(command.get_name());
     let mut lines = vec![name.to_owned()];
     lines.extend(command.get_all_aliases().map(|alias| format!("{name} is also {alias}")));
-    // Those that every command has are listed once.
+    // Global flags are listed only for the top-level command.
     let own = command.get_arguments().filter(|arg| !arg.is_global_set() || !name.contains(' '));
     lines.extend(own.flat_map(|arg| of_argument(name, arg)));
     lines.extend(command.get_subcommands().flat_map(of_command));
@@ -94,8 +95,8 @@ fn of_argument(command: &str, arg: &Arg) -> Vec<String> {
     lines
 }
 
-/// Some defaults are in the code behind the command line, and the help names them. Only a value counts: a single word that the
-/// argument accepts. A description, such as "the host name", may be reworded.
+/// The default that the help text states, for defaults that the code applies instead of clap. Only a literal value is pinned: a
+/// single word that the argument accepts. A description, such as "the host name", may be reworded.
 fn default_in_help(arg: &Arg) -> Option<String> {
     let help = arg.get_long_help().or(arg.get_help())?.to_string();
     let mut words = help.split_once("Default: ")?.1.split_whitespace();

@@ -12,7 +12,7 @@ use crate::output::logging;
 
 const PREFIX: &str = "RAFTLOCK_";
 
-/// Environment variables that give the command the lock's name, its fencing token, and the name of its owner.
+/// The variables in which `run` passes the owner, the lock name and the fencing token to the child command.
 pub const OWNER: &str = "RAFTLOCK_ID";
 pub const NAME: &str = "RAFTLOCK_NAME";
 pub const TOKEN: &str = "RAFTLOCK_FENCING_TOKEN";
@@ -25,7 +25,7 @@ pub fn with_variables(command: Command) -> Command {
     with_own.mut_subcommands(with_variables)
 }
 
-/// Commands, and their flags that would do harm if a forgotten variable set them.
+/// The (command, flag) pairs without a variable, because a forgotten variable would do harm.
 const FLAG_ONLY: [(&str, &str); 6] = [
     ("run", "shared"),
     ("run", "permits"),
@@ -48,7 +48,7 @@ fn with_variable(command: &str, arg: Arg) -> Arg {
     };
     // An empty variable counts as not set: compose files often pass on unset variables as empty ones.
     let is_empty = std::env::var_os(&name).is_some_and(|value| value.is_empty());
-    // Except where that would widen a destructive command: `revoke` rejects its empty selectors.
+    // The selectors of `revoke` are an exception: ignoring one would revoke more locks, so `revoke` rejects the empty value.
     let is_selector = command == "revoke" && matches!(arg.get_long(), Some("holder" | "prefix"));
     if is_empty && !is_selector { arg } else { arg.env(name).hide_env_values(true) }
 }
@@ -69,7 +69,7 @@ pub fn source(flag: &str) -> Option<String> {
     Some(variable(flag)).filter(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()))
 }
 
-/// A message about a flag begins with it. Names the place where its value is, if that is another one.
+/// If `message` starts with a flag whose value came from elsewhere, such as a variable, replaces the flag with that source.
 pub fn with_source(message: &str, source: impl Fn(&str) -> Option<String>) -> String {
     let Some(text) = message.strip_prefix("--") else { return message.to_owned() };
     let end = text.find(|c: char| !c.is_ascii_lowercase() && c != '-').unwrap_or(text.len());
@@ -77,7 +77,7 @@ pub fn with_source(message: &str, source: impl Fn(&str) -> Option<String>) -> St
     source(flag).map_or_else(|| message.to_owned(), |source| source + rest)
 }
 
-/// The same for an error of the command line. Does not show the value of `--token`: people give it the token of a client.
+/// Applies [`with_source`] to a clap error. Also hides the value of `--token`, because users pass an auth token there by mistake.
 pub fn explain(error: &mut clap::Error) {
     let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg).cloned() else { return };
     let named = with_source(&flag, source);
@@ -93,7 +93,7 @@ pub fn explain(error: &mut clap::Error) {
 /// The variables with our prefix that nothing reads, such as a misspelled RAFTLOCK_SEED.
 pub fn unknown(program: &Command) -> Vec<String> {
     let mut known: BTreeSet<String> = [logging::FILTER_ENV, target::AUTH_TOKEN].map(str::to_owned).into();
-    // A server may be the command of `run`.
+    // A server may be started by `raftlock run`, which sets these variables.
     known.extend([OWNER, NAME, TOKEN].map(str::to_owned));
     add_flags(program, &mut known);
     let ours = std::env::vars_os().filter_map(|(name, value)| {
@@ -111,8 +111,9 @@ fn add_flags(command: &Command, known: &mut BTreeSet<String>) {
     command.get_subcommands().for_each(|command| add_flags(command, known));
 }
 
-/// Kubernetes sets variables for each service of a namespace. For one named `raftlock-peers` they are RAFTLOCK_PEERS_SERVICE_HOST,
-/// RAFTLOCK_PEERS_SERVICE_PORT, RAFTLOCK_PEERS_PORT=tcp://ADDRESS:PORT, and RAFTLOCK_PEERS_PORT_50052_TCP with some more.
+/// Kubernetes sets variables for each service in a namespace. For a service named `raftlock-peers` they include
+/// RAFTLOCK_PEERS_SERVICE_HOST, RAFTLOCK_PEERS_SERVICE_PORT, RAFTLOCK_PEERS_PORT=tcp://ADDRESS:PORT and
+/// RAFTLOCK_PEERS_PORT_50052_TCP.
 fn is_from_kubernetes(name: &str, value: &str) -> bool {
     let is_port_with_number = || {
         let (_, rest) = name.split_once("_PORT_")?;

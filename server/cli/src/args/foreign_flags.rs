@@ -1,4 +1,4 @@
-//! Names our equivalent when a command line is written as for `flock`, `consul lock` or `etcdctl lock`.
+//! Suggests the RaftLock equivalent when a command line uses a flag of `flock`, `consul lock` or `etcdctl lock`.
 
 use std::ffi::OsString;
 

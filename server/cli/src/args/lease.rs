@@ -18,7 +18,7 @@ pub struct LeaseArgs {
     pub ttl: Option<Duration>,
 }
 
-/// How to hold the lock, and what others see with it.
+/// The lock mode, and the metadata to attach.
 #[derive(Debug, clap::Args)]
 pub struct HoldArgs {
     /// Acquire the lock in shared (read) mode, which admits other shared holders.

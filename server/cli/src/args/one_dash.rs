@@ -1,12 +1,12 @@
-//! Reads `-host NAME` as `--host NAME`, as programs written in Go do. clap would take it for `-h`, and print the help.
+//! Accepts `-host NAME` for `--host NAME`, as programs written in Go do. clap would parse it as `-h`, and print the help.
 //!
-//! What follows `--` stays as it is, and so does the command of `run`, `once` and `elect`.
+//! Arguments after `--` are left unchanged, and so is the child command of `run`, `once` and `elect`.
 
 use std::ffi::OsString;
 
 use clap::Command;
 
-/// The command line, with two dashes in front of each flag that has a name.
+/// Returns the command line with two dashes in front of each long flag.
 pub fn with_two_dashes(program: &Command, line: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut line = line.into_iter();
     let mut read: Vec<OsString> = line.next().into_iter().collect();
@@ -29,7 +29,7 @@ pub fn with_two_dashes(program: &Command, line: impl IntoIterator<Item = OsStrin
             }
             continue;
         }
-        // `-h` and `-V` have no name, and `-1` is a number.
+        // `-h` and `-V` are short flags, and `-1` is a number.
         let has_one_dash = bytes.len() > 2 && bytes[1].is_ascii_alphabetic();
         let mut flag = OsString::from(if has_one_dash { "-" } else { "" });
         flag.push(&word);
@@ -43,7 +43,7 @@ pub fn with_two_dashes(program: &Command, line: impl IntoIterator<Item = OsStrin
     read
 }
 
-/// Whether the next word is the value of this flag. `--flag=value` is no flag by this name.
+/// Whether the next word is the value of this flag. False for `--flag=value`, which matches no flag name.
 fn takes_a_value(command: &Command, flag: &OsString) -> bool {
     let name = flag.to_str().and_then(|flag| flag.strip_prefix("--"));
     let mut known = command.get_arguments().filter(|known| name.is_some() && known.get_long() == name);

@@ -1,4 +1,4 @@
-//! The flags that name the servers and the caller. They may stand before or after the command.
+//! The global flags that select the servers and identify the caller. They can go before or after the subcommand.
 
 use std::path::PathBuf;
 
@@ -13,10 +13,10 @@ use raftlock_server::rights::TOKEN_PREFIX;
 
 use crate::output::failure::Failure;
 
-/// The variable that contains a token. There is no flag for it: other users of the machine could see its value in the list of processes.
+/// The variable that contains an auth token. It has no flag, because other users could see the value in the process list.
 pub const AUTH_TOKEN: &str = "RAFTLOCK_AUTH_TOKEN";
 
-/// Servers and caller.
+/// The servers to connect to, and the caller's identity.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Servers")]
 pub struct Target {
@@ -57,19 +57,20 @@ pub struct Target {
     /// Whether the servers were given on the command line.
     #[arg(skip)]
     pub is_named: bool,
-    /// Opens the connections, with TLS if there is a folder for it.
+    /// Opens the connections, over TLS if `--tls` is set.
     #[arg(skip = ClientEnvironment::production())]
     pub environment: ClientEnvironment,
 }
 
-/// Takes these flags out of the help of `serve`, which uses none of them. It has a `--tls` of its own.
+/// Hides the global flags in the help of `serve`, which uses none of them and has its own `--tls`.
 pub fn hidden_from_serve(program: Command) -> Command {
     let unused = program.get_arguments().filter(|flag| flag.get_id() != "tls");
     let hidden: Vec<Arg> = unused.map(|flag| flag.clone().hide(true)).collect();
     program.mut_subcommand("serve", |serve| serve.args(hidden))
 }
 
-/// In a Kubernetes namespace with a service named `raftlock`, every container has RAFTLOCK_PORT=tcp://ADDRESS:PORT.
+/// Parses a port number. Also accepts `tcp://ADDRESS:PORT`, because Kubernetes sets RAFTLOCK_PORT to such a value in every
+/// container of a namespace that has a service named `raftlock`.
 fn port(text: &str) -> Result<u16, String> {
     let number = match text.strip_prefix("tcp://") {
         Some(address) => address.rsplit_once(':').map_or("", |(_, port)| port),
@@ -118,7 +119,7 @@ impl Target {
         Ok(Target { endpoints, has_id, is_named: one || said("endpoints"), environment, ..self })
     }
 
-    /// The token to show to the servers. A file that is missing would look like servers that do not answer, so it is read here too.
+    /// The auth token to send. A token file is validated here, because a missing file would later look like unreachable servers.
     fn token(&self) -> Result<Option<TokenSource>, Failure> {
         if let Some(file) = &self.auth_token_file {
             let wrong = |why: String| Failure::Usage(format!("--auth-token-file: {why}"));
@@ -131,7 +132,7 @@ impl Target {
             let token = raftlock::small_file::read_to_string(file)
                 .map_err(|error| wrong(format!("{path}: {error}")))?;
             check_token(&token).map_err(|why| wrong(format!("{path}: {why}")))?;
-            // The SDK reads a file again at each connection, so that a new token is used. A pipe can be read only once.
+            // The SDK rereads a file for each connection, to pick up a rotated auth token. A pipe can be read only once.
             let is_read_again = file.is_file();
             return Ok(Some(if is_read_again {
                 TokenSource::File(file.clone())
@@ -146,7 +147,7 @@ impl Target {
         Ok(Some(TokenSource::Text(token.into())))
     }
 
-    /// Other servers, whose addresses are known to be valid.
+    /// A copy with other endpoints, which must already be valid.
     pub fn with(&self, endpoints: Vec<String>) -> Target {
         Target { endpoints, ..self.clone() }
     }
@@ -156,7 +157,7 @@ impl Target {
         if self.has_id { self.id.clone() } else { raftlock::default_owner() }
     }
 
-    /// Who revokes a lock, for people who ask later: the given name, or that of this machine's user.
+    /// The name to record as the author of a revocation: `--id` if it was given, otherwise USER@HOST.
     pub fn person(&self) -> String {
         let user = ["USER", "LOGNAME", "USERNAME"].into_iter().find_map(|name| std::env::var(name).ok());
         match user.filter(|user| !self.has_id && !user.is_empty()) {
@@ -171,7 +172,7 @@ impl Target {
     }
 }
 
-/// Refuses what people write around a token. No server knows a token of that kind.
+/// Rejects common copy-and-paste mistakes in an auth token. No valid auth token looks like these.
 fn check_token(token: &str) -> Result<(), &'static str> {
     let token = token.trim();
     match token.chars().next() {
@@ -187,7 +188,7 @@ fn check_token(token: &str) -> Result<(), &'static str> {
     }
 }
 
-/// Parses an endpoint as the SDK does. A wrong one is an error before any request is sent.
+/// Parses an endpoint as the SDK does, so that an invalid endpoint is reported before any request is sent.
 fn address(endpoint: &str, has_tls: bool) -> Result<String, Failure> {
     raftlock::address(endpoint, has_tls).map_err(|error| Failure::Usage(error.to_string()))
 }

@@ -12,9 +12,10 @@ use serde::de::{self, Deserializer, Visitor};
 /// The shortest period of `once --every`. A done mark lasts at least a twelfth of the period, and at least a second.
 pub const EVERY_MIN: Duration = Duration::from_secs(12);
 
-/// A bare number is seconds (`30`, `1.5`), else as `300ms`, `30s`, `1h 30m`.
+/// Parses a duration such as `300ms`, `30s` or `1h 30m`. A bare number (`30`, `1.5`) is in seconds.
 ///
-/// `5M` is five months. Few people mean that, so it is said on stderr: directly, because `run` must not have a second thread yet.
+/// `5M` means five months, which is rarely intended, so it causes a warning. The warning bypasses the stderr thread, because
+/// `run` must stay single-threaded until it has forked.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let read = match text.trim().parse() {
         Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
@@ -26,7 +27,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     read.ok_or_else(|| "expected a duration such as 300ms, 30s or 1h, or a number of seconds".to_owned())
 }
 
-/// A TTL. Checked here as well as by the server, which would take anything below a millisecond for its default.
+/// Parses a TTL. The server checks the range too, but would treat anything below a millisecond as a request for its default TTL.
 pub fn ttl(text: &str) -> Result<Duration, String> {
     let ttl = duration(text)?;
     match (TTL_MIN..=TTL_MAX).contains(&ttl) {
@@ -75,13 +76,12 @@ impl<T, Wrong: fmt::Display> Visitor<'_> for AsText<T, Wrong> {
     }
 }
 
-/// A fencing token.
 pub fn fencing_token(text: &str) -> Result<u64, String> {
     let hint = "expected a fencing token, the number that `raftlock lock` prints; an auth token goes in RAFTLOCK_AUTH_TOKEN";
     text.parse().map_err(|_| hint.to_owned())
 }
 
-/// `key=value`.
+/// Parses `key=value`.
 pub fn key_value(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
@@ -89,7 +89,7 @@ pub fn key_value(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// `n/c`: `n` of the `c` permits of a lock.
+/// Parses `n/c`, which means `n` of a semaphore's `c` permits.
 pub fn permits(text: &str) -> Result<(u32, u32), String> {
     let numbers = text.split_once('/').and_then(|(n, c)| Some((n.parse().ok()?, c.parse().ok()?)));
     match numbers {

@@ -17,7 +17,6 @@ pub struct Args {
     shell: Shell,
 }
 
-/// Prints the script.
 pub fn execute(args: Args) -> Result<(), Failure> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Cli::command(), "raftlock", &mut script);

@@ -1,6 +1,7 @@
-//! `raftlock hold R…`: holds locks for the program that started it, until its stdin ends or has a line.
+//! `raftlock hold NAME…`: holds locks for the parent process, until stdin is closed or receives input.
 //!
-//! For programs in a language without an SDK. They need no more than a child process with two pipes, and read lines of JSON.
+//! This is for applications in a language without an SDK. They only need to start a child process with two pipes, and read JSON
+//! lines.
 
 use std::future::Future;
 use std::io::{ErrorKind, IsTerminal, Read};
@@ -19,7 +20,7 @@ use crate::os::signals::{self, Signals};
 use crate::output::failure::Failure;
 use crate::output::print;
 
-/// How long closing the client may take after the lock was released or lost: the servers may still not answer.
+/// How long closing the client may take after the lock was released or lost. Short, because the servers may be unreachable.
 const CLOSE_LIMIT: Duration = Duration::from_secs(1);
 
 const EXAMPLES: &str = "\
@@ -79,7 +80,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
     let acquired = tokio::select! {
         acquired = acquiring.clone() => acquired,
-        // Nobody waits for the locks any more. They may be free: then this command did what it was asked for.
+        // The parent has stopped waiting. Try once more without waiting, so that the command succeeds if the locks are free.
         () = asked_to_end.clone() => acquiring.wait(Duration::ZERO).await,
     };
     let outcome = match acquired {
@@ -90,10 +91,10 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     outcome
 }
 
-/// Says that the locks are held, and what happens to them. Releases them when `asked_to_end` returns.
-/// If nobody reads its lines, the end of stdin follows.
+/// Prints the grant, and any later revocation or loss. Releases the locks when `asked_to_end` completes. A closed stdout needs no
+/// handling, because stdin closes next.
 async fn hold(guard: LockGuard, asked_to_end: impl Future<Output = ()> + Clone) -> Result<(), Failure> {
-    // As text: in JavaScript, a number of this size may lose its last digits.
+    // The fencing token is a string, because JavaScript may round a number of this size.
     print::line(json!({ "token": guard.token().to_string(), "names": guard.names() }))?;
     let mut revoked = pin!(guard.revoked());
     let mut is_revoked = false;
@@ -108,7 +109,7 @@ async fn hold(guard: LockGuard, asked_to_end: impl Future<Output = ()> + Clone) 
             }
         }
     }
-    // Look again: if this process stood still, stdin may have ended only after the lease.
+    // Check again: if this process was paused, the lease may have expired before stdin closed.
     if let GuardState::Lost(reason) = guard.state() {
         print::line(json!({ "lost": reason.to_string() }))?;
         return Err(Failure::Lost(format!("lost lock {}: {reason}", guard.name())));
@@ -117,7 +118,7 @@ async fn hold(guard: LockGuard, asked_to_end: impl Future<Output = ()> + Clone) 
     Ok(())
 }
 
-/// Releases a lock, if it is still held. It is no failure if no server answers.
+/// Releases a lock, if it is still held. Only prints a warning if no server responds.
 pub async fn release(guard: LockGuard) {
     let name = guard.name().to_owned();
     if guard.is_held()
@@ -129,15 +130,16 @@ pub async fn release(guard: LockGuard) {
     }
 }
 
-/// Closes a client. The servers may not answer, so this waits only for a moment.
+/// Closes a client, waiting at most [`CLOSE_LIMIT`].
 pub async fn close(client: &Client) {
     let _ = tokio::time::timeout(CLOSE_LIMIT, client.close()).await;
 }
 
-/// Returns when stdin ends or has something to read. Also after a signal that asks this process to end, if no program can mean it for itself.
+/// Returns a future that completes when stdin is closed or receives input. A signal also completes it, but only if there is no
+/// parent application that could keep working after the same signal.
 fn asked_to_end() -> Result<impl Future<Output = ()>, Failure> {
     let mut signals = Signals::listen()?;
-    // The first process of a container has no program beside it that could still work.
+    // At a terminal, or as PID 1 of a container, this process holds the locks for no other application.
     let ends_on_signals = std::io::stdin().is_terminal() || signals::is_first_process();
     let (sender, ended) = oneshot::channel();
     std::thread::spawn(move || {
@@ -155,13 +157,13 @@ fn asked_to_end() -> Result<impl Future<Output = ()>, Failure> {
     })
 }
 
-/// Blocks until stdin ends, or has something to read.
+/// Blocks until stdin is closed or receives input.
 fn read_something() {
     let mut stdin = std::io::stdin().lock();
     loop {
         match stdin.read(&mut [0; 1024]) {
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            // The program that started this one may use the same pipe, and not want to block on it.
+            // The parent process may share the pipe, and may have made it non-blocking.
             #[cfg(unix)]
             Err(error) if error.kind() == ErrorKind::WouldBlock => {
                 use rustix::event::{PollFd, PollFlags, poll};

@@ -26,7 +26,7 @@ const EXAMPLES: &str = "Examples:
   # Serve other machines, whose clients send their auth token as the Redis password
   raftlock redis --listen 0.0.0.0:6380 --listen-tls gateway-certs/locks.internal --tls cluster-ca";
 
-/// File descriptors that Redis clients cannot take: for the servers, DNS and certificate files.
+/// File descriptors that are reserved for server connections, DNS and certificate files, rather than for Redis clients.
 const DESCRIPTORS_RESERVED: usize = 64;
 
 /// Run a gateway for Redis lock libraries.
@@ -65,7 +65,7 @@ pub async fn execute(args: Args, target: Target) -> Result<(), Failure> {
     let mut settings = Settings::new(target.endpoints);
     (settings.listen, settings.listen_tls) = (args.listen, args.listen_tls);
     (settings.insecure, settings.ttl_if_missing) = (args.insecure, args.ttl_if_missing);
-    // The gateway adds TLS itself, because it must not always present its certificate.
+    // The gateway adds TLS itself, because it must not present its client certificate if it listens on a non-loopback address.
     settings.environment = ClientEnvironment { dial: settings.environment.dial, ..target.environment };
     settings.tls = target.tls;
     // If this fails, the lower limit applies.

@@ -1,32 +1,32 @@
-//! Ctrl-C on Windows, which has it in place of the signals of `signals.rs`.
+//! The Windows replacement for `signals.rs`, which handles only Ctrl-C.
 
 use tokio::signal::windows;
 
 use crate::output::failure::Failure;
 
-/// Each time that somebody presses Ctrl-C.
+/// A stream of Ctrl-C presses.
 pub struct CtrlC(windows::CtrlC);
 
 pub use self::{CtrlC as Signals, CtrlC as Stops};
 
 impl CtrlC {
-    /// From now on, Ctrl-C does not end this process.
+    /// Installs the handler, so that Ctrl-C no longer terminates this process.
     pub fn listen() -> Result<CtrlC, Failure> {
         windows::ctrl_c()
             .map(CtrlC)
             .map_err(|error| Failure::Other(format!("cannot install a Ctrl-C handler: {error}")))
     }
 
-    /// Waits for the next time. Cancel safe.
+    /// Waits for the next Ctrl-C. Cancel safe.
     pub async fn next(&mut self) {
         self.0.recv().await;
     }
 }
 
-/// There are no containers whose first process ignores Ctrl-C.
+/// Always false, because Windows has no PID 1 with special signal handling.
 pub fn is_first_process() -> bool {
     false
 }
 
-/// Ctrl-C does so by itself.
+/// Does nothing, because Ctrl-C terminates a process by default.
 pub fn end_on_signals() {}

@@ -1,4 +1,4 @@
-//! Operating system facilities: signals, DNS lookups, temporary directories and the async runtime.
+//! Operating system facilities: signals, temporary directories and the async runtime.
 
 pub mod runtime;
 pub mod scratch;

@@ -6,12 +6,12 @@ use raftlock_testing::wires::FreePorts;
 
 use crate::output::failure::Failure;
 
-/// A folder that only this process uses, and only this user can read. Deleted when dropped.
+/// A temporary directory that only this process uses, and only this user can read. Deleted when dropped.
 #[derive(Debug)]
 pub struct Folder(PathBuf);
 
 impl Folder {
-    /// Creates the folder in `parent`.
+    /// Creates the directory in `parent`.
     pub fn within(parent: &Path, name: &str) -> Result<Folder, Failure> {
         let folder = parent.join(format!("raftlock-{name}-{}", std::process::id()));
         let mut private = std::fs::DirBuilder::new();
@@ -25,7 +25,6 @@ impl Folder {
         }
     }
 
-    /// Where it is.
     pub fn path(&self) -> &Path {
         &self.0
     }
@@ -33,12 +32,12 @@ impl Folder {
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        // An error is ignored: the files are small and in a temporary place.
+        // Errors are ignored, because the files are small and temporary.
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
-/// Reserves free ports. Nodes must know each other's addresses before they listen, and need the same ports after a restart.
+/// Reserves free ports. Servers must know each other's addresses before they listen, and need the same ports after a restart.
 pub fn free_ports(count: usize) -> Result<FreePorts, Failure> {
     FreePorts::find(count).map_err(|error| Failure::Other(format!("cannot find free ports: {error}")))
 }

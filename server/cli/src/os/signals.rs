@@ -1,6 +1,6 @@
-//! The signals that commands act on, and how `run` stops itself.
+//! Signal handling on Unix: shutdown, the signals that `run` forwards to its command, and job control.
 //!
-//! In a container, the command may be the first process of its PID namespace. The kernel gives that one only the signals that it handles.
+//! In a container, this process may be PID 1, to which the kernel delivers only the signals that have a handler.
 
 use std::future::poll_fn;
 use std::io::{self, IsTerminal};
@@ -11,8 +11,8 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::output::failure::Failure;
 
-/// Signals that are passed on to the command. Unhandled, each of them would end `run`, and the lock would stay held until its lease
-/// ends. All other signals cannot be caught, or report a fault of this process.
+/// Signals that `run` forwards to its command. Without a handler, each would terminate `run`, and the lock would stay held until
+/// its lease expires. All other signals cannot be caught, or report a fault in this process.
 const PASSED_ON: [i32; 11] = [
     libc::SIGTERM,
     libc::SIGINT,
@@ -27,13 +27,13 @@ const PASSED_ON: [i32; 11] = [
     libc::SIGXCPU,
 ];
 
-/// Signals that always ask a process to end. SIGHUP often means "read your settings", and SIGQUIT "show your threads".
+/// Signals that always request termination. In contrast, SIGHUP often requests a reload, and SIGQUIT a thread dump.
 const ENDING: [i32; 2] = [libc::SIGTERM, libc::SIGINT];
 
 /// Signals that ask a service to reload its configuration or reopen its logs.
 const RELOADING: [i32; 3] = [libc::SIGHUP, libc::SIGUSR1, libc::SIGUSR2];
 
-/// tokio reports a signal that has come before this time is over.
+/// How long tokio may take to report a signal that has already been delivered.
 const REPORT_LIMIT: Duration = Duration::from_millis(10);
 
 /// What to do after a signal.
@@ -41,7 +41,7 @@ const REPORT_LIMIT: Duration = Duration::from_millis(10);
 pub enum SignalRequest {
     /// SIGCHLD: the state of a child changed.
     LookAtChild,
-    /// Pass this signal on to the command.
+    /// Forward this signal to the command.
     PassOn(i32),
     /// Stop until SIGCONT.
     Suspend,
@@ -51,14 +51,14 @@ pub enum SignalRequest {
 /// command.
 pub struct Signals {
     streams: Vec<(SignalRequest, Signal)>,
-    /// The last one of [`ENDING`] that came.
+    /// The last signal in [`ENDING`] that was received.
     ending: Option<i32>,
     /// With a controlling terminal, SIGHUP means that the terminal was closed.
     has_terminal: bool,
 }
 
 impl Signals {
-    /// Listens for the signals that are passed on.
+    /// Listens for the signals in [`PASSED_ON`].
     pub fn listen() -> Result<Signals, Failure> {
         let mut signals = Signals {
             streams: Vec::new(),
@@ -72,7 +72,7 @@ impl Signals {
         Ok(signals)
     }
 
-    /// Also listens for the signals that matter once there is a command.
+    /// Also listens for SIGCHLD and SIGTSTP, which matter once the command is running.
     pub fn add_those_of_the_command(&mut self) -> Result<(), Failure> {
         self.add(libc::SIGCHLD, SignalRequest::LookAtChild)?;
         self.add(libc::SIGTSTP, SignalRequest::Suspend)
@@ -105,7 +105,8 @@ impl Signals {
         .await
     }
 
-    /// Returns the next signal that would end a process without a command to pass it on to. Cancel safe.
+    /// Waits for the next signal in [`PASSED_ON`]. With no command to forward it to, such a signal means termination. Cancel
+    /// safe.
     pub async fn next_to_end(&mut self) -> i32 {
         loop {
             if let SignalRequest::PassOn(signal) = self.next().await {
@@ -114,7 +115,8 @@ impl Signals {
         }
     }
 
-    /// As [`next_to_end`](Self::next_to_end), but skips reload signals: a command that has not started has nothing to reload. Cancel safe.
+    /// Like [`next_to_end`](Self::next_to_end), but skips reload signals: a command that has not started has nothing to reload.
+    /// Cancel safe.
     pub async fn next_to_stop_service(&mut self) -> i32 {
         loop {
             let signal = self.next_to_end().await;
@@ -124,8 +126,8 @@ impl Signals {
         }
     }
 
-    /// The last signal that has asked this process to end. Also one that came together with the end of the command, as when a whole
-    /// service is stopped.
+    /// The last termination signal received. Waits briefly for a signal that arrived just as the command exited, which happens
+    /// when a service manager signals all processes of a service.
     pub async fn asked_to_end(&mut self) -> Option<i32> {
         let all = async {
             loop {
@@ -136,7 +138,7 @@ impl Signals {
         self.ending
     }
 
-    /// From now on, a signal that asks this process to end does so. Returns the last one that came before.
+    /// Makes termination signals terminate this process again. Returns the last such signal that was already received.
     pub async fn end_by_default(&mut self) -> Option<i32> {
         for (asked, _) in &self.streams {
             if let SignalRequest::PassOn(signal) = *asked
@@ -149,8 +151,8 @@ impl Signals {
     }
 }
 
-/// The signals that stop the node: SIGTERM, SIGINT, and SIGHUP from a terminal that is closed. Without a terminal, SIGHUP does nothing:
-/// tools send it for new certificates, which the node reads by itself.
+/// The signals that shut down a server: SIGTERM, SIGINT, and SIGHUP from a closed terminal. Without a terminal, SIGHUP is
+/// ignored: tools send it after renewing certificates, which the server reloads automatically.
 pub struct Stops {
     terminate: Signal,
     interrupt: Signal,
@@ -206,12 +208,12 @@ fn mask_reloads(how: i32) {
     }
 }
 
-/// Whether this process is the first of its PID namespace.
+/// Whether this process is PID 1 in its namespace.
 pub fn is_first_process() -> bool {
     std::process::id() == 1
 }
 
-/// For a command that handles no signals itself: those that end other processes end also the first one.
+/// Makes the usual signals terminate this process even if it is PID 1. For subcommands that install no signal handlers.
 pub fn end_on_signals() {
     if is_first_process() {
         for signal in [libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGQUIT] {
@@ -222,10 +224,10 @@ pub fn end_on_signals() {
     }
 }
 
-/// From now on, this signal ends the process.
+/// Makes `signal` terminate this process.
 fn end_on(signal: i32) {
     extern "C" fn end(signal: i32) {
-        // SAFETY: ends the process, which a signal handler may do.
+        // SAFETY: `_exit` is async-signal-safe.
         unsafe { libc::_exit(128 + signal) }
     }
     let action =
@@ -235,13 +237,13 @@ fn end_on(signal: i32) {
 }
 
 fn is_ignored(number: i32) -> io::Result<bool> {
-    // SIGCHLD is never left ignored: the kernel would keep no exit status of the command.
+    // SIGCHLD must never stay ignored, because the kernel would discard the command's exit status.
     if number == libc::SIGCHLD {
         return Ok(false);
     }
     // SAFETY: all zeros is a valid `sigaction`, a struct of integers and an optional function pointer.
     let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
-    // SAFETY: asks only, because the second argument is null; `action` outlives the call.
+    // SAFETY: with a null second argument, the call only reads the current action. `action` outlives the call.
     match unsafe { libc::sigaction(number, std::ptr::null(), &raw mut action) } {
         0 => Ok(action.sa_sigaction == libc::SIG_IGN),
         _ => Err(io::Error::last_os_error()),
@@ -250,12 +252,12 @@ fn is_ignored(number: i32) -> io::Result<bool> {
 
 /// Stops this process, the SDK's thread included. Returns after SIGCONT.
 pub fn stop_this_process() {
-    // SAFETY: sends a signal to the calling thread, which takes it before the call returns; with it all threads stop.
+    // SAFETY: `raise` takes no pointers. The signal is delivered before the call returns, and stops all threads.
     unsafe { libc::raise(libc::SIGSTOP) };
 }
 
-/// Stops the whole job of this process, as the terminal does. Returns after SIGCONT. Returns at once if there is no shell that
-/// could continue the job: the kernel does not stop it then.
+/// Stops this process's whole job, as Ctrl-Z does. Returns after SIGCONT. Returns immediately if no shell could resume the job,
+/// because the kernel does not stop an orphaned process group.
 pub fn suspend_job() {
     // SAFETY: as in `is_ignored`.
     let (mut default, mut before): (libc::sigaction, libc::sigaction) = unsafe { std::mem::zeroed() };
@@ -265,7 +267,7 @@ pub fn suspend_job() {
     unsafe {
         libc::sigaction(libc::SIGTSTP, &raw const default, &raw mut before);
         libc::kill(0, libc::SIGTSTP);
-        // Another thread of this process may take the signal first, and this one stops some microseconds later.
+        // Another thread may receive the signal, in which case this thread stops only some microseconds later.
         std::thread::sleep(Duration::from_millis(10));
         libc::sigaction(libc::SIGTSTP, &raw const before, std::ptr::null_mut());
     }

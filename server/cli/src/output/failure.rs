@@ -4,26 +4,26 @@ use std::error::Error;
 
 use crate::output::durations::brief;
 
-/// The exit code for a wrong command line, as clap has it too.
+/// The exit code for an invalid command line, which clap uses too.
 pub const USAGE: u8 = 2;
 
-/// Each variant is named for what the user can do about it. The text is the complete message.
+/// Why a command failed, classified by what the user can do about it. The string is the complete message.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub enum Failure {
-    /// The command line, a setting or the request is wrong.
+    /// The command line, a setting or the request is invalid.
     Usage(String),
-    /// No leader answered. Try again later, or use other servers. The text says whether the call may have been executed.
+    /// No leader responded. Retry later, or use other servers. The message says whether the call may have been executed.
     NoLeader(String),
-    /// The disk failed, or the data may be wrong. Do not simply restart the node. The text says what to do.
+    /// The disk failed, or the data may be corrupt. Do not simply restart the server. The message says what to do.
     Disk(String),
-    /// The servers do not know this client, or it has no right to do this. Or the cluster has removed this node.
+    /// Authentication failed, or permission was denied. For `serve`, this server was removed from the cluster.
     NotAllowed(String),
     /// Another client holds the lock, or the caller does not hold it.
     NotAcquired(String),
-    /// The lock was lost while the command ran, and the command was ended.
+    /// The lock was lost while the command was running, and the command was terminated.
     Lost(String),
-    /// Processes of the command may still run, so the lock was not released and ends with its lease. The user must look for them.
+    /// The command's processes may still be running, so the lock was left to expire. The user must check for those processes.
     NotReleased(String),
     /// The command of `run` was not found.
     CommandNotFound(String),
@@ -34,7 +34,7 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// As `raftlock --help` lists them.
+    /// The exit code, as listed in `raftlock --help`.
     pub fn exit_code(&self) -> u8 {
         match self {
             Failure::Usage(_) => USAGE,
@@ -94,7 +94,7 @@ fn not_granted(timeout: &raftlock::WaitTimeout) -> String {
     text
 }
 
-/// An error and its causes in one line, without causes whose text is already there.
+/// Formats an error and its causes on one line, skipping any cause whose text is already included.
 pub fn chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

@@ -3,20 +3,20 @@
 use raftlock_server::protocol_json::{Message, fields};
 use serde_json::{Value, json};
 
-/// An answer. `kind` is the name of its message.
+/// Converts a response to JSON. `kind` is the name of its protobuf message.
 pub fn as_json(kind: &str, answer: &impl Message) -> Value {
     for_scripts(fields(kind, answer))
 }
 
-/// The answer to a request about the lock `name`.
+/// Like [`as_json`], and adds the lock's `name`.
 pub fn about(name: &str, kind: &str, answer: &impl Message) -> Value {
     let mut json = as_json(kind, answer);
     json["name"] = json!(name);
     json
 }
 
-/// Scripts know a few things under shorter names. Node ids use all 64 bits: many JSON parsers cannot read such numbers exactly,
-/// so ids are strings.
+/// Shortens `resource_id` to `name`, and modes to one lowercase word. Turns server IDs into strings, because they use all 64 bits
+/// and many JSON parsers would round them.
 fn for_scripts(value: Value) -> Value {
     let field = |(key, value): (String, Value)| match (&*key, value) {
         ("resource_id", value) => ("name".to_owned(), value),

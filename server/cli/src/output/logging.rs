@@ -1,4 +1,4 @@
-//! Log lines go to stderr. Stdout is for the results of commands.
+//! Sets up logging, and lets a server change its log level at run time. Logs go to stderr, because stdout is for results.
 
 use std::io::IsTerminal;
 use std::sync::Arc;
@@ -18,11 +18,12 @@ use crate::output::stderr::Stderr;
 /// Environment variable with a filter such as `debug` or `raftlock_server=debug,openraft=info`.
 pub const FILTER_ENV: &str = "RAFTLOCK_LOG";
 
-/// RaftLock logs its state changes, other crates only warnings. openraft logs nothing: it calls each planned stop an error, and warns about
-/// every heartbeat that a dead peer does not answer. RaftLock logs itself why its Raft has stopped, and once that a peer is dead.
+/// The default filter of `serve`. RaftLock logs its state changes, and other crates only warnings. openraft is silenced, because
+/// it logs every planned shutdown as an error, and warns about every heartbeat to a dead peer. RaftLock itself logs why Raft
+/// stopped, and logs a dead peer once.
 pub const SERVER_FILTER: &str = "warn,openraft=off,raftlock_server=info,raftlock=info,audit=info";
 
-/// For commands that hold a lock: they say themselves what happens to it.
+/// The default filter of commands that hold a lock. It hides the SDK's warnings about the lock, because they print their own.
 pub const HOLDER_FILTER: &str = "warn,raftlock::keeper::locks=error";
 
 /// How a log line is written.
@@ -75,8 +76,8 @@ impl LogControl for AdjustableFilter {
     }
 }
 
-/// Changes RaftLock's own targets, and adds openraft's votes and elections to `debug`. Other libraries can log request headers, and nobody
-/// may silence the audit log remotely.
+/// Applies `level` to RaftLock's own targets. `debug` also enables openraft's votes and elections. All other targets are
+/// unchanged, because libraries can log request headers, and the audit log must not be silenced remotely.
 fn with_level(configured: &Targets, level: Level) -> Targets {
     let others: Targets = configured.iter().filter(|(target, _)| !target.starts_with(OWN_TARGETS)).collect();
     let default = configured.default_level().unwrap_or(LevelFilter::OFF);

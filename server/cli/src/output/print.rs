@@ -1,6 +1,6 @@
-//! What goes to stdout: lines, tables for people, JSON for scripts.
+//! Prints results to stdout, as lines, tables or JSON.
 //!
-//! It is no failure if the reader closes stdout early (`raftlock list | head`).
+//! It is not an error if the reader closes stdout early (`raftlock list | head`).
 //!
 //! Names, metadata and messages come from other users. Control characters in them could manipulate the terminal, so they are
 //! escaped: see [`visible`].
@@ -29,7 +29,7 @@ pub fn line(text: impl Display) -> Result<(), Failure> {
     one_of_many(text).map(drop)
 }
 
-/// As [`line()`], and returns whether stdout still has a reader, so that a long output can stop early.
+/// Like [`line()`], but returns whether stdout still has a reader, so that a long output can stop early.
 pub fn one_of_many(text: impl Display) -> Result<Reader, Failure> {
     lines(cell(text.to_string()))
 }
@@ -43,14 +43,14 @@ pub fn lines(text: impl Display) -> Result<Reader, Failure> {
     }
 }
 
-/// Returns when the reader of stdout has left, as in `raftlock watch R | head -1`. If stdout is no pipe, never.
+/// Completes when the reader closes stdout, as in `raftlock watch NAME | head -1`. Never completes if stdout is not a pipe.
 #[cfg(unix)]
 pub async fn reader_leaves() {
     use rustix::event::{PollFd, PollFlags, poll};
     let (sender, left) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || {
         let stdout = std::io::stdout();
-        // No event is asked for, so the kernel reports only errors.
+        // With an empty event mask, the kernel reports only errors and hangups.
         let mut polled = [PollFd::new(&stdout, PollFlags::empty())];
         while polled[0].revents().is_empty() {
             let _ = poll(&mut polled, None);
@@ -60,7 +60,7 @@ pub async fn reader_leaves() {
     let _ = left.await;
 }
 
-/// Windows tells it only to whoever prints.
+/// Never completes, because Windows reports a closed pipe only on a write.
 #[cfg(windows)]
 pub use std::future::pending as reader_leaves;
 
@@ -70,7 +70,8 @@ pub fn aside(text: impl Display) {
     let _never_fails = Stderr.write_all(text.as_bytes());
 }
 
-/// Cuts tokens of clients short. They come into errors by mistake: as RAFTLOCK_TOKEN, which is for fencing tokens, or as the name of a file.
+/// Redacts auth tokens. They appear in errors when a user passes one as a file name, or in RAFTLOCK_TOKEN, which is for fencing
+/// tokens.
 pub fn without_tokens(text: &str) -> String {
     let mut parts = text.split(TOKEN_PREFIX);
     let first = parts.next().unwrap_or_default().to_owned();
@@ -79,8 +80,8 @@ pub fn without_tokens(text: &str) -> String {
     })
 }
 
-/// The name of a lock for people. At a terminal, characters that cannot be seen get their number: `nightly[U+00A0]` is another lock than
-/// `nightly`.
+/// Formats a lock name for display. On a terminal, invisible characters are shown as code points, because `nightly[U+00A0]` and
+/// `nightly` are different locks.
 pub fn name(name: &str) -> String {
     if std::io::stdout().is_terminal() { with_unseen(name) } else { name.to_owned() }
 }
@@ -91,7 +92,7 @@ fn with_unseen(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for (at, c) in text.char_indices() {
         let is_at_edge = c == ' ' && !(from..from + inner.len()).contains(&at);
-        // Spaces of all kinds, and the characters without width that people copy from pages (Unicode: Default_Ignorable_Code_Point).
+        // Unusual spaces, and the zero-width characters that get copied from web pages (Unicode's Default_Ignorable_Code_Point).
         let is_unseen = (c.is_whitespace() && c != ' ' && !c.is_control())
             || matches!(
                 c,
@@ -120,7 +121,7 @@ fn visible(text: &str) -> String {
     shown
 }
 
-/// Whether this character is never printed as it is. See [`visible`].
+/// Whether [`visible`] escapes this character.
 pub fn is_escaped(c: char) -> bool {
     (c.is_control() && c != '\n') || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
@@ -133,14 +134,13 @@ pub fn table<const N: usize>(
     Rows::new(headings).print(rows).map(drop)
 }
 
-/// A table that is printed in parts, as its rows arrive. A column never becomes narrower than in the part before.
+/// A table that is printed incrementally, as its rows arrive. A column can grow between calls, but never shrinks.
 pub struct Rows<const N: usize> {
     headings: Option<[&'static str; N]>,
     widths: [u16; N],
 }
 
 impl<const N: usize> Rows<N> {
-    /// With a heading over each column.
     pub fn new(headings: [&'static str; N]) -> Self {
         Rows { headings: Some(headings), widths: [0; N] }
     }
@@ -162,12 +162,12 @@ impl<const N: usize> Rows<N> {
     }
 }
 
-/// Escapes newlines, so that text of others cannot look like a line of its own.
+/// Escapes newlines, so that untrusted text cannot forge a line of output.
 fn cell(text: String) -> String {
     text.replace('\n', "\\n")
 }
 
-/// Prints a table without headings. The first cell of each row names the fact.
+/// Prints a table without headings, in which the first cell of each row is its label.
 pub fn facts(rows: impl IntoIterator<Item = Vec<String>>) -> Result<(), Failure> {
     let mut table = plain();
     table.add_rows(rows.into_iter().map(|row| row.into_iter().map(cell)));
@@ -179,7 +179,7 @@ pub fn json(value: &Value) -> Result<(), Failure> {
     lines(format_args!("{value:#}")).map(drop)
 }
 
-/// A JSON array that is printed part by part, as [`json`] prints the whole.
+/// A JSON array that is printed incrementally, in the same format as [`json`].
 #[derive(Default)]
 pub struct JsonArray {
     /// The last value. It is printed later, because a comma must follow it if there is another value.
@@ -200,7 +200,7 @@ impl JsonArray {
         Ok(reader)
     }
 
-    /// Prints the rest.
+    /// Prints the last value and closes the array.
     pub fn end(self) -> Result<(), Failure> {
         lines(self.last.map_or("[]".to_owned(), |last| last + "\n]")).map(drop)
     }

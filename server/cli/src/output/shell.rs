@@ -1,8 +1,10 @@
-//! Quotes text for the commands that we suggest or generate. Names and metadata come from other users, and must stay text in a POSIX shell.
+//! Quotes text for the commands that we suggest or generate. Names and metadata come from other users, so a POSIX shell must
+//! never interpret them.
 
 use super::print;
 
-/// `text` as a single word. Only a line break is left for the caller to print as it is.
+/// Quotes `text` as a single shell word. The result has no control characters except newlines, which the caller must print
+/// unescaped.
 pub fn word(text: &str) -> String {
     if !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "_-.:/@,+".contains(c)) {
         return text.to_owned();
@@ -22,7 +24,7 @@ pub fn word(text: &str) -> String {
     quoted + "'"
 }
 
-/// A `raftlock` command about the lock `name`, which is never mistaken for a flag.
+/// Builds a `raftlock` command line for the lock `name`, such that the name cannot be parsed as a flag.
 pub fn command(subcommand: &str, name: &str, flags: &str) -> String {
     let words = match name.starts_with('-') {
         true => ["raftlock", subcommand, flags, "--", &word(name)].map(str::to_owned),

@@ -1,5 +1,5 @@
-//! Writes to stderr in a separate thread. If the reader of stderr has closed it, or does not read while the pipe is full, then
-//! lines are lost, but no other thread waits or fails.
+//! Writes to stderr from a separate thread. If stderr is closed or its pipe stays full, messages are dropped, but no other thread
+//! blocks or fails.
 
 use std::io::{self, Write};
 use std::sync::LazyLock;
@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::time::Duration;
 
-/// Length of the queue, in texts: minutes of a node's log, some 200 KiB.
+/// The capacity of the queue, in messages: several minutes of a server's log, or about 200 KiB.
 const WAITING_MAX: usize = 1_024;
 
-/// How long the end of the process waits for room in the queue, and then again until the queue is written.
+/// How long [`flush`] waits for room in the queue, and then again for the queue to be written.
 const FLUSH_LIMIT: Duration = Duration::from_secs(1);
 
 /// How many times [`flush`] looks for room in the queue.
@@ -18,21 +18,21 @@ const FLUSH_TRIES: u32 = 100;
 
 enum StderrJob {
     Text {
-        /// How many texts were lost since the previous one, because the queue was full.
+        /// How many messages were dropped just before this message, because the queue was full.
         lost: u64,
         text: Vec<u8>,
     },
-    /// Answered when all earlier texts are written.
+    /// Acknowledged when all earlier messages are written.
     Flush(SyncSender<()>),
 }
 
-/// Texts lost since the last one that was queued.
+/// The number of messages dropped since a message was last queued.
 static LOST: AtomicU64 = AtomicU64::new(0);
 
-/// The queue of the thread, which starts with the first text, so that `run` can fork before there are threads.
+/// The writer thread's queue. The thread starts lazily, so that `run` can fork while it is still single-threaded.
 static JOBS: LazyLock<SyncSender<StderrJob>> = LazyLock::new(|| {
     let (jobs, waiting) = sync_channel(WAITING_MAX);
-    // If the thread cannot start, all texts are lost: the channel has no receiver then.
+    // If the thread cannot start, the channel has no receiver, and all messages are dropped.
     let _ = std::thread::Builder::new().name("stderr".into()).spawn(move || write_all(&waiting));
     jobs
 });
@@ -55,7 +55,7 @@ fn write_all(waiting: &Receiver<StderrJob>) {
     }
 }
 
-/// Queues each write as one text. Never waits and never fails.
+/// Queues each write as one message. Never blocks and never fails.
 pub struct Stderr;
 
 impl Write for Stderr {
@@ -72,7 +72,7 @@ impl Write for Stderr {
     }
 }
 
-/// Waits until the queue is written, at most two seconds. Call this at the end of the process.
+/// Waits at most two seconds until the queue is written. Call this before the process exits.
 pub fn flush() {
     let (done, is_done) = sync_channel(1);
     let mut job = StderrJob::Flush(done);

@@ -1,11 +1,11 @@
 //! Unary calls with failover: tries the endpoints in turn for a few seconds, until one responds.
 //!
-//! A call that got no answer may have been executed. It was certainly not executed if there was no connection, or if the server
-//! answered UNAVAILABLE with a RaftLock reason: then the next server is tried. After any other failure, such as a broken
-//! connection, the outcome is *unknown*: then the call is repeated only if a repeat has no second effect.
+//! A call that got no response may have been executed. It was certainly not executed if there was no connection, or if the server
+//! responded UNAVAILABLE with a RaftLock error reason. In that case, the next server is tried. After any other failure, such as a
+//! broken connection, the outcome is *unknown*, and the call is retried only if it is idempotent.
 //!
-//! While a call that may be repeated waits for its response, the server gets health checks. If one fails, the call is retried
-//! elsewhere. The old attempt stays open: cancelling it could give up a waiter's place, or a grant.
+//! While an idempotent call waits for its response, the server is health-checked. If a check fails, the call is retried on
+//! another server. The old attempt stays open, because canceling it could give up a waiter's queue position, or a grant.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -29,32 +29,32 @@ use crate::rpc::dial::{self, Dialled, Dials};
 /// How long servers are tried, in addition to the first DNS lookup and to the time that the call waits for a lock.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// How long one server may take to answer while there are others to ask.
+/// How long one server may take to respond, if there are other servers to try.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 
-/// No call starts with less time left than this: it could be cut off, and its outcome would be unknown.
+/// No attempt starts with less time left than this, because it could time out with an unknown outcome.
 const LAST_MOMENT: Duration = Duration::from_millis(500);
 
-/// Pause between two rounds over all endpoints. When the leader's process has died, another node leads after about this time.
+/// Pause between two rounds over all endpoints. After the leader's process dies, electing a new leader takes about this long.
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
 
-/// Most attempts that stay open after a failed health check. Only the latest ones can still matter to the leader.
+/// How many attempts stay open after their health checks failed. Only the latest attempts can still matter to the leader.
 const ABANDONED_MAX: usize = 4;
 
-/// Largest answer: a lock with a thousand holders and all their metadata.
+/// The maximum response size: enough for a lock with a thousand holders and all their metadata.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
-/// One try of a call.
+/// One attempt of a call, on one server.
 pub struct Attempt {
-    /// Calls for locks, to the server that is tried.
+    /// A client for the server's lock service.
     pub client: RaftLockClient<ServerChannel>,
-    /// Admin calls, to the same server.
+    /// A client for the server's admin service.
     pub admin: AdminClient<ServerChannel>,
-    /// Time since the first try.
+    /// Time since the first attempt.
     pub elapsed: Duration,
-    /// An earlier try may have been executed.
+    /// Whether an earlier attempt may have been executed.
     pub is_repeat: bool,
-    /// How long the answer may take.
+    /// How long the response may take.
     limit: Duration,
 }
 
@@ -70,22 +70,22 @@ impl Attempt {
 /// Why a call failed.
 #[derive(Debug)]
 pub enum NoResponse {
-    /// The server refused the request: it is invalid, or cannot be done.
+    /// The server rejected the request, because it is invalid or cannot be executed.
     Refused(Status),
-    /// No leader answered.
+    /// No leader responded.
     NoLeader {
         /// Whether the call may have been executed.
         may_be_done: bool,
         /// How long servers were tried. `None` if more time would not have helped.
         limit: Option<Duration>,
-        /// Why the last try at each endpoint failed: a line for each.
+        /// The last error of each endpoint, one per line.
         tried: String,
     },
 }
 
 impl NoResponse {
-    /// Converts this to the failure of a command. `unknown` tells the user what an unknown outcome means. A read leaves it empty: it
-    /// has no effect, so an unknown outcome is as good as none.
+    /// Converts this error to the failure of a command. `unknown` tells the user what an unknown outcome means. Reads pass an
+    /// empty string, because it does not matter whether they were executed.
     pub fn into_failure(self, unknown: &str) -> Failure {
         match self {
             NoResponse::Refused(status) => refused(&status),
@@ -142,7 +142,7 @@ pub fn failed(status: Status) -> Failure {
     }
 }
 
-/// Makes a call that may be repeated: a read, or a call whose repeat has no second effect.
+/// Makes an idempotent call, and retries it even after an unknown outcome. `wait` is how long the call may wait for a lock.
 pub async fn repeatable<A>(
     target: &Target,
     wait: Duration,
@@ -151,7 +151,7 @@ pub async fn repeatable<A>(
     Rounds { wait, ..Rounds::of(target) }.run(call).await
 }
 
-/// As [`repeatable`], but each answer may take `lasts` longer.
+/// Like [`repeatable`], for a slow operation: each attempt's time limit is extended by `lasts`.
 pub async fn lasting<A>(
     target: &Target,
     lasts: Duration,
@@ -160,7 +160,7 @@ pub async fn lasting<A>(
     Rounds { lasts, ..Rounds::of(target) }.run(call).await
 }
 
-/// Makes a call whose repeat could have a second effect. Repeats it only if it was certainly not executed.
+/// Makes a call that is not idempotent. Retries only if the call was certainly not executed.
 pub async fn once<A>(
     target: &Target,
     call: impl AsyncFn(Attempt) -> Result<Response<A>, Status>,
@@ -168,7 +168,7 @@ pub async fn once<A>(
     Rounds { is_repeatable: false, ..Rounds::of(target) }.run(call).await
 }
 
-/// Requests the status of each server behind one DNS name, once. Servers that do not answer are in the list too.
+/// Requests the status of each server behind one DNS name, without retries. The result includes servers that do not respond.
 pub async fn statuses(target: &Target, name: &str) -> Vec<(String, Result<StatusResponse, Failure>)> {
     let (mut answers, mut silent) = (BTreeMap::new(), Vec::new());
     let mut dials = Dials::new(&target.environment, &[name.to_owned()], ANSWER_LIMIT);
@@ -190,7 +190,7 @@ pub async fn statuses(target: &Target, name: &str) -> Vec<(String, Result<Status
     all
 }
 
-/// Makes a call to each server once, whether it leads or not. One DNS name may stand for several servers.
+/// Makes a call once on every server, leader or not. One DNS name may resolve to several servers.
 pub async fn each<A>(
     target: &Target,
     call: impl AsyncFn(ServerChannel) -> Result<Response<A>, Status>,
@@ -210,7 +210,7 @@ pub async fn each<A>(
     answers
 }
 
-/// The answers of those that gave one. Fails if none did, or if one refuses the call.
+/// Collects the successful responses. Fails if there are none, or if any server rejected the call.
 pub fn some_answers<A>(asked: Vec<(String, Result<A, Failure>)>) -> Result<Vec<A>, Failure> {
     let (mut answers, mut silent) = (Vec::new(), String::new());
     for (endpoint, answer) in asked {
@@ -250,7 +250,7 @@ async fn ask_status(channel: ServerChannel) -> Result<StatusResponse, Failure> {
     }
 }
 
-/// Why one try got no answer.
+/// Why one attempt failed.
 enum TryError {
     /// The server did not execute the call.
     NotDone(String),
@@ -258,20 +258,20 @@ enum TryError {
     Refused(Status),
 }
 
-/// Tries all endpoints, round after round, until the time is over.
+/// Tries all endpoints, round after round, until the time limit is reached.
 struct Rounds<'a> {
     target: &'a Target,
     /// Time for the rounds, in addition to [`PATIENCE`].
     wait: Duration,
-    /// Additional time for each answer.
+    /// Additional time for each response.
     lasts: Duration,
-    /// Whether the call is made again when it may have been executed.
+    /// Whether the call can be retried after an unknown outcome.
     is_repeatable: bool,
     /// The last failure of each endpoint. Each round looks up DNS names again, so this may contain addresses that are no longer
     /// used.
     misses: BTreeMap<String, String>,
     any_unknown: bool,
-    /// An endpoint failed in this round in a way that may pass.
+    /// Whether an endpoint failed in this round with an error that may be transient.
     may_change: bool,
     next_round: Instant,
 }
@@ -316,7 +316,7 @@ impl Rounds<'_> {
                         }
                     }
                 }
-                // Another try does not help if the server refuses the way in which this client uses TLS.
+                // A retry cannot fix a TLS mismatch between this client and the server.
                 Err(why) if why.kind() == io::ErrorKind::InvalidData => {
                     self.misses.insert(endpoint, why.to_string());
                     continue;
@@ -342,7 +342,7 @@ impl Rounds<'_> {
         Err(self.given_up(is_late.then_some(limit)))
     }
 
-    /// The next result of dialling, in this round or a later one. `None` when the time is over, or no further round can help.
+    /// The next dial result, from this round or a later round. `None` at the time limit, or if no further round can help.
     async fn next_connection(&mut self, dials: &mut Dials) -> Option<Dialled> {
         loop {
             let has_time = dials.left() >= LAST_MOMENT + self.next_round.duration_since(Instant::now());
@@ -380,7 +380,7 @@ impl Rounds<'_> {
 async fn until_unhealthy(channel: ServerChannel) {
     loop {
         sleep(PROBE_DELAY).await;
-        // A distant server gets more time than a probe of the SDK, because the caller stops waiting for its response.
+        // Allow a distant server more time than the SDK's probe does, because a failed check abandons the attempt.
         if timeout(PROBE_DELAY + PROBE_DELAY / 2, raftlock::is_serving(channel.clone())).await != Ok(true) {
             return;
         }
@@ -402,7 +402,7 @@ fn classify(status: Status) -> TryError {
     let is_ours = status.get_details_error_info().is_some();
     match status.code() {
         Code::Unavailable if is_ours => TryError::NotDone(in_words(&status)),
-        // From a server of another kind, or from a proxy that did not forward the call.
+        // The status is from some other gRPC server, or from a proxy that did not forward the call.
         Code::Unimplemented | Code::PermissionDenied | Code::Unauthenticated if !is_ours => {
             TryError::NotDone(format!("request rejected ({}); is this a RaftLock server?", in_words(&status)))
         }
@@ -413,7 +413,7 @@ fn classify(status: Status) -> TryError {
     }
 }
 
-/// The innermost cause tells most: "connection refused", not "transport error".
+/// Describes a status by its underlying cause, which is more informative: "connection refused" rather than "transport error".
 fn in_words(status: &Status) -> String {
     // This is how tonic reports a body that is not gRPC.
     if let Some((_, http_status)) = status.message().split_once(" while receiving response with status: ") {

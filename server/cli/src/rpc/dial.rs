@@ -1,8 +1,8 @@
-//! Opens connections to all addresses of all names. Tries the next address when the one before has failed, or after [`HEAD_START`].
-//! So an address that does not answer delays the others only a little.
+//! Connects to every address of every endpoint. Dials the next address when the previous attempt has failed, or after
+//! [`HEAD_START`], so an unresponsive address delays the others only briefly.
 //!
-//! A connection counts as open when the server has sent its first HTTP/2 frame. So no call goes to a server of another kind, or to
-//! a frozen one.
+//! A connection counts as open when the server has sent its first HTTP/2 frame. So no call goes to a frozen server, or to a
+//! server that speaks another protocol.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -19,17 +19,16 @@ use crate::output::print::brief;
 /// Time limit of [`connect`], after the DNS lookup. TCP, TLS and HTTP/2 take three round trips.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 
-/// A call that waits for a lock sends nothing for a long time. So the client sends HTTP/2 pings, and closes a connection that does
-/// not answer one within this time.
+/// The interval and timeout of HTTP/2 pings. They detect a dead connection while a call is silently waiting for a lock.
 const PING: Duration = Duration::from_secs(2);
 
 /// An endpoint as the user sees it, and its connection or why there is none.
 pub type Dialled = (String, io::Result<ServerChannel>);
 
-/// A name, and its addresses or why there is none.
+/// A host name, and the result of its DNS lookup.
 type LookedUp = (String, io::Result<Vec<String>>);
 
-/// A round over all names, and further rounds on request.
+/// Resolves and dials a list of names. Makes one round over all of them, and further rounds on request.
 pub struct Dials {
     environment: ClientEnvironment,
     names: Vec<String>,
@@ -38,10 +37,10 @@ pub struct Dials {
     looked_up: BTreeSet<String>,
     /// Names whose first lookup is running.
     unknown: BTreeSet<String>,
-    /// Addresses that are not tried yet. The resolver bounds their number for each name.
+    /// Addresses that have not been dialed yet. The resolver bounds their number for each name.
     waiting: VecDeque<ConnectTarget>,
     dialling: FuturesUnordered<BoxFuture<'static, Dialled>>,
-    /// The endpoints that have been dialled: when their attempt started, unless it has completed.
+    /// The endpoints that have been dialed, each with the start time of its attempt if that is still in progress.
     dialled: BTreeMap<String, Option<Instant>>,
     next_at: Instant,
     limit: Duration,
@@ -51,7 +50,7 @@ pub struct Dials {
 }
 
 impl Dials {
-    /// Connection attempts get `limit`, from when the addresses are known.
+    /// Starts the first round. `limit` is the time for connecting, and counts from when the addresses are resolved.
     pub fn new(environment: &ClientEnvironment, names: &[String], limit: Duration) -> Dials {
         let now = Instant::now();
         let mut dials = Dials {
@@ -73,7 +72,7 @@ impl Dials {
         dials
     }
 
-    /// Starts another round, without waiting for the slow lookups and connection attempts of this one.
+    /// Starts another round, without waiting for the current round's slow lookups and connection attempts.
     pub fn repeat(&mut self) {
         for name in self.names.iter().filter(|&name| self.looked_up.remove(name)).cloned() {
             let lookup = match &self.environment.resolve {
@@ -89,7 +88,7 @@ impl Dials {
         self.has_others
     }
 
-    /// What is left of the limit.
+    /// The time that remains of `limit`.
     pub fn left(&self) -> Duration {
         self.until.saturating_duration_since(Instant::now())
     }
@@ -166,7 +165,7 @@ async fn open(
     channel.unwrap_or_else(|_| Err(io::Error::other(silent)))
 }
 
-/// Connects to the first address of `name` that answers.
+/// Connects to the first address of `name` that responds.
 pub async fn connect(environment: &ClientEnvironment, name: &str) -> io::Result<ServerChannel> {
     let mut dials = Dials::new(environment, &[name.to_owned()], CONNECT_LIMIT);
     let mut why = io::Error::other("the host name resolves to no addresses");

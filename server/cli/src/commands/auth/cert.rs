@@ -22,7 +22,7 @@ const VALID: Duration = DAY.saturating_mul(365);
 /// How long the CA is valid.
 const CA_VALID: Duration = DAY.saturating_mul(3_650);
 
-/// Certificates begin this long ago, for hosts whose clocks are slow.
+/// Certificates are backdated by this much, for hosts whose clocks are behind.
 const SLOW_CLOCK: Duration = Duration::from_secs(60 * 60);
 
 const EXAMPLES: &str = "\
@@ -62,7 +62,7 @@ pub struct Args {
     client: Vec<String>,
 }
 
-/// Makes the certificates, and prints their folders.
+/// Creates the certificates, and prints their directories.
 pub fn execute(args: Args) -> Result<(), Failure> {
     check("--cluster-name", &args.cluster_name)?;
     for (flag, names) in [("--node", &args.node), ("--client", &args.client)] {
@@ -74,7 +74,8 @@ pub fn execute(args: Args) -> Result<(), Failure> {
             "{name} is listed in both --node and --client; use different names"
         )));
     }
-    // A mistyped folder or a forgotten --cluster-name makes certificates that the cluster refuses.
+    // Show the CA and the cluster name: a mistyped directory or a forgotten --cluster-name yields certificates that the cluster
+    // rejects.
     let which = if args.dir.join("ca.key").exists() { "the existing CA" } else { "a new CA" };
     let ca = Ca::open(&args.dir)?;
     print::aside(format_args!(
@@ -98,7 +99,7 @@ pub fn execute(args: Args) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Names become parts of host names and of paths.
+/// Checks that `name` is safe to use in a host name and in a path.
 fn check(flag: &str, name: &str) -> Result<(), Failure> {
     if flag != "--client" && name.contains(':') && name.parse::<std::net::Ipv6Addr>().is_err() {
         let hint = if name.starts_with('[') { "; write an IPv6 address without brackets" } else { "" };
@@ -125,7 +126,7 @@ struct Ca {
 }
 
 impl Ca {
-    /// Reads the CA in `folder`, or makes one.
+    /// Reads the CA in `folder`, or creates a new CA there.
     fn open(folder: &Path) -> Result<Ca, Failure> {
         let (ca_crt, ca_key) = (folder.join("ca.crt"), folder.join("ca.key"));
         let read = |path: &Path| {
@@ -137,7 +138,7 @@ impl Ca {
             let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
             write(&ca_key, &key.serialize_pem(), 0o600)?;
         }
-        // The text of a key's error may quote the key.
+        // Discard the parser's error, which may quote the private key.
         let unreadable =
             |_| Failure::Other(format!("{} is not a key created by `raftlock cert`", ca_key.display()));
         let key = KeyPair::from_pem(&read(&ca_key)?).map_err(unreadable)?;
@@ -148,10 +149,10 @@ impl Ca {
         Ok(Ca { certificates: read(&ca_crt)?, issuer: Issuer::new(Ca::params(&key), key) })
     }
 
-    /// The name depends only on the key, so that new certificates name the CA as its `ca.crt` does. Two CAs have two names: TLS finds
-    /// the CA of a certificate by its name.
+    /// The parameters of the CA certificate. The subject is derived from the key, so that later runs use the same issuer name as
+    /// `ca.crt`. Different CAs need different subjects, because TLS looks up a certificate's CA by name.
     fn params(key: &KeyPair) -> CertificateParams {
-        // An uncompressed point of the curve: after the first byte comes its x coordinate.
+        // The public key is an uncompressed curve point, whose x coordinate starts at the second byte.
         let id: String = key.public_key_raw()[1..5].iter().map(|byte| format!("{byte:02x}")).collect();
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
@@ -162,7 +163,7 @@ impl Ca {
         params
     }
 
-    /// Makes the folder `name` for --tls.
+    /// Issues a certificate, and writes it to the subdirectory `name` in the layout that --tls expects.
     fn certify(
         &self,
         folder: &Path,
@@ -196,10 +197,10 @@ fn valid_for(params: &mut CertificateParams, time: Duration) {
     (params.not_before, params.not_after) = (now - SLOW_CLOCK, now + time);
 }
 
-/// Replaces a file at once, so that nobody reads half of it.
+/// Replaces a file atomically, so that no reader sees a partial file.
 fn write(path: &Path, content: &str, mode: u32) -> Result<(), Failure> {
     let new = path.with_extension("new");
-    let _ = mode; // on Windows, a file has the rights of its folder
+    let _ = mode; // Unused on Windows, where a file inherits its directory's permissions.
     let written = || -> io::Result<()> {
         let _ = std::fs::remove_file(&new);
         let mut options = std::fs::File::options();

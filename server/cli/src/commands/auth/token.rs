@@ -24,7 +24,7 @@ pub struct Args {
     name: String,
 }
 
-/// Prints a new token.
+/// Prints a new auth token and its entry for the ACL file.
 pub fn execute(args: &Args) -> Result<(), Failure> {
     let (token, entry) = new_token();
     print::aside(format_args!("[{}]\ntokens = [\"{entry}\"]", args.name));

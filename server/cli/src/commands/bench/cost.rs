@@ -12,26 +12,26 @@ use crate::rpc::calls;
 #[derive(Debug)]
 pub struct CostReading {
     statuses: Vec<StatusResponse>,
-    /// Processor time of the nodes in seconds, if they run on this machine and `/proc` shows it.
+    /// CPU time of the servers in seconds, if they run on this machine and `/proc` is available.
     server_cpu: Option<f64>,
     client_cpu: f64,
 }
 
-/// The difference of two readings. `None`: not known here.
+/// The difference between two readings. A field is `None` if it could not be measured.
 #[derive(Debug, Default, Serialize)]
 pub struct Cost {
-    /// Bytes in the write-ahead log of each node, per command.
+    /// Bytes written to each server's write-ahead log, per command.
     pub wal_bytes_per_op: Option<f64>,
-    /// Commands in a batch.
+    /// The average number of commands in a batch.
     pub ops_per_batch: Option<f64>,
-    /// Processor time of all nodes together, in seconds.
+    /// Total CPU time of all servers, in seconds.
     pub cpu_s_server: Option<f64>,
     pub cpu_s_client: f64,
     pub elections: u64,
 }
 
 impl CostReading {
-    /// Reads the counters of the nodes, and the processor time of these processes.
+    /// Reads the servers' counters, and the CPU time of the processes in `pids`.
     pub async fn take(target: &Target, pids: &[u32]) -> CostReading {
         let statuses = target.endpoints.iter().map(|address| calls::status(target, address));
         let statuses = join_all(statuses).await;
@@ -43,7 +43,7 @@ impl CostReading {
         }
     }
 
-    /// What happened since `before`.
+    /// The cost incurred since `before`.
     pub fn since(&self, before: &CostReading) -> Cost {
         let sum = |of: &dyn Fn(&StatusResponse) -> u64| {
             let all = |reading: &CostReading| reading.statuses.iter().map(of).sum::<u64>();
@@ -54,7 +54,7 @@ impl CostReading {
         let wal = sum(&|s| work(s).wal_bytes) / self.statuses.len().max(1) as f64;
         let term =
             |reading: &CostReading| reading.statuses.iter().map(|status| status.term).max().unwrap_or(0);
-        // The counters of a restarted node start again at zero.
+        // The readings are comparable only if no server has restarted, which resets its counters.
         let is_whole = self.statuses.len() == before.statuses.len()
             && self
                 .statuses

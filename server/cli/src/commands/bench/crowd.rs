@@ -1,4 +1,5 @@
-//! Thousands of sessions on few streams, without the SDK: it has only one session for each TTL, and the cluster is measured here.
+//! Opens thousands of sessions on a few streams, to put load on the cluster. Bypasses the SDK, which has only one session per
+//! TTL.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,25 +21,25 @@ use crate::args::target::Target;
 use crate::output::failure::Failure;
 use crate::rpc::calls;
 
-/// Sessions of one stream.
+/// The number of sessions on each stream.
 pub const STREAM_SESSIONS: usize = 1_000;
 
-/// Connections that are opened at the same time: fewer than the backlog of a listening socket.
+/// How many connections are opened concurrently: fewer than the backlog of a listening socket.
 const DIALLED_MAX: usize = 100;
 
-/// Operations in a message: far below the server's limit.
+/// The maximum number of operations per message, far below the server's limit.
 const MESSAGE_OPS: usize = 500;
 
-/// Most unanswered operations of a stream.
+/// The maximum number of in-flight operations on one stream.
 const UNANSWERED_MAX: usize = 4_000;
 
-/// Most unanswered operations of all streams together: half of the leader's limit for commands that wait to be proposed.
+/// The maximum number of in-flight operations on all streams together: half the capacity of the leader's proposal queue.
 const CROWD_UNANSWERED_MAX: usize = 32_768;
 
-/// How long an answer may take before the run fails.
+/// How long a response may take before the run fails.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// All streams.
+/// The session streams of one benchmark run.
 pub struct RawSessions {
     pub streams: Vec<CrowdStream>,
 }
@@ -48,7 +49,7 @@ pub struct CrowdStream {
     send: mpsc::Sender<SessionRequest>,
     receive: Streaming<SessionResponse>,
     pub sessions: Vec<u64>,
-    /// Most unanswered operations of this stream.
+    /// The maximum number of in-flight operations on this stream.
     unanswered_max: usize,
     number: u64,
     /// The last ticket that was used in each session.
@@ -56,7 +57,7 @@ pub struct CrowdStream {
 }
 
 impl RawSessions {
-    /// Opens `sessions` sessions, [`STREAM_SESSIONS`] on each stream. The streams are spread over the nodes.
+    /// Opens `sessions` sessions, [`STREAM_SESSIONS`] on each stream. The streams are spread over the servers.
     pub async fn open(bench: &Bench, sessions: usize, ttl: Duration) -> Result<RawSessions, Failure> {
         let streams = sessions.div_ceil(STREAM_SESSIONS);
         let opening = (0..streams).map(|at| {
@@ -67,7 +68,7 @@ impl RawSessions {
         Ok(RawSessions { streams: try_join_all(opening).await? })
     }
 
-    /// Opens `connections` connections to one node, each with its own stream and session.
+    /// Opens `connections` connections to one server, each with its own stream and session.
     pub async fn connect(
         target: &Target,
         address: &str,
@@ -128,7 +129,7 @@ impl CrowdStream {
         Ok(stream)
     }
 
-    /// Sends operations, and waits until all are answered. `counts` returns whether an event is such an answer.
+    /// Sends the operations, and waits until each has its response. `counts` returns whether an event is such a response.
     async fn ask(&mut self, ops: Vec<Op>, mut counts: impl FnMut(Event) -> bool) -> Result<(), Failure> {
         let (mut ops, mut unanswered) = (ops.into_iter().peekable(), 0);
         while ops.peek().is_some() || unanswered > 0 {
@@ -151,7 +152,7 @@ impl CrowdStream {
         sent.map_err(|_| Failure::Other("a session stream closed unexpectedly".to_owned()))
     }
 
-    /// The next message. An `Error`, `Lost` or `Moved` event ends the run.
+    /// Receives the events of the next message. An `Error`, `Lost` or `Moved` event fails the run.
     async fn hear(&mut self) -> Result<Vec<Event>, Failure> {
         let heard = tokio::time::timeout(PATIENCE, self.receive.message()).await;
         let heard = heard
@@ -189,7 +190,8 @@ impl CrowdStream {
         Ok(())
     }
 
-    /// Acquires locks, in turn for each session of the stream. `waits`: others hold the locks, and the requests are queued.
+    /// Acquires the locks, assigning them round-robin to the stream's sessions. If `waits` is true, another client holds the
+    /// locks, and it is enough that the requests are queued.
     pub async fn acquire(&mut self, names: Vec<String>, waits: bool) -> Result<(), Failure> {
         let mut ops = Vec::with_capacity(names.len());
         for (at, name) in names.into_iter().enumerate() {
@@ -200,7 +202,7 @@ impl CrowdStream {
                 ticket: self.ticket,
                 names: vec![name],
                 wait: waits.then_some(acquire::Wait::WaitForever(true)),
-                // At most this many operations are unanswered, so all tickets below this one have their answer.
+                // At most `UNANSWERED_MAX` operations are in flight, so all older tickets have their responses.
                 acked: self.ticket.saturating_sub(UNANSWERED_MAX as u64).max(1),
                 ..Acquire::default()
             }));

@@ -16,7 +16,7 @@ use crate::commands::cluster::members;
 use crate::output::failure::Failure;
 use crate::output::print;
 
-/// Time between two changes of leader: longer than the time without a grant, so that the load is steady again.
+/// Time between two leader changes. Longer than a failover, so that the load is steady again.
 const SETTLE: Duration = Duration::from_secs(3);
 
 /// The time of the last grant, and the longest time between two grants since [`Gaps::take_longest`] was called.
@@ -40,7 +40,7 @@ impl Gaps {
         self.grants.set(self.grants.get() + 1);
     }
 
-    /// The longest time without a grant since the last call, also if it has not ended yet.
+    /// The longest gap between grants since the last call, including a gap that is still ongoing.
     fn take_longest(&self) -> Duration {
         self.longest.take().max(self.clock.monotonic() - self.last.get())
     }
@@ -101,7 +101,7 @@ async fn change_leader(bench: &mut Bench, args: &Args) -> Result<(), Failure> {
         (Some(local), Workload::Failover) => {
             let leader = local.leader().await?;
             local.kill(leader).await?;
-            // Restart the node, as an init system would.
+            // Restart the server, as an init system would.
             tokio::time::sleep(SETTLE / 2).await;
             local.begin(leader)
         }

@@ -10,11 +10,11 @@ use super::cost::Cost;
 use crate::output::failure::Failure;
 use crate::output::print;
 
-/// One measurement. Times are in microseconds. `None`: not known here.
+/// The results of one run. Latencies are in microseconds. A field is `None` if it could not be measured.
 #[derive(Debug, Default, Serialize)]
 pub struct Measurement {
     pub workload: String,
-    /// Clients at the same time.
+    /// The number of concurrent clients.
     pub clients: usize,
     pub nodes: usize,
     pub api: String,
@@ -25,18 +25,18 @@ pub struct Measurement {
     pub p99_us: u64,
     pub p999_us: u64,
     pub max_us: u64,
-    /// Median time of a 4 KiB write and flush on the disk of the data, with one writer and with three.
+    /// Median latency of a 4 KiB write and fsync on the servers' disk, with one writer and with three.
     pub flush_us: Option<u64>,
     pub flush3_us: Option<u64>,
     #[serde(flatten)]
     pub cost: Cost,
-    /// Figures that only this workload has.
+    /// Metrics that are specific to the workload.
     #[serde(flatten)]
     pub more: BTreeMap<&'static str, f64>,
 }
 
 impl Measurement {
-    /// With the percentiles of `times`.
+    /// Fills in the latency percentiles from `times`.
     pub fn timed(self, times: &Histogram<u64>) -> Measurement {
         Measurement {
             p50_us: times.value_at_quantile(0.5),
@@ -48,22 +48,22 @@ impl Measurement {
     }
 }
 
-/// A histogram with three digits, from 1 µs to 100 s.
+/// A histogram with three significant digits, from 1 µs to 100 s.
 pub fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, 100_000_000, 3).expect("these bounds are sound")
 }
 
-/// Microseconds, as a histogram takes them.
+/// Converts a duration to microseconds, the unit of the histograms.
 pub fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// One JSON object a line.
+/// Prints one JSON object per line.
 pub fn print_json(rows: &[Measurement]) -> Result<(), Failure> {
     rows.iter().try_for_each(|row| print::line(serde_json::to_string(row).expect("numbers and names")))
 }
 
-/// A table, a column for each figure.
+/// Prints a table with one row per run.
 pub fn print_table(rows: &[Measurement]) -> Result<(), Failure> {
     print::table(
         [
@@ -134,7 +134,7 @@ mod tests {
 
     use super::*;
 
-    /// What every line of JSON has.
+    /// The fields that every JSON line must have.
     const FIELDS: [&str; 18] = [
         "workload",
         "clients",

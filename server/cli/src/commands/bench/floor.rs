@@ -11,15 +11,15 @@ use raftlock_server::clock::SystemClock;
 
 use super::figures::histogram;
 
-/// Size of the file that is overwritten from start to end, again and again, as a write-ahead log is.
+/// The size of the test file, which is overwritten cyclically like a write-ahead log.
 const FILE_BYTES: usize = 4 << 20;
 
 const PAGE: usize = 4096;
 
-/// Number of writers that stand for three nodes on one disk.
+/// The number of writers that simulates three servers on one disk.
 pub const WRITERS: usize = 3;
 
-/// Writes in `writers` threads for at least `time`, each to its own file in `folder`. Returns the times of all writes, in
+/// Writes in `writers` threads for at least `time`, each to its own file in `folder`. Returns the latencies of all writes, in
 /// microseconds.
 pub fn flushes(folder: &Path, writers: usize, time: Duration) -> io::Result<Histogram<u64>> {
     let mut all = histogram();

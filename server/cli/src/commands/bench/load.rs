@@ -1,5 +1,5 @@
-//! Load loops. Closed: each client starts an operation when its last one is answered. Open: operations start at a fixed rate,
-//! whether or not earlier ones are answered.
+//! Load generators. In a closed loop, each client starts an operation when its previous operation completes. In an open loop,
+//! operations start at a fixed rate, whether or not earlier operations have completed.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,16 +15,16 @@ use tokio::task::JoinSet;
 use super::figures::{histogram, micros};
 use crate::output::failure::Failure;
 
-/// Most unanswered calls of an open loop. With more, the rate is above what the cluster can do.
+/// The maximum number of in-flight calls in an open loop. Reaching it means that the cluster cannot sustain the rate.
 pub const WAITING_MAX: usize = 100_000;
 
-/// The times of `ops` operations.
+/// The latencies and the total duration of `ops` operations.
 #[derive(Debug)]
 pub struct Measured {
     pub times: Histogram<u64>,
     pub ops: u64,
     pub took: Duration,
-    /// Figures that only this workload has.
+    /// Metrics that are specific to the workload.
     pub more: BTreeMap<&'static str, f64>,
 }
 
@@ -33,14 +33,14 @@ impl Measured {
         Measured { times, ops, took, more: BTreeMap::new() }
     }
 
-    /// Adds a figure to `more`.
+    /// Adds a metric to `more`.
     pub fn with(mut self, what: &'static str, figure: f64) -> Measured {
         self.more.insert(what, figure);
         self
     }
 }
 
-/// A closed loop of `clients` clients, as long as `goes_on` returns true for the elapsed time. `op` gets the number of its client.
+/// Runs a closed loop of `clients` clients while `goes_on` returns true for the elapsed time. `op` gets its client's number.
 pub async fn closed<F, Fut>(
     clock: &Arc<dyn Clock>,
     clients: usize,
@@ -79,7 +79,7 @@ where
     Ok(Measured::new(times, ops, clock.monotonic() - began))
 }
 
-/// An open loop of `per_second` operations for `time`. Times count from when each operation was due.
+/// Runs an open loop of `per_second` operations per second for `time`. Latency counts from each operation's scheduled start.
 pub async fn open<F, Fut>(
     clock: &Arc<dyn Clock>,
     per_second: f64,

@@ -16,23 +16,23 @@ use crate::os::scratch::{Folder, free_ports};
 use crate::output::failure::Failure;
 use crate::rpc::calls;
 
-/// How long nodes may take to start and elect a leader, on a busy machine. They may have ten million locks to load.
+/// How long the servers may take to start and elect a leader, on a busy machine. They may have ten million locks to load.
 const READY_LIMIT: Duration = Duration::from_secs(120);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long a node may take to stop.
+/// How long a server may take to shut down.
 const STOP_LIMIT: Duration = Duration::from_secs(10);
 
-/// A cluster on this machine. Dropping it kills its nodes and deletes their data.
+/// A cluster on this machine. Dropping it kills its servers and deletes their data.
 #[derive(Debug)]
 pub struct SpawnedCluster {
-    /// For its clients.
+    /// The connection settings for clients of this cluster.
     pub target: Target,
     nodes: Vec<SpawnedNode>,
-    // Dropped after the nodes, because they write into it.
+    // Declared after the servers, so that they are killed before their data is deleted.
     folder: Folder,
-    /// Keeps the ports reserved, so that a killed node can use them again.
+    /// Keeps the ports reserved, so that a killed server can use them again.
     _ports: FreePorts,
 }
 
@@ -46,7 +46,7 @@ struct SpawnedNode {
 }
 
 impl SpawnedCluster {
-    /// Starts `count` nodes with the flags in `settings` and the TLS folder of `target`, and waits until they are ready.
+    /// Starts `count` servers with the flags in `settings` and the certificate directory of `target`. Waits until they are ready.
     pub async fn start(
         count: usize,
         settings: &[String],
@@ -85,13 +85,13 @@ impl SpawnedCluster {
             local.begin(at)?;
         }
         local.ready().await?;
-        // Remove the memory limit, so that ten million locks are not refused.
+        // Remove the memory limit, so that ten million locks fit.
         let limit = SetLimit { name: "table_bytes_max".to_owned(), value: u64::MAX };
         members::ask_for(Change::Limit(limit), false, &local.target).await?;
         Ok(local)
     }
 
-    /// Starts a node that is down.
+    /// Starts a server that is down.
     pub fn begin(&mut self, at: usize) -> Result<(), Failure> {
         let node = &mut self.nodes[at];
         let failed = |error: std::io::Error| Failure::Other(format!("{}: {error}", node.name));
@@ -99,14 +99,14 @@ impl SpawnedCluster {
         let log = std::fs::File::options().create(true).append(true).open(&node.log).map_err(failed)?;
         let mut command = Command::new(program);
         command.args(&node.arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-        // Environment variables for the bench are not meant for its nodes.
+        // The servers must not inherit the variables that configure the benchmark.
         for (name, _) in std::env::vars_os() {
             let name = name.to_string_lossy().into_owned();
             if name.starts_with("RAFTLOCK_") || ["NODE_ID", "CLUSTER_NODES"].contains(&name.as_str()) {
                 command.env_remove(name);
             }
         }
-        // The nodes end with the bench, even if it is killed.
+        // The servers must exit with this process, even if it is killed.
         let parent = std::process::id();
         // SAFETY: `kill_with_parent` makes system calls that are safe after a fork, and allocates nothing.
         unsafe { command.pre_exec(move || kill_with_parent(parent)) };
@@ -114,7 +114,7 @@ impl SpawnedCluster {
         Ok(())
     }
 
-    /// Waits until every running node is ready.
+    /// Waits until every running server is ready.
     pub async fn ready(&mut self) -> Result<(), Failure> {
         for at in 0..self.nodes.len() {
             let waiting = async {
@@ -142,22 +142,22 @@ impl SpawnedCluster {
         Ok(())
     }
 
-    /// The folder with the data.
+    /// The directory that contains the servers' data and logs.
     pub fn folder(&self) -> &std::path::Path {
         self.folder.path()
     }
 
-    /// The process ids of the running nodes.
+    /// The process IDs of the running servers.
     pub fn pids(&self) -> Vec<u32> {
         self.nodes.iter().filter_map(|node| node.child.as_ref()?.id()).collect()
     }
 
-    /// The process id of one node, if it runs.
+    /// The process ID of one server, if it is running.
     pub fn pid(&self, at: usize) -> Option<u32> {
         self.nodes[at].child.as_ref()?.id()
     }
 
-    /// Waits until a node reports that it is the leader, and returns its position.
+    /// Waits until a server reports that it is the leader, and returns its index.
     pub async fn leader(&self) -> Result<usize, Failure> {
         let looking = async {
             loop {
@@ -173,14 +173,14 @@ impl SpawnedCluster {
         found.map_err(|_| Failure::NoLeader("timed out waiting for the servers to elect a leader".to_owned()))
     }
 
-    /// `kill -9`.
+    /// Kills a server with SIGKILL.
     pub async fn kill(&mut self, at: usize) -> Result<(), Failure> {
         let node = &mut self.nodes[at];
         let Some(mut child) = node.child.take() else { return Ok(()) };
         child.kill().await.map_err(|error| Failure::Other(format!("{}: {error}", node.name)))
     }
 
-    /// Stops all nodes with SIGTERM.
+    /// Stops all servers with SIGTERM.
     pub async fn stop(mut self) -> Result<(), Failure> {
         for node in &mut self.nodes {
             let Some(mut child) = node.child.take() else { continue };
@@ -199,7 +199,7 @@ impl SpawnedCluster {
     }
 }
 
-/// Whether the node reports that it is the leader.
+/// Whether the server reports that it is the leader.
 pub fn leads(status: &StatusResponse) -> bool {
     status.node.as_ref().is_some_and(|node| node.role == "leader")
 }

@@ -40,10 +40,10 @@ use crate::os::signals::Signals;
 use crate::output::failure::Failure;
 use crate::output::logging::{self, LogFormat};
 
-/// How long the disk is measured before each run: thousands of flushes on a fast disk, tens on a slow one.
+/// How long the disk is measured before each run: enough for thousands of fsyncs on a fast disk, and dozens on a slow disk.
 const FLOOR_TIME: Duration = Duration::from_millis(500);
 
-/// Most clients at once. With more, this process would measure itself.
+/// The maximum number of concurrent clients. With more, this process would be the bottleneck.
 const AT_ONCE_MAX: u32 = 100_000;
 
 /// Time between two updates of the progress bar.
@@ -162,7 +162,7 @@ impl Workload {
     }
 }
 
-/// What a user writes for this value.
+/// The spelling of `value` on the command line.
 fn name(value: impl ValueEnum) -> String {
     value.to_possible_value().expect("none is hidden").get_name().to_owned()
 }
@@ -170,7 +170,7 @@ fn name(value: impl ValueEnum) -> String {
 /// Runs the workload once for each number of clients, and prints the results.
 pub fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), Failure> {
     logging::start("error", LogFormat::Text)?;
-    // A wrong address is reported only where it is needed.
+    // An invalid endpoint is reported later, and only if the workload needs the endpoints.
     let are_named = target.as_ref().map_or(true, |target| target.is_named);
     let nodes = args.local.unwrap_or(if are_named { 0 } else { 3 });
     check(&args, nodes)?;
@@ -236,7 +236,7 @@ async fn measure(
     let mut bench = match nodes {
         0 => Bench::of(target, None),
         nodes => {
-            // Snapshots are small, so that one is nearly always being taken.
+            // Lower the snapshot threshold, so that a snapshot is nearly always in progress.
             let snapshots =
                 (args.workload == Workload::Snapshot).then(|| "--snapshot-log-bytes=4MiB".to_owned());
             let settings = args.settings.iter().map(|file| format!("--config={}", file.display()));
@@ -322,7 +322,7 @@ impl Bench {
         Ok(row(args, clients, self.addresses.len(), measured, cost, flush))
     }
 
-    /// Resident memory of the node that has most, if it is known.
+    /// The highest resident memory of any server, if it is known.
     fn rss(&self) -> Option<u64> {
         let pids = self.local.as_ref()?.pids();
         pids.into_iter().filter_map(|pid| Some(usage_of(pid)?.memory_bytes)).max()
@@ -360,7 +360,7 @@ fn row(
     row.timed(&times)
 }
 
-/// A progress bar on stderr, which indicatif shows only on a terminal. It moves by itself and ends when dropped.
+/// A progress bar on stderr, which indicatif shows only on a terminal. It advances automatically and is cleared on drop.
 struct Progress(ProgressBar);
 
 impl Progress {
@@ -368,7 +368,7 @@ impl Progress {
         let bar =
             Progress::new(title, "{msg} [{bar:40}] {elapsed}", ProgressBar::new(time.as_millis() as u64));
         let moved = bar.0.clone();
-        // A thread, so that the loop under measurement is not woken for it.
+        // Update the bar from a separate thread, so that it does not wake the event loop that is being measured.
         std::thread::spawn(move || {
             while !moved.is_finished() {
                 moved.set_position(moved.elapsed().as_millis() as u64);

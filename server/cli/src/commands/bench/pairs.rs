@@ -1,5 +1,5 @@
-//! Workloads that acquire a lock, release it and wait for the answer: each client its own lock, all clients the same lock, or all
-//! together a shared lock. `mixed` mostly renews, as real clients do.
+//! Workloads in which each client acquires a lock, releases it and waits for the response. The clients use separate locks
+//! (`pairs`), one exclusive lock (`hot`) or one shared lock (`shared`). `mixed` mostly renews, as real clients do.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -17,10 +17,10 @@ use crate::args::target::Target;
 use crate::output::failure::Failure;
 use crate::rpc::calls;
 
-/// Long, so that renewals hardly count in the measurement.
+/// The TTL is long, so that renewals barely affect the measurement.
 const TTL: Duration = Duration::from_secs(30);
 
-/// Number of locks in an open loop: as many as there may be unanswered calls, so that no call waits for another.
+/// The number of locks in an open loop. Equals the limit on in-flight calls, so that no two calls contend for a lock.
 const LOCKS: usize = load::WAITING_MAX;
 
 /// Runs the workload for `time`.
@@ -40,7 +40,7 @@ pub async fn connect(target: &Target) -> Result<Client, Failure> {
     Ok(builder.connect().await?)
 }
 
-/// Runs `pairs` beside another workload.
+/// Runs `pairs` as background load for another workload.
 pub async fn beside(bench: &Bench, clients: usize, time: Duration) -> Result<Measured, Failure> {
     session(bench, None, clients, time).await
 }
@@ -64,8 +64,8 @@ pub async fn private(client: Client, number: usize) -> Result<(), Failure> {
     Ok(guard.release().await?)
 }
 
-/// The mix of operations of Chubby's clients (OSDI 2006, section 4.1): of a hundred, 93 renew a lease, six ask who holds a lock,
-/// and one releases and acquires.
+/// Mimics Chubby's traffic (OSDI 2006, section 4.1): 93% of the operations renew a lease, 6% read a lock, and 1% release and
+/// reacquire a lock.
 async fn mixed(bench: &Bench, clients: usize, time: Duration) -> Result<Measured, Failure> {
     let client = connect(&bench.target).await?;
     let name = |number: usize| format!("bench-{number}");
@@ -75,7 +75,7 @@ async fn mixed(bench: &Bench, clients: usize, time: Duration) -> Result<Measured
     };
     let acquiring = (0..clients).map(|number| acquire(client.clone(), number));
     let holders = try_join_all(acquiring).await?.into_iter().enumerate();
-    // Each client starts at another point of the mix.
+    // Each client starts at a different point in the cycle of 100 operations.
     let holders = holders.map(|(number, guard)| MixedClient { turn: number, guard: Some(guard) });
     let holders: Rc<RefCell<Vec<MixedClient>>> = Rc::new(RefCell::new(holders.collect()));
     let (worker, kept) = (client.clone(), holders.clone());
@@ -177,7 +177,7 @@ where
     }
 }
 
-/// All clients want the same lock. Times are from the call that releases it until the next holder has the grant.
+/// All clients contend for one lock. Latency is measured from the start of a release until the next holder has its grant.
 async fn hot(bench: &Bench, clients: usize, time: Duration) -> Result<Measured, Failure> {
     let client = connect(&bench.target).await?;
     let (worker, clock) = (client.clone(), bench.clock.clone());

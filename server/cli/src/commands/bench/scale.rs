@@ -1,4 +1,5 @@
-//! Workloads with many sessions, connections, held locks or waiters: their memory, their renewals, their end.
+//! Workloads with many sessions, connections, held locks or waiters. They measure memory use, renewals, expiry, restarts and
+//! snapshots.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -17,22 +18,21 @@ use crate::rpc::calls;
 /// TTL of sessions that are renewed or expire.
 const TTL: Duration = Duration::from_secs(10);
 
-/// Longer than a usual run: locks stay held without renewals.
+/// A TTL that outlasts a typical run, so that locks stay held without renewals.
 const LONG_TTL: Duration = Duration::from_secs(3_600);
 
-/// Number of other clients that acquire and release locks meanwhile.
+/// The number of background clients that acquire and release locks during a workload.
 const BESIDE: usize = 64;
 
 /// How long the cluster may take to free expired sessions.
 const FREED_LIMIT: Duration = Duration::from_secs(120);
 
-/// How long it may take until the leader has purged the log entries that a stopped node lacks, and this node has loaded a snapshot
-/// instead.
+/// The time limit for the leader to purge the log entries that a stopped server lacks, and for that server to install a snapshot.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(300);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Most locks of a session. With more, the renewal and the end of single sessions would be measured.
+/// The maximum number of locks per session. With more, renewing or closing a single session would dominate the measurement.
 const SESSION_LOCKS: usize = 1_000;
 
 /// Runs the workload with `count` sessions, connections, locks or waiters.
@@ -50,8 +50,8 @@ pub async fn run(bench: &mut Bench, args: &Args, count: usize, time: Duration) -
     }
 }
 
-/// Renews all sessions every third of their TTL: for `time` alone, then for `time` beside other clients. Times are from when the
-/// renewal of a stream's sessions was due to its last answer, without other clients.
+/// Renews all sessions every third of their TTL: first for `time` on an idle cluster, then for `time` with background clients.
+/// Latency is measured in the first phase, from when a stream's renewal was due until its last response.
 async fn renew(bench: &Bench, count: usize, time: Duration) -> Result<Measured, Failure> {
     let mut crowd = RawSessions::open(bench, count, TTL).await?;
     let leader = match &bench.local {
@@ -81,7 +81,7 @@ async fn renewed(
         let clock = clock.clone();
         async move {
             let mut times = Vec::new();
-            // The streams renew at different moments.
+            // Stagger the renewals of the streams.
             let mut due = began + TTL / 3 * at as u32 / (count.div_ceil(STREAM_SESSIONS) as u32);
             while due < began + time {
                 tokio::time::sleep(due.saturating_sub(clock.monotonic())).await;
@@ -100,7 +100,7 @@ async fn renewed(
     Ok(Measured::new(times, ops, bench.clock.monotonic() - began))
 }
 
-/// Each session holds a lock, and all expire at the same time while other clients work. Times are those of the other clients.
+/// Lets many sessions, each holding a lock, expire simultaneously. Latency is measured on the background clients.
 async fn expire(bench: &Bench, count: usize) -> Result<Measured, Failure> {
     let mut crowd = RawSessions::open(bench, count, TTL).await?;
     let holding = crowd.streams.iter_mut().enumerate().map(|(at, stream)| {
@@ -164,7 +164,7 @@ async fn waiters(bench: &Bench, count: usize, time: Duration) -> Result<Measured
     weighed(bench, before, count, "rss_bytes_per_waiter", time).await
 }
 
-/// Kills all nodes while `count` locks are held. Measures the time from their start until the cluster grants a lock.
+/// Kills all servers while `count` locks are held. Measures the time from their restart until the cluster grants a lock.
 async fn restart(bench: &mut Bench, count: usize) -> Result<Measured, Failure> {
     let began = bench.clock.monotonic();
     let crowd = hold(bench, count).await?;
@@ -183,7 +183,7 @@ async fn restart(bench: &mut Bench, count: usize) -> Result<Measured, Failure> {
     client.lock("bench-after").await?.release().await?;
     let serving = bench.clock.monotonic() - started;
     client.close().await;
-    // Ask the leader, because followers may still apply entries.
+    // Ask the leader, because followers may still be applying entries.
     let leader = bench.local.as_ref().expect("as above").leader().await?;
     let status = calls::status(&bench.target, &bench.addresses[leader]).await?;
     if (status.locks as usize) < count {
@@ -194,8 +194,8 @@ async fn restart(bench: &mut Bench, count: usize) -> Result<Measured, Failure> {
     Ok(Measured::new(times, count as u64, bench.clock.monotonic() - began))
 }
 
-/// Other clients work while the nodes take snapshots of `count` held locks, and while a node that was stopped loads one, because
-/// the log entries that it lacks are purged. Runs for at least `time`, and until that node has caught up.
+/// Measures background clients while the servers take snapshots of `count` held locks. One server is down until the log entries
+/// that it lacks are purged, so it must install a snapshot. Runs for at least `time`, and until that server has caught up.
 async fn snapshot(bench: &mut Bench, count: usize, time: Duration) -> Result<Measured, Failure> {
     let _crowd = hold(bench, count).await?;
     let local = bench.local.as_mut().expect("it was checked");
@@ -243,12 +243,12 @@ async fn snapshot(bench: &mut Bench, count: usize, time: Duration) -> Result<Mea
 /// Acquires `count` locks, a thousand in each session.
 async fn hold(bench: &Bench, count: usize) -> Result<RawSessions, Failure> {
     let mut crowd = RawSessions::open(bench, count.div_ceil(SESSION_LOCKS), LONG_TTL).await?;
-    // Names of 16 bytes.
+    // Each lock name has 16 bytes.
     spread(&mut crowd, count, false, |at, number| format!("held{at:04}{number:08}")).await?;
     Ok(crowd)
 }
 
-/// Acquires `count` locks, equally many on each stream. `name` gets the number of the stream and of the lock on it.
+/// Acquires `count` locks, spread evenly over the streams. `name` gets the index of the stream and of the lock on that stream.
 async fn spread(
     crowd: &mut RawSessions,
     count: usize,
@@ -263,7 +263,8 @@ async fn spread(
     Ok(())
 }
 
-/// Measures the memory that each of `count` takes on the largest node, and the times of other clients meanwhile.
+/// Measures the memory growth since `before`, divided by `count`, on the server that uses the most memory. Then measures the
+/// latency of background clients.
 async fn weighed(
     bench: &Bench,
     before: Option<u64>,

@@ -96,7 +96,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
 }
 
-/// Why nobody gets a new lock, if the server says so that leads.
+/// Why the cluster is rejecting new locks, if `status` is from the leader and gives a reason.
 fn no_new_locks(status: &StatusResponse) -> Option<&str> {
     let leads = status.node.as_ref().is_some_and(|node| node.role == "leader");
     let gives_way = !status.ready && !status.other_cluster.is_empty();

@@ -54,7 +54,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     print::table(["LIMIT", "VALUE"], limits.into_iter().map(|(name, value)| [name, value.to_string()]))
 }
 
-/// A bare number is in the unit of the limit: for times, milliseconds.
+/// Parses the value of the limit `name`. A bare number is in the limit's own unit, which is milliseconds for durations.
 fn read(name: &str, value: &str) -> Result<u64, String> {
     match bytes(value) {
         Ok(value) => Ok(value),

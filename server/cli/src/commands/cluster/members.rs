@@ -94,7 +94,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
 }
 
-/// Requests a change of the cluster, and prints the answer.
+/// Requests a cluster change, reports progress while waiting, and prints the response.
 pub async fn change(change: Change, force: bool, target: &Target) -> Result<(), Failure> {
     let report = async {
         tokio::time::sleep(PROGRESS_AFTER).await;
@@ -127,8 +127,7 @@ fn awaited(change: &Change, view: &StatusResponse) -> String {
     }
 }
 
-/// Requests a change of the cluster from any server, which passes it on to the leader. May repeat the request: a change that was
-/// made already is not made again.
+/// Sends a cluster change to any server, which forwards it to the leader. Retries are safe, because changes are idempotent.
 pub async fn ask_for(change: Change, force: bool, target: &Target) -> Result<String, Failure> {
     let request = ChangeMembersRequest { change: Some(change), force };
     let answer = calls::lasting(target, CHANGE_WAIT, async |mut attempt| {
@@ -156,7 +155,7 @@ async fn show(args: &Args, target: &Target) -> Result<(), Failure> {
     )
 }
 
-/// The status that the leader reports, if it answers, because only the leader knows how far each log goes. Otherwise the status
+/// The leader's status if the leader responds, because only the leader knows each member's replication lag. Otherwise the status
 /// with the highest term.
 pub async fn best_view(target: &Target) -> Result<StatusResponse, Failure> {
     let asked = status::ask_all(target).await;

@@ -19,7 +19,8 @@ pub fn objections(asked: &[ServerStatus], first: Option<&str>) -> Vec<String> {
     let Some(view) = newest_view(asked) else { return asked.iter().map(in_words).collect() };
     let mut voters: Vec<_> = view.members.iter().filter(|member| member.role == "voter").collect();
     voters.sort_by_key(|voter| &voter.name);
-    // A first server that is ready must pass every check, because its restart would not repair a broken link.
+    // `first` is exempt only while it is not ready. Otherwise it must pass every check: its restart would not repair a broken
+    // link.
     let is_excused = |voter: &MemberStatus| {
         first == Some(&voter.name) && own_status(voter, asked).is_some_and(|own| !is_healthy(own))
     };
@@ -71,7 +72,8 @@ fn objection(voter: &MemberStatus, asked: &[ServerStatus]) -> Option<String> {
     }
 }
 
-/// Names the voters that cannot reach `voter`, each by its own view. The leader may reach them all, but they need each other to replace it.
+/// Names the voters whose own status shows `voter` as dead. The leader may reach them all, but they must reach each other to
+/// elect its successor.
 fn broken_links(voter: &MemberStatus, voters: &[&MemberStatus], asked: &[ServerStatus]) -> Option<String> {
     let misses_voter = |other: &MemberStatus| {
         let views = asked.iter().filter_map(|(_, answer)| answer.as_ref().ok());
@@ -97,8 +99,8 @@ mod tests {
     use super::*;
     use crate::output::failure::Failure;
 
-    /// `v1` is a voter and `l2` a learner; `!` is dead and `-` lags. In `endpoints`, `3!` is unreachable and `3?` is not ready,
-    /// and `3x2` sees member 2 as dead. Member 1 leads.
+    /// Returns the objections for a cluster in which member 1 leads. In `members`, `v1` is a voter and `l2` a learner; the suffix
+    /// `!` means dead, and `-` lagging. In `endpoints`, `3!` is unreachable, `3?` is not ready, and `3x2` sees member 2 as dead.
     fn check(members: &str, endpoints: &str) -> String {
         check_with_first(members, endpoints, None)
     }

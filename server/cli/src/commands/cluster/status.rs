@@ -56,7 +56,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     several_clusters(&asked).map_or(Ok(()), |why| Err(Failure::Usage(why)))
 }
 
-/// What is wrong if the servers do not belong to one cluster. Then two clients can hold the same lock.
+/// Returns an error message if the servers do not all belong to one cluster, in which case two clients can hold the same lock.
 pub fn several_clusters(asked: &[ServerStatus]) -> Option<String> {
     let answers = asked.iter().filter_map(|(address, answer)| Some((address, answer.as_ref().ok()?)));
     let founded: Vec<_> = answers.filter(|(_, status)| !status.cluster_id.is_empty()).collect();
@@ -66,7 +66,8 @@ pub fn several_clusters(asked: &[ServerStatus]) -> Option<String> {
             "--endpoints: {first} and {other} belong to different clusters and can grant the same lock twice"
         ));
     }
-    // One server may be asked at several addresses. But it says only one of itself.
+    // A server may be reachable at several endpoints, but it advertises only one peer address. So two peer addresses for one ID
+    // mean that a data directory was copied.
     let mut servers = BTreeMap::new();
     founded.iter().find_map(|(other, status)| {
         let node = status.node.as_ref()?;
@@ -80,13 +81,13 @@ pub fn several_clusters(asked: &[ServerStatus]) -> Option<String> {
     })
 }
 
-/// Requests the status of all servers at the same time. One DNS name may stand for several servers.
+/// Requests the status of all servers concurrently. One DNS name may resolve to several servers.
 pub async fn ask_all(target: &Target) -> Vec<ServerStatus> {
     let asked = target.endpoints.iter().map(|name| calls::statuses(target, name));
     join_all(asked).await.into_iter().flatten().collect()
 }
 
-/// The failure when no server answered.
+/// The failure to report when no server returned its status.
 pub fn nobody(asked: &[ServerStatus]) -> Failure {
     if let Some(refused) = not_allowed(asked) {
         return refused;
@@ -97,7 +98,7 @@ pub fn nobody(asked: &[ServerStatus]) -> Failure {
     Failure::NoLeader(format!("no server responded{}", reasons.collect::<String>()))
 }
 
-/// The failure if a server does not let this client see its status.
+/// The failure to report if any server denied the status request.
 pub fn not_allowed(asked: &[ServerStatus]) -> Option<Failure> {
     asked.iter().find_map(|(_, answer)| match answer {
         Err(Failure::NotAllowed(why)) => Some(Failure::NotAllowed(why.clone())),
@@ -105,7 +106,7 @@ pub fn not_allowed(asked: &[ServerStatus]) -> Option<Failure> {
     })
 }
 
-/// One row for each fact, one column for each server.
+/// The status table, with one row for each field and one column for each server.
 fn facts(answers: &[&StatusResponse]) -> Vec<Vec<String>> {
     let fact = |what: &str, of: &dyn Fn(&StatusResponse) -> String| {
         let cells = answers.iter().map(|answer| of(answer));
@@ -158,8 +159,8 @@ fn table(status: &StatusResponse) -> String {
     if max == 0 { "-".to_owned() } else { format!("{} of {} MiB", status.table_bytes >> 20, max >> 20) }
 }
 
-/// The version of the lock table's rules that is in use, when the next one is, and which members it waits for: those that do not know
-/// it yet, or are away.
+/// Describes the state machine version. If an upgrade is pending, adds when it will happen, or which members delay it because
+/// they are down or do not support the new version.
 fn rules(status: &StatusResponse) -> String {
     let newest = status.members.iter().map(|member| member.rules).max().unwrap_or_default();
     let is_missing = |member: &&MemberStatus| member.rules < newest || member.state == "dead";
@@ -178,7 +179,7 @@ fn disk(status: &StatusResponse) -> String {
     let mib = status.disk_free_bytes >> 20;
     match status.disk_low {
         true => format!("LOW, {mib} MiB free"),
-        // A server that has not joined a cluster yet does not say it.
+        // A server that has not joined a cluster yet does not report its free space.
         false if mib == 0 => "-".to_owned(),
         false => format!("{mib} MiB free"),
     }
@@ -220,7 +221,7 @@ pub fn member_as_json(member: &MemberStatus) -> Value {
     let mut json = json::as_json("MemberStatus", member);
     for number in ["matched_index", "last_contact_ms", "lag", "round_trip_us"] {
         if json.get(number).is_none() {
-            json[number] = Value::Null; // not known
+            json[number] = Value::Null; // Unknown values are printed as null.
         }
     }
     json

@@ -14,7 +14,7 @@ use crate::output::failure::Failure;
 use crate::output::{json, print};
 use crate::rpc::calls;
 
-/// The time over which requests are counted.
+/// The interval over which the request rate is measured.
 const COUNTED: Duration = Duration::from_secs(1);
 
 /// Show usage and quotas for each principal.
@@ -84,7 +84,7 @@ fn certificate(end: i64) -> String {
     }
 }
 
-/// Each team as each server counts it.
+/// Returns one usage report for each principal from each server.
 pub async fn ask_each(target: &Target) -> Result<Vec<TeamUsage>, Failure> {
     let asked =
         calls::each(target, async |channel| AdminClient::new(channel).teams(TeamsRequest {}).await).await;
@@ -106,7 +106,7 @@ fn most_streams(reports: &[TeamUsage]) -> BTreeMap<&str, u64> {
     most
 }
 
-/// Adds up what each server counts for itself.
+/// Merges the reports by principal, summing the counters that each server keeps separately.
 fn totals(reports: &[TeamUsage]) -> BTreeMap<String, TeamUsage> {
     let mut all: BTreeMap<String, TeamUsage> = BTreeMap::new();
     for team in reports {

@@ -11,20 +11,20 @@ use crate::commands::locks::{get, list};
 use crate::output::failure::Failure;
 use crate::output::json::as_json;
 
-/// How many of the locks that somebody waits for the page shows: those with the most waiters.
+/// How many contended locks the dashboard shows. It picks the locks with the most waiters.
 const WAITED_FOR_MAX: u32 = 300;
 
-/// How many locks a page of all locks has.
+/// The page size when the dashboard lists all locks.
 const PAGE_SIZE: u32 = 100;
 
-/// Answers with the credentials of this command.
+/// Handles API calls by calling the cluster with this process's credentials.
 pub struct Answers<'a> {
     pub target: &'a Target,
     pub read_only: bool,
 }
 
 impl Answers<'_> {
-    /// `None`: there is no such call.
+    /// Handles the API method named `call`. Returns `None` if there is no such method.
     pub async fn to(&self, call: &str, asked: &Value) -> Option<Result<Value, Failure>> {
         let text = |field: &str| asked[field].as_str().unwrap_or_default().to_owned();
         let answer = match call {
@@ -67,7 +67,7 @@ impl Answers<'_> {
         Some(answer.map(for_javascript))
     }
 
-    /// The servers, and the locks that somebody waits for. If one of the two is missing, the page shows the other one.
+    /// The status of the servers, and the locks that have waiters. If either query fails, the result still contains the other.
     async fn overview(&self, prefix: String) -> Value {
         let request =
             ListLocksRequest { prefix, waited_for: true, page_size: WAITED_FOR_MAX, ..Default::default() };
@@ -87,12 +87,12 @@ impl Answers<'_> {
             .collect();
         let mut view = json!({ "servers": servers, "locks": [], "read_only": self.read_only });
         if self.target.is_named {
-            // A command that is copied from the page needs them too.
+            // The dashboard adds the endpoints to the commands that it offers for copying.
             view["endpoints"] = json!(self.target.endpoints.join(","));
         }
         match locks {
             Ok(page) => {
-                // An older server answers with all locks.
+                // An older server ignores the filter, and responds with all locks.
                 let waited_for = page.locks.iter().filter(|lock| lock.queue_length > 0);
                 view["locks"] = waited_for.map(row).collect();
                 view["more"] = json!(!page.next_page_token.is_empty());
@@ -122,7 +122,8 @@ fn for_javascript(value: Value) -> Value {
     }
 }
 
-/// Only what the list and the rings need: the page reads hundreds of these every two seconds.
+/// The fields that the lock list and deadlock detection need. Kept small: the dashboard fetches hundreds of rows every two
+/// seconds.
 fn row(lock: &LockSummary) -> Value {
     let owner = |owner: &str| json!({ "owner": owner });
     let holder =

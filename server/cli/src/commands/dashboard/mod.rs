@@ -1,15 +1,16 @@
 //! `raftlock dashboard`: serves the dashboard to a local browser.
 //!
-//! The page asks this command, and the command asks the cluster, with the credentials of whoever has started it. So nobody else may ask:
+//! The browser calls this process, which calls the cluster with the credentials of the user who started it. So all other callers
+//! must be kept out:
 //!
-//! | danger | answer |
+//! | Threat | Defense |
 //! |---|---|
-//! | other machines | it listens on loopback only |
-//! | other users of this machine | each call needs a key, which is new at each start |
-//! | the key in logs and screenshots | it is behind the `#` of the address, which no browser sends, and the page removes it |
-//! | pages of others | a call must be JSON with the header `authorization`, from this page's own address |
-//! | a name of others that leads to this machine (DNS rebinding) | `host` must be `127.0.0.1`, `[::1]` or `localhost`. Any port is allowed, for tunnels |
-//! | names and metadata that are HTML | the page shows them as text, and `content-security-policy` lets nothing else run |
+//! | Other machines | The listener is on loopback only |
+//! | Other users of this machine | Each call needs an access key, which is generated at startup |
+//! | Key leaks in logs or screenshots | The key is in the URL fragment, which browsers never send and `page.js` removes |
+//! | Cross-site requests | A call must be JSON, have an `authorization` header, and come from the dashboard's origin |
+//! | DNS rebinding | `host` must be `127.0.0.1`, `[::1]` or `localhost`. Any port is allowed, for tunnels |
+//! | HTML in lock names or metadata | Both are rendered as text, and `content-security-policy` blocks all other scripts |
 
 mod answers;
 mod past;
@@ -62,16 +63,16 @@ pub struct Args {
     read_only: bool,
 }
 
-/// Most connections at a time: a browser opens six, and people have few tabs.
+/// The maximum number of concurrent connections. A browser opens six, so this is enough for several tabs.
 const CONNECTIONS_MAX: usize = 64;
 
-/// Longest request of the page: the names of locks and reasons are much shorter.
+/// The maximum size of a request body. Lock names and revocation reasons are much shorter.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 
 /// How long a request may take to arrive.
 const REQUEST_LIMIT: Duration = Duration::from_secs(10);
 
-/// The page loads nothing from elsewhere, runs no text of others, and is shown in no page of others.
+/// Security headers: the dashboard cannot load external resources, run injected scripts, or be embedded in another site.
 const HEADERS: [(&str, &str); 6] = [
     (
         "content-security-policy",
@@ -85,21 +86,21 @@ const HEADERS: [(&str, &str); 6] = [
     ("cross-origin-resource-policy", "same-origin"),
 ];
 
-/// What `raftlock demo --page` adds to the page.
+/// The script, styles and API method that `raftlock demo --page` adds to the dashboard.
 pub struct PageAddition<'a> {
-    /// Runs after the script of the page, and can use all of it.
+    /// Appended to `page.js`, so it can use everything that `page.js` defines.
     pub script: &'static str,
     pub style: &'static str,
-    /// Answers the call `demo`.
+    /// Handles the API method `demo`.
     pub answer: &'a dyn Fn(&Value) -> Result<Value, Failure>,
 }
 
-/// Serves the page until a signal ends the process.
+/// Serves the dashboard until a signal terminates the process.
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     serve(args.page_port, Answers { target, read_only: args.read_only }, None).await
 }
 
-/// Serves the page with an addition, until this is dropped.
+/// Serves the dashboard with `addition`, until the future is dropped.
 pub async fn serve_with(addition: PageAddition<'_>, port: u16, target: &Target) -> Result<(), Failure> {
     serve(port, Answers { target, read_only: false }, Some(addition)).await
 }
@@ -137,7 +138,7 @@ async fn serve(port: u16, answers: Answers<'_>, addition: Option<PageAddition<'_
     }
 }
 
-/// The page, and who may ask it.
+/// The dashboard's HTTP handler, with the access key that API calls must present.
 struct DashboardPage<'a> {
     key: String,
     answers: Answers<'a>,
@@ -168,7 +169,7 @@ impl DashboardPage<'_> {
         Ok(response)
     }
 
-    /// One call of the page.
+    /// Authenticates and executes one API call.
     async fn call(&self, request: Request<Incoming>) -> (StatusCode, Value) {
         let refused =
             |status, code: &str, message: &str| (status, json!({ "code": code, "message": message }));
@@ -209,7 +210,7 @@ impl DashboardPage<'_> {
     }
 }
 
-/// Whether the browser addressed its own machine. DNS rebinding needs another name, so the port does not matter.
+/// Whether the `host` header names the loopback interface. DNS rebinding needs another host name, so the port does not matter.
 fn is_loopback_host(headers: &HeaderMap) -> bool {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     let is_port = |rest: &str| rest.strip_prefix(':').is_some_and(|port| port.parse::<u16>().is_ok());
@@ -218,14 +219,14 @@ fn is_loopback_host(headers: &HeaderMap) -> bool {
     rests.any(|rest| rest.is_empty() || is_port(rest))
 }
 
-/// Whether the request comes from a page of the host that it asks.
+/// Returns false for a cross-origin request.
 fn is_own_page(headers: &HeaderMap) -> bool {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     headers.get(ORIGIN).is_none_or(|origin| origin == format!("http://{host}").as_str())
         && headers.get("sec-fetch-site").is_none_or(|site| site == "same-origin")
 }
 
-/// Takes as long for a key that is nearly right.
+/// Compares in constant time, so that timing does not reveal how much of a key is correct.
 fn is_same(shown: &[u8], wanted: &[u8]) -> bool {
     shown.len() == wanted.len() && shown.iter().zip(wanted).fold(0, |differ, (a, b)| differ | (a ^ b)) == 0
 }

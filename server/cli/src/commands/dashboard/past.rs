@@ -10,21 +10,21 @@ use crate::output::failure::Failure;
 use crate::output::print;
 use crate::rpc::calls;
 
-/// How many holds of one lock fit beside the list. `raftlock history` shows more.
+/// How many past grants of one lock the dashboard has room for. `raftlock history` shows more.
 const OF_LOCK_MAX: usize = 12;
 
-/// How many lost holds the page shows: nobody reads more, and a prefix finds the others.
+/// How many lost grants the dashboard shows. The user can filter by prefix to find the others.
 const LOST_MAX: usize = 100;
 
-/// The most that a server tells at once.
+/// The maximum number of grants that a server returns in one response.
 const SEARCHED_MAX: u32 = 1_000;
 
 const HOUR_MS: i64 = 3_600_000;
 
-/// The last holds of a lock.
+/// The most recent past grants of a lock.
 pub async fn of_lock(name: String, target: &Target) -> Result<Value, Failure> {
     if name.is_empty() {
-        // To the servers, that means all locks.
+        // The servers would interpret an empty name as all locks.
         return Err(Failure::Usage("the lock name must not be empty".to_owned()));
     }
     let request = HistoryRequest { resource_id: name, most: OF_LOCK_MAX as u32, ..Default::default() };
@@ -40,7 +40,7 @@ pub async fn of_lock(name: String, target: &Target) -> Result<Value, Failure> {
     }))
 }
 
-/// The holds that were lost or revoked in the last hour.
+/// The grants that were lost or revoked in the last hour.
 pub async fn lost(prefix: String, target: &Target) -> Result<Value, Failure> {
     let since_ms = print::unix_ms() - HOUR_MS;
     let request =
@@ -49,7 +49,8 @@ pub async fn lost(prefix: String, target: &Target) -> Result<Value, Failure> {
     Ok(lost_among(&answers, since_ms))
 }
 
-/// Also says which part of the time was not searched: an empty list must not look like a quiet hour.
+/// Merges the lost grants in the responses. Sets `only_since_ms` if the responses cover only part of the period, so that an empty
+/// list is not mistaken for an hour without losses.
 fn lost_among(answers: &[HistoryResponse], since_ms: i64) -> Value {
     let mut holds = history::merged(answers, usize::MAX);
     holds.retain(is_lost);

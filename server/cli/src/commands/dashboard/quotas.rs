@@ -7,11 +7,11 @@ use raftlock_proto::v1::TeamUsage;
 use raftlock_server::brief_bytes;
 use serde_json::{Value, json};
 
-/// From so many percent of a quota on, a team is shown: there is still time to act.
+/// A principal is shown once it uses this percentage of a quota, which leaves the operator time to act.
 const NEAR_PERCENT: u64 = 80;
 
-/// The quotas that are nearly used, the fullest first. `teams` has each team once for each server, and its highest count decides: the
-/// quota of streams is one of each server.
+/// The quotas that are nearly exhausted, fullest first. `teams` has one report per principal and server. The highest count is
+/// used rather than the sum, because the streams quota applies per server.
 pub fn nearly_used(teams: &[TeamUsage]) -> Value {
     let mut near = Vec::new();
     for team in teams {

@@ -1,9 +1,9 @@
-//! Checks the locks that the workers held.
+//! Verifies mutual exclusion and fencing token order, from the records of the demo's workers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// When a worker believed that it held a lock.
+/// A period in which a worker believed that it held a lock.
 #[derive(Clone, Debug)]
 pub struct Hold {
     pub lock: String,
@@ -22,7 +22,7 @@ pub struct Findings {
     pub longest_pause: Duration,
 }
 
-/// Checks that no two holds of a lock overlap, and that its tokens rise. The error names the workers.
+/// Checks that no two holds of a lock overlap, and that its fencing tokens increase. The error names the workers.
 pub fn check(holds: &[Hold]) -> Result<Findings, String> {
     let mut by_time: Vec<&Hold> = holds.iter().collect();
     by_time.sort_by_key(|hold| hold.from);

@@ -1,7 +1,7 @@
 //! `raftlock demo`: runs three servers and some workers in this process, and kills the leader.
 //!
-//! The nodes come from the library, the workers use the SDK, and they talk over 127.0.0.1. `check.rs` checks at the end which
-//! worker held which lock when. With `--page`, `page.rs` runs instead.
+//! The servers are embedded, and the workers use the SDK to reach them over 127.0.0.1. At the end, `check.rs` verifies that no
+//! lock had two holders. With `--page`, the interactive demo in `browser.rs` runs instead.
 
 mod check;
 mod nodes;
@@ -30,7 +30,7 @@ use crate::output::print;
 /// Few locks, so that the workers compete for them.
 const LOCKS: [&str; 3] = ["invoices", "payments", "shipping"];
 
-/// Longer than a change of leader takes.
+/// The workers' TTL, which is long enough to survive a leader failover.
 const TTL: Duration = Duration::from_secs(10);
 
 /// How long a worker holds a lock, in milliseconds.
@@ -67,7 +67,7 @@ pub struct Args {
 }
 
 pub fn execute(args: Args) -> Result<(), Failure> {
-    // Its variable may be meant for `dashboard`.
+    // Reject only the flag: RAFTLOCK_PAGE_PORT may have been set for `raftlock dashboard`.
     if !args.page && env::source("page-port").as_deref() == Some("--page-port") {
         return Err(Failure::Usage("--page-port requires --page".into()));
     }
@@ -132,10 +132,10 @@ fn report(holds: &[Hold]) -> Result<(), Failure> {
     print::line("To inject failures yourself, in the browser: raftlock demo --page")
 }
 
-/// What the workers share.
+/// The state that the workers share.
 struct DemoState {
     clock: Arc<dyn Clock>,
-    /// When the demo began, by this clock.
+    /// When the demo started, according to `clock`.
     began: Duration,
     holds: Mutex<Vec<Hold>>,
     over: CancellationToken,
@@ -156,7 +156,7 @@ impl DemoState {
     }
 }
 
-/// A worker: takes one lock after another until the demo ends.
+/// Runs a worker, which acquires one lock after another until the demo ends.
 async fn work(name: String, endpoints: Vec<String>, stage: Arc<DemoState>) -> Result<(), Failure> {
     let failed = |error: raftlock::Error| Failure::Other(format!("{name}: {}", chain(&error)));
     let client = Client::builder().endpoints(endpoints).owner(&name).default_ttl(TTL);
@@ -183,14 +183,14 @@ async fn hold(worker: &str, guard: LockGuard, stage: &DemoState) -> Result<(), F
         why = guard.lost() => stage.say(format_args!("{worker:<10} lost  {lock:<9} {why}"))?,
     }
     let until = stage.clock.monotonic();
-    // Dropping the guard releases the lock without waiting for the answer.
+    // Dropping the guard releases the lock without waiting for the response.
     drop(guard);
     let hold = Hold { lock, worker: worker.to_owned(), token, from, until };
     stage.holds.lock().expect("nobody panics while adding a hold").push(hold);
     Ok(())
 }
 
-/// Where the nodes keep their data: in a build's `target` folder if there is one here.
+/// Creates the directory for the servers' data: in `./target` if that exists, otherwise in the system's temporary directory.
 fn folder() -> Result<Folder, Failure> {
     let target = Path::new("target");
     let parent = if target.is_dir() { target.to_owned() } else { std::env::temp_dir() };

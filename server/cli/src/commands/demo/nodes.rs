@@ -14,14 +14,14 @@ use crate::output::print;
 
 const NAMES: [&str; 3] = ["server-1", "server-2", "server-3"];
 
-/// How long nodes may take to elect a leader, on a busy machine.
+/// How long the servers may take to elect a leader, on a busy machine.
 const ELECTION_LIMIT: Duration = Duration::from_secs(30);
 
-/// One cluster. A node that was killed comes back with its data and its ports.
+/// The demo's cluster. A killed server restarts with the same data and ports.
 pub struct DemoNodes {
     running: BTreeMap<String, Node>,
     folder: PathBuf,
-    /// First those for peers, then those for clients.
+    /// The peer ports, followed by the client ports.
     ports: FreePorts,
 }
 
@@ -33,7 +33,7 @@ impl DemoNodes {
         Ok(nodes)
     }
 
-    /// Starts those that do not run.
+    /// Starts the servers that are not running.
     pub async fn start_missing(&mut self) -> Result<(), Failure> {
         let (peers, clients) = self.ports.addresses.split_at(NAMES.len());
         for (at, name) in NAMES.into_iter().enumerate() {
@@ -59,7 +59,7 @@ impl DemoNodes {
         self.ports.addresses[NAMES.len()..].to_vec()
     }
 
-    /// The name of the leader, as soon as all that run agree on one of them.
+    /// Waits until all running servers agree on a running leader, and returns its name.
     pub async fn leader(&self) -> Result<String, Failure> {
         let agreed = async {
             loop {
@@ -76,7 +76,7 @@ impl DemoNodes {
         })
     }
 
-    /// Ends a node as a crash does.
+    /// Stops a server abruptly, as in a crash.
     pub async fn kill(&mut self, name: &str) {
         if let Some(node) = self.running.remove(name) {
             node.abandon().await;

@@ -15,17 +15,17 @@ use crate::output::failure::Failure;
 
 const WORKERS: [&str; 3] = ["worker-1", "worker-2", "worker-3"];
 
-/// How long a killed node stays away after the work has gone on: time to see it in the head of the page.
+/// How long a killed server stays down after the workers have resumed: long enough to notice it in the dashboard's header.
 const DOWN: Duration = Duration::from_secs(6);
 
-/// Runs until `stop`.
+/// Runs the interactive demo until `stop` completes.
 pub async fn show(port: u16, folder: &Path, stop: impl Future<Output = ()>) -> Result<(), Failure> {
     let mut nodes = DemoNodes::start(folder).await?;
     let outcome = tokio::select! {
         outcome = play(port, &mut nodes) => outcome,
         () = stop => Ok(()),
     };
-    // An orderly stop would wait seconds for a worker that is cut off.
+    // A graceful shutdown would wait several seconds for a partitioned worker.
     nodes.kill_all().await;
     outcome
 }
@@ -72,7 +72,8 @@ async fn kill_leaders(nodes: &mut DemoNodes, scene: &DemoScene) -> Result<(), Fa
     }
 }
 
-/// The nodes of the demo. Servers, certificates and tokens in the environment are meant for another cluster, and are not read.
+/// Connection settings for the demo's servers. Ignores endpoints, certificates and auth tokens in the environment, which are
+/// meant for another cluster.
 fn target_of(endpoints: Vec<String>) -> Target {
     let defaults = Target::augment_args(Command::new("demo")).get_matches_from(["demo"]);
     let mut target = Target::from_arg_matches(&defaults).expect("no flag is required").with(endpoints);

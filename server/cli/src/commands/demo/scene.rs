@@ -1,4 +1,6 @@
-//! The state of the browser demo: the workers, the account that they write to, and the effects of the last fault.
+//! The state of the browser demo: the workers, the simulated account that they write to, and the effects of the last fault.
+//!
+//! Each button injects a fault. The *story* is the text that narrates the fault's effects to the user, line by line.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Weak;
@@ -11,13 +13,13 @@ use tokio::sync::watch;
 
 use crate::output::failure::Failure;
 
-/// The lease of the workers: longer than a change of leader takes, and short enough to watch it end.
+/// The workers' TTL: longer than a leader failover, and short enough for the user to watch a lease expire.
 pub const LEASE: Duration = Duration::from_secs(5);
 
-/// So many writes fit beside the workers.
+/// How many recent writes the dashboard has room for.
 const WRITES_MAX: usize = 6;
 
-/// How long a story waits for the next holder: many leases, for a busy machine.
+/// How long a story waits for the next holder. Many times the TTL, to allow for a busy machine.
 const NEXT_HOLDER_LIMIT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
@@ -28,7 +30,7 @@ pub enum Button {
     Kill,
 }
 
-/// What a worker does.
+/// What a worker is currently doing.
 #[derive(Clone, Copy, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Activity {
@@ -47,26 +49,29 @@ pub struct AccountWrite {
     pub token: u64,
 }
 
-/// Shared by the workers and the page. One button is played at a time, so two nodes always run, and two workers.
+/// Shared by the workers and the dashboard. Only one fault is active at a time, so two servers and two workers are always
+/// healthy.
 #[derive(Default)]
 pub struct DemoScene(watch::Sender<SceneState>);
 
 #[derive(Default)]
 struct SceneState {
     workers: BTreeMap<&'static str, (Activity, Weak<LockGuard>)>,
-    /// The last write that the account took. It has the highest token.
+    /// The last write that the account accepted, which has the highest fencing token.
     taken: AccountWrite,
-    /// The newest first, each with the token that it was refused for. The last refused one stays as long as its story.
+    /// Recent writes, newest first. A rejected write is paired with the higher fencing token that caused the rejection, and stays
+    /// in the list until the next story starts.
     writes: VecDeque<(AccountWrite, Option<u64>)>,
     button: Option<Button>,
-    /// Nobody has begun to play the button.
+    /// The button was pressed, but no task has started to inject its fault.
     is_pending: bool,
     is_playing: bool,
     story: Vec<String>,
 }
 
 impl DemoScene {
-    /// Answers the page, which may `press` a button. That does nothing while another one is played.
+    /// Returns the current state to the browser. The request may also `press` a button, which is ignored while a story is in
+    /// progress.
     pub fn answer(&self, asked: &Value) -> Result<Value, Failure> {
         let pressed = Option::<Button>::deserialize(&asked["press"]);
         let pressed = pressed.map_err(|error| Failure::Usage(format!("press: {error}")))?;
@@ -95,7 +100,8 @@ impl DemoScene {
         }))
     }
 
-    /// Waits until this button is pressed. One caller gets it, and must [`end_story`](Self::end_story). Cancel safe.
+    /// Waits until `button` is pressed. Each press wakes only one caller, which must then call [`end_story`](Self::end_story).
+    /// Cancel safe.
     pub async fn pressed(&self, button: Button) {
         let mut changes = self.0.subscribe();
         while !self
@@ -106,7 +112,7 @@ impl DemoScene {
         }
     }
 
-    /// Adds to the story what has just happened.
+    /// Appends a line to the story.
     pub fn tell(&self, line: String) {
         self.0.send_modify(|state| state.story.push(line));
     }
@@ -119,7 +125,7 @@ impl DemoScene {
         self.0.send_modify(|state| drop(state.workers.insert(worker, (activity, guard))));
     }
 
-    /// What a database does that checks fencing tokens. The error is the higher token that it has seen.
+    /// Writes to the account, which checks fencing tokens as a database would. Fails with the higher token if `write` is stale.
     pub fn write(&self, write: AccountWrite) -> Result<(), u64> {
         let mut higher = None;
         self.0.send_modify(|state| {
@@ -141,7 +147,8 @@ impl DemoScene {
         self.0.borrow().taken.token
     }
 
-    /// Waits for a write with a higher token. There is none if somebody else has taken the lock of the workers.
+    /// Waits for a write with a higher fencing token. Returns `None` on timeout, which happens if an outside client holds the
+    /// lock.
     pub async fn write_after(&self, token: u64) -> Option<AccountWrite> {
         let mut changes = self.0.subscribe();
         let written = changes.wait_for(|state| state.taken.token > token);
@@ -149,7 +156,7 @@ impl DemoScene {
     }
 }
 
-/// The end of a token: nobody compares sixteen digits at a glance.
+/// The last five digits of a fencing token, which are easier to compare at a glance than all sixteen.
 pub fn short(token: u64) -> String {
     format!("#{:05}", token % 100_000)
 }

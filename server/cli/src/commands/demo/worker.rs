@@ -14,20 +14,20 @@ use crate::output::failure::Failure;
 
 const LOCK: &str = "charge:account-42";
 
-/// Time between two writes: slow enough to read them.
+/// Time between two writes: long enough for the user to follow them.
 const WRITE_PAUSE: Duration = Duration::from_millis(1_500);
 
 /// How long a worker keeps the lock: three writes.
 const TURN: Duration = Duration::from_millis(4_400);
 
-/// Time to read one step of a story.
+/// Time for the user to read one line of the story (see `scene.rs`).
 const READING_PAUSE: Duration = Duration::from_secs(2);
 
 pub struct DemoWorker<'a> {
     name: &'static str,
     client: Client,
     endpoints: &'a [String],
-    /// Its connections to the servers.
+    /// The worker's connections to the servers, which can be cut to simulate a partition.
     wires: Arc<Switchboard>,
     scene: &'a DemoScene,
 }
@@ -50,13 +50,13 @@ impl<'a> DemoWorker<'a> {
         Ok(DemoWorker { name, client, endpoints, wires, scene })
     }
 
-    /// Takes its turns until it is dropped.
+    /// Acquires the lock and works in a loop, until the future is dropped.
     pub async fn work(&self) -> Result<(), Failure> {
         loop {
             self.scene.show(self.name, Activity::Waits, Weak::new());
             match self.client.lock(LOCK).await {
                 Ok(guard) => self.take_turn(&Arc::new(guard)).await,
-                // Its network is just coming back, or this machine has slept.
+                // The worker is still reconnecting after a partition, or this machine was suspended.
                 Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Lost) => {
                     sleep(WRITE_PAUSE).await
                 }
@@ -79,10 +79,10 @@ impl<'a> DemoWorker<'a> {
         sleep(2 * READING_PAUSE).await;
     }
 
-    /// Stands still between its last look at the guard and its write.
+    /// Simulates a process that pauses between checking its lease and writing.
     async fn freeze(&self, guard: &Arc<LockGuard>) {
         let (name, token) = (self.name, short(guard.token().get()));
-        // The SDK renews on a thread of its own. Nothing of a frozen process would reach the servers.
+        // The SDK renews on its own thread, so cut the connections: a paused process would send nothing.
         self.wires.isolate(name, self.endpoints);
         self.show(Activity::Frozen, guard);
         self.scene.tell(format!("{name} held the lock with fencing token {token}. It checked its lease, then paused just before a write. With no renewals, the lease expired."));
@@ -99,7 +99,7 @@ impl<'a> DemoWorker<'a> {
         }
     }
 
-    /// Goes on with its work, until the SDK ends it.
+    /// Simulates a partition from the servers. The worker keeps writing until the SDK cancels the work.
     async fn lose_network(&self, guard: &Arc<LockGuard>) {
         let name = self.name;
         self.wires.isolate(name, self.endpoints);
@@ -108,7 +108,7 @@ impl<'a> DemoWorker<'a> {
             "{name} was partitioned from the lock servers and could not renew its lease. It could still reach the account, and kept writing while the lease was valid."
         ));
         match guard.run(self.write_until_refused(guard)).await {
-            // Somebody has revoked the lock, and has not waited for the lease.
+            // An operator has revoked the lock without waiting for its lease to expire.
             Ok(higher) => self.tell_refusal(higher, guard),
             Err(_) => {
                 self.show(Activity::Stopped, guard);
@@ -120,7 +120,7 @@ impl<'a> DemoWorker<'a> {
         }
     }
 
-    /// Returns the higher token that the account has seen.
+    /// Writes until the account rejects a write. Returns the higher fencing token that the account has seen.
     async fn write_until_refused(&self, guard: &LockGuard) -> u64 {
         loop {
             if let Err(higher) = self.write(guard) {

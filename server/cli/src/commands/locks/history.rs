@@ -1,6 +1,7 @@
 //! `raftlock history`: past and current holders of locks.
 //!
-//! Each server has seen a part: it was down, or has left out short holds. So all are asked, and their results are merged.
+//! A server's history can be incomplete, because the server was down or skipped short holds. So this command queries all servers
+//! and merges their results.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
@@ -93,7 +94,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let answers = most_complete(answers);
     let timed_out = answers.iter().all(|answer| answer.timed_out);
     let unreadable = answers.iter().all(|answer| answer.unreadable);
-    // Who has it now, as far as there is room. Of one lock, that is the most important.
+    // Current holders fill the rest of --limit. For a single lock they matter most, so they take priority over past grants.
     let room = args.limit as usize - if args.resource.is_some() { 0 } else { holds.len() };
     // Past grants need no leader, and matter most during an outage.
     let (mut now, outcome) = match present(&args, room, target).await {
@@ -189,7 +190,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     outcome
 }
 
-/// What each server has seen.
+/// Requests the history from each server.
 pub async fn ask_each(
     request: &HistoryRequest,
     target: &Target,
@@ -201,9 +202,9 @@ pub fn span(hold: &PastHold) -> TimeSpan {
     hold.held.unwrap_or_default()
 }
 
-/// The newest holds of all answers, the oldest of them first.
+/// Merges the responses, and returns the newest holds up to the limit `most`, oldest first.
 pub fn merged(answers: &[HistoryResponse], most: usize) -> Vec<PastHold> {
-    // A server that takes times from its own clock can only be late.
+    // Among duplicates, prefer the earliest end time: a time that a server takes from its own clock can only be too late.
     let doubt = |hold: &PastHold| (span(hold).to_ms, hold.end_estimated, hold.start_estimated);
     let mut all: BTreeMap<(u64, &str, i32), &PastHold> = BTreeMap::new();
     for hold in answers.iter().flat_map(|answer| &answer.holds) {
@@ -218,7 +219,8 @@ pub fn merged(answers: &[HistoryResponse], most: usize) -> Vec<PastHold> {
     holds.split_off(holds.len().saturating_sub(most))
 }
 
-/// The responses that say what is known. A server that records less, or searched less, cannot vouch for the gaps of another.
+/// Keeps only the most complete responses, from which the coverage of the history is reported. A server that records or searched
+/// less cannot fill another server's gaps.
 pub fn most_complete(mut answers: Vec<HistoryResponse>) -> Vec<HistoryResponse> {
     let lack = |answer: &HistoryResponse| (answer.only_lost, !answer.unreadable, answer.timed_out);
     let least = answers.iter().map(lack).min();
@@ -226,8 +228,8 @@ pub fn most_complete(mut answers: Vec<HistoryResponse>) -> Vec<HistoryResponse> 
     answers
 }
 
-/// Periods since `since_ms` that none of the servers has seen. A hold is recorded when it ends, so a period after `until_ms` can hide
-/// one too: the first of these is included.
+/// The periods since `since_ms` for which no server has history. Includes the first gap after `until_ms`: a hold is recorded when
+/// it ends, so that gap can hide a matching hold too.
 pub fn unseen(answers: &[HistoryResponse], since_ms: i64, until_ms: i64) -> Vec<TimeSpan> {
     let of = |answer: &HistoryResponse| -> Vec<TimeSpan> {
         let before = TimeSpan { from_ms: i64::MIN, to_ms: answer.reaches_back_ms };
@@ -252,7 +254,7 @@ pub fn unseen(answers: &[HistoryResponse], since_ms: i64, until_ms: i64) -> Vec<
     unseen
 }
 
-/// At most `most` of those who hold the locks now.
+/// The current holders of the matching locks, up to the limit `most`.
 async fn present(args: &Args, most: usize, target: &Target) -> Result<Vec<PastHold>, Failure> {
     let now = print::unix_ms();
     let hold = |name: &str, holder: LockHolder| PastHold {
@@ -318,7 +320,7 @@ pub fn ending(hold: &PastHold) -> String {
     }
 }
 
-/// Without the date if it is today.
+/// Formats a time in UTC, omitting the date if it is today.
 fn utc(unix_ms: i64) -> String {
     let since = Duration::from_millis(unix_ms.try_into().unwrap_or_default());
     let text = humantime::format_rfc3339_seconds(UNIX_EPOCH + since).to_string().replace('T', " ");

@@ -1,4 +1,4 @@
-//! `raftlock list [PREFIX]`: all locks that are held or waited for.
+//! `raftlock list [PREFIX]`: lists the locks that are held or have waiters.
 
 use std::cmp::Reverse;
 use std::path::PathBuf;
@@ -15,12 +15,12 @@ use crate::output::print::{JsonArray, Reader, Rows};
 use crate::output::{json, print};
 use crate::rpc::calls;
 
-/// Most locks in one answer of a server.
+/// The maximum number of locks in one response.
 const PAGE_SIZE: u32 = 1_000;
 
 const HEADINGS: [&str; 7] = ["NAME", "HOLDER", "TOKEN", "REMAINING", "MODE", "HOLDERS", "WAITING"];
 
-/// Of the locks that somebody waits for.
+/// The table headings for `--waiting`.
 const WAITING_HEADINGS: [&str; 6] = ["NAME", "WAITING", "LONGEST WAIT", "HOLDER", "HAS IT FOR", ""];
 
 const EXAMPLES: &str = "\
@@ -127,7 +127,8 @@ pub async fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), 
     }
 }
 
-/// The `limit` locks with the most waiters, as one page. A server orders queues only by powers of two.
+/// The `limit` locks with the most waiters, as one page. A server sorts by queue length only to the nearest power of two, so this
+/// function reads until no later lock can have a longer queue, and sorts the result.
 async fn longest_queues(
     mut next: ListLocksRequest,
     limit: u64,
@@ -138,7 +139,7 @@ async fn longest_queues(
     next.page_size = PAGE_SIZE;
     loop {
         let page = ask(&next, target).await?;
-        // An older server responds with all locks, by name.
+        // An older server ignores the filter, and responds with all locks in name order.
         let is_ordered = page.locks.iter().all(|lock| lock.queue_length > 0);
         let last = page.locks.last().filter(|_| is_ordered);
         let later_max = last.map_or(u32::MAX, |last| u32::MAX >> last.queue_length.leading_zeros());
@@ -155,8 +156,8 @@ async fn longest_queues(
     }
 }
 
-/// Requests one page. With a holder, it has only his locks: an older server answers with all, and a server compares only the newest of very
-/// many holders.
+/// Requests one page, and applies the holder filter again on the client. An older server ignores that filter, and for a lock with
+/// very many holders, any server checks only the newest holders.
 pub async fn page(request: &ListLocksRequest, target: &Target) -> Result<ListLocksResponse, Failure> {
     let mut page = ask(request, target).await?;
     let is_his = |owner: &str| owner.starts_with(&request.holder);

@@ -12,14 +12,14 @@ use crate::output::durations::{brief, brief_word};
 use crate::output::failure::Failure;
 use crate::output::print;
 
-/// How many tokens the lost servers may have given out that this one does not know of.
+/// An upper bound on the number of fencing tokens that the lost servers issued without this server's knowledge.
 const TOKENS_LATER: u64 = 1 << 32;
 
-/// The state that was read.
+/// The lock table of a stopped server, as read from its data directory.
 pub struct StoppedServer(LastState);
 
 impl StoppedServer {
-    /// Reads the data directory of a stopped server, from a copy.
+    /// Reads a temporary copy of a stopped server's data directory.
     pub async fn read(dir: &Path) -> Result<StoppedServer, Failure> {
         let copy = Folder::within(&std::env::temp_dir(), "list")?;
         let read = LastState::read(dir, copy.path()).await;
@@ -29,7 +29,7 @@ impl StoppedServer {
         Ok(StoppedServer(state))
     }
 
-    /// The answer of a server.
+    /// Returns the response that a running server would give to `request`.
     pub fn page(&self, request: &ListLocksRequest) -> ListLocksResponse {
         let (after, size) = (request.page_token.as_str(), request.page_size as usize);
         let locks = self.0.locks(&request.prefix, Some(after).filter(|after| !after.is_empty()), size);
@@ -37,7 +37,7 @@ impl StoppedServer {
         ListLocksResponse { locks, next_page_token: last.unwrap_or_default() }
     }
 
-    /// Says how old this state is, and how to start a new cluster.
+    /// Prints how old this state is, and how to start a new cluster.
     pub fn explain(&self) {
         #[allow(clippy::disallowed_methods, reason = "for people")]
         let age = SystemTime::now().duration_since(self.0.written).unwrap_or_default();
@@ -63,12 +63,12 @@ impl StoppedServer {
 
     /// Prints a shell script that restores the limits and done marks.
     pub fn print_commands(&self, prefix: &str) -> Result<(), Failure> {
-        // A cluster that does not serve yet, or refuses one of them, must not go unnoticed.
+        // The script must fail if the new cluster is not ready yet, or rejects a command.
         print::line("set -e")?;
         restore_script::commands(&self.0, prefix).try_for_each(|command| print::lines(command).map(drop))
     }
 
-    /// Prints the commands of that script as a JSON array.
+    /// Prints the commands of the restore script as a JSON array.
     pub fn print_commands_as_json(&self, prefix: &str) -> Result<(), Failure> {
         let mut array = print::JsonArray::default();
         array.print(restore_script::commands(&self.0, prefix).map(Into::into))?;

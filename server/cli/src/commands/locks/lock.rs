@@ -1,6 +1,6 @@
 //! `raftlock lock NAME`: acquires a lock without renewing it.
 //!
-//! Each run has a new random request id. So the server recognises repeated calls of one run, and the next run is a new request.
+//! Each invocation has a new random request ID, so the server can tell its retries from a later invocation.
 
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ pub struct Args {
     json: bool,
 }
 
-/// Takes the lock, or reports who holds it.
+/// Acquires the lock, or reports who holds it.
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let (LeaseArgs { resource, ttl }, wait) = (args.lease, args.wait);
     let (mode, (permits, capacity)) = match args.hold.permits {
@@ -63,7 +63,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         ..LockRequest::default()
     };
     let answered = calls::repeatable(target, wait, async |mut attempt: calls::Attempt| {
-        // A repeated call waits only for the rest of the time.
+        // A retry waits only for the remaining time.
         let wait_ms = millis(wait.saturating_sub(attempt.elapsed));
         let request = attempt.request(LockRequest { wait_ms, ..request.clone() });
         let mut response = attempt.client.lock(request).await?;
@@ -93,7 +93,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Milliseconds for a request. The server checks the bounds.
+/// Converts a duration to milliseconds for a request. The server checks the range.
 pub fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
@@ -101,7 +101,7 @@ pub fn millis(duration: Duration) -> i64 {
 fn not_acquired(name: &str, id: &str, answer: &LockResponse) -> String {
     let mut text = match (answer.holder.as_str(), answer.holder_count) {
         ("", _) => return format!("{name}: {}", answer.message),
-        // The lock is free, or its holders would share it.
+        // No holder conflicts with the request: an earlier waiter is blocking it.
         (waiter, _) if answer.fencing_token == 0 => {
             format!("Lock not acquired: {name}: {waiter} is ahead in the queue")
         }

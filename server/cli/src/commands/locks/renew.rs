@@ -1,7 +1,8 @@
-//! `raftlock renew R`: renews a lock that is held.
+//! `raftlock renew NAME`: renews the lease of a held lock.
 //!
-//! A request may be delayed until after a later run has confirmed a longer lease. So `--ttl` takes two calls, and neither can shorten such
-//! a lease: the first only extends the lease and returns its version, and the second sets the TTL if that version is still current.
+//! A request may be delayed until after a later invocation has confirmed a longer lease. So `--ttl` takes two calls, and neither
+//! can shorten such a lease: the first only extends the lease and returns its version, and the second sets the TTL if that
+//! version is still current.
 
 use std::time::Duration;
 
@@ -86,7 +87,7 @@ async fn set_ttl(
     }
 }
 
-/// Every retry sends the same lease version.
+/// Calls `Renew`. Every retry sends the same lease version.
 async fn renew(target: &Target, request: RenewRequest) -> Result<RenewResponse, Failure> {
     let answered = calls::repeatable(target, Duration::ZERO, async |mut attempt: calls::Attempt| {
         let request = attempt.request(request.clone());

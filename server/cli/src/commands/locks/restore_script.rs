@@ -13,7 +13,7 @@ use crate::output::shell;
 /// How many locks are read at a time.
 const PAGE_SIZE: usize = 1_000;
 
-/// The voters of a new cluster.
+/// The default number of voters in a new cluster.
 const VOTERS_DEFAULT: u32 = 3;
 
 /// Limits that are looser than the defaults come first, because a done mark may need them. Stricter limits come last, because they could
@@ -29,14 +29,15 @@ pub fn commands<'a>(state: &'a LastState, prefix: &'a str) -> impl Iterator<Item
     let locks = std::iter::successors(Some(state.locks(prefix, None, PAGE_SIZE)), next_page).flatten();
     let marks = locks.filter(|lock| lock.done).map(|lock| done_mark(state, &lock));
     let voters = state.voters().filter(|voters| *voters != VOTERS_DEFAULT);
-    // The voters are last: that command fails if the new cluster has too few servers so far.
+    // The voter count comes last, because that command fails if too few servers have joined the new cluster.
     limits(false)
         .chain(marks)
         .chain(limits(true))
         .chain(voters.map(|voters| format!("raftlock members voters {voters}")))
 }
 
-/// A periodic mark keeps its start, so that the next run is due on time however long the recovery takes.
+/// The flags that restore a done mark's retention period. A periodic job keeps its start time, so that its next run is due on
+/// schedule however long the recovery takes.
 fn retention(state: &LastState, lock: &LockSummary) -> String {
     match state.periodic_run(&lock.resource_id).filter(|(schedule, _)| schedule.period() >= EVERY_MIN) {
         Some((schedule, started)) => {
@@ -55,7 +56,7 @@ fn retention(state: &LastState, lock: &LockSummary) -> String {
 
 fn done_mark(state: &LastState, lock: &LockSummary) -> String {
     let mut command = format!("raftlock once {} --id={}", retention(state, lock), shell::word(&lock.owner));
-    // `--metadata` cannot express the other keys.
+    // `--metadata` cannot express a key that is empty or contains `=`.
     for (key, value) in
         state.metadata(&lock.resource_id).iter().filter(|(key, _)| !key.is_empty() && !key.contains('='))
     {

@@ -1,4 +1,4 @@
-//! `raftlock unlock R`: releases a lock.
+//! `raftlock unlock NAME`: releases a lock.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -73,8 +73,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         && args.keep.is_zero()
         && !holders(&args.resource, target).await?.any(|held| Some(held.fencing_token) == token)
     {
-        // An earlier try released the lock, or its lease has ended: nobody holds it with this token any more. With --keep, the server itself
-        // recognises a repeat.
+        // This fencing token no longer holds the lock, so an earlier attempt released it, or its lease has expired. With --keep,
+        // the server itself recognizes the retry.
         // Frozen: scripts match this message.
         answer = UnlockResponse { success: true, message: "Lock released".to_owned() };
     }
@@ -89,17 +89,17 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
 }
 
-/// The fencing token with which --id holds the lock. With it, a repeated release cannot release a later grant. `None` if --id holds
-/// no grant of this lock or several: the server then reports what is wrong.
+/// The fencing token with which --id holds the lock. Sending it keeps a retry from releasing a later grant. `None` unless --id
+/// holds exactly one grant of this lock; the server then reports the problem.
 async fn token_held(resource: &str, target: &Target) -> Result<Option<u64>, Failure> {
-    // A server with a rights file puts the client's name and a slash before its --id.
+    // A server with an ACL file reports the owner as PRINCIPAL/ID.
     let is_mine = |holder: &LockHolder| {
         let before = holder.owner.strip_suffix(target.id.as_str());
         before.is_some_and(|before| before.is_empty() || before.ends_with('/'))
     };
     let mut held = match holders(resource, target).await {
         Ok(holders) => holders.filter(is_mine),
-        // The answer to the unlock itself is clearer.
+        // Let the `Unlock` call report the missing permission, because its error is clearer.
         Err(Failure::NotAllowed(_)) => return Ok(None),
         Err(failure) => return Err(failure),
     };

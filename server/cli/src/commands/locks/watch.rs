@@ -1,4 +1,4 @@
-//! `raftlock watch R`: prints a lock each time it changes.
+//! `raftlock watch NAME`: prints a lock's state each time it changes.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -61,7 +61,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
 }
 
-/// Frozen: scripts parse these lines.
+/// Describes a lock's state in one line. The format must not change, because scripts parse it.
 fn in_words(lock: &LockInfo) -> String {
     let mut words = match (lock.holders.last(), lock.holder_count) {
         (None, _) => "free".to_owned(),

@@ -1,7 +1,8 @@
 //! `raftlock why [NAME]`: builds the wait-for graph, and finds deadlocks in it.
 //!
-//! The servers know nothing of this. The command reads all locks that somebody waits for, one after the other. Whoever is in a ring does
-//! not move, so what it saw of a ring is still there when it looks again. Only then it was there all at once.
+//! The servers do not detect deadlocks. This command reads all locks that have waiters, but not atomically, so a cycle in the
+//! graph may never have existed at any one time. A real deadlock persists, so each cycle is read again and reported only if it is
+//! unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,16 +14,16 @@ use crate::args::target::Target;
 use crate::output::failure::Failure;
 use crate::output::{print, shell};
 
-/// Most links of a ring, and most lines about one lock.
+/// The maximum length of a cycle, and the maximum number of lines that explain one holder.
 const LINKS_MAX: usize = 100;
 
-/// Most rings that are shown. The next ones are shown when these are gone.
+/// The maximum number of deadlocks to show. Further deadlocks appear once these are resolved.
 const RINGS_MAX: usize = 10;
 
-/// How many locks are read at a time, if the list has not all their waiters.
+/// How many locks are read concurrently when the list response lacks some of their holders or waiters.
 const READS_MAX: usize = 16;
 
-/// Most locks in one answer.
+/// The maximum number of locks in one response.
 const PAGE_SIZE: u32 = 1_000;
 
 const EXAMPLES: &str = "\
@@ -81,7 +82,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     print::line(format_args!("No deadlocks found (locks with waiters: {locks})"))
 }
 
-/// All locks that somebody waits for.
+/// Reads all locks that have waiters.
 async fn waited_for(prefix: String, target: &Target) -> Result<Vec<GetLockResponse>, Failure> {
     let mut locks = Vec::new();
     let mut next = ListLocksRequest { prefix, waited_for: true, page_size: PAGE_SIZE, ..Default::default() };
@@ -96,7 +97,7 @@ async fn waited_for(prefix: String, target: &Target) -> Result<Vec<GetLockRespon
     stream::iter(locks).map(|lock| in_full(lock, target)).buffered(READS_MAX).try_collect().await
 }
 
-/// A lock with all its holders and waiters. The list has the first of them, unless an older server made it.
+/// Returns a lock with all its holders and waiters. A list response has only the first few, or none if the server is older.
 async fn in_full(lock: LockSummary, target: &Target) -> Result<GetLockResponse, Failure> {
     let LockSummary { resource_id, holders, waiters, holder_count, queue_length, .. } = lock;
     match holders.len() < holder_count as usize || waiters.len() < queue_length as usize {
@@ -105,7 +106,7 @@ async fn in_full(lock: LockSummary, target: &Target) -> Result<GetLockResponse, 
     }
 }
 
-/// Somebody waits for a lock, and somebody else holds it.
+/// An edge of the wait-for graph: `waiter` waits for `lock`, which `holder` holds.
 #[derive(Clone, Copy)]
 struct WaitLink<'a> {
     waiter: &'a str,
@@ -131,7 +132,8 @@ impl WaitGraph {
         WaitGraph { locks, waits }
     }
 
-    /// Whom `waiter` waits for. Tasks of one process may wait for each other as they like.
+    /// The edges that start at `waiter`. Omits edges to the same owner, because tasks of one process can safely wait for each
+    /// other.
     fn links<'a>(&'a self, waiter: &'a str) -> impl Iterator<Item = WaitLink<'a>> {
         self.waits.get(waiter).into_iter().flatten().flat_map(move |&(at, waiting_ms)| {
             let lock = &self.locks[at];
@@ -140,7 +142,7 @@ impl WaitGraph {
         })
     }
 
-    /// Prints what `owner` waits for, whom those wait for, and so on.
+    /// Prints the tree of holders that `owner` waits for, directly or indirectly.
     fn explain(&self, owner: &str) -> Result<(), Failure> {
         let (mut told, mut lines) = (BTreeSet::from([owner]), 0);
         let mut next: Vec<(usize, WaitLink<'_>)> = self.links(owner).map(|link| (0, link)).collect();
@@ -160,7 +162,7 @@ impl WaitGraph {
         Ok(())
     }
 
-    /// The rings that can be reached from these owners: at least one for each group of owners that wait for each other.
+    /// The cycles that are reachable from the owners in `from`: at least one for each group of owners that wait for each other.
     fn rings<'a>(&'a self, from: &[&'a str]) -> Vec<Vec<WaitLink<'a>>> {
         let (mut rings, mut done) = (Vec::new(), BTreeSet::new());
         for owner in from {
@@ -200,7 +202,7 @@ impl std::fmt::Display for WaitLink<'_> {
     }
 }
 
-/// Whether everybody in the ring still holds and waits as before.
+/// Reads the locks of a cycle again, and returns whether all its holders and waiters are unchanged.
 async fn is_still_there(ring: &[WaitLink<'_>], target: &Target) -> Result<bool, Failure> {
     for link in ring {
         let lock = get::whole(link.lock.to_owned(), target).await?;
@@ -214,7 +216,7 @@ async fn is_still_there(ring: &[WaitLink<'_>], target: &Target) -> Result<bool, 
     Ok(true)
 }
 
-/// Prints a ring, and proposes to revoke its newest hold: the least work is lost there.
+/// Prints a deadlock, and suggests revoking its newest hold, which loses the least work.
 fn tell(ring: &[WaitLink<'_>]) -> Result<(), Failure> {
     print::line("Deadlock: none of these holders can proceed until one releases a lock or stops waiting.")?;
     ring.iter().try_for_each(|link| print::line(format_args!("  {link}")))?;

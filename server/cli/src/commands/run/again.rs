@@ -1,5 +1,5 @@
-//! After a loss of its lock, `elect` waits for it again. The process begins anew, under the same process id, because it must fork the
-//! next watchdog while it has one thread.
+//! Lets `elect` rejoin the election after losing its lock. The process re-executes itself, keeping its process ID, because it
+//! must be single-threaded when it forks the next watchdog.
 
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -10,18 +10,19 @@ use crate::os::signals::{self, Signals};
 use crate::output::failure::Failure;
 use crate::output::stderr;
 
-/// Begins anew. Returns only if that fails, or if a signal has asked this process to end. Blocks this thread, which has nothing else to do.
+/// Re-executes this binary. Returns only if that fails, or if a termination signal has arrived. Blocks the thread, which has no
+/// other work.
 pub async fn begin(signals: &mut Signals, watchdog: i32) -> Result<ExitCode, Failure> {
     if let Some(signal) = signals.end_by_default().await {
         return Ok(exit_code(128 + signal));
     }
     stderr::flush();
     signals::defer_reloads();
-    // The watchdog ends when all processes of the command have ended. Some may not have let themselves be killed.
-    // SAFETY: takes numbers, and writes no status.
+    // Wait for the watchdog, which exits after all of the command's processes. Some of those may have survived SIGKILL.
+    // SAFETY: `waitpid` accepts a null status pointer, and its other arguments are integers.
     unsafe { libc::waitpid(watchdog, std::ptr::null_mut(), 0) };
     let mut error = None;
-    // After an update, the program that runs may have no path any more. Linux still finds it.
+    // After an upgrade, the running binary may no longer have a path. On Linux, /proc/self/exe still refers to it.
     for program in [std::env::current_exe().unwrap_or_default(), PathBuf::from("/proc/self/exe")] {
         error = Some(Command::new(program).args(std::env::args_os().skip(1)).exec());
     }

@@ -1,4 +1,4 @@
-//! `raftlock elect R -- CMD…`: leader election. Runs a command while this host leads.
+//! `raftlock elect NAME -- CMD…`: leader election. Runs a command while this host is the leader.
 
 use std::process::ExitCode;
 

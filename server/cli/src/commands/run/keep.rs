@@ -8,7 +8,7 @@ use raftlock_proto::limits::KEEP_MIN;
 /// How long a done mark is retained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keep {
-    /// For this time from the end of the work.
+    /// A fixed period that starts when the command succeeds.
     For(Duration),
     /// Until the next run is due. The run counts as having started `backdated` before this process.
     Every { schedule: Schedule, backdated: Duration },
@@ -25,19 +25,19 @@ impl Keep {
     pub fn left(self, since_start: Duration) -> Duration {
         match self {
             Keep::For(time) => time,
-            // The next run is due already. A released client would skip it for as long as the mark lasts.
+            // The next run is already due. Keep the mark short, because an older client would skip that run while the mark lasts.
             Keep::Every { schedule, backdated } if backdated >= schedule.gap() => KEEP_MIN,
             Keep::Every { schedule, backdated } => schedule.keep(backdated.saturating_add(since_start)),
         }
     }
 
-    /// Whether a run of this length and its shortest done mark reach into the next period.
+    /// Whether a run of this length, plus the minimum retention period, extends into the next period.
     pub fn overruns(self, since_start: Duration) -> bool {
         matches!(self, Keep::Every { schedule, .. } if since_start > schedule.period() / 12 * 11)
     }
 
-    /// Whether a skip deserves a warning, given how much earlier the last run started. Within half a period, that was the same run on
-    /// another host.
+    /// Whether skipping this run deserves a warning. `last_run` is how much earlier the last run started. If that is within half
+    /// a period, it was the same scheduled run on another host.
     pub fn is_unexpected_skip(self, last_run: Duration) -> bool {
         matches!(self, Keep::Every { schedule, .. } if last_run > schedule.period() / 2)
     }
@@ -54,7 +54,7 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(60 * 60);
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-    /// Hours that a zone is ahead of UTC, and the days of the year between which it is ahead by one more.
+    /// A time zone: its UTC offset in hours, and the days of the year on which daylight saving time starts and ends.
     type Zone = (i32, (u32, u32));
 
     const ZONES: [Zone; 6] = [
@@ -66,23 +66,23 @@ mod tests {
         (9, (0, 0)),     // Tokyo
     ];
 
-    /// `raftlock once` on one host, started by cron or by hand.
+    /// One invocation of `raftlock once` on one host, started by cron or by hand.
     struct Line {
-        /// Since the beginning of the year, in UTC.
+        /// The start time, counted from the beginning of the year in UTC.
         start: Duration,
         keep: Keep,
-        /// The host dies so long after it has begun the work.
+        /// If set, the host crashes this long after starting the work.
         dies_after: Option<Duration>,
     }
 
-    /// The starts of the lines whose work succeeded. Lines get the lock in the order in which they started.
+    /// The start times of the invocations whose work succeeded. Invocations get the lock in the order in which they started.
     fn successes(mut lines: Vec<Line>, work: Duration) -> Vec<Duration> {
         lines.sort_by_key(|line| line.start);
         let (mut free_at, mut open_at, mut successes) = (Duration::ZERO, Duration::ZERO, Vec::new());
         for Line { start, keep, dies_after } in lines {
             let begin = free_at.max(start);
             if begin < open_at {
-                continue; // It is done.
+                continue; // The lock is marked done.
             }
             free_at = begin + dies_after.unwrap_or(work);
             if dies_after.is_none() {
@@ -93,15 +93,15 @@ mod tests {
         successes
     }
 
-    /// When `0 2 * * *` starts a line.
+    /// The time at which the cron schedule `0 2 * * *` fires on `day` in the given zone.
     fn at_two((ahead, (from, to)): Zone, day: u32) -> Duration {
         let ahead = ahead + i32::from((from..to).contains(&day));
         DAY * day + HOUR * 2 + HOUR * 12
             - HOUR * u32::try_from(12 + ahead).expect("no zone is further behind")
     }
 
-    /// Both hosts of a zone start the line each night, with clocks that differ by up to a minute. One night in ten, one of them dies
-    /// within five hours.
+    /// A year of nightly invocations on two hosts per zone, with clocks that differ by up to a minute. One night in ten, one of
+    /// the hosts crashes within five hours.
     fn a_year(zones: &[Zone], random: &mut StdRng) -> Vec<Line> {
         let keep = Keep::every(DAY);
         let mut lines = Vec::new();
@@ -129,14 +129,14 @@ mod tests {
             let what = format!("seed {seed}: {zones:?}, work of {work:?}");
             assert_eq!(successes.len(), 365, "{what}");
             for pair in successes.windows(2) {
-                // Clocks are changed by an hour, and differ by a minute.
+                // Daylight saving time shifts a start by an hour, and clock skew by up to a minute.
                 let apart = pair[1] - pair[0];
                 assert!((HOUR * 23 - MINUTE..=HOUR * 25 + MINUTE).contains(&apart), "{what}: {apart:?}");
             }
         }
     }
 
-    /// With `--every 12h`, until the afternoon.
+    /// The manual rerun uses `--every 12h`, and starts between 07:00 and 15:00.
     #[test]
     fn a_failed_night_that_is_repeated_by_hand_costs_no_other_night() {
         let (berlin, keep) = (ZONES[3], Keep::every(DAY));

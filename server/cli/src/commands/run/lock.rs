@@ -18,14 +18,14 @@ use crate::os::signals::Signals;
 use crate::output::failure::Failure;
 use crate::output::print;
 
-/// After waiting this long, it is said who holds the lock.
+/// How long to wait for the lock before printing who holds it.
 const SILENCE: Duration = Duration::from_secs(1);
 
-/// How long `once` waits for servers if none answers at its start: enough for a restart of the whole cluster. A cron job that begins just
-/// then must run nevertheless.
+/// How long `once` retries if no server responds at startup. Long enough for a restart of the whole cluster, so that a cron job
+/// that starts during the restart still runs.
 const SERVERS_LIMIT: Duration = Duration::from_secs(60);
 
-/// One lock, and a client for it alone.
+/// The command's lock, with its own dedicated client.
 pub struct CommandLock {
     name: String,
     client: Client,
@@ -39,7 +39,7 @@ pub struct CommandLock {
 }
 
 impl CommandLock {
-    /// Sends nothing yet.
+    /// Prepares the request without contacting the servers.
     pub fn new(
         args: &CommandArgs,
         mode: Mode,
@@ -68,7 +68,7 @@ impl CommandLock {
         Ok(CommandLock { name, client, request, ttl, wait, has_delay, at_end, clock, started })
     }
 
-    /// Waits for the lock. `None`: its work was done by another host.
+    /// Waits for the lock. Returns `None` if `once` finds the lock marked done.
     pub async fn acquire(&self) -> Result<Option<LockGuard>, Failure> {
         tokio::select! {
             acquired = self.acquire_and_renew() => match acquired {
@@ -101,8 +101,9 @@ impl CommandLock {
         }
     }
 
-    /// Waits until the lock is granted and more than half of its lease is left, as after each renewal: a command needs that time to end. After
-    /// a wait, the lock is first granted for some seconds only. If a busy machine loses it by then, it is waited for again.
+    /// Waits until the lock is granted and more than half of its TTL is left, as after any renewal, so that there is time to
+    /// terminate the command. A waiter's first lease lasts only a few seconds. If a busy machine lets that lease expire, this
+    /// function waits for the lock again.
     async fn acquire_and_renew(&self) -> Result<LockGuard, Error> {
         let started = Instant::now();
         loop {
@@ -114,7 +115,7 @@ impl CommandLock {
                 match guard.extend(self.ttl).await {
                     Ok(()) => return Ok(guard),
                     Err(Error::Lost(_)) => break,
-                    // No server answers. The lease tells how long this can go on.
+                    // No server responds. Retry until the lease expires.
                     Err(Error::Unavailable(_)) => {}
                     Err(error) => return Err(error),
                 }
@@ -138,7 +139,7 @@ impl CommandLock {
     async fn request_with_capacity(&self, started: Instant) -> Result<LockGuard, Error> {
         let wait_left = || self.wait.map(|wait| wait.saturating_sub(started.elapsed()));
         let limit = wait_left().unwrap_or(match self.at_end {
-            // Scripts rely on `run` failing immediately at a quota, as released.
+            // Released versions of `run` fail immediately at a quota, and scripts rely on that.
             AtEnd::Release => Duration::ZERO,
             AtEnd::Finish(_) => SERVERS_LIMIT,
             AtEnd::StandAgain => Duration::MAX,
@@ -150,20 +151,20 @@ impl CommandLock {
         capacity::retry(request, limit).await
     }
 
-    /// Whether the lock stays closed after a success.
+    /// Whether the lock is marked done when the command succeeds.
     pub fn is_work(&self) -> bool {
         matches!(self.at_end, AtEnd::Finish(_))
     }
 
-    /// Returns when a server with a leader answers.
+    /// Waits until the cluster is reachable and has a leader.
     async fn reach_a_server(&self) {
         while let Err(Error::Unavailable(_)) = self.client.get(&self.name).await {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Returns if this process was started by a `raftlock run` that still holds the same lock; otherwise never. Asks the server,
-    /// because the environment variables may be out of date.
+    /// Completes only if this process was started by a `raftlock run` that still holds the same lock. Checks with the cluster,
+    /// because the environment variables may be stale.
     async fn held_by_our_own(&self) -> Failure {
         let said = |variable| std::env::var(variable).ok();
         let token = said(TOKEN).and_then(|token| token.parse::<u64>().ok());
@@ -179,10 +180,10 @@ impl CommandLock {
         std::future::pending().await
     }
 
-    /// Once, if the wait is long. Never returns.
+    /// Prints the current holder once, if the wait is long. Never returns.
     async fn say_who_has_it(&self) {
         tokio::time::sleep(SILENCE).await;
-        // Most hosts wait for a job that runs elsewhere, and cron sends what they print by mail.
+        // With `once`, waiting is normal for all hosts but one, and cron would mail their output.
         let is_wanted = !self.is_work() || std::io::stderr().is_terminal();
         if is_wanted
             && let Ok(lock) = self.client.get(&self.name).await
@@ -197,8 +198,8 @@ impl CommandLock {
         std::future::pending().await
     }
 
-    /// Whether the lock stays held after this outcome. It ends with its lease then. Processes of the command may still run, or the lock
-    /// delay protects requests of a command that was ended.
+    /// Whether the lock must be left to expire instead of being released. This is necessary if the command's processes may still
+    /// be running, or if the lock delay must cover the in-flight requests of a terminated command.
     pub fn stays_held(&self, outcome: &Result<ExitCode, Failure>) -> bool {
         match outcome {
             Err(Failure::NotReleased(_)) => true,
@@ -207,8 +208,8 @@ impl CommandLock {
         }
     }
 
-    /// The command has ended in this way. Releases the lock, or closes it if its work is done. `asked_to_end`: the last signal that asked
-    /// this process to end.
+    /// Releases the lock after the command has exited with `outcome`, or marks the lock done if `once` succeeded. `asked_to_end`
+    /// is the last termination signal that this process received.
     pub async fn give_back(
         &self,
         guard: LockGuard,
@@ -218,7 +219,7 @@ impl CommandLock {
         if let (AtEnd::Finish(keep), Ok(ExitCode::SUCCESS)) = (self.at_end, &outcome) {
             match asked_to_end {
                 None => return self.finish(guard, keep).await.map(|()| ExitCode::SUCCESS),
-                // A command that handles SIGTERM well exits with 0, though its work may not be done.
+                // A command that shuts down gracefully on SIGTERM exits with 0, although its work may be unfinished.
                 Some(signal) => {
                     release(guard).await;
                     return Ok(exit_code(128 + signal));
@@ -259,7 +260,7 @@ impl CommandLock {
         Ok(())
     }
 
-    /// The command has ended well, but the cluster does not know it.
+    /// The failure to report if the command succeeded, but the cluster did not confirm the done mark.
     fn not_finished(&self, error: Error) -> Failure {
         let text = format!(
             "the command succeeded, but {} may not have been marked done, so another host may run it again",
@@ -273,10 +274,11 @@ impl CommandLock {
         }
     }
 
-    /// After a loss: returns when the lock can be waited for again. `Some`: the signal that ended the wait, or that came before.
+    /// After the lock was lost, waits until the cluster is available again. Returns the signal if a termination signal arrives
+    /// before or during the wait.
     ///
-    /// An outage may have lasted longer than the lease. Then the cluster still takes this process for the holder, and the client tells it
-    /// otherwise when a server answers.
+    /// After an outage that outlasted the lease, the cluster still considers this process the holder. The client gives up the
+    /// lock as soon as a server responds.
     pub async fn outlast_outage(&self, signals: &mut Signals) -> Option<i32> {
         if let Some(signal) = signals.asked_to_end().await {
             return Some(signal);
@@ -287,7 +289,7 @@ impl CommandLock {
         }
     }
 
-    /// Frees what the client still holds.
+    /// Closes the client, which releases the lock if it is still held.
     pub async fn close(&self) {
         close(&self.client).await;
     }

@@ -1,9 +1,10 @@
-//! `raftlock run R -- CMD…`: holds a lock while a command runs, and releases it only when all processes of the command have ended.
-//! `once` and `elect` do so too, and differ in what follows: see [`AtEnd`].
+//! `raftlock run NAME -- CMD…`: holds a lock while a command runs, and releases it only when all of the command's processes have
+//! exited. `once` and `elect` share this code, and differ only in what happens afterwards: see [`AtEnd`].
 //!
-//! A second process, the watchdog, starts the command and ends it with all its descendants (`watchdog.rs`, `tree.rs`). This process
-//! holds the lock and decides when: if the lease cannot be renewed, the processes get SIGTERM, and then SIGKILL before the lease
-//! ends (`plan.rs`). If this process is killed, stopped or stuck, the watchdog sends the SIGKILL by itself.
+//! A second process, the watchdog, starts the command and terminates it with all its descendants (`watchdog.rs`, `tree.rs`). This
+//! process holds the lock and decides when to terminate: if the lease cannot be renewed, the command gets SIGTERM, and then
+//! SIGKILL before the lease expires (`plan.rs`). If this process is killed, stopped or stuck, the watchdog sends the SIGKILL by
+//! itself.
 
 mod again;
 mod capacity;
@@ -44,20 +45,21 @@ use crate::output::failure::Failure;
 use crate::output::logging::{self, LogFormat};
 use crate::output::print;
 
-/// How often the lease is checked. Timers stop while the machine is suspended, but leases go on.
+/// How often the lease is checked. A single timer is not enough: timers stop while the machine is suspended, but leases do not.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Killed processes end within milliseconds. One that is left after this time belongs to another user, or hangs in the kernel.
+/// Killed processes exit within milliseconds. A process that survives this long belongs to another user, or is stuck in the
+/// kernel.
 const KILLED_LIMIT: Duration = Duration::from_secs(2);
 
-/// The exit code of a command that SIGKILL ended.
+/// The exit code of a command that SIGKILL terminated.
 const KILLED: i32 = 128 + libc::SIGKILL;
 
-/// How often the processes are checked while they are being ended.
+/// How often the command's processes are checked while they are being terminated.
 const LOOK_AT_END: Duration = Duration::from_millis(10);
 
-/// When the command has ended, processes that it left running have this long to end by themselves before they get SIGTERM: the
-/// `tee` in `cmd | tee log` still has to write its last line.
+/// After the command exits, its leftover processes have this long to exit before they get SIGTERM. For example, the `tee` in `cmd
+/// | tee log` still has to write its last line.
 const FINISH_LIMIT: Duration = Duration::from_secs(1);
 
 const EXAMPLES: &str = "Examples:
@@ -103,14 +105,14 @@ pub fn execute(args: Args, target: Target) -> Result<ExitCode, Failure> {
     hold_while(args.command, mode, args.wait, AtEnd::Release, target)
 }
 
-/// What follows when the command has ended, and all of its processes.
+/// What happens after the command and all its descendants have exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AtEnd {
-    /// The lock is released.
+    /// `run`: the lock is released.
     Release,
-    /// The same. But if the lock is lost, this process waits for it again.
+    /// `elect`: the lock is released. If it was lost instead, this process waits for it again.
     StandAgain,
-    /// If the exit code is 0, the lock stays closed for a time.
+    /// `once`: if the exit code is 0, the lock is marked done for the retention period.
     Finish(Keep),
 }
 
@@ -150,7 +152,7 @@ pub fn hold_while(
     let owner = target.owner();
     command.args(arguments).env(NAME, &args.lease.resource).env(OWNER, &owner);
     tree::check_proc()?;
-    // Before the runtime and the SDK start their threads.
+    // Fork before the runtime and the SDK start their threads.
     let watchdog = Watchdog::fork(command).map_err(watchdog_failed)?;
     let watchdog_id = watchdog.id;
     mode::warn_of_ignored_variables(mode);
@@ -203,7 +205,7 @@ async fn run(
     let asked_to_end = if lock.is_work() { signals.asked_to_end().await } else { None };
     let given_back = lock.give_back(guard, outcome, asked_to_end);
     tokio::select! {
-        // First, or a signal that is there already would keep the cluster from learning that the work is done.
+        // Poll the release first, or a pending signal would keep the done mark from reaching the cluster.
         biased;
         outcome = given_back => outcome,
         signal = signals.next_to_stop_service() => Ok(exit_code(128 + signal)),
@@ -217,7 +219,7 @@ async fn hold(
     signals: &mut Signals,
     mut watchdog: Watchdog,
 ) -> Result<ExitCode, Failure> {
-    // Listen for SIGCHLD before the watchdog can end, or its end would be missed.
+    // Listen for SIGCHLD before the watchdog can exit, or its exit would be missed.
     signals.add_those_of_the_command()?;
     let lost_before =
         || Failure::Lost(format!("the lock {} was lost before the command could start", guard.name()));
@@ -228,7 +230,7 @@ async fn hold(
         return Err(lost_before());
     }
     let reports = watchdog.reports().map_err(watchdog_failed)?;
-    // It may have been killed during a long wait. Then there is no command, and the lock can be released.
+    // The watchdog may have been killed during a long wait. No command is running then, so the lock can be released.
     if !matches!(watchdog.left(), Remaining::Somebody) {
         return Err(watchdog_failed(io::Error::other("exited before it could start the command")));
     }
@@ -242,7 +244,7 @@ async fn hold(
         Some(Message::NotStarted(error)) => {
             return Err(not_started(args, &io::Error::from_raw_os_error(error)));
         }
-        // It may have started the command, and was killed before it could say so.
+        // The watchdog was killed before it could report, and may already have started the command.
         None if !watchdog.has_killed() => return Err(left_alone(guard.name())),
         _ => return Err(lost_before()),
     };
@@ -253,7 +255,7 @@ async fn hold(
     supervisor.run().await
 }
 
-/// Nobody knows whether the command still runs.
+/// The failure to report if the watchdog was killed, so that the command may still be running.
 fn left_alone(name: &str) -> Failure {
     Failure::NotReleased(format!(
         "the watchdog process was killed and the command may still be running, so the lock {name} is not released; it will be free \
@@ -279,8 +281,8 @@ fn not_started(args: &CommandArgs, error: &io::Error) -> Failure {
 
 /// Supervises a running command. Its invariants:
 ///
-/// - All processes of the command are killed before the lease ends.
-/// - The lock is not released before all of them have ended.
+/// - All of the command's processes are killed before the lease expires.
+/// - The lock is not released before all of them have exited.
 struct Supervisor<'a> {
     guard: &'a LockGuard,
     plan: Plan,
@@ -290,14 +292,14 @@ struct Supervisor<'a> {
     watchdog: Watchdog,
     reports: Reports,
     kill_after: Duration,
-    /// Somebody has revoked the lock.
+    /// Set if the lock was revoked.
     revoked: Option<Revocation>,
 }
 
 impl Supervisor<'_> {
     async fn run(mut self) -> Result<ExitCode, Failure> {
         let ended = self.until_it_ends().await;
-        // Decide first whether the command ended within its lease, before anything that takes time.
+        // Determine whether the command exited within its lease, before doing anything slow.
         let held = self.guard.is_held();
         let patience = match ended {
             Some(_) => FINISH_LIMIT,
@@ -314,8 +316,8 @@ impl Supervisor<'_> {
         match (ended, left) {
             (Some(code), Remaining::Nobody) if held => Ok(exit_code(code)),
             (_, Remaining::Unknown) => {
-                // Kill the processes that can still be found. Where the kernel does not kill the command with the watchdog, the
-                // command is one of them.
+                // Kill the processes that can still be found. On systems where the kernel does not kill the command along with
+                // the watchdog, these include the command itself.
                 let _ = self.tree.signal_group(libc::SIGKILL);
                 Err(left_alone(name))
             }
@@ -326,7 +328,7 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Waits until the command ends, and returns its exit code. `None` if the command must be ended now.
+    /// Waits until the command exits, and returns its exit code. Returns `None` if the command must be terminated now.
     async fn until_it_ends(&mut self) -> Option<i32> {
         loop {
             let Next::Run { at_most } = self.plan.next(self.guard.remaining()) else { return None };
@@ -356,11 +358,11 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Ends all processes of the command: sends SIGTERM after `patience`, and SIGKILL when it is time, until none is left. Still
-    /// passes on signals.
+    /// Terminates all of the command's processes: sends SIGTERM after `patience`, and SIGKILL after `kill_after` or when the
+    /// lease is about to expire. Keeps forwarding signals until no process is left.
     ///
-    /// A process that SIGKILL does not end may go on working. So the lock stays held and renewed, and this returns `Somebody` only
-    /// when the lock is lost.
+    /// A process that survives SIGKILL may continue its work. So the lock stays held and renewed, and this function returns
+    /// `Somebody` only when the lock is lost.
     async fn end_all(&mut self, patience: Duration) -> Remaining {
         let (began, mut asked, mut killed, mut is_told) = (Instant::now(), None, None, false);
         loop {
@@ -370,7 +372,8 @@ impl Supervisor<'_> {
             }
             self.watchdog.kill_at(self.guard.remaining(), self.plan.watchdog_at());
             let is_time = self.plan.next(self.guard.remaining()) == Next::Kill;
-            // SIGTERM comes with SIGCONT. A stopped command must not run again when its time is over.
+            // Skip SIGTERM if SIGKILL is due. The watchdog sends SIGCONT along with it, which would resume a stopped command too
+            // late.
             if asked.is_none() && !is_time && began.elapsed() >= patience {
                 if !patience.is_zero() {
                     self.say_what_is_left();
@@ -414,16 +417,16 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Ctrl-Z in the terminal stopped the command only, because the command has the terminal. This stops the whole job. If the
-    /// command runs again by now, the report was about a stop that `suspend` caused and ended.
+    /// Handles Ctrl-Z, which stops only the command because the command is in the foreground, by stopping the whole job. If the
+    /// command is running again by now, the watchdog's report was about a stop that `suspend` itself caused.
     fn suspended_by_terminal(&mut self) {
         if self.terminal.is_some() && self.tree.is_command_stopped() {
             self.suspend(signals::suspend_job);
         }
     }
 
-    /// Stops the command's group and then this process, so that the command never runs while nobody checks the lease. `stop`
-    /// returns after SIGCONT. If the lease is nearly over then, the group is not continued, and the loop ends it.
+    /// Stops the command's group and then this process, so that the command never runs while the lease is unmonitored. `stop`
+    /// returns after SIGCONT. If the lease has nearly expired by then, the group stays stopped, and the main loop terminates it.
     fn suspend(&mut self, stop: fn()) {
         let _ = self.tree.signal_group(libc::SIGSTOP);
         if let Some(terminal) = self.terminal {

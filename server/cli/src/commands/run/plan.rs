@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// What to do at a given rest of the lease.
+/// The action to take, given the remaining lease time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
     /// Let the command run, and check again after `at_most`.
@@ -13,10 +13,10 @@ pub enum Next {
     Kill,
 }
 
-/// When to send SIGTERM and SIGKILL, as the rest of the lease at that time.
+/// The remaining lease times at which to send SIGTERM and SIGKILL.
 ///
-/// Both times lie in the last quarter of the lease. A lease that is renewed never gets there: a renewal is due after a third of the
-/// TTL. The SDK counts a lease shorter than the cluster does, so the lock is still held then.
+/// Both are in the last quarter of the lease. A healthy lease never gets there, because a renewal is due after a third of the
+/// TTL. The SDK's view of a lease expires before the cluster's, so the lock is still held when the signals are sent.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
     terminate_at: Duration,
@@ -26,13 +26,13 @@ pub struct Plan {
 impl Plan {
     /// `kill_after` is the time from SIGTERM to SIGKILL, if the lease is long enough.
     pub fn new(ttl: Duration, kill_after: Duration) -> Plan {
-        // A killed group ends within milliseconds; the rest is for a machine under load.
+        // Killed processes exit within milliseconds. The extra margin is for a machine under load.
         let kill_at = (ttl / 20).clamp(Duration::from_millis(100), Duration::from_secs(1));
         let grace = kill_after.min((ttl / 4).saturating_sub(kill_at));
         Plan { terminate_at: kill_at + grace, kill_at }
     }
 
-    /// The rest of the lease at which the watchdog kills, if this process has not done it.
+    /// The remaining lease time at which the watchdog sends SIGKILL, if `run` has not ordered it by then.
     pub fn watchdog_at(&self) -> Duration {
         self.kill_at / 2
     }
@@ -72,7 +72,7 @@ mod tests {
             let plan = Plan::new(ms(ttl), ms(5_000));
             let (terminate_at, kill_at) = (plan.terminate_at, plan.kill_at);
             assert!(ms(100) <= kill_at && kill_at < terminate_at, "{plan:?}");
-            // A renewal that is answered leaves more than half.
+            // A successful renewal leaves more than half of the TTL, so a healthy lease never triggers SIGTERM.
             assert!(terminate_at <= ms(ttl / 4), "{plan:?}");
         }
     }

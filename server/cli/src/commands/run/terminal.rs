@@ -1,34 +1,34 @@
-//! The terminal. One process group at a time has it: that group may read from it, and gets its signals.
+//! Hands the controlling terminal to the command and back. Only the foreground process group may read from a terminal, and only
+//! that group gets its signals.
 //!
-//! The command has its own process group, and would be stopped when it first reads from the terminal. So `run` gives it the
-//! terminal, if `run` has it, as shells do. Ctrl-Z then stops the command, not `run`.
+//! The command has its own process group, and would be stopped when it first reads from the terminal. So if `run` is in the
+//! foreground, it moves the command there, as shells do. Ctrl-Z then stops the command, not `run`.
 
 /// The file descriptor of the terminal.
 const STDIN: i32 = libc::STDIN_FILENO;
 
-/// The terminal of this session, on stdin.
+/// The controlling terminal, on stdin.
 #[derive(Clone, Copy, Debug)]
 pub struct Terminal(());
 
 impl Terminal {
-    /// The terminal, if stdin is one.
+    /// Returns `None` unless stdin is the controlling terminal.
     pub fn of_stdin() -> Option<Terminal> {
-        // SAFETY: takes and returns numbers. Returns -1 if stdin is not the terminal of this session.
+        // SAFETY: `tcgetpgrp` takes no pointers. It returns -1 if stdin is not the controlling terminal.
         let owner = unsafe { libc::tcgetpgrp(STDIN) };
         (owner != -1).then_some(Terminal(()))
     }
 
-    /// Whether this process's group has the terminal now.
+    /// Whether this process's group is in the foreground.
     pub fn is_ours(self) -> bool {
-        // SAFETY: these calls take and return numbers.
+        // SAFETY: these calls take no pointers.
         unsafe { libc::tcgetpgrp(STDIN) == libc::getpgrp() }
     }
 
-    /// Gives the terminal to another group. May be called between fork and exec: it neither allocates nor locks.
+    /// Moves `group` to the foreground. May be called between fork and exec, because it neither allocates nor locks.
     pub fn give_to(self, group: i32) {
-        // SAFETY: the set is initialised by the first call before the others read it, and outlives them. All of these calls are
-        // safe after a fork. SIGTTOU is blocked meanwhile, because it would stop a process that gives the terminal away without
-        // having it.
+        // SAFETY: the first call initializes the set before the others read it, and the set outlives them. All of these calls are
+        // safe after a fork. SIGTTOU is blocked meanwhile, because it would stop a background process that calls `tcsetpgrp`.
         unsafe {
             let mut writing: libc::sigset_t = std::mem::zeroed();
             let mut before: libc::sigset_t = std::mem::zeroed();
@@ -40,17 +40,18 @@ impl Terminal {
         }
     }
 
-    /// Takes the terminal back from the command's group, but from no other: if `run` is in the background, the shell has it.
+    /// Returns to the foreground, but only if `group` is there now. If `run` is a background job, the shell must keep the
+    /// terminal.
     pub fn take_back_from(self, group: i32) {
-        // SAFETY: takes and returns numbers.
+        // SAFETY: `tcgetpgrp` takes no pointers.
         if unsafe { libc::tcgetpgrp(STDIN) } == group {
             self.take_back();
         }
     }
 
-    /// Takes the terminal back from any group.
+    /// Returns to the foreground unconditionally.
     pub fn take_back(self) {
-        // SAFETY: returns a number.
+        // SAFETY: `getpgrp` takes no arguments.
         self.give_to(unsafe { libc::getpgrp() });
     }
 }

@@ -1,4 +1,4 @@
-//! The processes of the command: the command and all its descendants.
+//! Finds and signals the command's process tree: the command and all its descendants.
 //!
 //! On Linux all of them are found, even after a double fork or in another process group or session: the watchdog is a subreaper, so
 //! orphans become its children. On other systems orphans become children of init, and only the command's process group is known.
@@ -8,18 +8,18 @@ use std::io;
 
 use crate::output::failure::Failure;
 
-/// All processes below the watchdog.
+/// All descendants of the watchdog.
 #[derive(Clone, Copy, Debug)]
 pub struct Tree {
     pub watchdog: i32,
-    /// The process group that the command leads. Its number is the command's process id.
+    /// The process group that the command leads. Its ID is the command's process ID.
     pub group: i32,
 }
 
-/// One process, or a whole group where single processes cannot be found.
+/// One process, or a whole process group if its members cannot be listed.
 #[derive(Debug)]
 pub struct Process {
-    /// The number for kill(2): negative for a group.
+    /// The `pid` argument for kill(2), which is negative for a group.
     id: i32,
     name: String,
 }
@@ -29,21 +29,21 @@ impl Tree {
     ///
     /// # Errors
     ///
-    /// If no process of the group got the signal: they have ended, or belong to another user.
+    /// Fails if no process in the group got the signal, because all have exited or belong to another user.
     pub fn signal_group(&self, signal: i32) -> io::Result<()> {
         kill(-self.group, signal)
     }
 
-    /// Sends a signal to all processes that exist now. Some may be left even after SIGKILL: a process may just start another one,
-    /// belong to another user, or hang in the kernel. All have ended when the watchdog has no children left.
+    /// Sends a signal to all processes that exist now. Some may remain even after SIGKILL: a process may be forking, belong to
+    /// another user, or be stuck in the kernel. All have exited only when the watchdog has no children left.
     pub fn signal_all(&self, signal: i32) {
         for process in self.living() {
-            // The kernel assigns process ids in turn, so the id of a process that has just ended is not in use again.
+            // The kernel assigns process IDs sequentially, so the ID of a process that has just exited is not reused yet.
             let _ = kill(process.id, signal);
         }
     }
 
-    /// All processes that exist now, as far as this user may see them.
+    /// The processes in the tree that are alive and visible to this user.
     pub fn living(&self) -> Vec<Process> {
         let mut living = below(self.watchdog);
         if living.is_empty() && self.group_exists() {
@@ -52,7 +52,7 @@ impl Tree {
         living
     }
 
-    /// Whether the command is stopped now. Always true on systems other than Linux, which cannot tell.
+    /// Whether the command is stopped now. Always true on systems other than Linux, where the state cannot be read.
     pub fn is_command_stopped(&self) -> bool {
         let stat = std::fs::read(format!("/proc/{}/stat", self.group)).unwrap_or_default();
         let stat = String::from_utf8_lossy(&stat);
@@ -116,19 +116,19 @@ pub fn check_proc() -> Result<(), Failure> {
 /// From now on, orphans among the descendants of this process become its children.
 #[cfg(target_os = "linux")]
 pub fn adopt_orphans() {
-    // SAFETY: takes and returns numbers. Linux has it since 3.4.
+    // SAFETY: this `prctl` option takes no pointers. It is available since Linux 3.4.
     unsafe { libc::prctl(libc::PR_SET_CHILD_SUBREAPER, 1) };
 }
 
 #[cfg(not(target_os = "linux"))]
 pub fn adopt_orphans() {}
 
-/// The descendants of a process that have not ended, parents before their children.
+/// The living descendants of a process, parents before their children.
 #[cfg(target_os = "linux")]
 fn below(ancestor: i32) -> Vec<Process> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let stats = entries.filter_map(|entry| std::fs::read(entry.path().join("stat")).ok());
-    // The kernel cuts a name after 15 bytes, which may be inside a character.
+    // The kernel truncates a process name to 15 bytes, which may split a UTF-8 character.
     let mut others: Vec<(i32, Process)> =
         stats.filter_map(|stat| with_parent(&String::from_utf8_lossy(&stat))).collect();
     let mut children = |of: i32| -> Vec<Process> {
@@ -143,8 +143,9 @@ fn below(ancestor: i32) -> Vec<Process> {
     below
 }
 
-/// Parses a line of `/proc/PID/stat`: `4711 (name) S 4710 …`. Names may have brackets and spaces. `None` for a zombie that only
-/// waits for its parent. A process whose first thread has ended looks the same, but still runs if it has other threads.
+/// Parses `/proc/PID/stat` (`4711 (name) S 4710 …`) into the parent's ID and the process. Names may contain parentheses and
+/// spaces. Returns `None` for a zombie. A process whose main thread has exited also has the state `Z`, but is alive if it has
+/// other threads.
 #[cfg(target_os = "linux")]
 fn with_parent(stat: &str) -> Option<(i32, Process)> {
     let (start, rest) = stat.rsplit_once(") ")?;

@@ -1,12 +1,12 @@
-//! The watchdog: a second process between `run` and the command. It starts the command. It ends all processes of the command when
-//! `run` tells it to, when the lease is nearly over, or when `run` is gone.
+//! The watchdog is a second process between `run` and the command. It starts the command, and terminates all of the command's
+//! processes when `run` tells it to, when the lease is about to expire, or when `run` has died.
 //!
-//! `run` forks it before there are threads, and a socket connects the two. After each renewal, `run` sends the new deadline of the
-//! command. So the command ends in time even if `run` is killed, is stopped, or hangs.
+//! `run` forks the watchdog before it starts any thread, and a socket connects the two. After each renewal, `run` sends the
+//! command's new deadline. So the command is killed in time even if `run` is killed, is stopped, or hangs.
 //!
 //! The watchdog is the parent of the command and of its orphans (`tree.rs`). It exits when it has no children left, which tells
-//! `run` that all processes have ended. If the watchdog itself is killed, the kernel kills the command, but other processes of the
-//! command may go on.
+//! `run` that all processes have exited. If the watchdog itself is killed, the kernel kills the command, but the command's
+//! descendants may keep running.
 
 use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
@@ -22,16 +22,17 @@ use super::terminal::Terminal;
 use super::tree::{self, Tree};
 use crate::output::{print, stderr};
 
-/// How often the watchdog reads the clock. Its timer stops while the machine is suspended, but the lease goes on.
+/// How often the watchdog reads the clock. Timers stop while the machine is suspended, but the lease does not.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Pause between two rounds of SIGKILL. A killed process ends within milliseconds, but may have started another one before.
+/// Pause between two rounds of SIGKILL. A killed process exits within milliseconds, but may have forked just before.
 const KILL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// After this many rounds, what is left belongs to another user or hangs in the kernel. Then [`POLL_INTERVAL`] is often enough.
+/// After this many rounds, any survivors belong to another user or are stuck in the kernel, so the pause grows to
+/// [`POLL_INTERVAL`].
 const KILLS_QUICK: u32 = 200;
 
-/// Size of a message: two numbers. The socket transfers so few bytes in one piece.
+/// The size of a message, which consists of two `u64`s. The socket never splits a write this small.
 const MESSAGE_BYTES: usize = 16;
 
 /// The messages between `run` and the watchdog.
@@ -49,7 +50,7 @@ pub enum Message {
     NotStarted(i32),
     /// To `run`: a signal stopped the command.
     Stopped,
-    /// To `run`: the command ended, with this code in a shell's terms: 128+n for signal n.
+    /// To `run`: the command exited with this code. As in a shell, 128+n means signal n.
     Ended(i32),
 }
 
@@ -87,19 +88,19 @@ impl Message {
     }
 }
 
-/// The watchdog, from the side of `run`.
+/// The handle through which `run` controls the watchdog.
 ///
-/// - When a deadline that was sent has passed, the watchdog kills until no process is left.
+/// Once a deadline has passed, the watchdog keeps sending SIGKILL until no process is left.
 pub struct Watchdog {
-    /// Its process id.
+    /// The watchdog's process ID.
     pub id: i32,
     socket: UnixStream,
     clock: LeaseClock,
-    /// The last deadline that was sent. After it has passed, no other one is sent.
+    /// The last deadline that was sent. Once it has passed, it is never extended.
     deadline: Option<Duration>,
 }
 
-/// Whether processes of the command are left.
+/// Whether any of the command's processes are still alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Remaining {
     Somebody,
@@ -158,7 +159,8 @@ impl Watchdog {
         self.deadline.is_some_and(|at| at <= (self.clock)())
     }
 
-    /// Whether processes of the command are left. Do not call this again after an answer other than `Somebody`.
+    /// Whether any of the command's processes are alive. Reaps the watchdog, so call it again only after it has returned
+    /// `Somebody`.
     pub fn left(&self) -> Remaining {
         let mut status = 0;
         // SAFETY: `status` outlives the call.
@@ -174,7 +176,7 @@ impl Watchdog {
         Ok(Reports(tokio::net::UnixStream::from_std(self.socket.try_clone()?)?))
     }
 
-    /// Ignores errors: if the watchdog is gone, `run` notices that its reports end.
+    /// Sends a message. Ignores errors, because `run` detects a dead watchdog when the socket closes.
     fn tell(&self, message: Message) {
         let _ = (&self.socket).write_all(&message.encode());
         // Continue the watchdog, which may have been stopped.
@@ -201,7 +203,7 @@ impl Reports {
     }
 }
 
-/// The main loop of the watchdog. It returns if the command was not started, or when `run` is gone. Otherwise [`reap`] ends the
+/// The main loop of the watchdog. Returns if the command was not started, or when `run` has died. Otherwise [`reap`] exits the
 /// process.
 fn watch(socket: &UnixStream, run: u32, clock: &LeaseClock, mut command: Command) {
     let signals = block_signals();
@@ -293,8 +295,8 @@ fn start(command: &mut Command, signals: libc::sigset_t) -> io::Result<i32> {
     // If `run` is in the background, the command stays there too, and is stopped when it reads from the terminal.
     let terminal = Terminal::of_stdin().filter(|terminal| terminal.is_ours());
     let parent = std::process::id();
-    // SAFETY: the closure runs in the child between fork and exec, where only what is safe in a signal handler may be
-    // called. It makes system calls and handles numbers; it neither allocates nor takes a lock.
+    // SAFETY: the closure runs in the child between fork and exec, where only async-signal-safe functions may be called. It only
+    // makes system calls, and neither allocates nor takes a lock.
     unsafe {
         command.pre_exec(move || {
             kill_with_parent(parent)?;
@@ -310,17 +312,18 @@ fn start(command: &mut Command, signals: libc::sigset_t) -> io::Result<i32> {
     }
     let started = command.spawn();
     if let (Err(_), Some(terminal)) = (&started, terminal) {
-        // The child that had the terminal is gone. A shell script that started `run` is in our group, and needs the terminal.
+        // The failed child had taken the terminal. A shell script that started `run` is in our group, and needs the terminal
+        // back.
         terminal.take_back();
     }
     // Leave the group of `run`, so that a signal to the whole job does not kill the watchdog.
-    // SAFETY: takes numbers, and touches no memory.
+    // SAFETY: `setpgid` takes no pointers.
     unsafe { libc::setpgid(0, 0) };
     // Keep only the process id, because `Child` does not report that a child was stopped.
     Ok(started?.id().cast_signed())
 }
 
-/// Reaps all children, reports to `run` what happens to the command, and ends this process when no child is left.
+/// Reaps all children, reports the command's state changes to `run`, and exits this process when no child is left.
 fn reap(socket: &UnixStream, tree: Tree) {
     loop {
         let mut status = 0;
@@ -346,8 +349,8 @@ fn reap(socket: &UnixStream, tree: Tree) {
     exit()
 }
 
-/// Kills again and again, because a process may have started another one just before it died. [`reap`] ends this process when no
-/// child is left. If some cannot be killed, this returns only when `run` is gone too.
+/// Sends SIGKILL in a loop, because a process may have forked just before it died. [`reap`] exits the watchdog when no child is
+/// left. If some processes cannot be killed, this function returns only after `run` has exited.
 fn kill_all(tree: Tree, run: u32) {
     for kills in 1.. {
         tree.signal_all(libc::SIGKILL);
@@ -368,15 +371,15 @@ fn tell(mut socket: &UnixStream, message: Message) {
 }
 
 fn exit() -> ! {
-    // SAFETY: ends the process without the exit handlers, which belong to `run`.
+    // SAFETY: exits without running the exit handlers, which belong to `run`.
     unsafe { libc::_exit(0) }
 }
 
 /// Blocks all signals except SIGKILL and SIGSTOP, because signals to `run` and from its terminal are not meant for the watchdog.
 /// Returns the old signal mask, for the command.
 fn block_signals() -> libc::sigset_t {
-    // SAFETY: the first call takes numbers. The second one initialises the set that the third reads, and both sets outlive the
-    // calls.
+    // SAFETY: `signal` only restores the default action. `sigfillset` initializes the set that `pthread_sigmask` reads, and both
+    // sets outlive the calls.
     unsafe {
         // `run` may have been started with SIGCHLD ignored. Then the kernel would not report how the command ended.
         libc::signal(libc::SIGCHLD, libc::SIG_DFL);
@@ -388,29 +391,29 @@ fn block_signals() -> libc::sigset_t {
     }
 }
 
-/// Renames this process, so that `killall -9 raftlock` kills `run` but not the watchdog, which then ends the command.
+/// Renames this process, so that `killall -9 raftlock` kills `run` but not the watchdog, which then kills the command.
 fn set_name() {
     #[cfg(target_os = "linux")]
-    // SAFETY: the kernel copies the constant string, which ends with a zero and is shorter than its limit of 16 bytes.
+    // SAFETY: the kernel copies the constant string, which is NUL-terminated and within the limit of 16 bytes.
     unsafe {
         libc::prctl(libc::PR_SET_NAME, c"rl-watchdog".as_ptr());
     }
 }
 
-/// Waits at most `limit` for a message or for the end of the socket. Returns whether there is one.
+/// Waits at most `limit` until the socket has a message or is closed. Returns false on timeout.
 fn has_message(run: &UnixStream, limit: Duration) -> bool {
     let mut asked = libc::pollfd { fd: run.as_raw_fd(), events: libc::POLLIN, revents: 0 };
-    // Rounded up, else the last part of a millisecond would be spent in a busy loop.
+    // Round up, or the last fraction of a millisecond would be spent in a busy loop.
     let limit = limit.as_nanos().div_ceil(1_000_000);
     // SAFETY: the pointer and the count describe `asked`, which outlives the call.
     let ready = unsafe { libc::poll(&raw mut asked, 1, i32::try_from(limit).unwrap_or(i32::MAX)) };
     ready > 0
 }
 
-/// For a child between fork and exec: the kernel kills it when the thread that forked it ends.
+/// Makes the kernel kill this process when the thread that forked it exits. Call this in a child, between fork and exec.
 #[cfg(target_os = "linux")]
 pub fn kill_with_parent(parent: u32) -> io::Result<()> {
-    // SAFETY: these calls take and return numbers, and are safe to make after a fork.
+    // SAFETY: these calls take no pointers, and are safe to make after a fork.
     unsafe {
         if libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) != 0 {
             return Err(io::Error::last_os_error());
@@ -423,7 +426,7 @@ pub fn kill_with_parent(parent: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// Other systems have nothing like it.
+/// Does nothing, because only Linux has `PR_SET_PDEATHSIG`.
 #[cfg(not(target_os = "linux"))]
 pub fn kill_with_parent(_: u32) -> io::Result<()> {
     Ok(())
@@ -436,7 +439,7 @@ mod tests {
 
     use super::*;
 
-    /// The steps of a watchdog that got these messages when its clock was at zero. Then `run` is killed.
+    /// The steps that a watchdog takes if it receives `messages` with its clock at zero, and `run` dies after the first step.
     fn done(messages: &[Message]) -> Vec<NextStep> {
         let (run, watchdog) = UnixStream::pair().expect("a socket");
         messages.iter().for_each(|message| tell(&run, *message));

@@ -58,7 +58,7 @@ struct Year {
 }
 
 impl Year {
-    /// `disasters` are outages too.
+    /// Simulates the year. Each of the `disasters` is an outage after which the cluster is restored from scratch.
     fn run(rules: u32, starts: Vec<JobStart>, outages: Vec<Range<u64>>, disasters: &[Range<u64>]) -> Year {
         let arrivals = starts.iter().enumerate().map(|(index, start)| (start.at, YearStep::Arrive(index)));
         let steps = arrivals.chain(disasters.iter().map(|lost| (lost.end - 1, YearStep::Restore))).collect();
@@ -256,7 +256,7 @@ fn retention(keep: Keep, elapsed_ms: u64) -> Ttl {
     Ttl::new(keep.left(Duration::from_millis(elapsed_ms)).as_millis() as u64)
 }
 
-/// Three hosts start each of the runs at these times, each up to `delay` late. On one host, one command in ten fails.
+/// Starts a run on three hosts at each of the `times`, up to `delay` late. On one host, one command in ten fails.
 fn on_three_hosts(times: &[u64], keep: Keep, delay: u64, random: &mut StdRng) -> Vec<JobStart> {
     let mut starts = Vec::new();
     for (run, time) in (0..).zip(times) {
@@ -284,7 +284,7 @@ fn outages(times: &[u64], period: u64, random: &mut StdRng) -> Vec<Range<u64>> {
     times.iter().step_by(10).map(outage).collect()
 }
 
-/// Five disasters, each over most of the time between two runs.
+/// Five total losses of the cluster, each lasting most of the time between two runs.
 fn disasters(times: &[u64], period: u64) -> Vec<Range<u64>> {
     let lost = |fifth: usize| times[times.len() / 50 * 10 * fifth + 5];
     (0..5).map(lost).map(|time| time + period * 3 / 10..time + period * 9 / 10).collect()
@@ -305,7 +305,7 @@ fn every_run_of_a_year_happens_once_despite_outages_disasters_and_daylight_savin
     }
 }
 
-/// Shows that the scenario needs the schedule in the lock table.
+/// Shows that the scenario above passes only because the lock table knows the schedule, which version 2 does not.
 #[test]
 fn under_the_released_rules_the_same_outages_cost_runs() {
     let (mut random, times) = (StdRng::seed_from_u64(0), cron_times(DAY));

@@ -49,7 +49,7 @@ pub fn execute(args: Args) -> Result<(), Failure> {
         keys.malformed.iter().for_each(|why| print::aside(format_args!("warning: {why}; servers skip it")));
         return print::line(format_args!("{path} is a valid JWKS file (signing keys: {})", keys.count()));
     }
-    // All that a rights file has are tables.
+    // An ACL file has only tables at its top level.
     let is_settings =
         text.parse::<toml::Table>().is_ok_and(|keys| keys.values().any(|value| !value.is_table()));
     if is_settings && args.may.is_empty() {

@@ -1,14 +1,14 @@
-//! The two environment variables with which a compose file configures a node: `NODE_ID=1`, and the same for all nodes,
-//! `CLUSTER_NODES=node1:50051,node2:50051,node3:50051`.
+//! The two environment variables with which a Docker Compose file configures a server: `NODE_ID=1`, and
+//! `CLUSTER_NODES=node1:50051,node2:50051,node3:50051`, which is the same on all servers.
 //!
-//! They override `--config`. RAFTLOCK_ variables and flags override them: then they are not read, and a wrong value in them is no
-//! error.
+//! They override `--config`, and are overridden by flags and RAFTLOCK_ variables. An overridden variable is not parsed, so an
+//! invalid value in it is not an error.
 
 use raftlock_server::config::PEER_PORT;
 
 use crate::output::failure::Failure;
 
-/// Both variables. An empty one counts as not set: compose files often pass on unset variables as empty ones.
+/// The values of both variables. An empty value counts as unset, because Compose files often pass unset variables as empty.
 #[derive(Debug, Default)]
 pub struct ComposeEnv {
     pub node_id: Option<String>,
@@ -16,7 +16,7 @@ pub struct ComposeEnv {
 }
 
 impl ComposeEnv {
-    /// From this process's environment.
+    /// Reads the variables from this process's environment.
     pub fn read() -> Result<ComposeEnv, Failure> {
         let get = |name: &str| match std::env::var(name) {
             Ok(value) => Ok(Some(value).filter(|value| !value.is_empty())),
@@ -26,7 +26,7 @@ impl ComposeEnv {
         Ok(ComposeEnv { node_id: get("NODE_ID")?, cluster_nodes: get("CLUSTER_NODES")? })
     }
 
-    /// `1` is the node named `node1`.
+    /// The server name for `NODE_ID`: `1` becomes `node1`.
     pub fn node_name(&self) -> Result<Option<String>, Failure> {
         let Some(given) = &self.node_id else { return Ok(None) };
         match given.parse::<u64>() {
@@ -37,7 +37,8 @@ impl ComposeEnv {
         }
     }
 
-    /// The hosts of the cluster, each once, in the given order. The ports in the variable are those for clients, and are ignored.
+    /// The hosts in `CLUSTER_NODES`, in order. Duplicates are an error. The ports in the variable are client ports, and are
+    /// ignored.
     pub fn hosts(&self) -> Result<Option<Vec<String>>, Failure> {
         let Some(given) = &self.cluster_nodes else { return Ok(None) };
         let wrong = |why: String| Failure::Usage(format!("CLUSTER_NODES={given:?}: {why}"));
@@ -59,7 +60,7 @@ impl ComposeEnv {
     }
 }
 
-/// Where the other nodes reach the node on `host`.
+/// The peer address of the server on `host`.
 pub fn peer_address(host: &str) -> String {
     format!("{host}:{PEER_PORT}")
 }

@@ -1,9 +1,9 @@
-//! Names of data folders in which a shell has not replaced what it usually replaces: `--data-dir=~/locks`, or quotes in a file of settings.
-//! A server would make a new folder of that name, and found a new cluster in it.
+//! Detects data directory paths with unexpanded shell syntax, such as `--data-dir=~/locks`, or stray quotes from a settings file.
+//! A server would create a directory with that literal name, and bootstrap a new cluster in it.
 
 use std::path::Path;
 
-/// What is wrong with the name, and the path that was probably meant. `None` for a usual name.
+/// Describes what is wrong with the path, and suggests the path that was probably meant. Returns `None` for an ordinary path.
 pub fn oddity(dir: &Path, home: Option<&str>) -> Option<String> {
     let name = dir.to_str()?;
     let bare = name.trim().trim_matches(['"', '\'']).trim();

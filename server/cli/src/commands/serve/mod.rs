@@ -26,10 +26,10 @@ use crate::output::failure::{Failure, chain};
 use crate::output::logging::{self, LogFormat};
 use crate::output::print::brief;
 
-/// How long a failed node may take to stop. Short, because other nodes take over when it is gone.
+/// How long a failed server may take to stop. Short, because the other servers take over once it is gone.
 const FAILED_LIMIT: Duration = Duration::from_secs(1);
 
-/// How long a node may take to stop. Then the process ends anyway, and the next start repairs the rest.
+/// How long a graceful shutdown may take. After that, the process exits anyway, and the next start recovers as after a crash.
 const STOP_LIMIT: Duration = Duration::from_secs(10);
 
 const EXAMPLES: &str = "Examples:
@@ -62,7 +62,7 @@ pub struct Args {
     settings: ServeSettings,
 }
 
-/// Runs a node. `unknown`: variables for this program that nothing reads.
+/// Runs a server. `unknown` lists the RAFTLOCK_ variables that are set but not recognized.
 pub fn execute(args: Args, unknown: &[String]) -> Result<(), Failure> {
     let Args { config: path, settings } = args;
     let Some(path) = path else { return start(ServeSettings::default(), settings, None, unknown) };
@@ -70,7 +70,7 @@ pub fn execute(args: Args, unknown: &[String]) -> Result<(), Failure> {
     let text = raftlock::small_file::read_to_string(&path).map_err(|error| wrong(error.to_string()))?;
     let file = toml::from_str(&text).map_err(|error| wrong(error.to_string()))?;
     let empty = text.trim().is_empty().then_some(&*path);
-    // A message about a setting of the file names the file.
+    // An error about a setting from the file must name the file instead of the flag.
     let keys: toml::Table = text.parse().expect("it was read before");
     let source = |flag: &str| {
         let is_from_file = env::source(flag).is_none() && keys.contains_key(flag);
@@ -83,7 +83,7 @@ pub fn execute(args: Args, unknown: &[String]) -> Result<(), Failure> {
     })
 }
 
-/// `empty`: the file of settings, if there is nothing in it.
+/// Merges the settings and runs the server. `empty` is the path of the configuration file if that file is empty.
 fn start(
     file: ServeSettings,
     flags: ServeSettings,
@@ -100,7 +100,8 @@ fn start(
     let home = std::env::var("HOME").ok();
     let odd_dir = data_dir::oddity(&config.data_dir, home.as_deref()).map(|why| format!("--data-dir: {why}"));
     let doubts: Vec<String> = [empty, odd_dir].into_iter().flatten().collect();
-    // A node that has data goes on: an update must not stop it. A new one would found a cluster of its own.
+    // A suspicious setting is fatal for a new server, which would bootstrap its own cluster. A server that has data only warns,
+    // because it must still start after an upgrade.
     if !has_data(&config.data_dir)
         && let Some(doubt) = doubts.first()
     {
@@ -121,12 +122,12 @@ fn start(
     crate::os::runtime::block_on(serve(config, extra, stays))
 }
 
-/// Signals within this time after the first one count as repeats of it.
+/// Signals within this time after the first signal count as duplicates of it.
 const REPEATED_SIGNAL_WINDOW: Duration = Duration::from_secs(1);
 
-/// `stays`: a node that has failed keeps its HTTP port until a signal comes.
+/// Runs the server. If `stays` is true, the process keeps serving its HTTP port after a disk failure, until it is signaled.
 async fn serve(config: Config, extra: ExtraConfig, stays: bool) -> Result<(), Failure> {
-    // Before anything else, so that a signal during a long start is not lost.
+    // Install the handlers first, so that a signal during a slow startup is not lost.
     let mut stops = Stops::listen()?;
     let mut node = tokio::select! {
         started = Node::start_with(config, extra, Environment::default()) => started.map_err(|error| exit_on_failure(&error))?,
@@ -135,15 +136,15 @@ async fn serve(config: Config, extra: ExtraConfig, stays: bool) -> Result<(), Fa
     #[cfg(unix)]
     systemd::notify(READY);
     tokio::select! {
-        // First, or a signal at the same time would hide that the disk has failed.
+        // Check for a failure first, or a simultaneous signal would hide a disk failure.
         biased;
         error = node.failed() => {
             if matches!(error, NodeError::Removed) {
-                // An operator removed this node, so this is no failure. Each later start is one.
+                // An operator removed this server, so exit successfully. Any later attempt to start it fails.
                 return within_limit(node.shutdown(), STOP_LIMIT, &mut stops).await;
             }
             let failure = exit_on_failure(&error);
-            // Report why the node failed, even if it does not stop in time.
+            // Report why the server failed, even if it does not stop in time.
             let is_asked_to_end = tokio::select! {
                 () = stops.next() => true,
                 _ = tokio::time::timeout(FAILED_LIMIT, node.stop_serving()) => false,
@@ -188,12 +189,13 @@ async fn next_wish(stops: &mut Stops) {
     stops.next().await;
 }
 
-/// Exit code 74 means: do not simply restart this node, because its disk failed or its data may be wrong.
+/// Maps a server error to an exit code. 74 means that a plain restart is unsafe, because the disk failed or the data may be
+/// corrupt.
 fn exit_on_failure(error: &NodeError) -> Failure {
     let text = chain(error);
     match error {
         NodeError::Store(cause) if is_disk(cause) => Failure::Disk(text),
-        // The data may be wrong. After a restart the node could become leader with it.
+        // The data may be corrupt or stale, and after a restart the server could become leader with it.
         NodeError::Identity { .. } | NodeError::Diverged { .. } | NodeError::StaleStorage(_) => {
             Failure::Disk(text)
         }
@@ -208,8 +210,8 @@ fn exit_on_failure(error: &NodeError) -> Failure {
     }
 }
 
-/// Whether the disk itself failed. These are no disk failures: a wrong path, missing permissions, an unsuitable file system, data
-/// that another process uses or another server wrote, and a full disk, where a restart is enough once there is space.
+/// Whether the disk itself failed. That excludes a wrong path, missing permissions, an unsuitable file system, data that another
+/// process uses or another server wrote, and a full disk, after which a restart is safe once there is space.
 fn is_disk(error: &StoreError) -> bool {
     match error {
         StoreError::Corrupt { .. } | StoreError::Io { .. } => true,

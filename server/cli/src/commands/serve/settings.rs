@@ -1,7 +1,7 @@
 //! The settings of `raftlock serve`, and how they become a server's configuration.
 //!
-//! Sources of settings, the strongest last: defaults, the file of `--config`, the two variables of `compose_env`, RAFTLOCK_
-//! variables, flags. The library checks the result once, and an error names the flag.
+//! The sources, from lowest to highest precedence: defaults, the `--config` file, the two variables of `compose_env`, RAFTLOCK_
+//! variables, flags. The server library validates the merged result, and its errors name the flag.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::args::values;
 use crate::output::failure::Failure;
 use crate::output::logging::LogFormat;
 
-/// Settings from one source. `None`: a weaker source decides.
+/// Settings from one source. `None` defers to a source of lower precedence.
 #[derive(Debug, Default, clap::Args, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct ServeSettings {
@@ -153,7 +153,7 @@ pub struct ServeSettings {
     pub log_format: Option<LogFormat>,
 }
 
-/// `A,B,C` as in a flag, or a list.
+/// Deserializes a TOML array, or a comma-separated string as in a flag.
 fn text_or_list<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]
@@ -227,7 +227,7 @@ fn default_threads(cores: usize) -> usize {
     cores.saturating_sub(1).clamp(1, 16)
 }
 
-/// Checks a file of settings alone.
+/// Validates a configuration file on its own, without flags or environment variables.
 pub fn check(text: &str) -> Result<(), String> {
     let settings: ServeSettings = toml::from_str(text).map_err(|error| error.to_string())?;
     let mut config = Config::new("server", "raftlock-data");
@@ -268,8 +268,8 @@ fn from_compose(node_name: Option<String>, hosts: &[String]) -> ServeSettings {
     }
 }
 
-/// The address to advertise if `listen` is a wildcard address: the host name with the same port. `None` for port 0: the port is
-/// chosen at the start, and the library advertises it with the node's name.
+/// The address to advertise if `listen` is a wildcard address: the host name with the same port. Returns `None` for port 0,
+/// because that port is chosen at startup, and the server library then advertises it under the server's name.
 fn behind_wildcard(listen: &str, host: &str) -> Option<String> {
     let (address, port) = listen.rsplit_once(':')?;
     let wildcard = matches!(address, "0.0.0.0" | "[::]");

@@ -5,16 +5,16 @@ use std::io;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
-/// How long a message may wait for a service manager that does not read. The server stands still meanwhile.
+/// How long a send may block if the service manager is not reading. The server stalls meanwhile.
 const SEND_LIMIT: Duration = Duration::from_millis(100);
 
-/// The message that the server has started.
+/// Reports that the server has started.
 pub const READY: &str = "READY=1";
 
-/// The message that the server begins to stop.
+/// Reports that the server is shutting down.
 pub const STOPPING: &str = "STOPPING=1";
 
-/// Sends a message to the socket in NOTIFY_SOCKET. Without this variable nobody waits for one.
+/// Sends a message to the socket in NOTIFY_SOCKET. Does nothing if that variable is not set.
 pub fn notify(message: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(error) = send(&socket, message) {
@@ -29,7 +29,7 @@ fn send(name: &OsStr, message: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// A path. On Linux also a name without a file, which begins with @.
+/// Parses a socket path. On Linux, a leading @ denotes an abstract socket.
 fn address(name: &OsStr) -> io::Result<SocketAddr> {
     #[cfg(target_os = "linux")]
     if let Some(name) = std::os::unix::ffi::OsStrExt::as_bytes(name).strip_prefix(b"@") {

@@ -16,7 +16,7 @@ use crate::rpc::calls::{self, Attempt, NoResponse};
 /// How long the open connection may take to respond before all endpoints are tried.
 const REUSE_LIMIT: Duration = Duration::from_secs(2);
 
-/// Revokes the hold of a token. `holder` is who had it just before, or empty if that is not known.
+/// Revokes the grant with the request's fencing token. `holder` is its last known owner, or empty if the owner is unknown.
 pub async fn ask(
     request: RevokeRequest,
     holder: &str,
@@ -25,7 +25,7 @@ pub async fn ask(
     Revoker::new(target).ask(request, holder).await
 }
 
-/// Makes any number of calls on the connection that responded last.
+/// Makes any number of `Revoke` calls, reusing the connection that responded last.
 pub struct Revoker<'a> {
     target: &'a Target,
     connection: RefCell<Option<RaftLockClient<ServerChannel>>>,
@@ -36,7 +36,7 @@ impl Revoker<'_> {
         Revoker { target, connection: RefCell::new(None) }
     }
 
-    /// As [`ask`].
+    /// Like [`ask`], but tries the open connection first.
     pub async fn ask(&self, request: RevokeRequest, holder: &str) -> Result<RevokeResponse, NoResponse> {
         let open = self.connection.borrow().clone();
         let is_repeat = Cell::new(open.is_some());
@@ -64,7 +64,7 @@ impl Revoker<'_> {
         if answer.success || !is_repeat.get() {
             return Ok(answer);
         }
-        // An earlier try has ended the hold, or its lease is over.
+        // An earlier attempt has revoked the grant, or its lease has expired.
         Ok(RevokeResponse {
             success: true,
             // Frozen: `message` is part of the --json output.

@@ -17,27 +17,28 @@ use crate::output::failure::Failure;
 use crate::output::print;
 use crate::rpc::calls::NoResponse;
 
-/// How many are revoked at a time.
+/// How many `Revoke` calls run concurrently.
 const AT_A_TIME: usize = 64;
 
-/// The cluster limits the revocations whose holds have not ended, for each holder. The rest of its holds are retried after this pause.
+/// The cluster limits how many revoked holds of one principal may be waiting to expire. Revocations beyond that limit are retried
+/// after this pause.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Which holds to end.
+/// Selects the holds to revoke.
 pub struct Chosen {
     pub prefix: String,
     pub holder: String,
     /// `holder` is a whole name, not a prefix.
     pub exact: bool,
-    /// Also locks that are closed after finished work, so that it is done again.
+    /// Also clears done marks, so that the work can run again.
     pub done: bool,
 }
 
-/// What to say and how.
+/// How to revoke the holds, and how to print the result.
 pub struct Order {
     pub reason: String,
     pub at_once: bool,
-    /// Otherwise this only says how many there are.
+    /// Confirms the revocation. Without it, the command only reports how many holds match.
     pub yes: bool,
     pub json: bool,
 }
@@ -83,7 +84,7 @@ fn counted(count: usize, what: &str) -> String {
     if count == 1 { format!("1 {what}") } else { format!("{count} {what}s") }
 }
 
-/// An older server does not know `holder`, so each answer is checked here.
+/// Lists the selected holds. An older server ignores the `holder` filter, so the owners are checked here too.
 async fn find(chosen: &Chosen, target: &Target) -> Result<Vec<HoldToRevoke>, Failure> {
     let mut holds = Vec::new();
     let Chosen { prefix, holder, exact, done } = chosen;
@@ -124,9 +125,9 @@ async fn find(chosen: &Chosen, target: &Target) -> Result<Vec<HoldToRevoke>, Fai
 #[derive(Default)]
 struct RevokeCounts {
     revoked: usize,
-    /// Holds that were over already.
+    /// The number of holds that were already released or expired.
     gone: usize,
-    /// After how many milliseconds the last hold ends.
+    /// Milliseconds until the last revoked lease expires.
     longest: i64,
 }
 
@@ -187,13 +188,13 @@ async fn revoke_all(
     Ok(counts)
 }
 
-/// To whom the cluster's limit applies.
+/// The principal of an owner, to which the cluster's limit on pending revocations applies.
 fn principal(owner: &str) -> &str {
     owner.split_once('/').map_or(owner, |(principal, _)| principal)
 }
 
 impl RevokeCounts {
-    /// Counts a hold that ends after so many milliseconds, or with `None` was over.
+    /// Counts one hold. `ends_in_ms` is `None` if the hold had already ended.
     fn add(&mut self, ends_in_ms: Option<i64>) {
         match ends_in_ms {
             Some(ms) => (self.revoked, self.longest) = (self.revoked + 1, self.longest.max(ms)),

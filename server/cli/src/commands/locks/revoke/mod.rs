@@ -125,7 +125,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
 }
 
-/// The holder of a lock; `None` if it is free.
+/// The single holder of a lock, or `None` if the lock is free. Fails if there are several holders.
 async fn only_holder(name: &str, target: &Target) -> Result<Option<LockHolder>, Failure> {
     let mut holders = get::whole(name.to_owned(), target).await?.holders;
     match (holders.pop(), holders.len()) {
