@@ -38,7 +38,7 @@ async fn a_delayed_update_overwrites_nothing_even_under_the_next_leader() {
 }
 
 #[tokio::test]
-async fn every_server_rejects_an_update_under_older_rules() {
+async fn every_server_rejects_an_update_before_state_machine_version_3() {
     // One server is not upgraded yet.
     let environment =
         |at, environment| Environment { rules: if at == 0 { 2 } else { RULES_NEWEST }, ..environment };

@@ -13,7 +13,7 @@ use raftlock_proto::v1::*;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-async fn one_node() -> TestCluster {
+async fn single_server() -> TestCluster {
     TestCluster::start(1).await
 }
 
@@ -21,15 +21,15 @@ fn good(name: &str) -> LockRequest {
     LockRequest { resource_id: name.into(), client_id: "me".into(), ttl_seconds: 30, ..Default::default() }
 }
 
-/// Checks that every bad Lock request fails with INVALID_ARGUMENT and a message that contains `says`, and that a good one is
+/// Checks that every bad Lock request fails with INVALID_ARGUMENT and a message that contains `expected`, and that a good one is
 /// granted afterwards.
-async fn refused(cluster: &TestCluster, bad: impl IntoIterator<Item = LockRequest>, says: &str) {
+async fn assert_rejected(cluster: &TestCluster, bad: impl IntoIterator<Item = LockRequest>, expected: &str) {
     let mut client = cluster.client(0).await;
     for request in bad {
         let shown = format!("{request:?}");
         let status = client.lock(request).await.expect_err(&shown);
         assert_eq!(status.code(), Code::InvalidArgument, "{status:?} for {shown:.200}");
-        assert!(status.message().contains(says), "{:?} does not say {says:?}", status.message());
+        assert!(status.message().contains(expected), "{:?} does not say {expected:?}", status.message());
         assert!(!reason(&status).is_empty(), "no machine-readable reason: {status:?}");
     }
     still_serves(cluster).await;
@@ -56,19 +56,19 @@ fn error_reason(outcome: Outcome) -> String {
 }
 
 #[tokio::test]
-async fn empty_names_and_owners() {
-    let cluster = one_node().await;
-    refused(&cluster, [LockRequest { resource_id: "".into(), ..good("k") }], "resource_id").await;
-    refused(&cluster, [LockRequest { client_id: "".into(), ..good("k") }], "client_id").await;
+async fn empty_names_and_owners_are_rejected() {
+    let cluster = single_server().await;
+    assert_rejected(&cluster, [LockRequest { resource_id: "".into(), ..good("k") }], "resource_id").await;
+    assert_rejected(&cluster, [LockRequest { client_id: "".into(), ..good("k") }], "client_id").await;
     cluster.end().await;
 }
 
 #[tokio::test]
-async fn names_above_their_bounds_in_bytes() {
-    let cluster = one_node().await;
-    refused(&cluster, [good(&"x".repeat(513)), good(&"ü".repeat(257))], "512").await;
-    refused(&cluster, [LockRequest { client_id: "x".repeat(257), ..good("k") }], "256").await;
-    refused(&cluster, [LockRequest { request_id: "x".repeat(257), ..good("k") }], "256").await;
+async fn names_over_their_byte_limits_are_rejected() {
+    let cluster = single_server().await;
+    assert_rejected(&cluster, [good(&"x".repeat(513)), good(&"ü".repeat(257))], "512").await;
+    assert_rejected(&cluster, [LockRequest { client_id: "x".repeat(257), ..good("k") }], "256").await;
+    assert_rejected(&cluster, [LockRequest { request_id: "x".repeat(257), ..good("k") }], "256").await;
     let longest = "y".repeat(512);
     assert!(
         cluster.client(0).await.lock(good(&longest)).await.expect("512 bytes are fine").into_inner().success
@@ -77,8 +77,8 @@ async fn names_above_their_bounds_in_bytes() {
 }
 
 #[tokio::test]
-async fn control_characters_and_their_kin() {
-    let cluster = one_node().await;
+async fn names_with_control_or_formatting_characters_are_rejected() {
+    let cluster = single_server().await;
     let bad = [
         "a\0b",
         "a\nb",
@@ -90,13 +90,13 @@ async fn control_characters_and_their_kin() {
         "a\u{2066}b",
         "a\u{ffff}",
     ];
-    refused(&cluster, bad.map(good), "resource_id").await;
+    assert_rejected(&cluster, bad.map(good), "resource_id").await;
     cluster.end().await;
 }
 
 #[tokio::test]
-async fn text_that_is_not_utf8() {
-    let cluster = one_node().await;
+async fn invalid_utf8_is_rejected() {
+    let cluster = single_server().await;
     let channel = tonic::transport::Endpoint::from_shared(format!("http://{}", cluster.address(0)))
         .expect("an address")
         .connect()
@@ -111,7 +111,7 @@ async fn text_that_is_not_utf8() {
             grpc.unary(tonic::Request::new(bytes.to_vec()), path, RawCodec).await;
         let status = sent.expect_err("no protobuf message");
         assert_eq!(status.code(), Code::InvalidArgument, "{status:?}");
-        grpc.ready().await.expect("the connection goes on");
+        grpc.ready().await.expect("the connection stays open");
     }
     still_serves(&cluster).await;
     cluster.end().await;
@@ -119,7 +119,7 @@ async fn text_that_is_not_utf8() {
 
 #[tokio::test]
 async fn odd_names_are_opaque_bytes() {
-    let cluster = one_node().await;
+    let cluster = single_server().await;
     let mut client = cluster.client(0).await;
     let names = ["é", "e\u{301}", "É", "../x", "'; DROP TABLE log; --", "%s%n", "a/b//c/../../d"];
     for name in names {
@@ -136,14 +136,14 @@ async fn odd_names_are_opaque_bytes() {
 
 #[tokio::test]
 async fn a_ttl_of_0_is_the_default_for_unary_calls_and_an_error_on_a_stream() {
-    let cluster = one_node().await;
+    let cluster = single_server().await;
     let request = LockRequest { ttl_seconds: 0, ..good("k") };
     let granted = cluster.client(0).await.lock(request).await.expect("the default").into_inner();
     assert_eq!((granted.success, granted.remaining_ms), (true, 30_000));
     let mut stream = Stream::open(&cluster, 0).await;
     let open = OpenSession { key: 5, secret: vec![1; 16].into(), owner: "me".into(), ..Default::default() };
     stream.say([Op::Open(open)]).await;
-    match stream.next().await.expect("an answer") {
+    match stream.next().await.expect("a response") {
         Event::Error(error) => {
             let said = error.error.expect("why");
             assert_eq!((error.key, said.reason.as_str()), (5, "INVALID_ARGUMENT"));
@@ -155,39 +155,39 @@ async fn a_ttl_of_0_is_the_default_for_unary_calls_and_an_error_on_a_stream() {
 }
 
 #[tokio::test]
-async fn ttls_out_of_bounds() {
-    let cluster = one_node().await;
+async fn out_of_range_ttls_are_rejected() {
+    let cluster = single_server().await;
     let ttls = [(-1, 0), (0, -5), (0, 999), (24 * 3600 + 1, 0), (i64::MAX, 0), (0, i64::MAX), (i64::MIN, 0)];
     let bad = ttls.map(|(ttl_seconds, ttl_ms)| LockRequest { ttl_seconds, ttl_ms, ..good("k") });
-    refused(&cluster, bad, "between 1 second and 24 hours").await;
-    refused(&cluster, [LockRequest { ttl_seconds: 5, ttl_ms: 5_000, ..good("k") }], "not both").await;
+    assert_rejected(&cluster, bad, "between 1 second and 24 hours").await;
+    assert_rejected(&cluster, [LockRequest { ttl_seconds: 5, ttl_ms: 5_000, ..good("k") }], "not both").await;
     cluster.end().await;
 }
 
 #[tokio::test]
-async fn waits_out_of_bounds() {
-    let cluster = one_node().await;
+async fn out_of_range_waits_are_rejected() {
+    let cluster = single_server().await;
     let bad = [-1, 600_001, i64::MAX].map(|wait_ms| LockRequest { wait_ms, ..good("k") });
-    refused(&cluster, bad, "600000").await;
+    assert_rejected(&cluster, bad, "600000").await;
     cluster.end().await;
 }
 
 #[tokio::test]
-async fn a_follower_passes_such_waits_on_and_survives_them() {
+async fn out_of_range_waits_through_a_follower_are_rejected_without_crashing_it() {
     let cluster = TestCluster::start(3).await;
     let follower = (cluster.leader().await + 1) % 3;
     let mut client = cluster.client(follower).await;
     for wait_ms in [600_001, i64::MAX] {
-        let refused = client.lock(LockRequest { wait_ms, ..good("k") }).await.expect_err("it is too long");
-        assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
+        let rejected = client.lock(LockRequest { wait_ms, ..good("k") }).await.expect_err("it is too long");
+        assert_eq!(rejected.code(), Code::InvalidArgument, "{rejected}");
     }
     assert!(client.lock(good("k")).await.expect("it still serves").into_inner().success);
     cluster.end().await;
 }
 
 #[tokio::test]
-async fn a_wait_without_a_deadline_ends_by_itself() {
-    let cluster = one_node().await;
+async fn a_wait_without_a_grpc_deadline_times_out_after_wait_ms() {
+    let cluster = single_server().await;
     let mut client = cluster.client(0).await;
     client.lock(good("k")).await.expect("granted");
     let waits = LockRequest { client_id: "other".into(), wait_ms: 400, ..good("k") };
@@ -198,8 +198,8 @@ async fn a_wait_without_a_deadline_ends_by_itself() {
 }
 
 #[tokio::test]
-async fn a_try_on_a_held_lock_is_an_answer() {
-    let cluster = one_node().await;
+async fn trying_a_held_lock_returns_the_holder_instead_of_an_error() {
+    let cluster = single_server().await;
     let mut client = cluster.client(0).await;
     let granted = client.lock(good("k")).await.expect("granted").into_inner();
     let held =
@@ -211,8 +211,8 @@ async fn a_try_on_a_held_lock_is_an_answer() {
 }
 
 #[tokio::test]
-async fn an_unknown_session_is_lost() {
-    let cluster = one_node().await;
+async fn resuming_an_unknown_session_reports_it_as_lost() {
+    let cluster = single_server().await;
     let mut stream = Stream::open(&cluster, 0).await;
     stream
         .say([Op::Resume(ResumeSession {
@@ -223,7 +223,7 @@ async fn an_unknown_session_is_lost() {
             ..Default::default()
         })])
         .await;
-    match stream.next().await.expect("an answer") {
+    match stream.next().await.expect("a response") {
         Event::Lost(lost) => assert_eq!((lost.key, lost.reason()), (3, session_lost::Reason::Expired)),
         other => panic!("{other:?}"),
     }
@@ -245,7 +245,7 @@ async fn an_unknown_session_is_lost() {
 
 #[tokio::test]
 async fn old_and_foreign_tokens_have_no_effect() {
-    let cluster = one_node().await;
+    let cluster = single_server().await;
     let mut client = cluster.client(0).await;
     let granted = client.lock(good("k")).await.expect("granted").into_inner();
     let tries = [("me", granted.fencing_token + 1), ("me", u64::MAX), ("other", granted.fencing_token)];
@@ -256,8 +256,8 @@ async fn old_and_foreign_tokens_have_no_effect() {
             fencing_token: token,
             ..Default::default()
         };
-        let answer = client.unlock(unlock).await.expect("OK").into_inner();
-        assert!(!answer.success && answer.message.contains("me"), "{answer:?}");
+        let response = client.unlock(unlock).await.expect("OK").into_inner();
+        assert!(!response.success && response.message.contains("me"), "{response:?}");
         let renew = RenewRequest {
             resource_id: "k".into(),
             client_id: owner.into(),
@@ -278,24 +278,24 @@ async fn old_and_foreign_tokens_have_no_effect() {
         let how = finished::How::Released;
         assert!(
             matches!(outcome, Outcome::Finished(done) if done.how() == how),
-            "the same answer when repeated"
+            "a retry gets the same response"
         );
     }
     cluster.end().await;
 }
 
 #[tokio::test]
-async fn a_release_of_a_lock_never_seen() {
-    let cluster = one_node().await;
+async fn releasing_an_unknown_lock_reports_that_it_is_free() {
+    let cluster = single_server().await;
     let unlock = UnlockRequest { resource_id: "never".into(), client_id: "me".into(), ..Default::default() };
-    let answer = cluster.client(0).await.unlock(unlock).await.expect("OK").into_inner();
-    assert!(!answer.success && answer.message.contains("free"), "{answer:?}");
+    let response = cluster.client(0).await.unlock(unlock).await.expect("OK").into_inner();
+    assert!(!response.success && response.message.contains("free"), "{response:?}");
     cluster.end().await;
 }
 
 #[tokio::test]
-async fn an_id_used_again_with_other_arguments() {
-    let cluster = one_node().await;
+async fn reusing_a_request_id_with_different_arguments_is_rejected() {
+    let cluster = single_server().await;
     let mut client = cluster.client(0).await;
     client.lock(LockRequest { request_id: "r".into(), ..good("k") }).await.expect("granted");
     let other = LockRequest { request_id: "r".into(), mode: Mode::Shared.into(), ..good("k") };
@@ -317,8 +317,8 @@ async fn an_id_used_again_with_other_arguments() {
 }
 
 #[tokio::test]
-async fn tickets_below_and_above_the_window() {
-    let cluster = one_node().await;
+async fn tickets_outside_the_session_window_are_not_executed() {
+    let cluster = single_server().await;
     let mut stream = Stream::open(&cluster, 0).await;
     let session = stream.session().await;
     stream.say([Op::Acquire(Acquire { acked: 10, ..acquire(session, 10, &["a"]) })]).await;
@@ -340,8 +340,8 @@ async fn tickets_below_and_above_the_window() {
 }
 
 #[tokio::test]
-async fn duplicates_and_too_many_locks_in_one_request() {
-    let cluster = one_node().await;
+async fn an_acquire_with_duplicate_too_many_or_no_names_is_rejected() {
+    let cluster = single_server().await;
     let mut stream = Stream::open(&cluster, 0).await;
     let session = stream.session().await;
     assert_eq!(error_reason(stream.acquire(session, 1, &["a", "b", "a"]).await), "INVALID_ARGUMENT");
@@ -354,15 +354,15 @@ async fn duplicates_and_too_many_locks_in_one_request() {
 }
 
 #[tokio::test]
-async fn metadata_above_4_kib() {
-    let cluster = one_node().await;
+async fn metadata_above_4_kib_is_rejected() {
+    let cluster = single_server().await;
     let metadata = [("k".to_owned(), "v".repeat(4_096))].into();
-    refused(&cluster, [LockRequest { metadata, ..good("k") }], "4096").await;
+    assert_rejected(&cluster, [LockRequest { metadata, ..good("k") }], "4096").await;
     cluster.end().await;
 }
 
 #[tokio::test]
-async fn more_waiters_than_a_lock_takes() {
+async fn a_waiter_is_rejected_when_the_queue_is_full() {
     let cluster = TestCluster::start_with(1, |config| config.limits.waiters_per_lock_max = 2).await;
     let mut stream = Stream::open(&cluster, 0).await;
     let session = stream.session().await;
@@ -379,7 +379,7 @@ async fn more_waiters_than_a_lock_takes() {
 }
 
 #[tokio::test]
-async fn more_sessions_and_locks_than_the_limits() {
+async fn sessions_and_locks_over_the_limits_are_rejected() {
     let cluster = TestCluster::start_with(1, |config| {
         config.limits.sessions_max = 3;
         config.limits.locks_per_session_max = 2;
@@ -399,7 +399,7 @@ async fn more_sessions_and_locks_than_the_limits() {
 }
 
 #[tokio::test]
-async fn the_queue_of_proposals_is_full() {
+async fn acquires_are_rejected_while_the_proposal_queue_is_full() {
     let cluster = TestCluster::start(3).await;
     let leader = cluster.leader().await;
     let mut stream = Stream::open(&cluster, leader).await;
@@ -432,8 +432,8 @@ async fn the_queue_of_proposals_is_full() {
 }
 
 #[tokio::test]
-async fn messages_above_64_kib() {
-    let cluster = one_node().await;
+async fn messages_above_64_kib_are_rejected() {
+    let cluster = single_server().await;
     let huge = good(&"x".repeat(70_000));
     let status = cluster.client(0).await.lock(huge).await.expect_err("too large");
     assert_eq!((status.code(), reason(&status).as_str()), (Code::ResourceExhausted, "MESSAGE_TOO_LARGE"));
@@ -452,20 +452,20 @@ async fn messages_above_64_kib() {
 }
 
 #[tokio::test]
-async fn a_deadline_that_grpc_does_not_have_is_none() {
+async fn a_huge_or_malformed_grpc_timeout_means_no_deadline() {
     let cluster = TestCluster::start(3).await;
     for at in 0..3 {
         for deadline in ["99999999H", "99999999999H", "18446744073709551615S", "-1S", "H"] {
             let mut request = tonic::Request::new(good("deadline"));
             request.metadata_mut().insert("grpc-timeout", deadline.parse().expect("ASCII"));
-            let answer = cluster.client(at).await.lock(request).await;
-            assert!(answer.expect("a follower passes it on").into_inner().success, "{deadline}");
+            let response = cluster.client(at).await.lock(request).await;
+            assert!(response.expect("a follower passes it on").into_inner().success, "{deadline}");
         }
     }
 }
 
 #[tokio::test]
-async fn without_a_quorum_nothing_is_claimed() {
+async fn without_a_quorum_calls_fail_with_retryable_errors() {
     let cluster = TestCluster::start(3).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     let peers: Vec<String> = cluster.configs.iter().map(|config| config.peer_listen.clone()).collect();
@@ -481,7 +481,7 @@ async fn without_a_quorum_nothing_is_claimed() {
         "{status:?}"
     );
     // A follower soon notices that it cannot reach any other server.
-    let status = eventually("the follower says so", async || {
+    let status = eventually("the follower reports that it has no leader", async || {
         let status = cluster.client(follower).await.lock(good("k2")).await.expect_err("no leader");
         (status.code() == Code::Unavailable).then_some(status)
     })
@@ -495,7 +495,7 @@ async fn without_a_quorum_nothing_is_claimed() {
 }
 
 #[tokio::test]
-async fn a_node_that_has_no_cluster_yet_is_not_serving() {
+async fn a_server_that_has_no_cluster_yet_is_not_serving() {
     let cluster = TestCluster::start_with(1, |_| {}).await;
     let mut config = cluster.configs[0].clone();
     let reserved = raftlock_harness::wires::FreePorts::take(3);
@@ -515,8 +515,8 @@ async fn a_node_that_has_no_cluster_yet_is_not_serving() {
 
 /// The message is filled with operations until its encoded length is just below 64 KiB.
 #[tokio::test]
-async fn a_message_just_below_the_bound_is_taken() {
-    let cluster = one_node().await;
+async fn a_message_just_below_the_size_limit_is_accepted() {
+    let cluster = single_server().await;
     let mut stream = Stream::open(&cluster, 0).await;
     let session = stream.session().await;
     let mut message = SessionRequest::default();

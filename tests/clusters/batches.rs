@@ -129,7 +129,7 @@ async fn a_wait_delays_no_other_result_and_dropping_the_call_cancels_only_the_wa
 }
 
 #[tokio::test]
-async fn waits_in_a_forwarded_batch_keep_their_places_when_the_leader_changes() {
+async fn waits_in_a_forwarded_batch_keep_their_queue_positions_when_the_leader_changes() {
     let mut cluster = TestCluster::start(3).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     let mut client = cluster.client(follower).await;
@@ -179,7 +179,7 @@ async fn a_handover_takes_one_commit_and_grants_the_full_ttl() {
 }
 
 #[tokio::test]
-async fn an_acquire_that_joins_a_long_queue_waits_for_other_commands() {
+async fn an_acquire_that_joins_a_long_queue_lingers_to_share_a_commit() {
     let cluster = TestCluster::start(1).await;
     let (mut client, mut number) = (cluster.client(0).await, 0);
     client.lock(lock("k", "ann")).await.expect("a response");
@@ -197,7 +197,7 @@ async fn an_acquire_that_joins_a_long_queue_waits_for_other_commands() {
 }
 
 #[tokio::test]
-async fn a_waiter_that_a_release_does_not_make_room_for_goes_on_waiting() {
+async fn a_writer_keeps_waiting_until_the_last_reader_releases() {
     let cluster = TestCluster::start(1).await;
     let (mut client, mut readers) = (cluster.client(0).await, Vec::new());
     for owner in ["ann", "eve"] {
@@ -235,7 +235,7 @@ async fn operations_finish_although_the_client_reads_no_response() {
 }
 
 #[tokio::test]
-async fn a_routine_renewal_waits_for_others_and_an_early_one_does_not() {
+async fn a_routine_renewal_lingers_to_share_a_commit_and_an_early_one_does_not() {
     const TTL: Duration = Duration::from_secs(6);
     let cluster = TestCluster::start(1).await;
     let mut client = cluster.client(0).await;
@@ -301,7 +301,7 @@ async fn large_results_are_split_into_small_responses_on_every_server() {
 }
 
 #[tokio::test]
-async fn a_periodic_run_counts_from_its_start_when_the_leader_queues_it_again() {
+async fn a_periodic_run_keeps_its_start_time_when_the_leader_requeues_it() {
     let cluster = TestCluster::start(1).await;
     let mut client = cluster.client(0).await;
     assert!(client.lock(lock("job", "previous")).await.expect("a response").into_inner().success);
@@ -318,7 +318,7 @@ async fn a_periodic_run_counts_from_its_start_when_the_leader_queues_it_again() 
     retry.set_timeout(Duration::from_secs(1));
     client.clone().lock(retry).await.expect_err("it times out");
     eventually("the run has queued again", async || waiting_ms().await.filter(|ms| *ms < 2_000)).await;
-    let waited_again_ms = waiting_ms().await.expect("it waits");
+    let waited_again_ms = waiting_ms().await.expect("the call is queued");
     client.unlock(unlock("job", "previous")).await.expect("a response");
     assert!(soon("the grant", first).await.expect("no panic").expect("a response").into_inner().success);
     client.unlock(UnlockRequest { keep_ms: 600_000, ..unlock("job", "host") }).await.expect("a response");

@@ -15,15 +15,15 @@ fn lock(name: &str, owner: &str) -> LockRequest {
 }
 
 #[tokio::test]
-async fn every_node_answers_and_names_the_same_cluster() {
+async fn every_server_handles_calls_and_reports_the_same_cluster_id() {
     let cluster = TestCluster::start(3).await;
     let mut ids = Vec::new();
     for at in 0..3 {
         let mut client = cluster.client(at).await;
         let name = format!("job-{at}");
-        let answer = client.lock(lock(&name, "worker-42")).await.expect("any node locks");
-        ids.push(answer.metadata().get("raftlock-cluster-id").expect("named").clone());
-        let granted = answer.into_inner();
+        let response = client.lock(lock(&name, "worker-42")).await.expect("any server locks");
+        ids.push(response.metadata().get("raftlock-cluster-id").expect("named").clone());
+        let granted = response.into_inner();
         assert!(granted.success, "{granted:?}");
         assert_eq!(granted.message, "Lock acquired");
         let again =
@@ -31,7 +31,7 @@ async fn every_node_answers_and_names_the_same_cluster() {
         assert_eq!((again.success, again.fencing_token), (true, granted.fencing_token));
         assert!(again.message.contains("already held by this client_id"), "{again:?}");
 
-        let held = client.lock(lock(&name, "other")).await.expect("held is an answer").into_inner();
+        let held = client.lock(lock(&name, "other")).await.expect("a held lock is not an error").into_inner();
         assert!(!held.success);
         assert_eq!((held.holder.as_str(), held.fencing_token), ("worker-42", granted.fencing_token));
 
@@ -43,7 +43,7 @@ async fn every_node_answers_and_names_the_same_cluster() {
         assert_eq!(view.holders[0].fencing_token, granted.fencing_token);
 
         let unlock = UnlockRequest { resource_id: name, client_id: "worker-42".into(), ..Default::default() };
-        let released = client.unlock(unlock).await.expect("any node unlocks").into_inner();
+        let released = client.unlock(unlock).await.expect("any server unlocks").into_inner();
         assert_eq!((released.success, released.message.as_str()), (true, "Lock released"));
     }
     assert!(ids.windows(2).all(|pair| pair[0] == pair[1]), "{ids:?}");
@@ -67,7 +67,7 @@ async fn a_follower_that_is_asked_not_to_forward_names_the_leader() {
 }
 
 #[tokio::test]
-async fn a_lock_outlives_the_crash_of_the_leader_and_of_all_nodes() {
+async fn a_lock_survives_a_crash_of_the_leader_and_of_all_servers() {
     let mut cluster = TestCluster::start(3).await;
     let follower = cluster.follower().await;
     let granted = cluster.client(follower).await.lock(lock("k", "a")).await.expect("granted").into_inner();
@@ -94,7 +94,7 @@ async fn a_lock_outlives_the_crash_of_the_leader_and_of_all_nodes() {
     }
     cluster.ready().await;
     for at in 0..3 {
-        let held = eventually("each node answers again", async || {
+        let held = eventually("each server responds again", async || {
             Some(cluster.client(at).await.lock(lock("k", "b")).await.ok()?.into_inner())
         });
         assert_eq!((held.await.holder.as_str(), granted.success), ("a", true));
@@ -128,8 +128,8 @@ async fn a_follower_far_behind_is_caught_up_by_a_snapshot() {
     });
     purged.await;
     cluster.restart(down).await;
-    let node = cluster.nodes[down].as_ref().expect("it is up");
-    soon("it finds the leader", node.ready()).await;
+    let server = cluster.nodes[down].as_ref().expect("it is up");
+    soon("it finds the leader", server.ready()).await;
     let applied = cluster.nodes[leader].as_ref().expect("it is up").status().applied_index;
     eventually("the follower has caught up", async || {
         let status = cluster.nodes[down].as_ref()?.status();
@@ -140,7 +140,7 @@ async fn a_follower_far_behind_is_caught_up_by_a_snapshot() {
 }
 
 #[tokio::test]
-async fn a_leader_cut_off_from_the_others_grants_nothing() {
+async fn a_partitioned_leader_grants_nothing() {
     let cluster = TestCluster::start(3).await;
     let old = cluster.leader().await;
     let peers: Vec<String> = cluster.configs.iter().map(|config| config.peer_listen.clone()).collect();
@@ -153,8 +153,8 @@ async fn a_leader_cut_off_from_the_others_grants_nothing() {
     .await;
     let mut request = tonic::Request::new(lock("k", "minority"));
     request.set_timeout(Duration::from_secs(2));
-    let refused = cluster.client(old).await.lock(request).await;
-    assert!(refused.as_ref().is_err() || !refused.as_ref().is_ok_and(|a| a.get_ref().success), "{refused:?}");
+    let rejected = cluster.client(old).await.lock(request).await;
+    assert!(rejected.as_ref().is_err() || !rejected.as_ref().is_ok_and(|a| a.get_ref().success), "{rejected:?}");
     cluster.switchboard.heal();
     let held = eventually("the old leader follows", async || {
         Some(cluster.client(old).await.lock(lock("k", "late")).await.ok()?.into_inner())
@@ -165,7 +165,7 @@ async fn a_leader_cut_off_from_the_others_grants_nothing() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_up_alone_serves_nothing_not_even_reads() {
+async fn a_server_without_a_quorum_serves_neither_writes_nor_reads() {
     let mut cluster = TestCluster::start(3).await;
     // With the default timeouts the leader may change meanwhile, so the call is retried.
     let granted = eventually("a lock is granted", async || {
@@ -195,7 +195,7 @@ async fn a_node_that_is_up_alone_serves_nothing_not_even_reads() {
     }
     // A second server restores the quorum.
     cluster.restart((alone + 1) % 3).await;
-    let token = eventually("two serve", async || {
+    let token = eventually("two servers form a quorum", async || {
         let view = client
             .get_lock(GetLockRequest { resource_id: "k".into(), ..Default::default() })
             .await
@@ -222,7 +222,7 @@ impl Clock for DoubleTime {
 }
 
 #[tokio::test]
-async fn a_clock_that_runs_away_is_seen_by_the_others() {
+async fn a_clock_that_runs_too_fast_is_reported_in_the_status() {
     let wrong = |at, environment: Environment| match at {
         0 => Environment { clock: Arc::new(DoubleTime(SystemClock::shared())), ..environment },
         _ => environment,
@@ -233,8 +233,8 @@ async fn a_clock_that_runs_away_is_seen_by_the_others() {
     // Cluster time only matters while a session is open, hence the lock above. If the server with the fast clock is the leader,
     // the others see cluster time run ahead. If it is a follower, it sees cluster time lag, and the others see no difference. The
     // servers compare clocks every few seconds, so a busy machine, on which cluster time really lags, only delays the result.
-    eventually("all have compared, and said so", async || {
-        let leads = |at| cluster.status(at).node.is_some_and(|node| node.role == "leader");
+    eventually("every server reports its clock comparison", async || {
+        let leads = |at| cluster.status(at).node.is_some_and(|server| server.role == "leader");
         let wrong_leads = leads(0);
         let expected = |at| match (at == 0, wrong_leads) {
             (true, true) | (false, false) => "steady",

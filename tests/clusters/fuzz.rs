@@ -20,7 +20,7 @@ const INPUTS: usize = 300;
 
 /// The status codes that a server may return for any request. INTERNAL and UNKNOWN would be server bugs. A waiting call may
 /// exceed its deadline.
-const ANSWERS: [Code; 9] = [
+const ALLOWED_CODES: [Code; 9] = [
     Code::Ok,
     Code::InvalidArgument,
     Code::NotFound,
@@ -72,43 +72,43 @@ async fn connected(address: &str) -> Grpc<Channel> {
 }
 
 /// Sends mutations of the `valid` requests to a method. Returns how many were rejected as malformed.
-async fn barrage(grpc: &mut Grpc<Channel>, rng: &mut fastrand::Rng, path: &str, valid: &[Vec<u8>]) -> usize {
-    let mut refused = 0;
+async fn send_mutations(grpc: &mut Grpc<Channel>, rng: &mut fastrand::Rng, path: &str, valid: &[Vec<u8>]) -> usize {
+    let mut rejected = 0;
     for _ in 0..INPUTS {
         let mut bytes = valid[rng.usize(0..valid.len())].clone();
         change(rng, &mut bytes, valid);
-        let code = ask(grpc, path, bytes.clone()).await;
+        let code = send_unary(grpc, path, bytes.clone()).await;
         assert!(
-            ANSWERS.contains(&code) || code == Code::Cancelled,
-            "{path} answers {code:?} to {bytes:02x?}"
+            ALLOWED_CODES.contains(&code) || code == Code::Cancelled,
+            "{path} returns {code:?} for {bytes:02x?}"
         );
-        refused += usize::from(code == Code::InvalidArgument);
+        rejected += usize::from(code == Code::InvalidArgument);
     }
-    refused
+    rejected
 }
 
 /// Sends `bytes` as a unary request. The short deadline limits requests that wait for a lock.
-async fn ask(grpc: &mut Grpc<Channel>, path: &str, bytes: Vec<u8>) -> Code {
+async fn send_unary(grpc: &mut Grpc<Channel>, path: &str, bytes: Vec<u8>) -> Code {
     let mut request = Request::new(bytes);
     request.set_timeout(Duration::from_millis(500));
     let path = path.parse().expect("a path");
     let sent: Result<tonic::Response<Vec<u8>>, Status> = grpc.unary(request, path, RawCodec).await;
-    grpc.ready().await.expect("the connection goes on");
+    grpc.ready().await.expect("the connection stays open");
     sent.map_or_else(|status| status.code(), |_| Code::Ok)
 }
 
 /// Sends one message on a stream and closes it. Returns how the stream ended.
-async fn say(grpc: &mut Grpc<Channel>, path: &str, bytes: Vec<u8>) -> Code {
+async fn send_on_stream(grpc: &mut Grpc<Channel>, path: &str, bytes: Vec<u8>) -> Code {
     let path = path.parse().expect("a path");
     let stream = Request::new(tokio_stream::iter([bytes]));
     let begun: Result<tonic::Response<tonic::Streaming<Vec<u8>>>, Status> =
         grpc.streaming(stream, path, RawCodec).await;
     let end = match begun {
         Err(status) => status.code(),
-        Ok(answers) => {
-            let mut answers = answers.into_inner();
+        Ok(responses) => {
+            let mut responses = responses.into_inner();
             loop {
-                match soon("an answer or the end", answers.message()).await {
+                match soon("a response or the end of the stream", responses.message()).await {
                     Ok(Some(_)) => {}
                     Ok(None) => break Code::Ok,
                     Err(status) => break status.code(),
@@ -116,30 +116,30 @@ async fn say(grpc: &mut Grpc<Channel>, path: &str, bytes: Vec<u8>) -> Code {
             }
         }
     };
-    grpc.ready().await.expect("the connection goes on");
+    grpc.ready().await.expect("the connection stays open");
     end
 }
 
 async fn still_serves(cluster: &TestCluster, name: &str) {
-    let answer = cluster.client(0).await.lock(lock(name, "still")).await.expect("it serves");
-    assert!(answer.into_inner().success, "{name}");
+    let response = cluster.client(0).await.lock(lock(name, "still")).await.expect("it serves");
+    assert!(response.into_inner().success, "{name}");
 }
 
 #[tokio::test]
-async fn changed_requests_get_an_answer_of_ours() {
+async fn mutated_requests_get_a_documented_status_code() {
     let cluster = TestCluster::start(1).await;
     let mut grpc = connected(&cluster.address(0)).await;
     let mut rng = fastrand::Rng::with_seed(1);
     for (method, valid) in requests() {
-        let refused = barrage(&mut grpc, &mut rng, &format!("/raftlock.v1.{method}"), &valid).await;
-        assert!(refused < INPUTS, "{method}: all refused, nothing behind the decoder was reached");
+        let rejected = send_mutations(&mut grpc, &mut rng, &format!("/raftlock.v1.{method}"), &valid).await;
+        assert!(rejected < INPUTS, "{method}: all rejected, so no request got past the decoder");
         still_serves(&cluster, method).await;
     }
     cluster.end().await;
 }
 
 #[tokio::test]
-async fn changed_messages_on_a_session_stream_end_it_or_are_answered() {
+async fn mutated_session_messages_get_a_response_or_close_the_stream() {
     let cluster = TestCluster::start(1).await;
     let mut grpc = connected(&cluster.address(0)).await;
     let mut rng = fastrand::Rng::with_seed(2);
@@ -161,8 +161,8 @@ async fn changed_messages_on_a_session_stream_end_it_or_are_answered() {
     for _ in 0..INPUTS {
         let mut bytes = valid[rng.usize(0..valid.len())].clone();
         change(&mut rng, &mut bytes, &valid);
-        let end = say(&mut grpc, "/raftlock.v1.RaftLock/Session", bytes.clone()).await;
-        assert!(ANSWERS.contains(&end), "it ends with {end:?} after {bytes:02x?}");
+        let end = send_on_stream(&mut grpc, "/raftlock.v1.RaftLock/Session", bytes.clone()).await;
+        assert!(ALLOWED_CODES.contains(&end), "it ends with {end:?} after {bytes:02x?}");
     }
     still_serves(&cluster, "after").await;
     cluster.end().await;
@@ -171,7 +171,7 @@ async fn changed_messages_on_a_session_stream_end_it_or_are_answered() {
 /// First fuzzes the messages that any peer may send: pings, and discovery, which needs no envelope (the sender's identity). Then
 /// fuzzes Raft messages from another cluster. Raft messages from members are out of scope, because Raft trusts its members.
 #[tokio::test]
-async fn changed_messages_of_peers_do_no_harm() {
+async fn mutated_peer_messages_do_no_harm() {
     let cluster = TestCluster::start(1).await;
     // On a busy machine the first election may take two attempts.
     let term = cluster.status(cluster.leader().await).term;
@@ -179,7 +179,7 @@ async fn changed_messages_of_peers_do_no_harm() {
     let mut rng = fastrand::Rng::with_seed(3);
     let mut discovery =
         PeerClient::connect(format!("http://{}", cluster.configs[0].peer_listen)).await.unwrap();
-    let us = discovery.hello(peer::HelloRequest::default()).await.expect("it answers").into_inner();
+    let us = discovery.hello(peer::HelloRequest::default()).await.expect("the server responds").into_inner();
     let target = us.me.clone().expect("it has a name").id;
     let envelope = |cluster_id: &[u8]| peer::Envelope {
         cluster_id: cluster_id.to_vec().into(),
@@ -191,50 +191,50 @@ async fn changed_messages_of_peers_do_no_harm() {
     let (ours, foreign) = (Some(envelope(&us.cluster_id)), Some(envelope(&[7; 16])));
 
     for (method, valid) in discovery_messages(&us).into_iter().chain([ping(ours)]) {
-        barrage(&mut grpc, &mut rng, &format!("/raftlock.peer.v1.Peer/{method}"), &valid).await;
+        send_mutations(&mut grpc, &mut rng, &format!("/raftlock.peer.v1.Peer/{method}"), &valid).await;
         still_serves(&cluster, method).await;
     }
     for (method, message) in log_messages(&foreign) {
         let path = format!("/raftlock.peer.v1.Peer/{method}");
-        assert_eq!(ask(&mut grpc, &path, message.clone()).await, Code::PermissionDenied, "{method}");
-        barrage(&mut grpc, &mut rng, &path, &[message]).await;
+        assert_eq!(send_unary(&mut grpc, &path, message.clone()).await, Code::PermissionDenied, "{method}");
+        send_mutations(&mut grpc, &mut rng, &path, &[message]).await;
         still_serves(&cluster, method).await;
     }
     for (method, message) in streamed_messages(&foreign) {
         let path = format!("/raftlock.peer.v1.Peer/{method}");
-        assert_eq!(say(&mut grpc, &path, message.clone()).await, Code::PermissionDenied, "{method}");
+        assert_eq!(send_on_stream(&mut grpc, &path, message.clone()).await, Code::PermissionDenied, "{method}");
     }
     // On the peer port, a client call is accepted only if a member forwards it with its envelope.
-    let unknown = ask(&mut grpc, "/raftlock.v1.RaftLock/Lock", lock("k", "c").encode_to_vec()).await;
+    let unknown = send_unary(&mut grpc, "/raftlock.v1.RaftLock/Lock", lock("k", "c").encode_to_vec()).await;
     assert_eq!(unknown, Code::InvalidArgument);
     for (path, valid) in streamed_messages(&foreign) {
         let path = format!("/raftlock.peer.v1.Peer/{path}");
         for _ in 0..INPUTS {
             let mut bytes = valid.clone();
             change(&mut rng, &mut bytes, std::slice::from_ref(&valid));
-            let end = say(&mut grpc, &path, bytes.clone()).await;
+            let end = send_on_stream(&mut grpc, &path, bytes.clone()).await;
             assert!(
-                ANSWERS.contains(&end) || end == Code::Cancelled,
+                ALLOWED_CODES.contains(&end) || end == Code::Cancelled,
                 "{path} ends with {end:?} after {bytes:02x?}"
             );
         }
         still_serves(&cluster, &path).await;
     }
-    assert_eq!(cluster.status(0).term, term, "nobody was elected anew");
+    assert_eq!(cluster.status(0).term, term, "there was no election");
     cluster.end().await;
 }
 
 type Valid = (&'static str, Vec<Vec<u8>>);
 
 fn discovery_messages(us: &peer::HelloReply) -> Vec<Valid> {
-    let node = peer::Node {
+    let server = peer::Node {
         name: "n9".into(),
         peer_address: "127.0.0.1:1".into(),
         client_address: "127.0.0.1:2".into(),
         boot: 1,
         rules: 1,
     };
-    let member = peer::Member { id: 99, node: Some(node) };
+    let member = peer::Member { id: 99, node: Some(server) };
     let proposal = peer::Proposal {
         cluster_name: us.cluster_name.clone(),
         cluster_id: vec![7; 16].into(),

@@ -7,7 +7,7 @@ use raftlock::Client;
 use raftlock_harness::cluster::{PATIENCE, PAUSE, TestCluster, eventually, soon};
 
 async fn client(cluster: &TestCluster, owner: &str) -> Client {
-    Client::builder().endpoints(cluster.endpoints()).owner(owner).connect().await.expect("a server answers")
+    Client::builder().endpoints(cluster.endpoints()).owner(owner).connect().await.expect("a server responds")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -22,13 +22,13 @@ async fn a_blocked_application_keeps_its_lock() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         runtime.block_on(async {
             let client =
-                Client::builder().endpoints(endpoints).owner("blocked").connect().await.expect("it answers");
+                Client::builder().endpoints(endpoints).owner("blocked").connect().await.expect("the server responds");
             let guard = client.lock("k").ttl(ttl).await.expect("granted");
             taken.send(guard.token().get()).expect("the test listens");
             // This blocks the only worker: no task of this runtime runs.
             std::thread::sleep(ttl * 3 / 2);
             assert!(guard.is_held(), "{:?}", guard.state());
-            done.recv().expect("the test has looked");
+            done.recv().expect("the test has finished checking");
             client.close().await;
         });
     });
@@ -37,7 +37,7 @@ async fn a_blocked_application_keeps_its_lock() {
     while begun.elapsed() < ttl * 3 / 2 {
         let info = watcher.get("k").await.expect("read");
         assert_eq!(info.holders[0].token.get(), token, "held all the time");
-        assert!(watcher.lock("k").try_acquire().await.expect("an answer").is_none());
+        assert!(watcher.lock("k").try_acquire().await.expect("a response").is_none());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     seen.send(()).expect("the application waits");
@@ -88,10 +88,10 @@ const CHILD_ENDS_BY: &str = "RAFTLOCK_TEST_CHILD_ENDS_BY";
 #[test]
 fn child_drops_its_guard_and_ends() {
     let Ok(endpoints) = std::env::var(CHILD) else { return };
-    let ends_by = std::env::var(CHILD_ENDS_BY).expect("the next test says it");
+    let ends_by = std::env::var(CHILD_ENDS_BY).expect("the parent test sets it");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async {
-        let client = Client::connect(endpoints).await.expect("it answers");
+        let client = Client::connect(endpoints).await.expect("the server responds");
         drop(client.lock("k").ttl(Duration::from_secs(600)).await.expect("granted"));
         println!("it had the lock");
         match ends_by.as_str() {
@@ -103,7 +103,7 @@ fn child_drops_its_guard_and_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_program_that_ends_leaves_its_lock_free() {
+async fn a_guard_dropped_just_before_process_exit_still_releases_its_lock() {
     let cluster = TestCluster::start(3).await;
     let next = client(&cluster, "next").await;
     for ends_by in ["close", "exit", "return"] {
@@ -123,22 +123,22 @@ async fn a_program_that_ends_leaves_its_lock_free() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn guards_of_every_kind_against_a_real_cluster() {
+async fn shared_semaphore_and_multi_lock_guards_work_against_a_real_cluster() {
     let cluster = TestCluster::start(3).await;
     let (a, b) = (client(&cluster, "a").await, client(&cluster, "b").await);
     // Shared locks are compatible with each other, but not with an exclusive lock.
     let (one, two) = (a.lock("s").shared().await.expect("a"), b.lock("s").shared().await.expect("b"));
-    assert!(a.lock("s").try_acquire().await.expect("an answer").is_none());
+    assert!(a.lock("s").try_acquire().await.expect("a response").is_none());
     drop((one, two));
     eventually("free again", async || a.get("s").await.ok()?.is_free().then_some(())).await;
     // Permits can be taken up to the capacity.
     let both =
         (a.lock("p").permits(2, 3).await.expect("2 of 3"), b.lock("p").permits(1, 3).await.expect("1 of 3"));
-    assert!(b.lock("p").permits(1, 3).try_acquire().await.expect("an answer").is_none());
+    assert!(b.lock("p").permits(1, 3).try_acquire().await.expect("a response").is_none());
     drop(both);
     // Acquiring several locks is all or nothing.
     let held = b.lock("y").await.expect("granted");
-    assert!(a.lock_all(["x", "y"]).try_acquire().await.expect("an answer").is_none());
+    assert!(a.lock_all(["x", "y"]).try_acquire().await.expect("a response").is_none());
     assert!(a.get("x").await.expect("read").is_free(), "nothing of it was taken");
     held.release().await.expect("released");
     let all = a.lock_all(["x", "y"]).await.expect("granted");
@@ -154,15 +154,15 @@ async fn guards_of_every_kind_against_a_real_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[allow(clippy::disallowed_methods, reason = "the harness measures with its own clock")]
-async fn a_lock_delay_lies_between_a_loss_and_the_next_grant() {
+async fn a_lock_delay_postpones_the_next_grant_after_a_loss_but_not_after_a_release() {
     let cluster = TestCluster::start(3).await;
-    let (cut_off, delay) = (cluster.follower().await, Duration::from_secs(2));
+    let (partitioned, delay) = (cluster.follower().await, Duration::from_secs(2));
     let first =
-        Client::builder().endpoints(&cluster.configs[cut_off].listen).connect().await.expect("it answers");
+        Client::builder().endpoints(&cluster.configs[partitioned].listen).connect().await.expect("the server responds");
 
     let others: Vec<_> =
-        (0..3).filter(|at| *at != cut_off).map(|at| cluster.configs[at].listen.clone()).collect();
-    let next = Client::connect(others.join(",")).await.expect("they answer");
+        (0..3).filter(|at| *at != partitioned).map(|at| cluster.configs[at].listen.clone()).collect();
+    let next = Client::connect(others.join(",")).await.expect("the other servers respond");
 
     // The lock delay must not apply after a normal release. If it did, a delay this long would make the test time out.
     let guard = first.lock("k").lock_delay(PATIENCE).await.expect("granted");
@@ -176,7 +176,7 @@ async fn a_lock_delay_lies_between_a_loss_and_the_next_grant() {
     again.release().await.expect("released");
 
     let guard = first.lock("k").ttl(Duration::from_secs(4)).lock_delay(delay).await.expect("granted");
-    cluster.isolate(cut_off);
+    cluster.isolate(partitioned);
     let lost = async {
         // The last time at which the guard was certainly held.
         let mut held = Instant::now();

@@ -52,11 +52,11 @@ async fn a_delayed_renewal_shortens_nothing_even_under_the_next_leader() {
 }
 
 #[tokio::test]
-async fn older_rules_confirm_no_version_and_treat_at_least_as_a_plain_renewal() {
-    for rules in [1, 2] {
+async fn older_state_machine_versions_ignore_lease_version_and_at_least_ms() {
+    for version in [1, 2] {
         // One server is not upgraded yet.
         let environment = move |at, environment| Environment {
-            rules: if at == 0 { rules } else { RULES_NEWEST },
+            rules: if at == 0 { version } else { RULES_NEWEST },
             ..environment
         };
         let cluster = TestCluster::start_on(3, |_| {}, environment).await;
@@ -70,10 +70,10 @@ async fn older_rules_confirm_no_version_and_treat_at_least_as_a_plain_renewal() 
                 (RenewRequest { ttl_ms: MINUTE_MS, lease_version: 9, ..hold() }, MINUTE_MS),
             ] {
                 let renewed = renew(&cluster, at, request).await;
-                assert_eq!((renewed.remaining_ms, renewed.lease_version), (remaining_ms, 0), "rules {rules}");
+                assert_eq!((renewed.remaining_ms, renewed.lease_version), (remaining_ms, 0), "version {version}");
             }
         }
-        assert_eq!(cluster.status(cluster.leader().await).rules, rules);
+        assert_eq!(cluster.status(cluster.leader().await).rules, version);
         cluster.end().await;
     }
 }

@@ -24,7 +24,7 @@ async fn caught_up(cluster: &TestCluster, follower: usize, index: u64) {
 }
 
 #[tokio::test]
-async fn a_link_that_is_silent_one_way_is_noticed_and_replaced() {
+async fn the_leader_reconnects_when_a_link_drops_traffic_in_one_direction() {
     let cluster = TestCluster::start(3).await;
     let (leader, term) = leader_and_term(&cluster).await;
     let follower = cluster.follower().await;
@@ -51,14 +51,14 @@ async fn a_link_that_is_silent_one_way_is_noticed_and_replaced() {
         assert_eq!(
             leader_and_term(&cluster).await,
             (leader, term),
-            "round {round}: nobody was deposed for it"
+            "round {round}: the leader is unchanged"
         );
     }
     cluster.end().await;
 }
 
 #[tokio::test]
-async fn a_follower_that_was_cut_off_comes_back_without_an_election() {
+async fn a_partitioned_follower_rejoins_without_an_election() {
     let cluster = TestCluster::start(3).await;
     let (leader, term) = leader_and_term(&cluster).await;
     let follower = cluster.follower().await;
@@ -69,7 +69,7 @@ async fn a_follower_that_was_cut_off_comes_back_without_an_election() {
         client.lock(lock(&format!("k{n}"))).await.expect("the other two are a quorum");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    assert_eq!(cluster.status(follower).term, term, "it asked first, and nobody would vote for it");
+    assert_eq!(cluster.status(follower).term, term, "the follower's pre-votes failed");
     let applied = cluster.status(leader).applied_index;
     cluster.switchboard.heal();
     caught_up(&cluster, follower, applied).await;

@@ -55,7 +55,7 @@ fn reason(status: &Status) -> String {
 }
 
 #[tokio::test]
-async fn a_low_disk_refuses_what_is_new_and_serves_what_is_held() {
+async fn a_server_low_on_disk_rejects_new_locks_and_serves_existing_ones() {
     let disks = Disks::roomy(1);
     let cluster =
         TestCluster::start_on(1, |config| config.ballast_bytes = 1 << 20, disks.environment()).await;
@@ -72,27 +72,27 @@ async fn a_low_disk_refuses_what_is_new_and_serves_what_is_held() {
 
     disks.set(0, 20 << 20); // below the critical threshold
     let mut count = 0;
-    let refused = eventually("a new lock is refused", async || {
+    let rejected = eventually("a new lock is rejected", async || {
         count += 1;
         client.lock(lock(&format!("new-{count}"), "a")).await.err()
     })
     .await;
-    assert_eq!((refused.code(), reason(&refused).as_str()), (Code::ResourceExhausted, "DISK_LOW"));
+    assert_eq!((rejected.code(), reason(&rejected).as_str()), (Code::ResourceExhausted, "DISK_LOW"));
     let status = cluster.status(0);
     assert!(status.disk_low && status.ready, "{status:?}");
     assert_eq!(status.disk_free_bytes, 20 << 20);
     // Session streams are rejected too, both for an acquire in an open session and for a new session.
-    let error = sdk.lock("new").wait(Duration::from_secs(5)).await.expect_err("refused");
+    let error = sdk.lock("new").wait(Duration::from_secs(5)).await.expect_err("rejected");
     assert!(format!("{error:?}").contains("DISK_LOW"), "{error:?}");
     let other = Client::connect(&cluster.endpoints()).await.expect("connecting opens no session");
-    let error = other.lock("new").wait(Duration::from_secs(5)).await.expect_err("refused");
+    let error = other.lock("new").wait(Duration::from_secs(5)).await.expect_err("rejected");
     assert!(format!("{error:?}").contains("DISK_LOW"), "{error:?}");
-    eventually("the ballast makes room", async || (!ballast.exists()).then_some(())).await;
+    eventually("the ballast file is deleted", async || (!ballast.exists()).then_some(())).await;
 
     // A retry gets the grant of the original request. If it were rejected, the client would hold the lock without knowing it.
-    let again = client.lock(lock("old", "a")).await.expect("a repeat").into_inner();
+    let again = client.lock(lock("old", "a")).await.expect("a retry is accepted").into_inner();
     assert!(again.success && again.message.contains("already held"), "{again:?}");
-    assert_eq!(stream.session().await, session, "the answer to the open may have been lost");
+    assert_eq!(stream.session().await, session, "a retried open returns the same session");
     stream.say([acquire(session, 1, "first".into())]).await;
     assert_eq!(stream.granted(1).await, token);
 
@@ -114,8 +114,8 @@ async fn a_low_disk_refuses_what_is_new_and_serves_what_is_held() {
     // The check has hysteresis: the server recovers only when free space is well above the threshold.
     let low = 33 << 20;
     disks.set(0, low + low / 2 + (64 << 20));
-    eventually("the disk was asked", async || (cluster.status(0).disk_free_bytes > low).then_some(())).await;
-    assert!(cluster.status(0).disk_low, "between the marks it stays low");
+    eventually("the free space is checked", async || (cluster.status(0).disk_free_bytes > low).then_some(())).await;
+    assert!(cluster.status(0).disk_low, "the disk stays low between the two thresholds");
     disks.set(0, GIB);
     eventually("new locks are taken again", async || client.lock(lock("new", "a")).await.ok()).await;
     assert!(!cluster.status(0).disk_low);
@@ -124,12 +124,12 @@ async fn a_low_disk_refuses_what_is_new_and_serves_what_is_held() {
 }
 
 #[tokio::test]
-async fn a_leader_with_a_low_disk_hands_over_and_does_not_come_back() {
+async fn leadership_moves_to_a_server_with_enough_disk_space() {
     let disks = Disks::roomy(3);
     let mut cluster = TestCluster::start_on(3, |_| {}, disks.environment()).await;
     let first = cluster.leader().await;
     disks.set(first, 1 << 20);
-    let second = eventually("a node with room leads", async || {
+    let second = eventually("a server with free space is the leader", async || {
         let leader = cluster.leader().await;
         (leader != first).then_some(leader)
     })
@@ -139,13 +139,13 @@ async fn a_leader_with_a_low_disk_hands_over_and_does_not_come_back() {
         Some(cluster.client(first).await.lock(lock("k", "a")).await.ok()?.into_inner())
     })
     .await;
-    assert!(granted.success, "through the node with the low disk, by the leader that has room");
+    assert!(granted.success, "the server with the low disk forwards to the leader");
 
     // The leader crashes. Of the two remaining servers, the one with free space becomes the leader. If that takes longer than an
     // election timeout, as on a busy machine, the server with the low disk is elected first and then transfers leadership.
     let third = (0..3).find(|at| *at != first && *at != second).expect("there are three");
     cluster.kill(second).await;
-    eventually("the one with room leads", async || {
+    eventually("the server with free space is the leader", async || {
         let status = cluster.status(third);
         (status.ready && status.leader_name == cluster.configs[third].node_name).then_some(())
     })
@@ -161,7 +161,7 @@ async fn a_leader_with_a_low_disk_hands_over_and_does_not_come_back() {
     cluster.kill(leader).await;
     let left = (0..3).find(|at| *at != leader).expect("two are left");
     let unlock = || UnlockRequest { resource_id: "k".into(), client_id: "a".into(), ..Default::default() };
-    let released = eventually("what is held can be given back", async || {
+    let released = eventually("a held lock can be released", async || {
         Some(cluster.client(left).await.unlock(unlock()).await.ok()?.into_inner())
     })
     .await;

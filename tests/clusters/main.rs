@@ -2,21 +2,21 @@
 
 use raftlock_harness::raw;
 
-mod alone;
+mod split_brain;
 mod annotations;
 mod bad_input;
 mod batches;
 mod cluster;
-mod counts;
-mod crowds;
+mod counters;
+mod scale;
 mod fuzz;
 mod guards;
 mod lease_versions;
-mod leavers;
+mod disconnects;
 mod links;
 mod low_disk;
 mod members;
-mod moves;
+mod address_changes;
 mod partitions;
 mod peers;
 mod retire;

@@ -26,7 +26,7 @@ async fn peer_of(cluster: &TestCluster, at: usize) -> PeerClient<Channel> {
 }
 
 fn id(cluster: &TestCluster, at: usize) -> u64 {
-    cluster.nodes[at].as_ref().expect("it is up").status().node.expect("a node").id
+    cluster.nodes[at].as_ref().expect("it is up").status().node.expect("a status describes its server").id
 }
 
 fn cluster_id(cluster: &TestCluster, at: usize) -> Vec<u8> {
@@ -61,43 +61,43 @@ async fn vote(
 }
 
 #[tokio::test]
-async fn messages_that_are_not_meant_or_cannot_be_right() {
+async fn misaddressed_stale_and_implausible_peer_messages_are_rejected() {
     let cluster = TestCluster::start(1).await;
     let mut client = peer_of(&cluster, 0).await;
     let good = envelope(&cluster, 0);
     let term = cluster.nodes[0].as_ref().expect("it is up").status().term;
 
     let foreign = Envelope { cluster_id: vec![9; 16].into(), ..good.clone() };
-    let refused = vote(&mut client, foreign, 1).await.expect_err("another cluster");
-    assert_eq!((refused.code(), reason(&refused).as_str()), (Code::PermissionDenied, "WRONG_CLUSTER"));
+    let rejected = vote(&mut client, foreign, 1).await.expect_err("another cluster");
+    assert_eq!((rejected.code(), reason(&rejected).as_str()), (Code::PermissionDenied, "WRONG_CLUSTER"));
 
     let misled = Envelope { target: good.target + 1, ..good.clone() };
-    let refused = vote(&mut client, misled, 1).await.expect_err("another node");
-    assert_eq!((refused.code(), reason(&refused).as_str()), (Code::FailedPrecondition, "WRONG_NODE"));
+    let rejected = vote(&mut client, misled, 1).await.expect_err("another server");
+    assert_eq!((rejected.code(), reason(&rejected).as_str()), (Code::FailedPrecondition, "WRONG_NODE"));
 
     // A sender that is not a member still gets a response. Raft decides whether its vote counts.
     let later = Envelope { sender_boot: 5, ..good.clone() };
-    vote(&mut client, later.clone(), 1).await.expect("an answer");
+    vote(&mut client, later.clone(), 1).await.expect("a response");
     for stale in [good.clone(), Envelope { sender_nonce: 2, ..later.clone() }] {
-        let refused = vote(&mut client, stale, 1).await.expect_err("an older start, or a clone");
-        assert_eq!((refused.code(), reason(&refused).as_str()), (Code::FailedPrecondition, "STALE_STORAGE"));
-        assert!(refused.message().contains("server rejoin"), "it says what to do: {refused}");
+        let rejected = vote(&mut client, stale, 1).await.expect_err("an older start, or a clone");
+        assert_eq!((rejected.code(), reason(&rejected).as_str()), (Code::FailedPrecondition, "STALE_STORAGE"));
+        assert!(rejected.message().contains("server rejoin"), "it says what to do: {rejected}");
     }
 
     for absurd in [term + (1 << 21), u64::MAX] {
-        let refused = vote(&mut client, later.clone(), absurd).await.expect_err("an absurd term");
-        assert_eq!((refused.code(), reason(&refused).as_str()), (Code::FailedPrecondition, "ABSURD"));
+        let rejected = vote(&mut client, later.clone(), absurd).await.expect_err("an absurd term");
+        assert_eq!((rejected.code(), reason(&rejected).as_str()), (Code::FailedPrecondition, "ABSURD"));
     }
-    let refused = vote(&mut client, Envelope { sender: 98, sender_boot: u64::MAX, ..good }, 1).await;
-    let refused = refused.expect_err("an absurd boot counter");
-    assert_eq!((refused.code(), reason(&refused).as_str()), (Code::FailedPrecondition, "ABSURD"));
-    assert_eq!(cluster.nodes[0].as_ref().expect("it is up").status().term, term, "nothing was taken over");
-    cluster.client(0).await.lock(lock("k")).await.expect("it goes on");
+    let rejected = vote(&mut client, Envelope { sender: 98, sender_boot: u64::MAX, ..good }, 1).await;
+    let rejected = rejected.expect_err("an absurd boot counter");
+    assert_eq!((rejected.code(), reason(&rejected).as_str()), (Code::FailedPrecondition, "ABSURD"));
+    assert_eq!(cluster.nodes[0].as_ref().expect("it is up").status().term, term, "the term is unchanged");
+    cluster.client(0).await.lock(lock("k")).await.expect("the server still serves");
     cluster.end().await;
 }
 
 #[tokio::test]
-async fn a_snapshot_whose_bytes_are_not_what_their_checksum_says() {
+async fn a_snapshot_with_a_bad_checksum_and_an_oversized_message_are_rejected() {
     let cluster = TestCluster::start(1).await;
     let mut client = peer_of(&cluster, 0).await;
     let envelope = Some(envelope(&cluster, 0));
@@ -122,27 +122,27 @@ async fn a_snapshot_whose_bytes_are_not_what_their_checksum_says() {
     };
     let mut replies =
         client.snapshot(tokio_stream::iter([first, chunk])).await.expect("a stream").into_inner();
-    let refused = loop {
+    let rejected = loop {
         match replies.message().await {
             Ok(Some(reply)) => assert!(!reply.installed),
-            Ok(None) => panic!("it ended without a word"),
+            Ok(None) => panic!("the stream closed without an error"),
             Err(status) => break status,
         }
     };
-    assert_eq!((refused.code(), reason(&refused).as_str()), (Code::DataLoss, "DAMAGED"));
+    assert_eq!((rejected.code(), reason(&rejected).as_str()), (Code::DataLoss, "DAMAGED"));
     // A message above the size limit of the peer port.
     let huge = peer::Proposal { cluster_name: "x".repeat(9 << 20), ..Default::default() };
     let huge = peer::HelloRequest { proposal: Some(huge) };
-    let refused = client.hello(huge).await.expect_err("above the cap");
-    assert!([Code::OutOfRange, Code::ResourceExhausted].contains(&refused.code()), "{refused}");
-    cluster.client(0).await.lock(lock("k")).await.expect("it goes on");
+    let rejected = client.hello(huge).await.expect_err("above the cap");
+    assert!([Code::OutOfRange, Code::ResourceExhausted].contains(&rejected.code()), "{rejected}");
+    cluster.client(0).await.lock(lock("k")).await.expect("the server still serves");
     cluster.end().await;
 }
 
 /// A wiped server restarts with a new ID. It neither votes nor acknowledges entries under its old ID, although the cluster still
 /// lists that ID. The cluster works without it.
 #[tokio::test]
-async fn a_wiped_node_never_answers_for_its_old_self() {
+async fn a_wiped_server_never_responds_under_its_old_id() {
     let mut cluster = TestCluster::start(3).await;
     let wiped = cluster.follower().await;
     let (old, the_cluster) = (id(&cluster, wiped), cluster_id(&cluster, wiped));
@@ -152,7 +152,7 @@ async fn a_wiped_node_never_answers_for_its_old_self() {
     cluster.configs[wiped].seeds = vec!["127.0.0.1:1".to_owned()];
     cluster.configs[wiped].bootstrap_expect = None;
     cluster.restart(wiped).await;
-    assert_ne!(id(&cluster, wiped), old, "another node");
+    assert_ne!(id(&cluster, wiped), old, "another server");
 
     let leader = cluster.leader().await;
     let from = Envelope {
@@ -163,18 +163,18 @@ async fn a_wiped_node_never_answers_for_its_old_self() {
         sender_nonce: 0,
     };
     let mut client = peer_of(&cluster, wiped).await;
-    let refused = vote(&mut client, from.clone(), 1_000).await.expect_err("it is not that node any more");
-    assert_eq!((refused.code(), reason(&refused).as_str()), (Code::FailedPrecondition, "WRONG_NODE"));
+    let rejected = vote(&mut client, from.clone(), 1_000).await.expect_err("the server has a new ID");
+    assert_eq!((rejected.code(), reason(&rejected).as_str()), (Code::FailedPrecondition, "WRONG_NODE"));
     let append = peer::AppendRequest { envelope: Some(from), ..Default::default() };
-    let refused = client.append_once(append).await.expect_err("it is not that node any more");
-    assert_eq!(reason(&refused), "WRONG_NODE");
+    let rejected = client.append_once(append).await.expect_err("the server has a new ID");
+    assert_eq!(reason(&rejected), "WRONG_NODE");
 
     // The wiped server and the third server must not form a quorum of the old membership.
-    let other = (0..3).find(|at| *at != wiped && *at != leader).expect("a third node");
+    let other = (0..3).find(|at| *at != wiped && *at != leader).expect("a third server");
     cluster.kill(leader).await;
     let is_ready =
-        |cluster: &TestCluster| cluster.nodes[other].as_ref().is_some_and(|node| node.status().ready);
-    eventually("the leader is missed", async || (!is_ready(&cluster)).then_some(())).await;
+        |cluster: &TestCluster| cluster.nodes[other].as_ref().is_some_and(|server| server.status().ready);
+    eventually("the loss of the leader is detected", async || (!is_ready(&cluster)).then_some(())).await;
     let begun = tokio::time::timeout(Duration::from_secs(4), async {
         loop {
             if is_ready(&cluster) {
@@ -183,7 +183,7 @@ async fn a_wiped_node_never_answers_for_its_old_self() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     });
-    assert!(begun.await.is_err(), "a node led with the vote of one that was wiped");
+    assert!(begun.await.is_err(), "a leader was elected with the vote of the wiped server");
     cluster.restart(leader).await;
     let view = eventually("two of the old three serve", async || {
         cluster
@@ -203,15 +203,15 @@ async fn restored(cluster: &mut TestCluster, at: usize, copied: &std::path::Path
     std::fs::remove_dir_all(&dir).expect("removed");
     copy_folder(copied, &dir);
     cluster.restart(at).await;
-    let node = cluster.nodes[at].take().expect("it is up");
-    let failed = soon("it is told", node.failed()).await;
-    (node, failed)
+    let server = cluster.nodes[at].take().expect("it is up");
+    let failed = soon("the server detects its stale data", server.failed()).await;
+    (server, failed)
 }
 
 /// An old copy replaces the real data directory. The peers have seen a higher boot counter, and tell the server so. It stops with
 /// an error that says what to do, and refuses to start again.
 #[tokio::test]
-async fn a_node_on_a_rolled_back_disk_stops_and_says_what_to_do() {
+async fn a_server_on_a_rolled_back_disk_stops_and_says_what_to_do() {
     let mut cluster = TestCluster::start(3).await;
     let at = cluster.follower().await;
     cluster.stop(at).await;
@@ -224,15 +224,15 @@ async fn a_node_on_a_rolled_back_disk_stops_and_says_what_to_do() {
         cluster.ready().await;
         cluster.stop(at).await;
     }
-    let (node, failed) = restored(&mut cluster, at, &copied).await;
+    let (server, failed) = restored(&mut cluster, at, &copied).await;
     let NodeError::StaleStorage(why) = &failed else { panic!("{failed}") };
     assert!(why.contains("was restored from a copy"), "{why}");
     assert!(why.contains("Empty the directory and let this server rejoin"), "{why}");
-    node.shutdown().await;
+    server.shutdown().await;
 
     let again = Node::start(cluster.configs[at].clone(), Default::default()).await;
-    assert!(matches!(again.err(), Some(NodeError::StaleStorage(_))), "a start more does not help");
-    eventually("the others go on", async || {
+    assert!(matches!(again.err(), Some(NodeError::StaleStorage(_))), "another restart fails too");
+    eventually("the other servers still serve", async || {
         cluster.client(cluster.leader().await).await.lock(lock("k")).await.ok()
     })
     .await;
@@ -242,26 +242,26 @@ async fn a_node_on_a_rolled_back_disk_stops_and_says_what_to_do() {
 /// The copy was made while the server was running, so its boot counter is current. But it lacks the latest log entries, which the
 /// server has already acknowledged to the leader.
 #[tokio::test]
-async fn a_disk_that_lost_what_it_acknowledged_stops_its_node_and_not_the_leader() {
+async fn a_follower_that_lost_acknowledged_entries_stops_and_the_leader_continues() {
     let mut cluster = TestCluster::start(3).await;
     let (leader, at) = (cluster.leader().await, cluster.follower().await);
     let dir = cluster.configs[at].data_dir.clone();
     let copied = dir.with_file_name("copy");
     copy_folder(&dir, &copied);
     let held = cluster.client(leader).await.lock(lock("k")).await.expect("granted").into_inner();
-    let (newest, id) = (cluster.status(leader).applied_index, cluster.status(at).node.expect("a node").id);
+    let (newest, id) = (cluster.status(leader).applied_index, cluster.status(at).node.expect("a status describes its server").id);
     eventually("the leader knows that it has the lock too", async || {
         let members = cluster.status(leader).members;
         members.iter().any(|member| member.id == id && member.matched_index >= Some(newest)).then_some(())
     })
     .await;
     cluster.kill(at).await;
-    let (node, failed) = restored(&mut cluster, at, &copied).await;
+    let (server, failed) = restored(&mut cluster, at, &copied).await;
     assert!(matches!(&failed, NodeError::StaleStorage(_)), "{failed}");
-    node.shutdown().await;
-    assert_eq!(cluster.leader().await, leader, "it goes on");
+    server.shutdown().await;
+    assert_eq!(cluster.leader().await, leader, "the server still serves");
     let request = GetLockRequest { resource_id: "k".into(), ..Default::default() };
-    let seen = cluster.client(leader).await.get_lock(request).await.expect("answered").into_inner();
+    let seen = cluster.client(leader).await.get_lock(request).await.expect("a response").into_inner();
     assert_eq!(seen.holders[0].fencing_token, held.fencing_token);
     cluster.end().await;
 }
@@ -285,16 +285,16 @@ async fn the_second_of_two_clones_stops() {
     cluster.restart(at).await;
     cluster.ready().await;
     let mut second = TestCluster::launch(clone).await;
-    let failed = soon("it is told", second.node(0).failed()).await;
+    let failed = soon("the server detects its stale data", second.node(0).failed()).await;
     let NodeError::StaleStorage(why) = &failed else { panic!("{failed}") };
     assert!(why.contains("the original is in use elsewhere"), "{why}");
     second.stop(0).await;
-    eventually("the first goes on", async || cluster.client(at).await.lock(lock("k")).await.ok()).await;
+    eventually("the original still serves", async || cluster.client(at).await.lock(lock("k")).await.ok()).await;
     cluster.end().await;
 }
 
 #[tokio::test]
-async fn a_node_of_another_cluster_name_is_not_promised_anything() {
+async fn a_bootstrap_proposal_with_another_cluster_name_is_rejected() {
     let cluster = TestCluster::start(1).await;
     let reserved = raftlock_harness::wires::FreePorts::take(3);
     let ports = &reserved.addresses;
@@ -305,8 +305,8 @@ async fn a_node_of_another_cluster_name_is_not_promised_anything() {
     config.bootstrap_expect = Some(2);
     let mut pristine = TestCluster::launch(config.clone()).await;
     let mut client = peer_of(&pristine, 0).await;
-    let hello = client.hello(peer::HelloRequest::default()).await.expect("an answer").into_inner();
-    let me = hello.me.expect("it says who it is");
+    let hello = client.hello(peer::HelloRequest::default()).await.expect("a response").into_inner();
+    let me = hello.me.expect("the server identifies itself");
     let asker = peer::Member { id: me.id.wrapping_add(1), node: me.node.clone() };
     let asked = |cluster_name: &str| {
         let proposal = peer::Proposal {
@@ -317,10 +317,10 @@ async fn a_node_of_another_cluster_name_is_not_promised_anything() {
         };
         peer::HelloRequest { proposal: Some(proposal) }
     };
-    let refused = client.hello(asked("another")).await.expect("an answer").into_inner();
-    assert_eq!(refused.promise, None);
+    let rejected = client.hello(asked("another")).await.expect("a response").into_inner();
+    assert_eq!(rejected.promise, None);
     let promised = eventually("the seeds were asked", async || {
-        client.hello(asked(&config.cluster_name)).await.expect("an answer").into_inner().promise
+        client.hello(asked(&config.cluster_name)).await.expect("a response").into_inner().promise
     });
     assert_eq!(Some(promised.await), asked(&config.cluster_name).proposal);
     pristine.stop(0).await;

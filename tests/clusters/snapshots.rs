@@ -45,7 +45,7 @@ async fn loaded(timers: impl Fn(&mut Config)) -> (TestCluster, usize, usize) {
     let client = cluster.client(leader).await;
     load(&client, LOCKS).await;
     let all = cluster.status(leader).applied_index;
-    eventually("a snapshot has all of it, and the log that the node needs is gone", async || {
+    eventually("a snapshot covers all locks, and the entries that the follower needs are purged", async || {
         load(&client, 50).await;
         // The leader checks twice a second whether a snapshot is due. The pause keeps the writes between two checks small
         // compared to the table.
@@ -69,14 +69,14 @@ async fn load(client: &RaftLockClient<Channel>, count: usize) {
 /// A background task that acquires and releases a lock in a loop, and counts the completed cycles.
 struct Prober {
     stop: Arc<AtomicBool>,
-    answered: Arc<AtomicU64>,
+    completed: Arc<AtomicU64>,
     task: tokio::task::JoinHandle<()>,
 }
 
 impl Prober {
     fn start(mut client: RaftLockClient<Channel>) -> Prober {
-        let (stop, answered) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let (stopped, count) = (stop.clone(), answered.clone());
+        let (stop, completed) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let (stopped, count) = (stop.clone(), completed.clone());
         let task = tokio::spawn(async move {
             while !stopped.load(Ordering::Relaxed) {
                 let name = "probe".to_owned();
@@ -92,22 +92,22 @@ impl Prober {
                 count.fetch_add(1, Ordering::Relaxed);
             }
         });
-        Prober { stop, answered, task }
+        Prober { stop, completed, task }
     }
 
-    fn answered(&self) -> u64 {
-        self.answered.load(Ordering::Relaxed)
+    fn completed(&self) -> u64 {
+        self.completed.load(Ordering::Relaxed)
     }
 
     async fn stop(self) {
         self.stop.store(true, Ordering::Relaxed);
-        self.task.await.expect("every call was answered");
+        self.task.await.expect("every call succeeded");
     }
 }
 
-async fn caught_up(cluster: &TestCluster, node: usize, index: u64) {
-    eventually("the node has caught up", async || {
-        (cluster.status(node).applied_index >= index).then_some(())
+async fn caught_up(cluster: &TestCluster, server: usize, index: u64) {
+    eventually("the server has caught up", async || {
+        (cluster.status(server).applied_index >= index).then_some(())
     })
     .await;
 }
@@ -115,7 +115,7 @@ async fn caught_up(cluster: &TestCluster, node: usize, index: u64) {
 /// The link is cut whenever it has carried half the size of the snapshot. A transfer that restarted from the beginning would
 /// never finish.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transfer_that_broke_off_goes_on_where_it_ended() {
+async fn an_interrupted_snapshot_transfer_resumes_where_it_stopped() {
     /// Every attempt delivers at least two chunks, which bounds the number of cuts. Of the 3 MB between two cuts, about 2 MB is
     /// spent on log entries and on the four chunks that are in transit at the cut.
     const CUTS_MAX: usize = 12;
@@ -128,7 +128,7 @@ async fn a_transfer_that_broke_off_goes_on_where_it_ended() {
     cluster.switchboard.cut_after(&from, &to, half);
     cluster.restart(down).await;
     loop {
-        let done = eventually("the link is cut, or all is there", async || {
+        let done = eventually("the link is cut, or the transfer is complete", async || {
             let done = cluster.status(down).applied_index >= applied;
             (done || cluster.switchboard.is_cut(&from, &to)).then_some(done)
         })
@@ -137,7 +137,7 @@ async fn a_transfer_that_broke_off_goes_on_where_it_ended() {
             break;
         }
         cuts += 1;
-        assert!(cuts <= CUTS_MAX, "it began again from the start, each time");
+        assert!(cuts <= CUTS_MAX, "the transfer restarts from the beginning after each cut");
         cluster.switchboard.cut_after(&from, &to, half);
         cluster.switchboard.heal();
     }
@@ -148,7 +148,7 @@ async fn a_transfer_that_broke_off_goes_on_where_it_ended() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commits_go_on_while_large_snapshots_are_taken_and_travel() {
+async fn commits_continue_while_large_snapshots_are_taken_and_sent() {
     let (mut cluster, leader, down) = loaded(calm).await;
     let client = cluster.client(leader).await;
     let term = cluster.status(leader).term;
@@ -161,17 +161,17 @@ async fn commits_go_on_while_large_snapshots_are_taken_and_travel() {
         (cluster.status(leader).snapshot_index > snapshot).then_some(())
     })
     .await;
-    let while_taken = prober.answered();
-    assert!(while_taken > 0, "nobody was answered while the snapshot was taken");
+    let while_taken = prober.completed();
+    assert!(while_taken > 0, "no call completed while the snapshot was taken");
 
     // Commits also continue while the snapshot is sent to the follower.
     let applied = cluster.status(leader).applied_index;
     cluster.restart(down).await;
     caught_up(&cluster, down, applied).await;
-    let while_travelling = prober.answered() - while_taken;
+    let while_sent = prober.completed() - while_taken;
     prober.stop().await;
-    println!("answered {while_taken} while taken, {while_travelling} while travelling");
-    assert!(while_travelling > 0, "nobody was answered while the snapshot travelled");
-    assert_eq!(cluster.status(leader).term, term, "no election for it");
+    println!("completed {while_taken} while taken, {while_sent} while sent");
+    assert!(while_sent > 0, "no call completed while the snapshot was sent");
+    assert_eq!(cluster.status(leader).term, term, "there was no election");
     cluster.end().await;
 }

@@ -42,24 +42,24 @@ async fn the_first_grant_after_a_restart_is_above_the_floor() {
 }
 
 #[tokio::test]
-async fn a_single_server_upgrades_its_rules_only_for_a_floor_above_its_tokens() {
+async fn a_single_server_upgrades_its_state_machine_version_only_for_a_floor_above_its_tokens() {
     for old in [1, 2] {
-        let rules = Arc::new(AtomicU32::new(old));
-        let known = rules.clone();
+        let version = Arc::new(AtomicU32::new(old));
+        let known = version.clone();
         let environment =
             move |_, environment| Environment { rules: known.load(Ordering::Relaxed), ..environment };
         let mut cluster = TestCluster::start_on(1, |_| {}, environment).await;
         let first = token_of(&cluster, "a").await;
 
-        rules.store(RULES_OF_TOKEN_FLOOR, Ordering::Relaxed);
+        version.store(RULES_OF_TOKEN_FLOOR, Ordering::Relaxed);
         restart_with(&mut cluster, first).await;
         assert_eq!((token_of(&cluster, "b").await, cluster.status(0).rules), (first + 1, old));
         // The state machine version is unchanged, so a downgrade still works.
-        rules.store(old, Ordering::Relaxed);
+        version.store(old, Ordering::Relaxed);
         restart_with(&mut cluster, first).await;
         assert_eq!(token_of(&cluster, "c").await, first + 2);
 
-        rules.store(RULES_OF_TOKEN_FLOOR, Ordering::Relaxed);
+        version.store(RULES_OF_TOKEN_FLOOR, Ordering::Relaxed);
         restart_with(&mut cluster, first + 1_000).await;
         assert_eq!(
             (token_of(&cluster, "d").await, cluster.status(0).rules),
@@ -70,7 +70,7 @@ async fn a_single_server_upgrades_its_rules_only_for_a_floor_above_its_tokens() 
 }
 
 #[tokio::test]
-async fn several_servers_propose_no_floor_before_rules_3() {
+async fn a_multi_server_cluster_ignores_the_floor_before_state_machine_version_3() {
     let environment = |at, environment: Environment| Environment {
         rules: if at == 0 { 2 } else { environment.rules },
         ..environment

@@ -8,7 +8,7 @@ use raftlock_proto::v1::change_members_request::Change;
 use raftlock_proto::v1::{ChangeMembersRequest, SetLimit};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_has_just_restarted_takes_over() {
+async fn leadership_can_be_transferred_to_a_server_that_has_just_restarted() {
     let mut cluster = TestCluster::start_with(3, |config| {
         config.heartbeat = Duration::from_millis(10);
         // The election timeout also limits each step of a transfer, and a busy disk can take seconds to persist a vote.

@@ -15,21 +15,21 @@ use crate::raw::{lock, patient, reason};
 type Waiting = JoinHandle<Result<LockResponse, Status>>;
 
 /// Spawns a call to server `at` that waits for the lock `k`.
-async fn ask(cluster: &TestCluster, at: usize, owner: &'static str) -> Waiting {
+async fn spawn_waiter(cluster: &TestCluster, at: usize, owner: &'static str) -> Waiting {
     let mut client = cluster.client(at).await;
     let request = LockRequest { wait_ms: 300_000, ..lock("k", owner) };
     tokio::spawn(async move { Ok(client.lock(patient(request)).await?.into_inner()) })
 }
 
 /// Like [`spawn_waiter`], but retries while the server is unavailable.
-async fn ask_again(cluster: &TestCluster, at: usize, owner: &'static str) -> Waiting {
+async fn spawn_retrying_waiter(cluster: &TestCluster, at: usize, owner: &'static str) -> Waiting {
     let mut client = cluster.client(at).await;
     let request = LockRequest { wait_ms: 300_000, ..lock("k", owner) };
     tokio::spawn(async move {
         loop {
             match client.lock(patient(request.clone())).await {
                 Err(status) if status.code() == Code::Unavailable => tokio::time::sleep(PAUSE).await,
-                answer => return Ok(answer?.into_inner()),
+                response => return Ok(response?.into_inner()),
             }
         }
     })
@@ -46,15 +46,15 @@ async fn start(waiters: [(usize, &'static str); 2]) -> (TestCluster, usize, [Wai
     assert!(held.await.success);
     let mut waiting = Vec::new();
     for (from_leader, owner) in waiters {
-        waiting.push(ask(&cluster, (leader + from_leader) % 3, owner).await);
+        waiting.push(spawn_waiter(&cluster, (leader + from_leader) % 3, owner).await);
         let count = waiting.len() as u64;
-        eventually("it waits", async || (cluster.status(leader).waiters == count).then_some(())).await;
+        eventually("the call is queued", async || (cluster.status(leader).waiters == count).then_some(())).await;
     }
     (cluster, leader, waiting.try_into().expect("two"))
 }
 
 /// Releases the lock, and checks that both waiters are granted it in queue order.
-async fn served_in_order(cluster: TestCluster, at: usize, owners: [&str; 2], waiting: [Waiting; 2]) {
+async fn assert_fifo_grants(cluster: TestCluster, at: usize, owners: [&str; 2], waiting: [Waiting; 2]) {
     let (mut holder, mut token) = ("holder", 0);
     for (owner, waiting) in owners.into_iter().zip(waiting) {
         eventually("it is released", async || {
@@ -71,43 +71,43 @@ async fn served_in_order(cluster: TestCluster, at: usize, owners: [&str; 2], wai
 }
 
 #[tokio::test]
-async fn calls_wait_on_when_the_leadership_is_transferred() {
+async fn calls_keep_waiting_across_a_leadership_transfer() {
     let (cluster, leader, waiting) = start([(0, "at-the-leader"), (1, "at-a-follower")]).await;
     let mut admin =
         AdminClient::connect(format!("http://{}", cluster.address(leader))).await.expect("it is up");
     let transfer = ChangeMembersRequest { change: Some(Change::TransferLeader(String::new())), force: false };
     admin.change_members(transfer).await.expect("done");
-    served_in_order(cluster, leader, ["at-the-leader", "at-a-follower"], waiting).await;
+    assert_fifo_grants(cluster, leader, ["at-the-leader", "at-a-follower"], waiting).await;
 }
 
 #[tokio::test]
-async fn calls_wait_on_when_the_leader_dies() {
+async fn calls_keep_waiting_when_the_leader_crashes() {
     let (mut cluster, leader, waiting) = start([(1, "first"), (2, "second")]).await;
     cluster.kill(leader).await;
-    served_in_order(cluster, (leader + 1) % 3, ["first", "second"], waiting).await;
+    assert_fifo_grants(cluster, (leader + 1) % 3, ["first", "second"], waiting).await;
 }
 
 /// Shuts down the first waiter's server. That waiter is told to retry, does so on another server, and is still served first.
-async fn a_place_outlasts_its_server(from_leader: usize) {
+async fn check_queue_position_survives_shutdown(from_leader: usize) {
     let (mut cluster, leader, [first, second]) = start([(from_leader, "first"), (2, "second")]).await;
     let (stops, stays) = ((leader + from_leader) % 3, (leader + 2) % 3);
-    let node = cluster.nodes[stops].take().expect("it is up");
-    let stopping = tokio::spawn(node.shutdown());
+    let server = cluster.nodes[stops].take().expect("it is up");
+    let stopping = tokio::spawn(server.shutdown());
     let status = first.await.expect("no panic").expect_err("nobody has released the lock");
     assert_eq!((status.code(), reason(&status).as_str()), (Code::Unavailable, "NOT_SERVING"), "{status:?}");
     let pause = status.get_details_retry_info().and_then(|info| info.retry_delay);
     assert!(pause.is_some_and(|pause| pause < Duration::from_secs(1)), "{pause:?}");
-    let first = ask_again(&cluster, stays, "first").await;
+    let first = spawn_retrying_waiter(&cluster, stays, "first").await;
     stopping.await.expect("no panic");
-    served_in_order(cluster, stays, ["first", "second"], [first, second]).await;
+    assert_fifo_grants(cluster, stays, ["first", "second"], [first, second]).await;
 }
 
 #[tokio::test]
-async fn a_call_at_a_leader_that_stops_keeps_its_place() {
-    a_place_outlasts_its_server(0).await;
+async fn a_waiter_on_a_leader_that_shuts_down_keeps_its_queue_position() {
+    check_queue_position_survives_shutdown(0).await;
 }
 
 #[tokio::test]
-async fn a_call_at_a_follower_that_stops_keeps_its_place() {
-    a_place_outlasts_its_server(1).await;
+async fn a_waiter_on_a_follower_that_shuts_down_keeps_its_queue_position() {
+    check_queue_position_survives_shutdown(1).await;
 }

@@ -8,7 +8,7 @@ use raftlock_harness::cluster::{PAUSE, TestCluster, eventually, lively, soon};
 const LOCKS: usize = 20;
 
 async fn client_of(endpoints: &str) -> Client {
-    Client::builder().endpoints(endpoints).owner("a").connect().await.expect("a server answers")
+    Client::builder().endpoints(endpoints).owner("a").connect().await.expect("a server responds")
 }
 
 /// Keeps acquiring and releasing locks, with some held at any time, until the future is dropped.
@@ -59,7 +59,7 @@ impl Seen {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watchers_of_all_nodes_end_with_the_state_of_the_table() {
+async fn watchers_on_all_servers_converge_on_the_state_of_the_lock_table() {
     let mut cluster = TestCluster::start(3).await;
     let all = cluster.endpoints();
     let mut writers = tokio::task::JoinSet::new();
@@ -78,7 +78,7 @@ async fn watchers_of_all_nodes_end_with_the_state_of_the_table() {
             let all = loop {
                 tokio::select! {
                     lock = watch.next() => seen.add(&lock.expect("a state")),
-                    all = table.wait_for(Option::is_some) => break all.expect("the test tells it").clone(),
+                    all = table.wait_for(Option::is_some) => break all.expect("the sender is alive").clone(),
                 }
             };
             seen.until_it_has(&mut watch, &all.unwrap_or_default()).await;
@@ -122,7 +122,7 @@ async fn cluster_token(client: &Client) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watchers_of_a_node_without_a_leader_go_on_elsewhere() {
+async fn a_watch_on_a_partitioned_server_fails_over_to_another() {
     let cluster = TestCluster::start_with(3, lively).await;
     let leader = cluster.leader().await;
     // The client prefers the leader, so the watch runs on the server that is partitioned below.

@@ -11,8 +11,8 @@ use raftlock::{Client, Error, GuardState, LockGuard, LostReason};
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::sync::{mpsc, oneshot};
 
-use super::managed_work::Duty;
-use super::messages::{ClientReport, HarnessCommand, Voice, now};
+use super::managed_work::ManagedWork;
+use super::messages::{ClientReport, HarnessCommand, Reporter, now};
 use raftlock_sim::world::lock;
 
 /// How long a client may wait for one lock in the calm phase, after all faults have ended. This covers the longest lease of a
@@ -71,11 +71,11 @@ pub fn live(args: Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.block_on(async {
         let mut client = Client::builder().endpoints(args.endpoints.as_str()).owner(&args.name);
-        if let Some(folder) = &args.tls {
-            client = client.tls(folder);
+        if let Some(dir) = &args.tls {
+            client = client.tls(dir);
         }
         let client = client.lazy()?;
-        let shared = Shared { args, client, voice: Arc::new(Voice::new()), writes: Arc::default() };
+        let shared = Shared { args, client, reporter: Arc::new(Reporter::new()), writes: Arc::default() };
         let (orders, told) = mpsc::channel(64);
         let listener = shared.clone();
         std::thread::spawn(move || listen(&listener, &orders));
@@ -89,7 +89,7 @@ pub fn live(args: Args) -> anyhow::Result<()> {
 struct Shared {
     args: Args,
     client: Client,
-    voice: Arc<Voice>,
+    reporter: Arc<Reporter>,
     /// The writes that await a response from the harness, by number.
     writes: Arc<Mutex<BTreeMap<u64, oneshot::Sender<bool>>>>,
 }
@@ -98,7 +98,7 @@ struct Shared {
 fn listen(shared: &Shared, orders: &mpsc::Sender<HarnessCommand>) {
     for line in std::io::stdin().lock().lines() {
         let Ok(line) = line else { break };
-        match serde_json::from_str(&line).expect("the harness speaks as we do") {
+        match serde_json::from_str(&line).expect("the harness sends valid JSON") {
             HarnessCommand::Wrote { number, accepted } => {
                 if let Some(write) = lock(&shared.writes).remove(&number) {
                     let _ = write.send(accepted);
@@ -117,7 +117,7 @@ fn listen(shared: &Shared, orders: &mpsc::Sender<HarnessCommand>) {
 
 /// A pending acquire: its number, and when it was sent.
 #[derive(Clone, Copy)]
-pub(super) struct Ask {
+pub(super) struct PendingAcquire {
     pub(super) call: u64,
     pub(super) asked: u64,
 }
@@ -148,7 +148,7 @@ impl App {
                 }
                 Ok(HarnessCommand::Calm) => break,
                 Ok(HarnessCommand::Close) => return self.close().await,
-                Ok(HarnessCommand::Wrote { .. }) | Err(_) => self.something().await,
+                Ok(HarnessCommand::Wrote { .. }) | Err(_) => self.random_operation().await,
             }
         }
         self.calm().await;
@@ -165,12 +165,12 @@ impl App {
         &self.shared.args
     }
 
-    pub(super) fn say(&self, what: ClientReport) {
-        self.shared.voice.say(what);
+    pub(super) fn report(&self, what: ClientReport) {
+        self.shared.reporter.report(what);
     }
 
-    pub(super) fn say_of(&self, at: u64, what: ClientReport) {
-        self.shared.voice.say_of(at, what);
+    pub(super) fn report_at(&self, at: u64, what: ClientReport) {
+        self.shared.reporter.report_at(at, what);
     }
 
     async fn pause(&mut self, ms: std::ops::Range<u64>) {
@@ -186,23 +186,23 @@ impl App {
         Duration::from_millis(self.rng.u64(shortest..2 * shortest))
     }
 
-    async fn something(&mut self) {
+    async fn random_operation(&mut self) {
         match self.rng.u8(0..20) {
-            0 => self.change_of_mind().await,
+            0 => self.cancel_acquire().await,
             16 if self.shared.args.revokes => self.revoke().await,
             17 => self.lead().await,
-            18 if self.closes() => self.once().await,
+            18 if self.should_mark_done() => self.once().await,
             19 if self.rng.bool() => self.lock_by_command().await,
             15 => self.lock_in_batch().await,
-            1..=4 => self.look().await,
-            5 | 6 => self.two_at_once().await,
-            kind => self.one(kind).await,
+            1..=4 => self.read_lock().await,
+            5 | 6 => self.lock_two().await,
+            kind => self.lock_one(kind).await,
         }
         self.pause(1..30).await;
     }
 
     /// An acquire that the application drops while it waits, or just when it is granted.
-    async fn change_of_mind(&mut self) {
+    async fn cancel_acquire(&mut self) {
         let (name, ttl) = (self.some_lock(), self.some_ttl());
         let patience = Duration::from_millis(self.rng.u64(0..100));
         // The outcome is ignored: the acquire stays open in the history.
@@ -211,27 +211,27 @@ impl App {
         let _ = tokio::time::timeout(patience, acquire).await;
     }
 
-    async fn look(&mut self) {
+    async fn read_lock(&mut self) {
         let (name, asked) = (self.some_lock(), now());
         match self.shared.client.get(&name).await {
             Ok(info) => {
                 let token =
                     info.holders.first().filter(|holder| !holder.done).map(|holder| holder.token.get());
-                self.say(ClientReport::Read { name, token, asked });
+                self.report(ClientReport::Read { name, token, asked });
             }
             Err(error) => self.failed("get", &error),
         }
     }
 
     fn failed(&self, what: &str, error: &Error) {
-        self.say(ClientReport::Failed {
+        self.report(ClientReport::Failed {
             what: format!("{what}: {error}"),
             kind: format!("{:?}", error.kind()),
         });
     }
 
     pub(super) fn count(&self, what: &str) {
-        self.say(ClientReport::Counted { what: what.to_owned() });
+        self.report(ClientReport::Counted { what: what.to_owned() });
     }
 
     /// Revokes the current hold of a random lock, sometimes with immediate effect. If the lock is marked done, clears the mark.
@@ -240,9 +240,9 @@ impl App {
         let Ok(info) = self.shared.client.get(&name).await else { return };
         let Some(holder) = info.holders.first() else { return };
         let at_once = !holder.done && self.rng.bool();
-        self.say(ClientReport::Revoking { token: holder.token.get(), at_once });
+        self.report(ClientReport::Revoking { token: holder.token.get(), at_once });
         if at_once {
-            return self.end_at_once(&name, &holder.token.to_string()).await;
+            return self.revoke_immediately(&name, &holder.token.to_string()).await;
         }
         match self.shared.client.revoke(&name, holder.token, "it takes too long").await {
             Ok(_) if holder.done => self.count("closed locks opened"),
@@ -254,8 +254,8 @@ impl App {
     }
 
     /// Ends a hold immediately. Only the CLI can do this, not the SDK.
-    async fn end_at_once(&self, name: &str, token: &str) {
-        let mut command = self.program(&["revoke", name, "--token", token, "--now"]);
+    async fn revoke_immediately(&self, name: &str, token: &str) {
+        let mut command = self.cli_command(&["revoke", name, "--token", token, "--now"]);
         // The hold may have ended even if the command fails, because the response can be lost.
         let ended = tokio::time::timeout(REVOKE_LIMIT, command.status()).await;
         if matches!(ended, Ok(Ok(status)) if status.success()) {
@@ -266,9 +266,9 @@ impl App {
     /// Campaigns in a leader election, and leads until the work is done.
     async fn lead(&mut self) {
         let (name, ttl, client) = (self.some_lock(), self.some_ttl(), self.shared.client.clone());
-        let duty = tokio::sync::Mutex::new(Duty::new(self, &name));
-        let led = client.lock(&name).ttl(ttl).lead(async |term| duty.lock().await.run(term).await).await;
-        let ask = duty.into_inner().end().await;
+        let managed = tokio::sync::Mutex::new(ManagedWork::new(self, &name));
+        let led = client.lock(&name).ttl(ttl).lead(async |term| managed.lock().await.run(term).await).await;
+        let ask = managed.into_inner().end().await;
         match led {
             Ok(_) => self.count("leaders who finished"),
             Err(error) => self.not_granted(&error, ask),
@@ -276,7 +276,7 @@ impl App {
     }
 
     /// Decides whether to mark a lock done. This is rare, because no other client can acquire the lock while the mark lasts.
-    fn closes(&mut self) -> bool {
+    fn should_mark_done(&mut self) -> bool {
         self.rng.u8(0..8) == 0
     }
 
@@ -284,13 +284,13 @@ impl App {
     async fn once(&mut self) {
         let (name, client) = (self.some_lock(), self.shared.client.clone());
         let keep = Duration::from_millis(self.rng.u64(KEEP_MS));
-        let mut duty = Duty::new(self, &name);
-        let work = async |turn: &LockGuard| Ok::<_, Error>(duty.run(turn).await);
+        let mut managed = ManagedWork::new(self, &name);
+        let work = async |turn: &LockGuard| Ok::<_, Error>(managed.run(turn).await);
         let done = client.once(&name, keep, work).await;
-        let ask = duty.end().await;
+        let ask = managed.end().await;
         match done {
             Ok(Some(hold)) => {
-                self.say(ClientReport::Finished { hold, keep: keep.as_nanos() as u64 });
+                self.report(ClientReport::Finished { hold, keep: keep.as_nanos() as u64 });
                 if self.shared.args.ends {
                     // `once` must have sent the done mark before it returned, because the SDK gets no further chance.
                     let _ = kill_process(getpid(), Signal::KILL);
@@ -301,7 +301,7 @@ impl App {
         }
     }
 
-    async fn two_at_once(&mut self) {
+    async fn lock_two(&mut self) {
         let locks = self.shared.args.locks;
         if locks < 2 {
             return;
@@ -313,7 +313,7 @@ impl App {
         self.hold(names, guard.map(Some), ask).await;
     }
 
-    async fn one(&mut self, kind: u8) {
+    async fn lock_one(&mut self, kind: u8) {
         let (name, ttl) = (self.some_lock(), self.some_ttl());
         let ask = self.asks(std::slice::from_ref(&name));
         let builder = self.shared.client.lock(&name).ttl(ttl);
@@ -325,17 +325,17 @@ impl App {
     }
 
     /// Reports that the client is about to request locks.
-    pub(super) fn asks(&mut self, names: &[String]) -> Ask {
+    pub(super) fn asks(&mut self, names: &[String]) -> PendingAcquire {
         self.calls += 1;
-        let ask = Ask { call: self.calls, asked: now() };
-        self.say(ClientReport::Asks { call: ask.call, names: names.to_vec() });
+        let ask = PendingAcquire { call: self.calls, asked: now() };
+        self.report(ClientReport::Asks { call: ask.call, names: names.to_vec() });
         ask
     }
 
-    pub(super) fn granted(&mut self, names: Vec<String>, token: u64, ask: Ask) -> u64 {
+    pub(super) fn granted(&mut self, names: Vec<String>, token: u64, ask: PendingAcquire) -> u64 {
         self.holds += 1;
-        let Ask { call, asked } = ask;
-        self.say(ClientReport::Granted { call, hold: self.holds, names, token, asked });
+        let PendingAcquire { call, asked } = ask;
+        self.report(ClientReport::Granted { call, hold: self.holds, names, token, asked });
         self.holds
     }
 
@@ -344,26 +344,26 @@ impl App {
         let at = now();
         let left = guard.remaining();
         if !left.is_zero() {
-            self.shared.voice.say_of(at, ClientReport::Held { hold, left: left.as_nanos() as u64 });
+            self.shared.reporter.report_at(at, ClientReport::Held { hold, left: left.as_nanos() as u64 });
         }
         !left.is_zero()
     }
 
     /// Works while the guard is held, then releases it in one of several ways.
-    async fn hold(&mut self, names: Vec<String>, guard: Result<Option<LockGuard>, Error>, ask: Ask) {
+    async fn hold(&mut self, names: Vec<String>, guard: Result<Option<LockGuard>, Error>, ask: PendingAcquire) {
         let guard = match guard {
             Ok(Some(guard)) => guard,
-            Ok(None) => return self.say(ClientReport::Refused { call: ask.call, names, asked: ask.asked }),
+            Ok(None) => return self.report(ClientReport::Refused { call: ask.call, names, asked: ask.asked }),
             Err(error) => return self.not_granted(&error, ask),
         };
         let name = names[0].clone();
         // No lock is marked done in the calm phase, because every client must acquire every lock.
-        let may_close = names.len() == 1 && !self.is_calm;
+        let may_mark_done = names.len() == 1 && !self.is_calm;
         let hold = self.granted(names, guard.token().get(), ask);
         for _ in 0..self.rng.u8(0..3) {
             if !self.work(hold, &guard).await {
                 let why = guard.lost().await;
-                return self.say(ClientReport::Lost { hold, why: format!("{why:?}") });
+                return self.report(ClientReport::Lost { hold, why: format!("{why:?}") });
             }
             if self.rng.bool() {
                 self.write(&name, guard.token().get()).await;
@@ -371,9 +371,9 @@ impl App {
         }
         if self.rng.u8(0..6) == 0 {
             let ttl = self.some_ttl();
-            self.say(ClientReport::Extending { hold, ttl: ttl.as_nanos() as u64 });
+            self.report(ClientReport::Extending { hold, ttl: ttl.as_nanos() as u64 });
             if guard.extend(ttl).await.is_ok() {
-                self.say(ClientReport::Extended { hold });
+                self.report(ClientReport::Extended { hold });
             }
         }
         if guard.state() == GuardState::Revoked {
@@ -386,25 +386,25 @@ impl App {
         if self.rng.u8(0..6) == 0 && guard.annotate([("step", "2/3")]).await.is_ok() {
             self.count("annotations");
         }
-        if may_close && self.rng.u8(0..16) == 0 && self.closes() && self.is_held(hold, &guard) {
+        if may_mark_done && self.rng.u8(0..16) == 0 && self.should_mark_done() && self.is_held(hold, &guard) {
             return self.finish(hold, guard).await;
         }
-        self.give_back(hold, guard).await;
+        self.release(hold, guard).await;
     }
 
     async fn finish(&mut self, hold: u64, guard: LockGuard) {
         let keep = Duration::from_millis(self.rng.u64(KEEP_MS));
-        self.say(ClientReport::Releasing { hold });
+        self.report(ClientReport::Releasing { hold });
         match guard.finish(keep).await {
-            Ok(()) => self.say(ClientReport::Finished { hold, keep: keep.as_nanos() as u64 }),
+            Ok(()) => self.report(ClientReport::Finished { hold, keep: keep.as_nanos() as u64 }),
             Err(error) => self.failed("finish", &error),
         }
     }
 
     /// Reports why an acquire ended without a grant.
-    fn not_granted(&self, error: &Error, ask: Ask) {
+    fn not_granted(&self, error: &Error, ask: PendingAcquire) {
         match error {
-            Error::Done(done) => self.say(ClientReport::FoundClosed {
+            Error::Done(done) => self.report(ClientReport::FoundClosed {
                 call: ask.call,
                 name: done.name.clone(),
                 token: done.token.map(|token| token.get()),
@@ -414,16 +414,16 @@ impl App {
         }
     }
 
-    async fn give_back(&mut self, hold: u64, guard: LockGuard) {
+    async fn release(&mut self, hold: u64, guard: LockGuard) {
         if !self.is_held(hold, &guard) {
             let why = guard.lost().await;
-            return self.say(ClientReport::Lost { hold, why: format!("{why:?}") });
+            return self.report(ClientReport::Lost { hold, why: format!("{why:?}") });
         }
-        self.say(ClientReport::Releasing { hold });
+        self.report(ClientReport::Releasing { hold });
         match self.rng.u8(0..4) {
             0 => drop(guard),
             _ => match guard.release().await {
-                Ok(()) => self.say(ClientReport::Released { hold }),
+                Ok(()) => self.report(ClientReport::Released { hold }),
                 Err(error) => self.failed("release", &error),
             },
         }
@@ -445,10 +445,10 @@ impl App {
     async fn write(&mut self, name: &str, token: u64) {
         self.pause(0..self.shared.args.write_ms).await;
         self.writes += 1;
-        let (number, (written, answer)) = (self.writes, oneshot::channel());
+        let (number, (written, response)) = (self.writes, oneshot::channel());
         lock(&self.shared.writes).insert(number, written);
-        self.say(ClientReport::Write { number, name: name.to_owned(), token });
-        let _ = answer.await;
+        self.report(ClientReport::Write { number, name: name.to_owned(), token });
+        let _ = response.await;
     }
 
     async fn keep(&mut self, name: String, ttl: Duration) {
@@ -456,11 +456,11 @@ impl App {
         match self.shared.client.lock(&name).ttl(ttl).wait(CALM_WAIT).await {
             Ok(guard) => {
                 let hold = self.granted(vec![name], guard.token().get(), ask);
-                let (lost, voice) = (guard.lost(), self.shared.voice.clone());
+                let (lost, reporter) = (guard.lost(), self.shared.reporter.clone());
                 tokio::spawn(async move {
                     let why = lost.await;
                     if why != LostReason::Released {
-                        voice.say(ClientReport::Lost { hold, why: format!("{why:?}") });
+                        reporter.report(ClientReport::Lost { hold, why: format!("{why:?}") });
                     }
                 });
                 self.kept.push((hold, guard));
@@ -483,18 +483,18 @@ impl App {
                 self.pause(50..200).await;
             };
             if guard.is_err() {
-                self.say(ClientReport::Unserved { name: name.clone() });
+                self.report(ClientReport::Unserved { name: name.clone() });
             }
             self.hold(vec![name], guard.map(Some), ask).await;
         }
-        self.say(ClientReport::Served);
+        self.report(ClientReport::Served);
     }
 
     async fn close(mut self) {
         for (hold, guard) in std::mem::take(&mut self.kept) {
-            self.give_back(hold, guard).await;
+            self.release(hold, guard).await;
         }
         self.shared.client.close().await;
-        self.say(ClientReport::Closed);
+        self.report(ClientReport::Closed);
     }
 }

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::app::App;
 use super::messages::{ClientReport, now};
-use super::nodes::connect;
+use super::servers::connect;
 use raftlock_harness::batch;
 
 /// The TTL is short, because the lock stays held until it expires if the client is killed or the response is lost.
@@ -42,35 +42,35 @@ impl App {
             ..Default::default()
         };
         let (ask, sent) = (self.asks(from_ref(&name)), now());
-        let Ok(Ok(answer)) = timeout(LIMIT, batch::lock(&mut server, request)).await else { return };
-        if !answer.success {
-            let token = Some(answer.fencing_token).filter(|token| *token != 0);
-            return self.say(match answer.done {
+        let Ok(Ok(response)) = timeout(LIMIT, batch::lock(&mut server, request)).await else { return };
+        if !response.success {
+            let token = Some(response.fencing_token).filter(|token| *token != 0);
+            return self.report(match response.done {
                 true => ClientReport::FoundClosed { call: ask.call, name, token, asked: ask.asked },
                 false => ClientReport::Refused { call: ask.call, names: vec![name], asked: ask.asked },
             });
         }
         // A tenth of the lease is reserved for clock drift.
-        let lease = Duration::from_millis(answer.remaining_ms as u64 / 10 * 9);
+        let lease = Duration::from_millis(response.remaining_ms as u64 / 10 * 9);
         let left = |at: u64| lease.saturating_sub(Duration::from_nanos(at - sent));
         if left(now()).is_zero() {
             return;
         }
-        let hold = self.granted(vec![name.clone()], answer.fencing_token, ask);
+        let hold = self.granted(vec![name.clone()], response.fencing_token, ask);
         self.count("locks taken in batches");
         tokio::time::sleep(Duration::from_millis(self.rng.u64(0..200))).await;
         let at = now();
         if left(at).is_zero() {
-            return self.say(ClientReport::Lost { hold, why: "its lease is over".to_owned() });
+            return self.report(ClientReport::Lost { hold, why: "its lease is over".to_owned() });
         }
-        self.say_of(at, ClientReport::Held { hold, left: left(at).as_nanos() as u64 });
-        self.say(ClientReport::Releasing { hold });
-        let fencing_token = answer.fencing_token;
+        self.report_at(at, ClientReport::Held { hold, left: left(at).as_nanos() as u64 });
+        self.report(ClientReport::Releasing { hold });
+        let fencing_token = response.fencing_token;
         let unlock = UnlockRequest { resource_id: name, client_id, request_id, fencing_token, keep_ms: 0 };
         // Send the unlock twice, to simulate a retry.
         let released = timeout(LIMIT, batch::outcomes(&mut server, vec![Operation::Unlock(unlock); 2])).await;
         if let Ok(Ok([Outcome::Unlock(_), ..])) = released.as_ref().map(|outcomes| outcomes.as_deref()) {
-            self.say(ClientReport::Released { hold });
+            self.report(ClientReport::Released { hold });
         }
     }
 }

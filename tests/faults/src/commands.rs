@@ -1,4 +1,4 @@
-//! A chaos workload that runs `raftlock lock`, `renew` and `unlock`. These commands make unary calls, so the server manages the
+//! A chaos workload that runs `raftlock lock`, `reset` and `unlock`. These commands make unary calls, so the server manages the
 //! wait for the lock instead of the SDK.
 
 use std::path::Path;
@@ -20,10 +20,10 @@ const LIMIT: Duration = Duration::from_secs(30);
 
 impl App {
     /// Builds a `raftlock` command with these arguments, and with this client's endpoints, name and certificates.
-    pub(super) fn program(&self, arguments: &[&str]) -> tokio::process::Command {
+    pub(super) fn cli_command(&self, arguments: &[&str]) -> tokio::process::Command {
         let super::app::Args { binary, tls, endpoints, name, .. } = self.args();
         let mut command = tokio::process::Command::new(binary);
-        command.args(tls.iter().flat_map(|folder| [Path::new("--tls"), folder]));
+        command.args(tls.iter().flat_map(|dir| [Path::new("--tls"), dir]));
         command.args(arguments).args(["--endpoints", endpoints, "--id", name]);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
         command
@@ -35,10 +35,10 @@ impl App {
         let ask = self.asks(from_ref(&name));
         let ttl = format!("{}s", TTL.as_secs());
         let lock = ["lock", &name, "--wait", "3s", "--ttl", &ttl];
-        let Some(answer) = self.answer(&lock).await else { return };
-        let token = answer["fencing_token"].as_u64().unwrap_or_default();
-        if answer["success"] != true {
-            return self.say(match answer["done"] == true {
+        let Some(response) = self.run_json(&lock).await else { return };
+        let token = response["fencing_token"].as_u64().unwrap_or_default();
+        if response["success"] != true {
+            return self.report(match response["done"] == true {
                 true => {
                     let token = Some(token).filter(|token| *token != 0);
                     ClientReport::FoundClosed { call: ask.call, name, token, asked: ask.asked }
@@ -49,39 +49,39 @@ impl App {
         // The client cannot tell when during the wait the lease began. So it renews, and counts the lease from before the
         // renewal.
         let (renewed, token_text) = (now(), token.to_string());
-        let renewal = self.answer(&["renew", &name, "--token", &token_text, "--ttl", &ttl]).await;
+        let renewal = self.run_json(&["renew", &name, "--token", &token_text, "--ttl", &ttl]).await;
         let left = |at: u64| (TTL - RESERVE).saturating_sub(Duration::from_nanos(at - renewed));
-        if renewal.is_some_and(|answer| answer["success"] == true) && !left(now()).is_zero() {
+        if renewal.is_some_and(|response| response["success"] == true) && !left(now()).is_zero() {
             let hold = self.granted(vec![name.clone()], token, ask);
             self.count("locks taken by commands");
             tokio::time::sleep(Duration::from_millis(self.rng.u64(0..200))).await;
             let at = now();
             if left(at).is_zero() {
-                return self.say(ClientReport::Lost { hold, why: "its lease is over".to_owned() });
+                return self.report(ClientReport::Lost { hold, why: "its lease is over".to_owned() });
             }
-            self.say_of(at, ClientReport::Held { hold, left: left(at).as_nanos() as u64 });
-            self.say(ClientReport::Releasing { hold });
-            if self.answer(&["unlock", &name, "--token", &token_text]).await.is_some() {
-                self.say(ClientReport::Released { hold });
+            self.report_at(at, ClientReport::Held { hold, left: left(at).as_nanos() as u64 });
+            self.report(ClientReport::Releasing { hold });
+            if self.run_json(&["unlock", &name, "--token", &token_text]).await.is_some() {
+                self.report(ClientReport::Released { hold });
             }
         }
     }
 
     /// Runs a command and parses its JSON output. Returns `None` if the command got no response from a server.
-    async fn answer(&self, arguments: &[&str]) -> Option<serde_json::Value> {
-        let mut command = self.program(arguments);
+    async fn run_json(&self, arguments: &[&str]) -> Option<serde_json::Value> {
+        let mut command = self.cli_command(arguments);
         command.arg("--json").stdout(Stdio::piped()).stderr(Stdio::piped());
         let ended = tokio::time::timeout(LIMIT, command.output()).await;
         let error = match ended {
             Ok(Ok(output)) => match serde_json::from_slice(&output.stdout) {
-                Ok(answer) => return Some(answer),
+                Ok(response) => return Some(response),
                 Err(_) => format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr)),
             },
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("no end within {LIMIT:?}"),
         };
         let what = format!("raftlock {}: {error}", arguments.join(" "));
-        self.say(ClientReport::Failed { what, kind: "a failed command".to_owned() });
+        self.report(ClientReport::Failed { what, kind: "a failed command".to_owned() });
         None
     }
 }

@@ -18,7 +18,7 @@ pub(crate) const CLIENT_PORT: u16 = 50051;
 pub(crate) const PEER_PORT: u16 = 50052;
 
 /// The maximum numbers of servers and clients in a run.
-pub(crate) const NODES: usize = 5;
+pub(crate) const SERVERS: usize = 5;
 pub(crate) const CLIENTS: usize = 6;
 
 /// Hosts with this number or a higher one are clients.
@@ -40,8 +40,8 @@ impl Host {
     }
 
     /// All server hosts.
-    pub(crate) fn nodes() -> impl Iterator<Item = Host> {
-        (0..NODES).map(Host::node)
+    pub(crate) fn servers() -> impl Iterator<Item = Host> {
+        (0..SERVERS).map(Host::node)
     }
 
     /// All client hosts.
@@ -49,18 +49,18 @@ impl Host {
         (0..CLIENTS).map(Host::client)
     }
 
-    pub(crate) fn is_node(self) -> bool {
+    pub(crate) fn is_server(self) -> bool {
         self.0 < FIRST_CLIENT
     }
 
     /// The host's index among the servers, or among the clients.
     pub(crate) fn at(self) -> usize {
-        usize::from(if self.is_node() { self.0 - 1 } else { self.0 - FIRST_CLIENT })
+        usize::from(if self.is_server() { self.0 - 1 } else { self.0 - FIRST_CLIENT })
     }
 
     /// The name of the host and of its namespace, such as `n1` or `c1`.
     pub(crate) fn name(self) -> String {
-        format!("{}{}", if self.is_node() { 'n' } else { 'c' }, self.at() + 1)
+        format!("{}{}", if self.is_server() { 'n' } else { 'c' }, self.at() + 1)
     }
 
     /// The host's address inside its own namespace.
@@ -102,7 +102,7 @@ pub(crate) fn enter() -> anyhow::Result<()> {
     }
     ensure!(
         rustix::process::geteuid().is_root(),
-        "chaos takes root: it makes network namespaces and mounts of its own"
+        "chaos needs root to create network namespaces and mounts"
     );
     let mut again = Command::new("unshare");
     again.args([
@@ -115,7 +115,7 @@ pub(crate) fn enter() -> anyhow::Result<()> {
         "--kill-child",
         "--mount-proc",
     ]);
-    again.arg(std::env::current_exe().context("the path of this program")?).args(std::env::args_os().skip(1));
+    again.arg(std::env::current_exe().context("the path of this binary")?).args(std::env::args_os().skip(1));
     // `exec` keeps the process ID, so killing this process terminates the whole run.
     Err(again.env(INSIDE, "1").exec()).context("unshare, of util-linux")
 }
@@ -124,10 +124,10 @@ fn make_hosts() -> anyhow::Result<()> {
     std::fs::create_dir_all("/run/netns").context("/run/netns")?;
     run(Command::new("mount").args(["-t", "tmpfs", "none", "/run/netns"]))?;
     let mut hub = String::from("link set lo up\n");
-    for address in Host::nodes().map(Host::shared) {
+    for address in Host::servers().map(Host::shared) {
         hub += &format!("addr add {address}/32 dev lo\n");
     }
-    for host in Host::nodes().chain(Host::clients()) {
+    for host in Host::servers().chain(Host::clients()) {
         let (name, number, inside) = (host.name(), host.0, host.inside());
         run(Command::new("ip").args(["netns", "add", &name]))?;
         hub += &format!("link add h{number} type veth peer name eth netns {name}\n");
@@ -148,7 +148,7 @@ fn batch(options: &[&str], lines: &str) -> anyhow::Result<()> {
     let mut ip =
         ip.args(options).args(["-batch", "-"]).stdin(Stdio::piped()).spawn().context("ip, of iproute2")?;
     ip.stdin.take().expect("it is piped").write_all(lines.as_bytes())?;
-    ensure!(ip.wait()?.success(), "ip refused:\n{lines}");
+    ensure!(ip.wait()?.success(), "ip rejected:\n{lines}");
     Ok(())
 }
 

@@ -29,14 +29,14 @@
 pub mod app;
 mod batches;
 mod commands;
-mod crowd;
+mod clients;
 mod hosts;
 mod links;
 mod managed_work;
 mod messages;
-mod nodes;
+mod servers;
 mod scenarios;
-mod stage;
+mod testbed;
 mod tools;
 
 use std::path::Path;
@@ -48,7 +48,7 @@ pub use links::{Links, Weather};
 use raftlock_sim::tally::Tally;
 
 /// Counters of client features that a run must exercise, in addition to its faults.
-const COORDINATED: [&str; 7] = [
+const REQUIRED_FEATURES: [&str; 7] = [
     "annotations",
     "holders told of their revocation",
     "holds ended at once",
@@ -59,7 +59,7 @@ const COORDINATED: [&str; 7] = [
 ];
 
 /// A run with at least this many scenarios, however short, must exercise all of [`REQUIRED_FEATURES`].
-const COORDINATED_IN: u64 = 6;
+const SCENARIOS_FOR_ALL_FEATURES: u64 = 6;
 
 /// The names and descriptions of the scenarios.
 pub fn scenarios() -> impl Iterator<Item = (&'static str, &'static str)> {
@@ -111,8 +111,8 @@ pub fn run(binary: &Path, only: &[String], seed: u64, scale: f64) -> anyhow::Res
             failed.join(", "),
             failed.join(",")
         );
-        let missing = COORDINATED.iter().find(|what| all.get(what) == 0);
-        if let Some(what) = missing.filter(|_| all.get("chaos scenarios") >= COORDINATED_IN) {
+        let missing = REQUIRED_FEATURES.iter().find(|what| all.get(what) == 0);
+        if let Some(what) = missing.filter(|_| all.get("chaos scenarios") >= SCENARIOS_FOR_ALL_FEATURES) {
             bail!("invalid: {what}: none; {all}");
         }
         Ok(all)

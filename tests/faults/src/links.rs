@@ -25,10 +25,10 @@ use raftlock_sim::world::lock;
 
 /// The number of chunks that may be in transit in one direction of a connection. Beyond that the proxy stops reading, and the
 /// sender's window closes.
-const UNDER_WAY: usize = 64;
+const CHUNKS_IN_TRANSIT: usize = 64;
 
 /// Data is forwarded in chunks of at most this many bytes.
-const PIECE: usize = 16 * 1024;
+const CHUNK_BYTES: usize = 16 * 1024;
 
 /// The delay of a lost segment: its retransmission comes after 200 ms at the earliest, and may be lost too.
 const RETRANSMISSION_MS: RangeInclusive<u64> = 200..=1_000;
@@ -47,12 +47,12 @@ pub struct Weather {
 }
 
 /// The faults, by sender and receiver.
-type Sky = BTreeMap<(Host, Host), Weather>;
+type FaultMap = BTreeMap<(Host, Host), Weather>;
 
 /// A handle to all links. Clones share the same state.
 #[derive(Clone)]
 pub struct Links {
-    sky: Arc<watch::Sender<Sky>>,
+    by_direction: Arc<watch::Sender<FaultMap>>,
     tally: Arc<Mutex<Tally>>,
     rng: Arc<Mutex<fastrand::Rng>>,
 }
@@ -61,13 +61,13 @@ impl Links {
     /// Creates links without faults, and without any proxy.
     pub fn new(seed: u64) -> Links {
         let rng = Arc::new(Mutex::new(fastrand::Rng::with_seed(seed)));
-        Links { sky: Arc::new(watch::Sender::new(Sky::new())), tally: Arc::default(), rng }
+        Links { by_direction: Arc::new(watch::Sender::new(FaultMap::new())), tally: Arc::default(), rng }
     }
 
     /// Starts a proxy for the client port and the peer port of every server.
     pub(crate) async fn open(seed: u64) -> anyhow::Result<Links> {
         let links = Links::new(seed);
-        for host in Host::nodes() {
+        for host in Host::servers() {
             for port in [CLIENT_PORT, PEER_PORT] {
                 let address = SocketAddr::from((host.shared(), port));
                 let listener = TcpListener::bind(address).await.with_context(|| address.to_string())?;
@@ -78,16 +78,16 @@ impl Links {
     }
 
     /// Sets the faults of one direction.
-    pub fn set(&self, from: Host, to: Host, weather: &Weather) {
-        self.sky.send_modify(|sky| {
-            sky.insert((from, to), weather.clone());
+    pub fn set(&self, from: Host, to: Host, faults: &Weather) {
+        self.by_direction.send_modify(|by_direction| {
+            by_direction.insert((from, to), faults.clone());
         });
     }
 
     /// Sets the faults of both directions.
-    pub fn set_both(&self, one: Host, other: Host, weather: &Weather) {
-        self.set(one, other, weather);
-        self.set(other, one, weather);
+    pub fn set_both(&self, one: Host, other: Host, faults: &Weather) {
+        self.set(one, other, faults);
+        self.set(other, one, faults);
     }
 
     /// Blocks all links between the two groups.
@@ -100,11 +100,11 @@ impl Links {
 
     /// Ends all faults.
     pub fn heal(&self) {
-        self.sky.send_modify(Sky::clear);
+        self.by_direction.send_modify(FaultMap::clear);
     }
 
     /// Ends all faults and resets the counts.
-    pub(crate) fn renew(&self) {
+    pub(crate) fn reset(&self) {
         self.heal();
         *lock(&self.tally) = Tally::default();
     }
@@ -130,9 +130,9 @@ impl Links {
 
     /// Proxies a connection from host `from` to host `to`, which listens at `target`, until the connection closes.
     pub async fn forward(self, near: TcpStream, from: Host, to: Host, target: SocketAddr) {
-        self.way(from, to).open().await;
+        self.direction(from, to).open().await;
         let Ok(far) = TcpStream::connect(target).await else { return };
-        self.way(to, from).open().await;
+        self.direction(to, from).open().await;
         self.carry(near, far, from, to).await;
     }
 
@@ -141,46 +141,46 @@ impl Links {
         let (near_read, near_write) = near.into_split();
         let (far_read, far_write) = far.into_split();
         let cut = CancellationToken::new();
-        let there = pump(near_read, far_write, self.way(from, to), cut.clone());
-        let back = pump(far_read, near_write, self.way(to, from), cut.clone());
+        let there = pump(near_read, far_write, self.direction(from, to), cut.clone());
+        let back = pump(far_read, near_write, self.direction(to, from), cut.clone());
         tokio::select! {
             () = cut.cancelled() => {}
             ((), ()) = async { tokio::join!(there, back) } => {}
         }
     }
 
-    fn way(&self, from: Host, to: Host) -> Way {
-        Way { links: self.clone(), from, to }
+    fn direction(&self, from: Host, to: Host) -> Direction {
+        Direction { links: self.clone(), from, to }
     }
 }
 
 /// One direction of a link, as a connection sees it.
-struct Way {
+struct Direction {
     links: Links,
     from: Host,
     to: Host,
 }
 
-impl Way {
-    fn weather(&self) -> Weather {
-        self.links.sky.borrow().get(&(self.from, self.to)).cloned().unwrap_or_default()
+impl Direction {
+    fn faults(&self) -> Weather {
+        self.links.by_direction.borrow().get(&(self.from, self.to)).cloned().unwrap_or_default()
     }
 
     /// Waits until the link is not blocked.
     async fn open(&self) {
         let pair = (self.from, self.to);
-        let mut sky = self.links.sky.subscribe();
-        let is_open = |sky: &Sky| !sky.get(&pair).is_some_and(|weather| weather.blocked);
-        if !is_open(&sky.borrow()) {
+        let mut by_direction = self.links.by_direction.subscribe();
+        let is_open = |by_direction: &FaultMap| !by_direction.get(&pair).is_some_and(|faults| faults.blocked);
+        if !is_open(&by_direction.borrow()) {
             self.links.count("pieces and connections held up");
         }
         // `links` owns the sender, so waiting cannot fail.
-        let _ = sky.wait_for(is_open).await;
+        let _ = by_direction.wait_for(is_open).await;
     }
 
     /// Returns the arrival time of a chunk that is sent now, or `None` if the connection is to be closed instead.
     fn arrival(&self) -> Option<Instant> {
-        let Weather { delay_ms, lost_percent, cut_permille, .. } = self.weather();
+        let Weather { delay_ms, lost_percent, cut_permille, .. } = self.faults();
         let mut rng = lock(&self.links.rng);
         if rng.u16(0..1_000) < cut_permille {
             self.links.count("connections cut with an answer under way");
@@ -199,29 +199,29 @@ impl Way {
 }
 
 /// Copies one direction until its sender closes it. Cancels `cut` if the whole connection must end.
-async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, way: Way, cut: CancellationToken) {
-    let (queue, mut queued) = mpsc::channel::<(Instant, Vec<u8>)>(UNDER_WAY);
+async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, direction: Direction, cut: CancellationToken) {
+    let (queue, mut queued) = mpsc::channel::<(Instant, Vec<u8>)>(CHUNKS_IN_TRANSIT);
     let take_in = async {
         let mut latest = Instant::now();
-        let mut piece = vec![0; PIECE];
-        while let Ok(size @ 1..) = from.read(&mut piece).await {
-            let Some(arrival) = way.arrival() else { return cut.cancel() };
+        let mut chunk = vec![0; CHUNK_BYTES];
+        while let Ok(size @ 1..) = from.read(&mut chunk).await {
+            let Some(arrival) = direction.arrival() else { return cut.cancel() };
             latest = latest.max(arrival);
-            if queue.send((latest, piece[..size].to_vec())).await.is_err() {
+            if queue.send((latest, chunk[..size].to_vec())).await.is_err() {
                 return;
             }
         }
         drop(queue);
     };
     let hand_out = async {
-        while let Some((arrival, piece)) = queued.recv().await {
+        while let Some((arrival, chunk)) = queued.recv().await {
             sleep_until(arrival).await;
-            way.open().await;
-            if to.write_all(&piece).await.is_err() {
+            direction.open().await;
+            if to.write_all(&chunk).await.is_err() {
                 return cut.cancel();
             }
         }
-        way.open().await;
+        direction.open().await;
         let _ = to.shutdown().await;
     };
     tokio::join!(take_in, hand_out);

@@ -6,25 +6,25 @@ use std::slice::from_ref;
 use futures_util::future::BoxFuture;
 use raftlock::{LockGuard, LostReason};
 
-use super::app::{App, Ask};
+use super::app::{App, PendingAcquire};
 use super::messages::ClientReport;
 
 /// The work for one lock. `lead` runs it again each time it reacquires the lock.
-pub(super) struct Duty<'a> {
+pub(super) struct ManagedWork<'a> {
     app: &'a mut App,
     lock: String,
     /// The SDK's current or next acquire.
-    ask: Ask,
+    ask: PendingAcquire,
     /// The number of the current hold, and a future for its loss. Stays set after a loss until that has been reported.
     hold: Option<(u64, BoxFuture<'static, LostReason>)>,
 }
 
-impl Duty<'_> {
+impl ManagedWork<'_> {
     /// Reports the first acquire. Call this just before the SDK requests the lock.
-    pub(super) fn new<'a>(app: &'a mut App, lock: &str) -> Duty<'a> {
+    pub(super) fn new<'a>(app: &'a mut App, lock: &str) -> ManagedWork<'a> {
         let lock = lock.to_owned();
         let ask = app.asks(from_ref(&lock));
-        Duty { app, lock, ask, hold: None }
+        ManagedWork { app, lock, ask, hold: None }
     }
 
     /// Does the work. The caller then releases the lock. Returns the number of the hold.
@@ -40,21 +40,21 @@ impl Duty<'_> {
             std::future::pending::<()>().await;
         }
         self.hold = None;
-        self.app.say(ClientReport::Releasing { hold });
+        self.app.report(ClientReport::Releasing { hold });
         hold
     }
 
     /// Reports that the SDK has stopped requesting the lock. Returns its last acquire.
-    pub(super) async fn end(mut self) -> Ask {
+    pub(super) async fn end(mut self) -> PendingAcquire {
         self.end_lost().await;
-        self.app.say(ClientReport::Withdrawn { call: self.ask.call });
+        self.app.report(ClientReport::Withdrawn { call: self.ask.call });
         self.ask
     }
 
     async fn end_lost(&mut self) {
         if let Some((hold, lost)) = self.hold.take() {
             let why = format!("{:?}", lost.await);
-            self.app.say(ClientReport::Lost { hold, why });
+            self.app.report(ClientReport::Lost { hold, why });
         }
     }
 }

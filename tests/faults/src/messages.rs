@@ -82,20 +82,20 @@ pub(crate) fn now() -> u64 {
 }
 
 /// Writes a client's reports to stdout, one whole line at a time.
-pub(crate) struct Voice(Mutex<std::io::Stdout>);
+pub(crate) struct Reporter(Mutex<std::io::Stdout>);
 
-impl Voice {
-    pub(crate) fn new() -> Voice {
-        Voice(Mutex::new(std::io::stdout()))
+impl Reporter {
+    pub(crate) fn new() -> Reporter {
+        Reporter(Mutex::new(std::io::stdout()))
     }
 
     /// Reports an event that happened now.
-    pub(crate) fn say(&self, what: ClientReport) {
-        self.say_of(now(), what);
+    pub(crate) fn report(&self, what: ClientReport) {
+        self.report_at(now(), what);
     }
 
     /// Reports an event that happened at `at`. If the harness no longer reads, the process exits.
-    pub(crate) fn say_of(&self, at: u64, what: ClientReport) {
+    pub(crate) fn report_at(&self, at: u64, what: ClientReport) {
         let mut line = serde_json::to_vec(&Line { at, what }).expect("it is plain data");
         line.push(b'\n');
         let mut out: MutexGuard<'_, _> = raftlock_sim::world::lock(&self.0);

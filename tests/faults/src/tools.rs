@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use rustix::process::Signal;
 
-use super::nodes::{signal_process, within};
+use super::servers::{signal_process, within};
 
 /// Limit for strace to attach to a process.
 const ATTACH_LIMIT: Duration = Duration::from_secs(5);
@@ -46,8 +46,8 @@ pub(crate) struct Traced {
 
 impl Traced {
     /// Starts strace, and waits until it is attached to the process.
-    pub(crate) async fn begin(pid: u32, fault: &SyncFault, folder: &Path) -> anyhow::Result<Traced> {
-        let log = tempfile::Builder::new().prefix("strace-").tempfile_in(folder)?.into_temp_path().keep()?;
+    pub(crate) async fn begin(pid: u32, fault: &SyncFault, dir: &Path) -> anyhow::Result<Traced> {
+        let log = tempfile::Builder::new().prefix("strace-").tempfile_in(dir)?.into_temp_path().keep()?;
         let mut strace = Command::new("strace");
         strace.args(["-f", "-e", "trace=fsync,fdatasync", "-e", &fault.injection()]);
         strace.args(["-p", &pid.to_string(), "-o"]).arg(&log).stdin(Stdio::null());
@@ -56,7 +56,7 @@ impl Traced {
         // The fault can make the process exit before the first poll, so an injected fault also counts as attached.
         let attached =
             within(ATTACH_LIMIT, async || (is_traced(pid) || traced.hits() > 0).then_some(())).await;
-        attached.with_context(|| format!("strace has no hold of process {pid} after {ATTACH_LIMIT:?}"))?;
+        attached.with_context(|| format!("strace has not attached to process {pid} after {ATTACH_LIMIT:?}"))?;
         Ok(traced)
     }
 
@@ -93,12 +93,12 @@ pub(crate) struct FakeTime {
 
 impl FakeTime {
     /// `name` is the name of the file with the clock's offset.
-    pub(crate) fn new(folder: &Path, name: &str) -> anyhow::Result<FakeTime> {
+    pub(crate) fn new(dir: &Path, name: &str) -> anyhow::Result<FakeTime> {
         let libraries = std::fs::read_dir("/usr/lib")?.flatten();
-        let mut libraries = libraries.map(|folder| folder.path().join("faketime/libfaketime.so.1"));
+        let mut libraries = libraries.map(|dir| dir.path().join("faketime/libfaketime.so.1"));
         let library =
             libraries.find(|path| path.exists()).context("libfaketime: tests/faults/install installs it")?;
-        let offset = folder.join(format!("{name}.offset"));
+        let offset = dir.join(format!("{name}.offset"));
         std::fs::write(&offset, "+0")?;
         Ok(FakeTime { library, offset })
     }
@@ -132,8 +132,8 @@ impl Slewed {
     pub(crate) const NAME: &str = "libslewed";
 
     /// Compiles the library into `dir`.
-    pub(crate) fn build(folder: &Path) -> anyhow::Result<Slewed> {
-        let (source, library) = (folder.join("slewed.c"), folder.join(format!("{}.so", Self::NAME)));
+    pub(crate) fn build(dir: &Path) -> anyhow::Result<Slewed> {
+        let (source, library) = (dir.join("slewed.c"), dir.join(format!("{}.so", Self::NAME)));
         std::fs::write(&source, include_str!("slewed.c"))?;
         let compiled =
             Command::new("cc").args(["-shared", "-fPIC", "-O1", "-o"]).arg(&library).arg(source).status();

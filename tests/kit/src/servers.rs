@@ -13,7 +13,7 @@ use crate::ports::FreePorts;
 use crate::wait;
 
 /// The timeout for a status request.
-const ANSWER_LIMIT: Duration = Duration::from_secs(1);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A cluster of `raftlock` child processes that can be killed, paused and restarted. Dropping this kills the servers and deletes
 /// their data, so keep it in a local variable rather than a `static`.
@@ -35,7 +35,7 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(1);
 pub struct Servers {
     children: Vec<Option<Child>>,
     ports: FreePorts,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Servers {
@@ -44,9 +44,9 @@ impl Servers {
     /// # Panics
     /// If the binary is not found, a server exits, or no leader is elected within [`PATIENCE`](crate::PATIENCE).
     pub async fn start(count: usize) -> Servers {
-        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let children = (0..count).map(|_| None).collect();
-        let mut servers = Servers { children, ports: FreePorts::take(2 * count), folder };
+        let mut servers = Servers { children, ports: FreePorts::take(2 * count), dir };
         for at in 0..count {
             servers.restart(at);
         }
@@ -67,8 +67,8 @@ impl Servers {
     pub fn restart(&mut self, at: usize) {
         assert!(self.children[at].is_none(), "the server is already running");
         let (listens, peers) = self.ports.addresses.split_at(self.children.len());
-        let program = std::env::var_os("RAFTLOCK_PROGRAM").unwrap_or_else(|| "raftlock".into());
-        let mut command = Command::new(&program);
+        let binary = std::env::var_os("RAFTLOCK_PROGRAM").unwrap_or_else(|| "raftlock".into());
+        let mut command = Command::new(&binary);
         // `RAFTLOCK_*` environment variables are meant for the test's clients, and must not configure the servers.
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("RAFTLOCK_") {
@@ -79,7 +79,7 @@ impl Servers {
             .args(["serve", "--allow-volatile-data", "--ballast=0", "--http-listen=127.0.0.1:0"])
             .arg(format!("--node-name=n{}", at + 1))
             .arg("--data-dir")
-            .arg(self.folder.path().join(format!("n{}", at + 1)))
+            .arg(self.dir.path().join(format!("n{}", at + 1)))
             .args(["--listen", &listens[at], "--peer-listen", &peers[at], "--seeds", &peers.join(",")])
             .args(["--bootstrap-expect", &peers.len().to_string()]);
         let log = File::options()
@@ -89,7 +89,7 @@ impl Servers {
             .expect("failed to open the log file");
         let started = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn();
         self.children[at] = Some(started.unwrap_or_else(|error| {
-            panic!("cannot run {}: {error}; install raftlock or set RAFTLOCK_PROGRAM", program.display())
+            panic!("cannot run {}: {error}; install raftlock or set RAFTLOCK_PROGRAM", binary.display())
         }));
     }
 
@@ -164,10 +164,10 @@ impl Servers {
         let target = ConnectTarget::named(&self.ports.addresses[at]);
         let asked = async {
             let connection = (ClientEnvironment::production().dial)(target.clone()).await.ok()?;
-            let channel = raftlock::channel(connection, &target, None, ANSWER_LIMIT).await.ok()?;
+            let channel = raftlock::channel(connection, &target, None, STATUS_TIMEOUT).await.ok()?;
             Some(AdminClient::new(channel).status(StatusRequest {}).await.ok()?.into_inner())
         };
-        tokio::time::timeout(ANSWER_LIMIT, asked).await.ok()?
+        tokio::time::timeout(STATUS_TIMEOUT, asked).await.ok()?
     }
 
     /// Panics if the server has exited unexpectedly.
@@ -183,7 +183,7 @@ impl Servers {
     }
 
     fn log(&self, at: usize) -> std::path::PathBuf {
-        self.folder.path().join(format!("n{}.log", at + 1))
+        self.dir.path().join(format!("n{}.log", at + 1))
     }
 }
 

@@ -20,12 +20,12 @@ type Pair = (String, String);
 /// server and its target.
 #[derive(Debug, Default)]
 pub struct Switchboard {
-    trouble: watch::Sender<Trouble>,
+    faults: watch::Sender<Faults>,
     counts: Mutex<BTreeMap<Pair, LinkCounts>>,
 }
 
 #[derive(Debug, Default)]
-struct Trouble {
+struct Faults {
     /// The cut links, as `(dialing server, target)`.
     cut: BTreeSet<Pair>,
     /// The muted directions, as `(sender, receiver)`, regardless of which side opened the connection.
@@ -43,8 +43,8 @@ struct LinkCounts {
 impl Switchboard {
     /// Cuts all current and future connections from `from` to `to`.
     pub fn cut(&self, from: &str, to: &str) {
-        self.trouble.send_modify(|trouble| {
-            trouble.cut.insert((from.to_owned(), to.to_owned()));
+        self.faults.send_modify(|faults| {
+            faults.cut.insert((from.to_owned(), to.to_owned()));
         });
     }
 
@@ -55,14 +55,14 @@ impl Switchboard {
 
     /// Returns whether connections from `from` to `to` are cut.
     pub fn is_cut(&self, from: &str, to: &str) -> bool {
-        self.trouble.borrow().cut.contains(&(from.to_owned(), to.to_owned()))
+        self.faults.borrow().cut.contains(&(from.to_owned(), to.to_owned()))
     }
 
     /// Drops everything that `from` sends to `to`, on all connections between them. Traffic in the other direction still arrives,
     /// and new connections are accepted. A connection that has dropped data stays muted even after [`heal`](Self::heal).
     pub fn mute(&self, from: &str, to: &str) {
-        self.trouble.send_modify(|trouble| {
-            trouble.muted.insert((from.to_owned(), to.to_owned()));
+        self.faults.send_modify(|faults| {
+            faults.muted.insert((from.to_owned(), to.to_owned()));
         });
     }
 
@@ -76,14 +76,14 @@ impl Switchboard {
 
     /// Allows new connections from `from` to `to` again.
     pub fn mend(&self, from: &str, to: &str) {
-        self.trouble.send_modify(|trouble| {
-            trouble.cut.remove(&(from.to_owned(), to.to_owned()));
+        self.faults.send_modify(|faults| {
+            faults.cut.remove(&(from.to_owned(), to.to_owned()));
         });
     }
 
     /// Restores all links.
     pub fn heal(&self) {
-        self.trouble.send_modify(|trouble| *trouble = Trouble::default());
+        self.faults.send_modify(|faults| *faults = Faults::default());
     }
 
     /// Returns the number of bytes that `from` has sent to `to` on connections that `from` opened.
@@ -132,24 +132,24 @@ impl Net for WiredNet {
         Box::pin(async move {
             let link = (self.me.clone(), address.to_owned());
             let back = (address.to_owned(), self.me.clone());
-            if self.switchboard.trouble.borrow().cut.contains(&link) {
+            if self.switchboard.faults.borrow().cut.contains(&link) {
                 return Err(io::ErrorKind::ConnectionRefused.into());
             }
             let wire = TcpNet.dial(address).await?;
             self.switchboard.lock().entry(link.clone()).or_default().dials += 1;
-            let when = |hit: fn(&Trouble, &Pair) -> bool, pair: Pair| -> Severed {
-                let mut trouble = self.switchboard.trouble.subscribe();
-                Severed::when(async move {
-                    let _ = trouble.wait_for(|trouble| hit(trouble, &pair)).await;
+            let when = |hit: fn(&Faults, &Pair) -> bool, pair: Pair| -> FaultLatch {
+                let mut faults = self.switchboard.faults.subscribe();
+                FaultLatch::when(async move {
+                    let _ = faults.wait_for(|faults| hit(faults, &pair)).await;
                 })
             };
-            Ok(Box::new(TroubledWire {
+            Ok(Box::new(FaultyConnection {
                 wire,
                 switchboard: self.switchboard.clone(),
                 link: link.clone(),
-                cut: when(|trouble, pair| trouble.cut.contains(pair), link.clone()),
-                deaf: when(|trouble, pair| trouble.muted.contains(pair), back),
-                mute: when(|trouble, pair| trouble.muted.contains(pair), link),
+                cut: when(|faults, pair| faults.cut.contains(pair), link.clone()),
+                deaf: when(|faults, pair| faults.muted.contains(pair), back),
+                mute: when(|faults, pair| faults.muted.contains(pair), link),
             }) as Connection)
         })
     }
@@ -160,14 +160,14 @@ impl Net for WiredNet {
 }
 
 /// A latch for a connection fault: once the future completes, the fault is permanent.
-struct Severed {
+struct FaultLatch {
     happens: Pin<Box<dyn Future<Output = ()> + Send>>,
     happened: bool,
 }
 
-impl Severed {
-    fn when(happens: impl Future<Output = ()> + Send + 'static) -> Severed {
-        Severed { happens: Box::pin(happens), happened: false }
+impl FaultLatch {
+    fn when(happens: impl Future<Output = ()> + Send + 'static) -> FaultLatch {
+        FaultLatch { happens: Box::pin(happens), happened: false }
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> bool {
@@ -177,18 +177,18 @@ impl Severed {
 }
 
 /// A connection that silently drops traffic when its link is cut or muted. Reads hang and writes are discarded, without an error.
-struct TroubledWire {
+struct FaultyConnection {
     wire: Connection,
     switchboard: Arc<Switchboard>,
     link: Pair,
-    cut: Severed,
+    cut: FaultLatch,
     /// Once triggered, reads hang.
-    deaf: Severed,
+    deaf: FaultLatch,
     /// Once triggered, writes are discarded.
-    mute: Severed,
+    mute: FaultLatch,
 }
 
-impl AsyncRead for TroubledWire {
+impl AsyncRead for FaultyConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -201,7 +201,7 @@ impl AsyncRead for TroubledWire {
     }
 }
 
-impl AsyncWrite for TroubledWire {
+impl AsyncWrite for FaultyConnection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         // Report success, because a sender cannot tell that a packet was lost.
         if self.cut.poll(cx) | self.mute.poll(cx) {
@@ -227,7 +227,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[tokio::test]
-    async fn a_taken_address_refuses_dials_and_can_be_listened_on_again_and_again() {
+    async fn a_reserved_port_refuses_connections_and_stays_available_to_listeners() {
         let ports = FreePorts::take(1);
         let address = ports.addresses[0].as_str();
         for _ in 0..2 {

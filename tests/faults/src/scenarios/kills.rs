@@ -2,48 +2,48 @@
 
 use std::time::Duration;
 
-use super::super::stage::{KEPT_TTL, Scenario, Stage};
-use super::{Until, as_it_is, hasty};
+use super::super::testbed::{KEPT_TTL, Scenario, Testbed};
+use super::{Until, no_setup, exits_and_rate_limit};
 
 pub(super) const ONE: Scenario = Scenario {
     name: "P1",
-    what: "one node after another is killed and started again",
+    what: "servers are killed and restarted, one at a time",
     secs: 120,
-    prepare: hasty,
-    run: |stage, length| Box::pin(one(stage, length)),
-    bites: &[("nodes killed", 15), ("clients that ended right after their work", 2)],
+    prepare: exits_and_rate_limit,
+    run: |testbed, length| Box::pin(one(testbed, length)),
+    min_counts: &[("nodes killed", 15), ("clients that ended right after their work", 2)],
 };
 
-pub(super) const ALL_AT_ONCE: Scenario = Scenario {
+pub(super) const ALL_TOGETHER: Scenario = Scenario {
     name: "P2",
-    what: "all nodes are killed at once, again and again",
+    what: "all servers are killed together, many times",
     secs: 60,
-    prepare: as_it_is,
-    run: |stage, length| Box::pin(all_at_once(stage, length)),
-    bites: &[("deaths of all nodes", 5), ("kept locks found", 30)],
+    prepare: no_setup,
+    run: |testbed, length| Box::pin(all_together(testbed, length)),
+    min_counts: &[("deaths of all nodes", 5), ("kept locks found", 30)],
 };
 
-async fn one(stage: &mut Stage, length: Duration) -> anyhow::Result<()> {
+async fn one(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
     let until = Until::over(length);
     while until.is_not_yet() {
-        stage.pause(1_500..5_000).await?;
-        let up = stage.nodes.up();
-        let host = stage.any(&up);
-        stage.kill(host)?;
-        stage.pause(100..2_000).await?;
-        stage.nodes.start(host)?;
+        testbed.pause(1_500..5_000).await?;
+        let up = testbed.servers.up();
+        let host = testbed.any(&up);
+        testbed.kill(host)?;
+        testbed.pause(100..2_000).await?;
+        testbed.servers.start(host)?;
     }
     Ok(())
 }
 
-async fn all_at_once(stage: &mut Stage, length: Duration) -> anyhow::Result<()> {
-    stage.everybody_keeps("always", KEPT_TTL).await?;
+async fn all_together(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
+    testbed.keep_lock_per_client("always", KEPT_TTL).await?;
     let until = Until::over(length);
     while until.is_not_yet() {
-        stage.pause(2_000..6_000).await?;
-        stage.kill_all().await?;
-        stage.count("deaths of all nodes");
-        stage.check_kept().await?;
+        testbed.pause(2_000..6_000).await?;
+        testbed.kill_all().await?;
+        testbed.count("deaths of all nodes");
+        testbed.check_kept().await?;
     }
     Ok(())
 }

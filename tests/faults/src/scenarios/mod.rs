@@ -2,27 +2,27 @@
 
 mod clocks;
 mod disks;
-mod everything;
+mod combined;
 mod kills;
 mod members;
 mod network_faults;
-mod stops;
+mod pauses;
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::stage::{Scenario, Stage};
+use super::testbed::{Scenario, Testbed};
 
 /// All scenarios, in order.
 pub(crate) const ALL: [Scenario; 18] = [
     kills::ONE,
-    kills::ALL_AT_ONCE,
-    stops::LEADER,
-    stops::CLIENTS,
+    kills::ALL_TOGETHER,
+    pauses::LEADER,
+    pauses::CLIENTS,
     network_faults::PARTITIONS,
     network_faults::BAD,
-    network_faults::LOST_ANSWERS,
+    network_faults::LOST_RESPONSES,
     disks::FULL,
     disks::ERRORS,
     disks::SLOW,
@@ -32,24 +32,24 @@ pub(crate) const ALL: [Scenario; 18] = [
     members::REPLACED,
     disks::DAMAGED,
     members::ROLLING,
-    everything::AT_ONCE,
+    combined::OVERLAPPING,
     clocks::SLEWED,
 ];
 
 /// For scenarios that need no preparation.
-fn as_it_is(_: &mut Stage) -> anyhow::Result<()> {
+fn no_setup(_: &mut Testbed) -> anyhow::Result<()> {
     Ok(())
 }
 
 /// Makes clients kill themselves right after a run-once job, and sets a rate limit that they exceed.
-fn hasty(stage: &mut Stage) -> anyhow::Result<()> {
-    stage.crowd.ends = true;
-    stage.nodes.limit_rate(10)
+fn exits_and_rate_limit(testbed: &mut Testbed) -> anyhow::Result<()> {
+    testbed.clients.ends = true;
+    testbed.servers.limit_rate(10)
 }
 
 /// Disables revocations, for scenarios which check that no lock is lost or that no call fails.
-fn left_alone(stage: &mut Stage) -> anyhow::Result<()> {
-    stage.crowd.revokes = false;
+fn no_revocations(testbed: &mut Testbed) -> anyhow::Result<()> {
+    testbed.clients.revokes = false;
     Ok(())
 }
 

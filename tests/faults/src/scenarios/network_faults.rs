@@ -4,134 +4,134 @@ use std::time::Duration;
 
 use super::super::hosts::Host;
 use super::super::links::Weather;
-use super::super::nodes::founders;
-use super::super::stage::{Scenario, Stage};
-use super::{Until, as_it_is};
+use super::super::servers::initial_members;
+use super::super::testbed::{Scenario, Testbed};
+use super::{Until, no_setup};
 
 pub(super) const PARTITIONS: Scenario = Scenario {
     name: "P5",
-    what: "partitions: the leader alone, a follower alone, one pair, one direction, clients cut off",
+    what: "partitions of the leader, a follower, one link, one direction, or clients",
     secs: 150,
-    prepare: as_it_is,
-    run: |stage, length| Box::pin(partitions(stage, length)),
-    bites: &[("partitions", 20), ("pieces and connections held up", 20)],
+    prepare: no_setup,
+    run: |testbed, length| Box::pin(partitions(testbed, length)),
+    min_counts: &[("partitions", 20), ("pieces and connections held up", 20)],
 };
 
 pub(super) const BAD: Scenario = Scenario {
     name: "P6",
-    what: "delays, jitter and losses on the lines of clients and nodes",
+    what: "delays, jitter and packet loss on client and server links",
     secs: 120,
-    prepare: as_it_is,
-    run: |stage, length| Box::pin(bad(stage, length)),
-    bites: &[("pieces delayed", 1_000), ("pieces lost and sent again", 200)],
+    prepare: no_setup,
+    run: |testbed, length| Box::pin(bad(testbed, length)),
+    min_counts: &[("pieces delayed", 1_000), ("pieces lost and sent again", 200)],
 };
 
-pub(super) const LOST_ANSWERS: Scenario = Scenario {
+pub(super) const LOST_RESPONSES: Scenario = Scenario {
     name: "P7",
-    what: "answers are lost with their connection, after the cluster has done what was asked",
+    what: "connections close after a request was executed, so that its response is lost",
     secs: 90,
-    prepare: as_it_is,
-    run: |stage, length| Box::pin(lost_answers(stage, length)),
-    bites: &[("connections cut with an answer under way", 2_000)],
+    prepare: no_setup,
+    run: |testbed, length| Box::pin(lost_responses(testbed, length)),
+    min_counts: &[("connections cut with an answer under way", 2_000)],
 };
 
-async fn partitions(stage: &mut Stage, length: Duration) -> anyhow::Result<()> {
+async fn partitions(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
     let until = Until::over(length);
     while until.is_not_yet() {
-        part_somehow(stage).await?;
-        stage.pause(1_000..5_000).await?;
-        stage.links.heal();
-        stage.pause(500..2_000).await?;
+        random_partition(testbed).await?;
+        testbed.pause(1_000..5_000).await?;
+        testbed.links.heal();
+        testbed.pause(500..2_000).await?;
     }
     Ok(())
 }
 
 /// Creates a random partition. The caller must heal it.
-pub(super) async fn part_somehow(stage: &mut Stage) -> anyhow::Result<()> {
+pub(super) async fn random_partition(testbed: &mut Testbed) -> anyhow::Result<()> {
     let blocked = Weather { blocked: true, ..Weather::default() };
-    let leader = stage.nodes.leader().await?;
-    let followers: Vec<Host> = founders().filter(|host| *host != leader).collect();
-    let (follower, client) = (stage.any(&followers), stage.any(&stage.crowd.up()));
-    let clients = stage.crowd.up();
-    match stage.rng.u8(0..7) {
-        0 => stage.links.part(&[leader], &followers),
+    let leader = testbed.servers.leader().await?;
+    let followers: Vec<Host> = initial_members().filter(|host| *host != leader).collect();
+    let (follower, client) = (testbed.any(&followers), testbed.any(&testbed.clients.up()));
+    let clients = testbed.clients.up();
+    match testbed.rng.u8(0..7) {
+        0 => testbed.links.part(&[leader], &followers),
         1 => {
             // Half of the clients are on the leader's side, and cannot reach the other servers either.
             let theirs = [&[leader], &clients[..clients.len() / 2]].concat();
             let others = [&followers, &clients[clients.len() / 2..]].concat();
-            stage.links.part(&theirs, &others);
+            testbed.links.part(&theirs, &others);
         }
         2 => {
-            let others: Vec<Host> = founders().filter(|host| *host != follower).collect();
-            stage.links.part(&[follower], &others);
+            let others: Vec<Host> = initial_members().filter(|host| *host != follower).collect();
+            testbed.links.part(&[follower], &others);
         }
-        3 => stage.links.part(&[leader], &[follower]),
-        4 => stage.links.set(leader, follower, &blocked),
-        5 => followers.iter().for_each(|follower| stage.links.set(*follower, leader, &blocked)),
+        3 => testbed.links.part(&[leader], &[follower]),
+        4 => testbed.links.set(leader, follower, &blocked),
+        5 => followers.iter().for_each(|follower| testbed.links.set(*follower, leader, &blocked)),
         _ => {
-            let nodes: Vec<Host> = founders().collect();
-            stage.links.part(&[client], &nodes);
+            let servers: Vec<Host> = initial_members().collect();
+            testbed.links.part(&[client], &servers);
         }
     }
-    stage.count("partitions");
+    testbed.count("partitions");
     Ok(())
 }
 
-async fn bad(stage: &mut Stage, length: Duration) -> anyhow::Result<()> {
+async fn bad(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
     let until = Until::over(length);
     for kind in (0..3).cycle().take_while(|_| until.is_not_yet()) {
-        weather_somewhere(stage, kind).await?;
-        stage.pause(4_000..6_000).await?;
-        stage.links.heal();
-        stage.pause(500..1_000).await?;
+        degrade_links(testbed, kind).await?;
+        testbed.pause(4_000..6_000).await?;
+        testbed.links.heal();
+        testbed.pause(500..1_000).await?;
     }
     Ok(())
 }
 
 /// Injects delays and packet loss on the clients' links (`kind` 0), between all servers (1), or on one follower's links (2). The
 /// caller must heal the links.
-pub(super) async fn weather_somewhere(stage: &mut Stage, kind: u8) -> anyhow::Result<()> {
-    let weather =
+pub(super) async fn degrade_links(testbed: &mut Testbed, kind: u8) -> anyhow::Result<()> {
+    let faults =
         |from, to, lost_percent| Weather { delay_ms: Some((from, to)), lost_percent, ..Weather::default() };
-    let nodes: Vec<Host> = founders().collect();
+    let servers: Vec<Host> = initial_members().collect();
     match kind {
         0 => {
-            let storm = weather(50, 500, 10);
-            for client in stage.crowd.up() {
-                nodes.iter().for_each(|node| stage.links.set_both(client, *node, &storm));
+            let severe = faults(50, 500, 10);
+            for client in testbed.clients.up() {
+                servers.iter().for_each(|server| testbed.links.set_both(client, *server, &severe));
             }
         }
         1 => {
-            let drizzle = weather(1, 30, 5);
-            for (at, node) in nodes.iter().enumerate() {
-                nodes[..at].iter().for_each(|other| stage.links.set_both(*node, *other, &drizzle));
+            let mild = faults(1, 30, 5);
+            for (at, server) in servers.iter().enumerate() {
+                servers[..at].iter().for_each(|other| testbed.links.set_both(*server, *other, &mild));
             }
         }
         _ => {
-            let follower = stage.nodes.follower().await?;
-            let storm = weather(50, 500, 30);
-            let others = nodes.iter().filter(|node| **node != follower);
-            others.for_each(|node| stage.links.set_both(follower, *node, &storm));
+            let follower = testbed.servers.follower().await?;
+            let severe = faults(50, 500, 30);
+            let others = servers.iter().filter(|server| **server != follower);
+            others.for_each(|server| testbed.links.set_both(follower, *server, &severe));
         }
     }
     Ok(())
 }
 
-async fn lost_answers(stage: &mut Stage, length: Duration) -> anyhow::Result<()> {
-    cut_answers(stage, 250);
+async fn lost_responses(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
+    drop_responses(testbed, 250);
     let until = Until::over(length);
     while until.is_not_yet() {
-        stage.pause(500..1_000).await?;
+        testbed.pause(500..1_000).await?;
     }
-    stage.links.heal();
+    testbed.links.heal();
     Ok(())
 }
 
 /// Drops `cut_permille` of every thousand chunks of data from servers to clients, and closes the affected connections. The caller
 /// must heal the links.
-pub(super) fn cut_answers(stage: &Stage, cut_permille: u16) {
-    let weather = Weather { cut_permille, ..Weather::default() };
-    for client in stage.crowd.up() {
-        founders().for_each(|node| stage.links.set(node, client, &weather));
+pub(super) fn drop_responses(testbed: &Testbed, cut_permille: u16) {
+    let faults = Weather { cut_permille, ..Weather::default() };
+    for client in testbed.clients.up() {
+        initial_members().for_each(|server| testbed.links.set(server, client, &faults));
     }
 }

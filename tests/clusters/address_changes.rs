@@ -22,13 +22,13 @@ fn relocate(cluster: &mut TestCluster, at: usize) -> FreePorts {
 }
 
 /// Waits until every running server is ready and lists every member at its current address.
-async fn all_are_found(cluster: &TestCluster) {
-    eventually("every node knows where the others are", async || {
+async fn wait_for_current_addresses(cluster: &TestCluster) {
+    eventually("every server knows the current addresses", async || {
         let up = (0..cluster.nodes.len()).filter(|at| cluster.nodes[*at].is_some());
         let sees = |by: usize, config: &raftlock_server::config::Config| {
             cluster.status(by).members.iter().any(|member| {
-                let places = (&member.peer_address, &member.address);
-                member.name == config.node_name && places == (&config.peer_listen, &config.listen)
+                let addresses = (&member.peer_address, &member.address);
+                member.name == config.node_name && addresses == (&config.peer_listen, &config.listen)
             })
         };
         let mut up = up.map(|by| cluster.status(by).ready && cluster.configs.iter().all(|of| sees(by, of)));
@@ -38,7 +38,7 @@ async fn all_are_found(cluster: &TestCluster) {
 }
 
 #[tokio::test]
-async fn a_node_comes_back_at_another_address_and_the_membership_follows() {
+async fn the_membership_is_updated_when_a_server_restarts_at_a_new_address() {
     let mut cluster = TestCluster::start(3).await;
     let (leader, moved) = (cluster.leader().await, cluster.follower().await);
     let other = 3 - leader - moved;
@@ -46,18 +46,18 @@ async fn a_node_comes_back_at_another_address_and_the_membership_follows() {
     let _ports = relocate(&mut cluster, moved);
     cluster.client(leader).await.lock(lock("before")).await.expect("the others serve");
     cluster.restart(moved).await;
-    all_are_found(&cluster).await;
+    wait_for_current_addresses(&cluster).await;
     cluster.client(moved).await.lock(lock("after")).await.expect("it reaches the leader");
 
     // The new address is stored in the membership, so a server that restarts while the moved server is down still knows it.
-    eventually("it has the whole log", async || {
+    eventually("the server has caught up", async || {
         (cluster.status(moved).applied_index == cluster.status(leader).applied_index).then_some(())
     })
     .await;
     cluster.kill(moved).await;
     cluster.kill(other).await;
     cluster.restart(other).await;
-    all_are_found(&cluster).await;
+    wait_for_current_addresses(&cluster).await;
 
     // A server that has moved becomes the leader, and its new address is reported to clients.
     cluster.restart(moved).await;
@@ -76,7 +76,7 @@ async fn a_node_comes_back_at_another_address_and_the_membership_follows() {
 }
 
 #[tokio::test]
-async fn a_node_that_names_a_wrong_address_stays_where_it_is() {
+async fn a_server_that_advertises_an_unreachable_address_keeps_its_old_one() {
     let mut cluster = TestCluster::start(3).await;
     let (leader, at) = (cluster.leader().await, cluster.follower().await);
     cluster.kill(at).await;
@@ -90,7 +90,7 @@ async fn a_node_that_names_a_wrong_address_stays_where_it_is() {
         if by == at {
             let mut admin =
                 AdminClient::connect(format!("http://{}", cluster.address(leader))).await.expect("up");
-            admin.change_members(transfer.clone()).await.expect("it leads");
+            admin.change_members(transfer.clone()).await.expect("the transfer succeeds");
         }
         // Three seconds is longer than the cluster takes to record a new address, or to notice that a member is missing.
         let until = tokio::time::Instant::now() + Duration::from_secs(3);
@@ -109,7 +109,7 @@ async fn a_node_that_names_a_wrong_address_stays_where_it_is() {
 }
 
 #[tokio::test]
-async fn nodes_that_all_moved_at_once_find_one_another_through_one_seed() {
+async fn servers_that_all_change_address_together_find_each_other_through_one_seed() {
     let mut cluster = TestCluster::start(3).await;
     let held = cluster.client(0).await.lock(lock("kept")).await.expect("granted").into_inner();
     for at in 0..3 {
@@ -121,10 +121,10 @@ async fn nodes_that_all_moved_at_once_find_one_another_through_one_seed() {
         cluster.configs[at].seeds = vec![seed.clone()];
         cluster.restart(at).await;
     }
-    all_are_found(&cluster).await;
+    wait_for_current_addresses(&cluster).await;
     for at in 0..3 {
         let request = GetLockRequest { resource_id: "kept".into(), ..Default::default() };
-        let seen = cluster.client(at).await.get_lock(request).await.expect("answered").into_inner();
+        let seen = cluster.client(at).await.get_lock(request).await.expect("a response").into_inner();
         assert_eq!(seen.holders.first().map(|holder| holder.fencing_token), Some(held.fencing_token));
     }
     let next = cluster.client(1).await.lock(lock("next")).await.expect("granted").into_inner();
@@ -133,7 +133,7 @@ async fn nodes_that_all_moved_at_once_find_one_another_through_one_seed() {
 }
 
 #[tokio::test]
-async fn an_old_copy_of_a_data_directory_does_not_take_the_place_of_its_node() {
+async fn a_stale_copy_of_a_data_directory_does_not_replace_the_original_server() {
     let mut cluster = TestCluster::start(3).await;
     let at = cluster.follower().await;
     cluster.stop(at).await;
@@ -142,19 +142,19 @@ async fn an_old_copy_of_a_data_directory_does_not_take_the_place_of_its_node() {
     copy_folder(&cluster.configs[at].data_dir, &copy.data_dir);
     for _ in 0..2 {
         cluster.restart(at).await;
-        all_are_found(&cluster).await;
+        wait_for_current_addresses(&cluster).await;
         cluster.stop(at).await;
     }
     cluster.restart(at).await;
-    all_are_found(&cluster).await;
+    wait_for_current_addresses(&cluster).await;
 
     let ports = FreePorts::take(2);
     (copy.peer_listen, copy.listen) = (ports.addresses[0].clone(), ports.addresses[1].clone());
     let mut copy = TestCluster::launch(copy).await;
-    let why = soon("it is told", copy.node(0).failed()).await;
+    let why = soon("the server detects its stale data", copy.node(0).failed()).await;
     assert!(matches!(why, NodeError::StaleStorage(_)), "{why}");
     copy.stop(0).await;
-    all_are_found(&cluster).await;
-    cluster.client(at).await.lock(lock("k")).await.expect("the real one goes on");
+    wait_for_current_addresses(&cluster).await;
+    cluster.client(at).await.lock(lock("k")).await.expect("the original still serves");
     cluster.end().await;
 }

@@ -47,7 +47,7 @@ impl DerefMut for Hosts {
 
 impl Hosts {
     async fn new(count: usize) -> Hosts {
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let ports = FreePorts::take(2 * count);
         let configs = (0..count).map(|at| {
             let name = format!("n{}", at + 1);
@@ -63,24 +63,24 @@ impl Hosts {
     }
 
     /// Runs a server as a single-server cluster, acquires and releases `locks` locks to lengthen its log, and stops it.
-    async fn ran_alone(&mut self, at: usize, locks: usize) {
+    async fn run_alone(&mut self, at: usize, locks: usize) {
         let config = Config { seeds: Vec::new(), ..self.configs[at].clone() };
         let mut alone = TestCluster::launch(config).await;
-        let node = alone.node(0);
-        node.ready().await;
+        let server = alone.node(0);
+        server.ready().await;
         for lock in 0..locks {
-            node.client().lock(format!("lock-{lock}")).await.expect("granted").release().await.expect("held");
+            server.client().lock(format!("lock-{lock}")).await.expect("granted").release().await.expect("held");
         }
         alone.stop(0).await;
     }
 
     fn wipe(&self, at: usize) {
-        std::fs::remove_dir_all(&self.configs[at].data_dir).expect("the folder is there");
+        std::fs::remove_dir_all(&self.configs[at].data_dir).expect("the directory exists");
     }
 
     fn serving(&self) -> Vec<usize> {
         (0..self.nodes.len())
-            .filter(|at| self.nodes[*at].as_ref().is_some_and(|node| node.status().ready))
+            .filter(|at| self.nodes[*at].as_ref().is_some_and(|server| server.status().ready))
             .collect()
     }
 
@@ -95,7 +95,7 @@ impl Hosts {
     }
 
     /// Waits until a server gives this reason for not being ready.
-    async fn says(&self, at: usize, reason: &str) {
+    async fn wait_for_reason(&self, at: usize, reason: &str) {
         eventually(reason, async || {
             let status = self.node(at).status();
             assert!(!status.ready, "n{} serves", at + 1);
@@ -105,12 +105,12 @@ impl Hosts {
     }
 
     /// Waits until one server is ready and all others report that they yield to it. Returns its index.
-    async fn one_serves(&self) -> usize {
-        let first = eventually("one serves", async || self.serving().first().copied()).await;
+    async fn wait_until_one_serves(&self) -> usize {
+        let first = eventually("one server is ready", async || self.serving().first().copied()).await;
 
         let name = format!("(n{})", first + 1);
         for at in (0..self.nodes.len()).filter(|at| *at != first) {
-            eventually("it says to whom it gives way", async || {
+            eventually("the server reports the cluster that it yields to", async || {
                 let status = self.node(at).status();
                 assert!(!status.ready, "n{} serves beside n{}", at + 1, first + 1);
                 status.other_cluster.contains(&name).then_some(())
@@ -121,7 +121,7 @@ impl Hosts {
     }
 
     /// Follows the recovery steps that the servers log: wipes every server except `first`, so that they join its cluster.
-    async fn do_what_they_say(&mut self, first: usize) {
+    async fn wipe_and_rejoin(&mut self, first: usize) {
         for at in (0..self.nodes.len()).filter(|at| *at != first) {
             self.stop(at).await;
             self.wipe(at);
@@ -147,17 +147,17 @@ impl Hosts {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn of_two_servers_that_ran_alone_the_one_with_the_longer_log_serves() {
     let mut hosts = Hosts::new(2).await;
-    hosts.ran_alone(0, 1).await;
-    hosts.ran_alone(1, 30).await;
+    hosts.run_alone(0, 1).await;
+    hosts.run_alone(1, 30).await;
     for at in 0..2 {
         hosts.restart(at).await;
     }
-    assert_eq!(hosts.one_serves().await, 1);
-    hosts.do_what_they_say(1).await;
+    assert_eq!(hosts.wait_until_one_serves().await, 1);
+    hosts.wipe_and_rejoin(1).await;
     // If there were still two clusters, both would grant the lock.
     let locks = async |at: usize| {
         let client = Client::connect(&hosts.configs[at].listen).await.expect("it serves");
-        (client.lock("job").try_acquire().await.expect("an answer"), client)
+        (client.lock("job").try_acquire().await.expect("a response"), client)
     };
     let (held, _client) = locks(0).await;
     assert!(held.is_some());
@@ -166,17 +166,17 @@ async fn of_two_servers_that_ran_alone_the_one_with_the_longer_log_serves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_three_copies_of_one_server_one_serves() {
+async fn only_one_of_three_clones_of_a_single_server_serves() {
     let mut hosts = Hosts::new(3).await;
-    hosts.ran_alone(0, 1).await;
+    hosts.run_alone(0, 1).await;
     for at in 1..3 {
         copy_folder(&hosts.configs[0].data_dir, &hosts.configs[at].data_dir);
     }
     for at in 0..3 {
         hosts.restart(at).await;
     }
-    let first = hosts.one_serves().await;
-    hosts.do_what_they_say(first).await;
+    let first = hosts.wait_until_one_serves().await;
+    hosts.wipe_and_rejoin(first).await;
     hosts.end().await;
 }
 
@@ -195,22 +195,22 @@ async fn split_brain() -> (Hosts, u64) {
     let nightly = hosts.token_at(1, "nightly", "cron").await;
     kept.end().await;
     hosts.configs[0].token_floor = nightly + 1_000;
-    hosts.ran_alone(0, 1).await;
+    hosts.run_alone(0, 1).await;
     hosts.restart(0).await;
     hosts.node(0).ready().await;
     hosts.restart(1).await;
-    assert_eq!(hosts.one_serves().await, 0, "a server that starts gives way, however long its log is");
+    assert_eq!(hosts.wait_until_one_serves().await, 0, "a starting server yields, however long its log is");
     let token = hosts.token_at(0, "pay", "ann").await;
     (hosts, token)
 }
 
 /// Checks that n2 serves again only after a restart with `--grant-after`. Returns its first fencing token after that takeover.
-async fn takes_over(hosts: &mut Hosts) -> u64 {
-    hosts.says(1, "with --grant-after").await;
+async fn check_takeover(hosts: &mut Hosts) -> u64 {
+    hosts.wait_for_reason(1, "with --grant-after").await;
     // n2 remembers that it yielded, even after a restart and the loss of the other cluster.
     hosts.stop(1).await;
     hosts.restart(1).await;
-    hosts.says(1, "with --grant-after").await;
+    hosts.wait_for_reason(1, "with --grant-after").await;
     assert!(hosts.node(1).status().rules < 3, "a downgrade is still possible");
 
     hosts.stop(1).await;
@@ -225,16 +225,16 @@ async fn takes_over(hosts: &mut Hosts) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_the_other_server_was_emptied_a_takeover_waits_for_its_leases_and_exceeds_its_tokens() {
+async fn a_takeover_from_a_wiped_server_waits_for_its_leases_and_exceeds_its_tokens() {
     let (mut hosts, theirs) = split_brain().await;
     hosts.stop(0).await;
     hosts.restart(0).await;
-    assert_eq!(hosts.one_serves().await, 0, "a restart of the other server is no loss");
+    assert_eq!(hosts.wait_until_one_serves().await, 0, "n2 still yields after n1 restarts");
     hosts.stop(0).await;
     hosts.wipe(0);
     hosts.configs[0].token_floor = 0;
     hosts.restart(0).await;
-    assert!(takes_over(&mut hosts).await > theirs);
+    assert!(check_takeover(&mut hosts).await > theirs);
     eventually("both are one cluster", async || (hosts.serving() == [0, 1]).then_some(())).await;
     assert_eq!(hosts.node(0).status().cluster_id, hosts.node(1).status().cluster_id);
     hosts.end().await;
@@ -247,7 +247,7 @@ async fn after_the_other_seed_was_removed_a_takeover_waits_too_and_later_restart
     hosts.stop(0).await;
     hosts.stop(1).await;
     hosts.restart(1).await;
-    eventually("it knows to whom it gave way", async || {
+    eventually("n2 remembers that it yielded to n1", async || {
         hosts.node(1).status().other_cluster.contains("(n1)").then_some(())
     })
     .await;
@@ -255,7 +255,7 @@ async fn after_the_other_seed_was_removed_a_takeover_waits_too_and_later_restart
     hosts.configs[1].seeds.remove(0);
     hosts.configs[1].token_floor = 1 << 60;
     hosts.restart(1).await;
-    assert!(takes_over(&mut hosts).await > 1 << 60);
+    assert!(check_takeover(&mut hosts).await > 1 << 60);
 
     hosts.stop(1).await;
     hosts.configs[1].grant_after = Duration::from_secs(3_600);
@@ -265,14 +265,14 @@ async fn after_the_other_seed_was_removed_a_takeover_waits_too_and_later_restart
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_is_alone_serves_whatever_its_seeds_do() {
+async fn a_single_server_serves_despite_foreign_unreachable_or_silent_seeds() {
     let mut hosts = Hosts::new(3).await;
-    hosts.ran_alone(0, 1).await;
-    let (stranger, nobody) = (1, 2);
-    hosts.configs[stranger].cluster_name = "another".to_owned();
-    hosts.configs[stranger].seeds.clear();
-    hosts.restart(stranger).await;
-    hosts.node(stranger).ready().await;
+    hosts.run_alone(0, 1).await;
+    let (foreign, offline) = (1, 2);
+    hosts.configs[foreign].cluster_name = "another".to_owned();
+    hosts.configs[foreign].seeds.clear();
+    hosts.restart(foreign).await;
+    hosts.node(foreign).ready().await;
     // This seed accepts connections and reads requests, but never responds.
     let silent = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let silent_address = silent.local_addr().expect("it is bound").to_string();
@@ -283,8 +283,8 @@ async fn a_server_that_is_alone_serves_whatever_its_seeds_do() {
     });
     let own = hosts.configs[0].peer_listen.clone();
     let peer = |at: usize| hosts.configs[at].peer_listen.clone();
-    let answered = [vec![own.clone()], vec![own.clone(), peer(stranger)]];
-    let others = [vec![own.clone(), peer(nobody)], vec![silent_address]];
+    let responsive = [vec![own.clone()], vec![own.clone(), peer(foreign)]];
+    let others = [vec![own.clone(), peer(offline)], vec![silent_address]];
     let mut start_with = async |seeds: &[String]| {
         hosts.configs[0].seeds = seeds.to_vec();
         let began = Instant::now();
@@ -295,7 +295,7 @@ async fn a_server_that_is_alone_serves_whatever_its_seeds_do() {
         hosts.stop(0).await;
         took
     };
-    for seeds in answered {
+    for seeds in responsive {
         // Waiting for a silent seed always takes 4 s, so one faster start proves that the server does not wait. The test retries,
         // because a busy machine can delay any start.
         let is_prompt = async || (start_with(&seeds).await < Duration::from_secs(4)).then_some(());
@@ -329,9 +329,9 @@ impl Net for SlowResolver {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_seed_is_silent_only_after_its_lookup() {
+async fn the_timeout_for_a_seed_starts_after_its_dns_lookup() {
     let mut hosts = Hosts::new(2).await;
-    hosts.ran_alone(0, 1).await;
+    hosts.run_alone(0, 1).await;
     let seeds = vec![hosts.configs[1].peer_listen.replace("127.0.0.1", "seed.test")];
     let resolved = Instant::now() + Duration::from_secs(3);
     let environment =
@@ -344,29 +344,29 @@ async fn a_seed_is_silent_only_after_its_lookup() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn servers_that_could_not_reach_each_other_say_that_two_clusters_serve() {
+async fn servers_that_started_partitioned_report_the_split_brain_and_keep_serving() {
     let mut hosts = Hosts::new(2).await;
     hosts.isolate(0);
     for at in 0..2 {
-        hosts.ran_alone(at, 1).await;
+        hosts.run_alone(at, 1).await;
         hosts.restart(at).await;
     }
     eventually("both serve", async || (hosts.serving() == [0, 1]).then_some(())).await;
     hosts.heal();
     for (at, other) in [(0, "(n2)"), (1, "(n1)")] {
-        eventually("it finds the other one", async || {
+        eventually("the server detects the other cluster", async || {
             hosts.node(at).status().other_cluster.contains(other).then_some(())
         })
         .await;
     }
-    assert_eq!(hosts.serving(), [0, 1], "who holds a lock keeps it");
+    assert_eq!(hosts.serving(), [0, 1], "both keep serving, so that holders keep their locks");
     hosts.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_goes_on_when_another_one_has_the_address_of_a_seed() {
+async fn a_cluster_keeps_serving_when_another_cluster_uses_a_seed_address() {
     let mut hosts = Hosts::new(4).await;
-    let stranger = hosts.configs[3].peer_listen.clone();
+    let foreign = hosts.configs[3].peer_listen.clone();
     for config in &mut hosts.configs[..3] {
         config.bootstrap_expect = Some(3);
     }
@@ -378,7 +378,7 @@ async fn a_cluster_goes_on_when_another_one_has_the_address_of_a_seed() {
     hosts.restart(3).await;
     hosts.node(3).ready().await;
     for at in 0..3 {
-        assert!(hosts.configs[at].seeds.contains(&stranger));
+        assert!(hosts.configs[at].seeds.contains(&foreign));
         hosts.stop(at).await;
         hosts.restart(at).await;
         eventually("it serves again", async || hosts.serving().contains(&at).then_some(())).await;

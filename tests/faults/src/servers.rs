@@ -17,7 +17,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::hosts::{CLIENT_PORT, Host, PEER_PORT, run};
 
 /// The number of servers that bootstrap the cluster.
-pub(crate) const FOUNDERS: usize = 3;
+pub(crate) const INITIAL_MEMBERS: usize = 3;
 
 /// The default minimum election timeout.
 pub(crate) const ELECTION: Duration = Duration::from_millis(300);
@@ -26,7 +26,7 @@ pub(crate) const ELECTION: Duration = Duration::from_millis(300);
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
 /// The timeout for connecting to a server, and for a status request.
-const ANSWER: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The exit code of a server whose disk failed, or whose data no longer belongs to a member.
 pub(crate) const DISK_FAILED: i32 = 74;
@@ -35,20 +35,20 @@ pub(crate) const DISK_FAILED: i32 = 74;
 pub(crate) const DISK_FULL: i32 = 1;
 
 /// The contents of the ACL file.
-const RIGHTS: &str = "[app]\nlock = [\"*\"]\nforce = [\"*\"]\n";
+const ACL: &str = "[app]\nlock = [\"*\"]\nforce = [\"*\"]\n";
 
 /// All servers of one cluster, including those that have not started yet.
 pub(crate) struct Nodes {
     binary: PathBuf,
-    folder: PathBuf,
+    dir: PathBuf,
     tls: Option<Tls>,
-    nodes: Vec<Node>,
+    servers: Vec<Node>,
 }
 
 /// The certificates and the ACL file of a cluster with TLS.
 pub(crate) struct Tls {
     /// The certificate directory of all servers.
-    node: PathBuf,
+    server: PathBuf,
     /// The certificate directory of all clients. Their principal may acquire and revoke any lock.
     pub(crate) client: PathBuf,
     /// The path of the ACL file.
@@ -57,12 +57,12 @@ pub(crate) struct Tls {
 
 impl Tls {
     /// Generates the files in `dir`.
-    pub(crate) fn new(binary: &Path, folder: &Path) -> anyhow::Result<Tls> {
-        let folder = folder.join("tls");
-        let addresses = Host::nodes().flat_map(|host| [host.inside(), host.shared()]);
+    pub(crate) fn new(binary: &Path, dir: &Path) -> anyhow::Result<Tls> {
+        let dir = dir.join("tls");
+        let addresses = Host::servers().flat_map(|host| [host.inside(), host.shared()]);
         let addresses: Vec<String> = addresses.map(|address| address.to_string()).collect();
         let mut cert = Command::new(binary);
-        cert.arg("cert").arg(&folder).args([
+        cert.arg("cert").arg(&dir).args([
             "--node",
             "node",
             "--also",
@@ -72,8 +72,8 @@ impl Tls {
         ]);
         run(&mut cert)?;
         let tls =
-            Tls { node: folder.join("node"), client: folder.join("app"), auth: folder.join("auth.toml") };
-        std::fs::write(&tls.auth, RIGHTS)?;
+            Tls { server: dir.join("node"), client: dir.join("app"), auth: dir.join("auth.toml") };
+        std::fs::write(&tls.auth, ACL)?;
         Ok(tls)
     }
 }
@@ -91,86 +91,86 @@ struct Node {
 
 impl Nodes {
     /// Creates the servers without starting them.
-    pub(crate) fn new(binary: &Path, folder: &Path, tls: Option<Tls>) -> Nodes {
-        let node = |host: Host| {
-            let data = folder.join("data").join(host.name());
+    pub(crate) fn new(binary: &Path, dir: &Path, tls: Option<Tls>) -> Nodes {
+        let server = |host: Host| {
+            let data = dir.join("data").join(host.name());
             Node { host, data, environment: Vec::new(), ballast: "0", child: None, starts: 0 }
         };
         Nodes {
             binary: binary.to_owned(),
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             tls,
-            nodes: Host::nodes().map(node).collect(),
+            servers: Host::servers().map(server).collect(),
         }
     }
 
     /// Limits how many new locks and sessions each server allows per second. Has no effect without an ACL file.
     pub(crate) fn limit_rate(&self, rate: u32) -> anyhow::Result<()> {
         let Some(tls) = &self.tls else { return Ok(()) };
-        Ok(std::fs::write(&tls.auth, format!("{RIGHTS}rate = {rate}\n"))?)
+        Ok(std::fs::write(&tls.auth, format!("{ACL}rate = {rate}\n"))?)
     }
 
     /// Sets environment variables for all later starts of a server.
     pub(crate) fn set_environment(&mut self, host: Host, environment: &[(&str, String)]) {
         let owned = environment.iter().map(|(name, value)| ((*name).to_owned(), value.clone()));
-        self.nodes[host.at()].environment = owned.collect();
+        self.servers[host.at()].environment = owned.collect();
     }
 
     /// Sets the size of the ballast file for all later starts of a server.
     pub(crate) fn set_ballast(&mut self, host: Host, ballast: &'static str) {
-        self.nodes[host.at()].ballast = ballast;
+        self.servers[host.at()].ballast = ballast;
     }
 
     /// The data directory of a server.
     pub(crate) fn data(&self, host: Host) -> &Path {
-        &self.nodes[host.at()].data
+        &self.servers[host.at()].data
     }
 
     /// Starts a server that is down.
     pub(crate) fn start(&mut self, host: Host) -> anyhow::Result<()> {
-        let founders: Vec<String> = founders().map(|host| format!("{}:{PEER_PORT}", host.shared())).collect();
+        let initial_members: Vec<String> = initial_members().map(|host| format!("{}:{PEER_PORT}", host.shared())).collect();
         let advertised = host.shared();
-        let node = &mut self.nodes[host.at()];
-        ensure!(node.child.is_none(), "{} is up", host.name());
-        std::fs::create_dir_all(&node.data)?;
-        node.starts += 1;
-        let log = File::create(log_file(&self.folder, host, node.starts))?;
-        let mut command = host.command(self.binary.to_str().context("a path of plain letters")?);
+        let server = &mut self.servers[host.at()];
+        ensure!(server.child.is_none(), "{} is up", host.name());
+        std::fs::create_dir_all(&server.data)?;
+        server.starts += 1;
+        let log = File::create(log_file(&self.dir, host, server.starts))?;
+        let mut command = host.command(self.binary.to_str().context("the path is not UTF-8")?);
         command
             .args(["serve", "--node-name", &host.name(), "--allow-volatile-data", "--threads=3"])
             .arg("--data-dir")
-            .arg(&node.data);
+            .arg(&server.data);
         match &self.tls {
-            Some(tls) => command.arg("--tls").arg(&tls.node).arg("--auth").arg(&tls.auth),
+            Some(tls) => command.arg("--tls").arg(&tls.server).arg("--auth").arg(&tls.auth),
             None => command.arg("--insecure"),
         };
         command.args(["--listen", &format!("{}:{CLIENT_PORT}", host.inside())]);
         command.args(["--advertise", &format!("{advertised}:{CLIENT_PORT}")]);
         command.args(["--peer-listen", &format!("{}:{PEER_PORT}", host.inside())]);
         command.args(["--peer-advertise", &format!("{advertised}:{PEER_PORT}")]);
-        command.args(["--seeds", &founders.join(","), "--ballast", node.ballast]);
-        if host.at() < FOUNDERS {
-            command.args(["--bootstrap-expect", &FOUNDERS.to_string()]);
+        command.args(["--seeds", &initial_members.join(","), "--ballast", server.ballast]);
+        if host.at() < INITIAL_MEMBERS {
+            command.args(["--bootstrap-expect", &INITIAL_MEMBERS.to_string()]);
         }
-        command.envs(node.environment.iter().map(|(name, value)| (name, value)));
+        command.envs(server.environment.iter().map(|(name, value)| (name, value)));
         let child = command.stdout(log.try_clone()?).stderr(log).spawn().context("ip, of iproute2")?;
-        node.child = Some(child);
+        server.child = Some(child);
         Ok(())
     }
 
     /// Starts the initial members, and waits until they are ready.
-    pub(crate) async fn found(&mut self) -> anyhow::Result<()> {
-        founders().try_for_each(|host| self.start(host))?;
+    pub(crate) async fn bootstrap(&mut self) -> anyhow::Result<()> {
+        initial_members().try_for_each(|host| self.start(host))?;
         self.ready().await
     }
 
     /// The hosts whose servers are up.
     pub(crate) fn up(&self) -> Vec<Host> {
-        self.nodes.iter().filter(|node| node.child.is_some()).map(|node| node.host).collect()
+        self.servers.iter().filter(|server| server.child.is_some()).map(|server| server.host).collect()
     }
 
     pub(crate) fn pid(&self, host: Host) -> anyhow::Result<u32> {
-        let child = self.nodes[host.at()].child.as_ref();
+        let child = self.servers[host.at()].child.as_ref();
         Ok(child.with_context(|| format!("{} is down", host.name()))?.id())
     }
 
@@ -182,36 +182,36 @@ impl Nodes {
     /// Kills a server with `kill -9`, and waits for it to exit.
     pub(crate) fn kill(&mut self, host: Host) -> anyhow::Result<()> {
         self.signal(host, Signal::KILL)?;
-        let mut child = self.nodes[host.at()].child.take().expect("it had a process id");
+        let mut child = self.servers[host.at()].child.take().expect("it had a process id");
         child.wait()?;
         Ok(())
     }
 
     /// Waits until a server has exited, by itself or after a signal. Returns its exit code.
-    pub(crate) async fn end_of(&mut self, host: Host, limit: Duration) -> anyhow::Result<Option<i32>> {
-        let child = self.nodes[host.at()].child.as_mut().context("it is down")?;
+    pub(crate) async fn wait_for_exit(&mut self, host: Host, limit: Duration) -> anyhow::Result<Option<i32>> {
+        let child = self.servers[host.at()].child.as_mut().context("it is down")?;
         let ended = within(limit, async || child.try_wait().transpose()).await;
         let status = ended.with_context(|| format!("{} is still up after {limit:?}", host.name()))??;
-        self.nodes[host.at()].child = None;
+        self.servers[host.at()].child = None;
         Ok(status.code())
     }
 
     /// Whether a server has exited by itself, and its exit code. The server counts as down from then on.
     pub(crate) fn has_ended(&mut self, host: Host) -> anyhow::Result<Option<Option<i32>>> {
-        let node = &mut self.nodes[host.at()];
-        let Some(child) = &mut node.child else { return Ok(None) };
+        let server = &mut self.servers[host.at()];
+        let Some(child) = &mut server.child else { return Ok(None) };
         let status = child.try_wait()?;
         if status.is_some() {
-            node.child = None;
+            server.child = None;
         }
         Ok(status.map(|status| status.code()))
     }
 
     /// Deletes the data of a server that is down.
     pub(crate) fn wipe(&self, host: Host) -> anyhow::Result<()> {
-        let node = &self.nodes[host.at()];
-        ensure!(node.child.is_none(), "{} is up", host.name());
-        for entry in std::fs::read_dir(&node.data)? {
+        let server = &self.servers[host.at()];
+        ensure!(server.child.is_none(), "{} is up", host.name());
+        for entry in std::fs::read_dir(&server.data)? {
             let path = entry?.path();
             if path.is_dir() { std::fs::remove_dir_all(path)? } else { std::fs::remove_file(path)? }
         }
@@ -220,7 +220,7 @@ impl Nodes {
 
     /// Connects directly, bypassing the proxies, and authenticates with the servers' certificate.
     async fn connect(&self, host: Host) -> anyhow::Result<ServerChannel> {
-        connect(&format!("{}:{CLIENT_PORT}", host.inside()), self.tls.as_ref().map(|tls| tls.node.as_path()))
+        connect(&format!("{}:{CLIENT_PORT}", host.inside()), self.tls.as_ref().map(|tls| tls.server.as_path()))
             .await
     }
 
@@ -230,19 +230,19 @@ impl Nodes {
             let mut admin = AdminClient::new(self.connect(host).await.ok()?);
             Some(admin.status(StatusRequest {}).await.ok()?.into_inner())
         };
-        tokio::time::timeout(ANSWER, asked).await.ok()?
+        tokio::time::timeout(RESPONSE_TIMEOUT, asked).await.ok()?
     }
 
     /// The token of the holder of an exclusive lock, if there is one.
     pub(crate) async fn holder(&self, name: &str) -> anyhow::Result<Option<u64>> {
-        let host = *self.up().first().context("a node is up")?;
-        let mut node = RaftLockClient::new(self.connect(host).await?);
-        let answer = node
+        let host = *self.up().first().context("no server is up")?;
+        let mut server = RaftLockClient::new(self.connect(host).await?);
+        let response = server
             .get_lock(GetLockRequest { resource_id: name.to_owned(), ..Default::default() })
             .await?
             .into_inner();
         // A done mark is listed as a holder, but does not count as one.
-        let holder = answer.holders.first().filter(|holder| !holder.done);
+        let holder = response.holders.first().filter(|holder| !holder.done);
         Ok(holder.map(|holder| holder.fencing_token))
     }
 
@@ -261,13 +261,13 @@ impl Nodes {
         let found = within(PATIENCE, async || {
             for host in self.up() {
                 let Some(status) = self.status(host).await else { continue };
-                if status.ready && status.node.is_some_and(|node| node.role == "leader") {
+                if status.ready && status.node.is_some_and(|server| server.role == "leader") {
                     return Some(host);
                 }
             }
             None
         });
-        found.await.with_context(|| format!("nobody leads after {PATIENCE:?}"))
+        found.await.with_context(|| format!("no leader after {PATIENCE:?}"))
     }
 
     /// A server that is not the leader.
@@ -287,12 +287,12 @@ impl Nodes {
     }
 
     /// Runs a `raftlock` command against the cluster, and returns its output.
-    pub(crate) async fn order(&self, arguments: &[impl AsRef<str>]) -> anyhow::Result<String> {
+    pub(crate) async fn run_cli(&self, arguments: &[impl AsRef<str>]) -> anyhow::Result<String> {
         let endpoints: Vec<String> =
             self.up().iter().map(|host| format!("{}:{CLIENT_PORT}", host.inside())).collect();
         let mut command = tokio::process::Command::new(&self.binary);
         let arguments: Vec<&str> = arguments.iter().map(AsRef::as_ref).collect();
-        command.args(self.tls.iter().flat_map(|tls| [Path::new("--tls"), &tls.node]));
+        command.args(self.tls.iter().flat_map(|tls| [Path::new("--tls"), &tls.server]));
         command.args(&arguments).args(["--endpoints", &endpoints.join(",")]).kill_on_drop(true);
         let output = tokio::time::timeout(PATIENCE, command.stdin(Stdio::null()).output()).await??;
         let said = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -307,7 +307,7 @@ impl Nodes {
     }
 
     /// Waits until exactly these servers are voters, each under its current ID and not one from before a disk replacement.
-    pub(crate) async fn vote(&self, hosts: &[Host]) -> anyhow::Result<()> {
+    pub(crate) async fn wait_for_voters(&self, hosts: &[Host]) -> anyhow::Result<()> {
         let all_vote = within(PATIENCE, async || {
             let leader = self.leader().await.ok()?;
             let members = self.status(leader).await?.members;
@@ -319,22 +319,22 @@ impl Nodes {
             (voters.len() == hosts.len()).then_some(())
         });
         if all_vote.await.is_none() {
-            bail!("not the voters {hosts:?} after {PATIENCE:?}: {}", self.scene().await);
+            bail!("not the voters {hosts:?} after {PATIENCE:?}: {}", self.describe().await);
         }
         Ok(())
     }
 
     /// The status of every server, for error messages.
-    pub(crate) async fn scene(&self) -> String {
-        let mut scene = String::new();
-        for node in &self.nodes {
-            let host = node.host;
-            let said = match (&node.child, self.status(host).await) {
+    pub(crate) async fn describe(&self) -> String {
+        let mut summary = String::new();
+        for server in &self.servers {
+            let host = server.host;
+            let said = match (&server.child, self.status(host).await) {
                 (None, _) => continue,
-                (Some(_), None) => "does not answer".to_owned(),
+                (Some(_), None) => "does not respond".to_owned(),
                 (Some(_), Some(seen)) => format!(
                     "{} ready {} term {} applied {}/{}, {} sessions, {} locks, {} waiters, members {:?}",
-                    seen.node.map(|node| node.role).unwrap_or_default(),
+                    seen.node.map(|server| server.role).unwrap_or_default(),
                     seen.ready,
                     seen.term,
                     seen.applied_index,
@@ -345,25 +345,25 @@ impl Nodes {
                     seen.members.iter().map(|m| (&*m.name, &*m.role, &*m.state)).collect::<Vec<_>>()
                 ),
             };
-            scene += &format!("{}: {said}; ", host.name());
+            summary += &format!("{}: {said}; ", host.name());
         }
-        scene
+        summary
     }
 
     /// The log output of a server since its last start.
     pub(crate) fn log(&self, host: Host) -> String {
-        std::fs::read_to_string(log_file(&self.folder, host, self.nodes[host.at()].starts))
+        std::fs::read_to_string(log_file(&self.dir, host, self.servers[host.at()].starts))
             .unwrap_or_default()
     }
 
     /// Checks that no server has panicked since its first start.
     pub(crate) fn check_logs(&self) -> anyhow::Result<()> {
-        for node in &self.nodes {
-            for start in 1..=node.starts {
-                let file = log_file(&self.folder, node.host, start);
+        for server in &self.servers {
+            for start in 1..=server.starts {
+                let file = log_file(&self.dir, server.host, start);
                 let log = std::fs::read_to_string(&file).with_context(|| file.display().to_string())?;
                 if let Some(line) = log.lines().find(|line| line.contains("panicked")) {
-                    bail!("{} panicked: {line}", node.host.name());
+                    bail!("{} panicked: {line}", server.host.name());
                 }
             }
         }
@@ -380,12 +380,12 @@ impl Drop for Nodes {
 }
 
 /// The hosts of the servers that bootstrap the cluster.
-pub(crate) fn founders() -> impl Iterator<Item = Host> {
-    Host::nodes().take(FOUNDERS)
+pub(crate) fn initial_members() -> impl Iterator<Item = Host> {
+    Host::servers().take(INITIAL_MEMBERS)
 }
 
-fn log_file(folder: &Path, host: Host, start: usize) -> PathBuf {
-    folder.join(format!("{}.{start}.log", host.name()))
+fn log_file(dir: &Path, host: Host, start: usize) -> PathBuf {
+    dir.join(format!("{}.{start}.log", host.name()))
 }
 
 /// Sends a signal to a child process that has not been reaped yet.
@@ -395,10 +395,10 @@ pub(crate) fn signal_process(pid: u32, signal: Signal) -> anyhow::Result<()> {
 }
 
 /// Calls `poll` until it returns a value. Returns `None` once `limit` has elapsed.
-pub(crate) async fn within<T>(limit: Duration, mut look: impl AsyncFnMut() -> Option<T>) -> Option<T> {
+pub(crate) async fn within<T>(limit: Duration, mut poll: impl AsyncFnMut() -> Option<T>) -> Option<T> {
     let until = tokio::time::Instant::now() + limit;
     loop {
-        if let Some(seen) = look().await {
+        if let Some(seen) = poll().await {
             return Some(seen);
         }
         if tokio::time::Instant::now() >= until {
@@ -415,6 +415,6 @@ pub(super) async fn connect(address: &str, tls: Option<&std::path::Path>) -> any
         dial = tls::over(dial, TlsDirectory::open(directory, TlsFiles::client_config)?);
     }
     let target = ConnectTarget::named(address);
-    let connection = tokio::time::timeout(ANSWER, dial(target.clone())).await??;
+    let connection = tokio::time::timeout(RESPONSE_TIMEOUT, dial(target.clone())).await??;
     Ok(raftlock::channel(connection, &target, None, PATIENCE).await?)
 }

@@ -8,10 +8,10 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use futures_util::future::LocalBoxFuture;
 
-use super::crowd::{Crowd, LOCKS};
+use super::clients::{Clients, LOCKS};
 use super::hosts::Host;
 use super::links::Links;
-use super::nodes::{Nodes, PATIENCE, Tls, founders, within};
+use super::servers::{Nodes, PATIENCE, Tls, initial_members, within};
 use raftlock_sim::tally::Tally;
 
 /// The shortest lease that clients request. The longest is twice as long.
@@ -22,7 +22,7 @@ pub(crate) const KEPT_TTL: Duration = Duration::from_secs(60);
 
 /// The timeout for everything after the faults: the calm phase, the crash of all servers, and the final checks. A scenario that
 /// exceeds it is considered hung.
-const BEYOND: Duration = Duration::from_secs(240);
+const OVERRUN_LIMIT: Duration = Duration::from_secs(240);
 
 /// How long locks may remain after all clients have closed. This covers the longest lease of a killed client.
 const QUIET_LIMIT: Duration = Duration::from_secs(30);
@@ -36,20 +36,20 @@ pub(crate) struct Scenario {
     /// The full duration, in seconds.
     pub(crate) secs: u64,
     /// Runs before the servers start.
-    pub(crate) prepare: fn(&mut Stage) -> anyhow::Result<()>,
+    pub(crate) prepare: fn(&mut Testbed) -> anyhow::Result<()>,
     /// Injects the faults for the given duration.
-    pub(crate) run: for<'a> fn(&'a mut Stage, Duration) -> LocalBoxFuture<'a, anyhow::Result<()>>,
+    pub(crate) run: for<'a> fn(&'a mut Testbed, Duration) -> LocalBoxFuture<'a, anyhow::Result<()>>,
     /// The minimum count of each event in a full-length run, as evidence that the faults took effect.
-    pub(crate) bites: &'static [(&'static str, u64)],
+    pub(crate) min_counts: &'static [(&'static str, u64)],
 }
 
 /// A cluster, its links and its clients.
-pub(crate) struct Stage {
-    pub(crate) nodes: Nodes,
+pub(crate) struct Testbed {
+    pub(crate) servers: Nodes,
     pub(crate) links: Links,
-    pub(crate) crowd: Crowd,
+    pub(crate) clients: Clients,
     pub(crate) rng: fastrand::Rng,
-    pub(crate) folder: PathBuf,
+    pub(crate) dir: PathBuf,
     /// The hosts whose servers must be up at the end.
     pub(crate) members: Vec<Host>,
     tally: Tally,
@@ -68,51 +68,51 @@ impl Scenario {
         scale: f64,
         has_tls: bool,
     ) -> anyhow::Result<Tally> {
-        let folder = tempfile::Builder::new().prefix(&format!("chaos-{}-", self.name)).tempdir()?;
-        links.renew();
+        let dir = tempfile::Builder::new().prefix(&format!("chaos-{}-", self.name)).tempdir()?;
+        links.reset();
         let length = Duration::from_secs(self.secs).mul_f64(scale);
-        let tls = if has_tls { Some(Tls::new(binary, folder.path())?) } else { None };
+        let tls = if has_tls { Some(Tls::new(binary, dir.path())?) } else { None };
         let client_tls = tls.as_ref().map(|tls| tls.client.clone());
-        let mut stage = Stage {
-            nodes: Nodes::new(binary, folder.path(), tls),
+        let mut testbed = Testbed {
+            servers: Nodes::new(binary, dir.path(), tls),
             links: links.clone(),
-            crowd: Crowd::new(seed, TTL, binary, folder.path(), client_tls),
+            clients: Clients::new(seed, TTL, binary, dir.path(), client_tls),
             rng: fastrand::Rng::with_seed(seed),
-            folder: folder.path().to_owned(),
-            members: founders().collect(),
+            dir: dir.path().to_owned(),
+            members: initial_members().collect(),
             tally: Tally::default(),
         };
-        let played = tokio::time::timeout(length + BEYOND, self.play_on(&mut stage, length)).await;
-        let played = played.unwrap_or_else(|_| Err(anyhow!("not through {BEYOND:?} after its length")));
-        let bitten = played.and_then(|()| self.check_bites(&stage, scale));
-        if let Err(error) = bitten {
-            let scene = stage.nodes.scene().await;
-            std::fs::write(folder.path().join("history.jsonl"), stage.crowd.history())?;
-            drop(stage);
-            let kept = folder.keep();
+        let played = tokio::time::timeout(length + OVERRUN_LIMIT, self.play_on(&mut testbed, length)).await;
+        let played = played.unwrap_or_else(|_| Err(anyhow!("the scenario overran by {OVERRUN_LIMIT:?}")));
+        let checked = played.and_then(|()| self.check_min_counts(&testbed, scale));
+        if let Err(error) = checked {
+            let summary = testbed.servers.describe().await;
+            std::fs::write(dir.path().join("history.jsonl"), testbed.clients.history())?;
+            drop(testbed);
+            let kept = dir.keep();
             return Err(error.context(format!(
-                "{} with seed {seed}: see {}; {scene}",
+                "{} with seed {seed}: see {}; {summary}",
                 self.name,
                 kept.display()
             )));
         }
-        Ok(stage.tally())
+        Ok(testbed.tally())
     }
 
-    async fn play_on(&self, stage: &mut Stage, length: Duration) -> anyhow::Result<()> {
-        (self.prepare)(stage)?;
-        stage.nodes.found().await?;
-        stage.crowd.begin()?;
-        (self.run)(stage, length).await.context("in its faults")?;
-        stage.calm().await.context("in the calm")?;
-        stage.survive().await.context("after the death of all nodes")?;
-        stage.finish().await
+    async fn play_on(&self, testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
+        (self.prepare)(testbed)?;
+        testbed.servers.bootstrap().await?;
+        testbed.clients.begin()?;
+        (self.run)(testbed, length).await.context("while injecting faults")?;
+        testbed.calm().await.context("in the calm phase")?;
+        testbed.survive().await.context("after the crash of all servers")?;
+        testbed.finish().await
     }
 
     /// Checks `min_counts`, because a run whose faults had no effect proves nothing.
-    fn check_bites(&self, stage: &Stage, scale: f64) -> anyhow::Result<()> {
-        let tally = stage.tally();
-        for (what, least) in self.bites {
+    fn check_min_counts(&self, testbed: &Testbed, scale: f64) -> anyhow::Result<()> {
+        let tally = testbed.tally();
+        for (what, least) in self.min_counts {
             let least = ((*least as f64 * scale).floor() as u64).max(1);
             ensure!(
                 tally.get(what) >= least,
@@ -124,7 +124,7 @@ impl Scenario {
     }
 }
 
-impl Stage {
+impl Testbed {
     /// Counts one event.
     pub(crate) fn count(&mut self, what: &str) {
         self.tally.add(what, 1);
@@ -138,7 +138,7 @@ impl Stage {
     /// The counts of everything that happened so far.
     pub(crate) fn tally(&self) -> Tally {
         let mut all = self.tally.clone();
-        all.merge(&self.crowd.tally());
+        all.merge(&self.clients.tally());
         all.merge(&self.links.tally());
         all
     }
@@ -146,7 +146,7 @@ impl Stage {
     /// Waits for a random time, then checks that all clients are alive.
     pub(crate) async fn pause(&mut self, ms: std::ops::Range<u64>) -> anyhow::Result<()> {
         tokio::time::sleep(Duration::from_millis(self.rng.u64(ms))).await;
-        self.crowd.check_alive().await
+        self.clients.check_alive().await
     }
 
     /// A random item.
@@ -157,29 +157,29 @@ impl Stage {
     /// Kills a server with `kill -9`.
     pub(crate) fn kill(&mut self, host: Host) -> anyhow::Result<()> {
         self.count("nodes killed");
-        self.nodes.kill(host)
+        self.servers.kill(host)
     }
 
     /// Makes every client acquire a lock of its own with this TTL, and keep it until the client closes.
-    pub(crate) async fn everybody_keeps(&mut self, what: &str, ttl: Duration) -> anyhow::Result<()> {
-        for host in self.crowd.up() {
-            self.crowd.keep(host, &format!("kept-{what}-{}", host.name()), ttl).await?;
+    pub(crate) async fn keep_lock_per_client(&mut self, what: &str, ttl: Duration) -> anyhow::Result<()> {
+        for host in self.clients.up() {
+            self.clients.keep(host, &format!("kept-{what}-{}", host.name()), ttl).await?;
         }
         Ok(())
     }
 
     /// Kills all servers together and restarts them.
     pub(crate) async fn kill_all(&mut self) -> anyhow::Result<()> {
-        let up = self.nodes.up();
+        let up = self.servers.up();
         up.iter().try_for_each(|host| self.kill(*host))?;
-        up.iter().try_for_each(|host| self.nodes.start(*host))?;
-        self.nodes.ready().await
+        up.iter().try_for_each(|host| self.servers.start(*host))?;
+        self.servers.ready().await
     }
 
     /// Checks that every kept lock is still held, with the same fencing token.
     pub(crate) async fn check_kept(&mut self) -> anyhow::Result<()> {
-        for (name, token) in self.crowd.kept() {
-            let holder = self.nodes.holder(&name).await?;
+        for (name, token) in self.clients.kept() {
+            let holder = self.servers.holder(&name).await?;
             ensure!(
                 holder == Some(token),
                 "H10: {name} was kept under {token}, and the cluster says {holder:?}"
@@ -191,16 +191,16 @@ impl Stage {
 
     async fn calm(&mut self) -> anyhow::Result<()> {
         self.links.heal();
-        self.crowd.check_alive().await?;
-        let up = self.nodes.up();
+        self.clients.check_alive().await?;
+        let up = self.servers.up();
         ensure!(up == self.members, "the scenario left {up:?} up, not {:?}", self.members);
-        self.nodes.ready().await?;
-        self.crowd.calm().await
+        self.servers.ready().await?;
+        self.clients.calm().await
     }
 
     /// Checks that a lock held by each client survives a crash of all servers.
     async fn survive(&mut self) -> anyhow::Result<()> {
-        self.everybody_keeps("over-death", KEPT_TTL).await?;
+        self.keep_lock_per_client("over-death", KEPT_TTL).await?;
         self.kill_all().await?;
         self.check_kept().await?;
         // The check is retried, because a lease expires slightly later in the cluster than on its client.
@@ -212,23 +212,23 @@ impl Stage {
 
     async fn check_durable(&self) -> anyhow::Result<()> {
         let mut names: BTreeSet<String> = (0..LOCKS).map(|at| format!("lock-{at}")).collect();
-        names.extend(self.crowd.kept().into_keys());
+        names.extend(self.clients.kept().into_keys());
         let mut holders = BTreeSet::new();
         for name in names {
-            if let Some(token) = self.nodes.holder(&name).await? {
+            if let Some(token) = self.servers.holder(&name).await? {
                 holders.insert((name, token));
             }
         }
-        self.crowd.check_durable(&holders)
+        self.clients.check_durable(&holders)
     }
 
     async fn finish(&mut self) -> anyhow::Result<()> {
-        self.crowd.close().await?;
-        let quiet = within(QUIET_LIMIT, async || self.nodes.is_quiet().await.then_some(())).await;
+        self.clients.close().await?;
+        let quiet = within(QUIET_LIMIT, async || self.servers.is_quiet().await.then_some(())).await;
         if quiet.is_none() {
             bail!("H6, H9: something is left or differs {QUIET_LIMIT:?} after all have closed");
         }
-        self.nodes.check_logs()?;
-        self.crowd.check()
+        self.servers.check_logs()?;
+        self.clients.check()
     }
 }

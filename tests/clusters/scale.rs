@@ -14,13 +14,13 @@ use tonic::Code;
 async fn a_session_with_many_locks_resumes_through_a_follower() {
     // The response to the resume takes ten messages. That exercises flow control: the leader sends at most eight unread messages.
     const LOCKS: u64 = 10_000;
-    const A_MESSAGE: u64 = 1_000;
+    const PER_MESSAGE: u64 = 1_000;
     let cluster = TestCluster::start(3).await;
     let follower = cluster.follower().await;
     let mut stream = Stream::open(&cluster, follower).await;
     let session = stream.session().await;
-    for first in (1..=LOCKS).step_by(A_MESSAGE as usize) {
-        let mut missing: BTreeSet<u64> = (first..first + A_MESSAGE).collect();
+    for first in (1..=LOCKS).step_by(PER_MESSAGE as usize) {
+        let mut missing: BTreeSet<u64> = (first..first + PER_MESSAGE).collect();
         // A leader whose commits are slow rejects some acquires, and the client retries those.
         eventually("all are granted", async || {
             stream.say(missing.iter().map(|ticket| acquire(session, *ticket, format!("n{ticket}")))).await;
@@ -54,7 +54,7 @@ async fn a_session_with_many_locks_resumes_through_a_follower() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn calls_that_wait_leave_room_for_others_on_the_way_to_the_leader() {
+async fn a_follower_limits_waiting_calls_so_that_other_calls_still_reach_the_leader() {
     // A follower forwards at most 3,072 concurrent waiting calls to the leader.
     const WAITS: usize = 3_072;
     const TOO_MANY: usize = 20;
@@ -66,24 +66,24 @@ async fn calls_that_wait_leave_room_for_others_on_the_way_to_the_leader() {
     let mut tries = 0;
     let waits = loop {
         tries += 1;
-        let (answers, mut answered) = mpsc::channel(WAITS + TOO_MANY);
+        let (responses, mut received) = mpsc::channel(WAITS + TOO_MANY);
         let waits: Vec<_> = (0..WAITS + TOO_MANY)
             .map(|at| {
-                let (mut client, answers) = (client.clone(), answers.clone());
+                let (mut client, responses) = (client.clone(), responses.clone());
                 let request = LockRequest { wait_ms: 600_000, ..lock("busy", &format!("w-{at}")) };
-                tokio::spawn(async move { answers.send(client.lock(patient(request)).await).await })
+                tokio::spawn(async move { responses.send(client.lock(patient(request)).await).await })
             })
             .collect();
-        let mut refusals = Vec::new();
+        let mut rejections = Vec::new();
         for _ in 0..TOO_MANY {
-            let answer = soon("refused in time", answered.recv()).await;
-            let status = answer.expect("held here").expect_err("no place is left");
-            refusals.push((status.code(), reason(&status)));
+            let response = soon("rejected in time", received.recv()).await;
+            let status = response.expect("the channel is open").expect_err("no slot is left");
+            rejections.push((status.code(), reason(&status)));
         }
-        if refusals.iter().all(|refusal| *refusal == (Code::Unavailable, "QUEUE_BUSY".to_owned())) {
+        if rejections.iter().all(|rejection| *rejection == (Code::Unavailable, "QUEUE_BUSY".to_owned())) {
             break waits;
         }
-        assert!(tries < 5, "{refusals:?}");
+        assert!(tries < 5, "{rejections:?}");
         waits.iter().for_each(|wait| wait.abort());
         cluster.ready().await;
     };
@@ -99,9 +99,9 @@ async fn calls_that_wait_leave_room_for_others_on_the_way_to_the_leader() {
     // Canceling a waiting call frees its slot for another.
     waits.iter().for_each(|wait| wait.abort());
     let request = LockRequest { wait_ms: 1, ..lock("busy", "late") };
-    eventually("a wait finds a place", async || {
-        let answer = client.lock(request.clone()).await.ok()?.into_inner();
-        (!answer.success).then_some(())
+    eventually("a waiting call gets a slot", async || {
+        let response = client.lock(request.clone()).await.ok()?.into_inner();
+        (!response.success).then_some(())
     })
     .await;
     cluster.end().await;
@@ -110,7 +110,7 @@ async fn calls_that_wait_leave_room_for_others_on_the_way_to_the_leader() {
 /// Reads a lock whose holders have a megabyte of metadata, and lists many locks with long names. Neither may exceed the client's
 /// message size limit.
 #[tokio::test]
-async fn whatever_was_locked_can_be_read() {
+async fn very_large_lock_states_and_listings_can_be_read() {
     const HOLDERS: usize = 300;
     const NAMES: usize = 600;
     let cluster = TestCluster::start(1).await;
@@ -118,7 +118,7 @@ async fn whatever_was_locked_can_be_read() {
     let take = async |request: LockRequest| {
         // The TTL is long enough that no lock expires during the test, even on a slow disk.
         let request = LockRequest { ttl_seconds: 600, ..request };
-        assert!(client.clone().lock(request).await.expect("answered").into_inner().success);
+        assert!(client.clone().lock(request).await.expect("a response").into_inner().success);
     };
     for holder in 0..HOLDERS {
         let metadata = [("m".to_owned(), "x".repeat(4_000))].into();

@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 
 use super::hosts::{CLIENT_PORT, Host};
 use super::messages::{ClientReport, HarnessCommand, Line, now};
-use super::nodes::{founders, signal_process, within};
+use super::servers::{initial_members, signal_process, within};
 use raftlock_sim::history::{AcquireId, Answer, ExtensionId, History, HoldId};
 use raftlock_sim::tally::Tally;
 use raftlock_sim::world::lock;
@@ -33,19 +33,19 @@ pub(crate) const LOCKS: usize = 4;
 const CALM_LIMIT: Duration = Duration::from_secs(60);
 
 /// The fraction of a reported remaining lease that is guaranteed, provided the client's clock drifts by less than one percent.
-const CLOCK_OFF: f64 = 0.99;
+const GUARANTEED_FRACTION: f64 = 0.99;
 
 /// The threshold, in nanoseconds, above which a sample is excluded from the measurement of a client's clock rate.
 ///
 /// Between two guard checks 10 ms apart, a drift of 0.5% amounts to only 50 µs. A larger difference comes from a renewal, or from
 /// a thread that was descheduled between two clock readings. Scheduling errors cancel out in the next sample.
-const MOVED: i64 = 2_000_000;
+const OUTLIER_NS: i64 = 2_000_000;
 
 /// How long a client may take to release everything and exit.
 const CLOSE_LIMIT: Duration = Duration::from_secs(30);
 
 /// All clients of a run.
-pub(crate) struct Crowd {
+pub(crate) struct Clients {
     seed: u64,
     /// The shortest lease that clients request.
     pub(crate) ttl: Duration,
@@ -59,7 +59,7 @@ pub(crate) struct Crowd {
     is_calm: bool,
     /// The `raftlock` binary, for clients that run CLI commands.
     binary: PathBuf,
-    folder: PathBuf,
+    dir: PathBuf,
     /// The certificate directory of all clients.
     tls: Option<PathBuf>,
     clients: Vec<Process>,
@@ -124,21 +124,21 @@ impl Pace {
     /// Adds the time between two checks of one guard. Ignores it if the lease was renewed in between.
     fn add(&mut self, real: u64, left_before: u64, left: u64) {
         let (real, own) = (real as i64, left_before as i64 - left as i64);
-        if (real - own).abs() < MOVED {
+        if (real - own).abs() < OUTLIER_NS {
             self.real += real;
             self.own += own;
         }
     }
 }
 
-impl Crowd {
+impl Clients {
     /// Creates an empty set of clients.
-    pub(crate) fn new(seed: u64, ttl: Duration, binary: &Path, folder: &Path, tls: Option<PathBuf>) -> Crowd {
+    pub(crate) fn new(seed: u64, ttl: Duration, binary: &Path, dir: &Path, tls: Option<PathBuf>) -> Clients {
         let clock = Arc::new(AtomicU64::new(0));
         let read = clock.clone();
         let history = History::with_clock(move || Duration::from_nanos(read.load(Ordering::Relaxed)));
         let seen = Arc::new(Seen { history, clock, state: Mutex::default() });
-        Crowd {
+        Clients {
             seed,
             ttl,
             write_time: Duration::from_millis(150),
@@ -146,7 +146,7 @@ impl Crowd {
             ends: false,
             is_calm: false,
             binary: binary.to_owned(),
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             tls,
             clients: Vec::new(),
             seen,
@@ -170,11 +170,11 @@ impl Crowd {
         let number = self.clients.len();
         let name = format!("{}.{number}", host.name());
         let endpoints: Vec<String> =
-            founders().map(|server| format!("{}:{CLIENT_PORT}", server.shared())).collect();
-        let program = std::env::current_exe().context("the path of this program")?;
-        let mut command = host.command(program.to_str().context("a path of plain letters")?);
+            initial_members().map(|server| format!("{}:{CLIENT_PORT}", server.shared())).collect();
+        let program = std::env::current_exe().context("the path of this binary")?;
+        let mut command = host.command(program.to_str().context("the path is not UTF-8")?);
         command.args(["client", "--name", &name, "--endpoints", &endpoints.join(",")]);
-        command.args(self.tls.iter().flat_map(|folder| [Path::new("--tls"), folder]));
+        command.args(self.tls.iter().flat_map(|dir| [Path::new("--tls"), dir]));
         command.args(["--seed", &(self.seed ^ ((number as u64 + 1) << 32)).to_string()]);
         command.args(["--locks", &LOCKS.to_string(), "--ttl-ms", &self.ttl.as_millis().to_string()]);
         command.args(["--write-ms", &self.write_time.as_millis().to_string()]);
@@ -182,7 +182,7 @@ impl Crowd {
         command.args(self.revokes.then_some("--revokes"));
         command.args(self.ends.then_some("--ends"));
         command.envs(self.environment.get(&host).into_iter().flatten().map(|(name, value)| (name, value)));
-        let errors = std::fs::File::create(self.folder.join(format!("{name}.log")))?;
+        let errors = std::fs::File::create(self.dir.join(format!("{name}.log")))?;
         // The input is a blocking pipe: messages are short, and any thread sends them.
         let mut command = tokio::process::Command::from(command);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(errors).kill_on_drop(true);
@@ -190,12 +190,12 @@ impl Crowd {
         let input = child.stdin.take().expect("it is piped").into_owned_fd()?;
         let input = Arc::new(Mutex::new(ChildStdin::from(input)));
         let output = BufReader::new(child.stdout.take().expect("it is piped"));
-        let (seen, client, answers) = (self.seen.clone(), name.clone(), input.clone());
+        let (seen, client, responses) = (self.seen.clone(), name.clone(), input.clone());
         let listener = tokio::spawn(async move {
             let mut lines = output.lines();
             while let Ok(Some(line)) = lines.next_line().await {
-                let line = serde_json::from_str(&line).expect("a client speaks as we do");
-                seen.hear(&client, line, &answers);
+                let line = serde_json::from_str(&line).expect("a client sends valid JSON");
+                seen.record(&client, line, &responses);
             }
         });
         let client = Process { host, name, child, input, listener };
@@ -277,7 +277,7 @@ impl Crowd {
             let state = lock(&self.seen.state);
             let missing = self.clients.iter().filter(|client| !state.served.contains(&client.name));
             let names: Vec<&str> = missing.map(|client| client.name.as_str()).collect();
-            Err(anyhow!("liveness: not through after {CALM_LIMIT:?} of calm: {names:?}"))
+            Err(anyhow!("liveness: not finished {CALM_LIMIT:?} after the faults ended: {names:?}"))
         })
     }
 
@@ -369,7 +369,7 @@ impl Seen {
         lock(&self.state).tally.add(what, 1);
     }
 
-    fn hear(&self, client: &str, line: Line, answers: &Mutex<ChildStdin>) {
+    fn record(&self, client: &str, line: Line, responses: &Mutex<ChildStdin>) {
         let mut state = lock(&self.state);
         self.clock.store(line.at, Ordering::Relaxed);
         let key = |hold| (client.to_owned(), hold);
@@ -402,7 +402,7 @@ impl Seen {
                 let since = line.at.saturating_sub(std::mem::replace(&mut held.believed, line.at));
                 let before = held.left.replace(left);
                 // Allow for the drift of the client's clock.
-                let sure = Duration::from_nanos(left).mul_f64(CLOCK_OFF);
+                let sure = Duration::from_nanos(left).mul_f64(GUARANTEED_FRACTION);
                 held.ids.iter().for_each(|id| self.history.promised(*id, sure));
                 if let Some(before) = before {
                     state.paces.entry(client.to_owned()).or_default().add(since, before, left);
@@ -461,7 +461,7 @@ impl Seen {
                 self.history.wrote(&name, client, token, accepted);
                 drop(state);
                 // Sending fails if the client has been killed meanwhile.
-                let _ = tell(answers, &HarnessCommand::Wrote { number, accepted });
+                let _ = tell(responses, &HarnessCommand::Wrote { number, accepted });
             }
             ClientReport::Served => drop(state.served.insert(client.to_owned())),
             ClientReport::Unserved { name } => state.unserved.push(format!("{client} did not get {name}")),

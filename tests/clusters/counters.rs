@@ -23,22 +23,22 @@ const ROUND: [(&str, u64); 6] = [
     ("raftlock_session_ends_total{cause=\"closed\"}", 1),
 ];
 
-async fn page(cluster: &TestCluster, at: usize) -> String {
-    get(cluster.node(at).http_address().expect("it has the port"), "/metrics").await.1
+async fn metrics(cluster: &TestCluster, at: usize) -> String {
+    get(cluster.node(at).http_address().expect("the HTTP port is open"), "/metrics").await.1
 }
 
-fn value(page: &str, name: &str) -> Option<u64> {
-    page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+fn value(metrics: &str, name: &str) -> Option<u64> {
+    metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
 }
 
 async fn counts(cluster: &TestCluster, at: usize) -> [u64; ROUND.len()] {
-    let page = page(cluster, at).await;
-    ROUND.map(|(name, _)| value(&page, name).unwrap_or_else(|| panic!("no {name}: {page}")))
+    let metrics = metrics(cluster, at).await;
+    ROUND.map(|(name, _)| value(&metrics, name).unwrap_or_else(|| panic!("no {name}: {metrics}")))
 }
 
 /// Waits until the counters, summed over all servers, match `rounds` rounds. Fails immediately if a sum is too high, because
 /// counters never decrease.
-async fn are_of(cluster: &TestCluster, rounds: u64) {
+async fn wait_for_rounds(cluster: &TestCluster, rounds: u64) {
     let expected = ROUND.map(|(_, count)| count * rounds);
     eventually(&format!("{expected:?}"), async || {
         let mut sums = [0; ROUND.len()];
@@ -52,9 +52,9 @@ async fn are_of(cluster: &TestCluster, rounds: u64) {
     .await;
 }
 
-async fn somebody_waits(cluster: &TestCluster) {
+async fn wait_for_one_waiter(cluster: &TestCluster) {
     let leader = cluster.leader().await;
-    eventually("one waits", async || (cluster.status(leader).waiters == 1).then_some(())).await;
+    eventually("one waiter is queued", async || (cluster.status(leader).waiters == 1).then_some(())).await;
 }
 
 /// Causes two grants and four waits through one server. One wait is granted, one times out, one is canceled, and one expires with
@@ -67,22 +67,22 @@ async fn round(cluster: &TestCluster, at: usize) {
         ..Default::default()
     };
     let waits = |owner, wait_ms| patient(LockRequest { wait_ms, ..lock("k", owner) });
-    client.lock(lock("k", "first")).await.expect("answered");
+    client.lock(lock("k", "first")).await.expect("a response");
 
     let mut patient_client = client.clone();
     let call = tokio::spawn(async move { patient_client.lock(waits("second", 60_000)).await });
-    somebody_waits(cluster).await;
-    client.unlock(unlock("first")).await.expect("answered");
-    assert!(call.await.expect("no panic").expect("answered").into_inner().success);
+    wait_for_one_waiter(cluster).await;
+    client.unlock(unlock("first")).await.expect("a response");
+    assert!(call.await.expect("no panic").expect("a response").into_inner().success);
 
-    assert!(!client.lock(waits("hasty", 50)).await.expect("answered").into_inner().success);
+    assert!(!client.lock(waits("hasty", 50)).await.expect("a response").into_inner().success);
 
-    let mut fickle_client = client.clone();
-    let call = tokio::spawn(async move { fickle_client.lock(waits("fickle", 60_000)).await });
-    somebody_waits(cluster).await;
+    let mut canceling_client = client.clone();
+    let call = tokio::spawn(async move { canceling_client.lock(waits("fickle", 60_000)).await });
+    wait_for_one_waiter(cluster).await;
     call.abort();
     let leader = cluster.leader().await;
-    eventually("it has left", async || (cluster.status(leader).waiters == 0).then_some(())).await;
+    eventually("the waiter has left the queue", async || (cluster.status(leader).waiters == 0).then_some(())).await;
 
     let mut stream = Stream::open(cluster, at).await;
     let (secret, owner) = (vec![at as u8; 16].into(), "mortal".into());
@@ -101,10 +101,10 @@ async fn round(cluster: &TestCluster, at: usize) {
     let session = stream.until(opened).await;
     let (names, wait) = (vec!["k".into()], Some(Wait::WaitForever(true)));
     stream.say([Op::Acquire(Acquire { session, ticket: 1, names, wait, ..Default::default() })]).await;
-    somebody_waits(cluster).await;
+    wait_for_one_waiter(cluster).await;
     drop(stream);
     eventually("its lease is over", async || (cluster.status(leader).waiters == 0).then_some(())).await;
-    client.unlock(unlock("second")).await.expect("answered");
+    client.unlock(unlock("second")).await.expect("a response");
 }
 
 async fn start() -> TestCluster {
@@ -119,7 +119,7 @@ async fn transfer(cluster: &TestCluster, from: usize, to: usize) {
     let name = cluster.configs[to].node_name.clone();
     let transfer = ChangeMembersRequest { change: Some(Change::TransferLeader(name)), force: false };
     let mut admin = AdminClient::connect(format!("http://{}", cluster.address(from))).await.expect("up");
-    admin.change_members(transfer).await.expect("it leads");
+    admin.change_members(transfer).await.expect("the transfer succeeds");
     cluster.ready().await;
 }
 
@@ -128,23 +128,23 @@ async fn grants_waits_and_ended_sessions_are_counted_once() {
     let mut cluster = start().await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     round(&cluster, follower).await;
-    are_of(&cluster, 1).await;
+    wait_for_rounds(&cluster, 1).await;
     assert_eq!(counts(&cluster, follower).await, [0; ROUND.len()]);
     // A call is counted by the server that the client is connected to, and not again by the leader that executes it.
-    for (at, answered, left) in [(follower, 3, 1), (leader, 0, 0)] {
-        let page = page(&cluster, at).await;
-        let count = |code| value(&page, &format!("raftlock_calls_total{{method=\"Lock\",code=\"{code}\"}}"));
-        assert_eq!((count("OK"), count("CANCELLED")), (Some(answered), (left > 0).then_some(left)), "{page}");
+    for (at, succeeded, canceled) in [(follower, 3, 1), (leader, 0, 0)] {
+        let metrics = metrics(&cluster, at).await;
+        let count = |code| value(&metrics, &format!("raftlock_calls_total{{method=\"Lock\",code=\"{code}\"}}"));
+        assert_eq!((count("OK"), count("CANCELLED")), (Some(succeeded), (canceled > 0).then_some(canceled)), "{metrics}");
     }
 
     transfer(&cluster, leader, follower).await;
     round(&cluster, leader).await;
-    are_of(&cluster, 2).await;
+    wait_for_rounds(&cluster, 2).await;
 
     // After a restart, the former leader replays the batches that it proposed, and must not count them again.
     cluster.kill(leader).await;
     cluster.restart(leader).await;
-    eventually("it has the whole log", async || {
+    eventually("the server has caught up", async || {
         (cluster.status(leader).applied_index == cluster.status(follower).applied_index).then_some(())
     })
     .await;
@@ -154,12 +154,12 @@ async fn grants_waits_and_ended_sessions_are_counted_once() {
 
 /// An alert is based on the number of elections. It must not fire when an operator transfers leadership.
 #[tokio::test]
-async fn an_election_counts_when_a_leader_is_lost_and_not_when_it_hands_over() {
+async fn losing_the_leader_counts_as_an_election_but_a_transfer_does_not() {
     let mut cluster = start().await;
-    let elections = async |cluster: &TestCluster, nodes: &[usize]| {
+    let elections = async |cluster: &TestCluster, servers: &[usize]| {
         let mut sum = 0;
-        for at in nodes {
-            sum += value(&page(cluster, *at).await, "raftlock_elections_total").expect("it is there");
+        for at in servers {
+            sum += value(&metrics(cluster, *at).await, "raftlock_elections_total").expect("the metric exists");
         }
         sum
     };
