@@ -1,9 +1,9 @@
-//! Replaces the crate `base2histogram`, by `[patch]` in the workspace's Cargo.toml.
+//! A no-op replacement for the `base2histogram` crate, applied through `[patch]` in the workspace's Cargo.toml.
 //!
-//! openraft records its own histograms with that crate and shows them under its feature `runtime-stats`, which we do
-//! not use: a node has counters of its own. The first histogram of a process fills tables for all sixteen widths that
-//! the crate supports. They stay resident: `server/README.md` has their size. This crate has the functions that
-//! openraft calls, and stores nothing. Without the `[patch]` everything works too, with that much more memory.
+//! openraft records histograms with that crate, and exposes them under its `runtime-stats` feature, which RaftLock does not use
+//! because it has its own metrics. The first histogram in a process fills lookup tables for all sixteen bucket widths that the
+//! crate supports, and those tables stay resident (`server/README.md` gives their size). This crate provides the functions that
+//! openraft calls, and stores nothing. Everything also works without the `[patch]`, at the cost of that memory.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -24,7 +24,7 @@ impl<T> Histogram<T> {
     /// Ignores the values.
     pub fn record_n(&mut self, _value: u64, _count: u64) {}
 
-    /// The statistics of no values: all zero.
+    /// Returns statistics that are all zero.
     pub fn percentile_stats(&self) -> PercentileStats {
         PercentileStats::default()
     }
@@ -36,7 +36,7 @@ impl<T> Default for Histogram<T> {
     }
 }
 
-/// The number of values, and the value below which each percentage of them lies.
+/// The sample count and the percentiles.
 #[allow(missing_docs, reason = "each is named by its percentile")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PercentileStats {

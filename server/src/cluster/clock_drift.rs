@@ -1,4 +1,4 @@
-//! Clock drift detection: compares cluster time with this server's clock. Drift is logged and shown in `status`, and decides nothing.
+//! Clock drift detection: compares cluster time with this server's clock. Drift is only logged and shown in `status`.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -7,41 +7,41 @@ use crate::raft::RaftHandle;
 use crate::system::clock::{Clock, TICK};
 use crate::system::mutex::lock;
 
-/// A node with more committed entries to apply than this is catching up, and the time of its lock table jumps.
+/// A server with more unapplied entries than this is catching up. Its cluster time jumps, so it is not measured.
 const BEHIND_MAX: u64 = 64;
 
-/// Length of one measurement of cluster time. Batches are up to two ticks apart, which is less than a tenth of this.
+/// The length of one measurement span. Batches are up to two ticks apart, which is less than a tenth of a span.
 const PACE_SPAN: Duration = Duration::from_secs(5);
 
-/// How far cluster time may differ from this node's clock, in percent. The clocks of a cluster may differ by half a
-/// percent, and a measurement is exact to a tenth. A larger difference means that a machine is faulty.
+/// How far the rate of cluster time may differ from this server's clock, in percent. Healthy clocks differ by up to 0.5%, and a
+/// measurement is accurate to 10%. A larger difference means that a machine is faulty.
 const PACE_BOUND_PERCENT: u64 = 20;
 
-/// How fast cluster time moves, compared with this node's clock.
+/// How fast cluster time moves, compared with this server's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Pace {
-    /// As fast as this node's clock.
+    /// As fast as this server's clock.
     Steady,
     /// Too slow: the leader stalls, or cannot commit. Leases last longer than they should.
     Slow,
-    /// Too fast: the leader's clock is too fast, or this node's too slow. Leases may end early.
+    /// Too fast: the leader's clock is too fast, or this server's too slow. Leases may end early.
     Fast,
 }
 
-/// Compares how cluster time moves with this node's own clock. The result is only reported, and decides nothing: a
-/// node cannot know which of two clocks is wrong.
+/// Compares the rate of cluster time with this server's clock. The result is only reported and never acted on, because a server
+/// cannot know which of the two clocks is wrong.
 #[derive(Debug, Default)]
 struct PaceGauge {
-    /// Where the present span began: this node's clock, cluster time.
+    /// This server's clock and the cluster time at the start of the current span.
     began: Option<(Duration, Duration)>,
     /// Cluster time was too fast in the last span.
     was_fast: bool,
 }
 
 impl PaceGauge {
-    /// Takes a measurement, and returns the pace at the end of each span. `cluster` is `None` while cluster time need
-    /// not move or no leader is known: then the span ends without a result. So does the first fast one: a node that has just started applies
-    /// in a moment what it has missed.
+    /// Takes a measurement, and returns the pace at the end of each span. `cluster` is `None` while the cluster is idle or no
+    /// leader is known, which ends the span without a result. A single fast span has no result either, because a server that has
+    /// just started applies its backlog in a burst.
     fn observe(&mut self, own: Duration, cluster: Option<Duration>) -> Option<Pace> {
         let Some(cluster) = cluster else {
             (self.began, self.was_fast) = (None, false);
@@ -81,7 +81,7 @@ impl PaceReport {
     }
 }
 
-/// Compares, and never returns.
+/// Measures the drift at every tick, and updates `report`. Never returns.
 pub async fn run(report: &PaceReport, raft: &RaftHandle, clock: &dyn Clock) {
     let mut gauge = PaceGauge::default();
     let mut term = 0;
@@ -122,7 +122,7 @@ pub async fn run(report: &PaceReport, raft: &RaftHandle, clock: &dyn Clock) {
 mod tests {
     use super::*;
 
-    /// What a gauge says of cluster time that moves `percent` as fast as this node's clock, for 6 s.
+    /// A gauge's results over 6 s in which cluster time runs at `percent` of the speed of this server's clock.
     fn pace(percent: u64) -> Vec<Pace> {
         let mut gauge = PaceGauge::default();
         let at = |tick: u64| Duration::from_millis(tick * 200);

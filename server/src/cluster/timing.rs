@@ -1,4 +1,4 @@
-//! Warns when the election timeouts are too short for this server's network and disk, and suggests longer ones. Decides nothing.
+//! Warns when the election timeouts are too short for this server's network and disk, and suggests longer ones. Advisory only.
 //!
 //! A leader accepts writes only while a quorum has acknowledged a heartbeat that was sent less than `election_max` ago. One heartbeat
 //! is in flight per follower, so that age reaches two round trips plus a heartbeat interval. A follower acknowledges only after its
@@ -14,10 +14,10 @@ use crate::system::log_throttle::LogThrottle;
 use crate::system::mutex::lock;
 use crate::system::recent::RecentDurations;
 
-/// The share of `election_max` from which on there is a warning. The rest is the margin for jitter.
+/// Warn if a heartbeat's age can exceed this percentage of `election_max`. The rest is a margin for jitter.
 const WARN_AT_PERCENT: u32 = 80;
 
-/// How often the log repeats the warning.
+/// How often the warning is logged.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
 /// The current warning, for `status`.

@@ -1,6 +1,7 @@
-//! How an application describes the node that is to run inside it.
+//! The builder for a server that is embedded in an application.
 //!
-//! It fills in a [`Config`], whose checks and defaults apply. Its errors name the method instead of the config's field.
+//! The builder fills in a [`Config`], whose checks and defaults apply. Errors name the builder method instead of the config
+//! field.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -271,7 +272,7 @@ impl NodeBuilder {
         if config.data_dir.as_os_str().is_empty() {
             return missing("data_dir");
         }
-        // Several nodes may run on one host: the port tells them apart.
+        // Several servers may run on one host: the port tells them apart.
         let port = config.peer_listen.rsplit_once(':').map_or("", |(_, port)| port);
         config.node_name = self.name.clone().unwrap_or_else(|| format!("{}-{port}", host_name()));
         if config.peer_advertise.is_none() {
@@ -299,7 +300,7 @@ fn behind_wildcard(field: &'static str, address: &str) -> Result<Option<String>,
     }
 }
 
-/// The method that sets a field of the config.
+/// The name of the builder method that sets a config field.
 fn method(field: &'static str) -> &'static str {
     match field {
         "node-name" => "name",

@@ -1,7 +1,8 @@
-//! Locks by name on a node inside the application, with the calls of Cachalot.
+//! [`Coordinator`]: an embedded server whose API manages locks by name instead of through guards, modeled on the Cachalot
+//! library.
 //!
-//! It keeps one guard for each name, and renews no lease in the background. The SDK and the cluster handle leases,
-//! tokens and the queue; nothing here measures time.
+//! The coordinator keeps one SDK guard per lock name, and does not renew leases in the background. The SDK and the cluster handle
+//! leases, fencing tokens and the queue; nothing here measures time.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -95,13 +96,13 @@ pub struct CoordinatorLock {
 /// You can call all methods from any task and any runtime.
 pub struct Coordinator {
     plan: NodeBuilder,
-    /// Held while the node starts or stops.
+    /// Held while the server starts or stops.
     node: tokio::sync::Mutex<Option<Node>>,
     reach: Mutex<Option<RunningNode>>,
     locks: Arc<Mutex<BTreeMap<String, NameState>>>,
 }
 
-/// How calls reach the running node.
+/// How calls reach the running server.
 #[derive(Clone)]
 struct RunningNode {
     client: Client,
@@ -111,15 +112,15 @@ struct RunningNode {
 
 /// The state of a lock name.
 enum NameState {
-    /// A request waits for it. The `Arc` identifies the request.
+    /// A request for the lock is pending. The `Arc`'s address identifies the request.
     Asked(Arc<()>),
-    /// It was granted. The guard knows whether it is still held.
+    /// The lock was granted. The guard knows whether it is still held.
     Granted(HeldName),
 }
 
 struct HeldName {
     guard: Arc<LockGuard>,
-    /// Held while a task uses a clone of `guard`. So a release finds no other clone.
+    /// Held while a task uses a clone of `guard`, so that a release can take sole ownership of the guard.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -164,12 +165,12 @@ impl Coordinator {
             let node = slot.as_ref().expect("it was started");
             (node.until_ready(), node.failed.clone())
         };
-        // Not under the lock: it may take long, and a shutdown must not wait for it.
+        // Wait without holding the mutex, because this can take a long time and must not block a shutdown.
         tokio::select! {
             biased;
             failed = failed.wait_for(Option::is_some) => match failed {
                 Ok(failure) => Err(failure.clone().map_or(CoordinatorError::NotConnected, Into::into)),
-                // It was shut down meanwhile.
+                // The server was shut down in the meantime.
                 Err(_) => Err(CoordinatorError::NotConnected),
             },
             () = ready => Ok(()),
@@ -232,7 +233,7 @@ impl Coordinator {
         self.reach()?;
         let (token, turn) = self.look(name, HeldName::token_and_turn)?;
         let _turn = turn.lock().await;
-        // It may have been released while this waited for its turn.
+        // Another task may have released the lock while this one waited for `turn`.
         let guard = self.look(name, |held| (held.guard.token() == token).then(|| held.guard.clone()))?;
         let guard = guard.ok_or_else(|| not_held(name, Some(LostReason::Released)))?;
         guard.extend(ttl).await.map_err(|error| self.explain(name, error))
@@ -323,7 +324,7 @@ impl Coordinator {
         if let Some(node) = slot.take() {
             node.shutdown().await;
         }
-        // After the end of their session: so dropping the guards sends no releases.
+        // Drop the guards only after their sessions have closed, so that they send no releases.
         lock(&self.locks).clear();
     }
 
@@ -407,7 +408,7 @@ impl fmt::Debug for Coordinator {
     }
 }
 
-/// A name that is reserved for a request. Dropped, it frees the name, unless the lock was granted.
+/// Reserves a lock name for a pending request. On drop, frees the name unless the lock was granted.
 struct PendingName {
     locks: Arc<Mutex<BTreeMap<String, NameState>>>,
     name: String,

@@ -1,4 +1,4 @@
-//! What a node reads from its disk first: the store, and its own identity.
+//! The first steps of startup: opens the store, and loads or creates this server's identity.
 
 use std::path::PathBuf;
 
@@ -12,10 +12,10 @@ const STORAGE_ID: &str = "storage_id";
 const BOOT: &str = "boot";
 const CLUSTER_NAME: &str = "cluster_name";
 
-/// Key in the store: why this data directory is stale. Exists once a member has reported that.
+/// The store key for the reason why this data directory is stale. Present once a member has proved that it is.
 pub const STALE: &str = "stale";
 
-/// Key in the store. Exists once the node was removed from its cluster.
+/// A store key that is present once the server has been removed from its cluster.
 pub const REMOVED: &str = "removed";
 
 pub async fn open_store(config: &Config, environment: &Environment) -> Result<Store, StoreError> {
@@ -35,8 +35,8 @@ pub async fn open_store(config: &Config, environment: &Environment) -> Result<St
     }
 }
 
-/// Refuses to change the cluster name once the node belongs to a cluster: the node would stay in its cluster, and
-/// only new nodes would look for one of the new name.
+/// Stores the cluster name, and rejects a change once the server belongs to a cluster. The server would stay in its cluster,
+/// while new servers would look for a cluster with the new name.
 pub async fn check_cluster_name(store: &Store, name: &str, is_member: bool) -> Result<(), NodeError> {
     let known = store.value(CLUSTER_NAME);
     if known.as_deref() == Some(name.as_bytes()) {
@@ -52,7 +52,7 @@ pub async fn check_cluster_name(store: &Store, name: &str, is_member: bool) -> R
     Ok(store.put_value(CLUSTER_NAME, name.as_bytes().to_vec().into()).await?)
 }
 
-/// The node's id, made at its first start, and how often it has started.
+/// Increments the stored boot counter, and returns it with the server's ID, which is generated at the first start.
 pub async fn next_boot(store: &Store) -> Result<(u64, Boot), NodeError> {
     let number = |name: &'static str| match store.value(name) {
         None => Ok(None),

@@ -1,11 +1,12 @@
-//! What a node does when its disk has little free space, long before a write fails.
+//! Monitors free disk space, and reacts long before a write would fail.
 //!
-//! A write to a full disk ends the node (see `store`). So below the low watermark the node takes no new locks and sessions:
-//! the space is kept for renewals and releases. It also gets the worst rank, so that `placement` moves the
-//! leadership to a node with more space. Below the critical watermark it deletes its ballast file, so that both database
-//! files can be checkpointed. Above the high watermark it works as before. Only this task measures the free space.
+//! A write to a full disk stops the server (see `store`). Below the low watermark, the server therefore rejects new locks and
+//! sessions, which saves the remaining space for renewals and releases. It also gets the worst leader rank, so that `placement`
+//! moves leadership to a server with more space. Below the critical watermark, it deletes its ballast file, so that both database
+//! files can be checkpointed. Above the high watermark, it returns to normal. Only this task measures the free space.
 //!
-//! A node whose files were deleted counts as low too: its next start would not know what it promised.
+//! A server whose files were deleted also counts as low on space, because a restart would lose its votes and acknowledged
+//! entries.
 
 use std::time::Duration;
 
@@ -15,10 +16,10 @@ use crate::raft::RaftHandle;
 use crate::store::{FreeSpace, Space, SpaceGauge, Store, Watermarks};
 use crate::system::log_throttle::LogThrottle;
 
-/// How often the log says that the data directory was emptied.
+/// The minimum interval between errors about an emptied data directory.
 const SAY_EVERY: Duration = Duration::from_secs(60);
 
-/// Measures the free space before each round of `placement`, and acts on it. Never returns. At full load a node writes about ten
+/// Measures the free space before each round of `placement`, and acts on it. Never returns. At full load a server writes about ten
 /// megabytes in a round; the low watermark is far above that.
 pub async fn run(
     raft: &RaftHandle,
@@ -39,7 +40,7 @@ pub async fn run(
                 let (was, is_emptied) = (raft.disk_is_low(), store.is_emptied());
                 let low = gauge.observe(space, marks) || is_emptied;
                 raft.ranks().note_own_disk(space, low);
-                // Long before new locks are refused.
+                // Pause the lock history well before new locks have to be rejected.
                 raft.machine().past().pause(space.free_bytes < marks.high_bytes.saturating_mul(2) || low);
                 if !is_emptied {
                     report(was, low, space, marks);

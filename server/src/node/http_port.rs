@@ -1,9 +1,9 @@
-//! The HTTP port of a node: probes and metrics. It has no names of locks, and changes nothing.
+//! The HTTP port, for health probes and metrics. It is read-only, and exposes no lock names.
 //!
-//! | path | answer |
+//! | path | response |
 //! |---|---|
 //! | `/livez` | 200 while Raft's main loop and the connection threads respond. 503 means: restart this process |
-//! | `/readyz` | 200 while this node can execute calls and has nearly the whole log. Otherwise 503 and the reason |
+//! | `/readyz` | 200 while this server can serve requests and has nearly the whole log. Otherwise 503 and the reason |
 //! | `/metrics` | the metrics, in the text format of Prometheus |
 
 use std::sync::Arc;
@@ -32,10 +32,11 @@ use crate::net::{Listen, Net};
 use crate::system::histogram::Histogram;
 use crate::system::host;
 
-/// How long Raft's main loop may take to answer. It stores votes, so it waits for the disk, and a slow disk is no reason to restart.
+/// How long Raft's main loop may take to respond. The loop waits for the disk when it stores a vote, and a slow disk should not
+/// cause a restart.
 const LIVE_LIMIT: Duration = Duration::from_secs(10);
 
-/// Opens the port. A default port that is taken is only logged.
+/// Opens the port. If the default port is already in use, this only logs a warning.
 pub async fn open(net: &dyn Net, address: &HttpListen) -> Result<Option<Box<dyn Listen>>, NodeError> {
     match address {
         HttpListen::Off => Ok(None),
@@ -50,23 +51,23 @@ pub async fn open(net: &dyn Net, address: &HttpListen) -> Result<Option<Box<dyn 
     }
 }
 
-/// What the pages show.
+/// The state behind the HTTP endpoints.
 #[derive(Clone)]
 pub struct HttpPages {
     pub admin: AdminService,
     pub flush_times: Arc<Histogram>,
-    /// Why this node cannot go on.
+    /// The server's fatal error, if any.
     pub failed: watch::Receiver<Option<NodeError>>,
-    /// Cancelled when this node stops.
+    /// Canceled when this server stops.
     pub stop: CancellationToken,
-    /// Of the ports for clients, for other nodes, and for these pages.
+    /// The connection limits of the client, peer and HTTP ports, in that order.
     pub gates: [Arc<Gate>; 3],
     pub calls: Arc<CallCounts>,
     pub connection_threads: Vec<Handle>,
 }
 
 impl HttpPages {
-    /// Answers until it is dropped.
+    /// Serves requests until the future is dropped.
     pub async fn serve(self, port: Box<dyn Listen>) {
         let gate = self.gates[2].clone();
         serve::run_http(port, gate, move |request| self.clone().answer(request)).await;
@@ -140,12 +141,12 @@ impl HttpPages {
         }
     }
 
-    /// Does not ask for a leader, a quorum or a working disk: a restart would repair none of them.
+    /// Liveness does not require a leader, a quorum or a working disk, because a restart would restore none of them.
     async fn is_live(&self) -> bool {
         let Some(raft) = self.admin.raft.get() else { return true };
         tokio::select! {
             biased;
-            // The node stops Raft, which must not be asked any more. A node that has failed may stay so for long.
+            // Raft must not be queried once it is shutting down. A failed server may stay in this state for a long time.
             () = self.stop.cancelled() => true,
             is_live = raft.answers_within(LIVE_LIMIT) => is_live,
         }

@@ -1,8 +1,8 @@
-//! The SDK's client for a node in the same process, over an in-memory connection.
+//! The SDK's client for a server in the same process, over an in-memory connection.
 //!
-//! The connection ends at the node's public service, as a TCP connection would. So the node relays the client's
-//! sessions to the leader, also after the leader changes. But the client has no other endpoint. If the node loses its
-//! cluster, the client's guards are lost when their leases end. If the node fails or stops, it closes the client.
+//! The connection reaches the server's client-facing service, as a TCP connection would, so the server forwards the client's
+//! sessions to whichever server is the leader. The client has no other endpoint, though. If the server loses contact with its
+//! cluster, the client's guards are lost when their leases expire. If the server fails or stops, it closes the client.
 
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -14,10 +14,10 @@ use tokio::sync::mpsc;
 
 use crate::net::{BoxFuture, Connection, Listen, RemoteEnd};
 
-/// Connections that may wait to be accepted: a client opens one at a time.
+/// The accept backlog. It can be small, because a client opens one connection at a time.
 const DIALS_WAITING_MAX: usize = 16;
 
-/// Bytes that each direction buffers: as much as one message of a session stream.
+/// The buffer size in each direction: enough for one message of a session stream.
 const BYTES_UNREAD_MAX: usize = 64 * 1024;
 
 async fn dial(port: mpsc::Sender<Connection>) -> io::Result<Connection> {
@@ -27,7 +27,7 @@ async fn dial(port: mpsc::Sender<Connection>) -> io::Result<Connection> {
     Ok(Box::new(near))
 }
 
-/// The end that listens. It is closed when the node stops.
+/// The listener for in-memory connections. It is closed when the server stops.
 struct InProcessPort(mpsc::Receiver<Connection>);
 
 impl Listen for InProcessPort {
@@ -39,14 +39,14 @@ impl Listen for InProcessPort {
         Box::pin(async move {
             match self.0.recv().await {
                 Some(connection) => Ok((connection, RemoteEnd::default())),
-                // The client side is gone: no connection can come any more.
+                // The client was dropped, so no more connections can arrive.
                 None => std::future::pending().await,
             }
         })
     }
 }
 
-/// A node's client in its own process, created at its first use.
+/// A server's in-process client, created on first use.
 #[derive(Debug)]
 pub struct InProcessClient {
     builder: ClientBuilder,
@@ -54,7 +54,7 @@ pub struct InProcessClient {
 }
 
 impl InProcessClient {
-    /// The client, and the port on which the node must serve it. `endpoint` names the node in the client's errors.
+    /// The client, and the port on which the server must serve it. `endpoint` names the server in the client's errors.
     pub fn new(
         owner: &str,
         endpoint: &str,
@@ -62,7 +62,7 @@ impl InProcessClient {
     ) -> (Arc<InProcessClient>, Box<dyn Listen>) {
         let (dialler, port) = mpsc::channel(DIALS_WAITING_MAX);
         let mut environment = ClientEnvironment::production();
-        // Every address leads to this node, whatever address a server names.
+        // Every dial reaches this server, even if the cluster tells the client about other addresses.
         environment.resolve = None;
         environment.dial = Arc::new(move |_| Box::pin(dial(dialler.clone())));
         let builder = Client::builder().endpoints(endpoint).owner(owner).default_ttl(default_ttl);
@@ -70,17 +70,17 @@ impl InProcessClient {
         (Arc::new(InProcessClient { builder, client: OnceLock::new() }), Box::new(InProcessPort(port)))
     }
 
-    /// The client; always the same one.
+    /// Returns the client. Every call returns the same one.
     pub fn client(&self) -> Result<Client, raftlock::Error> {
         if let Some(client) = self.client.get() {
             return Ok(client.clone());
         }
         let client = self.builder.clone().lazy()?;
-        // If two threads create a client at once, the second one is dropped unused.
+        // If two threads create a client concurrently, the second client is dropped unused.
         Ok(self.client.get_or_init(|| client).clone())
     }
 
-    /// Closes the client, if there is one: its guards are lost at once, its locks are released if the cluster can be
+    /// Closes the client, if there is one: its guards are lost immediately, its locks are released if the cluster can be
     /// reached. Takes no longer than [`Client::close`].
     pub async fn close(&self) {
         if let Some(client) = self.client.get() {

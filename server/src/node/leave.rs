@@ -1,4 +1,4 @@
-//! How a node leaves its cluster for good: the leader removes it from the membership, then the node stops.
+//! How a server leaves its cluster permanently: the leader removes it from the membership, then the server stops.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::disk::REMOVED;
 use super::{Node, NodeError};
 use crate::auth::Requester;
 
-/// How long a leaving node waits for its removal: a leadership transfer and a membership change.
+/// How long a leaving server waits for its removal, which may take a leadership transfer and a membership change.
 pub const LEAVE_LIMIT: Duration = Duration::from_secs(15);
 
 /// Timeout of one request for removal, and the pause before the next one.
@@ -25,7 +25,7 @@ impl Node {
     /// Fails if the cluster does not remove the server within 15 s. The server has then stopped, but may still be a member.
     pub async fn leave(self) -> Result<(), NodeError> {
         self.admin.ranks.note_stopping();
-        // Release the locks of this node's client while the node can still reach the leader.
+        // Release the locks of this server's client while the server can still reach the leader.
         self.in_process.close().await;
         let left = tokio::time::timeout(LEAVE_LIMIT, self.be_removed()).await;
         self.shutdown().await;
@@ -48,7 +48,7 @@ impl Node {
                     self.store.put_value(REMOVED, vec![1].into()).await?;
                     return Ok(());
                 }
-                // This node led and transfers the leadership, there is no leader at the moment, or no answer came in time.
+                // Retry: this server is transferring leadership, there is currently no leader, or the request timed out.
                 _ => tokio::time::sleep(ASK_AGAIN).await,
             }
         }

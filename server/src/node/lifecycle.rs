@@ -28,7 +28,7 @@ use crate::store::HistoryFile;
 use crate::store::Store;
 use crate::system::host;
 
-/// What the background task of a node needs.
+/// The state of the server's main task.
 pub struct NodeTask {
     pub boot: Boot,
     pub store: Store,
@@ -41,7 +41,7 @@ pub struct NodeTask {
 }
 
 impl NodeTask {
-    /// Runs until the node is stopped. An error says why it cannot go on.
+    /// Runs until the server is stopped, or returns the fatal error.
     pub async fn run(self) -> Result<(), NodeError> {
         let mut disk_failed = self.store.poisoned();
         let ended = tokio::select! {
@@ -51,7 +51,7 @@ impl NodeTask {
             ended = self.live() => ended,
         };
         self.admin.edge.stop();
-        // A disk failure also stops Raft, and that error may come first.
+        // A disk failure also stops Raft, whose error may arrive first. Report the disk failure as the cause.
         let Some(cause) = disk_failed.borrow().clone() else { return ended };
         tracing::error!(%cause, "disk failure: this server has stopped serving");
         Err(NodeError::Store(cause))
@@ -141,7 +141,7 @@ impl NodeTask {
         self.take_part(Arc::new(local), &links, &plan.seeds, is_founder).await
     }
 
-    /// Takes part in Raft, and serves, until this node cannot go on.
+    /// Participates in Raft and serves requests, until a fatal error occurs.
     async fn take_part(
         &self,
         local: Arc<LocalLeader>,
@@ -197,12 +197,12 @@ impl NodeTask {
         let was_member = || join::was_member(store);
         let mut stale = links.guard.stale();
         tokio::select! {
-            // In this order: the first two store what the next start must know, also if Raft stops at the same time.
+            // The first two branches take priority, because they must store their state even if Raft stops at the same time.
             biased;
             why = first_some(&mut stale) => {
                 tracing::error!("this server has stopped serving: {why}");
-                // First stop votes and acknowledgements. Then store the reason: the next start has a higher boot
-                // counter, and the other nodes would accept it.
+                // First stop voting and acknowledging. Then store the reason, because after a restart the boot counter would be
+                // higher, and the other servers would accept this data directory again.
                 raft.shutdown().await;
                 store.put_value(STALE, why.clone().into()).await?;
                 Err(NodeError::StaleStorage(why))
@@ -235,7 +235,7 @@ fn diverged_from(divergence: &Divergence, raft: &RaftHandle) -> NodeError {
     NodeError::Diverged { index, leader: known.unwrap_or_else(|| leader.to_string()), ours, theirs }
 }
 
-/// Logs a warning if this node has less memory than its lock table may need, once the cluster's limits are known.
+/// Logs a warning if this server has less memory than its lock table may need, once the cluster's limits are known.
 async fn report_little_memory(raft: &RaftHandle) {
     let mut applied = raft.machine().applied();
     let max = loop {
@@ -259,7 +259,7 @@ async fn report_little_memory(raft: &RaftHandle) {
     }
 }
 
-/// Logs each change of the leader, with this node's role.
+/// Logs each change of the leader, with this server's role.
 async fn report_leader(raft: &RaftHandle) {
     let mut leadership = raft.leadership();
     let mut known = None;

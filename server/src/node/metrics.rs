@@ -1,6 +1,6 @@
-//! The metrics of a node, in the text format of Prometheus.
+//! The metrics of a server, in the text format of Prometheus.
 //!
-//! No label contains the name of a lock or of a client, so the number of series depends only on the number of members.
+//! No label contains a lock name or a client ID, so the number of series does not grow with the workload.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -17,32 +17,32 @@ use crate::system::host::ProcessUsage;
 /// One value, with its labels.
 type Sample<'a> = (Vec<(&'a str, &'a str)>, f64);
 
-/// What the metrics are made from.
+/// A snapshot of the state from which the metrics are rendered.
 #[derive(Default)]
 pub struct Observed {
     pub status: StatusResponse,
-    /// The node cannot go on.
+    /// The server has stopped serving after a fatal error.
     pub has_failed: bool,
     pub batch_times: Arc<Histogram>,
     pub flush_times: Arc<Histogram>,
     pub activity: Arc<LockActivity>,
     pub calls: Arc<CallCounts>,
-    /// Port, result, and how many TLS handshakes had it.
+    /// TLS handshakes, as (port, result, count).
     pub handshakes: Vec<(&'static str, &'static str, u64)>,
     /// Failed attempts to open or write `history.db`.
     pub history_failures: u64,
-    /// Session streams.
+    /// The number of open session streams.
     pub streams: usize,
-    /// For each port: its name, the open connections, and how many were refused.
+    /// For each port: its name, the number of open connections, and the number of rejected connections.
     pub connections: [(&'static str, usize, u64); 3],
-    /// When this node's certificate ends, in Unix time.
+    /// When this server's certificate expires, in Unix time.
     pub certificate_end: Option<u64>,
-    /// Files that are read again while the node runs: their flag, and whether the ones that are there now are wrong.
+    /// For each kind of file that is reloaded at runtime: the name of its flag, and whether the version on disk is invalid.
     pub files: Vec<(&'static str, bool)>,
-    /// The rights file that is in use.
+    /// Usage by principal under the current ACL file, if there is one.
     pub rights: Option<AclUsage>,
     pub jwt_verifications: u64,
-    /// `None` where the system does not tell.
+    /// `None` if the operating system does not report it.
     pub process: Option<ProcessUsage>,
 }
 
@@ -87,7 +87,8 @@ pub fn page(observed: &Observed) -> String {
         "Current Raft term, which increases with every election. Absent until known.",
         status.term as f64,
     );
-    // Without an id there is no sample, so that no alert can take a node that still looks for its cluster for another cluster.
+    // Omit the sample while the server is still looking for its cluster, so that no alert mistakes an empty id for a second
+    // cluster.
     let cluster = (!status.cluster_id.is_empty()).then(|| (vec![("id", &*status.cluster_id)], 1.0));
     page.family(
         "gauge",
@@ -120,7 +121,7 @@ pub fn page(observed: &Observed) -> String {
          lost.",
         tolerated,
     );
-    // With the id, because a member that was replaced under its name is listed until it is removed.
+    // The labels include the id, because a member and its replacement can have the same name until the old one is removed.
     let ids: Vec<String> = status.members.iter().map(|member| member.id.to_string()).collect();
     let of_members = |value: fn(&MemberStatus) -> Option<f64>| {
         let members = status.members.iter().zip(&ids);
@@ -344,7 +345,7 @@ pub fn page(observed: &Observed) -> String {
          connection closed or timed out; a few are normal, for example from port checks).",
         handshakes,
     );
-    // Without TLS there is no sample, so that no alert can take 0 for an end in 1970.
+    // Omit the sample without TLS, so that no alert mistakes 0 for an expiry in 1970.
     let end = observed.certificate_end.map(|end| (Vec::new(), end as f64));
     page.family(
         "gauge",
@@ -442,7 +443,8 @@ impl MetricsPage {
         self.family("gauge", name, help, [(Vec::new(), value)]);
     }
 
-    /// A value that is above 0 once it is known. A sample of 0 before that would look like a jump.
+    /// A gauge that is omitted while its value is 0, which means unknown. Reporting the 0 would make the first real value look
+    /// like a jump.
     fn known(&mut self, name: &str, help: &str, value: f64) {
         self.family("gauge", name, help, (value > 0.0).then(|| (Vec::new(), value)));
     }

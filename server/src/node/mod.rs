@@ -67,7 +67,7 @@ use in_process::InProcessClient;
 use lifecycle::NodeTask;
 use ports::{advertised, listen, serve_peers, serve_public};
 
-/// How long clients get to move their streams to other nodes when the node stops.
+/// How long clients get to move their streams to other servers when the server stops.
 const DRAIN_LIMIT: Duration = Duration::from_secs(3);
 
 /// A server's external dependencies. Production uses the operating system; a simulation supplies its own.
@@ -173,8 +173,8 @@ pub enum NodeError {
 }
 
 impl NodeError {
-    /// Whether the node may still write, to close its store in order: the disk and its data are sound, but the node
-    /// no longer belongs to its cluster.
+    /// Whether the server may still write in order to close its store cleanly. True if the disk and its data are intact, and the
+    /// server merely no longer belongs to its cluster.
     fn leaves_the_disk_sound(&self) -> bool {
         matches!(self, NodeError::Removed | NodeError::StaleStorage(_))
     }
@@ -192,7 +192,7 @@ pub struct Node {
     stop: CancellationToken,
     ports: CancellationToken,
     tasks: JoinSet<()>,
-    /// The address of the HTTP port, and the task that serves it until the node is dropped, also after a failure.
+    /// The address of the HTTP port, and the task that serves it until the server is dropped, even after a failure.
     http: Option<(String, AbortOnDropHandle<()>)>,
     election_max: Duration,
     in_process: Arc<InProcessClient>,
@@ -221,7 +221,7 @@ impl Node {
         environment: Environment,
     ) -> BoxFuture<'static, Result<Node, NodeError>> {
         // Boxed, so that the code of Raft is compiled once, in this crate. With an `async fn`, each crate that starts
-        // a node would compile it again.
+        // a server would compile it again.
         Box::pin(Self::open(config, extra, environment))
     }
 
@@ -418,7 +418,7 @@ impl Node {
         self.until_ready().await;
     }
 
-    /// Like [`Node::ready`], without a borrow of the node. Never resolves if the node ends first.
+    /// Like [`Node::ready`], but does not borrow `self`. Never resolves if the server stops first.
     pub(crate) fn until_ready(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut route = self.admin.edge.watch_route();
         async move {
@@ -479,7 +479,7 @@ impl Node {
     /// Simulates a crash: stops without writing anything or notifying clients and other servers. For tests.
     pub async fn abandon(mut self) {
         self.store.abandon();
-        // A crash closes its connections. Here the tasks that serve them must be stopped.
+        // A real crash would close all connections. To simulate that, stop the tasks that serve them.
         self.admin.edge.stop();
         self.stop.cancel();
         self.ports.cancel();

@@ -1,7 +1,7 @@
-//! A node inside an application, on a runtime of its own.
+//! Runs an embedded server on its own tokio runtime.
 //!
-//! A node must answer its leader within an election timeout. On the application's runtime, one blocking call could
-//! cost the cluster its leader, and the application its locks.
+//! A server must respond to its peers within an election timeout. On the application's runtime, one blocking call could cost the
+//! cluster its leader, and the application its locks.
 
 use std::io;
 use std::sync::Arc;

@@ -3,8 +3,9 @@
 //! A server of a worse rank stands for election late, and as the leader it transfers leadership to a better one. It always votes,
 //! and stands eventually, because it may be the only live server with the newest log.
 //!
-//! A leader with a low disk grants no locks, so it transfers at once. A last-resort leader is only slow, and a failed transfer is an
-//! outage. So it waits for a successor that is steadily healthy, and backs off if leadership keeps coming back.
+//! A leader that is low on disk space grants no locks, so it transfers leadership immediately. A last-resort leader (such as a
+//! distant tiebreaker) is merely slow, whereas a failed transfer is an outage. It therefore waits for a consistently healthy
+//! successor, and backs off if leadership keeps coming back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,39 +22,43 @@ use crate::raft::{RaftHandle, ServingTerm};
 /// How often ranks are acted on.
 const ROUND: Duration = Duration::from_secs(1);
 
-/// How often per round a last-resort server checks whether to stand for election. Its delay is part of an ordinary failover.
+/// How often per round a last-resort server checks whether to stand for election. It checks often, because any delay can prolong
+/// a failover.
 const LAST_RESORT_CHECKS: u32 = 10;
 
-/// A last-resort server stands after this many of the longest election timeouts without a leader. The others start within two, and
-/// their requests have a long way to go.
+/// A last-resort server stands for election after this many maximum election timeouts without a leader. The other servers start
+/// within two, and their vote requests may need time to reach a distant server.
 const LAST_RESORT_ELECTIONS: u32 = 3;
 
-/// The same for a server with a low disk. If every disk is low, the cluster must still serve renewals and releases.
+/// The corresponding delay for a server that is low on disk space. It must stand eventually, because the cluster has to serve
+/// renewals and releases even if all its disks are nearly full.
 const LOW_DISK_ELECTIONS: u32 = 4;
 
-/// Timeout of each step of a transfer away from a low disk. The free space is not measured meanwhile.
+/// The timeout of each step of a transfer caused by low disk space. It is short, because free space is not measured meanwhile.
 const LOW_DISK_STEP_LIMIT: Duration = Duration::from_secs(1);
 
-/// Pause after such a transfer: if this server was elected again, there is a reason.
+/// The pause after a successful transfer for low disk space. If this server is elected again, the others probably cannot lead.
 const LOW_DISK_AGAIN: Duration = Duration::from_secs(30);
 
-/// Pause after one that failed, for example because no follower had caught up. Nobody gets a new lock until one succeeds, but each
-/// attempt also delays renewals.
+/// The pause after a failed transfer for low disk space, for example because no follower had caught up. No new locks are granted
+/// until a transfer succeeds, but each attempt also delays renewals.
 const LOW_DISK_RETRY: Duration = Duration::from_secs(3);
 
-/// The successor of a last-resort leader must be healthy in so many consecutive rounds, which rules out one in a crash loop.
+/// The successor of a last-resort leader must be healthy for this many consecutive rounds, which excludes a server in a crash
+/// loop.
 const HEALTHY_ROUNDS: u32 = 3;
 
 /// The pause before the next transfer to the same server. It doubles with each transfer.
 const BACKOFF_MIN: Duration = Duration::from_secs(5);
 
-/// The longest pause for a server that did take over. With a round and a transfer, leadership still moves within 30 s.
+/// The longest pause for a server that did take over. Adding one round and the transfer itself, leadership still moves within 30
+/// s.
 const BACKOFF_MAX: Duration = Duration::from_secs(20);
 
 /// The longest pause for a server that looks healthy but fails to take over, since each attempt interrupts the service.
 const BACKOFF_FAILED_MAX: Duration = Duration::from_secs(300);
 
-/// A pause is forgotten this long after it has ended.
+/// A server's backoff is reset this long after its last pause has ended.
 const BACKOFF_KEPT: Duration = Duration::from_secs(60);
 
 /// Decides when this server stands for election, and when it transfers leadership.
@@ -171,8 +176,8 @@ impl<'a> Placement<'a> {
         }
     }
 
-    /// The normal voters that could lead and have the log up to `last_log`, that of the previous round. Under load, a distant
-    /// follower never has the whole log until the proposer pauses.
+    /// The voters of normal rank that could lead and have the log up to `last_log`. That index is from the previous round,
+    /// because under load a distant follower never has the whole log until the proposer pauses.
     fn healthy(&self, last_log: u64) -> Vec<u64> {
         let could_lead = |id| {
             self.raft

@@ -1,4 +1,4 @@
-//! A node's two ports: the listeners, the advertised addresses, and the services.
+//! The client port and the peer port: their listeners, advertised addresses and services.
 
 use std::sync::Arc;
 
@@ -34,8 +34,9 @@ use crate::auth::Acl;
 use crate::net::{Listen, Net, STREAMS_PER_CONNECTION_MAX};
 use crate::peers::links::PEER_MESSAGE_BYTES_MAX;
 
-/// Most calls that a client may cancel before the server has accepted them. More count as a rapid reset flood, and close the connection.
-/// The default of 20 is too low: when a busy server falls behind, all callers on a shared connection time out together.
+/// The maximum number of calls that a client may cancel before the server has accepted them. Any more count as a rapid reset
+/// attack, and close the connection. The default of 20 is too low: when a busy server falls behind, all callers on a shared
+/// connection time out together.
 const EARLY_CANCELLATIONS_MAX: usize = 256;
 
 /// Listens on `address`, which is the value of `field` in the configuration.
@@ -45,7 +46,7 @@ pub async fn listen(net: &dyn Net, field: &'static str, address: &str) -> Result
     listening.map_err(failed)
 }
 
-/// The address that others use. For a wildcard address it is the node's name with the real port.
+/// The address to advertise: `given`, or else the listen address with a wildcard host replaced by the server's name.
 pub fn advertised(given: Option<&str>, listening: &str, node_name: &str) -> String {
     if let Some(given) = given {
         return given.to_owned();
@@ -61,7 +62,7 @@ pub fn advertised(given: Option<&str>, listening: &str, node_name: &str) -> Stri
 /// round trip of 100 ms.
 const STREAM_WINDOW_BYTES: u32 = 4 * SESSION_REQUEST_BYTES_MAX as u32;
 
-/// Serves clients until `stop`, with these rights: `None` allows everything. The health service reports whether this node can execute calls.
+/// Serves clients until `stop`. Without an ACL, everything is allowed. The health service reports whether this server is ready.
 pub async fn serve_public(
     admin: AdminService,
     rights: Option<Arc<Acl>>,
@@ -74,7 +75,7 @@ pub async fn serve_public(
     let reporter = HealthReporter::new();
     let health = health::service(reporter.clone(), admin.raft.clone());
     let (mut route, mut stuck) = (admin.edge.watch_route(), admin.proposer.stuck());
-    // The limit counts for the message itself, however small it was when it came.
+    // The size limit applies to the decompressed message.
     let lock_server = RaftLockServer::new(admin.lock_service())
         .max_decoding_message_size(SESSION_REQUEST_BYTES_MAX)
         .accept_compressed(CompressionEncoding::Gzip)
@@ -91,7 +92,7 @@ pub async fn serve_public(
     let sound = "the descriptor is checked in with the code";
     let reflected =
         reflection.then(|| described().build_v1().expect(sound).accept_compressed(CompressionEncoding::Gzip));
-    // Many tools, also new ones, ask in this older version only.
+    // Many tools, including recent ones, support only the older v1alpha reflection API.
     let reflected_as_before = reflection
         .then(|| described().build_v1alpha().expect(sound).accept_compressed(CompressionEncoding::Gzip));
     let address = &admin.founding.me().1.client_address;
@@ -131,10 +132,11 @@ pub async fn serve_public(
     }
 }
 
-/// Most streams on one connection of another node: all session streams of a follower, and as many that are just ending.
+/// The maximum number of streams on one peer connection: all of a follower's session streams, plus as many that are still
+/// closing.
 const STREAMS_PER_PEER_MAX: u32 = 2 * STREAMS_MAX as u32;
 
-/// Serves the other nodes until `stop`. They also pass their clients' calls and session streams on.
+/// Serves the other servers until `stop`, including the client calls and session streams that they forward.
 pub async fn serve_peers(
     peers: PeerService,
     admin: AdminService,
@@ -153,7 +155,7 @@ pub async fn serve_peers(
         .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
     let mut server = serve::builder(STREAMS_PER_PEER_MAX).http2_only();
-    // A follower ends all its session streams at once when it learns of a new leader.
+    // A follower resets all its session streams simultaneously when it learns of a new leader.
     server.http2().max_pending_accept_reset_streams(STREAMS_PER_PEER_MAX as usize);
     let routes = Routes::new(service).add_service(lock).add_service(admin).prepare();
     let threads = PortThreads::new(&connection_threads);

@@ -1,4 +1,5 @@
-//! Sets the edge's route when the leader changes.
+//! Keeps client requests routed to the current leader. Tells the [`Edge`], where requests enter this server, whether to handle
+//! them locally, forward them, or report that there is no leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use crate::cluster::members::roster::Roster;
 use crate::leader::LocalLeader;
 use crate::raft::{Leadership, RaftHandle};
 
-/// How long to wait before the leader is dialled again.
+/// How long to wait before the leader is dialed again.
 const REDIAL: Duration = Duration::from_millis(50);
 
 /// Sets the edge's route to the current leader, until Raft stops. A leader that is silent for `silence_max` counts as unreachable.
@@ -40,7 +41,7 @@ async fn follow(
         let route_ended = async {
             match &now {
                 Leadership { serving: Some(_), .. } => {
-                    // Else the first calls would be refused with NOT_LEADER.
+                    // Wait for the proposer, or the first calls would be rejected with NOT_LEADER.
                     local.proposer.opened().await;
                     edge.set_route(Route::Here(local.clone()));
                     std::future::pending().await
@@ -82,7 +83,7 @@ fn destination(leadership: &Leadership) -> (Option<u64>, bool) {
 }
 
 /// Waits until `leader` has neither sent a heartbeat nor responded to a ping for `silence_max`. Either alone is not enough: pings
-/// are far apart, and a leader that cannot dial this node can still serve its calls.
+/// are far apart, and a leader that cannot dial this server can still serve its calls.
 async fn silent(leader: u64, raft: &RaftHandle, roster: &Roster, silence_max: Duration) {
     let mut ping_rounds = roster.views();
     // The sender lives as long as `roster`.

@@ -1,8 +1,8 @@
-//! This node's identity in the cluster, and the checks of other nodes' identities.
+//! This server's identity in the cluster, and the checks of other servers' identities.
 //!
-//! Every peer message has an envelope: cluster, sender, boot of the sender's data directory, target. [`PeerGuard`] refuses
-//! messages for other nodes, and messages from a disk that was rolled back or cloned. A refused message never counts as a vote
-//! or an acknowledgement. Neither addresses nor the membership are checked: a lagging node does not know the newest members.
+//! Every peer message has an envelope: cluster, sender, boot of the sender's data directory, target. [`PeerGuard`] rejects
+//! messages for other servers, and messages from a disk that was rolled back or cloned. A rejected message never counts as a vote
+//! or an acknowledgement. Neither addresses nor the membership are checked: a lagging server does not know the newest members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use crate::store::{Store, StoreError};
 use crate::system::mutex::lock;
 
-/// The random id of a cluster, made once by the node that bootstraps it.
+/// The random id of a cluster, made once by the server that bootstraps it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub [u8; 16]);
 
@@ -41,26 +41,26 @@ impl fmt::Debug for ClusterId {
     }
 }
 
-/// One start of a data directory.
+/// Identifies one start of a server from its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Boot {
-    /// How often the directory has been started, this time included. On disk before the first message is sent.
+    /// The number of starts from this directory, including this one. Stored on disk before the first message is sent.
     pub count: u64,
     /// Random, made at this start and never stored. Two clones of one disk have the same count, but not the same nonce.
     pub nonce: u64,
 }
 
-/// This node, as its peer messages name it.
+/// This server's identity, as sent in its peer messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
     pub cluster: ClusterId,
-    /// Its storage id, which is its node id.
+    /// The storage id of the data directory, which is also the server's Raft ID.
     pub me: u64,
     pub boot: Boot,
 }
 
 impl Identity {
-    /// The envelope of a message from this node to `target`.
+    /// The envelope of a message from this server to `target`.
     pub fn envelope(&self, target: u64) -> Option<Envelope> {
         Some(Envelope {
             cluster_id: self.cluster.to_bytes(),
@@ -72,7 +72,7 @@ impl Identity {
     }
 }
 
-/// Why a peer's message was refused.
+/// Why a peer's message was rejected.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Refusal {
     /// No envelope, or one that cannot be read.
@@ -82,7 +82,7 @@ pub enum Refusal {
         "cluster ID mismatch: the message is from cluster {theirs}, but this server belongs to cluster {ours}"
     )]
     WrongCluster { theirs: String, ours: ClusterId },
-    /// A message for another node, which was at this address before: the sender does not know yet where it is now.
+    /// The message is for a server that previously had this address. The sender does not know its new address yet.
     #[error("the message is for server {meant}, which previously had this address, but this is server {me}")]
     WrongNode { meant: u64, me: u64 },
     #[error("expected a response from server {asked}, got one from server {answered}")]
@@ -93,7 +93,7 @@ pub enum Refusal {
          back. Empty that directory and let the server rejoin", shown.count, seen.count
     )]
     RolledBack { sender: u64, shown: Boot, seen: Boot },
-    /// Two nodes run on copies of one disk.
+    /// Two servers run on copies of one disk.
     #[error(
         "server {sender} reports boot count {}, which another server also reported: one of them is \
          running on a copy of the other's data directory. Empty the copy and let that server rejoin", shown.count
@@ -107,27 +107,27 @@ pub enum Refusal {
     Store(#[from] StoreError),
 }
 
-/// Messages with a higher boot counter are refused: once stored, it would lock its node out for good. With one start
-/// a second, a node reaches it in 136 years.
+/// Messages with a higher boot counter are rejected, because storing it would lock the real server out permanently. At one start
+/// per second, a server would reach this bound in 136 years.
 const BOOT_COUNT_MAX: u64 = 1 << 32;
 
-/// Senders whose starts are remembered. A cluster that replaces a node every day fills it in three years; then the
-/// ones with the smallest ids, which are random, are forgotten.
+/// The maximum number of senders whose boots are remembered. A cluster that replaces a server every day reaches it in three
+/// years. The senders with the smallest IDs are then evicted, which amounts to a random choice.
 const SENDERS_MAX: usize = 1_024;
 
-/// Most senders whose refusal is logged: as many as a cluster has members. Further ones are not logged.
+/// The maximum number of senders whose rejection is logged, which equals the maximum cluster size.
 const LOGGED_MAX: usize = 64;
 
-/// The name under which the latest starts seen are kept.
+/// The store key for the latest boot of each peer.
 const PEER_BOOTS: &str = "peer_boots";
 
-/// The latest start seen of each sender.
+/// The latest boot seen from each sender.
 type Boots = BTreeMap<u64, Boot>;
 
-/// Checks envelopes and remembers the latest start of each sender's data directory.
+/// Checks envelopes, and remembers the latest boot of each sender's data directory.
 ///
-/// - A message counts only after the boot that it names is on disk here. So this node recognises an older copy even
-///   after its own restart. That is one write for each start of a peer, and none for a message.
+/// - A message is accepted only after its boot is stored on this server's disk, so that a stale copy is recognized even after
+///   this server restarts. That costs one write per peer restart, and none per message.
 /// - Of two clones, the one seen first is accepted.
 #[derive(Debug)]
 pub struct PeerGuard {
@@ -141,7 +141,7 @@ pub struct PeerGuard {
 }
 
 impl PeerGuard {
-    /// A guard that knows the boots in `store`.
+    /// Creates the guard, and loads the known boots from `store`.
     pub fn open(identity: Identity, store: Store) -> Self {
         let boots = store.value(PEER_BOOTS).map(|bytes| boots_from_bytes(&bytes)).unwrap_or_default();
         let (writing, logged, stale) = Default::default();
@@ -157,8 +157,8 @@ impl PeerGuard {
         checked.await.inspect_err(|refusal| self.log_once(envelope, refusal))
     }
 
-    /// Checks a client's call that another node passes on. It is neither a vote nor an acknowledgement, so the sender's boot need
-    /// not be on disk first.
+    /// Checks a client's call that another server has forwarded. It is neither a vote nor an acknowledgement, so the sender's
+    /// boot need not be on disk first.
     pub fn check_passed_on(&self, envelope: Option<&Envelope>) -> Result<(), Refusal> {
         let checked = self
             .check_cluster_and_target(envelope)
@@ -166,7 +166,7 @@ impl PeerGuard {
         checked.inspect_err(|refusal| self.log_once(envelope, refusal))
     }
 
-    /// Checks the reply of `asked`. Cancel safe.
+    /// Checks the reply to a request that was sent to the server `asked`. Cancel safe.
     pub async fn check_reply(&self, asked: u64, envelope: Option<&Envelope>) -> Result<(), Refusal> {
         let checked = async {
             let envelope = self.check_cluster_and_target(envelope)?;
@@ -197,7 +197,7 @@ impl PeerGuard {
             return Ok(());
         }
         let _one_at_a_time = self.writing.lock().await;
-        // Again: the boot of a clone may have been stored meanwhile.
+        // Check again, because the boot of a clone may have been stored in the meantime.
         if !self.is_news(sender, shown)? {
             return Ok(());
         }
@@ -212,8 +212,8 @@ impl PeerGuard {
         Ok(())
     }
 
-    /// Refuses the sender's current start from now on, like the second of two clones. To be called when its disk
-    /// lacks entries that it had acknowledged.
+    /// Rejects all further messages from the sender's current boot, as if it were the second of two clones. Call this when its
+    /// disk lacks entries that it had acknowledged.
     pub async fn refuse_start(&self, envelope: &Envelope, why: &str) {
         let _one_at_a_time = self.writing.lock().await;
         let (sender, shown) = (envelope.sender, boot_of(envelope));
@@ -227,7 +227,7 @@ impl PeerGuard {
         *lock(&self.boots) = next;
     }
 
-    /// Whether this is a later start than was seen before.
+    /// Whether `shown` is newer than the sender's latest known boot. Fails if it comes from a rolled-back or cloned disk.
     fn is_news(&self, sender: u64, shown: Boot) -> Result<bool, Refusal> {
         if shown.count > BOOT_COUNT_MAX {
             return Err(Refusal::AbsurdBoot { sender, count: shown.count });
@@ -242,10 +242,10 @@ impl PeerGuard {
         }
     }
 
-    /// Logs the first refusal of each sender.
+    /// Logs the first rejection of each sender.
     fn log_once(&self, envelope: Option<&Envelope>, refusal: &Refusal) {
         if matches!(refusal, Refusal::WrongNode { .. }) {
-            return; // Nothing is wrong with a sender that does not know yet who is at this address.
+            return; // Not a fault: the sender has not learned the target's new address yet.
         }
         let sender = envelope.map_or(0, |envelope| envelope.sender);
         let mut logged = lock(&self.logged);
@@ -254,7 +254,7 @@ impl PeerGuard {
         }
     }
 
-    /// The proof for a sender that its data directory is stale.
+    /// Builds the proof that tells a rejected sender that its data directory is stale.
     pub fn stale_proof(&self, refusal: &Refusal) -> Option<StaleStorage> {
         let (Refusal::RolledBack { sender, seen, .. } | Refusal::Cloned { sender, seen, .. }) = refusal
         else {
@@ -267,13 +267,14 @@ impl PeerGuard {
         })
     }
 
-    /// `asked` refused our message and claims that our data directory is stale. If that is true, this node must stop for good.
+    /// Handles a claim by the server `asked` that this server's data directory is stale. If it is true, this server stops
+    /// permanently.
     ///
-    /// The claim of one member is enough, and is not put to a vote: members that have not seen the later start would
-    /// count this node's votes and acknowledgements, and a commit could be lost. Instead the claim is verified. It must
-    /// come from the node that was asked, of our cluster, to us, from a disk that is not stale itself. And it must name a
-    /// start of our directory that is neither this one nor an earlier one: an honest member knows that only from messages
-    /// of that start. A confused or damaged member cannot give this proof; one that lies can control the cluster anyway.
+    /// One member's claim is enough, without a quorum: members that have not seen the later boot would keep counting this
+    /// server's votes and acknowledgements, and a commit could be lost. Instead, the claim is verified. Its envelope must have
+    /// the right sender, cluster and target, and must not come from a stale disk itself. The claim must also name a boot of this
+    /// directory that is neither the current one nor an earlier one, which an honest member can know only from that boot's
+    /// messages. A confused or corrupted member cannot produce this proof, and a malicious one can control the cluster anyway.
     pub async fn stop_if_storage_is_stale(&self, asked: u64, told: &StaleStorage) {
         if self.check_reply(asked, told.envelope.as_ref()).await.is_err() {
             return;
@@ -298,7 +299,8 @@ impl PeerGuard {
         )));
     }
 
-    /// Why this node must stop for good, once a member has proved it.
+    /// Watches for the reason why this server must stop permanently, set once a member has proved that its data directory is
+    /// stale.
     pub fn stale(&self) -> watch::Receiver<Option<String>> {
         self.stale.subscribe()
     }
@@ -380,7 +382,7 @@ mod tests {
         let dir = folder();
         let first = guard(&dir);
         first.check_reply(2, from(2, 5, 50, 1).as_ref()).await.expect("a reply");
-        // As a crash leaves it: nothing is written any more.
+        // Simulate a crash, so that nothing more is written.
         first.store.abandon();
         drop(first);
         let again = guard(&dir);
@@ -423,7 +425,7 @@ mod tests {
             nonce_seen,
         };
         let good = from(2, 3, 30, 1);
-        // Another cluster, another target, another sender, no start that this one could be behind.
+        // Invalid claims: the wrong cluster, target or sender, and then an earlier, the current and an implausible boot.
         let foreign = Identity { cluster: ClusterId([8; 16]), me: 2, ..US }.envelope(1);
         guard.stop_if_storage_is_stale(2, &told(foreign, 9, 0)).await;
         guard.stop_if_storage_is_stale(2, &told(from(2, 3, 30, 7), 9, 0)).await;
@@ -431,7 +433,7 @@ mod tests {
         guard.stop_if_storage_is_stale(2, &told(good.clone(), 3, 0)).await;
         guard.stop_if_storage_is_stale(2, &told(good.clone(), US.boot.count, US.boot.nonce)).await;
         guard.stop_if_storage_is_stale(2, &told(good.clone(), u64::MAX, 0)).await;
-        // The one that says so is stale itself.
+        // The sender of this claim is stale itself.
         guard.stop_if_storage_is_stale(2, &told(from(2, 2, 20, 1), 9, 0)).await;
         assert_eq!(*guard.stale().borrow(), None);
         guard.stop_if_storage_is_stale(2, &told(good, US.boot.count, US.boot.nonce + 1)).await;

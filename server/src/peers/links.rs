@@ -1,4 +1,4 @@
-//! Connections to other nodes' peer ports, one per purpose, made when first used and made anew after a failure.
+//! Connections to other servers' peer ports, one per purpose. They are dialed on first use, and redialed after a failure.
 //!
 //! Each purpose has its own connection ([`Lane`]), so that a snapshot or a long append does not delay a heartbeat.
 //! [`PeerGuard`] checks every reply before it counts.
@@ -25,42 +25,42 @@ use crate::net::Net;
 use crate::peers::identity::{Identity, PeerGuard, Refusal};
 use crate::system::mutex::lock;
 
-/// The metadata in which a node proves to another one that its data directory is stale.
+/// The gRPC metadata key for the proof that the caller's data directory is stale.
 pub const STALE_STORAGE_METADATA: &str = "raftlock-stale-storage-bin";
 
-/// Largest peer message, in bytes. An append carries at most 2 MiB of entries, or one entry of 1 MiB and a little
-/// more; the rest is room for what a newer version may add.
+/// The maximum size of a peer message, in bytes. An append carries at most 2 MiB of entries, or one entry of slightly over 1 MiB.
+/// The rest is headroom for future releases.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// HTTP/2 flow-control window of one stream, in bytes: a slow client's session stream leaves at most so much unread. This is
-/// the protocol's initial value.
+/// The HTTP/2 flow-control window of one stream, in bytes, which bounds the unread data of a slow client's session stream. This
+/// is the protocol's default.
 const STREAM_WINDOW_BYTES: u32 = 65_535;
 
-/// HTTP/2 flow-control window of a forwarded call. Its response is read at once, and a large one should not take many round trips.
+/// HTTP/2 flow-control window of a forwarded call. Its response is read immediately, and a large one should not take many round trips.
 const FORWARD_WINDOW_BYTES: u32 = 1 << 20;
 
 /// Timeout of a dial. TCP and TLS take three round trips, and packets may be lost. A DNS lookup that
 /// takes longer continues in the background, for the next dial.
 const DIAL_LIMIT: Duration = Duration::from_secs(5);
 
-/// The shortest time that a peer has to respond to a small request or a keepalive. That covers a round trip, an fsync and a few
-/// retransmissions on any network that Raft can work on.
+/// The minimum timeout for a small request or a keepalive. It covers a round trip, an fsync and a few retransmissions on any
+/// network that Raft can work on.
 pub const RESPONSE_LIMIT_MIN: Duration = Duration::from_secs(2);
 
-/// The same for an append of up to 2 MiB, and for a keepalive that is queued behind the chunks of a snapshot.
+/// The minimum timeout for an append of up to 2 MiB, and for a keepalive that is queued behind the chunks of a snapshot.
 pub const BULK_RESPONSE_LIMIT_MIN: Duration = Duration::from_secs(5);
 
-/// HTTP/2 flow-control window of a connection: the largest that the protocol allows. So 32,768 slow clients do not delay the
-/// other streams.
+/// The HTTP/2 flow-control window of a connection: the largest that the protocol allows. It takes 32,768 slow clients to fill it
+/// and delay the other streams.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
-/// A client of another node's peer port, over one connection.
+/// A client of another server's peer port, over one connection.
 #[derive(Debug, Clone)]
 pub struct Peer {
     pub client: PeerClient<Channel>,
     /// For calls of other services on the same port.
     pub channel: Channel,
-    /// Which connection, so that a failure removes only this one.
+    /// Identifies the connection, so that its failure does not remove a newer one.
     connection: u64,
 }
 
@@ -73,13 +73,13 @@ pub enum Lane {
     Control,
     /// Snapshot chunks.
     Snapshot,
-    /// Clients' session streams that a follower passes on to the leader.
+    /// Clients' session streams that a follower forwards to the leader.
     Relay,
-    /// Clients' unary calls that a follower passes on to the leader. Thousands of them must not delay the sessions.
+    /// Clients' unary calls that a follower forwards to the leader. Thousands of them must not delay the sessions.
     Forward,
 }
 
-/// Why a call to a peer gave no valid answer.
+/// Why a call to a peer gave no valid response.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerCallError {
     /// No connection.
@@ -88,10 +88,10 @@ pub enum PeerCallError {
     /// Connected, and the call failed.
     #[error("{address} returned {:?}: {}", status.code(), status.message())]
     Status { address: String, status: Box<tonic::Status> },
-    /// No answer in time. Whether the peer acted on the call is unknown.
+    /// No response in time. Whether the peer acted on the call is unknown.
     #[error("{address} did not respond within {limit:?}")]
     Timeout { address: String, limit: Duration },
-    /// An answer that [`PeerGuard`] refused.
+    /// An response that [`PeerGuard`] rejected.
     #[error("rejected the response from {address}: {refusal}")]
     Refused {
         address: String,
@@ -100,7 +100,7 @@ pub enum PeerCallError {
     },
 }
 
-/// The connections of this node to the others.
+/// The connections of this server to the others.
 #[derive(Debug)]
 pub struct PeerLinks {
     net: Arc<dyn Net>,
@@ -112,26 +112,26 @@ pub struct PeerLinks {
     connection_threads: Vec<Handle>,
 }
 
-/// A dial, shared by all who want the connection. Once it is over, it has the connection.
+/// A dial, shared by all callers that need the connection. Once it completes, it caches the result.
 type SharedDial = Shared<BoxFuture<'static, Result<Peer, Unreachable>>>;
 
-/// An address could not be reached, and is not dialled again before `until`.
+/// An address could not be reached, and is not dialed again before `until`.
 #[derive(Debug, Clone)]
 struct Unreachable {
     until: Instant,
     source: Arc<tonic::transport::Error>,
 }
 
-/// How long an address that could not be reached is not dialled again. A heartbeat is due every few dozen
-/// milliseconds, and dialling a dead peer for each of them would cost the leader a few percent of a core.
+/// The delay before an unreachable address is dialed again. A heartbeat is due every few dozen milliseconds, and dialing a dead
+/// peer for each of them would cost the leader a few percent of a core.
 const REDIAL_AFTER: Duration = Duration::from_millis(200);
 
-/// From this many entries on, unreachable addresses are removed: nodes may come back at new addresses again and
-/// again. 64 members with a connection for each purpose need fewer.
+/// Failed dials are evicted once there are this many entries, because servers may keep restarting at new addresses. 64 members
+/// with one connection per lane need fewer.
 const DIALS_MAX: usize = 1_024;
 
 impl PeerLinks {
-    /// No connection is made before it is used.
+    /// Creates an empty pool. Connections are dialed on first use.
     pub fn new(net: Arc<dyn Net>, keepalive: Duration) -> Self {
         PeerLinks {
             net,
@@ -147,7 +147,7 @@ impl PeerLinks {
         PeerLinks { connection_threads, ..self }
     }
 
-    /// The runtime for a lane that does not belong on the caller's.
+    /// The runtime for a lane's connections, or `None` to use the caller's.
     fn runtime(&self, lane: Lane) -> Option<Handle> {
         match lane {
             Lane::Relay => self.connection_threads.first().cloned(),
@@ -156,20 +156,20 @@ impl PeerLinks {
         }
     }
 
-    /// The addresses that `seed` stands for now. It is resolved at each call, because replaced nodes have new addresses under the
-    /// same name. The first call for a name takes as long as the resolver does: a seed whose lookup is still running must not count as
-    /// silent. A name that cannot be resolved is returned itself: the dial reports the error.
+    /// Resolves `seed` to its current addresses. This happens on every call, because replaced servers have new addresses under
+    /// the same name. The first call for a name has no timeout, because a pending lookup must not count as an unresponsive seed.
+    /// A name that cannot be resolved is returned unchanged, so that the dial reports the error.
     pub async fn resolve(&self, seed: &str) -> Vec<String> {
         self.net.resolve(seed).await.unwrap_or_else(|_| vec![seed.to_owned()])
     }
 
-    /// The addresses that all of `seeds` stand for now.
+    /// Resolves all of `seeds` to their current addresses.
     pub async fn resolve_all(&self, seeds: &[String]) -> Vec<String> {
         let found = join_all(seeds.iter().map(|seed| self.resolve(seed)));
         found.await.into_iter().flatten().collect()
     }
 
-    /// Returns the connection to `address`, and dials if there is none. Cancel safe: the dial goes on, for other callers.
+    /// Returns the connection to `address`, and dials if there is none. Cancel safe: the dial continues for other callers.
     pub async fn peer(&self, lane: Lane, address: &str) -> Result<Peer, PeerCallError> {
         let dialled = self.newest_dial(lane, address).await;
         dialled
@@ -215,7 +215,8 @@ impl PeerLinks {
         }
     }
 
-    /// One call and its response within `limit`, which includes waiting for a dial. A timeout cancels neither the dial nor the connection.
+    /// Makes one call with the timeout `limit`, which includes waiting for a dial. A timeout cancels neither the dial nor the
+    /// connection.
     pub async fn call<R, F>(
         &self,
         lane: Lane,
@@ -237,7 +238,7 @@ impl PeerLinks {
         }
     }
 
-    /// A call that the peer answered with a status, or that lost its connection.
+    /// Handles a call that returned an error status or lost its connection: discards the connection, and returns the error.
     pub fn failed(&self, lane: Lane, address: &str, peer: &Peer, status: tonic::Status) -> PeerCallError {
         self.forget(lane, address, peer);
         PeerCallError::Status { address: address.to_owned(), status: Box::new(status) }
@@ -258,7 +259,7 @@ impl PeerLinks {
                     (Ok(_), true) => tracing::info!(address, "peer is reachable again"),
                     (Err(error), false) => {
                         let reason = raftlock::innermost_text(error);
-                        // Frozen: the documentation tells operators to search for this text.
+                        // Do not reword: the documentation tells operators to search for this text.
                         tracing::info!(address, reason, "peer cannot be reached");
                     }
                     _ => {}
@@ -305,7 +306,7 @@ async fn connect(
         .http2_keep_alive_interval(keepalive)
         .keep_alive_timeout(keepalive.max(keepalive_limit))
         .keep_alive_while_idle(true)
-        // Else thousands of session streams that end at once, because the leader changed, would close the connection.
+        // Otherwise the connection would close when a leader change resets thousands of session streams simultaneously.
         .http2_max_local_error_reset_streams(None::<usize>)
         .connect_with_connector(connector)
         .await
@@ -317,7 +318,7 @@ fn sized(channel: Channel) -> PeerClient<Channel> {
         .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX)
 }
 
-/// The links of a node that belongs to a cluster: calls carry its envelope, replies pass its guard.
+/// The connections of a server that belongs to a cluster. Calls carry its envelope, and its [`PeerGuard`] checks the replies.
 #[derive(Debug, Clone)]
 pub struct ClusterLinks {
     pub links: Arc<PeerLinks>,
@@ -329,7 +330,7 @@ impl ClusterLinks {
         self.guard.identity
     }
 
-    /// Refuses a reply that `target` did not send to us.
+    /// Rejects a reply that `target` did not send to us.
     pub async fn check(
         &self,
         address: &str,
@@ -340,8 +341,8 @@ impl ClusterLinks {
         checked.map_err(|refusal| PeerCallError::Refused { address: address.to_owned(), refusal })
     }
 
-    /// Stops this node if `target` has proved that its data directory is stale. Call it after each failed call to a
-    /// member: a node that all others refuse must not go on as if they were unreachable.
+    /// Stops this server if `target` has proved that this server's data directory is stale. Call it after each failed call to a
+    /// member: a server that all its peers reject must not keep running as if they were merely unreachable.
     pub async fn stop_if_storage_is_stale(&self, target: u64, error: &PeerCallError) {
         if let PeerCallError::Status { status, .. } = error
             && let Some(told) = status.metadata().get_bin(STALE_STORAGE_METADATA)
@@ -363,7 +364,7 @@ mod tests {
     use super::*;
     use crate::net::{Connection, Listen, TcpNet};
 
-    /// TCP that counts dials, and takes its time.
+    /// TCP that counts dials, and delays each of them.
     #[derive(Debug, Default)]
     struct SlowNet(AtomicUsize);
 
@@ -386,7 +387,7 @@ mod tests {
         (net.clone(), PeerLinks::new(net, Duration::from_secs(10)))
     }
 
-    /// A port that takes connections and says nothing: enough for a dial.
+    /// A port that accepts connections and never responds, which is enough for a dial to succeed.
     async fn port() -> (tokio::net::TcpListener, String) {
         let port = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = port.local_addr().expect("it is bound").to_string();

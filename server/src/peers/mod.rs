@@ -1,4 +1,4 @@
-//! The other nodes: whose word is taken, and the connections to them.
+//! Peer identity and connections.
 
 pub mod identity;
 pub mod links;

@@ -1,7 +1,7 @@
-//! Counts grants, refusals, waits, the ends of sessions, and elections, for metrics.
+//! Counts grants, rejections, waits, ended sessions and elections, for metrics.
 //!
-//! Every node applies every batch, but only the node that proposed a batch counts it. So the sum over all nodes is that of the cluster.
-//! It may lack the last few batches of a leader that died or lost its quorum.
+//! Every server applies every batch, but only the server that proposed a batch counts it, so the sum over all servers is the
+//! cluster's total. That total may miss the last few batches of a leader that died or lost its quorum.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -11,26 +11,26 @@ use lock_table::{EndCause, Event, Outcome, Output, Rejection};
 use crate::system::histogram::Histogram;
 use crate::system::log_throttle::LogThrottle;
 
-/// How often the log says that nobody gets a new lock.
+/// The minimum interval between warnings that all new locks are being rejected.
 const FULL_PAUSE: Duration = Duration::from_secs(60);
 
-/// What there is too little of for a new lock or session.
+/// The exhausted resource that caused a new lock or session to be rejected.
 #[derive(Clone, Copy, Debug)]
 pub enum Shortage {
-    /// The leader's disk is low: nobody gets a lock.
+    /// The leader is low on disk space, so all new locks are rejected.
     Disk,
-    /// The lock table has as much as the cluster's limits allow: nobody gets a lock.
+    /// The lock table has reached a cluster-wide limit, so all new locks are rejected.
     Table,
-    /// The client has what the rights file allows it.
+    /// The principal has reached its quota in the ACL file.
     Quota,
     /// The lock has too many waiters.
     Queue,
-    /// Another limit, such as that of the locks of a session.
+    /// Another limit, such as the number of locks per session.
     Other,
 }
 
 impl Shortage {
-    /// As the metrics name them.
+    /// Every variant, with its metric label.
     pub const ALL: [(Shortage, &str); 5] = [
         (Shortage::Disk, "disk"),
         (Shortage::Table, "table"),
@@ -51,21 +51,21 @@ impl Shortage {
     }
 }
 
-/// What the lock table did in the batches that this node proposed, and the elections that this node started.
+/// What the lock table did in the batches that this server proposed, and the elections that this server started.
 #[derive(Debug)]
 pub struct LockActivity {
     pub grants: AtomicU64,
-    /// Requests for new locks and sessions that were refused, by [`Shortage`].
+    /// The number of rejected requests for new locks and sessions, indexed by [`Shortage`].
     refused: [AtomicU64; Shortage::ALL.len()],
     full: LogThrottle,
-    /// How long requests waited that were granted after a wait, in cluster time.
+    /// The wait times of requests that were queued and then granted, in cluster time.
     pub granted_waits: Histogram,
     pub timed_out: AtomicU64,
     pub sessions_expired: AtomicU64,
     pub sessions_closed: AtomicU64,
-    /// Without those of a leadership transfer: only these show that a leader was lost.
+    /// Excludes elections caused by a leadership transfer, because those do not indicate a lost leader.
     pub elections: AtomicU64,
-    /// The term of the last one.
+    /// The term of the last election that was counted.
     election_term: AtomicU64,
 }
 
@@ -75,7 +75,7 @@ impl Default for LockActivity {
             grants: AtomicU64::default(),
             refused: Default::default(),
             full: LogThrottle::new(FULL_PAUSE),
-            // The longest bound is two minutes.
+            // The largest bucket bound is two minutes.
             granted_waits: Histogram::new(Duration::from_millis(16)),
             timed_out: AtomicU64::default(),
             sessions_expired: AtomicU64::default(),
@@ -87,14 +87,14 @@ impl Default for LockActivity {
 }
 
 impl LockActivity {
-    /// Adds an election for `term`. Call this for each voter that is asked: it counts once.
+    /// Counts an election for `term`. May be called for every vote request, because each term is counted only once.
     pub fn add_election(&self, term: u64) {
         if self.election_term.fetch_max(term, Ordering::Relaxed) < term {
             self.elections.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Counts a refusal. The log names one that would meet everybody.
+    /// Counts a rejection, and logs a warning if the shortage affects all clients.
     pub fn refuse(&self, shortage: Shortage) {
         self.refused[shortage as usize].fetch_add(1, Ordering::Relaxed);
         let why = match shortage {
@@ -107,16 +107,16 @@ impl LockActivity {
         }
     }
 
-    /// How many requests were refused, and why.
+    /// The number of rejected requests for each metric label.
     pub fn refused(&self) -> [(&'static str, u64); Shortage::ALL.len()] {
         Shortage::ALL.map(|(shortage, name)| (name, self.refused[shortage as usize].load(Ordering::Relaxed)))
     }
 
-    /// Adds a batch that gave out so many tokens.
+    /// Counts the outputs of a batch that advanced the fencing token by `grants`.
     pub fn add(&self, mut grants: u64, outputs: &[Output]) {
         for output in outputs {
             let count = match output {
-                // The tokens that a floor skips are no grants.
+                // Raising the token floor skips fencing tokens without granting any lock.
                 Output::Outcome { outcome: Outcome::TokenFloorRaised { .. }, .. } => {
                     grants = 0;
                     continue;

@@ -1,14 +1,14 @@
-//! The current address of each member. A node may restart at another address than the membership lists. It reports its
-//! address to every member that it reaches, and the leader then changes the membership (`cluster/members/controller`).
+//! The current address of each member. A server may restart at a different address from the one in the membership. It reports its
+//! address to every member that it reaches, and the leader then updates the membership (`cluster/members/controller`).
 //!
-//! An address only says where to connect. The identity of the node that answers is checked (`peers`), so a wrong
-//! address costs time and never a vote.
+//! An address only says where to connect. `peers` verifies the identity of the server that responds, so a wrong address can cause
+//! a delay, but never a miscounted vote.
 
 use std::collections::BTreeMap;
 
 use super::Member;
 
-/// What each member has reported about itself since this node started, by id. Always contains this node.
+/// What each member has reported about itself since this server started, by id. Always contains this server.
 pub type AddressBook = BTreeMap<u64, Member>;
 
 /// The newer description of member `id`: its own report, or its entry in the membership.
@@ -26,7 +26,7 @@ mod tests {
         let listed = at(3, "old:1");
         assert_eq!(newest(&AddressBook::new(), 7, &listed), &listed);
         assert_eq!(newest(&AddressBook::from([(7, at(4, "new:1"))]), 7, &listed), &at(4, "new:1"));
-        // The membership has a newer report than this node has received.
+        // The membership has a newer report than this server has received.
         assert_eq!(newest(&AddressBook::from([(7, at(2, "older:1"))]), 7, &listed), &listed);
     }
 }

@@ -19,38 +19,39 @@ pub enum Malformed {
     /// The protobuf itself could not be read.
     #[error("invalid protobuf message: {0}")]
     Protobuf(#[from] prost::DecodeError),
-    /// A field that must be there is not.
+    /// A required field is missing.
     #[error("the field `{0}` is missing")]
     Missing(&'static str),
     /// A number that no cluster can have reached, see [`TERM_MAX`] and [`INDEX_MAX`].
     #[error("the field `{0}` is implausibly large")]
     Absurd(&'static str),
-    /// A term that is too high to be right.
+    /// A term that is implausibly far ahead of this server's.
     #[error("term {theirs} is implausibly far ahead of this server's term {ours}")]
     AbsurdTerm {
         /// The term in the message.
         theirs: u64,
-        /// This node's term.
+        /// This server's term.
         ours: u64,
     },
     /// An entry that does not follow the one before it.
     #[error("the field `entries` is not contiguous: index {index} follows {before}")]
     Gap {
-        /// Its index.
+        /// The entry's index.
         index: u64,
-        /// The index before it.
+        /// The index of the preceding entry.
         before: u64,
     },
 }
 
-/// Decoding refuses a larger term. One stored term of `u64::MAX` would stop the cluster for good. With a thousand
-/// elections a second, a cluster reaches this bound after 35 years.
+/// Decoding rejects a larger term, because a single stored term of `u64::MAX` would stop the cluster permanently. At a thousand
+/// elections per second, a cluster would reach this bound after 35 years.
 pub const TERM_MAX: u64 = 1 << 40;
 
-/// Decoding refuses a larger log index. It is enough for a million entries a second for 285 years, and fits SQLite's integers.
+/// Decoding rejects a larger log index. It is enough for a million entries a second for 285 years, and fits SQLite's integers.
 pub const INDEX_MAX: u64 = 1 << 53;
 
-/// Refuse a term that is this far above ours. Once stored, it could never be lowered; correct terms rise by one per election.
+/// A term more than this far ahead of ours is rejected. A stored term can never be lowered, and legitimate terms increase by only
+/// one per election.
 const TERM_JUMP_MAX: u64 = 1 << 20;
 
 pub fn vote(vote: Vote) -> peer::Vote {
@@ -73,12 +74,12 @@ pub fn log_id_back(id: peer::LogId) -> Result<LogId, Malformed> {
     Ok(LogId::new(LeaderId { term, node_id: id.node }, index))
 }
 
-/// A log id that may be absent, as it is before the first entry.
+/// Decodes a log id that may be absent, as it is before the first entry.
 pub fn log_id_maybe(id: Option<peer::LogId>) -> Result<Option<LogId>, Malformed> {
     id.map(log_id_back).transpose()
 }
 
-/// Decodes the vote in a request or a reply. Refuses a term that is too far above this node's term.
+/// Decodes the vote in a request or a reply. Rejects a term that is too far above this server's term.
 pub fn checked_vote(vote: Option<peer::Vote>, our_term: u64) -> Result<Vote, Malformed> {
     let vote = vote_back(vote)?;
     check_term(vote.leader_id.term, our_term)?;
@@ -132,12 +133,12 @@ pub fn entry_back(entry: peer::Entry) -> Result<Entry, Malformed> {
     Ok(Entry::new(id, payload))
 }
 
-/// An entry as a log row holds it.
+/// Encodes an entry for storage as a log row.
 pub fn entry_bytes(one: &Entry) -> Bytes {
     entry(one).encode_to_vec().into()
 }
 
-/// Decodes entries that must follow `prev` and each other without a gap: a node must not acknowledge entries after a gap.
+/// Decodes entries that must follow `prev` and each other without a gap: a server must not acknowledge entries after a gap.
 pub fn entries_back(prev: Option<LogId>, entries: Vec<peer::Entry>) -> Result<Vec<Entry>, Malformed> {
     let mut next = prev.map_or(0, |id| id.index + 1);
     let follows = |entry: peer::Entry| {
@@ -172,7 +173,7 @@ pub fn log_id_from_bytes(bytes: &[u8]) -> Result<LogId, Malformed> {
     log_id_back(peer::LogId::decode(bytes)?)
 }
 
-/// What a snapshot contains, with its id and size.
+/// Encodes a snapshot's metadata, together with its id and size.
 pub fn snapshot_meta(id: &str, meta: &SnapshotMeta, chunks: u64, bytes: u64) -> peer::SnapshotMeta {
     peer::SnapshotMeta {
         id: id.to_owned(),
@@ -193,24 +194,24 @@ pub fn snapshot_meta_back(meta: &peer::SnapshotMeta) -> Result<SnapshotMeta, Mal
     })
 }
 
-/// Decodes what a snapshot contains. The second value is the whole message, with the id and the size.
+/// Decodes a snapshot's metadata. The second value is the whole message, including the id and the size.
 pub fn snapshot_from_bytes(bytes: &[u8]) -> Result<(SnapshotMeta, peer::SnapshotMeta), Malformed> {
     let info = peer::SnapshotMeta::decode(bytes)?;
     Ok((snapshot_meta_back(&info)?, info))
 }
 
-/// The kinds of bytes that a node decodes from its disk or from its peers.
+/// The kinds of bytes that a server decodes from its disk or from its peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reread {
     /// A row of the log.
     Entry,
     /// A vote.
     Vote,
-    /// What a snapshot contains, and its size.
+    /// A snapshot's metadata.
     Snapshot,
 }
 
-/// Decodes bytes as a node does, and encodes the result again; `None` if decoding fails.
+/// Decodes bytes as a server does, and encodes the result again; `None` if decoding fails.
 pub fn reread(kind: Reread, bytes: &[u8]) -> Option<Vec<u8>> {
     let written = match kind {
         Reread::Entry => entry_bytes(&entry_from_bytes(Bytes::copy_from_slice(bytes)).ok()?),

@@ -1,15 +1,15 @@
-//! When a node takes a snapshot, and what it deletes after that.
+//! Log compaction: decides when to take a snapshot, and then deletes old snapshots and log entries.
 //!
-//! A snapshot is due when a restart would have to apply too much log: `log_bytes`, or half of the last snapshot's size if that
-//! is more, so that a large table is not written again and again. Each node adds its own share to this limit, so that the nodes
-//! of a cluster do not take snapshots at the same time. The log between the last two snapshots is kept, for followers that were
-//! away for a short time. While a snapshot is taken, sent or received, no new one is begun and nothing is deleted.
+//! A snapshot is due when a restart would have to replay more than `log_bytes` of log, or half the size of the last snapshot if
+//! that is larger, so that a large table is not rewritten too often. Each server adds its own jitter to this threshold, so that
+//! the servers do not all take snapshots at the same time. The log between the last two snapshots is kept for followers that were
+//! briefly unreachable. While a snapshot is being taken, sent or received, no new one is started and nothing is deleted.
 
 use std::time::Duration;
 
 use super::handle::RaftHandle;
 
-/// How often the node checks whether a snapshot is due. A busy leader writes 64 MiB of log in a few seconds.
+/// How often the server checks whether a snapshot is due. A busy leader writes 64 MiB of log in a few seconds.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// Runs until Raft stops.
@@ -22,7 +22,7 @@ pub async fn run(raft: &RaftHandle, log_bytes: u64) {
         if now.snapshot > covered {
             let covered_before = std::mem::replace(&mut covered, now.snapshot);
             if raft.machine().store().keep_snapshots(&[]).await.is_err() {
-                return; // the store failed, which also stops the node
+                return; // the store failed, which also stops the server
             }
             if covered_before > now.purged && raft.raft.trigger().purge_log(covered_before).await.is_err() {
                 return;
@@ -37,7 +37,7 @@ pub async fn run(raft: &RaftHandle, log_bytes: u64) {
     }
 }
 
-/// `bytes` and up to a quarter more, the same on each start of a node and different between nodes.
+/// Adds up to 25% to `bytes`. The jitter is derived from the server ID, so it is stable across restarts.
 fn with_share(bytes: u64, node: u64) -> u64 {
     bytes.saturating_add(bytes / 4 / 255 * (node >> 56))
 }

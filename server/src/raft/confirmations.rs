@@ -1,5 +1,5 @@
-//! Which followers have accepted this leader since a read began. `network` records each response together with the request that it
-//! belongs to, and `read_index` waits for a quorum.
+//! Tracks which followers have accepted this leader since a linearizable read began. `network` records each response together
+//! with the newest read that preceded its request, and `read_index` waits for a quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,11 +8,11 @@ use tokio::sync::watch;
 
 use super::types::LeaderId;
 
-/// The number of a read. Reads are numbered in the order in which they begin, because two clock readings can be equal.
+/// The sequence number of a read, in starting order. A timestamp would be ambiguous, because two clock readings can be equal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReadNumber(u64);
 
-/// For which reads each follower has confirmed this server's leadership.
+/// The reads for which each follower has confirmed this server's leadership.
 #[derive(Debug, Default)]
 pub struct Confirmations {
     reads_begun: AtomicU64,
@@ -39,12 +39,12 @@ impl Confirmations {
         });
     }
 
-    /// Numbers a new read.
+    /// Assigns a sequence number to a new read.
     pub fn begin_read(&self) -> ReadNumber {
         ReadNumber(self.reads_begun.fetch_add(1, Ordering::SeqCst) + 1)
     }
 
-    /// Signals each new confirmation. Without reads there are none.
+    /// Signals each new confirmation. Heartbeats cause no signals unless a new read has begun.
     pub fn changes(&self) -> watch::Receiver<ByFollower> {
         self.newest.subscribe()
     }

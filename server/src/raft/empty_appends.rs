@@ -7,12 +7,12 @@ use openraft::raft::AppendEntriesRequest;
 
 use super::Types;
 
-/// How long a new commit index waits for entries to be sent with. No client waits for a follower to apply entries, and
-/// openraft's heartbeats carry the commit index too. Sent at once, it would cost a message and a reply per batch,
-/// before the leader answers its clients.
+/// How long a new commit index waits to be piggybacked on new entries. The delay is harmless: no client waits for a follower to
+/// apply entries, and openraft's heartbeats carry the commit index too. Sending it immediately would cost an extra request and
+/// response per batch, before the leader responds to its clients.
 const COMMIT_LINGER: Duration = Duration::from_millis(10);
 
-/// Drops each request without entries if another request follows within [`COMMIT_LINGER`]: the later one says the same.
+/// Drops a request without entries if another request follows within [`COMMIT_LINGER`], because the later one supersedes it.
 pub fn merge_empty_appends<S>(requests: S) -> impl Stream<Item = AppendEntriesRequest<Types>>
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Unpin,
@@ -58,7 +58,7 @@ pub mod tests {
         let wanted = tokio_stream::wrappers::UnboundedReceiverStream::new(receive);
         let mut sent = std::pin::pin!(merge_empty_appends(wanted));
         let began = tokio::time::Instant::now();
-        // A request with entries is sent at once, and replaces a waiting one without entries.
+        // A request with entries is sent immediately, and replaces a waiting one without entries.
         send.send(request(1, 1)).unwrap();
         assert_eq!(shape(sent.next().await), Some((1, 1)));
         send.send(request(2, 0)).unwrap();

@@ -25,17 +25,17 @@ use super::{EncodedBatch, Member, Types, snapshot};
 use crate::config::Config;
 use crate::peers::links::{BULK_RESPONSE_LIMIT_MIN, ClusterLinks, PeerLinks};
 
-/// How long the founder of a cluster waits before it repeats the first election. Each further wait is twice as long:
-/// the other nodes look for a founder every 250 ms, and may be slow to vote.
+/// How long the server that bootstraps a cluster waits before it retries the first election. The delay doubles with each retry,
+/// because the other servers poll for the new cluster only every 250 ms, and may be slow to vote.
 const FIRST_VOTES_AFTER: Duration = Duration::from_millis(50);
 
-/// A period in which this node leads and may serve: it has applied the first entry of its term, so nothing that an
-/// earlier leader acknowledged is missing, and a quorum answers it. When the quorum is lost and returns, a new serving
-/// term begins in the same Raft term.
+/// A period in which this server is the leader and may serve requests. It has applied the first entry of its term, so it has
+/// everything that earlier leaders acknowledged, and a quorum is responding. If the quorum is lost and then restored, a new
+/// serving term begins within the same Raft term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServingTerm {
     pub(super) leader: LeaderId,
-    /// How many times the quorum was lost before: it makes each serving term unique.
+    /// The number of earlier quorum losses, which makes each serving term unique.
     losses: u64,
 }
 
@@ -46,12 +46,12 @@ impl ServingTerm {
     }
 }
 
-/// Who leads, as far as this node knows.
+/// This server's view of the current leader.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Leadership {
-    /// The leader's id and addresses. `None` on a leader that has lost its quorum: another node may lead by now.
+    /// The leader's id and addresses. `None` on a leader that has lost its quorum: another server may lead by now.
     pub leader: Option<(u64, Member)>,
-    /// Present while this node is the leader and may serve.
+    /// Present while this server is the leader and may serve.
     pub serving: Option<ServingTerm>,
     /// The Raft term.
     pub term: u64,
@@ -66,32 +66,32 @@ pub enum ProposeError {
     /// propose the same commands again while the serving term lasts.
     #[error("not proposed: the leader cannot reach a quorum or is transferring leadership")]
     Paused,
-    /// Not proposed: that serving term is over.
+    /// Not proposed: the given serving term has ended.
     #[error("not proposed: this server is not the leader")]
     NotLeader,
     /// Proposed, but the outcome is unknown: the batch may still be applied.
     #[error("proposed, but the outcome is unknown")]
     Unknown,
-    /// This node's Raft has stopped.
+    /// This server's Raft has stopped.
     #[error("Raft has stopped on this server: {0}")]
     Stopped(String),
 }
 
-/// Why this node could not do a linearizable read.
+/// Why this server could not do a linearizable read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// Another node leads, or none.
+    /// Another server is the leader, or there is no leader.
     #[error("this server is not the leader")]
     NotLeader,
     /// The leader could not reach a quorum.
     #[error("the leader cannot reach a quorum")]
     NoQuorum,
-    /// This node's Raft has stopped.
+    /// This server's Raft has stopped.
     #[error("Raft has stopped on this server: {0}")]
     Stopped(String),
 }
 
-/// Raft on this node. Clones use the same instance.
+/// Raft on this server. Clones use the same instance.
 #[derive(Clone)]
 pub struct RaftHandle {
     pub(super) raft: Raft,
@@ -104,14 +104,14 @@ pub struct RaftHandle {
     pub(super) confirmations: Arc<Confirmations>,
     /// Current addresses of the members, see `addresses.rs`.
     pub(super) addresses: watch::Sender<AddressBook>,
-    /// Locked while this node checks whether the leader is gone, see `leader_check.rs`.
+    /// Locked while this server checks whether the leader is gone, see `leader_check.rs`.
     pub(super) leader_check: Arc<tokio::sync::Mutex<()>>,
     /// Locked while a received snapshot is installed, see `incoming.rs`.
     pub(super) installing: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl RaftHandle {
-    /// Starts Raft with the log and vote of the machine's store. `member` describes this node. The node serves nothing
+    /// Starts Raft with the log and vote of the machine's store. `member` describes this server. The server serves nothing
     /// before a leader is elected, and starts no election before [`stand_for_election`](Self::stand_for_election).
     pub async fn start(
         config: &Config,
@@ -159,10 +159,11 @@ impl RaftHandle {
         })
     }
 
-    /// Creates a new cluster with these nodes. Only the node that holds the promises of all of them may call this.
-    /// `false`: this node already has a vote or a log, and nothing changed.
+    /// Creates a new cluster with these members. The caller must hold a bootstrap promise from each of them (see
+    /// `cluster/bootstrap`). Returns `false` and changes nothing if this server already has a vote or a log.
     pub async fn initialize(&self, members: BTreeMap<u64, Member>) -> io::Result<bool> {
-        // Asks Raft itself: right after the start, its metrics do not show what is on disk. An error means that Raft has stopped.
+        // Queries Raft directly, because right after startup its metrics do not reflect the disk. An error means that Raft has
+        // stopped.
         if self.raft.is_initialized().await.unwrap_or(true) {
             return Ok(false);
         }
@@ -170,10 +171,11 @@ impl RaftHandle {
         Ok(true)
     }
 
-    /// Whether this node is the only member of its cluster.
+    /// Whether this server is the only member of its cluster.
     pub async fn is_alone(&self) -> bool {
         let me = self.me();
-        // Asks Raft itself, for the same reason. An error means that Raft has stopped.
+        // Queries Raft directly, because right after startup its metrics do not reflect the disk. An error means that Raft has
+        // stopped.
         let alone = self.raft.with_raft_state(move |state| {
             let mut members = state.membership_state.effective().membership().nodes().map(|(id, _)| *id);
             members.next() == Some(me) && members.next().is_none()
@@ -181,13 +183,14 @@ impl RaftHandle {
         alone.await.unwrap_or(false)
     }
 
-    /// Whether Raft's main loop takes a message within `limit`. It also does so after a failure that has stopped it.
+    /// Whether Raft's main loop responds within `limit`. Also true if a failure has stopped Raft, because the call then fails
+    /// fast.
     pub async fn answers_within(&self, limit: Duration) -> bool {
         tokio::time::timeout(limit, self.raft.is_initialized()).await.is_ok()
     }
 
-    /// Starts elections until there is a leader, or until the longest election timeout is over. The nodes of a new
-    /// cluster learn of it one after another, and do not answer vote requests before that.
+    /// Starts elections until there is a leader, or until the maximum election timeout has passed. Retries are needed because the
+    /// members learn of a new cluster one by one, and do not respond to vote requests until then.
     pub async fn elect_first_leader(&self) {
         let mut leadership = self.leadership();
         let elected = leadership.wait_for(|now| now.leader.is_some());
@@ -207,7 +210,7 @@ impl RaftHandle {
         }
     }
 
-    /// Proposes a batch in the serving term `serving` and in no other, and waits until it is applied on this node.
+    /// Proposes a batch in the serving term `serving` and in no other, and waits until it is applied on this server.
     ///
     /// If the future is dropped, the batch may still be applied.
     pub async fn propose(&self, serving: ServingTerm, batch: Bytes) -> Result<(), ProposeError> {
@@ -224,22 +227,22 @@ impl RaftHandle {
         }
     }
 
-    /// Watches which node leads.
+    /// Watches which server leads.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.clone()
     }
 
-    /// Watches whether this node's Raft has stopped, and why.
+    /// Watches whether this server's Raft has stopped, and why.
     pub fn fatal(&self) -> watch::Receiver<Option<String>> {
         self.fatal.clone()
     }
 
-    /// The lock table on this node.
+    /// The lock table on this server.
     pub fn machine(&self) -> &Machine {
         &self.machine
     }
 
-    /// This node's id.
+    /// This server's id.
     pub fn me(&self) -> u64 {
         *self.raft.node_id()
     }
@@ -281,7 +284,7 @@ impl RaftHandle {
         &self.ranks
     }
 
-    /// How long ago a leader last sent this node an append or a heartbeat. `None`: never since this node started.
+    /// How long ago a leader last sent this server an append or a heartbeat. `None`: never since this server started.
     pub fn leader_silence(&self) -> Option<Duration> {
         self.ranks.leader_heard().map(|at| at.elapsed())
     }
@@ -293,7 +296,7 @@ impl RaftHandle {
         leads(me, &now) && quorum_silence(me, &now).is_some_and(|silence| silence > self.election_max)
     }
 
-    /// Sets whether this node starts an election when it hears from no leader.
+    /// Sets whether this server starts an election when it stops hearing from a leader.
     pub fn stand_for_election(&self, stands: bool) {
         self.raft.runtime_config().elect(stands);
     }
@@ -304,19 +307,19 @@ impl RaftHandle {
         current.map_or(0, |current| current.snapshot.info.bytes)
     }
 
-    /// Whether this node's disk is low.
+    /// Whether this server is low on disk space.
     pub(crate) fn disk_is_low(&self) -> bool {
         self.ranks.disk_is_low()
     }
 
-    /// Stops Raft on this node. Everything that it acknowledged is on disk. Unary calls that still wait get an error.
+    /// Stops Raft on this server. Everything that it acknowledged is on disk. Unary calls that still wait get an error.
     pub async fn shutdown(&self) {
         let _ = self.raft.shutdown().await;
         self.machine.stop();
     }
 }
 
-/// How far this node's log and lock table are, as log indexes.
+/// The progress of this server's log and lock table, as log indexes.
 #[derive(Clone, Debug, Default)]
 pub struct Positions {
     pub last_log: u64,
@@ -327,8 +330,8 @@ pub struct Positions {
     pub members: Vec<MemberPosition>,
 }
 
-/// One member. `matched` is the last log index that it is known to have; only the leader knows. The addresses are the
-/// newest that this node knows.
+/// The replication progress of one member. `matched` is the last log index that the member is known to have, and is set only on
+/// the leader. The addresses are the newest that this server knows.
 #[derive(Clone, Debug)]
 pub struct MemberPosition {
     pub id: u64,
@@ -360,7 +363,7 @@ async fn follow(
             let (leader, leads) = (now.vote.leader_id, leads(me, &now));
             let committed = now.cluster_committed.map(|id| id.index);
             quorum.note_own_disk(committed, leads && is_own_disk_behind(me, &now, committed));
-            // Also before this leader serves: it may lose its quorum before its first entry is committed.
+            // Checked even before this leader serves, because it may lose its quorum before its first entry is committed.
             let left = if leads { quorum.left(leader, quorum_silence(me, &now)) } else { Duration::ZERO };
             let lost_quorum = leads && left.is_zero();
             let serving = (serves && !lost_quorum).then_some(ServingTerm { leader, losses: quorum.losses() });
@@ -373,9 +376,9 @@ async fn follow(
             changed = metrics.changed() => if changed.is_err() { return },
             // The leader may have a new address.
             changed = addresses.changed() => if changed.is_err() { return },
-            // Only until the leader has applied the first entry of its own term.
+            // Needed only until the leader has applied the first entry of its own term.
             _ = applied.changed(), if leads && !serves => {}
-            // openraft reports no change while no follower answers, so a timer ends the serving term.
+            // openraft's metrics do not change while no follower responds, so a timer has to end the serving term.
             () = tokio::time::sleep(left), if !left.is_zero() => {}
         }
     }
@@ -413,7 +416,7 @@ fn publish(
     });
 }
 
-/// How long ago a quorum last answered this leader. Followers acknowledge heartbeats too, also when nothing is proposed.
+/// The time since a quorum last responded to this leader. Heartbeats count too, so this also works in an idle cluster.
 ///
 /// openraft may date a delayed acknowledgement as late as its arrival (see `read_index.rs`), so only availability may depend on this.
 fn quorum_silence(me: u64, now: &RaftMetrics<Types>) -> Option<Duration> {
@@ -449,17 +452,18 @@ fn openraft_config(config: &Config, cluster: String) -> openraft::Config {
         election_timeout_max: ms(config.election_max),
         // An acknowledged append proves the same as a heartbeat, so a busy leader sends few heartbeats.
         heartbeat_min_interval: Some(ms(config.heartbeat)),
-        // A node that could not win an election does not raise the term: after a partition or a restart it first asks
+        // A server that could not win an election does not raise the term: after a partition or a restart it first asks
         // for pre-votes.
         enable_pre_vote: Some(true),
-        // The node allows elections when it takes part in its cluster, see `node/placement.rs`.
+        // Elections are enabled once the server participates in its cluster, see `node/placement.rs`.
         enable_elect: false,
-        // A restarted leader must win an election like any other node: it does not know the last committed index of its
-        // quorum, so it could answer reads with old state.
+        // A restarted leader must win an election like any other server. It does not know its quorum's last committed index, so
+        // it could otherwise serve stale reads.
         enable_leader_restore: Some(false),
         // A follower that lost entries it had acknowledged has a broken disk. Do not treat it as a slow follower.
         allow_log_reversion: Some(false),
-        // `heartbeat.rs` does this, but later: openraft would hold an election after every pause of one election timeout.
+        // `heartbeat.rs` handles a lost quorum, with a longer delay. openraft would force an election after any stall of one
+        // election timeout.
         quorum_loss_probe_interval: None,
         // Entries are up to 1 MiB; `limited_get_log_entries` stops at 2 MiB anyway.
         max_payload_entries: 256,

@@ -1,8 +1,9 @@
-//! When a leader repeats a heartbeat, and when it sends none at all. `network` sends the heartbeats.
+//! Decides when a leader resends a heartbeat, and when it pauses heartbeats altogether. `network` sends them.
 //!
-//! openraft has one heartbeat in flight per follower, and a follower responds only after its pending fsync. While that response is
-//! late, the heartbeat is repeated, so that a stalled disk causes no election. The response to a repeat may count for the original
-//! heartbeat, because the repeat was sent later. The reverse would break ReadIndex, so no response outlives its call.
+//! openraft has one heartbeat in flight per follower, and a follower responds only after its pending fsync. While that response
+//! is late, the heartbeat is resent, so that a stalled disk does not cause an election. The response to a resent heartbeat may
+//! count for the original, which was sent earlier. Counting an old response for a newer heartbeat would break ReadIndex, so all
+//! outstanding requests are dropped when the first one completes.
 //!
 //! A follower that hears heartbeats rejects pre-votes. A leader without a quorum could thereby keep the majority from electing a
 //! new one: with five voters, it takes one dead server and two cut links. Such a leader pauses its heartbeats (CheckQuorum, Raft
@@ -18,8 +19,9 @@ use tokio::time::{Instant, sleep};
 use crate::config::Config;
 use crate::system::mutex::lock;
 
-/// How long a pause lasts, in longest election timeouts: one for the follower's lease on the leader, one for its election timeout,
-/// and two that openraft adds for a candidate that has seen a longer log. Heartbeats then resume for one.
+/// The length of a pause, as a multiple of the maximum election timeout: one for the leader lease on the follower, one for the
+/// follower's election timeout, and two that openraft adds for a candidate that has seen a longer log. Heartbeats then resume for
+/// one election timeout.
 const PAUSE_ELECTIONS: u32 = 4;
 
 /// The heartbeat timing of one server.
@@ -52,7 +54,8 @@ impl Heartbeats {
         })
     }
 
-    /// Returns the first result of `send`, which is called again while there is none. The timeout of `send` bounds the repeats.
+    /// Calls `send` periodically until any call completes, and returns that result. The timeout of `send` bounds the number of
+    /// calls.
     pub async fn repeat_while_late<F: Future>(&self, send: impl Fn() -> F) -> F::Output {
         let mut in_flight = FuturesUnordered::from_iter([send()]);
         loop {

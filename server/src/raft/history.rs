@@ -1,9 +1,11 @@
-//! Lock history: the past holds that this server has applied.
+//! Lock history: records each hold (the period from a grant to its end) as this server applies the log.
 //!
-//! The last that were lost or revoked are in memory, and all are in a file if the node has one. No decision depends on either.
+//! The most recent lost or revoked holds are kept in memory. With `--history`, all holds are also written to a file. No locking
+//! decision depends on either.
 //!
-//! Times come from the leader's wall clock in each batch, so they do not depend on when this server applies the batch. Whatever is not
-//! recorded, or is recorded without such a time, extends a gap that begins at the last batch that was fully recorded.
+//! Timestamps come from the leader's wall clock, which each batch carries, so they do not depend on when this server applies the
+//! batch. A batch that is not recorded, or has no timestamp, is reported as a gap in the history. The gap begins at the last
+//! fully recorded batch.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -23,25 +25,25 @@ const LOST_MAX: usize = 1_000;
 /// How many gaps are kept in memory.
 const GAPS_MAX: usize = 100;
 
-/// Most searches that read the file at a time: each takes a processor. The others wait.
+/// The maximum number of concurrent searches of the file, each of which occupies a CPU core. Further searches wait.
 const READERS_MAX: usize = 1;
 
-/// How long a search may take, including the wait for its turn. The command line waits twice as long for a response.
+/// The time limit for a search, including the wait for other searches. The CLI waits twice as long for a response.
 const SEARCH_LIMIT: Duration = Duration::from_secs(1);
 
-/// Cluster time stands still in an outage, and people read clocks. So many outages are remembered.
+/// The maximum number of clock offsets to keep. Cluster time stalls during an outage, so each outage adds a new offset.
 const PACES_MAX: usize = 1_000;
 
-/// A difference between cluster time and the wall clock that people do not mind.
+/// A change in the offset between cluster time and the wall clock is ignored up to this size.
 const PACE_MS: u64 = 250;
 
-/// A server that is behind, and whose last batch is older than this, says that it lacks the time since.
+/// If a lagging server's last batch is older than this, the server reports the time since that batch as a gap.
 const LAG_MS: i64 = 2_000;
 
 /// What the history needs to know about an applied batch.
 #[derive(Debug)]
 pub struct AppliedBatch {
-    /// The leader's Unix time, or 0 if a released leader wrote the batch.
+    /// The leader's Unix time, or 0 if the leader runs an older release that does not record it.
     pub wall_ms: u64,
     pub now: ClusterTime,
     /// The last fencing token before and after the batch.
@@ -49,21 +51,21 @@ pub struct AppliedBatch {
     pub ended: Vec<EndedHold>,
     /// See [`revoked_marks`].
     pub revoked_marks: Vec<Token>,
-    /// Whether to record its holds. Otherwise they may have been recorded before a restart, or ended at an unknown time.
+    /// Whether to record the batch's holds. False if they may have been recorded before a restart, or ended at an unknown time.
     pub is_recorded: bool,
 }
 
-/// Where a result comes from.
+/// The source of a history query's result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HistorySource {
     File,
     /// Only lost and revoked holds are known.
     Memory,
-    /// The same, because the file cannot be read.
+    /// Like `Memory`, but as a fallback because the file cannot be read.
     MemoryAfterError,
 }
 
-/// The holds that have ended.
+/// This server's history of ended holds.
 #[derive(Debug)]
 pub struct Past {
     clock: Arc<dyn Clock>,
@@ -75,18 +77,19 @@ pub struct Past {
 #[derive(Debug, Default)]
 struct PastState {
     lost: VecDeque<PastHold>,
-    /// When this node began to note them.
+    /// When this server started recording.
     since_ms: i64,
     /// The time of the last batch that was fully recorded.
     seen_ms: Option<i64>,
-    /// The time of the last batch that was applied again after a restart.
+    /// The time of the last batch that was replayed after a restart.
     replayed_ms: i64,
     gaps: VecDeque<(i64, i64)>,
     /// The highest log index that a leader has reported as committed.
     committed: u64,
-    /// The disk has no room for more.
+    /// Writing to the file is paused because disk space is low.
     is_paused: bool,
-    /// Ordered by token. Cluster time would be ambiguous, because it stands still in an outage and in an idle cluster.
+    /// Ordered by fencing token. Cluster time would be an ambiguous key, because it stalls during an outage and in an idle
+    /// cluster.
     paces: VecDeque<ClockPace>,
     /// The last fencing token that `paces` covers.
     last_token: u64,
@@ -106,7 +109,7 @@ impl PastState {
     fn note_pace(&mut self, batch: &AppliedBatch, at_ms: i64) {
         let ahead_ms = at_ms.saturating_sub(batch.now.get().cast_signed());
         let (before, after) = batch.tokens;
-        // Grants that came with a snapshot. There may have been an outage since.
+        // These grants came from a snapshot. Their offset is only an estimate, because there may have been an outage since.
         if before > self.last_token {
             self.push_pace(ClockPace { first_token: self.last_token + 1, ahead_ms, is_estimated: true });
         }
@@ -128,7 +131,7 @@ impl PastState {
         }
     }
 
-    /// The Unix time of a grant that was made at a cluster time, and whether that is only an estimate.
+    /// Converts the cluster time `at` of a grant to Unix time. Also returns whether the result is only an estimate.
     fn granted_ms(&self, token: Token, at: u64) -> (i64, bool) {
         let later = self.paces.partition_point(|pace| pace.first_token <= token.get());
         let Some(pace) = self.paces.get(later.saturating_sub(1)) else { return (i64::MAX, true) };
@@ -155,12 +158,12 @@ impl Past {
         Past { clock, file, readers, state: Mutex::new(state) }
     }
 
-    /// Whether all holds are wanted, and not only those that were lost or revoked.
+    /// Whether all holds are recorded, rather than only lost and revoked ones.
     pub fn wants_all(&self) -> bool {
         self.file.is_some()
     }
 
-    /// Notes a batch. Called for every batch, in log order.
+    /// Records a batch. Called for every batch, in log order.
     pub fn note(&self, batch: &AppliedBatch) {
         let wall_ms = i64::try_from(batch.wall_ms).ok().filter(|wall_ms| *wall_ms > 0);
         let at_ms = wall_ms.unwrap_or_else(|| self.clock.unix_ms());
@@ -193,12 +196,12 @@ impl Past {
         }
     }
 
-    /// The table was replaced by a snapshot of unknown age: what ended since the last batch is not known.
+    /// Records a gap after a snapshot of unknown age replaced the table: the holds that ended since the last batch are unknown.
     pub fn skipped(&self) {
         self.add_gap(&mut lock(&self.state), self.clock.unix_ms());
     }
 
-    /// The table was restored at startup from a snapshot that is older than the next batch.
+    /// Records that the table was restored from a snapshot at startup. The next batch determines where the resulting gap ends.
     pub fn restored(&self) {
         lock(&self.state).is_after_snapshot = true;
     }
@@ -210,7 +213,7 @@ impl Past {
         }
     }
 
-    /// A leader says up to where the log is committed.
+    /// Records the commit index that a leader reported.
     pub fn heard_of_commit(&self, index: u64) {
         let mut state = lock(&self.state);
         state.committed = state.committed.max(index);
@@ -219,17 +222,17 @@ impl Past {
     /// The period that this server still has to catch up on, given the index of the last entry that it applied.
     pub fn lag(&self, applied: u64) -> Option<(i64, i64)> {
         let (now_ms, state) = (self.clock.unix_ms(), lock(&self.state));
-        // It may have been down for long.
+        // Falls back to the last replayed batch, because the server may have been down for a long time.
         let seen_ms = state.seen_ms.unwrap_or(state.replayed_ms);
         (applied < state.committed && now_ms.saturating_sub(seen_ms) > LAG_MS).then_some((seen_ms, now_ms))
     }
 
-    /// Whether the disk has too little room for a longer history.
+    /// Pauses or resumes writing to the file. Used when disk space is low.
     pub fn pause(&self, is_paused: bool) {
         lock(&self.state).is_paused = is_paused;
     }
 
-    /// Writes what is queued, and ends the file's thread.
+    /// Writes the queued holds, and stops the file's writer thread.
     pub async fn close(self: &Arc<Self>) {
         let past = self.clone();
         if past.wants_all() {
@@ -237,7 +240,7 @@ impl Past {
         }
     }
 
-    /// Short holds that were left out.
+    /// The number of short holds that were skipped under load.
     pub fn left_out(&self) -> u64 {
         self.file.as_ref().map_or(0, HistoryFile::left_out)
     }
@@ -247,7 +250,7 @@ impl Past {
         self.file.as_ref().map_or(0, HistoryFile::failures)
     }
 
-    /// Reads holds: from the file, if there is one that can be read. Cancel safe: the file is read no further.
+    /// Reads holds from the file if it is readable, and otherwise from memory. Cancel safe: dropping the future stops the search.
     pub async fn read(self: &Arc<Self>, filter: HoldFilter) -> (PastHolds, HistorySource) {
         if self.file.is_none() {
             return (self.lost(&filter), HistorySource::Memory);
@@ -258,13 +261,13 @@ impl Past {
         let turn = self.readers.clone().acquire_owned().await;
         let (past, asked) = (self.clone(), filter.clone());
         let read = move || {
-            // Until the file is closed again, also if the caller has left.
+            // Holds the permit until the file is closed, even if the caller has canceled.
             let _turn = turn;
             past.file.as_ref().map(|file| file.read(&asked, past.clock.unix_ms(), may_go_on))
         };
         match tokio::task::spawn_blocking(read).await {
             Ok(Some(Ok(mut found))) => {
-                // For released clients, which know only of gaps.
+                // Older clients do not know `is_cut_short`, so report the incomplete search as a gap too.
                 if found.is_cut_short {
                     found.gaps = vec![(found.reaches_back_ms, self.clock.unix_ms())];
                 }
@@ -318,7 +321,7 @@ fn past_hold(hold: &EndedHold, batch: &AppliedBatch, state: &PastState, at_ms: i
     // The end time is part of a row's key, so a mark's row must not have the same one as the hold that set the mark.
     let to_ms = at_ms.saturating_add((done_mark && *held_ms == 0).into());
     let (from_ms, start_estimated) = match done_mark {
-        // Nobody held the lock while the mark was there.
+        // The lock was not held while it was marked done, so this row has no duration.
         true => (to_ms, end_estimated),
         false => state.granted_ms(*token, batch.now.get().saturating_sub(*held_ms)),
     };
@@ -336,7 +339,7 @@ fn past_hold(hold: &EndedHold, batch: &AppliedBatch, state: &PastState, at_ms: i
     }
 }
 
-/// For tests of other parts.
+/// A history without a file, for the tests of other modules.
 #[cfg(test)]
 pub fn in_memory() -> Arc<Past> {
     Arc::new(Past::new(crate::system::clock::SystemClock::shared(), None))
@@ -400,7 +403,7 @@ mod tests {
     fn times_are_the_leaders_also_across_an_outage() {
         let past = late_server();
         past.note(&batch(1_001_000, 10_000, (0, 1), Vec::new()));
-        // Nobody led for ten minutes, and cluster time stood still.
+        // The cluster had no leader for ten minutes, so cluster time did not advance.
         past.note(&batch(1_601_000, 10_000, (1, 2), Vec::new()));
         let released = EndedHold { how: HoldEnd::Released, ..expired(2, 5_000) };
         past.note(&batch(1_606_000, 15_000, (2, 2), vec![expired(1, 5_000), expired(2, 5_000), released]));

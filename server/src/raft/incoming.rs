@@ -20,10 +20,10 @@ use super::snapshot::{SnapshotRef, TransferGuard};
 use super::types::{LogId, Snapshot, Vote};
 use crate::store::StoreError;
 
-/// Why this node refused a peer's message.
+/// Why this server rejected a peer's message.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum MessageRejected {
-    /// It does not follow the protocol.
+    /// The message violates the protocol.
     #[error("{0}")]
     Malformed(#[from] Malformed),
     /// A snapshot chunk whose bytes do not match its checksum.
@@ -32,13 +32,13 @@ pub enum MessageRejected {
         /// The chunk's number.
         chunk: u64,
     },
-    /// This node's disk is low: it does not take over the leadership.
+    /// This server is low on disk space, so it declines the leadership.
     #[error("this server is low on disk space and cannot take over as leader")]
     DiskLow,
-    /// This node's Raft has stopped.
+    /// This server's Raft has stopped.
     #[error("Raft has stopped on this server: {0}")]
     Stopped(String),
-    /// This node's disk failed.
+    /// This server's disk failed.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
@@ -48,7 +48,7 @@ fn stopped(reason: impl ToString) -> MessageRejected {
 }
 
 impl RaftHandle {
-    /// Appends one request's entries, and answers when they are on disk.
+    /// Appends one request's entries, and responds once they are on disk.
     pub async fn take_append(
         &self,
         request: peer::AppendRequest,
@@ -98,7 +98,7 @@ impl RaftHandle {
         })
     }
 
-    /// Answers a request for a vote or a pre-vote.
+    /// Handles a request for a vote or a pre-vote.
     pub async fn take_vote(&self, request: peer::VoteRequest) -> Result<peer::VoteReply, MessageRejected> {
         let vote = self.checked_vote(request.vote)?;
         let last_log = codec::log_id_maybe(request.last_log)?;
@@ -110,8 +110,9 @@ impl RaftHandle {
             false => self.raft.vote(wanted).await,
         };
         let voted = voted.map_err(stopped)?;
-        // A last-resort server does not wait for a candidate that lacks some of its entries: it may be the only one that can win.
-        // openraft ignores the trigger while the leader's lease is valid.
+        // A last-resort server normally lets others campaign first. If the candidate's log is behind its own, it campaigns
+        // immediately, because it may be the only server that can win. openraft ignores the trigger while the leader's lease is
+        // valid.
         let is_waiting =
             self.ranks.own() == LeaderRank::LastResort && self.leadership.borrow().role == "follower";
         if is_waiting && request.pre_vote && last_log < voted.last_log_id {
@@ -125,7 +126,7 @@ impl RaftHandle {
         })
     }
 
-    /// Whether this node has moved on from the leader that transferred leadership to a candidate whose log ends at `last_log`.
+    /// Whether this server has moved on from the leader that transferred leadership to a candidate whose log ends at `last_log`.
     ///
     /// openraft (0.10.0-alpha.37) lets a transfer's vote request override the lease of any leader, so a delayed request would depose
     /// a newer one. The request does not name the old leader, but the candidate has that leader's whole log, so its last entry does.
@@ -134,7 +135,7 @@ impl RaftHandle {
         Ok(last_log.is_none_or(|last| last.leader_id < current))
     }
 
-    /// Handles a leadership transfer, to this node or to another.
+    /// Handles a leadership transfer, to this server or to another.
     pub async fn take_transfer(
         &self,
         request: peer::TransferRequest,
@@ -176,7 +177,7 @@ impl RaftHandle {
         })
     }
 
-    /// Installs a snapshot, and returns this node's vote once everything that the snapshot covers is on disk.
+    /// Installs a snapshot, and returns this server's vote once everything that the snapshot covers is on disk.
     ///
     /// This guards against two faults of openraft 0.10.0-alpha.37:
     ///
@@ -200,7 +201,7 @@ impl RaftHandle {
     }
 }
 
-/// A snapshot that this node is receiving.
+/// A snapshot that this server is receiving.
 pub struct Reception {
     raft: RaftHandle,
     vote: Vote,
@@ -230,7 +231,7 @@ impl Reception {
         Ok(())
     }
 
-    /// Installs the complete snapshot, and returns this node's vote.
+    /// Installs the complete snapshot, and returns this server's vote.
     pub async fn install(self) -> Result<peer::Vote, MessageRejected> {
         let SnapshotRef { store, info } = &self.snapshot;
         store.finish_snapshot(&info.id).await?;
@@ -274,7 +275,7 @@ mod tests {
     const FIRST: LeaderId = LeaderId { term: 1, node_id: 5 };
     const SECOND: LeaderId = LeaderId { term: 2, node_id: 3 };
 
-    /// A server that gets its messages from the test, and dials nobody.
+    /// A server that receives its messages from the test, and never connects to a peer.
     struct Follower {
         raft: RaftHandle,
         disk: Valve,
@@ -297,7 +298,7 @@ mod tests {
             Follower { raft: raft.expect("Raft starts"), disk, dir }
         }
 
-        /// Sends the entries at `indexes`, and lets the follower do all that it can.
+        /// Sends the entries at `indexes`, and waits until the follower is idle.
         async fn append(&self, leader: LeaderId, indexes: Range<u64>, commit: Option<u64>) {
             let request = peer::AppendRequest {
                 vote: Some(codec::vote(elected(leader))),
@@ -311,7 +312,7 @@ mod tests {
             settle().await;
         }
 
-        /// Sends a snapshot that ends at `last`, and lets the follower do all that it can.
+        /// Sends a snapshot that ends at `last`, and waits until the follower is idle.
         async fn install(&self, leader: LeaderId, last: u64) -> JoinHandle<Result<Vote, MessageRejected>> {
             let mut source = machine(&self.dir, &format!("snapshot-{last}"), WriterMode::Inline);
             source.apply(stream::iter([Ok((blank(last), None))])).await.expect("applied");

@@ -1,6 +1,6 @@
-//! What a stopped server knew of the locks: for people whose cluster has lost most of its servers for good.
+//! Reads the last known lock state of a stopped server, for disaster recovery after a cluster has permanently lost its quorum.
 //!
-//! It is read from a copy of the data directory. So that stays as it was, whoever reads it.
+//! The state is read from a copy of the data directory, so the original is never modified, no matter which user runs the command.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,7 +20,7 @@ use crate::responses::convert;
 use crate::store::{self, Store, StoreOptions, WriterMode};
 use crate::system::clock::SystemClock;
 
-/// The lock table as a stopped server had it, with all entries of its log: each of them may have been committed.
+/// The lock table of a stopped server. It includes every entry of the log, because any of them may have been committed.
 pub struct LastState {
     machine: Machine,
     /// When the server last wrote to its disk.
@@ -28,10 +28,11 @@ pub struct LastState {
 }
 
 impl LastState {
-    /// Reads the data directory `dir` of a stopped server. `copy` is an empty folder, with room for as much.
+    /// Reads the data directory `dir` of a stopped server. `copy` must be an empty directory with enough space for a copy of
+    /// `dir`.
     ///
     /// # Errors
-    /// The server still runs, there is no data, or it cannot be read.
+    /// Fails if the server is still running, or if its data is missing or unreadable.
     pub async fn read(dir: &Path, copy: &Path) -> io::Result<LastState> {
         let written = store::copy(dir, copy)?;
         let options =
@@ -55,7 +56,7 @@ impl LastState {
         self.machine.read(read).now_or_never().expect("the whole log is applied, so no batch is in progress")
     }
 
-    /// At most `max` locks whose names begin with `prefix`, in their order, after the one named `after`.
+    /// Returns up to `max` locks whose names begin with `prefix`, sorted by name and starting after the name `after`.
     pub fn locks(&self, prefix: &str, after: Option<&str>, max: usize) -> Vec<LockSummary> {
         let lines = self.table(|table| table.list(prefix, after, max));
         lines.into_iter().map(convert::lock_summary).collect()
@@ -104,12 +105,12 @@ impl LastState {
         self.table(|table| table.last_token().get())
     }
 
-    /// How many members should vote.
+    /// The configured number of voters.
     pub fn voters(&self) -> Option<u32> {
         self.table(|table| table.settings().map(|settings| settings.voters))
     }
 
-    /// The limits that somebody changed.
+    /// The limits that differ from their defaults.
     pub fn changed_limits(&self) -> BTreeMap<&'static str, u64> {
         let limits = self.table(|table| table.settings().map(|now| now.limits.clone()));
         let (mut now, mut standard) = (limits.unwrap_or_else(Limits::standard), Limits::standard());

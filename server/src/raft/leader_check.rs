@@ -1,12 +1,12 @@
-//! Detects that the leader's process is gone, so that the followers elect a new leader at once, not after an election timeout.
+//! Detects that the leader's process is gone, so that the followers elect a new leader immediately, not after an election timeout.
 //!
 //! When a process dies, the kernel closes its connections and refuses new ones on its port. A follower that sees both drops the
-//! leader's lease and starts an election with pre-vote. A follower that has no append stream from the leader, because it has
-//! just restarted, learns of it from other candidates: when it denies a pre-vote, it also checks the leader's port.
+//! leader's lease and starts an election with pre-vote. A follower that has just restarted has no append stream from the leader
+//! to watch, so it also checks the leader's port whenever it denies another candidate's pre-vote.
 //!
-//! This is only a hint; safety does not depend on it. A pre-vote still needs a quorum of nodes that miss the leader, and reads
-//! use ReadIndex, never a lease. So a wrong hint costs one election. If the host is down or the network drops packets, no
-//! connection is refused, and the election timeout decides.
+//! This is only a hint; safety does not depend on it. A pre-vote still needs a quorum of servers that have lost the leader, and
+//! reads use ReadIndex, never a lease. A false alarm therefore costs at most one election. If the host is down or the network
+//! drops packets, no connection is refused, and the normal election timeout applies.
 
 use std::time::Duration;
 
@@ -17,28 +17,29 @@ use super::handle::{Leadership, RaftHandle};
 use super::types::Vote;
 use crate::peers::links::PeerLinks;
 
-/// Waits, in milliseconds, before each check of the port of a leader that closed its stream. The streams of a dying
-/// process may close a little before its port; a process that restarted accepts the connection.
+/// The delays, in milliseconds, before each probe of the port of a leader that closed its stream. The streams of a dying process
+/// may close slightly before its port does, whereas a process that has already restarted accepts the connection.
 const PORT_CHECK_DELAYS_MS: [u64; 6] = [0, 5, 10, 20, 40, 80];
 
-/// Time limit for all these checks. A network that gives no answer does not show whether the process is alive.
+/// The time limit for all port probes together. A probe that gets no response does not show whether the process is alive.
 const ASKED_AT_MOST: Duration = Duration::from_secs(1);
 
-/// How long a voter waits for each voter before it, on a fast network with fast disks. This order keeps two voters from splitting
-/// the votes.
+/// Voters take turns starting an election, in ID order, to avoid a split vote. This is the length of a turn on a fast network
+/// with fast disks.
 const ELECTION_STAGGER: Duration = Duration::from_millis(40);
 
-/// Round trips, and as many fsyncs, from a pre-vote until the other voters know the new leader. Each turn is that much longer than
-/// [`ELECTION_STAGGER`]: a new election would abort the one in progress.
+/// The number of round trips, each with an fsync, from a pre-vote until the other voters know the new leader. Each turn adds
+/// their duration to [`ELECTION_STAGGER`], because a new election would abort the one in progress.
 const STEPS_PER_ELECTION: u32 = 3;
 
-/// How many elections a voter starts, unless another node becomes leader. The other voters may have noticed the loss later, this
-/// voter may lack log entries, or the votes may be split. After the first election it waits two turns and one more for each voter
-/// before it; then twice as long each time, so that two voters that started together drift apart, however slow their disks are.
+/// The maximum number of elections that a voter starts. An election can fail because the other voters noticed the loss later,
+/// this voter lacks log entries, or the vote was split. After its first election, a voter waits two turns plus one for each voter
+/// ahead of it. The wait then doubles each time, so that two voters that started together drift apart, however slow their disks
+/// are.
 const TRIES: u32 = 5;
 
-/// A new leader that still leads after this time counts as stable. Before that, a candidate that started at the same
-/// time can depose it without winning itself. Then no voter would start an election before the election timeout.
+/// A new leader counts as stable once it has led for this long. Until then, a concurrent candidate can depose it without winning,
+/// so the voters keep watching. Otherwise none of them would start another election before the election timeout.
 const LASTING: Duration = Duration::from_millis(500);
 
 impl RaftHandle {
@@ -51,9 +52,9 @@ impl RaftHandle {
         }
     }
 
-    /// Call this when another node may miss the leader. Otherwise like [`RaftHandle::on_append_stream_closed`].
+    /// Call this when another server appears to have lost the leader. Returns like [`RaftHandle::on_append_stream_closed`].
     pub async fn on_leader_suspected(&self, links: &PeerLinks) {
-        // Only one at a time: a leader has several streams, and its followers ask each other for their votes.
+        // Run one check at a time. Each of the leader's streams can trigger a check, and so can each follower's vote request.
         let Ok(mut checking) = self.leader_check.try_lock() else { return };
         let mut leadership = self.leadership();
         let Leadership { leader: Some((leader, member)), term, .. } = leadership.borrow_and_update().clone()
@@ -64,7 +65,8 @@ impl RaftHandle {
             return;
         }
         let Some(round_trip) = time_to_refusal(&member.peer_address, links).await else { return };
-        // openraft (0.10.0-alpha.37) drops the leader's lease at any leadership transfer. This one has the old leader as target.
+        // openraft (0.10.0-alpha.37) drops the leader's lease on any leadership transfer, so fake one from the old leader to
+        // itself.
         let vote = Vote::new_committed(term, leader);
         if self.raft.handle_transfer_leader(TransferLeaderRequest::new(vote, leader, None)).await.is_err() {
             return; // Raft has stopped
@@ -88,7 +90,7 @@ impl RaftHandle {
         let mut wait = ELECTION_STAGGER / 2 + turn.saturating_mul(place - 1);
         for tried in 0..TRIES {
             if tokio::time::timeout(wait, leadership.wait_for(somebody_leads)).await.is_ok() {
-                // The new leader may die too: another call can then check it meanwhile.
+                // Release the mutex, so that another call can check the new leader if it dies too.
                 drop(checking);
                 let lost = leadership.wait_for(|now| now.leader.is_none());
                 if tokio::time::timeout(LASTING, lost).await.is_err() {

@@ -1,8 +1,9 @@
-//! Implements openraft's storage of log and vote with the store.
+//! Implements openraft's log and vote storage on top of `store`.
 //!
-//! When an append returns, its entries are readable. openraft learns that they are flushed when their transaction is on disk,
-//! in the order of the appends. Saving a vote and truncating the log wait for the disk. A purge and the committed index do
-//! not: later transactions write them. openraft awaits these calls in its main loop, and a heartbeat would be late.
+//! When an append returns, its entries are readable. openraft is notified that they are durable once their transaction is on
+//! disk, in the order of the appends. Saving a vote and truncating the log wait for the disk. Purging and saving the committed
+//! index do not, and are written with a later transaction: openraft awaits these calls in its main loop, so waiting would delay
+//! heartbeats.
 
 use std::fmt::Debug;
 use std::io;
@@ -18,12 +19,12 @@ use super::codec::{self, Malformed};
 use super::types::{Entry, LogId, Vote};
 use crate::store::{Floor, READ_BYTES_MAX, Store, StoreError};
 
-/// The log of this node. Clones are readers of the same log.
+/// The log of this server. Clones are readers of the same log.
 #[derive(Clone, Debug)]
 pub struct LogStore(pub Store);
 
-/// The committed index is passed to the store only once per this many entries. It is a hint: a restarted node may apply
-/// the log up to it before it hears from a leader. In each transaction it would add a page, as much as a small batch.
+/// The committed index is saved only once per this many entries. It is a hint that lets a restarted server apply the log before
+/// it hears from a leader. Saving it every time would add a page to each transaction, which costs as much as a small batch.
 const COMMITTED_EVERY: u64 = 64;
 
 impl LogStore {
@@ -36,7 +37,7 @@ impl LogStore {
         rows.into_iter().map(entry).collect()
     }
 
-    /// Reads all entries of `range`, in parts: a restart applies the whole log, and that need not be in memory at once.
+    /// Reads all entries of `range` in chunks, so that replaying the log after a restart does not load all of it into memory.
     fn parts(&self, range: Range<u64>) -> impl Stream<Item = io::Result<Vec<Entry>>> + Send + use<> {
         stream::try_unfold((self.clone(), range), |(log, rest)| async move {
             let part = if rest.is_empty() { Vec::new() } else { log.read(rest.clone()).await? };
@@ -66,7 +67,7 @@ impl RaftLogReader<Types> for LogStore {
         }
         // A closed replication stream may still read entries that were purged since, or truncated by the next leader. Later entries
         // do not follow the target's log, so return none: openraft then sends a heartbeat or ends the stream. An error would stop
-        // this node. The store itself reports a row that was lost.
+        // this server. The store itself reports a row that was lost.
         Ok(Vec::new())
     }
 
@@ -145,7 +146,7 @@ impl RaftLogStorage<Types> for LogStore {
     }
 }
 
-/// The errors of the store as openraft wants them.
+/// openraft expects storage errors as `io::Error`.
 impl From<StoreError> for io::Error {
     fn from(error: StoreError) -> Self {
         io::Error::other(error)

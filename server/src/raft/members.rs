@@ -1,8 +1,8 @@
-//! The members: where each is, and changes of the membership, without openraft's types. Only the controller in
+//! Cluster membership without openraft's types: the members' addresses, and membership changes. Only the controller in
 //! `cluster/members` changes the membership, on the leader.
 //!
-//! Each change names the serving term and the membership that it was decided on. openraft refuses the change if either
-//! is no longer current: of two leaders, or of two decisions, only one succeeds.
+//! Each change names the serving term and the membership that it is based on. openraft rejects the change if either is outdated,
+//! so if two leaders or two changes race, only one succeeds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,24 +24,24 @@ const CHANGE_LIMIT: Duration = Duration::from_secs(10);
 /// Why a membership change was not made.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeRejected {
-    /// This node does not lead. Nothing was changed, or only a part; the request can be repeated at the leader.
+    /// This server is not the leader. The change was not applied, or only partly, and can be retried on the leader.
     #[error("this server is not the leader")]
     NotLeader,
-    /// The change may have been made or not. Look at the members, and repeat it if it was not.
+    /// The change may or may not have been applied. Check the members, and retry if it was not.
     #[error("the outcome is unknown: check `raftlock members`, and retry if the change was not applied")]
     Unknown,
     /// There is no such member.
     #[error("{0}")]
     NotFound(String),
-    /// It is not possible in the current state of the cluster.
+    /// The change is not possible in the current state of the cluster.
     #[error("{0}")]
     Not(String),
-    /// The request is wrong, and can never succeed.
+    /// The request is invalid, and can never succeed.
     #[error("{0}")]
     Invalid(String),
 }
 
-/// The membership as of one log entry: what a change is decided on.
+/// The membership as of one log entry. Each change is based on such a state.
 #[derive(Clone, Debug, Default)]
 pub struct MembershipState {
     /// The log id of the membership; `None` if there is none yet.
@@ -57,19 +57,19 @@ pub struct MembershipState {
 }
 
 impl MembershipState {
-    /// The newest rules of the lock table that every member knows, dead members and learners included. `None` without members.
+    /// The newest state machine version that every member supports, including dead members and learners. `None` without members.
     pub fn rules(&self) -> Option<u32> {
         self.members.values().map(|member| member.rules).min()
     }
 
-    /// The index of its log entry, once that is committed. No two memberships have the same.
+    /// The index of this membership's log entry, once it is committed. It uniquely identifies the membership.
     pub fn index(&self) -> Option<u64> {
         self.at.filter(|_| self.settled).map(|at| at.index)
     }
 }
 
 impl RaftHandle {
-    /// The membership that this node uses now, committed or not.
+    /// The membership that this server uses now, committed or not.
     pub fn membership(&self) -> MembershipState {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let (now, committed) = (&metrics.membership_config, &metrics.committed_membership_config);
@@ -83,13 +83,13 @@ impl RaftHandle {
         }
     }
 
-    /// This node, as it is now.
+    /// This server's current name and addresses.
     pub fn member(&self) -> Member {
         self.addresses.borrow().get(&self.me()).cloned().expect("it is there from the start, and stays")
     }
 
-    /// Records what member `id` reported. `member.boot` must be the boot counter of a message that the `PeerGuard`
-    /// accepted: so an old copy of a data directory cannot replace the real one.
+    /// Records the addresses that member `id` reported. `member.boot` must be the boot counter of a message that the `PeerGuard`
+    /// accepted, so that a stale copy of a data directory cannot displace the real server.
     pub fn note_address(&self, id: u64, member: Member) {
         let is_known =
             |book: &AddressBook| book.get(&id).is_some_and(|known: &Member| known.boot >= member.boot);
@@ -98,12 +98,12 @@ impl RaftHandle {
         }
         let listed = self.membership().members;
         if !listed.contains_key(&id) {
-            return; // The member repeats its report a few times a second.
+            return; // A new member resends its report several times per second.
         }
         self.addresses.send_if_modified(|book| {
             let is_news = !is_known(book);
             if is_news {
-                // Removes nodes that are no longer members, so the book is never larger than the membership.
+                // Removes servers that are no longer members, so the book is never larger than the membership.
                 book.retain(|known, _| listed.contains_key(known) || *known == self.me());
                 book.insert(id, member.clone());
             }
@@ -117,17 +117,17 @@ impl RaftHandle {
         let now = membership.members.iter().map(|(id, listed)| {
             let mut now = newest(&book, *id, listed).clone();
             if *id == self.me() && membership.members.len() > 1 {
-                // Only the other members know whether they reach this node at its address. The next leader updates it.
+                // Only other members can verify this leader's new peer address, so leave that update to the next leader.
                 (now.peer_address, now.boot) = (listed.peer_address.clone(), listed.boot);
             }
             (*id, listed, now)
         });
-        // A higher boot counter alone is no change.
+        // A higher boot counter alone does not count as a change.
         let moved = now.filter(|(_, listed, now)| Member { boot: listed.boot, ..now.clone() } != **listed);
         moved.map(|(id, _, now)| (id, now)).collect()
     }
 
-    /// Adds a node as a learner. Nothing changes if it is already a member.
+    /// Adds a server as a learner. Nothing changes if it is already a member.
     pub async fn add_learner(
         &self,
         serving: ServingTerm,
@@ -158,9 +158,10 @@ impl RaftHandle {
         self.change(serving, membership.at, ChangeMembers::AddVoterIds(BTreeSet::new()), true).await
     }
 
-    /// Makes `voters` the set of voters, and removes the nodes in `out`. Former voters that are in neither set stay as learners.
+    /// Makes `voters` the set of voters, and removes the servers in `out`. Former voters that are in neither set stay as learners.
     ///
-    /// If the first of the two changes is done and the second fails, the nodes in `out` are learners: call this again.
+    /// This can take two membership changes. If only the first succeeds, the servers in `out` remain as learners, so call it
+    /// again.
     pub async fn set_voters(
         &self,
         serving: ServingTerm,

@@ -1,25 +1,27 @@
-//! Consensus: connects openraft to our log, lock table and peer protocol. Only this folder uses openraft.
+//! Consensus: connects openraft to our log, lock table and peer protocol. Only this module uses openraft.
 //!
 //! ```text
-//! handle        what the rest of the server may ask: propose, who leads
+//! handle        the interface for the rest of the server: proposals, leadership, log positions
 //! read_index    linearizable reads
 //! confirmations which followers have accepted this leader since a read began
 //! members       membership changes
-//! removed       whom the cluster has removed
+//! removed       the IDs of removed members
 //! machine       committed entries -> lock table -> outcomes
 //! activity      counts what the lock table does, for metrics
 //! watches       which locks have changed, for clients that watch them
-//! snapshot      snapshots of the table: taken, and sent to other nodes
+//! history       records the holds that have ended
+//! last_state    reads the lock table of a stopped server, for disaster recovery
+//! snapshot      stores snapshots of the table, and sends them to other servers
 //! compaction    when a snapshot is taken, and which part of the log is deleted then
-//! state_hash    whether the tables of all nodes are still the same
+//! state_hash    whether the tables of all servers are still the same
 //! log           openraft's log and vote, kept by `store`
 //! network       the sending end of the peer protocol
 //! empty_appends holds back appends that carry only a commit index
-//! heartbeat     when a late heartbeat is repeated, and when a leader without a quorum sends none
+//! heartbeat     when a late heartbeat is resent, and when a leader without a quorum sends none
 //! incoming      the receiving end, behind `api/peer`
 //! codec         openraft's types <-> the messages of peer.proto
-//! addresses     where each member is now: a node may restart at another address
-//! leader_check  notices that the leader's process is gone, and starts an election at once
+//! addresses     each member's current address, which may change at a restart
+//! leader_check  notices that the leader's process is gone, and starts an election immediately
 //! quorum        whether a leader still hears from its quorum
 //! rank          how suitable each server is as the leader: normal, last resort, or low on disk space
 //! transfer      leadership transfer, and the choice of the successor
@@ -27,7 +29,7 @@
 //! runtime       tokio, with election timeouts from a random generator that a simulation can seed
 //! ```
 //!
-//! This folder makes no decisions about locks, and reads the clock only for its own timers and counters.
+//! This module makes no decisions about locks, and reads the clock only for its own timers and counters.
 
 mod activity;
 mod addresses;
@@ -66,8 +68,8 @@ pub use activity::{LockActivity, Shortage};
 pub use handle::{Leadership, ProposeError, RaftHandle, ReadError, ServingTerm};
 pub use machine::Machine;
 pub use members::{ChangeRejected, MembershipState};
-/// The entry of a node in the membership, without its id. `name` is for people: a node keeps it when its data is wiped.
-/// `peer_address` is for other nodes, `client_address` for clients.
+/// A server's entry in the membership, without its id. `name` is a display name, which survives wiping the server's data.
+/// `peer_address` is for other servers, and `client_address` for clients.
 pub use raftlock_proto::peer::Node as Member;
 pub use runtime::{random_u64, seed_thread_rng};
 pub use watches::{ChangesMissed, WatchedLocks, Watcher};
@@ -84,7 +86,7 @@ openraft::declare_raft_types!(
         AsyncRuntime = runtime::NodeRuntime,
 );
 
-/// A batch of the lock table as the log holds it. The proposer encodes it once; every node stores and sends the same bytes.
+/// A batch of the lock table as the log holds it. The proposer encodes it once; every server stores and sends the same bytes.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct EncodedBatch(pub Bytes);
 

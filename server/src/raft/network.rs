@@ -1,8 +1,9 @@
 //! The sending end of the peer protocol: openraft's network, with one [`PeerNetwork`] per target and purpose.
 //!
-//! A dead peer must not cost processor time. openraft sleeps its replication back-off *inside the stream of requests*. If a
-//! transport connected before it read a request, and failed at once, openraft would call it again without a pause. So this
-//! one reads the first request before it connects. A failed connection is `Unreachable`, which starts the back-off at once.
+//! A dead peer must not cost CPU time. openraft sleeps for its replication backoff *inside the stream of requests*. If a
+//! transport connected before reading a request and failed immediately, openraft would retry in a busy loop. This transport
+//! therefore reads the first request before it connects. A failed connection is reported as `Unreachable`, which starts the
+//! backoff immediately.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
@@ -43,8 +44,8 @@ type RpcResult<T> = Result<T, RPCError<Types>>;
 pub struct NetworkFactory {
     pub links: ClusterLinks,
     pub machine: Machine,
-    /// How long an append may go unanswered before its stream is given up. Longer than openraft's own limit for
-    /// heartbeats: a follower with a slow disk answers late, and sending it the same entries again does not help.
+    /// How long to wait for the reply to an append before abandoning its stream. Longer than openraft's own limit for heartbeats,
+    /// because a follower with a slow disk replies late, and resending the same entries does not help.
     pub append_limit: Duration,
     pub heartbeats: Arc<Heartbeats>,
     /// Records the ranks that the targets report in their replies.
@@ -96,7 +97,7 @@ impl Acknowledged {
 /// The connection to one peer for one purpose.
 pub struct PeerNetwork {
     factory: NetworkFactory,
-    /// For appends: `Control` if this sends heartbeats, else `Replication`. Votes and snapshots always have the same lane.
+    /// The lane for appends: `Control` for heartbeats, otherwise `Replication`. Votes and snapshots use fixed lanes.
     lane: Lane,
     target: u64,
     /// The target's entry in the membership when this was created. openraft keeps this object when the membership changes.
@@ -142,7 +143,7 @@ impl PeerNetwork {
         }
     }
 
-    /// Converts an error for openraft. A lost connection starts openraft's back-off at once; a timeout does not.
+    /// Converts an error for openraft. A lost connection starts openraft's backoff immediately; a timeout does not.
     async fn rpc_error(&self, error: PeerCallError, action: RPCTypes) -> RPCError<Types> {
         self.links().stop_if_storage_is_stale(self.target, &error).await;
         match error {
@@ -204,7 +205,7 @@ impl PeerNetwork {
         };
         let reply = self.factory.heartbeats.repeat_while_late(send).await?;
         match self.appended(reply, ours, floor, read).await? {
-            // Nothing conflicts with a request without a log id. openraft would panic.
+            // A request without a previous log id cannot conflict. openraft would panic on such a reply.
             Err(StreamAppendError::Conflict(_)) if prev.is_none() => {
                 Err(refused(Malformed::Missing("conflict")))
             }
@@ -281,7 +282,7 @@ impl NetStreamAppend<Types> for PeerNetwork {
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            // Before connecting: openraft sleeps its back-off in this call.
+            // Read the first request before connecting, because openraft sleeps for its backoff in this call.
             let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
             if self.lane == Lane::Control {
                 // A heartbeat is one request. A stream of its own would cost one more round trip.
@@ -370,19 +371,19 @@ impl NetTransferLeader<Types> for PeerNetwork {
 
 impl NetBackoff<Types> for PeerNetwork {
     fn backoff(&self) -> Option<Backoff> {
-        None // the config's: 50 ms, doubling to 1 s
+        None // uses the configured backoff: 50 ms, doubling up to 1 s
     }
 }
 
 /// The replies of one append stream.
 ///
-/// - If a reply does not come within the limit, the stream ends: a stream can hang while its connection still answers pings.
-/// - When the replies end, the requests end at once. Otherwise hyper would read more requests for as long as the connection
-///   lasts, and take those that openraft meant for the next stream. openraft would then repeat an old replication, or its
-///   entries would go to the old stream.
-/// - If the stream ends before every request has a reply, that is an error. After a request that only carried the commit
-///   index, openraft (0.10.0-alpha.37, `select_next_payload`) reacts to a clean end by repeating the last replication of log
-///   entries, however long ago it was stopped. Those entries may be purged.
+/// - If a reply does not arrive in time, the stream ends, because a stream can hang while its connection still responds to pings.
+/// - When the replies end, the requests end immediately. Otherwise hyper would keep reading requests for as long as the
+///   connection lasts, including those that openraft meant for the next stream. openraft would then rerun an old replication, or
+///   its entries would go to the old stream.
+/// - It is an error if the stream ends before every request has a reply. After a request that only carried the commit index,
+///   openraft (0.10.0-alpha.37, `select_next_payload`) reacts to a clean end by rerunning the last replication of log entries,
+///   however long ago it was stopped. Those entries may have been purged.
 struct Replies<'s> {
     network: &'s PeerNetwork,
     peer: Peer,
@@ -391,8 +392,8 @@ struct Replies<'s> {
     /// The last index that the target had acknowledged before the first request.
     floor: Option<u64>,
     replies: tonic::Streaming<peer::AppendReply>,
-    /// For each request without a reply, oldest first: the newest read that had begun before it was sent. Replies come in the same
-    /// order. The limit for a reply bounds the length.
+    /// For each request without a reply, oldest first: the newest read that had begun before it was sent. Replies come in the
+    /// same order. The reply timeout bounds the length of this queue.
     pending: watch::Sender<VecDeque<ReadNumber>>,
     has_replied: bool,
     /// The requests end when this is dropped.
@@ -455,7 +456,7 @@ fn append_request(
     }
 }
 
-// Replies are checked like requests: a term far above ours is refused. Otherwise this node would adopt it, and no node
+// Replies are checked like requests: a term far above ours is rejected. Otherwise this server would adopt it, and no server
 // could ever lower it again.
 
 fn append_result(

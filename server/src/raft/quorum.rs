@@ -1,8 +1,8 @@
-//! Whether a leader still hears from its quorum.
+//! Detects that a leader has lost contact with its quorum.
 //!
-//! In openraft a leader that lost its quorum stays leader until it hears of another one. It refuses new entries, and
-//! the entries that it has appended wait. Clients must not wait with them, so such a leader stops serving. It begins a
-//! new [`ServingTerm`](super::ServingTerm) if the quorum returns.
+//! In openraft, a leader that has lost its quorum stays leader until it learns of another one. It rejects new entries, and those
+//! that it has already appended stay uncommitted. Clients must not hang on those entries, so such a leader stops serving. It
+//! begins a new [`ServingTerm`](super::ServingTerm) if the quorum is restored.
 //!
 //! A leader counts itself in its quorum, but cannot vouch for an entry that its own disk has not stored. So a leader whose stalled disk
 //! blocks the commits has lost its quorum too, although its heartbeats are acknowledged.
@@ -15,12 +15,12 @@ use tokio::time::Instant;
 
 use super::types::LeaderId;
 
-/// How long a leader serves without an answer from a quorum, in longest election timeouts. After one, openraft refuses
-/// new entries, and the other nodes may have elected a leader. The rest avoids stopping too early, because then every
-/// client of this node has to resume its sessions.
+/// How long a leader serves without a response from a quorum, as a multiple of the maximum election timeout. After one timeout,
+/// openraft rejects new entries, and the other servers may have elected a leader. The extra margin avoids stopping prematurely,
+/// which forces every client of this server to resume its sessions.
 const ELECTIONS_IN_SILENCE: u32 = 3;
 
-/// How long a leader may serve without hearing from its quorum.
+/// Tracks how much longer a leader may serve without hearing from its quorum.
 #[derive(Debug)]
 pub struct QuorumContact {
     silence_max: Duration,
@@ -32,7 +32,7 @@ pub struct QuorumContact {
 }
 
 impl QuorumContact {
-    /// For nodes whose election timeout is at most `election_max`.
+    /// `election_max` is the maximum election timeout.
     pub fn new(election_max: Duration) -> Self {
         QuorumContact {
             silence_max: election_max * ELECTIONS_IN_SILENCE,
@@ -49,8 +49,8 @@ impl QuorumContact {
         self.blocked_since = is_behind.then(|| known.unwrap_or_else(|| (committed, Instant::now())));
     }
 
-    /// How long `leader` may continue to serve if no more answers arrive; zero: it must stop now. `silence` is the time
-    /// since a quorum last answered; `None`: no quorum has answered yet.
+    /// How long `leader` may continue to serve if no more responses arrive. Zero means that it must stop now. `silence` is the
+    /// time since a quorum last responded, or `None` if none has responded yet.
     pub fn left(&mut self, leader: LeaderId, silence: Option<Duration>) -> Duration {
         let now = Instant::now();
         let since = match self.leads_since {
@@ -58,7 +58,8 @@ impl QuorumContact {
             _ => now,
         };
         self.leads_since = Some((leader, since));
-        // A disk gets twice as long as a quorum: a slow one still commits, and an election would not help if all disks are slow.
+        // The disk gets twice the quorum's timeout: a slow disk still commits, and an election would not help if all disks are
+        // slow.
         let blocked_for = self.blocked_since.map_or(Duration::ZERO, |(_, since)| now - since);
         let left = self.silence_max.saturating_sub(silence.unwrap_or(now - since));
         let left = left.min((2 * self.silence_max).saturating_sub(blocked_for));

@@ -1,6 +1,6 @@
 //! How suitable each server is as the leader. Followers report it in their responses to appends and heartbeats.
 //!
-//! This file only keeps the facts. `node/disk_space.rs` measures the free space, and `node/placement.rs` acts on the ranks.
+//! This module only stores the ranks. `node/disk_space.rs` measures the free space, and `node/placement.rs` acts on the ranks.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -104,7 +104,8 @@ impl Ranks {
         *lock(&self.leader_heard) = Some(Instant::now());
     }
 
-    /// When the last one arrived. openraft does not tell: it still names a leader that has failed.
+    /// When a leader's append or heartbeat last arrived. openraft does not expose this, and keeps reporting a leader that has
+    /// failed.
     pub fn leader_heard(&self) -> Option<Instant> {
         *lock(&self.leader_heard)
     }

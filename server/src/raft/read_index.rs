@@ -17,7 +17,7 @@ use super::handle::{RaftHandle, ReadError};
 use super::types::LeaderId;
 
 impl RaftHandle {
-    /// Waits until this node, as the leader, has applied everything that was acknowledged before the call. A read of the table
+    /// Waits until this server, as the leader, has applied everything that was acknowledged before the call. A read of the table
     /// after it is linearizable.
     pub async fn read_point(&self) -> Result<(), ReadError> {
         if self.leadership.borrow().serving.is_none() {

@@ -1,5 +1,6 @@
-//! Whom the cluster has removed. A node that was removed soon after it joined may not know that it ever was a member: it was down or cut
-//! off, or the answer was lost. It then asks to be let in again, and only the others can tell.
+//! Remembers which servers the cluster has removed. A server that was removed soon after joining may not know that it was ever a
+//! member, because it was down or partitioned, or the response was lost. It then asks to join again, and only the other members
+//! can recognize it as removed.
 
 use std::collections::BTreeSet;
 
@@ -8,18 +9,18 @@ use bytes::Bytes;
 use super::types::StoredMembership;
 use crate::store::{Store, StoreError};
 
-/// Key in the store: the ids, the newest last.
+/// The store key for the IDs of removed servers, newest last.
 const REMOVED_MEMBERS: &str = "removed_members";
 
-/// Most ids that are remembered. A removed node asks within seconds, or at its next start.
+/// The maximum number of IDs to remember. A removed server asks to join within seconds, or at its next start.
 const REMEMBERED_MAX: usize = 1_024;
 
-/// Whether a committed membership has listed this node, and a later one did not.
+/// Whether a committed membership listed server `id`, and a later one did not.
 pub fn is_noted(store: &Store, id: u64) -> bool {
     noted(store).contains(&id)
 }
 
-/// Notes the nodes that `before` lists and `now` does not. Returns when that is on disk.
+/// Records the servers that `before` lists and `now` does not. Returns once the record is on disk.
 pub async fn note(
     store: &Store,
     before: &StoredMembership,
@@ -28,7 +29,7 @@ pub async fn note(
     let left: BTreeSet<u64> = now.membership().nodes().map(|(id, _)| *id).collect();
     let mut ids = noted(store);
     let known = ids.len();
-    // After a restart, old memberships are applied again.
+    // Skips IDs that are already recorded, because old memberships are replayed after a restart.
     let gone = before.membership().nodes().map(|(id, _)| *id).filter(|id| !left.contains(id));
     let gone: Vec<u64> = gone.filter(|id| !ids.contains(id)).collect();
     ids.extend(gone);

@@ -31,11 +31,11 @@ const CHUNKS_IN_FLIGHT: u64 = 4;
 pub struct SnapshotRef {
     /// The store that holds its chunks.
     pub store: Store,
-    /// What it contains, its size, and its id, which is unique among all nodes.
+    /// The snapshot's metadata, including its size and its id, which is unique across servers.
     pub info: peer::SnapshotMeta,
 }
 
-/// The node's current snapshot, as its pointer row says.
+/// This server's current snapshot, according to the store's snapshot pointer.
 pub fn current(store: &Store) -> io::Result<Option<Snapshot>> {
     let Some(pointer) = store.current_snapshot() else { return Ok(None) };
     let read = codec::snapshot_from_bytes(&pointer.meta);
@@ -63,20 +63,21 @@ pub async fn copy_into(store: &Store, from: &SnapshotRef) -> io::Result<()> {
     Ok(())
 }
 
-/// The snapshots that are being taken, sent or received on this node. While there is one, no snapshot and no log is deleted.
+/// Tracks the snapshots that are being taken, sent or received. While any is in progress, no snapshots or log entries are
+/// deleted.
 #[derive(Clone, Debug, Default)]
 pub struct Transfers(Arc<RwLock<()>>);
 
-/// One of these snapshots. It ends when the guard is dropped.
+/// Marks a snapshot as in progress until dropped.
 pub type TransferGuard = OwnedRwLockReadGuard<()>;
 
 impl Transfers {
-    /// Begins one. Waits while snapshots or log entries are being deleted.
+    /// Marks a snapshot as in progress. Waits while snapshots or log entries are being deleted.
     pub async fn begin(&self) -> TransferGuard {
         self.0.clone().read_owned().await
     }
 
-    /// Returns a guard if there is none. No other snapshot can begin until the guard is dropped.
+    /// Returns a guard if no snapshot is in progress. None can begin until the guard is dropped.
     pub fn none(&self) -> Option<RwLockWriteGuard<'_, ()>> {
         self.0.try_write().ok()
     }

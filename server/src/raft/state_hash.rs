@@ -1,6 +1,6 @@
 //! State hash checks: detects when the lock tables of two servers have diverged.
 //!
-//! A table keeps a running hash of everything that it did (see `lock-table`, `fingerprint.rs`). Each node records it as
+//! A table keeps a running hash of everything that it did (see `lock-table`, `fingerprint.rs`). Each server records it as
 //! a mark at every [`MARK_EVERY`]th log entry, and the leader sends its newest mark with heartbeats and appends. A
 //! follower compares the marks when it has applied the same entry. Once two tables differ, their hashes differ from
 //! then on, so a difference that is missed at one mark is found at the next.
@@ -9,10 +9,10 @@
 //! after entry        256    512    768
 //! leader             9f3a   11c0   77e2    sends its newest mark
 //! follower           9f3a   11c0           has applied 700 entries: it keeps 77e2 until it has applied 768
-//! another follower   9f3a   e05d           stops: its table has changed by itself after entry 256
+//! another follower   9f3a   e05d           stops: its table diverged after entry 256
 //! ```
 //!
-//! A difference is a broken invariant: flipped bits on a disk or in memory, or a bug. Two nodes cannot tell which of
+//! A difference is a broken invariant: flipped bits on a disk or in memory, or a bug. Two servers cannot tell which of
 //! them is wrong, and a lock service must not guess: the follower stops.
 
 use std::collections::VecDeque;
@@ -26,24 +26,24 @@ use crate::system::mutex::lock;
 /// Log entries between two marks. An idle cluster, which writes only ticks, reaches the next mark in under a minute.
 pub const MARK_EVERY: u64 = 256;
 
-/// How many marks are kept of this node, and of its leaders: a follower can still compare when it is up to 4,096
-/// entries behind or ahead of the leader's mark.
+/// How many of its own marks a server keeps, and how many from leaders. With 16, a follower can still compare when it is up to
+/// 4,096 entries behind or ahead of the leader's mark.
 const MARKS_KEPT: usize = 16;
 
-/// A difference between this node's lock table and the leader's.
+/// A difference between this server's lock table and the leader's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Divergence {
     /// The log entry after which the hashes differ.
     pub index: u64,
     /// The leader that sent the other hash.
     pub leader: u64,
-    /// This node's hash.
+    /// This server's hash.
     pub ours: u64,
     /// The leader's hash.
     pub theirs: u64,
 }
 
-/// The marks of this node and of its leaders. Clones share them.
+/// The marks of this server and of its leaders. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct Marks {
     kept: Arc<Mutex<Kept>>,
@@ -53,12 +53,12 @@ pub struct Marks {
 #[derive(Debug, Default)]
 struct Kept {
     own: VecDeque<Mark>,
-    /// Marks of leaders, with the leader's id, for entries that this node has not applied yet.
+    /// Marks of leaders, with the leader's id, for entries that this server has not applied yet.
     announced: VecDeque<(u64, Mark)>,
 }
 
 impl Marks {
-    /// Records the hash of this node's table after the entry at `index`.
+    /// Records the hash of this server's table after the entry at `index`.
     pub fn applied(&self, index: u64, fingerprint: u64) {
         let mut kept = lock(&self.kept);
         bounded_push(&mut kept.own, Mark { index, fingerprint });
@@ -71,12 +71,12 @@ impl Marks {
         }
     }
 
-    /// Deletes this node's own marks. Call this when a snapshot has replaced the table.
+    /// Deletes this server's own marks. Call this when a snapshot has replaced the table.
     pub fn forget_own(&self) {
         lock(&self.kept).own.clear();
     }
 
-    /// Compares a mark that a leader sent, or keeps it until this node has applied that entry.
+    /// Compares a mark that a leader sent, or keeps it until this server has applied that entry.
     pub fn announced(&self, leader: u64, mark: Mark) {
         let mut kept = lock(&self.kept);
         let own = kept.own.iter().find(|own| own.index == mark.index).copied();
@@ -90,7 +90,7 @@ impl Marks {
         }
     }
 
-    /// This node's newest mark, to be sent to the followers.
+    /// This server's newest mark, to be sent to the followers.
     pub fn newest(&self) -> Option<Mark> {
         lock(&self.kept).own.back().copied()
     }

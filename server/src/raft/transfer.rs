@@ -18,9 +18,9 @@ use crate::peers::links::Lane;
 pub struct TransferTarget {
     pub id: u64,
     pub rank: LeaderRank,
-    /// The time since it last responded.
+    /// The time since the voter last responded.
     pub silence: Duration,
-    /// The last log index that it is known to have.
+    /// The last log index that the voter is known to have.
     pub matched: Option<u64>,
     /// Whether the connection that carries the transfer is open. openraft sends that message only once, and after a restart of the
     /// target, appends can arrive before this connection is back.
@@ -64,8 +64,8 @@ impl RaftHandle {
         let _ = timeout(limit, moved).await;
     }
 
-    /// Waits until another live voter (`to`, if given) has the whole log, and until `best_until` for one of the best rank.
-    /// `None`: no such voter is alive.
+    /// Waits until another live voter (`to`, if given) has the whole log. Until `best_until`, only a voter of the best rank is
+    /// accepted. Returns `None` if no such voter is alive.
     async fn target(&self, to: Option<u64>, best_until: Instant) -> Option<u64> {
         let mut metrics = self.raft.metrics();
         loop {
@@ -107,7 +107,7 @@ impl RaftHandle {
     }
 }
 
-/// Selects the successor among `targets`, which are those of the `candidates` that are known to be alive.
+/// Selects the successor. `candidates` is the number of eligible voters, and `targets` are those known to be alive.
 fn transfer_readiness(targets: &[TransferTarget], candidates: usize, last_log: u64) -> TransferReadiness {
     let ready = targets.iter().filter(|target| target.is_connected && target.matched == Some(last_log));
     let Some(ready) = ready.min_by_key(|target| (target.rank, target.silence)) else {

@@ -1,7 +1,7 @@
-//! Which locks have changed, for those who watch them on this node.
+//! Tracks which locks have changed, for the watchers on this server.
 //!
-//! All watchers of the same name or prefix share a list of the changes. Each remembers how far it has been told. It reads the newest states
-//! from the lock table, so states that came and went in between cost nothing. Nothing here is replicated.
+//! All watchers of the same name or prefix share one list of changed lock names, and each keeps its own position in that list. A
+//! watcher reads the current states from the lock table, so intermediate states cost nothing. Nothing here is replicated.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,33 +14,34 @@ use tokio::time::Instant;
 
 use crate::system::mutex::lock;
 
-/// Most watchers on one node. Each costs a gRPC stream.
+/// The maximum number of watchers on one server. Each costs a gRPC stream.
 const WATCHERS_MAX: usize = 10_000;
 
-/// Most names in one list. A watcher that is further behind begins anew.
+/// The maximum number of names in one list. A watcher that falls further behind must resynchronize.
 const NAMES_MAX: usize = 65_536;
 
-/// Most names in all lists together: some 100 MB. Beyond it, a list with more than [`NAMES_FREE`] forgets one for each that it gets.
+/// The maximum number of names across all lists: about 100 MB. Beyond this limit, a list with more than [`NAMES_FREE`] names
+/// evicts its oldest name for each new one.
 const ALL_NAMES_MAX: usize = 1 << 20;
 const NAMES_FREE: usize = 64;
 
-/// The share of each lock that a watcher reads. A read takes one or two microseconds. So however many watchers there are, they keep the table
-/// locked for a fifth of the time at most.
+/// The time reserved for each lock that a watcher reads. A read takes one or two microseconds, so all watchers together hold the
+/// table's mutex for at most a fifth of the time.
 const READ_TIME: Duration = Duration::from_micros(10);
 
-/// The locks that somebody watches.
+/// The locks that a watch covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchedLocks {
     Name(Name),
-    /// All whose names begin so.
+    /// All locks whose names start with this prefix.
     Prefix(String),
 }
 
-/// The watchers of a node.
+/// The watchers of a server.
 #[derive(Debug, Default)]
 pub struct Watches {
     index: Mutex<WatchIndex>,
-    /// Names in all lists.
+    /// The total number of names in all change lists.
     listed: Arc<AtomicUsize>,
     /// When the next watcher may read the table.
     next_read: Mutex<Option<Instant>>,
@@ -50,7 +51,7 @@ pub struct Watches {
 struct WatchIndex {
     watchers: usize,
     by_name: BTreeMap<Name, Watched>,
-    /// By the length of the prefix, so that a name is looked up once for each length in use.
+    /// Grouped by prefix length, so that a name is looked up once for each length in use.
     by_prefix: BTreeMap<usize, HashMap<String, Watched>>,
 }
 
@@ -64,32 +65,32 @@ struct Watched {
 #[derive(Debug)]
 struct ChangeList {
     changes: Mutex<Changes>,
-    /// The number of the last change.
+    /// The sequence number of the last change.
     last: watch::Sender<u64>,
     /// See [`Watches::listed`].
     listed: Arc<AtomicUsize>,
 }
 
-/// Each lock once, under the number of its last change.
+/// The changed locks. Each appears once, under the sequence number of its latest change.
 #[derive(Debug, Default)]
 struct Changes {
     by_number: BTreeMap<u64, Name>,
     numbers: BTreeMap<Name, u64>,
     last: u64,
-    /// Changes up to this one may be missing.
+    /// Changes up to this sequence number may have been evicted.
     forgotten: u64,
 }
 
-/// One watcher.
+/// One watcher's position in a change list.
 #[derive(Debug)]
 pub struct Watcher {
     list: Arc<ChangeList>,
     last: watch::Receiver<u64>,
-    /// The number of the last change that it was told.
+    /// The sequence number of the last change that was delivered to this watcher.
     told: u64,
 }
 
-/// The watcher must begin anew: changes were left out.
+/// The watcher missed some changes, and must resynchronize.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChangesMissed;
 
@@ -115,7 +116,7 @@ impl ChangeList {
         self.last.send_replace(last);
     }
 
-    /// All watchers begin anew.
+    /// Clears the list, which forces its watchers to resynchronize.
     fn replaced(&self) {
         let mut changes = lock(&self.changes);
         let last = changes.last + 1;
@@ -133,14 +134,15 @@ impl Drop for ChangeList {
 }
 
 impl Watcher {
-    /// Waits until there is a change that it was not told. Cancel safe.
+    /// Waits until there is an undelivered change. Cancel safe.
     pub async fn changed(&mut self) {
         let told = self.told;
         // The sender lives as long as `self`.
         let _ = self.last.wait_for(|last| *last > told).await;
     }
 
-    /// The next locks to look at, each with the number of its change. Read the table after this, so that no state is older than its change.
+    /// The next changed locks, each with its sequence number. Read the table after this call, so that the states include these
+    /// changes.
     pub fn next(&self, at_most: usize) -> Result<Vec<(u64, Name)>, ChangesMissed> {
         let changes = lock(&self.list.changes);
         if self.told < changes.forgotten {
@@ -150,14 +152,14 @@ impl Watcher {
         Ok(next.map(|(number, name)| (*number, name.clone())).collect())
     }
 
-    /// It was told the changes up to this one.
+    /// Records that all changes up to `number` have been delivered.
     pub fn told(&mut self, number: u64) {
         self.told = number;
     }
 }
 
 impl Watches {
-    /// Adds a watcher, which is told what changes from now on. `None` if there are [`WATCHERS_MAX`] already.
+    /// Adds a watcher, which receives all later changes. Returns `None` if there are already [`WATCHERS_MAX`] watchers.
     pub fn add(&self, locks: &WatchedLocks) -> Option<Watcher> {
         let mut index = lock(&self.index);
         if index.watchers >= WATCHERS_MAX {
@@ -185,7 +187,7 @@ impl Watches {
         Some(Watcher { list, last, told })
     }
 
-    /// Removes a watcher of these locks. Returns whether it was the last one of all.
+    /// Removes a watcher of `locks`. Returns whether it was the last watcher on this server.
     pub fn remove(&self, locks: &WatchedLocks) -> bool {
         let mut index = lock(&self.index);
         let left = |watched: &mut Watched| {
@@ -212,7 +214,7 @@ impl Watches {
         index.watchers == 0
     }
 
-    /// These locks have changed. Called under the table's lock.
+    /// Records that the locks in `names` have changed. Called with the table's mutex held.
     pub fn changed(&self, names: &[Name]) {
         if names.is_empty() {
             return;
@@ -228,7 +230,7 @@ impl Watches {
         }
     }
 
-    /// The whole table was replaced: all watchers begin anew. Returns whether there are any.
+    /// Forces all watchers to resynchronize after the whole table was replaced. Returns whether there are any watchers.
     pub fn replaced(&self) -> bool {
         let index = lock(&self.index);
         let by_prefix = index.by_prefix.values().flat_map(HashMap::values);
@@ -236,8 +238,8 @@ impl Watches {
         index.watchers > 0
     }
 
-    /// When a watcher may read so many locks. The time after that is for others, whether it reads or not: a client that takes no messages
-    /// must not hold up anybody.
+    /// Reserves a time slot for reading this number of locks, and returns its start. The slot expires whether or not the watcher
+    /// uses it, so a client that stops reading cannot block other watchers.
     pub fn reserve(&self, locks: usize) -> Instant {
         let (now, mut next) = (Instant::now(), lock(&self.next_read));
         let turn = next.map_or(now, |next| next.max(now));
@@ -292,7 +294,7 @@ mod tests {
         let watches = Watches::default();
         let (few, all) = (WatchedLocks::Prefix("k1".to_owned()), WatchedLocks::Prefix("k".to_owned()));
         let (mut few, all) = (watches.add(&few).expect("room"), watches.add(&all).expect("room"));
-        // Other watchers have nearly all of it.
+        // Other watchers have used up almost all of `ALL_NAMES_MAX`.
         let others = ALL_NAMES_MAX - 2 * NAMES_FREE;
         watches.listed.store(others, Ordering::Relaxed);
         for number in 0..=2 * NAMES_FREE {

@@ -1,5 +1,5 @@
-//! An observer of applied entries, for tests that check histories; production has none. It sees every entry, also those
-//! that a snapshot removes from the log before a test could read them.
+//! An observer of applied entries, for tests that check histories; production has none. It sees every entry, even those that
+//! compaction removes from the log before a test could read them.
 //!
 //! A witness only observes: it changes nothing and makes no decisions.
 

@@ -1,5 +1,5 @@
-//! One turn of a file's writer: one transaction for all waiting jobs, then the replies, then perhaps a checkpoint. `writer.rs`
-//! calls this code, in a thread or inline.
+//! Group commit for one SQLite file: runs all pending jobs in one transaction, sends their replies, and then checkpoints if the
+//! WAL is large enough. `writer.rs` calls this code, on a dedicated thread or inline.
 //!
 //! No caller gets a reply before COMMIT has returned, and replies are sent in the order of the jobs. After an error the writer
 //! does nothing more with the file: no second COMMIT, no rollback, no checkpoint. It does not even drop the connection.
@@ -19,17 +19,17 @@ use tokio::time::Instant;
 
 /// The writer overwrites the WAL from its start once it holds this many frames (4 KiB each, so 8 MiB).
 ///
-/// A checkpoint blocks commits while it copies and syncs, so it must take much less time than a heartbeat interval: 8
-/// MiB take some ten milliseconds on a suitable disk. A smaller limit would sync the main file more often than needed.
+/// A checkpoint blocks commits while it copies and syncs, so it must take much less time than a heartbeat interval: 8 MiB take
+/// roughly ten milliseconds on a suitable disk. A smaller limit would sync the main file more often than needed.
 const CHECKPOINT_FRAMES: i64 = 2048;
 
-/// The same limit in bytes, for calculating disk space.
+/// [`CHECKPOINT_FRAMES`] in bytes, for calculating disk space.
 pub(super) const CHECKPOINT_BYTES: u64 = CHECKPOINT_FRAMES as u64 * 4096;
 
 /// The size of a frame: a page and its header.
 const FRAME_BYTES: u64 = 4096 + 24;
 
-/// From this many frames on (256 MiB) a checkpoint truncates the WAL file. Truncating costs a sync of the file's
+/// A checkpoint truncates the WAL file only if it has at least this many frames (256 MiB). Truncating costs a sync of the file's
 /// metadata, and so does each commit while the file grows again. Overwriting costs neither.
 const TRUNCATE_FRAMES: i64 = 65_536;
 
@@ -37,9 +37,9 @@ const TRUNCATE_FRAMES: i64 = 65_536;
 pub(super) trait FileOps: Send + 'static {
     /// A request whose caller waits for a reply.
     type Work: Send;
-    /// The reply.
+    /// The result of a successful request.
     type Reply: Send;
-    /// Data that is written with the next transaction and never causes one.
+    /// Data that is written along with the next transaction, but never triggers a transaction itself.
     type Piggyback: Default + Send;
 
     /// The file's name, for messages.
@@ -48,8 +48,8 @@ pub(super) trait FileOps: Send + 'static {
     /// Whether the work changes the file, and so needs a transaction.
     fn writes(work: &Self::Work) -> bool;
 
-    /// Does one piece of work. A refusal (see `StoreError::is_refusal`) goes to its caller alone and has changed
-    /// nothing; any other error stops the store.
+    /// Executes one request. A rejection (see `StoreError::is_refusal`) changes nothing and is returned only to that caller. Any
+    /// other error stops the store.
     fn perform(&mut self, db: &Connection, work: Self::Work) -> Result<Self::Reply, StoreError>;
 
     /// Writes the piggyback data, at the end of a transaction.
@@ -67,7 +67,7 @@ pub(super) trait FileOps: Send + 'static {
         Ok(())
     }
 
-    /// Runs one statement and returns how many rows it changed. `doing` is for the error.
+    /// Runs one statement and returns how many rows it changed. `doing` describes the operation in error messages.
     fn run(
         db: &Connection,
         doing: &'static str,
@@ -92,7 +92,7 @@ pub(super) struct Core<F: FileOps> {
     poison: Arc<Poison>,
     stats: Arc<Mutex<FileStats>>,
     commit_times: Arc<Histogram>,
-    /// How long a simulation's valve delays each transaction. That time counts as part of the commit.
+    /// The simulated fsync time of each transaction (see `valve.rs`), which counts as part of the commit time.
     pub(super) simulated_fsync: Duration,
     /// Frames in the WAL after the last commit. SQLite reports them at each commit that wrote something.
     frames: Arc<AtomicI64>,
@@ -127,7 +127,7 @@ impl<F: FileOps> Core<F> {
         })
     }
 
-    /// Does all jobs and sends the replies. With `piggyback` all jobs share one transaction.
+    /// Runs all jobs and sends the replies. `piggyback` is `Some` if any job writes, and all jobs then share one transaction.
     pub(super) fn batch(&mut self, jobs: Vec<Job<F>>, piggyback: Option<F::Piggyback>) {
         let wrote = piggyback.is_some();
         let (works, answers): (Vec<_>, Vec<_>) = jobs.into_iter().map(|job| (job.work, job.done)).unzip();
@@ -196,7 +196,7 @@ impl<F: FileOps> Core<F> {
 
     /// Stops the store, and returns its first error.
     fn fail(&self, cause: StoreError) -> StoreError {
-        // SAFETY: the connection is open, and the call reads a number of it.
+        // SAFETY: the connection is open, and the call only reads its last OS error code.
         let errno = unsafe { rusqlite::ffi::sqlite3_system_errno(self.db.handle()) };
         self.poison.set(cause.with_errno(errno))
     }
@@ -254,7 +254,7 @@ impl<F: FileOps> Drop for Core<F> {
     }
 }
 
-/// The checkpoint mode for a WAL of so many frames; `None`: no checkpoint is due.
+/// The checkpoint mode for a WAL with this number of frames, or `None` if no checkpoint is due.
 fn checkpoint_mode(frames: i64) -> Option<&'static str> {
     match frames {
         TRUNCATE_FRAMES.. => Some("TRUNCATE"),

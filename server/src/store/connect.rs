@@ -1,8 +1,8 @@
-//! Opens one of the two SQLite files. Each setting has its reason next to it, and is read back.
+//! Opens and configures one of the two SQLite files. Each setting is read back to verify that it took effect.
 //!
-//! If an I/O error occurs while SQLite switches to WAL mode, a statement that is not run to its end loses the error.
-//! The read-back then says `wal`, but the connection uses a rollback journal, and the last acknowledged commit can be
-//! lost. So every PRAGMA is run to its end, and a checkpoint confirms WAL mode.
+//! If an I/O error occurs while SQLite switches to WAL mode, a statement that is not stepped to completion loses the error. The
+//! read-back then says `wal`, but the connection uses a rollback journal, and the last acknowledged commit can be lost. Every
+//! PRAGMA is therefore stepped to completion, and a checkpoint confirms WAL mode.
 
 use super::schema::{self, DatabaseFile, pragma};
 use super::{StoreError, StoreOptions};
@@ -14,7 +14,7 @@ use std::time::Duration;
 /// Before 3.51.3, two connections that wrote and checkpointed a WAL at the same time could corrupt the file.
 const SQLITE_VERSION_MIN: i32 = 3_051_003;
 
-/// More than the store has statements, so that each is prepared only once.
+/// The capacity of the statement cache. It exceeds the store's number of statements, so that each is prepared only once.
 const STATEMENTS_MAX: usize = 64;
 
 /// Opens `file` or creates it, and checks everything that the store relies on. Also returns whether the file is new.
@@ -31,14 +31,14 @@ pub(super) fn connect(file: &DatabaseFile, options: &StoreOptions) -> Result<(Co
     }
     .map_err(failed("opening"))?;
     db.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
-    // Report a file that is in use at once: it will stay in use.
+    // Fail immediately if the file is in use: another server would keep it locked, so waiting is pointless.
     db.busy_timeout(Duration::ZERO).map_err(failed("opening"))?;
-    // Dropping a connection would checkpoint and delete the WAL. Only `close` may write at the end.
+    // By default, dropping a connection checkpoints and deletes the WAL. Only `close` may write at shutdown.
     db.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(failed("opening"))?;
 
     // Set before the first access, this excludes other processes, needs no shared memory, and avoids SQLITE_BUSY later.
     set(&db, file.name, "locking_mode", "EXCLUSIVE", &text("exclusive"))?;
-    // Before anything is changed: refuse a foreign file or a newer format.
+    // Reject a foreign file or a newer format before changing anything.
     let is_new = schema::is_new(&db, file)?;
     switch_to_wal(&db, file.name)?;
     // One sync of the WAL per commit. NORMAL syncs only at checkpoints, and a power failure then loses commits.
@@ -50,7 +50,7 @@ pub(super) fn connect(file: &DatabaseFile, options: &StoreOptions) -> Result<(Co
     }
     // The writer runs checkpoints between batches, never inside a COMMIT that a caller waits for.
     set(&db, file.name, "wal_autocheckpoint", "0", &Value::Integer(0))?;
-    // No temporary files beside ours.
+    // Never create temporary files.
     set(&db, file.name, "temp_store", "MEMORY", &Value::Integer(2))?;
 
     if is_new {
@@ -70,9 +70,9 @@ pub(super) fn connect(file: &DatabaseFile, options: &StoreOptions) -> Result<(Co
 
 /// Restarts the WAL after a complete checkpoint, by a write that changes nothing.
 ///
-/// Until the next write the old frames stay valid. If one of them is damaged while the node is down, the next start
-/// reads only the frames before it: old pages, which then hide newer pages of the main file. Together they are a state
-/// that never existed, and no checksum detects it.
+/// The old frames stay valid until the next write. If one of them is corrupted while the server is down, the next start reads
+/// only the frames before it. Those contain old pages, which then hide newer pages of the main file. The result is a state that
+/// never existed, and no checksum detects it.
 pub(super) fn restart_wal(db: &Connection, file: &'static str) -> Result<(), StoreError> {
     let version = pragma(db, file, "PRAGMA user_version")?;
     match version.first().map(Vec::as_slice) {
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn a_connection_that_only_says_wal_is_not_believed() {
-        // One step and then finalize, as `query_row` does it: the error of the commit inside is lost.
+        // `query_row` steps once and then finalizes, which loses the error of the PRAGMA's internal commit.
         let stepped =
             |db: &Connection| db.query_row("PRAGMA journal_mode=WAL", [], |r| r.get::<_, String>(0));
         let mut liars = 0;

@@ -1,6 +1,6 @@
 //! The data directory: suitable file systems, directory syncs, free space and the ballast file.
 //!
-//! A simulated disk has no folder in the operating system; then these functions check and change nothing.
+//! A simulated disk has no directory in the operating system; then these functions check and change nothing.
 
 use super::space::Space;
 use super::{StoreError, StoreOptions, schema};
@@ -19,8 +19,8 @@ use std::sync::Arc;
 
 const BALLAST: &str = "ballast";
 
-/// Creates a folder that only its owner can read: the files contain the secrets of sessions. If the folder exists and
-/// others have rights on it, this only logs a warning.
+/// Creates a directory that only its owner can read, because the files contain session secrets. If the directory exists and is
+/// accessible to other users, this only logs a warning.
 #[cfg(unix)]
 fn make_private(dir: &Path) -> io::Result<()> {
     if let Ok(there) = fs::metadata(dir) {
@@ -30,18 +30,18 @@ fn make_private(dir: &Path) -> io::Result<()> {
                 "the data directory contains session secrets, but is accessible to other users: restrict it with chmod 700"
             );
         }
-        return fs::create_dir_all(dir); // fails where the path names a file
+        return fs::create_dir_all(dir); // fails if the path is a file
     }
     if let Some(parent) = dir.parent() {
         fs::create_dir_all(parent)?;
     }
     fs::DirBuilder::new().mode(0o700).create(dir).or_else(|error| match error.kind() {
-        io::ErrorKind::AlreadyExists => Ok(()), // two stores at once: the second finds out that it is in use
+        io::ErrorKind::AlreadyExists => Ok(()), // another store won the race; opening the files detects that
         _ => Err(error),
     })
 }
 
-/// Refuses a file that a running node uses. SQLite locks it.
+/// Fails if a running server holds SQLite's lock on `file`.
 #[cfg(unix)]
 pub(super) fn check_unused(file: &Path) -> io::Result<()> {
     let all = Flock::from(FlockType::WriteLock);
@@ -54,7 +54,7 @@ pub(super) fn check_unused(file: &Path) -> io::Result<()> {
     }
 }
 
-/// Windows refuses the copy of such a file.
+/// No check is needed on Windows, where copying a locked file fails.
 #[cfg(windows)]
 pub(super) fn check_unused(_: &Path) -> io::Result<()> {
     Ok(())
@@ -63,14 +63,14 @@ pub(super) fn check_unused(_: &Path) -> io::Result<()> {
 /// Where the files are.
 #[derive(Debug)]
 pub(super) enum FileLocation {
-    /// A folder of the operating system.
+    /// A directory on a real file system.
     Folder(PathBuf),
     /// A simulated disk, behind its own VFS.
     Simulated,
 }
 
 impl FileLocation {
-    /// Creates the folder if it is absent. Refuses a file system that loses data at a reboot, or whose locks cannot be trusted.
+    /// Creates the directory if it is absent. Rejects a file system that loses data at a reboot, or whose locks cannot be trusted.
     pub(super) fn prepare(options: &StoreOptions) -> Result<Self, StoreError> {
         if options.vfs.is_some() {
             return Ok(Self::Simulated);
@@ -108,8 +108,9 @@ impl FileLocation {
         }
     }
 
-    /// Syncs the directory entries of the files and of the folder itself. SQLite syncs the folder only once, for a journal, and
-    /// ignores errors there. Every start repeats this, because the start that created the files may have ended before this point.
+    /// Syncs the directory entries of the files and of the data directory itself. SQLite syncs the directory only once, for a
+    /// journal, and ignores errors there. This runs at every start, because the process that created the files may have crashed
+    /// before this point.
     pub(super) fn sync_names(&self) -> Result<(), StoreError> {
         let Self::Folder(dir) = self else {
             return Ok(());
@@ -121,7 +122,8 @@ impl FileLocation {
         }
     }
 
-    /// Creates the ballast file, if there is much more room than it needs. It is optional, so an error is only logged.
+    /// Creates the ballast file, a reserve that is deleted when the disk fills up, if twice its size is free. The file is
+    /// optional, so an error is only logged.
     pub(super) fn make_ballast(&self, bytes: u64) {
         let Self::Folder(dir) = self else { return };
         let path = dir.join(BALLAST);
@@ -136,7 +138,7 @@ impl FileLocation {
         }
     }
 
-    /// Whether somebody has deleted the log. The process can still write to it, and the next start would not find it.
+    /// Whether `raft.db` has been deleted. The process can still write to the open file, but the next start would not find it.
     pub(super) fn is_emptied(&self) -> bool {
         matches!(self, Self::Folder(dir) if !dir.join(schema::RAFT.name).exists())
     }
@@ -153,7 +155,7 @@ impl FileLocation {
         }
     }
 
-    /// The space of the folder's file system; a simulated one always has plenty.
+    /// The space of the directory's file system; a simulated one always has plenty.
     pub(super) fn space(&self) -> Result<Space, StoreError> {
         match self {
             Self::Folder(dir) => space(dir).map_err(failed("checking free space")),
@@ -162,35 +164,35 @@ impl FileLocation {
     }
 }
 
-/// Refuses a folder or a store file that this process may not write. SQLite would open such a file read-only, and then
+/// Rejects a directory or a store file that this process may not write. SQLite would open such a file read-only, and then
 /// report that it cannot lock it, as if the disk had failed.
 #[cfg(unix)]
 fn check_rights(dir: &Path) -> Result<(), StoreError> {
     let files = [schema::RAFT.name, schema::SNAPSHOTS.name];
     let files = files.into_iter().flat_map(|name| [dir.join(name), dir.join(format!("{name}-wal"))]);
     for path in std::iter::once(dir.to_owned()).chain(files) {
-        // Without opening the file: closing any descriptor of it would release this process's locks on it.
+        // Do not open the file: closing any descriptor of it would release this process's locks on it.
         let checked = accessat(CWD, &path, Access::READ_OK | Access::WRITE_OK, AtFlags::EACCESS);
         match checked.map_err(io::Error::from) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {} // it will be made
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {} // it will be created
             checked => checked.map_err(denied(&path, "writing"))?,
         }
     }
     Ok(())
 }
 
-/// Whether a file system is suitable for the data folder.
+/// Whether a file system is suitable for the data directory.
 #[derive(Debug, PartialEq, Eq)]
 enum Suitability {
     Fit,
     Overlay,
-    /// Often a network file system. One with data is opened, because an update must not stop a server.
+    /// Possibly a network file system. Existing data is still opened, because an upgrade must not keep a server from starting.
     Doubtful(&'static str),
     Volatile(&'static str),
     Remote(&'static str),
 }
 
-/// Judges a file system by the magic number that `statfs` gives. `has_data`: a server has used the folder before.
+/// Classifies a file system by its `statfs` magic number. `has_data` is true if a server has used the directory before.
 fn classify(magic: i64, allow_volatile: bool, has_data: bool) -> Suitability {
     match magic {
         0x0102_1994 if !allow_volatile => Suitability::Volatile("tmpfs"),
@@ -201,7 +203,7 @@ fn classify(magic: i64, allow_volatile: bool, has_data: bool) -> Suitability {
         0xFE53_4D42 => Suitability::Remote("SMB"),
         0x00C3_6400 if has_data => Suitability::Doubtful("Ceph"),
         0x00C3_6400 => Suitability::Remote("Ceph"),
-        // A developer's machine may share a local folder with its containers through FUSE.
+        // A developer's machine may share a local directory with its containers through FUSE.
         0x6573_5546 if has_data || allow_volatile => Suitability::Doubtful("FUSE"),
         0x6573_5546 => Suitability::Remote("FUSE"),
         0x794C_7630 => Suitability::Overlay,
@@ -217,7 +219,7 @@ fn denied(dir: &Path, doing: &'static str) -> impl Fn(io::Error) -> StoreError {
     move |e| StoreError::Access { what: dir.display().to_string(), doing, source: Arc::new(e) }
 }
 
-/// Windows cannot sync a folder, and a file only through a handle that may write. So there, only SQLite syncs.
+/// Does nothing on Windows, which cannot sync a directory, and needs a writable handle to sync a file. SQLite still syncs there.
 fn sync(path: &Path) -> io::Result<()> {
     if cfg!(windows) {
         return Ok(());
@@ -225,7 +227,7 @@ fn sync(path: &Path) -> io::Result<()> {
     fs::File::open(path)?.sync_all()
 }
 
-/// Writes real bytes, not a sparse file: only those are free again when the file is deleted.
+/// Writes real bytes, because deleting a sparse file would free no space.
 fn fill(path: &Path, bytes: u64) -> io::Result<()> {
     let mut file = io::BufWriter::with_capacity(1 << 20, fs::File::create(path)?);
     io::copy(&mut io::repeat(0xB5).take(bytes), &mut file)?;
@@ -240,7 +242,7 @@ fn file_system(dir: &Path) -> io::Result<i64> {
     Ok(magic & 0xFFFF_FFFF)
 }
 
-/// Other systems (a developer's machine) accept every folder.
+/// Systems other than Linux are for development only, so every file system is accepted.
 #[cfg(not(target_os = "linux"))]
 fn file_system(_: &Path) -> io::Result<i64> {
     Ok(0)
@@ -253,8 +255,8 @@ fn space(dir: &Path) -> io::Result<Space> {
     Ok(Space { free_bytes: bytes(answer.f_bavail), total_bytes: bytes(answer.f_blocks) })
 }
 
-/// On Windows, a developer's machine, the server does not know the free space, nor who else has rights on the data folder. It
-/// works without both. A disk without any space is never low.
+/// Windows is for development only, so the server checks neither free space nor directory permissions there. A total size of zero
+/// makes all watermarks zero, so the disk never counts as low on space.
 #[cfg(windows)]
 fn space(_: &Path) -> io::Result<Space> {
     Ok(Space { free_bytes: 0, total_bytes: 0 })

@@ -1,7 +1,8 @@
-//! Errors of a node's disk, grouped by what the reader can do about them.
+//! Storage errors, grouped by what the operator can do about them.
 //!
-//! Three kinds: the store refuses to *open* (the text says why and what to do), it refuses a *call* (a bug of the caller; nothing
-//! was changed), or the *disk* failed, which is final: see [`Poison`]. `node/lifecycle.rs` then stops serving.
+//! There are three kinds. The store fails to *open*, and the message says why and what to do. It rejects a *call*, which
+//! indicates a bug in the caller and changes nothing. Or the *disk* has failed, which is permanent (see [`Poison`]), and
+//! `node/lifecycle.rs` stops serving.
 
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -29,7 +30,7 @@ pub enum StoreError {
 
     /// The disk is full. The write in progress was not acknowledged.
     #[error(
-        // Frozen: the documentation tells operators to search for the first sentence.
+        // Do not reword the first sentence: the documentation tells operators to search for it.
         "{file}: the disk is full, or a quota is used up. Free up space (you can delete the ballast \
          file), then restart the server; no acknowledged data was lost"
     )]
@@ -150,7 +151,7 @@ impl StoreError {
         }
     }
 
-    /// A row that is not what was written.
+    /// The error for a corrupt or missing row.
     pub(super) fn bad_row(
         file: &'static str,
         table: &'static str,
@@ -160,7 +161,7 @@ impl StoreError {
         Self::Corrupt { file, table, row: row.to_string(), what: what.into(), source: None }
     }
 
-    /// Whether the call was refused before anything was changed, so that the store continues to work.
+    /// Whether the call was rejected before anything was changed, so that the store continues to work.
     pub(super) fn is_refusal(&self) -> bool {
         matches!(self, Self::Missing { .. } | Self::Misuse(_))
     }
@@ -168,9 +169,9 @@ impl StoreError {
 
 /// The first error of a transaction, a checkpoint or a read. Shared by both files, because they are on the same disk.
 ///
-/// It is final. After a failed sync Linux marks the pages clean, so a second sync reports success for bytes that never reached
-/// the disk. And a COMMIT that failed may be committed after a crash. So the store returns this error to every pending and later
-/// call, and writes nothing more. Whether and how the process ends is not decided here.
+/// The error is permanent. After a failed sync Linux marks the pages clean, so a second sync reports success for bytes that never
+/// reached the disk. A failed COMMIT may also turn out to be committed after a crash. The store therefore returns this error to
+/// every pending and later call, and writes nothing more. Whether the process exits is decided elsewhere.
 #[derive(Debug, Default)]
 pub(super) struct Poison(watch::Sender<Option<StoreError>>);
 

@@ -1,7 +1,9 @@
-//! `history.db`: the holds that have ended, for people who ask who had a lock. No decision depends on it.
+//! The lock history file, `history.db`, which records ended holds so that operators can find out who held a lock. No locking
+//! decision depends on it.
 //!
-//! A thread writes it, a second at a time (`history_writer.rs`). A file that is damaged is put aside, and a new one begins. While the file
-//! cannot be written, the thread tries again and again, and then notes the gap. The node goes on in both cases.
+//! A thread writes the queued holds once per second (`history_writer.rs`). A corrupt file is renamed and replaced by a new one.
+//! While the file cannot be written, the thread keeps retrying, and afterwards records the gap. The server keeps serving in both
+//! cases.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,25 +16,25 @@ use super::past_holds::{HoldFilter, PastHold, PastHolds, read};
 use crate::system::log_throttle::LogThrottle;
 use crate::system::mutex::lock;
 
-/// Most holds that wait to be written: some seconds of the load that the thread can write.
+/// The maximum number of queued holds: a few seconds of the writer thread's throughput.
 const QUEUED_MAX: usize = 65_536;
 
-/// Most short holds that are written in a second. More would take a noticeable part of a processor.
+/// The maximum number of short holds per write. Writing more each second would use a noticeable share of a CPU core.
 const SHORT_PER_WRITE_MAX: usize = 10_000;
 
-/// Holds above this length are left out last.
+/// Holds below this duration count as short, and are the first to be skipped under load.
 const SHORT_MS: i64 = 1_000;
 
 /// How often the queue is written. Longer than most bursts.
 const WRITE_EVERY: Duration = Duration::from_secs(1);
 
-/// After so many turns, the thread checks that the file still exists.
+/// The thread checks that the file still exists once per this many writes.
 const CHECK_EVERY: u32 = 10;
 
-/// How often the log says that the file cannot be written.
+/// The minimum interval between warnings that the file cannot be written.
 const SAY_EVERY: Duration = Duration::from_secs(60);
 
-/// The file, and the thread that writes it. Dropped, the thread writes what is queued, and ends.
+/// The history file and its writer thread. On drop, the thread writes the queued holds and exits.
 #[derive(Debug)]
 pub struct HistoryFile {
     path: PathBuf,
@@ -45,7 +47,7 @@ struct Queue {
     state: Mutex<Queued>,
     /// Wakes the thread early.
     wake: Condvar,
-    /// Holds that were not written.
+    /// The number of holds that were skipped under load.
     left_out: AtomicU64,
     /// Failed attempts to open or write the file.
     failures: AtomicU64,
@@ -54,18 +56,18 @@ struct Queue {
 #[derive(Debug, Default)]
 struct Queued {
     next: HistoryUpdate,
-    /// What the thread is writing now.
+    /// The update that the thread is currently writing.
     writing: Arc<HistoryUpdate>,
     short: usize,
     is_over: bool,
-    /// Somebody has read holds that a crash could still lose.
+    /// A query has returned queued holds, so the thread should write them now, before a crash can lose them.
     is_asked: bool,
     /// The thread has made its first attempt to open the file.
     has_started: bool,
 }
 
 impl HistoryFile {
-    /// Opens the file in this folder, or makes it. It takes at most about `bytes_max`. `now_ms` reads the wall clock.
+    /// Opens or creates the file in `folder`. Its size is limited to about `bytes_max`. `now_ms` reads the wall clock.
     pub fn open(folder: &Path, bytes_max: u64, now_ms: impl Fn() -> i64 + Send + 'static) -> HistoryFile {
         let path = folder.join(FILE);
         let queue = Arc::<Queue>::default();
@@ -78,7 +80,7 @@ impl HistoryFile {
         HistoryFile { path, queue, thread: Mutex::new(thread.ok()) }
     }
 
-    /// Queues the holds that a log entry ended, with the time of the entry if it is known. Never waits: under load it leaves out short ones.
+    /// Queues the holds that a log entry ended, with the entry's time if known. Never blocks: under load, it skips short holds.
     pub fn add(&self, at_ms: Option<i64>, holds: impl IntoIterator<Item = PastHold>) {
         let mut queued = lock(&self.queue.state);
         queued.next.seen_ms = at_ms.or(queued.next.seen_ms);
@@ -96,7 +98,7 @@ impl HistoryFile {
         self.queue.left_out.fetch_add(left_out, Ordering::Relaxed);
     }
 
-    /// Holds may be missing between the last entry that was added with a time and `to_ms`. After a restart, the file knows that entry.
+    /// Records a gap from the last timestamped entry until `to_ms`. After a restart, the time of that entry comes from the file.
     pub fn add_gap(&self, to_ms: i64) {
         let mut queued = lock(&self.queue.state);
         let HistoryUpdate { gaps, seen_ms, .. } = &mut queued.next;
@@ -107,7 +109,7 @@ impl HistoryFile {
         }
     }
 
-    /// Writes what is queued, and ends. Blocks until then.
+    /// Blocks until the thread has written the queued holds and exited.
     pub fn close(&self) {
         lock(&self.queue.state).is_over = true;
         self.queue.wake.notify_all();
@@ -116,12 +118,12 @@ impl HistoryFile {
         }
     }
 
-    /// How many holds were not written since the start.
+    /// The number of holds that were skipped under load since startup.
     pub fn left_out(&self) -> u64 {
         self.queue.left_out.load(Ordering::Relaxed)
     }
 
-    /// How often the file could not be opened or written since the start.
+    /// The number of failed attempts to open or write the file since startup.
     pub fn failures(&self) -> u64 {
         self.queue.failures.load(Ordering::Relaxed)
     }
@@ -129,7 +131,7 @@ impl HistoryFile {
     /// Reads holds, including those that are not written yet. Blocks on the disk. The search stops early once `may_go_on` is false.
     ///
     /// # Errors
-    /// The file cannot be read now.
+    /// Fails if the file cannot be read.
     pub fn read(
         &self,
         filter: &HoldFilter,
@@ -139,7 +141,7 @@ impl HistoryFile {
         let newest = |update: &HistoryUpdate| -> Vec<PastHold> {
             update.holds.iter().rev().filter(|hold| filter.wants(hold)).take(filter.most).cloned().collect()
         };
-        // The queue comes first, so that a hold cannot move to the file unnoticed.
+        // Read the queue before the file, so that a hold which is written in between is not missed.
         let mut queued = lock(&self.queue.state);
         let (mut holds, mut gaps) = (newest(&queued.next), queued.next.gaps.clone());
         let (writing, has_started) = (queued.writing.clone(), queued.has_started);
@@ -180,7 +182,7 @@ impl Queue {
         let mut written_ms = None;
         loop {
             if writer.is_none() || turns % CHECK_EVERY == 0 {
-                // Somebody may have deleted it.
+                // Recreate the file if it was deleted.
                 writer = writer.filter(|_| path.exists());
                 writer = writer.or_else(|| {
                     HistoryWriter::open_or_replace(path, bytes_max, &now_ms).map_err(&report).ok()
@@ -201,7 +203,7 @@ impl Queue {
             if writer.is_some() {
                 written_ms = update.seen_ms;
             } else {
-                // The update is dropped. The next one reports a gap in its place.
+                // This update is lost, so the next one records a gap instead.
                 let until_ms = update.gaps.iter().map(|(_, to_ms)| *to_ms).chain(update.seen_ms).max();
                 queued.next.gaps.extend(until_ms.map(|until_ms| (None, until_ms)));
             }
@@ -340,7 +342,7 @@ mod tests {
         }
         let long = PastHold { from_ms: 0, ..hold("long", 50_000_000) };
         writer.write(&update(&[long], 50_000_000), 50_000_000).expect("room");
-        // A scan of all rows takes more than 20 of these turns.
+        // Each search may pass 3 progress checks. A scan of all rows would need more than 20.
         let search = |filter: HoldFilter| {
             let mut turns = 0..3;
             let found = read(&path, &filter, &[], move || turns.next().is_some()).expect("readable");
@@ -360,7 +362,7 @@ mod tests {
     fn released_servers_and_this_one_share_a_file() {
         let folder = tempfile::tempdir().expect("a new folder");
         let path = folder.path().join(FILE);
-        // The statements of 31d5096.
+        // The SQL statements of an older release (commit 31d5096).
         let released = Connection::open(&path).expect("a new file");
         let schema = "PRAGMA journal_mode=WAL;
             CREATE TABLE part(number INTEGER PRIMARY KEY, bytes INTEGER NOT NULL, begins INTEGER NOT NULL);

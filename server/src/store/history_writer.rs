@@ -1,10 +1,11 @@
-//! Writes `history.db`.
+//! Writes ended holds to the lock history file, `history.db`, and keeps the file within its size limit.
 //!
-//! The newest part of the file is a table of its own. When it is large enough, the next one begins, and when all are too large together,
-//! the oldest one is dropped. So nothing looks for old rows.
+//! The history is partitioned into *parts*, each with its own `hold` table. New rows go to the newest part. When that part is
+//! full, a new one is started, and when the total size exceeds the limit, the oldest one is dropped. Expiring old rows therefore
+//! needs no scan.
 //!
-//! Released servers must be able to write the same file after a downgrade, so the `hold` tables cannot get more columns. Those servers
-//! create parts without time indexes. Such parts are left as they are until they are dropped.
+//! Older releases must be able to write the same file after a downgrade, so the `hold` tables cannot get more columns. Those
+//! releases create parts without time indexes. Such parts are left unchanged until they are dropped.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,16 +14,17 @@ use rusqlite::{Connection, OptionalExtension, params};
 
 use super::past_holds::{HoldClass, HoldFlags, PastHold, has_object};
 
-/// The name of the file in the data folder.
+/// The name of the file in the data directory.
 pub(super) const FILE: &str = "history.db";
 
-/// How many tables a full file has: so much of it is dropped at a time.
+/// The number of parts in a full file. Old history is dropped one part at a time.
 const PARTS: u64 = 16;
 
 /// How many gaps are kept.
 pub(super) const GAPS_MAX: u32 = 100;
 
-/// What a row and its index entry take beside their texts: numbers, and a third of a page that is empty, because names come in any order.
+/// The estimated size of a row and its index entry, excluding strings. It covers the integer columns, and the third of each page
+/// that stays empty because names are inserted in random order.
 const ROW_BYTES: u64 = 90;
 
 /// The size of a row in the `flag` table.
@@ -32,23 +34,25 @@ const FLAG_BYTES: u64 = 30;
 #[derive(Debug, Default)]
 pub(super) struct HistoryUpdate {
     pub holds: Vec<PastHold>,
-    /// Periods in which holds may have ended unrecorded. One without a start begins at the last entry that the file has recorded.
+    /// Periods in which holds may have ended unrecorded. A gap without a start begins at the last entry that the file has
+    /// recorded.
     pub gaps: Vec<(Option<i64>, i64)>,
     /// The time of the last recorded log entry.
     pub seen_ms: Option<i64>,
 }
 
-/// The writing connection.
+/// Owns the only connection that writes to the file.
 pub(super) struct HistoryWriter {
     db: Connection,
     bytes_max: u64,
-    /// The number of the newest table, and about how many bytes it has.
+    /// The number of the newest part. `part_bytes` is its estimated size.
     part: i64,
     part_bytes: u64,
 }
 
 impl HistoryWriter {
-    /// Opens the file. Puts a damaged one aside, in place of an earlier damaged one.
+    /// Opens the file. A corrupt file is renamed to `history.db.damaged`, overwriting any earlier one, and replaced by a new
+    /// file.
     pub fn open_or_replace(
         path: &Path,
         bytes_max: u64,
@@ -67,7 +71,7 @@ impl HistoryWriter {
     pub fn open(path: &Path, bytes_max: u64, now_ms: i64) -> rusqlite::Result<HistoryWriter> {
         let db = Connection::open(path)?;
         db.busy_timeout(Duration::from_secs(1))?;
-        // A sync for each commit would delay the log, which is on the same disk. A power failure may cost the last seconds.
+        // An fsync per commit would delay the Raft log, which is on the same disk. A power failure may lose the last few seconds.
         db.execute_batch(
             "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; PRAGMA journal_size_limit=4194304;",
         )?;
@@ -114,7 +118,7 @@ impl HistoryWriter {
         self.db.execute("INSERT INTO part VALUES (?1, 0, ?2)", params![self.part, now_ms]).map(drop)
     }
 
-    /// After an error, the writer must be dropped.
+    /// Writes `update` in one transaction. After an error, the writer must be dropped.
     pub fn write(&mut self, update: &HistoryUpdate, now_ms: i64) -> rusqlite::Result<()> {
         self.db.execute_batch("BEGIN IMMEDIATE")?;
         self.insert_holds(&update.holds)?;
@@ -168,7 +172,7 @@ impl HistoryWriter {
             .map(drop)
     }
 
-    /// Drops the oldest tables until there is room for another one. Their pages are used again.
+    /// Drops the oldest parts until there is room for another one. SQLite reuses their pages.
     fn drop_oldest(&self) -> rusqlite::Result<()> {
         loop {
             let (oldest, bytes): (i64, i64) =
@@ -185,7 +189,7 @@ impl HistoryWriter {
     }
 }
 
-/// Whether a file will never be right again. Others are in use, or the disk is full, for example.
+/// Whether the error means that the file is corrupt, as opposed to a transient condition such as a locked file or a full disk.
 fn is_damage(error: &rusqlite::Error) -> bool {
     use rusqlite::ErrorCode::{DatabaseCorrupt, NotADatabase, Unknown};
     match error {

@@ -1,7 +1,8 @@
-//! The calls of [`Store`] for the log, the vote and small named values, and the part of the log that is in memory.
+//! The [`Store`] methods for the log, the vote and small named values, and the in-memory tail of the log.
 //!
-//! A change of the log is made in memory at once, and queued for the writer under the same lock. So memory and disk
-//! change in the same order. The vote and named values change in memory only when they are on disk.
+//! A change to the log is made in memory immediately, and queued for the writer under the same mutex, so memory and disk change
+//! in the same order. The vote and named values change in memory only once they are on disk. The *floor* is the last purged
+//! entry.
 
 use super::batch::Job;
 use super::log_file::{LogWork, NODE, VOTE};
@@ -14,8 +15,8 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// How many bytes of appends may wait for the disk. After that [`Store::append`] waits, and so does the proposer: a
-/// disk that is 64 MiB behind does not catch up while it gets more.
+/// The maximum size of the appends that are waiting for the disk. Beyond it, [`Store::append`] waits, and so does the proposer.
+/// Without this backpressure, a disk that is 64 MiB behind would never catch up.
 pub(super) const WAITING_BYTES_MAX: usize = 64 << 20;
 
 /// Overhead per row, so that many small rows reach the limit too.
@@ -156,8 +157,8 @@ impl Store {
     }
 }
 
-/// Counts the truncations of the tail. After a truncation its indexes are used again, so the writer's report about an
-/// earlier append under them is ignored.
+/// Counts the truncations of the tail. Indexes are reused after a truncation, so the completion of an append from before the
+/// truncation must be ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct TruncationCount(u64);
 
@@ -170,7 +171,7 @@ pub(super) struct TruncationCount(u64);
 #[derive(Debug)]
 pub(super) struct Tail {
     floor: Option<Floor>,
-    /// Where the log begins: after the floor, or where its first entry was put.
+    /// The first index of the log: right after the floor or, without a floor, the index of the first appended entry.
     begin: Option<u64>,
     /// The index of `entries[0]`, or of the next entry.
     first: u64,
@@ -185,7 +186,7 @@ pub(super) struct Tail {
 /// Where the entries of a range are.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum RangeLocation {
-    /// These entries: at least the first of the range. None if the log has none of them.
+    /// In memory. Contains at least the first entry of the range, or is empty if the log has no entries in the range.
     Memory(Entries),
     /// On disk. Contains the part of the range to read there.
     Disk(Range<u64>),
@@ -238,7 +239,7 @@ impl Tail {
         Ok(self.cut)
     }
 
-    /// Records that the rows before `next`, appended under `cut`, are on disk.
+    /// Records that the rows before `next` are on disk. `cut` is the truncation count at the time of their append.
     pub(super) fn committed(&mut self, cut: TruncationCount, next: u64) {
         if cut == self.cut {
             self.on_disk = self.on_disk.max(next);
@@ -246,7 +247,7 @@ impl Tail {
         }
     }
 
-    /// Removes `from` and all after it. The floor stays, whatever `from` is.
+    /// Removes entry `from` and all later entries. Never changes the floor.
     pub(super) fn truncate(&mut self, from: u64) {
         let from = from.max(self.begin.unwrap_or(0));
         if from >= self.next() {

@@ -1,6 +1,7 @@
-//! The writer's operations on `raft.db`: log rows, small named values, the floor, the snapshot pointer.
+//! The writer's operations on `raft.db`: log rows, small named values, the floor (the last purged entry) and the snapshot
+//! pointer.
 //!
-//! - A row at or below the floor on disk is purged: no read returns it, and each transaction deletes some.
+//! - Rows at or below the stored floor are purged: no read returns them, and each transaction deletes a few.
 //! - Rows above the floor are contiguous after every transaction.
 
 use super::batch::FileOps;
@@ -18,15 +19,15 @@ pub(super) const BEGIN: &str = "raft/begin";
 pub(super) const POINTER: &str = "raft/snapshot";
 pub(super) const NODE: &str = "node/";
 
-/// A transaction deletes at most this many purged rows and bytes, or twice what it appended if that is more. So it
-/// stays short, and purged rows do not accumulate. Deleting a row reads all its pages.
+/// A transaction deletes at most this many purged rows and bytes, or twice what it appended if that is more. That keeps
+/// transactions short without letting purged rows accumulate. Bytes are limited too, because deleting a row reads all its pages.
 const PURGE_ROWS: u64 = 256;
 const PURGE_BYTES: u64 = 4 << 20;
 
 pub(super) enum LogWork {
     Append(Entries),
     Truncate(u64),
-    /// A named value, under its name in the table.
+    /// Writes a named value. The name includes its prefix.
     Put(String, Bytes),
     Switch(SnapshotPointer, Option<Floor>),
     /// Reads a range that was in the log when this was queued.
@@ -46,7 +47,7 @@ pub(super) struct LogFile {
     begin: Option<u64>,
     /// There may be purged rows to delete.
     has_purged: bool,
-    /// What this transaction appended.
+    /// The number of rows that this transaction appended. `fresh_bytes` is their size.
     fresh_rows: u64,
     fresh_bytes: u64,
 }
@@ -58,7 +59,7 @@ impl LogFile {
 
     fn append(&mut self, db: &Connection, rows: &[(u64, Bytes)]) -> Result<(), StoreError> {
         if let (None, Some((first, _))) = (self.begin, rows.first()) {
-            // Store where a log without a floor begins. Otherwise a start could not detect that its first rows are lost.
+            // Record where a log without a floor begins. Otherwise the startup scan could not detect the loss of its first rows.
             put(db, BEGIN, &first.to_le_bytes())?;
             self.begin = Some(*first);
         }
@@ -95,7 +96,7 @@ impl LogFile {
         Ok(())
     }
 
-    /// Deletes some purged rows, the oldest first. Runs only in transactions that other work causes.
+    /// Deletes some purged rows, oldest first. Runs only as part of a transaction that another job triggered.
     fn delete_purged_rows(&mut self, db: &Connection) -> Result<(), StoreError> {
         let rows_max = PURGE_ROWS.max(2 * std::mem::take(&mut self.fresh_rows));
         let bytes_max = PURGE_BYTES.max(2 * std::mem::take(&mut self.fresh_bytes));
@@ -244,7 +245,7 @@ mod tests {
         assert_eq!(rows_left(&db), 1000 - PURGE_ROWS);
         let first = db.query_row("SELECT min(idx) FROM log", [], |r| r.get(0).map(from_sql)).unwrap();
         assert_eq!(first, PURGE_ROWS);
-        // It deletes more rows than were appended.
+        // A large append raises the limit to twice the number of appended rows.
         file.fresh_rows = 300;
         file.delete_purged_rows(&db).unwrap();
         assert_eq!(rows_left(&db), 1000 - PURGE_ROWS - 600);

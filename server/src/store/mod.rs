@@ -175,7 +175,7 @@ struct StoreShared {
     place: FileLocation,
 }
 
-/// Copies the data of a stopped node into the folder `to`, and returns when the node last wrote.
+/// Copies the data of a stopped server into the directory `to`, and returns when the server last wrote.
 pub(crate) fn copy(dir: &Path, to: &Path) -> io::Result<SystemTime> {
     if !has_data(dir) {
         return Err(io::Error::new(io::ErrorKind::NotFound, "the directory contains no server data"));
@@ -253,7 +253,7 @@ impl Store {
         StoreStats { log: self.inner.log.stats(), snapshots: self.inner.snapshots.stats() }
     }
 
-    /// How long the commits of the log took.
+    /// The durations of the log's commits, including their fsyncs.
     pub(crate) fn flush_times(&self) -> Arc<Histogram> {
         self.inner.log.commit_times()
     }
@@ -284,7 +284,7 @@ impl std::fmt::Debug for Store {
     }
 }
 
-/// Opens a file. A new file is closed, synced and opened again, so that a node never votes with a file that could
+/// Opens a file. A new file is closed, synced and opened again, so that a server never votes with a file that could
 /// disappear after a power failure.
 fn open_file(
     file: &schema::DatabaseFile,

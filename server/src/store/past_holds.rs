@@ -1,4 +1,4 @@
-//! Reads the holds that `history_writer.rs` has written, by another connection to the same file.
+//! Searches the lock history that `history_writer.rs` has written, using a separate read-only connection to the file.
 
 use std::cmp::Reverse;
 use std::path::Path;
@@ -9,10 +9,10 @@ use rusqlite::{Connection, ErrorCode, OptionalExtension, Row, named_params};
 /// The longest [`HoldClass::Short`] hold. It is part of the indexes in existing files, so it must not change.
 const SHORT_HOLD_MS: i64 = 10_000;
 
-/// After so many steps of SQLite, a query checks whether it may go on: some tens of microseconds.
+/// The number of SQLite VM steps between checks of whether a query may continue: a few tens of microseconds.
 const STEPS_UNASKED: i32 = 10_000;
 
-/// A hold that is over. Times are in Unix time, in milliseconds.
+/// A hold that has ended. Timestamps are Unix time in milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PastHold {
     pub name: String,
@@ -21,15 +21,15 @@ pub struct PastHold {
     pub from_ms: i64,
     pub to_ms: i64,
     pub waited_ms: i64,
-    /// How it ended, as the caller numbers it.
+    /// How the hold ended, as a code that the caller defines.
     pub end: i32,
-    /// Of a hold that was revoked: by whom, and why.
+    /// Who revoked the hold, if it was revoked.
     pub by: Option<String>,
     pub reason: Option<String>,
     pub flags: HoldFlags,
 }
 
-/// What is unusual about a [`PastHold`]. `PastHold` in `raftlock.proto` describes each flag.
+/// Special conditions of a [`PastHold`]. `PastHold` in `raftlock.proto` describes each flag.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HoldFlags {
     pub start_estimated: bool,
@@ -47,8 +47,8 @@ impl HoldFlags {
     }
 }
 
-/// Each class has its own index by end time. A short hold that was held at some time ended soon after it, so a search for that time
-/// reads only a small range of the short holds.
+/// Classifies holds by duration. Each class has its own index by end time. A short hold that was active at a given time must have
+/// ended soon after, so a search for that time reads only a small range of the index of short holds.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum HoldClass {
     Short,
@@ -76,10 +76,10 @@ impl HoldClass {
 /// Which holds to read.
 #[derive(Clone, Debug, Default)]
 pub struct HoldFilter {
-    /// One lock. If this is `None`, all whose names begin with `prefix`.
+    /// An exact lock name. If `None`, the filter matches all names that start with `prefix`.
     pub name: Option<String>,
     pub prefix: String,
-    /// The beginning of the owner.
+    /// A prefix of the hold's owner.
     pub holder: String,
     pub since_ms: i64,
     pub until_ms: i64,
@@ -87,7 +87,7 @@ pub struct HoldFilter {
 }
 
 impl HoldFilter {
-    /// Whether it wants this hold.
+    /// Whether `hold` matches this filter.
     pub fn wants(&self, hold: &PastHold) -> bool {
         self.name.as_ref().is_none_or(|name| *name == hold.name)
             && hold.name.starts_with(&self.prefix)
@@ -97,12 +97,12 @@ impl HoldFilter {
     }
 }
 
-/// What a file knows of a time.
+/// The result of a history search.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PastHolds {
-    /// Those that ended last come first.
+    /// The matching holds, most recently ended first.
     pub holds: Vec<PastHold>,
-    /// Since when all are there, but for the gaps and those that were left out.
+    /// The history is complete from this time on, except for `gaps` and holds that were skipped under load.
     pub reaches_back_ms: i64,
     pub gaps: Vec<(i64, i64)>,
     /// The search was stopped, so any matching hold may be missing.
@@ -110,7 +110,7 @@ pub struct PastHolds {
 }
 
 impl PastHolds {
-    /// Adds holds, and keeps the `most` that ended last.
+    /// Adds `holds`, and keeps only the most recently ended ones, up to `most`.
     pub(super) fn merge(&mut self, holds: Vec<PastHold>, most: usize) {
         self.holds.extend(holds);
         self.holds.sort_by(|a, b| (b.to_ms, b.token, &b.name).cmp(&(a.to_ms, a.token, &a.name)));
@@ -119,7 +119,7 @@ impl PastHolds {
     }
 }
 
-/// One `hold` table.
+/// One partition of the history, stored in its own `hold` table.
 struct HistoryPart {
     number: i64,
     begins_ms: i64,
@@ -127,7 +127,7 @@ struct HistoryPart {
     ends_ms: Option<i64>,
 }
 
-/// Reads holds, as long as `may_go_on`. `queued_gaps` are not in the file yet.
+/// Searches the file, and stops early once `may_go_on` returns false. `queued_gaps` are gaps that are not in the file yet.
 pub(super) fn read(
     path: &Path,
     filter: &HoldFilter,
@@ -136,7 +136,7 @@ pub(super) fn read(
 ) -> rusqlite::Result<PastHolds> {
     let mut db = Connection::open_with_flags(path, rusqlite::OpenFlags::SQLITE_OPEN_READ_ONLY)?;
     db.busy_timeout(Duration::from_millis(500))?;
-    // Sorting must not need a temporary file either.
+    // Sort in memory, because a read-only root file system has no directory for temporary files.
     db.execute_batch("PRAGMA temp_store=MEMORY; BEGIN")?;
     let mut parts: Vec<HistoryPart> = db
         .prepare("SELECT number, begins, lead(begins) OVER (ORDER BY number) FROM part ORDER BY number")?
@@ -147,7 +147,8 @@ pub(super) fn read(
     let reaches_back_ms = parts.first().map_or(0, |part| part.begins_ms);
     let mut found = PastHolds { reaches_back_ms, gaps: gaps(&db, queued_gaps)?, ..Default::default() };
     found.gaps.retain(|(from_ms, to_ms)| from_ms < to_ms && *to_ms >= reaches_back_ms);
-    // The likeliest parts come first, in case the search is stopped. Most holds that were held at some moment ended soon after it.
+    // Search the likeliest parts first, in case the search is stopped. That is newest first, except in a search for a single
+    // moment: most holds that were active at that moment ended soon after it.
     if filter.since_ms != filter.until_ms {
         parts.reverse();
     }
@@ -180,15 +181,17 @@ fn search(
     filter: &HoldFilter,
     found: &mut PastHolds,
 ) -> rusqlite::Result<()> {
-    // With enough holds, only later ones are of interest.
+    // Once the result is full, only holds that ended after its oldest one can still be included.
     let oldest = found.holds.last().filter(|_| found.holds.len() >= filter.most);
     let since_ms = oldest.map_or(filter.since_ms, |hold| hold.to_ms);
     let has_indexes = has_object(db, &HoldClass::Short.index(part.number))?;
-    // A released server wrote this part. It took the times of the part and of its holds from one clock.
+    // A part without indexes was written by an older release, which timed parts and holds with the same clock. Such a part can
+    // therefore be skipped if it ended before the search range.
     if !has_indexes && part.ends_ms.is_some_and(|ends_ms| ends_ms < since_ms) {
         return Ok(());
     }
-    // If all of a part is in range, the primary key finds rare names at once, and a scan finds rare holders faster than an index does.
+    // If the whole part is in range, the time index does not help: the primary key finds rare names directly, and a table scan
+    // finds rare holders faster.
     let is_selective = !filter.prefix.is_empty() || !filter.holder.is_empty();
     let is_in_range = since_ms <= part.begins_ms && filter.until_ms == i64::MAX;
     let by_time = has_indexes && filter.name.is_none() && !(is_selective && is_in_range);
@@ -210,7 +213,7 @@ fn select(
     filter: &HoldFilter,
     holds: &mut Vec<PastHold>,
 ) -> rusqlite::Result<()> {
-    // One name is found by the key, and so are names with the same beginning.
+    // Write both an exact name and a prefix as conditions that can use the primary key.
     let from = filter.name.as_deref().unwrap_or(&filter.prefix);
     let below = if filter.name.is_some() { None } else { after_all_with(from) };
     let names = match (&filter.name, &below) {
@@ -261,7 +264,7 @@ pub(super) fn has_object(db: &Connection, name: &str) -> rusqlite::Result<bool> 
     db.prepare_cached("SELECT 1 FROM sqlite_master WHERE name = ?1")?.exists([name])
 }
 
-/// The first text after all that begin with `prefix`. `None` if there is none that is valid UTF-8.
+/// The exclusive upper bound of all strings that start with `prefix`. `None` if there is no such bound in valid UTF-8.
 fn after_all_with(prefix: &str) -> Option<String> {
     let last = prefix.chars().next_back()?;
     let next = char::from_u32(u32::from(last) + 1)?;

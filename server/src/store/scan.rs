@@ -1,7 +1,7 @@
-//! Reads and checks `raft.db` at start, except purged rows. A store that is not exactly as it was written is refused.
+//! Reads and verifies `raft.db` at startup, except for purged rows. A store that differs from what was written fails to open.
 //!
 //! The log must be contiguous from its beginning, every checksum must match, and the current snapshot must cover what was
-//! purged. Otherwise the store is damaged or edited, and a node that uses it may acknowledge entries that it does not have.
+//! purged. Otherwise the store is damaged or edited, and a server that uses it may acknowledge entries that it does not have.
 
 use super::batch::FileOps as _;
 use super::log::Tail;
@@ -20,7 +20,7 @@ pub(super) struct Memory {
     pub(super) pointer: Option<SnapshotPointer>,
     /// The last index that the newest queued snapshot pointer covers: a snapshot that covers less never replaces it.
     pub(super) covers_newest: Option<u64>,
-    /// The caller's values, by the caller's names.
+    /// The values from `Store::put_value`, by name without the prefix.
     pub(super) values: BTreeMap<String, Bytes>,
 }
 

@@ -1,8 +1,8 @@
 //! What the two files contain: their tables, the newest format that this server reads, and how numbers and small records are
 //! stored in columns.
 //!
-//! A newer server reads an older folder; an older server refuses a newer one with [`StoreError::Newer`]. A file whose
-//! first transaction was never committed counts as absent, and is created again.
+//! A newer server can read older files, while an older server rejects newer files with [`StoreError::Newer`]. A file whose first
+//! transaction was never committed counts as absent, and is created again.
 
 use super::{Floor, SnapshotPointer, StoreError};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -41,7 +41,7 @@ const FORMAT: i64 = 1;
 /// "RLCK": distinguishes our files from other SQLite files.
 const APPLICATION_ID: i64 = 0x524C_434B;
 
-/// Whether no transaction was ever committed to the file. Refuses a file that is not ours or has a newer format. Changes nothing.
+/// Whether no transaction was ever committed to the file. Rejects a file that is not ours or has a newer format. Changes nothing.
 pub(super) fn is_new(db: &Connection, file: &DatabaseFile) -> Result<bool, StoreError> {
     let number = |sql: &'static str| match pragma(db, file.name, sql)?.first().and_then(|row| row.first()) {
         Some(Value::Integer(n)) => Ok(*n),
@@ -74,7 +74,7 @@ pub(super) fn create(db: &Connection, file: &DatabaseFile) -> Result<(), StoreEr
     Ok(())
 }
 
-/// Runs a statement to its end, where its error appears, and returns its rows.
+/// Steps a statement to completion, because some errors appear only at the last step, and returns its rows.
 pub(super) fn pragma(db: &Connection, file: &'static str, sql: &str) -> Result<Vec<Vec<Value>>, StoreError> {
     let run = || -> rusqlite::Result<Vec<Vec<Value>>> {
         let mut statement = db.prepare_cached(sql)?;
@@ -89,17 +89,18 @@ pub(super) fn pragma(db: &Connection, file: &'static str, sql: &str) -> Result<V
     run().map_err(|e| StoreError::from_sqlite(file, "reading or changing a setting", e))
 }
 
-/// SQLite's integers are signed. An index above `i64::MAX` is no index of a log: it is refused, not wrapped.
+/// Converts to SQLite's signed integers. A number above `i64::MAX` is not a valid index, so it is rejected rather than wrapped.
 pub(super) fn to_sql(number: u64) -> Result<i64, StoreError> {
     i64::try_from(number).map_err(|_| StoreError::Misuse(format!("{number} exceeds the maximum index")))
 }
 
-/// The reverse. The store never writes a negative number. One becomes so large here that every check refuses it.
+/// The inverse of [`to_sql`]. The store never writes a negative number, and a corrupt one becomes so large that every check
+/// rejects it.
 pub(super) fn from_sql(number: i64) -> u64 {
     number.cast_unsigned()
 }
 
-/// CRC32C of a row: its key, then its bytes. So a row that appears under another key is detected.
+/// The CRC32C of a row's key and data. Including the key detects a row that appears under the wrong key.
 pub(super) fn checksum(key: &[u8], data: &[u8]) -> i64 {
     i64::from(crc32c::crc32c_append(crc32c::crc32c(key), data))
 }
@@ -109,7 +110,7 @@ pub(super) fn checksum_at(index: u64, data: &[u8]) -> i64 {
     checksum(&index.to_le_bytes(), data)
 }
 
-/// The floor: its index, then the caller's bytes.
+/// Encodes the floor as its index, followed by the caller's opaque data.
 pub(super) fn encode_floor(floor: &Floor) -> Bytes {
     let mut out = BytesMut::with_capacity(8 + floor.data.len());
     out.put_u64_le(floor.index);
@@ -122,7 +123,7 @@ pub(super) fn decode_floor(mut bytes: Bytes) -> Option<Floor> {
     Some(Floor { index, data: bytes })
 }
 
-/// The pointer: whether and up to where it covers the log, the id's length and text, then the caller's bytes.
+/// Encodes the snapshot pointer as a presence flag and value for `covers`, the length-prefixed id, and the caller's opaque data.
 pub(super) fn encode_pointer(pointer: &SnapshotPointer) -> Bytes {
     let mut out = BytesMut::with_capacity(17 + pointer.id.len() + pointer.meta.len());
     out.put_u8(u8::from(pointer.covers.is_some()));

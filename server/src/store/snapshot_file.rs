@@ -1,8 +1,9 @@
 //! The writer's operations on `snapshots.db`: write, finish, read and delete snapshots.
 //!
-//! - A snapshot's number is not used again while chunks of it remain.
-//! - A snapshot is complete once its row has the number of chunks. A start deletes incomplete snapshots.
-//! - Deleting a snapshot removes its row at once. Its chunks become garbage, deleted in small parts when no caller waits.
+//! - A snapshot's number is not reused while any of its chunks remain.
+//! - A snapshot is complete once its row has the number of chunks. Incomplete snapshots are deleted at startup.
+//! - Deleting a snapshot removes its row immediately. Its chunks become garbage, which is deleted incrementally while the writer
+//!   is idle.
 
 use super::batch::FileOps;
 use super::schema::{checksum_at, to_sql};
@@ -12,7 +13,7 @@ use bytes::Bytes;
 use rusqlite::{Connection, params};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Rows that one such part deletes: SQLite reads at most this many MiB of pages for it.
+/// The number of garbage chunks to delete per idle step. A chunk is at most 1 MiB, which bounds the pages that SQLite must read.
 const SLICE_ROWS: i64 = 8;
 
 pub(super) enum SnapshotWork {
@@ -74,7 +75,7 @@ impl SnapshotFile {
     fn append(&mut self, db: &Connection, id: &str, seq: u64, data: &[u8]) -> Result<(), StoreError> {
         let SnapshotHead { number, info } = self.snapshots.get_mut(id).ok_or_else(|| missing(id))?;
         if seq < info.chunks {
-            // A repeated chunk, as after a lost reply, is accepted if its bytes are the same.
+            // A retried chunk, for example after a lost response, is accepted if its bytes are the same.
             let there = chunk(db, *number, seq)?;
             return if there == data {
                 Ok(())
@@ -174,7 +175,7 @@ fn misuse(id: &str, seq: u64, what: &str) -> StoreError {
     StoreError::Misuse(format!("chunk {seq} of snapshot {id} {what}"))
 }
 
-/// Refuses a chunk that is too large for a row, or whose number is too high.
+/// Rejects a chunk that is too large for a row, or whose number is too high.
 pub(super) fn check_chunk(id: &str, seq: u64, data: &[u8]) -> Result<(), StoreError> {
     if data.len() > CHUNK_BYTES_MAX {
         return Err(misuse(id, seq, "exceeds the maximum chunk size"));

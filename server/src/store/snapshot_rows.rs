@@ -1,7 +1,7 @@
 //! The rows of `snapshots.db`: their keys, and how they are read and checked.
 //!
-//! A chunk's key is its snapshot's number times 2^24 plus its position, so a snapshot is one range of keys, appended at
-//! the end of the table. A chunk whose number has no snapshot is garbage.
+//! A chunk's key is its snapshot's number times 2^24 plus its position, so a snapshot is one range of keys, appended at the end
+//! of the table. A chunk whose snapshot has no row is garbage.
 
 use super::schema::{SNAPSHOTS, checksum, checksum_at, from_sql, to_sql};
 use super::{SnapshotInfo, StoreError};
@@ -12,13 +12,13 @@ use std::collections::{BTreeMap, VecDeque};
 /// The maximum number of chunks in a snapshot: at 1 MiB a chunk, 16 TiB.
 pub(super) const PLACES: u64 = 1 << 24;
 
-/// What is known of a snapshot without reading its chunks.
+/// A snapshot's metadata, which is available without reading its chunks.
 pub(super) struct SnapshotHead {
     pub(super) number: u64,
     pub(super) info: SnapshotInfo,
 }
 
-/// The numbers of chunks that have no snapshot. This needs one query for each number.
+/// The numbers of deleted snapshots that still have chunks. Takes one query per snapshot number.
 pub(super) fn find_garbage(
     db: &Connection,
     snapshots: &BTreeMap<String, SnapshotHead>,
@@ -62,7 +62,7 @@ pub(super) fn load(db: &Connection) -> Result<BTreeMap<String, SnapshotHead>, St
     Ok(snapshots)
 }
 
-/// A finished snapshot. The size of its chunks is not known yet.
+/// Decodes and verifies the row of a finished snapshot. The caller fills in the total size of its chunks.
 fn checked_row(row: &Row<'_>) -> Result<SnapshotHead, StoreError> {
     let columns = || -> rusqlite::Result<(i64, &str, i64, i64, &[u8])> {
         Ok((row.get(0)?, row.get_ref(1)?.as_str()?, row.get(2)?, row.get(3)?, row.get_ref(4)?.as_blob()?))

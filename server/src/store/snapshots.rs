@@ -1,4 +1,5 @@
-//! The calls of [`Store`] for snapshots: written and read in chunks, and made current by one small transaction in `raft.db`.
+//! The [`Store`] methods for snapshots, which are written and read in chunks, and made current by one small transaction in
+//! `raft.db`.
 //!
 //! Snapshots have their own file and writer, so writing one does not block commits of the log. A snapshot is complete once it
 //! is finished, and is used only once it is current.
@@ -79,7 +80,7 @@ impl Store {
         {
             let mut memory = lock(&self.inner.memory);
             if covers < memory.covers_newest {
-                return Ok(()); // a newer one was installed while this one was being taken
+                return Ok(()); // a newer snapshot was installed while this one was being taken
             }
             self.inner.log.enqueue(job)?;
             memory.covers_newest = covers;

@@ -1,6 +1,6 @@
-//! Free disk space, and when a node has too little of it.
+//! Measures free disk space, and defines the thresholds below which a server is low on space.
 //!
-//! A node with little space refuses new locks but still serves renewals and releases. These need the log too, and must
+//! A server with little space rejects new locks but still serves renewals and releases. These need the log too, and must
 //! not fail because new locks filled the disk. This module only measures; `node/disk_space.rs` acts on the result.
 
 use super::batch::CHECKPOINT_BYTES;

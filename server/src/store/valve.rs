@@ -1,4 +1,4 @@
-//! Makes the writers of a simulated disk wait, as on a disk that stalls or has slow fsyncs.
+//! A valve that holds back the writers of a simulated disk, to simulate a stalled disk or slow fsyncs.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, Weak};
@@ -19,13 +19,13 @@ struct ValveState {
     writers: Vec<Weak<dyn HeldWriter>>,
 }
 
-/// An inline writer behind a valve, whichever file it writes. Jobs are done in the caller's thread.
+/// An inline writer behind a valve, for either SQLite file. Its jobs run on the caller's thread.
 pub(super) trait HeldWriter: Send + Sync {
-    /// Does all queued jobs.
+    /// Runs all queued jobs.
     fn do_jobs(&self);
     /// How many queued jobs the next transaction takes. `None` if no queued job writes.
     fn next_transaction(&self) -> Option<usize>;
-    /// Does the first `count` queued jobs, at least one, in one transaction.
+    /// Runs the first `count` queued jobs in one transaction. `count` must be at least 1.
     fn do_first_jobs(&self, count: usize);
 }
 
@@ -69,7 +69,7 @@ impl Valve {
             if !syncing.is_empty() {
                 tokio::time::sleep(fsync_time).await;
                 syncing.into_iter().for_each(|(writer, jobs)| writer.do_first_jobs(jobs));
-                // Background work starts when no job is left.
+                // Wakes this loop again unless the valve is shut, so that background work starts once no job is left.
                 self.holds_back();
             }
         }

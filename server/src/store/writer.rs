@@ -1,12 +1,12 @@
-//! One writer per file: a queue, and a thread or a caller that does the queued jobs.
+//! The writer of one SQLite file: a job queue, served by a dedicated thread or, in inline mode, by the calling thread.
 //!
-//! - Jobs are done in their order. All jobs that wait when a transaction ends go into the next one.
-//! - Piggyback data waits beside the queue. The next transaction that a job causes writes it.
-//! - The queue itself has no limit. An append waits for room before it is queued (`log.rs`), and all other callers wait
-//!   for a reply, so there are at most as many jobs as callers.
-//! - Inline, a job that is queued from inside a reply callback is done by the loop that already runs. So a batch can
-//!   hold more than one job on one thread too.
-//! - Inline behind a shut [`Valve`], queued jobs wait until the valve lets them through.
+//! - Jobs run in queue order. All jobs that are pending when a transaction ends go into the next one.
+//! - Piggyback data is kept outside the queue, and is written with the next transaction that a job triggers.
+//! - The queue itself is unbounded. An append waits for capacity before it is queued (`log.rs`), and all other callers wait for
+//!   their reply, so there are at most as many jobs as callers.
+//! - In inline mode, a job that is queued from a reply callback is picked up by the loop that is already running. A batch can
+//!   therefore contain several jobs even on a single thread.
+//! - In inline mode behind a shut [`Valve`], queued jobs wait until the valve lets them through.
 
 use super::batch::{Core, FileOps, Job};
 use super::error::Poison;
@@ -21,11 +21,11 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// Fast disks flush in this time.
+/// The smallest bucket of the commit time histogram: the fsync time of a fast disk.
 const FLUSH_MIN: Duration = Duration::from_micros(250);
 
-/// The handle to a file's writer. If it is dropped without `close` or `abandon`, a writer thread finishes the waiting
-/// jobs and ends.
+/// The handle to a file's writer. If it is dropped without `close` or `abandon`, the writer thread finishes the pending jobs and
+/// exits.
 pub(super) struct Writer<F: FileOps> {
     shared: Arc<WriterShared<F>>,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -35,10 +35,10 @@ struct WriterShared<F: FileOps> {
     queue: Mutex<JobQueue<F>>,
     wake: Condvar,
     poison: Arc<Poison>,
-    /// Without the commits and their time, which are in `commit_times`.
+    /// Excludes the number and duration of commits, which are in `commit_times`.
     stats: Arc<Mutex<FileStats>>,
     commit_times: Arc<Histogram>,
-    /// The core, if no thread owns it.
+    /// The connection's owner in inline mode. Otherwise the writer thread owns the `Core`.
     inline: Option<Mutex<Option<Core<F>>>>,
     /// Can make queued jobs wait, in a simulation.
     valve: Option<Valve>,
@@ -48,13 +48,13 @@ struct JobQueue<F: FileOps> {
     jobs: Vec<Job<F>>,
     piggyback: F::Piggyback,
     end: Option<End>,
-    /// No more jobs are taken.
+    /// The queue accepts no more jobs.
     shut: bool,
-    /// Inline: a caller is doing the queued jobs.
+    /// In inline mode, a caller is currently running the queued jobs.
     busy: bool,
 }
 
-/// How a writer ends, after the waiting jobs.
+/// How a writer shuts down after its pending jobs.
 enum End {
     /// Checkpoint, close the file, send the result.
     Close(oneshot::Sender<Result<(), StoreError>>),
@@ -152,7 +152,7 @@ impl<F: FileOps> Writer<F> {
         Ok(())
     }
 
-    /// Returns an error if the writer takes no more jobs.
+    /// Returns an error if the writer accepts no more jobs.
     pub(super) fn is_open(&self) -> Result<(), StoreError> {
         self.open_queue().map(drop)
     }
@@ -163,7 +163,7 @@ impl<F: FileOps> Writer<F> {
         Ok(())
     }
 
-    /// Starts the queued jobs: wakes the thread, or does them here.
+    /// Starts the queued jobs: wakes the writer thread or, in inline mode, runs them on this thread.
     pub(super) fn start_jobs(&self) {
         self.shared.wake.notify_one();
         if !self.shared.valve.as_ref().is_some_and(Valve::holds_back) {
@@ -204,7 +204,7 @@ impl<F: FileOps> Writer<F> {
         self.start_and_wait(closed).await
     }
 
-    /// Stops as a crash would: waiting jobs are neither done nor answered. Blocks until a running transaction ends.
+    /// Stops as a crash would: pending jobs are dropped without a reply. Blocks until any running transaction finishes.
     pub(super) fn abandon(&self) {
         let mut queue = lock(&self.shared.queue);
         queue.shut = true;
@@ -259,7 +259,7 @@ pub(super) fn job<F: FileOps>(
 }
 
 impl<F: FileOps> WriterShared<F> {
-    /// The writer thread: does jobs until it is told to end.
+    /// The writer thread's main loop, which runs jobs until shutdown.
     fn serve(&self, core: Core<F>) {
         let mut place = Some(core);
         let _shut = ShutOnExit(self);
@@ -279,7 +279,7 @@ impl<F: FileOps> WriterShared<F> {
         }
     }
 
-    /// Does the queued jobs in the caller's thread until none is left, and at most one part of the background work.
+    /// Runs all queued jobs on the caller's thread, followed by at most one step of background work.
     fn serve_inline(&self) {
         let Some(inline) = &self.inline else { return };
         if std::mem::replace(&mut lock(&self.queue).busy, true) {
@@ -300,7 +300,7 @@ impl<F: FileOps> WriterShared<F> {
         }
     }
 
-    /// Does one turn. The last one takes the core from its place.
+    /// Executes one turn. `Turn::End` removes the core from `place`.
     fn take_turn(turn: Turn<F>, place: &mut Option<Core<F>>) {
         match (turn, place) {
             (Turn::Batch(jobs, piggyback), Some(core)) => core.batch(jobs, piggyback),
@@ -311,7 +311,7 @@ impl<F: FileOps> WriterShared<F> {
                 drop(done.send(closed));
             }
             (Turn::End(End::Leave, _), place) => *place = None,
-            // No core is left. Dropping the jobs tells their callers.
+            // The writer has shut down. Dropping the jobs closes their reply channels, which notifies the callers.
             (Turn::Batch(..) | Turn::Idle, None) => {}
         }
     }

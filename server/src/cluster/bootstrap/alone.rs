@@ -1,23 +1,28 @@
-//! A node that is the only member of its cluster, and its seeds. Another cluster may serve there, and both would grant the same lock.
-//! That happens when servers ran alone before they got seeds, or when machines were made from the image of one that had run.
+//! Split brain protection for a *sole member*: a server that is the only member of its cluster. If another cluster is serving at
+//! one of its seeds, both would grant the same lock. That happens when servers ran standalone before they were given seeds, or
+//! when machines were cloned from the image of a server that had already run.
 //!
-//! Such a node asks its seeds before it serves. If another cluster serves there, it gives way, and says what to do. Of several such nodes
-//! that start together, the one with the longest log serves. While it serves alone, it goes on asking.
+//! A sole member probes its seeds before it serves, in rounds of `Hello` calls. If another cluster is serving there, it *yields*:
+//! it does not serve, and tells the operator what to do. If several sole members start together, the one with the longest log
+//! serves. A sole member keeps probing while it serves.
 //!
-//! A node that gives way notes on its disk to whom. Silence there does not mean that the other cluster is gone: it may restart. If this
-//! node served meanwhile, it would grant locks that are held there, and the other one would then give way to it. So it waits until the
-//! other one has lost its data, or until its operator takes that seed away.
+//! A server that yields records the other cluster on disk. An unresponsive seed does not mean that the other cluster is gone,
+//! because it may be restarting. If this server served in the meantime, it would grant locks that are held in the other cluster,
+//! which would then yield to it in turn. So it waits until the other cluster has lost its data, or until the operator removes
+//! that seed.
 //!
-//! Even then, the other cluster's clients may hold leases and fencing tokens that this server does not know. So the server takes over only
-//! with `--grant-after`, counted from when it found the other cluster gone. `takeover.rs` then raises the tokens and erases the record.
+//! Even then, the other cluster's clients may hold leases and fencing tokens that this server does not know. The server therefore
+//! takes over only after `--grant-after`, counted from when it found the other cluster gone. `takeover.rs` then raises the
+//! fencing tokens and erases the record.
 //!
-//! A cluster of several members asks nobody. Otherwise it would stop when another cluster gets the address of one of its seeds.
+//! A cluster with several members never probes. Otherwise it would stop if another cluster took over the address of one of its
+//! seeds.
 //!
-//! # Why no two of them serve
+//! # Why two sole members never both serve
 //!
-//! A node says in its hellos that it asks, before it begins the round in which it decides to serve. It serves only if nobody else asks or
-//! serves in that round. Of two such rounds, the one that began later finds that the other node asks or serves. Only nodes that cannot
-//! reach each other can both serve.
+//! A server announces in its `Hello` responses that it is probing, before it begins the round in which it decides to serve. It
+//! serves only if that round finds no other server probing or serving. Of two such rounds, the one that began later finds the
+//! other server probing or serving. Two servers can therefore both serve only if they cannot reach each other.
 
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -37,60 +42,60 @@ use crate::peers::links::PeerLinks;
 use crate::raft::RaftHandle;
 use crate::store::StoreError;
 
-/// How long a seed may be silent, or have no leader, until it does not count. With the last round, a start takes five seconds longer at
-/// most. So the locks with a TTL of ten seconds survive it.
+/// How long a seed may be unresponsive or leaderless before it is ignored. Including the last round, this delays startup by at
+/// most five seconds, so locks with a TTL of ten seconds survive a restart.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
 
-/// How long a seed may take to answer. It is asked several times.
+/// The timeout for one probe. Each seed is probed several times.
 const ANSWER_LIMIT: Duration = Duration::from_secs(1);
 
-/// How often a node that gives way says so.
+/// How often a server that has yielded logs a warning.
 const SAY_EVERY: Duration = Duration::from_secs(60);
 
-/// How often a node that serves alone asks its seeds. If another cluster serves there, it says so each time.
+/// How often a serving sole member probes its seeds. It logs a warning each time that it finds another cluster.
 const LOOK_EVERY: Duration = Duration::from_secs(15);
 
-/// Who serves, of several nodes that ask: the one with the greatest rank. The nodes' random numbers decide between equal logs.
+/// The last log index, with the server's nonce as a tiebreaker. Of several probing servers, the one with the highest rank serves.
 type Rank = (u64, Reverse<u64>);
 
-/// Key in the store: the seed to which this node gives way, and the name of the member there, in two lines. Empty: to nobody.
-/// Released servers read this format after a downgrade.
+/// The store key for the cluster to which this server has yielded. The value has two lines, the seed and the name of the member
+/// there, or is empty if the server has not yielded. Older releases read this format after a downgrade.
 const GIVES_WAY_TO: &str = "gives_way_to";
 
-/// What was found at one seed.
+/// The result of probing one seed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Found {
-    /// Another cluster serves there. The name is that of its member.
+    /// Another cluster is serving there. Contains the name of the member that responded.
     Serves(String),
-    /// Another node asks before it serves.
+    /// Another server is probing its seeds before it serves.
     Asks(Rank),
-    /// Another cluster may serve there in a moment.
+    /// The seed is unresponsive or has no leader, so another cluster may be about to serve there.
     Unclear,
-    /// A node of this name has no data.
+    /// The server with this name has an empty data directory.
     Empty(String),
-    /// Nobody who matters: this node itself, one that gives way too, or a cluster with another name.
+    /// No competitor: the seed is this server, a server that has also yielded, or a cluster with a different name.
     Nobody,
 }
 
-/// How the only member of a cluster begins to serve.
+/// How a sole member begins to serve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Start {
     Ordinary,
-    /// The server has given way to another cluster. That cluster is gone, and `--grant-after` has passed since.
+    /// The server had yielded to another cluster. That cluster is gone, and `--grant-after` has passed since.
     Takeover,
 }
 
-/// A node that wants to serve as the only member of its cluster.
+/// The state of a sole member that is waiting to serve.
 #[derive(Clone, Debug)]
 struct Alone {
     rank: Rank,
-    /// Since when it asks, and no other node does. `None` while it gives way.
+    /// Since when this server has been the only one probing. `None` while it yields.
     asks_since: Option<Instant>,
     /// The seed at which another cluster was last seen serving, and the name of the member there. Only a takeover erases it.
     other: Option<(String, String)>,
     /// Since when that cluster is known to grant and renew nothing.
     gone_since: Option<Instant>,
-    /// The longest lease that the other cluster may have confirmed. Zero if the operator has not said.
+    /// The longest lease that the other cluster may have confirmed. Zero if `--grant-after` is not set.
     grant_after: Duration,
 }
 
@@ -99,7 +104,7 @@ impl Alone {
         Alone { rank, asks_since: other.is_none().then_some(now), other, gone_since: None, grant_after }
     }
 
-    /// Takes in what a round found, and returns whether the node may serve. `round` is when the round began and ended.
+    /// Records the results of a round, and returns whether this server may serve. `round` is when the round began and ended.
     fn take(&mut self, round: Range<Instant>, found: impl IntoIterator<Item = (String, Found)>) -> bool {
         let (mut gives_way, mut is_unclear, mut others_ask) = (false, false, false);
         let (mut serves, mut is_gone) = (None, false);
@@ -109,7 +114,7 @@ impl Alone {
                 Found::Empty(name) => is_gone |= self.other == Some((seed, name)),
                 Found::Asks(theirs) => {
                     gives_way |= theirs > self.rank;
-                    // If its rank is lower, it finds this node in its next round, and gives way.
+                    // A server with a lower rank will find this one in its next round, and yield.
                     others_ask = true;
                 }
                 Found::Unclear => is_unclear = true,
@@ -121,14 +126,14 @@ impl Alone {
         } else if is_gone {
             self.gone_since.get_or_insert(round.end);
         }
-        // A takeover waits first and asks afterwards, so that only one of several waiting servers takes over.
+        // A takeover announces its probe only after the wait, so that only one of several waiting servers takes over.
         let has_leases = self.other.is_some() && self.wait_left(round.end) != Some(Duration::ZERO);
         let asked_since = self.asks_since;
         self.asks_since = match gives_way || has_leases {
             true => None,
             false => asked_since.filter(|_| !others_ask).or(Some(round.end)),
         };
-        // A slow lookup of one seed prolongs the round, but the other seeds were asked at its start.
+        // A slow DNS lookup of one seed prolongs the round, but the other seeds were probed at its start.
         let heard_until = round.end.min(round.start + ANSWER_LIMIT);
         let is_patient = asked_since.is_none_or(|since| heard_until - since < SILENCE_MAX);
         asked_since.is_some() && self.asks_since.is_some() && !others_ask && !(is_unclear && is_patient)
@@ -158,7 +163,7 @@ impl Alone {
 }
 
 impl Bootstrap {
-    /// Waits until this node may serve, as the only member of its cluster. Cancel safe.
+    /// Waits until this server may serve as a sole member. Cancel safe.
     pub(super) async fn give_way(
         &self,
         seeds: &[String],
@@ -167,7 +172,7 @@ impl Bootstrap {
     ) -> Result<Start, StoreError> {
         let noted = self.split_brain();
         self.note_other_cluster(noted.as_ref().map(described));
-        // A seed whose first lookup is still running is not a silent seed.
+        // Resolve first, so that a slow initial DNS lookup does not count as an unresponsive seed.
         links.resolve_all(seeds).await;
         let mut alone = Alone::new((self.last_log, Reverse(self.nonce)), noted, grant_after, Instant::now());
         // By removing the seed, the operator declares that the other cluster was gone before this start.
@@ -202,14 +207,14 @@ impl Bootstrap {
         }
     }
 
-    /// The seed and the member to which this server has given way, as recorded on its disk.
+    /// The seed and the member to which this server has yielded, as recorded on its disk.
     fn split_brain(&self) -> Option<(String, String)> {
         let noted = self.store.value(GIVES_WAY_TO)?;
         let noted = String::from_utf8_lossy(&noted);
         noted.split_once('\n').map(|(seed, name)| (seed.to_owned(), name.to_owned()))
     }
 
-    /// Erases that record. Later starts are ordinary.
+    /// Erases the record of the split brain, so that later starts are ordinary.
     pub(super) async fn forget_split_brain(&self) -> Result<(), StoreError> {
         self.store.put_value(GIVES_WAY_TO, Bytes::new()).await?;
         self.note_other_cluster(None);
@@ -217,7 +222,7 @@ impl Bootstrap {
         Ok(())
     }
 
-    /// Asks the seeds while this node serves as the only member of its cluster. Never returns.
+    /// Probes the seeds periodically while this server is serving as a sole member. Never returns.
     pub async fn look_for_other_clusters(&self, seeds: &[String], links: &PeerLinks, raft: &RaftHandle) {
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
@@ -229,7 +234,7 @@ impl Bootstrap {
                     _ => None,
                 });
             } else if members > 1 && self.split_brain().is_some() {
-                // Early 0.1.1 left the record behind when its seed was removed. A disk error stops the node.
+                // Early 0.1.1 builds left the record behind when its seed was removed. A disk error stops the server anyway.
                 let _ = self.forget_split_brain().await;
             }
             if let Some(other) = &other {
@@ -245,7 +250,7 @@ impl Bootstrap {
         }
     }
 
-    /// Asks all addresses of the seeds once.
+    /// Probes every address of the seeds once.
     async fn look(&self, seeds: &[String], links: &PeerLinks) -> Vec<(String, Found)> {
         let rounds = seeds.iter().map(|seed| async move {
             let answers = hello_all(links, seed, ANSWER_LIMIT).await.into_iter();
@@ -267,8 +272,8 @@ impl Bootstrap {
         let Some(cluster) = ClusterId::from_slice(&hello.cluster_id) else {
             return if hello.knows_cluster { Found::Nobody } else { Found::Empty(name) };
         };
-        // An older server does not say whether it serves. If it is another node of this cluster, it cannot serve without this one: it
-        // was removed, or waits to be let in.
+        // An older server sends no nonce, and does not report whether it serves. If it is another server of this cluster, it
+        // cannot be serving without this one: it was removed, or is waiting to join.
         let says_nothing = hello.nonce == 0;
         let is_other = Some(cluster) != self.cluster() || me.id == self.me().0;
         let serves = hello.serves || (says_nothing && is_other && !hello.members.is_empty());
@@ -277,7 +282,7 @@ impl Bootstrap {
         }
         match hello.members.iter().filter(|member| member.id != me.id).count() {
             0 => Found::Serves(name),
-            // If this member loses its data, the others still serve. So this is no name that a node without data has.
+            // The others keep serving if this member loses its data, so use a name that `Found::Empty` can never match.
             others => Found::Serves(format!("{name} and {others} more")),
         }
     }
@@ -328,12 +333,13 @@ mod tests {
         assert!(!node.round(start, at("a:1", Found::Unclear)));
         assert!(!node.round(start + SILENCE_MAX - MS, at("a:1", Found::Unclear)));
         assert!(node.clone().round(start + SILENCE_MAX, at("a:1", Found::Unclear)));
-        // It has read its data only now, and elects a leader.
+        // The other server has only just loaded its data, and then holds an election. The timeout starts over.
         let later = start + 2 * SILENCE_MAX;
         assert!(!node.round(later, at("a:1", Found::Asks(worse))));
         assert!(!node.round(later + SILENCE_MAX - MS, at("a:1", Found::Unclear)));
         assert!(node.clone().round(later + SILENCE_MAX, at("a:1", Found::Unclear)));
-        // What a better one found in its way is found by this one too: it asks for a whole round more.
+        // After yielding to a higher rank, this server probes for another full round, so it finds whatever made that server
+        // yield.
         assert!(!node.round(later, at("a:1", Found::Asks(better))));
         assert_eq!(node.asks_since, None);
         assert!(!node.round(later, at("a:1", Found::Nobody)));
@@ -347,7 +353,7 @@ mod tests {
         assert!(!node.take(start..start + 3 * SILENCE_MAX, at("a:1", Found::Unclear)));
     }
 
-    /// A server that has given way to n1 at the seed `a:1`, and has restarted since.
+    /// A server that has yielded to n1 at the seed `a:1`, and has restarted since.
     fn gave_way(grant_after: Duration, now: Instant) -> Alone {
         let mut node = Alone::new((7, Reverse(1)), None, grant_after, now);
         assert!(!node.round(now, at("a:1", Found::Serves("n1".to_owned()))));
@@ -387,7 +393,7 @@ mod tests {
         let start = Instant::now();
         let mut node = gave_way(GRANT_AFTER, start);
         assert!(!node.round(start, emptied()));
-        // The volume is back. A copy with the same name, behind the same seed, is still empty.
+        // n1 has its volume back. Another server with the same name, behind the same seed, is still empty.
         let later = start + 10 * GRANT_AFTER;
         let serves = at("a:1", Found::Serves("n1".to_owned()));
         assert!(!node.round(later, serves.into_iter().chain(emptied())));
@@ -437,7 +443,7 @@ mod tests {
         assert_eq!(read(HelloReply { asks: Some(5), ..hello(8, 80, None) }), Found::Asks((5, Reverse(80))));
         let another = HelloReply { cluster_name: "d".into(), serves: true, ..hello(8, 80, Some(theirs)) };
         assert_eq!(read(another), Found::Nobody);
-        // An older server: it says nothing of all this, and only a member of a running cluster lists members.
+        // An older server sends none of these fields, and lists members only if its cluster is running.
         let older = |id, cluster| HelloReply { members: vec![member(id)], ..hello(id, 0, Some(cluster)) };
         assert_eq!(read(older(8, theirs)), serves());
         assert_eq!(read(older(7, ours)), serves(), "a copy");
@@ -445,12 +451,12 @@ mod tests {
         assert_eq!(read(hello(8, 0, Some(theirs))), Found::Unclear, "it starts");
     }
 
-    /// What others hear of a node.
+    /// The state that a simulated server reports to the others.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     enum Says {
         #[default]
         Nothing,
-        /// It has no data.
+        /// The server has an empty data directory.
         Empty,
         Waits,
         Asks,
@@ -461,13 +467,14 @@ mod tests {
     struct Host {
         says: Says,
         node: Option<Alone>,
-        /// The answers of this round.
+        /// The probe results of the current round.
         round: BTreeMap<usize, Found>,
         noted: Option<(String, String)>,
         log: u64,
     }
 
-    /// Nodes whose rounds overlap in every way: they start late, restart, lose their data, and see each other at random moments.
+    /// Simulates servers whose rounds overlap arbitrarily: they start late, restart, lose their data, and probe at random
+    /// moments.
     #[tokio::test(start_paused = true)]
     async fn no_two_serve_and_one_does_whatever_the_order_of_their_steps() {
         const HOSTS: usize = 4;
@@ -485,7 +492,7 @@ mod tests {
             for step in 0..2_000 {
                 let is_calm = step > 1_000;
                 now += pace;
-                // Some are fast while others stand still.
+                // Switch hosts only occasionally, so that one runs ahead while the others stall.
                 if below(6) == 0 {
                     me = below(HOSTS);
                 }
@@ -501,7 +508,7 @@ mod tests {
                 if matches!(hosts[me].says, Says::Serves | Says::Empty) {
                     continue;
                 }
-                // One answer at a time, each as of another moment.
+                // Probe one host per step, so that each result reflects a different moment.
                 let missing = |at: &usize| *at != me && !hosts[me].round.contains_key(at);
                 let missing: Vec<usize> = (0..HOSTS).filter(missing).collect();
                 if hosts[me].node.is_some() && !missing.is_empty() {
@@ -518,7 +525,7 @@ mod tests {
                 }
                 let host = &mut hosts[me];
                 let Some(node) = &mut host.node else {
-                    // It says that it asks while it reads its data, whatever it finds there.
+                    // A starting server reports that it is probing while it loads its data, even if it had yielded before.
                     host.says = Says::Asks;
                     host.node = Some(Alone::new(
                         (host.log, Reverse(me as u64)),

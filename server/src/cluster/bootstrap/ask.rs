@@ -1,4 +1,5 @@
-//! Asks the seeds who they are, and sums up what they say. Nothing is carried over from one round to the next.
+//! One round of discovery: sends `Hello` to every seed, and summarizes the responses. No state is carried over between rounds.
+//! The parent module explains proposals and promises.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,32 +12,31 @@ use crate::peers::identity::ClusterId;
 use crate::peers::links::{Lane, PeerCallError, PeerLinks};
 use crate::raft::Member;
 
-/// How long a node may take to answer. It is also how long ago the first promise of a round can have been given when the last one
-/// comes.
+/// The timeout for a `Hello` call. It also bounds how old the first promise of a round can be when the last one arrives.
 pub(super) const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 
-/// What one round of hellos found.
+/// The result of one round of `Hello` calls.
 #[derive(Debug, Default)]
 pub struct Seen {
-    /// The promise that bound this node when it asked.
+    /// This server's active promise at the start of the round.
     pub promise: Option<Proposal>,
-    /// The maker of that promise says that it abandoned the proposal.
+    /// The proposer of `promise` reports that it has abandoned the proposal.
     pub is_abandoned: bool,
-    /// At the address of that maker, somebody else answers.
+    /// A different server responds at the proposer's address.
     pub maker_is_gone: bool,
-    /// Seeds without a cluster that are free, or bound by the same promise.
+    /// Seeds without a cluster that have made no promise, or the same promise as this server.
     pub pristine: BTreeMap<(String, u64), Member>,
-    /// Seeds bound by another one.
+    /// Seeds that have made a different promise.
     pub bound: Vec<String>,
-    /// Whoever belongs to a cluster.
+    /// The servers that belong to a cluster.
     pub members: Vec<MemberSeen>,
-    /// Whoever has seen a running cluster.
+    /// The names of the servers that have seen a running cluster.
     pub knowing: Vec<String>,
-    /// How many nodes the seeds stand for.
+    /// The number of servers behind the seed addresses.
     pub seeds: usize,
-    /// One of the seeds is this node.
+    /// One of the seeds is this server.
     pub among_seeds: bool,
-    /// Addresses without a usable answer, each with the reason.
+    /// Addresses without a usable response, each with the reason.
     pub silent: Vec<String>,
 }
 
@@ -44,21 +44,22 @@ pub struct Seen {
 pub struct MemberSeen {
     pub name: String,
     pub cluster: ClusterId,
-    /// Of the members of its cluster, itself among them.
+    /// The IDs of all members of the server's cluster, including its own.
     pub ids: BTreeSet<u64>,
-    /// It can execute calls. An older server does not say so, and counts as if it could.
+    /// Whether the server is serving requests. An older server does not report this, and is assumed to be serving.
     pub serves: bool,
 }
 
 impl Seen {
-    /// Whether any two sets of so many founders have a node in common. Each is a part of the seeds, and of the proposer itself,
-    /// which need not be one of them.
+    /// Whether any two sets of `expect` initial members overlap. Such a set is drawn from the seeds plus the proposer, which need
+    /// not be a seed itself.
     pub fn is_majority(&self, expect: usize) -> bool {
         expect * 2 > self.seeds + usize::from(!self.among_seeds)
     }
 
-    /// For a node that is to found a new cluster in place of a lost one, and is free: forgets the members that cannot serve, and names
-    /// one. If the node joined them, it would wait for the lost cluster for ever.
+    /// For a server that is to replace a lost cluster (`--grant-after`). If it has made no promise and none of `members` is
+    /// serving, clears `members` and returns one of their names. If the server joined them, it would wait for the lost cluster
+    /// forever.
     pub fn leave_out_lost_cluster(&mut self) -> Option<String> {
         if self.promise.is_some() || self.members.iter().any(|member| member.serves) {
             return None;
@@ -68,7 +69,8 @@ impl Seen {
 }
 
 impl Bootstrap {
-    /// Asks the seeds who they are, and the members of the promise that binds us, who know best what became of it.
+    /// Sends `Hello` to the seeds, and to the members of the proposal that this server has promised to join, which know its
+    /// outcome.
     pub(super) async fn ask(&self, plan: &BootstrapPlan, links: &PeerLinks) -> Seen {
         let mut seen = Seen { promise: self.standing_promise(), ..Seen::default() };
         let mut names = plan.seeds.clone();
@@ -91,7 +93,7 @@ impl Bootstrap {
         seen
     }
 
-    /// `name` is what was given, `address` the one of its addresses that was asked.
+    /// Adds one response to `seen`. `name` is the configured name, and `address` is the resolved address that was called.
     fn note(
         &self,
         seen: &mut Seen,
@@ -137,7 +139,7 @@ impl Bootstrap {
             return;
         }
         match hello.promise {
-            // No use to ask it for a promise.
+            // The seed has promised to join another proposal, so there is no point in asking it for a promise.
             Some(given) if seen.promise.as_ref() != Some(&given) => {
                 seen.bound.push(format!("{} (to {})", node.name, maker(&given).name));
             }
@@ -146,10 +148,10 @@ impl Bootstrap {
     }
 }
 
-/// An address, and what came from there.
+/// An address, and the result of calling it.
 pub(super) type SeedAnswer = (String, Result<HelloReply, PeerCallError>);
 
-/// The answers of all addresses that a name has now.
+/// Sends `Hello` to every address that `name` currently resolves to.
 pub(super) async fn hello_all(links: &PeerLinks, name: &str, limit: Duration) -> Vec<SeedAnswer> {
     let hellos = links.resolve(name).await.into_iter().map(|address| async move {
         let answer = hello(links, &address, None, limit).await;
@@ -158,7 +160,7 @@ pub(super) async fn hello_all(links: &PeerLinks, name: &str, limit: Duration) ->
     join_all(hellos).await
 }
 
-/// Asks the node at `address` who it is, and to promise what is proposed.
+/// Asks the server at `address` to identify itself and, if `proposal` is given, to promise to join it.
 pub async fn hello(
     links: &PeerLinks,
     address: &str,
@@ -171,8 +173,8 @@ pub async fn hello(
         .await
 }
 
-/// How many nodes one seed stands for. A silent address counts as a node, except that a node which has an IPv4 and an IPv6
-/// address may well listen on one of them only.
+/// The number of servers behind one seed. An unresponsive address counts as a server. IPv4 and IPv6 addresses are counted
+/// separately, because a server that has both may listen on only one.
 fn count_nodes(answers: &[SeedAnswer]) -> usize {
     let (mut ids, mut nodes) = (BTreeSet::new(), [BTreeSet::new(), BTreeSet::new()]);
     for (address, answer) in answers {

@@ -1,5 +1,5 @@
-//! What a node has promised, and which cluster it belongs to. Everything here is durable before it is said, and nothing here asks
-//! anybody: see the rules in the module above.
+//! A server's bootstrap state: which proposed cluster it has promised to join, and which cluster it belongs to. Both are written
+//! to disk before they are reported to a peer. This file makes no network calls. The parent module describes the protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -17,8 +17,8 @@ use crate::raft::Member;
 use crate::store::{Store, StoreError};
 use crate::system::mutex::lock;
 
-/// Abandoned proposals that are remembered. Each takes a proposal of this node that failed, before it ever belonged to a cluster;
-/// one that fails for want of answers takes ten seconds.
+/// The maximum number of abandoned proposals to remember. A server proposes only before it belongs to a cluster, and a proposal
+/// that gets no responses takes ten seconds to fail, so the list grows slowly.
 const ABANDONED_MAX: usize = 1_024;
 
 // Keys in the store.
@@ -26,62 +26,63 @@ const PROMISE: &str = "promise";
 const ABANDONED: &str = "abandoned";
 const CLUSTER: &str = "cluster_id";
 
-/// What a node that belongs to no cluster yet knows, and what it has promised.
+/// This server's state in the bootstrap protocol.
 ///
-/// - One promise stands at a time, and none but it while it stands.
-/// - A cluster once belonged to is never left.
+/// - At most one promise is active at a time.
+/// - Once the server belongs to a cluster, it never changes to another.
 #[derive(Debug)]
 pub struct Bootstrap {
-    /// Every member was given the same.
+    /// The configured cluster name, which is the same on every member.
     pub cluster_name: String,
     me: (u64, Member),
-    /// Drawn at this start, and never stored. It tells this node from one that runs on a copy of its data directory.
+    /// A random number, generated at each start and never stored. It distinguishes this server from a copy of its data directory.
     pub(super) nonce: u64,
-    /// The index of the last log entry at this start.
+    /// The index of the last log entry at startup.
     pub(super) last_log: u64,
     pub(super) store: Store,
     state: Mutex<PromiseState>,
-    /// What is written here is written one after the other, each durable before the next is looked at.
+    /// Serializes state changes, so that each is durable before the next one is decided.
     writing: tokio::sync::Mutex<()>,
-    /// Woken when this node has come to belong to a cluster.
+    /// Notified once this server belongs to a cluster.
     pub(super) changed: Notify,
 }
 
 #[derive(Debug, Default)]
 struct PromiseState {
     promise: Option<Proposal>,
-    /// Clusters that this node proposed and will never initialise.
+    /// Clusters that this server proposed and will never initialize.
     abandoned: Vec<Bytes>,
-    /// All seeds were asked once since the start, and answered or were silent.
+    /// Every seed has been contacted at least once since startup, whether or not it responded.
     asked: bool,
-    /// For how long this node promises nothing yet.
+    /// The rest of `--grant-after`. The server makes no promise until this is zero.
     waits_for: Duration,
     /// A server that still has the data of a lost cluster.
     has_lost_data: Option<String>,
-    /// A member of a running cluster has answered this node since its start. While that cluster cannot be reached, it may well be
-    /// serving.
+    /// A member of a running cluster has responded since startup. That cluster may still be serving even if it becomes
+    /// unreachable.
     knows_cluster: bool,
     stand: Stand,
-    /// Where another cluster serves, if this node is the only member of its own.
+    /// Where another cluster serves, if this server is the only member of its own.
     other_cluster: Option<String>,
-    /// Why this server has not taken over from that cluster, which is gone.
+    /// Why this server has not taken over yet, if `other_cluster` is gone.
     takeover: Option<String>,
 }
 
-/// What a node that was in a cluster before its start tells of that cluster. New nodes would join it for ever, also if it never serves.
+/// How much a restarted member reveals about its cluster in `Hello` responses. It hides the cluster id until it is sure that it
+/// may participate, because new servers would join that cluster permanently, even if it never serves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Stand {
-    /// Everything. Also the stand of a node without a cluster.
+    /// Reveals everything. Also the state of a server without a cluster.
     #[default]
     Open,
-    /// Only that this node wants to serve, and the length of its log: it still reads its data, or asks its seeds.
+    /// Reveals only its log length and that it intends to serve. It is still loading its data, or probing its seeds (`alone.rs`).
     Asks,
-    /// Only that there is a cluster, which gives way to another one.
+    /// Reveals only that a cluster exists. The server has yielded to another cluster.
     Waits,
 }
 
 impl Bootstrap {
-    /// Reads what the data directory says. `nonce` is the random number of this start.
+    /// Loads the state from the store. `nonce` is a random number that is new at each start.
     pub fn open(
         cluster_name: String,
         me: (u64, Member),
@@ -101,12 +102,12 @@ impl Bootstrap {
         Ok(Arc::new(Bootstrap { cluster_name, me, nonce, last_log, store, state, writing, changed }))
     }
 
-    /// The cluster that this node is a member of.
+    /// The cluster that this server is a member of.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.store.value(CLUSTER).and_then(|bytes| ClusterId::from_slice(&bytes))
     }
 
-    /// Who this node is.
+    /// This server's ID, name and addresses.
     pub fn me(&self) -> &(u64, Member) {
         &self.me
     }
@@ -115,7 +116,7 @@ impl Bootstrap {
         lock(&self.state).stand = stand;
     }
 
-    /// From now on this node takes part in its cluster, and tells everybody of it.
+    /// Records that this server now participates in its cluster, and reveals the cluster in `Hello` responses.
     pub fn takes_part(&self) {
         self.stand(Stand::Open);
     }
@@ -133,23 +134,23 @@ impl Bootstrap {
         lock(&self.state).takeover.clone()
     }
 
-    /// Where another cluster serves, if this node is the only member of its own and its seeds know one.
+    /// Where another cluster serves, if this server is the only member of its own and its seeds know one.
     pub fn other_cluster(&self) -> Option<String> {
         lock(&self.state).other_cluster.clone()
     }
 
-    /// The promise that binds this node, its own proposal's among them.
+    /// This server's active promise, which may be for its own proposal.
     pub(super) fn standing_promise(&self) -> Option<Proposal> {
         lock(&self.state).promise.clone()
     }
 
-    /// The promise that this node gave to another one, if it stands.
+    /// This server's active promise, if it is for another server's proposal.
     pub(super) fn promise_to_another(&self) -> Option<Proposal> {
         self.standing_promise().filter(|promise| promise.proposer != self.me.0)
     }
 
-    /// Answers a hello, and before that gives the promise that it may ask for. `members` are those of a running Raft, and `serves` says
-    /// whether that can execute calls.
+    /// Builds the response to a `Hello`, after making the requested promise if possible. `members` is the membership if Raft is
+    /// running, and `serves` says whether this server is serving requests.
     pub async fn hello(
         &self,
         proposal: Option<Proposal>,
@@ -159,7 +160,7 @@ impl Bootstrap {
         if let Some(proposal) = proposal {
             let given = self.promise_to_another().filter(|given| given.cluster_id == proposal.cluster_id);
             match given {
-                // Nobody proposes it any more.
+                // Proposer 0 announces that the proposal was abandoned.
                 Some(given) if proposal.proposer == 0 => self.let_go(&given).await?,
                 _ => self.promise(proposal).await?,
             }
@@ -182,7 +183,7 @@ impl Bootstrap {
         })
     }
 
-    /// Promises to join the proposed cluster, if nothing stands against it.
+    /// Promises to join the proposed cluster, if the proposal is valid and this server is free to do so.
     pub(super) async fn promise(&self, proposal: Proposal) -> Result<(), StoreError> {
         let _one_at_a_time = self.writing.lock().await;
         let is_free = {
@@ -206,7 +207,7 @@ impl Bootstrap {
             && ids.contains(&proposal.proposer)
     }
 
-    /// Lets go of a promise to another node that is void: see 2 in the module's doc.
+    /// Drops a promise to another server that has become void, see point 2 in the parent module's documentation.
     pub(super) async fn let_go(&self, void: &Proposal) -> Result<(), StoreError> {
         let _one_at_a_time = self.writing.lock().await;
         if self.cluster().is_none() && self.standing_promise().as_ref() == Some(void) {
@@ -216,21 +217,21 @@ impl Bootstrap {
         Ok(())
     }
 
-    /// Gives up our own proposal, for good. Only after this may anybody be told.
+    /// Permanently abandons this server's own proposal. Peers may be told only after this has returned.
     pub(super) async fn abandon(&self, proposal: &Proposal) -> Result<(), StoreError> {
         let _one_at_a_time = self.writing.lock().await;
         let mut abandoned = lock(&self.state).abandoned.clone();
         abandoned.push(proposal.cluster_id.clone());
         abandoned.drain(..abandoned.len().saturating_sub(ABANDONED_MAX));
-        // This voids our own promise too, which stays on disk until the next one: see `open`.
+        // This also voids this server's own promise. The promise stays on disk until it is overwritten, but `open` ignores it.
         self.store.put_value(ABANDONED, abandoned.concat().into()).await?;
         let mut state = lock(&self.state);
         (state.promise, state.abandoned) = (None, abandoned);
         Ok(())
     }
 
-    /// From here on this node belongs to `cluster`. Nothing changes if it belongs to one already, or while a promise for another
-    /// one stands.
+    /// Records that this server belongs to `cluster`. Does nothing if it already belongs to a cluster, or has an active promise
+    /// for a different one.
     pub(super) async fn belong_to(&self, cluster: ClusterId) -> Result<(), StoreError> {
         let _one_at_a_time = self.writing.lock().await;
         let is_free = self.standing_promise().is_none_or(|promise| promise.cluster_id == cluster.0[..]);
@@ -241,28 +242,30 @@ impl Bootstrap {
         Ok(())
     }
 
-    /// A Raft message of `cluster` reached this node: if that is what it promised to another, the cluster exists.
+    /// Handles a Raft message from `cluster`, which proves that the cluster exists. Joins it if this server promised a peer to do
+    /// so.
     pub async fn contacted(&self, cluster: ClusterId) {
         if self.promise_to_another().is_some_and(|promise| promise.cluster_id == cluster.0[..]) {
-            // A disk error stops the node.
+            // The result can be ignored, because a disk error stops the server anyway.
             let _ = self.belong_to(cluster).await;
         }
     }
 
-    /// Every seed was asked. `found_cluster`: a member of a running cluster answered.
+    /// Records that every seed has been contacted. `found_cluster` is true if a member of a running cluster responded.
     pub(super) fn asked_around(&self, found_cluster: bool) {
         let mut state = lock(&self.state);
         state.asked = true;
         state.knows_cluster |= found_cluster;
     }
 
-    /// This node promises nothing for so long. `has_lost_data` names a server that still has the data of a lost cluster.
+    /// Blocks promises while `left` is not zero. `has_lost_data` names a server that still has the data of a lost cluster.
     pub(super) fn waits_for(&self, left: Duration, has_lost_data: Option<String>) {
         let mut state = lock(&self.state);
         (state.waits_for, state.has_lost_data) = (left, has_lost_data);
     }
 
-    /// Why this node takes no part in founding a cluster yet, for people. `None` if it belongs to one, or may do so now.
+    /// Explains to the operator why this server is delaying its bootstrap. `None` if it belongs to a cluster, or the delay is
+    /// over.
     pub fn waits(&self) -> Option<String> {
         let state = lock(&self.state);
         let left = Duration::from_secs(state.waits_for.as_secs() + 1);
@@ -277,13 +280,13 @@ impl Bootstrap {
         waits.then_some(why)
     }
 
-    /// Whether a member of a running cluster has answered this node since its start.
+    /// Whether a member of a running cluster has responded since startup.
     pub(super) fn knows_cluster(&self) -> bool {
         lock(&self.state).knows_cluster
     }
 
-    /// The members of the cluster, if it is this node that initialises it. Also after a crash: it may have come just before the
-    /// first entry.
+    /// The initial members of `cluster`, if this server proposed it. Also returned after a restart, because the server may have
+    /// crashed just before writing the first log entry.
     pub(super) fn initialises(&self, cluster: ClusterId) -> Option<BTreeMap<u64, Member>> {
         let is_mine =
             |promise: &Proposal| promise.proposer == self.me.0 && promise.cluster_id == cluster.0[..];
@@ -302,7 +305,7 @@ mod tests {
         (id, Member { name, peer_address, ..Member::default() })
     }
 
-    /// Node 1, as its disk has it.
+    /// Starts server 1 from the data in `dir`.
     fn start(dir: &tempfile::TempDir) -> Arc<Bootstrap> {
         let node = Bootstrap::open("c".into(), member(1), 1, test_store(dir)).expect("it can be read");
         node.takes_part();
@@ -310,7 +313,7 @@ mod tests {
         node
     }
 
-    /// As a power cut does it, right after the last answer.
+    /// Simulates a power failure right after the last response, and restarts the server.
     fn crash(node: Arc<Bootstrap>, dir: &tempfile::TempDir) -> Arc<Bootstrap> {
         node.store.abandon();
         drop(node);
@@ -349,7 +352,7 @@ mod tests {
         assert!(promises(&node, proposal(1, 2)).await, "its answer was lost: asked again, it is given again");
         let fewer = Proposal { members: proposal(1, 2).members[..2].to_vec(), ..proposal(1, 2) };
         assert!(!promises(&node, fewer).await, "other members are another promise");
-        // Void, and that too is for good.
+        // The proposer abandons its proposal. The promise stays void after a crash.
         let abandoned = |proposal| Some(Proposal { proposer: 0, ..proposal });
         assert!(ask(&node, abandoned(proposal(2, 2))).await.promise.is_some(), "that was another one");
         assert_eq!(ask(&node, abandoned(proposal(1, 2))).await.promise, None);
@@ -363,7 +366,7 @@ mod tests {
         let node = Bootstrap::open("c".into(), member(1), 1, test_store(&dir)).expect("it can be read");
         assert!(!promises(&node, proposal(1, 2)).await);
         node.asked_around(true);
-        // It goes silent, and may be serving behind a partition.
+        // The cluster stops responding, but may still be serving behind a partition.
         node.asked_around(false);
         let refused = ask(&node, Some(proposal(1, 2))).await;
         assert_eq!((refused.promise, refused.knows_cluster), (None, true));
@@ -390,7 +393,7 @@ mod tests {
         node.contacted(ClusterId([2; 16])).await;
         assert_eq!(node.cluster(), None);
         node.contacted(ClusterId([1; 16])).await;
-        // Whoever is woken finds it there.
+        // The cluster id is stored by the time a waiter is notified.
         node.changed.notified().await;
         assert_eq!(node.cluster(), Some(ClusterId([1; 16])));
         let node = crash(node, &dir);

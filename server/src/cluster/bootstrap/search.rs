@@ -1,4 +1,5 @@
-//! Looking for a cluster, and founding one if there is none. A round asks everybody once; `promise` writes down what follows.
+//! Searches for an existing cluster, and bootstraps a new one if there is none. Each round contacts every seed once (`ask.rs`),
+//! and `promise.rs` persists the resulting decisions. The parent module describes the protocol.
 
 use std::time::Duration;
 
@@ -16,15 +17,15 @@ use crate::system::clock::Clock;
 /// How often the seeds are asked.
 pub(super) const ASK_EVERY: Duration = Duration::from_millis(250);
 
-/// How often a node that waits for a cluster says so.
+/// How often a server that is waiting for a cluster logs the reason.
 const SAY_EVERY: Duration = Duration::from_secs(5);
 
-/// Rounds after which a proposal is given up: ten seconds at least. So a node that dies for good before it promises does not
-/// hold up the others.
+/// The number of rounds after which a proposal is abandoned: at least ten seconds. A server that fails permanently before it
+/// promises therefore cannot block the others.
 const ROUNDS_MAX: u32 = 40;
 
 impl Bootstrap {
-    /// Finds or founds this node's cluster. Cancel safe: what was promised is on disk.
+    /// Finds or bootstraps this server's cluster. Cancel safe, because promises are on disk.
     pub async fn find(
         &self,
         plan: &BootstrapPlan,
@@ -59,9 +60,9 @@ impl Bootstrap {
         }
     }
 
-    /// What this round says of the cluster that this node belongs to, and of the promise that binds it.
+    /// Acts on the result of a round: joins a running cluster, or drops a promise that has become void.
     async fn learn(&self, seen: &Seen) -> Result<(), StoreError> {
-        // A running cluster: the one that this node promised to join, or any if it is free.
+        // Join the running cluster that this server promised to join or, without a promise, any running cluster.
         let is_ours = |member: &&MemberSeen| {
             seen.promise.as_ref().is_none_or(|promise| promise.cluster_id == member.cluster.0[..])
         };
@@ -86,7 +87,7 @@ impl Bootstrap {
         Ok(())
     }
 
-    /// If it is this node's turn, asks for the promises; founds the cluster once it holds them all.
+    /// If this server is the proposer, requests the promises, and creates the cluster once it has all of them.
     async fn propose(
         &self,
         plan: &BootstrapPlan,
@@ -118,13 +119,13 @@ impl Bootstrap {
         };
         self.abandon(&proposal).await?;
         tracing::info!(why, "abandoned this server's bootstrap proposal");
-        // The others ask too, but do not find this node if its address has changed since it proposed.
+        // Notify the others. They poll too, but cannot reach this server if its address has changed since it proposed.
         self.ask_for_promises(&Proposal { proposer: 0, ..proposal }, links).await;
         Ok(())
     }
 
-    /// A new proposal, if none of the seeds belongs to a cluster or knows of one, enough pristine nodes are there, and this node
-    /// is the smallest of them.
+    /// Creates a proposal if no seed belongs to a cluster or knows of one, there are enough pristine servers, and this server has
+    /// the smallest (name, storage id) among them.
     fn proposal(&self, plan: &BootstrapPlan, seen: &Seen) -> Option<Proposal> {
         let expect = plan.expect?;
         let (me, node) = self.me();
@@ -144,7 +145,7 @@ impl Bootstrap {
         })
     }
 
-    /// One round: all are asked anew, those that promised before among them.
+    /// Requests a promise from every proposed member, including those that promised in an earlier round.
     async fn ask_for_promises(&self, proposal: &Proposal, links: &PeerLinks) -> Round {
         let others = proposal.members.iter().filter(|member| member.id != self.me().0);
         let others: Vec<_> =
@@ -173,9 +174,10 @@ impl Bootstrap {
         if all { Round::All } else { Round::NotYet }
     }
 
-    /// Warns the operator while this founder has heard nothing from its new cluster. If the maker dies for good right after it
-    /// founded the cluster, no other node may have the membership, and then none can lead. If another node had it, that node
-    /// would lead, and this one would hear from it. So while no node hears anything, the cluster has acknowledged nothing.
+    /// Warns the operator while this initial member has received nothing from its new cluster. If the proposer fails permanently
+    /// right after creating the cluster, it may have been the only server with the membership, and then no server can lead.
+    /// Wiping the data is safe in that case: any other server with the membership would become leader and contact this one, so if
+    /// none does, the cluster has never acknowledged anything.
     pub async fn report_unheard(&self, raft: &RaftHandle) {
         loop {
             tokio::time::sleep(SAY_EVERY).await;
@@ -248,15 +250,15 @@ impl Bootstrap {
     }
 }
 
-/// What one round of promises came to.
+/// The result of one round of promise requests.
 enum Round {
     All,
     NotYet,
-    /// The proposal will never have them all.
+    /// The proposal can never get all of its promises, for the given reason.
     Hopeless(String),
 }
 
-/// Whether `ours` is the larger of two proposals.
+/// Whether `theirs` takes precedence over `ours`, because its proposer has the smaller (name, storage id).
 fn yields_to(theirs: &Proposal, ours: &Proposal) -> bool {
     let key = |proposal: &Proposal| (maker(proposal).name, proposal.proposer);
     key(ours) > key(theirs)
@@ -281,7 +283,7 @@ mod tests {
     use crate::store::test_store;
     use crate::system::clock::SystemClock;
 
-    /// A node that only founds: its promises, its peer port, and no Raft.
+    /// A server that runs only the bootstrap protocol: it has a store and a peer port, but no Raft.
     struct Founder {
         founding: Arc<Bootstrap>,
         _dir: tempfile::TempDir,
@@ -315,12 +317,12 @@ mod tests {
             self.founding.me().1.peer_address.clone()
         }
 
-        /// Its port is free after this.
+        /// Stops the server and frees its port.
         async fn end(mut self) {
             self.port.shutdown().await;
         }
 
-        /// As if its own seeds were asked, and nothing runs.
+        /// Marks the server as having contacted its seeds without finding a cluster.
         fn asked(self) -> Founder {
             self.founding.asked_around(false);
             self
@@ -341,13 +343,13 @@ mod tests {
             assert_eq!(self.founding.standing_promise().as_ref(), Some(proposal));
         }
 
-        /// Searches until `done`.
+        /// Runs the search until `done` returns true.
         async fn search(&self, seeds: &[&Founder], expect: usize, done: impl Fn(&Bootstrap) -> bool) {
             let seeds = seeds.iter().map(|seed| seed.address()).collect();
             let plan = BootstrapPlan { seeds, expect: Some(expect), ..Default::default() };
             let links = links();
             let search = async {
-                // It goes on beside what it is watched for.
+                // Poll `done` concurrently, because the search itself may never finish.
                 let clock = SystemClock::shared();
                 let found = self.founding.find(&plan, &links, &*clock);
                 tokio::select! {
@@ -416,7 +418,7 @@ mod tests {
         maker.promises(&proposal).await;
         free.promises(&proposal).await;
         member.founding.belong_to(cluster(9)).await.expect("the disk is well");
-        // Both its answer to the promise and its hello tell.
+        // The conflict shows both in a single round of promise requests and in the full search.
         let round = maker.founding.ask_for_promises(&proposal, &links()).await;
         assert!(matches!(round, Round::Hopeless(_)));
         maker.search(&[&maker, &free], 3, |node| node.standing_promise().is_none()).await;
@@ -433,7 +435,7 @@ mod tests {
         let address = before.address();
         before.end().await;
         let wiped = Founder::start("b", 22, &address).await.asked();
-        // At once, not when the proposal is given up for its age.
+        // The first round detects this, without waiting for the proposal to time out.
         let round = maker.founding.ask_for_promises(&proposal, &links()).await;
         assert!(matches!(round, Round::Hopeless(_)));
         maker.search(&[&maker, &wiped], 2, |node| node.cluster().is_some()).await;
@@ -464,7 +466,7 @@ mod tests {
         let proposal = maker.proposal(1, &[&one, &other]);
         one.promises(&proposal).await;
         other.founding.belong_to(cluster(9)).await.expect("the disk is well");
-        maker.end().await; // for good, so nobody says that the proposal is abandoned
+        maker.end().await; // permanently, so it never reports the proposal as abandoned
         one.search(&[], 3, |node| node.standing_promise().is_none()).await;
         one.search(&[&other], 3, |node| node.cluster() == Some(cluster(9))).await;
     }
@@ -487,11 +489,11 @@ mod tests {
         maker.promises(&proposal).await;
         one.promises(&proposal).await;
         maker.founding.belong_to(cluster(1)).await.expect("the disk is well");
-        // No Raft message came yet, and the maker is not even a seed.
+        // No Raft message has arrived yet, and the proposer is not even a seed.
         one.search(&[], 2, |node| node.cluster() == Some(cluster(1))).await;
     }
 
-    /// TCP with one name for several addresses, as the DNS has it for a service of several nodes.
+    /// TCP in which a name resolves to several addresses, like the DNS name of a service with several servers.
     #[derive(Debug)]
     struct OneName(Vec<String>);
 
@@ -516,7 +518,7 @@ mod tests {
             Founder::start("b", 2, "127.0.0.1:0").await.asked(),
             Founder::start("c", 3, "127.0.0.1:0").await.asked(),
         );
-        // It takes connections and answers nothing: a host that swallows what it is sent.
+        // A black hole, which accepts connections and never responds.
         let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let silent = silent.local_addr().map(|at| at.to_string()).expect("it is bound");
         let addresses = vec![silent, maker.address(), one.address(), other.address()];
@@ -552,7 +554,7 @@ mod tests {
         assert!(proposes(plan(5, 3), pristine(&["b", "c"])), "silent seeds are no obstacle");
         assert!(!proposes(plan(3, 3), pristine(&["b"])), "too few");
         assert!(!proposes(plan(3, 2), pristine(&["A"])), "another is smaller");
-        // Beside the seeds, with one of them: others could do the same.
+        // This server is not a seed, so it and one seed are not a majority: the other two seeds could bootstrap as well.
         let outside = Seen { among_seeds: false, ..pristine(&["b"]) };
         assert!(!proposes(plan(3, 2), outside));
         assert!(!proposes(plan(4, 2), pristine(&["b"])));

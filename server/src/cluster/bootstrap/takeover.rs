@@ -1,7 +1,9 @@
-//! What the only member of a cluster commits before it serves: a token floor, and after a split brain the time that it has waited.
+//! The entries that the only member of a cluster commits before it serves: a floor for fencing tokens and, when it takes over
+//! after a split brain, the time that it has waited.
 //!
-//! `alone.rs` decides when the server may serve. Nothing here accepts requests or new members, so no grant precedes the floor, and no
-//! older server joins while the rules rise. The record of the split brain is erased last: a crash at any step repeats the takeover.
+//! `alone.rs` decides when the server may serve. No requests or new members are accepted during these steps, so no grant precedes
+//! the floor, and no older server joins while the state machine version is being upgraded. The record of the split brain is
+//! erased last, so after a crash at any step the takeover runs again.
 
 use std::time::Duration;
 
@@ -44,8 +46,8 @@ impl Bootstrap {
     }
 }
 
-/// Commits `floor` if it is above the last token. Only then do the rules rise, so a floor that was left in the settings keeps a downgrade
-/// possible.
+/// Commits `floor` if it is above the last fencing token. Only that commit upgrades the state machine version, so an obsolete
+/// `--token-floor` in the settings does not prevent a downgrade.
 async fn raise_floor(raft: &RaftHandle, floor: Token) {
     loop {
         let serving = lead(raft).await;

@@ -1,11 +1,11 @@
-//! What is checked before a membership change: pure functions of the request and the membership.
+//! Validation of membership changes, as pure functions of the request and the membership.
 
 use lock_table::Limits;
 
 use crate::raft::{ChangeRejected, Member, MembershipState};
 
-/// Servers and clients check requests against the default limits before they are proposed. So the cluster's limits can only be
-/// stricter.
+/// Rejects a request limit that is looser than its default. Servers and clients check requests against the defaults before they
+/// are proposed, so the cluster's limits can only be stricter.
 pub fn check_limit(name: &str, value: u64) -> Result<(), ChangeRejected> {
     const NARROWER: [&str; 7] = [
         "name_bytes_max",
@@ -26,7 +26,7 @@ pub fn check_limit(name: &str, value: u64) -> Result<(), ChangeRejected> {
     Err(ChangeRejected::Invalid(format!("{name}: must be {bound}, got {value}")))
 }
 
-/// Refuses to go from several voters to one without `force`.
+/// Rejects going from several voters to one without `force`.
 pub fn check_disks(voters: usize, next: usize, force: bool) -> Result<(), ChangeRejected> {
     match next == 1 && voters > 1 && !force {
         true => Err(ChangeRejected::Not(
@@ -51,7 +51,8 @@ pub fn check_only_voter(
     }
 }
 
-/// Checks what a node states about itself when it joins or comes back: all members will use and show it.
+/// Validates the name and addresses that a server reports when it joins or restarts, because all members will use and display
+/// them.
 pub fn check_member(member: &Member) -> Result<(), ChangeRejected> {
     const TEXT_BYTES_MAX: usize = 255;
     let fields = [
@@ -72,7 +73,7 @@ pub fn check_member(member: &Member) -> Result<(), ChangeRejected> {
     Ok(())
 }
 
-/// The names of these members, in the order of the alphabet.
+/// The names of these members, in alphabetical order.
 pub fn names<'a>(membership: &MembershipState, ids: impl IntoIterator<Item = &'a u64>) -> String {
     let members = ids.into_iter().filter_map(|id| membership.members.get(id));
     let mut names: Vec<&str> = members.map(|member| member.name.as_str()).collect();
@@ -80,7 +81,7 @@ pub fn names<'a>(membership: &MembershipState, ids: impl IntoIterator<Item = &'a
     names.join(", ")
 }
 
-/// Names the voters, and how many of them must run.
+/// Lists the voters and the quorum size, for messages.
 pub fn describe_voters(membership: &MembershipState) -> String {
     let voters = &membership.voters;
     let needed = match voters.len() / 2 + 1 {
@@ -93,7 +94,7 @@ pub fn describe_voters(membership: &MembershipState) -> String {
 /// A member's id and name.
 type Named = (u64, String);
 
-/// Finds a member by its name or id. A name that several members have is an error.
+/// Finds a member by its name or id. An ambiguous name is an error.
 pub fn find(membership: &MembershipState, who: &str) -> Result<Named, ChangeRejected> {
     let found = matching(membership, who);
     match found[..] {
@@ -109,7 +110,7 @@ pub fn find(membership: &MembershipState, who: &str) -> Result<Named, ChangeReje
     }
 }
 
-/// Finds two members by name or id. A node that came back with an empty disk keeps its name, so both names may be the same: then
+/// Finds two members by name or id. A server that came back with an empty disk keeps its name, so both names may be the same: then
 /// the live member is the new one.
 pub fn find_pair(
     membership: &MembershipState,

@@ -1,6 +1,6 @@
-//! Derives the liveness of each member from the time of its last answer. Pure: the time is an argument.
+//! Derives the liveness of each member from the time of its last response. Pure: the time is an argument.
 //!
-//! At most [`STEP_MAX`] counts between two calls of [`Contacts::look`]. So a node that was frozen does not report the others as
+//! At most [`STEP_MAX`] counts between two calls of [`Contacts::look`]. So a server that was frozen does not report the others as
 //! dead when it resumes.
 
 use std::collections::BTreeMap;
@@ -12,19 +12,19 @@ use crate::system::recent::RecentDurations;
 /// Interval between two pings to a member.
 pub const PING_EVERY: Duration = Duration::from_millis(250);
 
-/// A member that has not answered for this long is suspect: three ping intervals.
+/// A member that has not responded for this long is suspect: three ping intervals.
 pub const SUSPECT_AFTER: Duration = Duration::from_millis(750);
 
-/// A member that has not answered for this long is dead: six ping intervals. It is reported within two seconds.
+/// A member that has not responded for this long is dead: six ping intervals. It is reported within two seconds.
 pub const DEAD_AFTER: Duration = Duration::from_millis(1_500);
 
 /// The most time that counts between two calls of [`Contacts::look`].
 const STEP_MAX: Duration = Duration::from_millis(500);
 
-/// Every member's last answer.
+/// Tracks when each member last responded to this server, the observer.
 #[derive(Debug, Default)]
 pub struct Contacts {
-    /// The observer's running time, without its stalls.
+    /// The observer's uptime, excluding stalls.
     now: Duration,
     looked: Option<Duration>,
     members: BTreeMap<u64, Contact>,
@@ -32,27 +32,27 @@ pub struct Contacts {
 
 #[derive(Clone, Debug, Default)]
 struct Contact {
-    /// When the member last answered; before its first answer, when it was first watched.
+    /// When the member last responded or, before its first response, when tracking began.
     at: Duration,
-    /// Its last log index, from its last answer.
+    /// The last log index in the member's latest response.
     last_log: Option<u64>,
     round_trips: RecentDurations,
 }
 
-/// What is known of one member.
+/// The observed state of one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Contacted {
     pub liveness: Liveness,
-    /// Time since its last answer.
+    /// The time since the member's last response.
     pub silent_for: Duration,
-    /// Its last log index, from its last answer; `None` if it never answered.
+    /// The last log index in the member's latest response, or `None` if it has never responded.
     pub last_log: Option<u64>,
-    /// The median of its last pings; `None` before there are enough of them, and while it is dead.
+    /// The median round-trip time of recent pings. `None` until there are enough samples, and while the member is dead.
     pub round_trip: Option<Duration>,
 }
 
 impl Contacts {
-    /// Advances the observer's time, and sets which members are watched.
+    /// Advances the observer's time, and sets which members are tracked.
     pub fn look(&mut self, monotonic: Duration, members: impl IntoIterator<Item = u64>) {
         let before = self.looked.replace(monotonic).unwrap_or(monotonic);
         self.now += monotonic.saturating_sub(before).min(STEP_MAX);
@@ -61,7 +61,7 @@ impl Contacts {
         self.members = members.into_iter().map(|id| (id, known.remove(&id).unwrap_or_else(fresh))).collect();
     }
 
-    /// Records that a member answered now.
+    /// Records that a member has just responded.
     pub fn answered(&mut self, id: u64, last_log: u64, round_trip: Duration) {
         if let Some(contact) = self.members.get_mut(&id) {
             (contact.at, contact.last_log) = (self.now, Some(last_log));
@@ -69,7 +69,7 @@ impl Contacts {
         }
     }
 
-    /// What is known of a watched member.
+    /// The state of member `id`, if it is tracked.
     pub fn of(&self, id: u64) -> Option<Contacted> {
         let contact = self.members.get(&id)?;
         let silent_for = self.now - contact.at;

@@ -1,8 +1,8 @@
 //! Membership changes. Only the leader makes them, one at a time.
 //!
-//! The operator's changes and the automatic ones (see [`plan`](super::plan)) take the same lock. Each change names the serving
-//! term and the membership that it was decided on; if either has changed, openraft refuses it. The next leader finds and finishes
-//! a change that was left half done.
+//! The operator's changes and the automatic ones (see [`plan`](super::plan)) take the same mutex. Each change names the serving
+//! term and the membership that it is based on; if either has changed, openraft rejects it. The next leader finds and finishes a
+//! change that was left half done.
 //!
 //! Each change runs in its own task, so it completes even if its caller is gone.
 
@@ -33,22 +33,22 @@ use crate::responses::streams::{CallResult, Caller, Origin};
 use crate::system::clock::{Clock, ticker};
 use crate::system::mutex::lock;
 
-/// How often the leader looks whether a change is due.
+/// How often the leader checks whether a change is due.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 /// A member's log is near the leader's if it is at most this many entries behind.
 const NEAR_ENTRIES: u64 = 100;
 
-/// A learner whose log was near for this long is caught up: as a voter it would not delay commits.
+/// A learner is caught up once its log has been near the leader's for this long. As a voter, it would not delay commits.
 const NEAR_FOR: Duration = Duration::from_secs(1);
 
-/// How long an operator's call without a deadline waits, for the change before it or for a learner to catch up.
+/// How long an operator's call without a deadline waits for the previous change to finish, or for a learner to catch up.
 const OPERATOR_WAIT: Duration = Duration::from_secs(60);
 
 /// Timeout of one change. Without a quorum no change completes, and the leader stops serving before this time.
 const CHANGE_LIMIT: Duration = Duration::from_secs(60);
 
-/// Makes the membership changes while this node leads.
+/// Makes the membership changes while this server leads.
 #[derive(Clone)]
 pub struct Controller(Arc<ControllerShared>);
 
@@ -77,13 +77,13 @@ enum ChangeProgress {
 #[derive(Default)]
 struct Near {
     serving: Option<ServingTerm>,
-    /// When this node began to serve in it.
+    /// When this serving term began.
     began: Duration,
     since: BTreeMap<u64, Duration>,
 }
 
 impl Controller {
-    /// Does nothing by itself until [`Controller::run`].
+    /// Creates the controller. It makes no automatic changes until [`Controller::run`] is called.
     pub fn new(
         raft: RaftHandle,
         proposer: Proposer,
@@ -108,7 +108,7 @@ impl Controller {
         }))
     }
 
-    /// Makes the automatic changes while this node leads. Never returns.
+    /// Makes the automatic changes while this server leads. Never returns.
     pub async fn run(&self) {
         let mut tick = ticker(LOOK_EVERY);
         loop {
@@ -122,15 +122,15 @@ impl Controller {
                 continue;
             }
             match self.view(&membership).due() {
-                // If it is refused, the next pass decides again.
+                // If the change is rejected, the next iteration decides again.
                 Some(change) => drop(self.apply_change(serving, &membership, change).await),
                 None => drop(self.raise_rules(&membership).await),
             }
         }
     }
 
-    /// Uses newer rules of the lock table once all members have known them for a day. A member that is away may come back with an
-    /// older version. The caller holds the turn, so no node that lacks these rules can join meanwhile.
+    /// Upgrades the state machine version once all members have supported a newer one for a day. All must be alive, because an
+    /// unreachable member may come back downgraded. The caller holds `turn`, so no older server can join in the meantime.
     async fn raise_rules(&self, membership: &MembershipState) -> Result<(), ChangeRejected> {
         let used = self.0.raft.machine().read_unsynchronized(|table| table.rules());
         let Some(rules) = membership.rules().filter(|rules| *rules > used) else { return Ok(()) };
@@ -143,7 +143,8 @@ impl Controller {
             return Ok(());
         }
         self.0.proposer.raise_rules(rules);
-        // They rise with the next batch. An idle cluster has none, and `status` would go on promising a way back.
+        // The upgrade takes effect with the next batch, so force one. Otherwise an idle cluster's `status` would still offer a
+        // downgrade.
         self.set(self.settings()?).await?;
         tracing::info!(
             rules,
@@ -152,7 +153,7 @@ impl Controller {
         Ok(())
     }
 
-    /// Adds a node as a learner. Idempotent, also after the node was removed: then it stays out. Its next ping tells it so.
+    /// Adds a server as a learner. Idempotent. A removed server is not readmitted, and learns of its removal from its next ping.
     ///
     /// Cancel safe: a change that has begun completes.
     pub async fn join(&self, id: u64, member: Member) -> Result<(), ChangeRejected> {
@@ -167,8 +168,7 @@ impl Controller {
         .await
     }
 
-    /// Waits until no other change runs, and makes a change in its own task. So there is one such task at a time, and it takes at
-    /// most [`CHANGE_LIMIT`].
+    /// Waits until no other change is running, and then runs `change` in its own task, for at most [`CHANGE_LIMIT`].
     async fn in_turn<T: Send + 'static>(
         &self,
         change: impl Future<Output = Result<T, ChangeRejected>> + Send + 'static,
@@ -181,7 +181,7 @@ impl Controller {
         task.await.unwrap_or(Err(ChangeRejected::Unknown))
     }
 
-    /// Pings these members at the addresses that they state: see [`Roster::ask_at`].
+    /// Pings these members at the addresses that they report, see [`Roster::ask_at`].
     pub fn ask_at(&self, members: impl IntoIterator<Item = (u64, Member)>) {
         self.0.roster.ask_at(members);
     }
@@ -190,7 +190,7 @@ impl Controller {
         let (serving, membership) = self.settled().await?;
         if let Some(known) = membership.members.get(&id) {
             if known.peer_address != member.peer_address {
-                // Its address changed before it had any log, so it knows no member to tell. Ping it there.
+                // The server moved before it received any log, so it knows no member to notify. Ping it at the new address.
                 self.ask_at([(id, member)]);
             }
             return Ok(());
@@ -224,10 +224,10 @@ impl Controller {
         Ok(())
     }
 
-    /// Makes the change that an operator asks for, and returns a description of what was done. `force`: also if that leaves one
-    /// voter, or replaces the only one.
+    /// Makes the change that an operator requested, and returns a description of what was done. `force` allows a change that
+    /// leaves a single voter, or replaces the only voter.
     ///
-    /// Cancel safe: a change that has begun completes, and a repeated request finds it done.
+    /// Cancel safe: a change that has begun completes, and a retry finds it done.
     pub async fn execute(
         &self,
         change: AdminChange,
@@ -278,8 +278,8 @@ impl Controller {
         Ok(format!("{name} was removed from the cluster; its data directory cannot be reused. {voters}"))
     }
 
-    /// If this node is to be removed, transfers the leadership and returns `NotLeader`: the next leader removes it. Otherwise
-    /// this node would have to commit its own removal, and a crash in between leaves no node that may lead (openraft issue 2091).
+    /// If this server is to be removed, transfers the leadership and returns `NotLeader`: the next leader removes it. Otherwise
+    /// this server would have to commit its own removal, and a crash in between leaves no server that may lead (openraft issue 2091).
     async fn hand_over_before_removal(
         &self,
         removed: u64,
@@ -292,12 +292,12 @@ impl Controller {
             return Ok(());
         }
         if membership.voters.len() == 1 {
-            // For the transfer there are two voters for a while. The next leader must remove one again.
+            // The transfer temporarily needs a second voter. The next leader then removes this server.
             check_only_voter(membership, removed, force)?;
             let view = self.view(membership);
             let others =
                 view.members.iter().filter(|member| member.id != removed && member.dead_for.is_none());
-            // Prefer a member that is caught up. Any other catches up as a voter, and this node waits for it.
+            // Prefer a member that is caught up. Any other member has to catch up as a voter, which delays the change.
             let successor = others.max_by_key(|member| member.caught_up).ok_or_else(|| {
                 ChangeRejected::Not("no other live member can take over as leader".to_owned())
             })?;
@@ -386,7 +386,7 @@ impl Controller {
         }
     }
 
-    /// Transfers the leadership to this member; with an empty name, to a voter of the best available rank.
+    /// Transfers leadership to the member `to` or, if `to` is empty, to a voter of the best available rank.
     async fn transfer(&self, to: &str) -> Result<ChangeProgress, ChangeRejected> {
         self.serving().ok_or(ChangeRejected::NotLeader)?;
         let membership = self.0.raft.membership();
@@ -459,7 +459,7 @@ impl Controller {
         Ok(())
     }
 
-    /// Refuses voters without a live majority: this change, and every entry after it, would never be committed.
+    /// Rejects a set of voters without a live majority, because neither this change nor any later entry could be committed.
     fn check_quorum(
         &self,
         membership: &MembershipState,
@@ -485,7 +485,7 @@ impl Controller {
             } else if membership.settled {
                 return Ok((serving, membership));
             }
-            tokio::time::sleep(Duration::from_millis(10)).await; // within CHANGE_LIMIT
+            tokio::time::sleep(Duration::from_millis(10)).await; // the caller's CHANGE_LIMIT bounds this loop
         }
     }
 
@@ -515,7 +515,8 @@ impl Controller {
         }
     }
 
-    /// Starts anew in each serving term: entries that an earlier leader saw on a member may be gone.
+    /// Records whose logs are near the leader's. Starts over in each serving term, because a member's log may have been truncated
+    /// since.
     fn note_who_is_near(&self, serving: ServingTerm) {
         let (positions, now) = (self.0.raft.positions(), self.0.clock.monotonic());
         let mut near = lock(&self.0.near);
@@ -533,7 +534,7 @@ impl Controller {
         self.0.roster.contact(id).map_or(Liveness::Alive, |contact| contact.liveness)
     }
 
-    /// The serving term, once the table has its settings: they contain the number of voters.
+    /// The serving term, but only once the table has its settings, which contain the number of voters.
     fn serving(&self) -> Option<ServingTerm> {
         let serving = self.0.raft.leadership().borrow().serving;
         serving.filter(|_| self.settings().is_ok())

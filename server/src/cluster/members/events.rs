@@ -1,7 +1,7 @@
-//! What changed among the members between two views.
+//! Membership events, computed as the difference between two views of the members.
 //!
-//! Each listener keeps the last view that it saw, so nothing is queued for slow ones: they get the difference to that view, and
-//! miss a member that joined and left in between.
+//! Each listener keeps the last view that it saw, so nothing is queued for a slow listener. It gets the difference from that
+//! view, and misses a member that joined and left in between.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -51,7 +51,7 @@ pub fn events(before: &[MemberView], after: &[MemberView]) -> Vec<MemberEvent> {
             Some(known) if !member.voter && known.voter => events.push(MemberEvent::Demoted(member.clone())),
             Some(_) => {}
         }
-        // A new member counts as alive before, so a dead one gets a `Dead` event too.
+        // A new member is treated as previously alive, so one that is already dead also gets a `Dead` event.
         let was = known.map_or(Liveness::Alive, |known| known.liveness);
         if was != member.liveness {
             events.push(match member.liveness {
@@ -165,7 +165,7 @@ mod tests {
         assert_eq!(between([member(1)], [suspect.clone()]), [MemberEvent::Suspect(suspect.clone())]);
         assert_eq!(between([suspect], [dead.clone()]), [MemberEvent::Dead(dead.clone())]);
         assert_eq!(between([dead.clone()], [member(1)]), [MemberEvent::Alive(member(1))]);
-        // Seen for the first time when it is dead already.
+        // The member is already dead when it is first seen.
         assert_eq!(between([], [dead.clone()]), [MemberEvent::Joined(dead.clone()), MemberEvent::Dead(dead)]);
     }
 

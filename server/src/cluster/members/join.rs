@@ -1,9 +1,9 @@
-//! How a new node joins a running cluster: it asks a member, then the leader that the member names, and repeats this until a
-//! committed membership lists it.
+//! How a new server joins a running cluster: it asks a member, follows the redirect to the leader, and retries until a committed
+//! membership lists it.
 //!
-//! The node stores the cluster id on its own disk before it asks (see `bootstrap`). So every node in a membership belongs to that
-//! cluster. The request is idempotent: after a lost answer the node repeats it. If it was removed meanwhile, it gets the same answer and
-//! is not let in again. The roster then finds out that it was removed.
+//! The server stores the cluster id on its own disk before it asks (see `bootstrap`), so every server in a membership belongs to
+//! that cluster. The request is idempotent, and is retried after a lost response. A server that was removed in the meantime gets
+//! the same response, but is not readmitted. It then learns of its removal from its pings (`roster.rs`).
 
 use std::time::Duration;
 
@@ -15,35 +15,37 @@ use crate::peers::links::{Lane, PeerLinks};
 use crate::raft::RaftHandle;
 use crate::store::{Store, StoreError};
 
-/// Timeout of one request. The leader answers only when the new membership is committed.
+/// The timeout of one request. The leader responds only once the new membership is committed.
 const ANSWER_LIMIT: Duration = Duration::from_secs(12);
 
 /// How long a round waits for a connection before it asks the next seed. The dial continues, for the next round.
 const DIAL_WAIT: Duration = Duration::from_secs(1);
 
-/// Most nodes asked in one round: a member, the leader that it names, and one more if the leader has changed since.
+/// The maximum number of servers to ask per seed: a member, the leader that it names, and one more if the leader has changed
+/// since.
 const HOPS_MAX: usize = 3;
 
 /// Pause between two rounds.
 const ASK_EVERY: Duration = Duration::from_millis(250);
 
-/// Rounds between two warnings that the node has not joined yet: at least five seconds.
+/// Rounds between two warnings that the server has not joined yet: at least five seconds.
 const SAY_EVERY_ROUNDS: u32 = 20;
 
-/// How long to wait for the log entries of a leader with an older version before asking again: a snapshot of a large table takes seconds.
+/// An older leader does not confirm the cluster id, so the server waits this long for its log entries before asking again. A
+/// snapshot of a large table takes seconds.
 const ENTRIES_WAIT: Duration = Duration::from_secs(2);
 
-/// Key in the store. It exists once a committed membership has listed this node.
+/// Key in the store. It exists once a committed membership has listed this server.
 const MEMBER: &str = "member";
 
-/// Whether a committed membership has ever listed the node of this data directory. Only such a node can have been
+/// Whether a committed membership has ever listed the server of this data directory. Only such a server can have been
 /// removed. An uncommitted membership does not count: the next leader may not have it.
 pub fn was_member(store: &Store) -> bool {
     store.value(MEMBER).is_some()
 }
 
-/// Asks the seeds until a committed membership lists this node, and stores that fact. Does nothing if the node was a
-/// member before: a removed node must not rejoin by itself.
+/// Asks the seeds until a committed membership lists this server, and stores that fact. Does nothing if the server was a
+/// member before: a removed server must not rejoin by itself.
 pub async fn run(
     raft: &RaftHandle,
     links: &PeerLinks,
@@ -66,7 +68,7 @@ pub async fn run(
         let mut pause = ASK_EVERY;
         for address in links.resolve_all(&others).await {
             match ask(links, &request, address).await {
-                // Stored before the first log entry comes: the node may be removed before that.
+                // Store this without waiting for the first log entry, because the server may be removed before that arrives.
                 Ok(cluster) if cluster == founding.cluster() => {
                     return store.put_value(MEMBER, vec![1].into()).await;
                 }
@@ -74,7 +76,7 @@ pub async fn run(
                     pause = ENTRIES_WAIT;
                     break;
                 }
-                // Its entries never come here.
+                // This server would never accept that cluster's log entries.
                 Ok(Some(_)) => why = "a seed belongs to a different cluster with the same name".to_owned(),
                 Err(because) => why = because,
             }
@@ -93,8 +95,8 @@ pub async fn run(
     Ok(())
 }
 
-/// Asks the member at `address`, then the leader that it names, and returns the cluster that lists this node. A leader with an older
-/// version does not name it. An error says why no membership lists this node yet.
+/// Asks the member at `address`, then the leader that it names. Returns the id of the cluster that admitted this server, or
+/// `None` if the leader is too old to report it. An error explains why the server was not admitted.
 async fn ask(
     links: &PeerLinks,
     request: &JoinRequest,

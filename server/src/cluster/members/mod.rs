@@ -82,8 +82,8 @@ impl Liveness {
     }
 }
 
-/// The id and addresses that the sender of a ping, or of its answer, states. Call it only after the `PeerGuard` accepted the
-/// message.
+/// The id and addresses reported by the sender of a ping or a ping response. Call this only after the `PeerGuard` has accepted
+/// the message.
 pub(crate) fn introduced(
     sender: Option<&peer::Envelope>,
     node: Option<&peer::Node>,

@@ -1,4 +1,5 @@
-//! What delays or prevents an operator's change, and how the operator is told. Pure: nothing here changes the membership.
+//! Conditions that delay or prevent an operator's membership change, and their error messages. Nothing here changes the
+//! membership.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -70,12 +71,12 @@ pub fn check_replacement(
 ) -> Result<Option<ChangeObstacle>, ChangeRejected> {
     let (old_name, new_name) = (&old.name, &new.name);
     let (old_word, new_word) = (argument(old, new), argument(new, old));
-    // A dead namesake is the same server's previous data directory.
+    // A dead member with the same name is the same server's previous data directory.
     let is_leftover = recent.vote_moved(old.id, new.id)
         || old.name == new.name && old.dead_for.is_some() && new.dead_for.is_none();
     match (old.voter, new.voter) {
         (false, true) if is_leftover => Ok(None),
-        // `force` does not override this, because every replacement of the only voter has it.
+        // `force` does not override this check, because replacing the only voter always requires `force`.
         (false, true) => Err(ChangeRejected::Not(format!(
             "{old_name} is a learner and {new_name} is a voter. Did you mean `members replace {new_word} {old_word}`? \
              To remove {old_name}, use `members remove {old_word}`"

@@ -1,18 +1,18 @@
-//! Which change of the membership is due. Pure: everything it depends on is in a [`ClusterView`].
+//! Decides the next automatic membership change. Pure: everything it depends on is in a [`ClusterView`].
 //!
 //! The first rule that applies decides:
 //! - Finish a joint configuration.
-//! - If a member came back at another address, list the new address.
-//! - If a node came back with an empty disk, it takes the place of the dead member that it was. Such a node has a new
-//!   id, is not a voter yet, and has the name and address of the dead member.
-//! - If the operator asked for it: a voter that has been dead for long gives its place to a learner, and a learner
-//!   that has been dead for long is removed.
-//! - Promote learners up to the wanted number of voters, but only to an odd number. While a voter is dead, promote or
-//!   demote no member for the sake of the number alone.
-//! - Demote voters only if the operator asks for fewer. If two of three voters are left, both stay: every
+//! - If a member restarted at another address, record the new address.
+//! - If a server came back with an empty disk, it replaces its own former member. Such a server has a new id, is not a voter yet,
+//!   and has the name and address of a dead member.
+//! - With `--remove-dead-after`: replace a voter that has been dead for that long with a learner, and remove a learner that has
+//!   been dead for that long.
+//! - Promote learners up to the target number of voters, but only to an odd number. While a voter is dead, no member is promoted
+//!   or demoted just to reach the target.
+//! - Demote voters only if the operator asks for fewer. If two of three voters are left, both stay voters, so that every
 //!   acknowledged entry is on both disks.
 //!
-//! Every change keeps the leader a voter. No change promotes a node that is not caught up.
+//! Every change keeps the leader a voter. No change promotes a server that is not caught up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,7 +28,7 @@ pub struct ClusterView {
     /// Whether the membership is a joint configuration.
     pub joint: bool,
     pub members: Vec<KnownMember>,
-    /// Members that now differ from what the membership lists, as they are now.
+    /// The current values of the members whose entries in the membership are outdated.
     pub moved: BTreeMap<u64, Member>,
     /// How long a member may be dead before it is removed.
     pub remove_dead_after: Option<Duration>,
@@ -41,9 +41,9 @@ pub struct KnownMember {
     pub name: String,
     pub peer_address: String,
     pub voter: bool,
-    /// For how long it has been dead; `None` while it is not.
+    /// How long the member has been dead, or `None` if it is not dead.
     pub dead_for: Option<Duration>,
-    /// Its log has been near the leader's for a while.
+    /// Whether the member's log has kept up with the leader's for a while.
     pub caught_up: bool,
 }
 
@@ -70,7 +70,7 @@ impl ClusterView {
         self.wiped().or_else(|| self.dead_for_long()).or_else(|| self.count())
     }
 
-    /// The change that removes a member. Learners take its place if there are too few voters.
+    /// The change that removes a member. Learners are promoted if too few voters would remain.
     pub fn without(&self, id: u64) -> Change {
         let left: Vec<KnownMember> = self.members.iter().filter(|member| member.id != id).cloned().collect();
         let left = ClusterView { members: left, ..self.clone() };
@@ -122,7 +122,7 @@ impl ClusterView {
         Some(Change::Voters { voters, out: BTreeSet::new(), why: "adjusting to the target number of voters" })
     }
 
-    /// The voters that there should be; `None` if nothing changes.
+    /// The set of voters that comes closest to the target number, or `None` if that is the current set.
     fn counted(&self) -> Option<BTreeSet<u64>> {
         let voters = self.voters();
         let within_reach = odd((voters.len() + self.candidates().count()).min(self.voters_wanted));
@@ -137,7 +137,7 @@ impl ClusterView {
         (next != voters).then_some(next)
     }
 
-    /// The voters, those to keep first: the leader, then live ones, then by name.
+    /// The voters in order of preference for keeping them: the leader, then live voters, then by name.
     fn by_worth(&self) -> impl Iterator<Item = u64> {
         let mut voters: Vec<&KnownMember> = self.members.iter().filter(|member| member.voter).collect();
         voters.sort_by_key(|member| {
@@ -164,7 +164,7 @@ fn odd(count: usize) -> usize {
 mod tests {
     use super::*;
 
-    /// `v1 v2 l3`: two voters and a learner. `+` behind a learner: caught up; `!`: dead for a minute. Node 1 leads.
+    /// `v1 v2 l3` is two voters and a learner. The suffix `+` means caught up, and `!` dead for a minute. Server 1 is the leader.
     fn view(voters_wanted: usize, text: &str) -> ClusterView {
         let member = |word: &str| {
             let id: u64 = word[1..].trim_end_matches(['+', '!']).parse().expect("a number");

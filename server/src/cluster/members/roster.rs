@@ -1,12 +1,12 @@
-//! What this node knows of all members. It pings each of them a few times a second.
+//! Tracks the liveness and addresses of all members, by pinging each of them a few times per second.
 //!
-//! Followers ping too: each side of a partition sees other members, and a node whose leader died must know who else is alive. The
-//! answers also tell a node that it was removed from the cluster.
+//! Followers ping too, because each side of a partition sees different members, and a server whose leader died must know who else
+//! is alive. The responses also tell a server that it was removed from the cluster.
 //!
-//! Pings and their answers contain the sender's address. It counts once the sender answers there. So a node that comes back at
-//! another address is soon known, and a node that states a wrong address keeps its old one. While a member does not answer, this
-//! node asks the seeds and other members for its address. So members find each other even if all of them changed their addresses
-//! at once.
+//! Pings and their responses contain the sender's address, which is accepted only once the sender responds at that address. A
+//! server that restarts at another address is therefore found quickly, and a server that reports a wrong address keeps its old
+//! one. While a member is unresponsive, this server asks the seeds and other members for its address, so the members find each
+//! other even if all their addresses change at the same time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -29,10 +29,10 @@ use crate::raft::{Member, RaftHandle};
 use crate::system::clock::{Clock, ticker};
 use crate::system::mutex::lock;
 
-/// While a member does not answer, its address is searched for once in this many ping rounds: every second.
+/// While a member is unresponsive, its address is searched for once per this many ping rounds: every second.
 const SEARCH_EVERY_LOOKS: usize = 4;
 
-/// How long a search waits for a seed or member. A lookup or a dial that takes longer continues, and serves the next search.
+/// How long a search waits for a seed or member. A slower DNS lookup or dial continues, and the next search uses its result.
 const SEARCH_LIMIT: Duration = Duration::from_secs(1);
 
 /// All members, and which of them are alive. Empty until [`Roster::run`].
@@ -48,17 +48,17 @@ struct RosterShared {
 }
 
 impl Roster {
-    /// All members as of the last ping round, including this node, by id.
+    /// All members as of the last ping round, including this server, by id.
     pub fn views(&self) -> watch::Receiver<Vec<MemberView>> {
         self.0.views.subscribe()
     }
 
-    /// What is known of another member.
+    /// The observed state of another member.
     pub(crate) fn contact(&self, id: u64) -> Option<Contacted> {
         lock(&self.0.contacts).of(id)
     }
 
-    /// Pings these nodes at these addresses too, once, in the next round. An address counts only if the node answers there.
+    /// Adds one ping to each of these servers in the next round. An address is accepted only if the server responds there.
     pub(crate) fn ask_at(&self, nodes: impl IntoIterator<Item = (u64, Member)>) {
         let mut hints = lock(&self.0.hints);
         for (id, node) in nodes {
@@ -69,9 +69,9 @@ impl Roster {
         }
     }
 
-    /// Pings every member every [`PING_EVERY`]. Returns only when the leader says that this node was removed;
-    /// only a node that was a member when it asked believes that. A member that does not list this node names its leader, and this node
-    /// pings that leader too: after a long absence it may not know the leader.
+    /// Pings every member every [`PING_EVERY`]. Returns only when the leader reports that this server was removed, which counts
+    /// only if the server was already a member when it sent the ping. A member that does not list this server names its leader,
+    /// and this server pings that leader too, because after a long absence it may not know the current leader.
     pub async fn run(
         &self,
         raft: &RaftHandle,
@@ -106,7 +106,7 @@ impl Roster {
                 _ = tick.tick() => {
                     let was_member = was_member();
                     let mut others = self.publish(raft, clock, me);
-                    // It joined, and no log entry has come yet. It may have moved or been removed since.
+                    // This server has joined, but has received no log entry yet. It may have moved or been removed since.
                     let is_lost = was_member && others.is_empty();
                     others.retain(|view| view.id != me);
                     looks += 1;
@@ -131,7 +131,7 @@ impl Roster {
         }
     }
 
-    /// Notes how all members are now, and returns it.
+    /// Publishes and returns the current state of all members, and logs changes in liveness.
     fn publish(&self, raft: &RaftHandle, clock: &Arc<dyn Clock>, me: u64) -> Vec<MemberView> {
         let positions = raft.positions();
         let leader = raft.leadership().borrow().leader.as_ref().map(|(id, _)| *id);
@@ -180,8 +180,9 @@ impl Roster {
     }
 }
 
-/// Whom to ask for the addresses of members that do not answer: the seeds and one live member, in turn. `None` if all answer, unless
-/// this node `is_lost` and knows no member. To ask all live members would cost too much in a large cluster.
+/// The servers to ask for the addresses of unresponsive members: the seeds, and one live member in rotation. Asking all live
+/// members would cost too much in a large cluster. `None` if all members respond, unless this server knows no members
+/// (`is_lost`).
 fn whom_to_ask(seeds: &[String], others: &[MemberView], is_lost: bool, turn: usize) -> Option<Vec<String>> {
     let answers = |view: &&MemberView| view.last_contact.is_some() && view.liveness == Liveness::Alive;
     let there: Vec<&MemberView> = others.iter().filter(answers).collect();
@@ -193,7 +194,7 @@ fn named(member: peer::Member) -> Option<(u64, Member)> {
     Some((member.id, member.node?))
 }
 
-/// The members of our cluster that the nodes at `names` know, including themselves.
+/// The members of our cluster that the servers at `names` know, including themselves.
 async fn ask_around(links: &ClusterLinks, names: Vec<String>) -> Vec<(u64, Member)> {
     let lookups = names.iter().map(|name| timeout(SEARCH_LIMIT, links.links.resolve(name)));
     let addresses: Vec<String> = join_all(lookups).await.into_iter().flatten().flatten().collect();
@@ -208,7 +209,7 @@ async fn ask_around(links: &ClusterLinks, names: Vec<String>) -> Vec<(u64, Membe
     ours.flat_map(|hello| hello.me.into_iter().chain(hello.members)).filter_map(named).collect()
 }
 
-/// Pings node `id` at `address`, and tells it the addresses of this node, `me`. Also returns the round-trip time, without the dial.
+/// Pings server `id` at `address`, and tells it the addresses of this server, `me`. Also returns the round-trip time, without the dial.
 async fn ping(
     links: ClusterLinks,
     me: Member,

@@ -1,9 +1,9 @@
-//! When the cluster begins to use newer rules of the lock table: a day after all its members know them.
+//! The countdown to a state machine version upgrade, which happens a day after all members support the newer version. Stored
+//! data, the protocol and `status` call this version `rules`.
 //!
-//! Once the rules have risen, no older version of the server can read the log. Until then an operator can take a bad version back,
-//! one server after the other. Each server counts the day for itself, whether it leads or not, and only while it runs. It
-//! stores the count, so that a restart loses little of it, and a new leader has its own. The controller of the leader raises
-//! the rules.
+//! After the upgrade, older releases cannot read the log. Until then, an operator can downgrade from a bad release, one server at
+//! a time. Each server runs its own countdown, whether or not it is the leader, and only while it is up. The progress is stored,
+//! so a restart loses little of it, and a new leader does not start from zero. The leader's controller performs the upgrade.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -15,24 +15,24 @@ use crate::store::{Store, StoreError};
 use crate::system::clock::Clock;
 use crate::system::mutex::lock;
 
-/// How long all members must have known newer rules. Long enough to see a version through a day's work.
+/// How long all members must have supported the newer version: long enough to observe a release under a full day's workload.
 const KNOWN_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// How often the membership is looked at.
+/// How often the membership is checked.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// How often the count is stored: a restart loses at most so much of it.
+/// How often the progress is stored, which is also the most that a restart can lose.
 const STORE_EVERY: Duration = Duration::from_secs(10 * 60);
 
-/// Key in the store: the index of a membership, and for how many milliseconds it has known newer rules.
+/// The store key for the progress: a membership's log index, and the milliseconds for which it has supported a newer version.
 const KNOWN: &str = "rules_known";
 
-/// For how long a leader must have served before it raises the rules. While an operator goes back to an older version, the servers
-/// stop one after the other, and each may lead for a moment.
+/// How long a leader must have served before it upgrades the version. During a rolling downgrade, the servers stop one by one,
+/// and each may briefly become the leader.
 pub const SERVED_FOR: Duration = Duration::from_secs(10 * 60);
 
-/// For how long one membership has known newer rules than the lock table uses. Another one begins the day anew: this server may have
-/// been away while a member went back to an older version and forward again.
+/// How long one membership has supported a newer version than the lock table uses. Any membership change restarts the countdown,
+/// because a member may have been downgraded and upgraded again while this server was down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Known {
     /// The index of the membership's log entry.
@@ -40,12 +40,12 @@ struct Known {
     time: Duration,
 }
 
-/// The count of this server.
+/// This server's upgrade countdown.
 #[derive(Debug, Default)]
 pub struct RulesCount(Mutex<Known>);
 
 impl RulesCount {
-    /// How long it takes at least until the newest rules that these members know can be used.
+    /// The minimum time until the cluster can switch to the newest version that these members support.
     pub fn left(&self, membership: &MembershipState) -> Duration {
         let known = *lock(&self.0);
         match membership.index() == Some(known.membership) {
@@ -54,7 +54,7 @@ impl RulesCount {
         }
     }
 
-    /// Counts while the server runs. Returns only if the disk fails.
+    /// Runs the countdown. Returns only if the disk fails.
     pub async fn run(&self, raft: &RaftHandle, store: &Store, clock: &dyn Clock) -> Result<(), StoreError> {
         *lock(&self.0) = store.value(KNOWN).and_then(|bytes| Known::decode(&bytes)).unwrap_or_default();
         let (mut looked, mut stored) = (clock.monotonic(), *lock(&self.0));
@@ -64,11 +64,11 @@ impl RulesCount {
             let passed = now.saturating_sub(std::mem::replace(&mut looked, now));
             let members = raft.membership();
             let used = raft.machine().read_unsynchronized(|table| table.rules());
-            // `None` also after a restart, until the node knows what is committed.
+            // The index is also `None` after a restart, until the server learns what is committed.
             let Some(index) = members.index() else { continue };
             let newer = (members.rules() > Some(used)).then_some(index);
             let known = lock(&self.0).after(passed, newer);
-            // First on disk, then to be seen: a restart must not lose what somebody has read.
+            // Store before publishing, so that a restart cannot lose a countdown that has already been observed.
             if known.membership != stored.membership || known.time >= stored.time + STORE_EVERY {
                 store.put_value(KNOWN, known.encode()).await?;
                 stored = known;
@@ -79,7 +79,7 @@ impl RulesCount {
 }
 
 impl Known {
-    /// `newer`: the membership, if all its members know newer rules.
+    /// Advances the countdown by `passed`. `newer` is the membership's log index, if all its members support a newer version.
     fn after(self, passed: Duration, newer: Option<u64>) -> Known {
         match newer {
             None => Known::default(),
@@ -94,7 +94,7 @@ impl Known {
         [self.membership, self.time.as_millis() as u64].map(u64::to_be_bytes).concat().into()
     }
 
-    /// `None` if no server wrote this: the count then begins anew.
+    /// Returns `None` for a malformed value, which restarts the countdown.
     fn decode(bytes: &[u8]) -> Option<Known> {
         let (membership, time) = bytes.split_first_chunk()?;
         let time = Duration::from_millis(u64::from_be_bytes(time.try_into().ok()?));

@@ -4,7 +4,8 @@ use lock_table::{EarlyRun, Event, Output, RevokedHold};
 
 use crate::auth::AUDIT;
 
-/// Every node that runs at that time writes who ended whose hold into the audit log. All texts are quoted, because clients choose them.
+/// Logs who revoked which hold. Every server that is running at the time does so. All strings are quoted, because clients control
+/// them.
 pub(super) fn log_revocations(index: u64, outputs: &[Output]) {
     for output in outputs {
         let Output::Event(Event::Revoked(hold)) = output else { continue };
@@ -17,7 +18,8 @@ pub(super) fn log_revocations(index: u64, outputs: &[Output]) {
     }
 }
 
-/// A shorter period clears a done mark without the `force` permission, so it is audited like a revocation.
+/// Logs periodic jobs that ran early. Shortening a job's period clears its done mark without the `force` permission, so it is
+/// audited like a revocation.
 pub(super) fn log_early_runs(index: u64, early_runs: &[EarlyRun]) {
     for early in early_runs {
         let (name, holder, by) = (early.name.as_str(), early.mark_owner.as_str(), early.owner.as_str());

@@ -13,11 +13,12 @@ use crate::raft::snapshot::{SnapshotRef, current, make_current};
 use crate::raft::types::{LogId, Snapshot, SnapshotMeta};
 use crate::raft::{Types, codec};
 
-/// While entries are being applied, the builder pauses after each chunk for this many times the duration of the chunk. The lock
-/// table, the disk and the processor are then free for requests. All nodes may take snapshots at once; no client waits for one.
+/// While entries are being applied, the builder pauses after each chunk for this multiple of the time that the chunk took. That
+/// leaves the lock table, the disk and the CPU free for requests. All servers may be taking snapshots concurrently, and no client
+/// waits for a snapshot.
 const REST: u32 = 12;
 
-/// Upper limit of this pause, for a chunk that the disk was slow to write.
+/// The maximum pause after a chunk, in case the disk was slow to write it.
 const REST_MAX: Duration = Duration::from_millis(100);
 
 /// Takes a snapshot of the table as it was when the builder was made.
@@ -59,7 +60,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
             info.bytes += chunk.len() as u64;
             store.append_chunk(&id, info.chunks, chunk.into()).await?;
             info.chunks += 1;
-            // Lets other tasks run, also in a simulation, where no time passes and the pause below is zero.
+            // Lets other tasks run even in a simulation, where no time passes and the pause below is zero.
             tokio::task::yield_now().await;
             if applied.has_changed().is_ok_and(|changed| changed) {
                 applied.mark_unchanged();

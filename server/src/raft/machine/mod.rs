@@ -1,12 +1,12 @@
 //! Applies committed log entries to the lock table, and passes the table's outputs to [`Streams`].
 //!
-//! The table is in memory. A start restores it from the newest snapshot and the log after it. Only openraft changes it, through
-//! [`RaftStateMachine`]; the rest of the node reads it.
+//! The table is in memory. At startup it is restored from the newest snapshot and the log after it. Only openraft changes it,
+//! through [`RaftStateMachine`]; the rest of the server reads it.
 //!
 //! Invariants:
 //! - Entries are applied in log order, whole batches at a time; [`Machine::read`] never sees a half-applied batch.
 //! - The outputs of a batch reach [`Streams`] before any reader sees its effects, and in log order.
-//! - If bytes do not decode, or need newer rules than this node supports, the node stops: other nodes may still apply them.
+//! - If data does not decode, or needs a newer state machine version, this server stops. It cannot skip what others may apply.
 
 mod audit;
 mod builder;
@@ -42,19 +42,19 @@ use builder::SnapshotBuilder;
 /// below the few milliseconds that a heartbeat can wait.
 const STEP_BUDGET: usize = 2_048;
 
-/// The same for a batch that no client of this node waits for, as on a follower: some 50 us. After each step other
-/// threads run first: the log writer, the sender of acknowledgements and, if nodes share a machine, the leader. All of
-/// them wait for a follower's disk, but none for its lock table.
+/// The step budget for a batch that no client of this server waits for, as on a follower: about 50 us. After each step, the
+/// thread yields to the log writer, the sender of acknowledgements and, if servers share a machine, the leader. Those go first
+/// because a commit depends on a follower's disk, but not on its lock table.
 const STEP_BUDGET_UNAWAITED: usize = 128;
 
-/// If yielding the processor takes longer than this, the node does not yield again in the same batch. Other threads are
-/// so busy that the node would fall behind if it yielded at each step.
+/// If yielding the CPU takes longer than this, the server does not yield again in the same batch. Other threads are
+/// so busy that the server would fall behind if it yielded at each step.
 const YIELD_LIMIT: Duration = Duration::from_millis(1);
 
 /// How many records of a snapshot are encoded while the table is locked: half a millisecond.
 const SNAPSHOT_STEP_RECORDS: usize = 4_096;
 
-/// The lock table on this node. Clones share it.
+/// The lock table on this server. Clones share it.
 #[derive(Clone)]
 pub struct Machine(Arc<MachineShared>);
 
@@ -67,14 +67,14 @@ struct MachineShared {
     marks: Marks,
     transfers: Transfers,
     activity: Arc<LockActivity>,
-    /// The table notes which locks change while there are watches.
+    /// The table records changed locks only while there are watches.
     watches: Watches,
     witness: Option<Arc<dyn Witness>>,
-    /// The last log index at the node's start. Entries up to here are applied again.
+    /// The last log index at startup. Entries up to this index are being replayed.
     logged_before: u64,
-    /// Up to where the log was committed when this node first heard from a leader after its start.
+    /// The commit index that a leader first reported after this server started.
     committed_before: OnceLock<u64>,
-    /// The newest version of the lock table's rules that this node reports as supported.
+    /// The newest state machine version that this server reports as supported.
     rules: u32,
 }
 
@@ -87,7 +87,7 @@ struct MachineState {
     bytes_since_snapshot: u64,
     /// Incremented when the whole table is replaced, so that a running snapshot of the old table ends.
     generation: u64,
-    /// Batches applied since the node's start, and their total time.
+    /// The number of batches applied since startup. `applying` is the total time spent on them.
     applied_batches: u64,
     applying: Duration,
 }
@@ -121,17 +121,17 @@ impl Machine {
         }))
     }
 
-    /// The holds that have ended.
+    /// The history of ended holds.
     pub fn past(&self) -> &Arc<Past> {
         &self.0.past
     }
 
-    /// Tells those who wait for outcomes that there will be none. For when Raft has stopped.
+    /// Notifies the waiting callers that their outcomes will never arrive. Call this when Raft has stopped.
     pub fn stop(&self) {
         self.0.streams.stop_leading();
     }
 
-    /// The snapshots that are being taken, sent or received on this node.
+    /// The snapshots that are being taken, sent or received on this server.
     pub fn transfers(&self) -> &Transfers {
         &self.0.transfers
     }
@@ -164,7 +164,7 @@ impl Machine {
         read(self.lock().table.mid_batch())
     }
 
-    /// From now on, notes which of these locks change. `None` if there are too many watches.
+    /// Starts recording changes to `locks`. Returns `None` if there are too many watches.
     pub fn watch(&self, locks: &WatchedLocks) -> Option<Watcher> {
         let mut state = self.lock();
         let watcher = self.0.watches.add(locks)?;
@@ -172,7 +172,7 @@ impl Machine {
         Some(watcher)
     }
 
-    /// Ends what [`watch`](Self::watch) began.
+    /// Removes a watch that [`watch`](Self::watch) added.
     pub fn end_watch(&self, locks: &WatchedLocks) {
         let mut state = self.lock();
         let was_last = self.0.watches.remove(locks);
@@ -181,29 +181,29 @@ impl Machine {
         }
     }
 
-    /// When a watcher may read so many locks: see [`Watches::reserve`].
+    /// Returns the time at which a watcher may read this number of locks, see [`Watches::reserve`].
     pub fn turn_to_watch(&self, locks: usize) -> Instant {
         self.0.watches.reserve(locks)
     }
 
-    /// A leader says up to where the log is committed.
+    /// Records the commit index that a leader reported.
     pub(super) fn heard_of_commit(&self, index: u64) {
         self.0.past.heard_of_commit(index);
-        // Only the first one counts.
+        // Only the first report is kept.
         self.0.committed_before.get_or_init(|| index);
     }
 
-    /// Whether an entry was committed since this node runs.
+    /// Whether the entry at `index` was committed after this server started.
     fn is_news(&self, index: u64) -> bool {
         index > self.0.logged_before.max(self.0.committed_before.get().copied().unwrap_or(0))
     }
 
-    /// What this node counts for metrics.
+    /// This server's activity counters, for metrics.
     pub fn activity(&self) -> Arc<LockActivity> {
         self.0.activity.clone()
     }
 
-    /// Fills in the counters of applied batches and log writes since the node's start.
+    /// Fills in the counters of applied batches and log writes since the server's start.
     pub fn count(&self, into: &mut v1::Counters) {
         let log = self.0.store.stats().log;
         into.flushes = log.commits;
@@ -219,12 +219,12 @@ impl Machine {
         self.0.applied.subscribe()
     }
 
-    /// Whether the applied, hence committed, membership lists a node.
+    /// Whether the applied, hence committed, membership lists a server.
     pub fn lists(&self, id: u64) -> bool {
         self.lock().membership.membership().get_node(&id).is_some()
     }
 
-    /// Whether the cluster has removed a node. Only the newest removals are known.
+    /// Whether the cluster has removed a server. Only the newest removals are known.
     pub fn has_removed(&self, id: u64) -> bool {
         removed::is_noted(self.store(), id)
     }
@@ -234,12 +234,12 @@ impl Machine {
         Ok(removed::note(self.store(), &before, now).await?)
     }
 
-    /// The newest rules of the lock table that all members know, by the applied membership.
+    /// The newest state machine version that all members support, according to the applied membership.
     pub fn rules_known(&self) -> Option<u32> {
         self.lock().membership.membership().nodes().map(|(_, member)| member.rules).min()
     }
 
-    /// Hashes of the lock table at certain entries, from this node and from its leaders.
+    /// Hashes of the lock table at certain entries, from this server and from its leaders.
     pub fn marks(&self) -> &Marks {
         &self.0.marks
     }
@@ -258,7 +258,8 @@ impl Machine {
     }
 
     fn lock(&self) -> PriorityGuard<'_, MachineState> {
-        // The lock is poisoned if applying a batch panicked. Release builds abort on a panic; in tests other nodes may go on.
+        // The mutex is poisoned if applying a batch panicked. Release builds abort on a panic; in tests, other servers may keep
+        // running.
         self.0.state.lock()
     }
 
@@ -275,8 +276,8 @@ impl Machine {
         }
     }
 
-    /// Refuses data that needs newer rules than this node reports as supported. (Rules that this code does not know
-    /// already fail at decoding.)
+    /// Rejects data that needs a newer state machine version than this server reports as supported. (A version that this binary
+    /// does not know at all already fails to decode.)
     fn check_rules(&self, found: u32) -> io::Result<()> {
         let known = self.0.rules;
         if found <= known {
@@ -309,7 +310,7 @@ impl Machine {
         })?;
         self.check_rules(batch.rules)?;
         let (stamp, wall_ms) = (batch.stamp, batch.wall_ms);
-        // The history also takes entries that this node catches up on, if they say when they were written.
+        // The history also records the entries that this server catches up on, provided that they have a timestamp.
         let is_recorded = self.is_news(id.index) || (wall_ms > 0 && id.index > self.0.logged_before);
         let awaited = self.0.streams.expects(stamp);
         let (budget, mut yields) = if awaited { (STEP_BUDGET, false) } else { (STEP_BUDGET_UNAWAITED, true) };
@@ -488,7 +489,7 @@ mod tests {
     use crate::raft::types::LeaderId;
     use crate::store::StoreOptions;
 
-    /// More than one chunk of a snapshot.
+    /// Enough locks for a snapshot of several chunks.
     const LOCKS: usize = 3 * SNAPSHOT_STEP_RECORDS;
 
     /// A machine with `count` locks of `owner`, as if the entry at `index` had been applied.
@@ -534,7 +535,7 @@ mod tests {
             let ours = machine(&dir, "old", LOCKS, 10);
             let mut builder = ours.clone().get_snapshot_builder().await;
             let mut build = Box::pin(builder.build_snapshot());
-            // Builds only this far: after each step the builder waits for the disk.
+            // Advances the build by `steps` steps. The builder waits for the disk after each step.
             for _ in 0..steps {
                 let polled = build.as_mut().poll(&mut Context::from_waker(Waker::noop()));
                 assert!(polled.is_pending(), "a build of several chunks is under way");
@@ -565,7 +566,7 @@ mod tests {
         let received = snapshot_of(&theirs).await;
         ours.clone().install_snapshot(&received.meta, received.snapshot).await.expect("installed");
         assert_eq!(watcher.next(1), Err(ChangesMissed));
-        // The new table notes changes for those who watch from now on.
+        // The new table records changes for new watchers.
         let mut again = ours.watch(&all).expect("there is room");
         ours.end_watch(&all);
         let (id, all_leases_end) = (LogId::new(LeaderId { term: 1, node_id: 1 }, 91), Batch::new(70_000));
