@@ -1,5 +1,5 @@
-//! Tests the leader's clock with random leader changes, fast batches and stalls. Cluster time must not run faster than real
-//! time over any span, not only over the whole run.
+//! Tests the leader's clock with random leader changes, rapid batches and stalls. Cluster time (the sum of the elapsed times that
+//! leaders record in their batches) must not outrun real time over any interval, not just over the whole run.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use raftlock_server::clock::{Clock, DT_MAX, LeaderClock};
 use crate::tally::Tally;
 use crate::world::lock;
 
-/// Leaders in one schedule, and batches of one leader.
+/// Each seed runs `LEADERS` successive leaders, each of which proposes `BATCHES` batches.
 const LEADERS: u64 = 4;
 const BATCHES: u64 = 60;
 
@@ -26,10 +26,10 @@ impl Clock for ManualClock {
     }
 }
 
-/// Runs the schedule of one seed.
+/// Runs one seed.
 ///
 /// # Errors
-/// What was wrong, and where.
+/// Describes the failed check, with the leader and batch at which it failed.
 pub fn run(seed: u64) -> Result<Tally, String> {
     let (mut rng, hand) = (fastrand::Rng::with_seed(seed), ManualClock::default());
     let mut tally = Tally::default();
@@ -54,7 +54,7 @@ pub fn run(seed: u64) -> Result<Tally, String> {
                 return wrong("T2: a stall is not lost");
             }
             let (now, cluster) = (hand.monotonic(), before + dt);
-            // Rounding can move less than a millisecond from the batch before the span into the span.
+            // Allow 1 ms: rounding can carry a fraction of a millisecond from the preceding batch into the interval.
             let faster =
                 |(real, at): &(Duration, Duration)| cluster - *at > now - *real + Duration::from_millis(1);
             if ends.iter().any(faster) {

@@ -1,17 +1,17 @@
-//! New nodes that found a cluster while everything goes wrong, on the simulated network and disks of [`crate::world`]:
-//! one seed, one schedule.
+//! Tests cluster bootstrap under random faults, on the simulated network and disks of [`crate::world`].
 //!
-//! Five nodes start at random times with one of two seed lists that overlap; three of them found a cluster. Meanwhile
-//! links are cut and held up, power is cut, one node may die for good, and nodes come back with empty disks. Then all
-//! is calm. Checked is:
+//! Five servers start at random times, each with one of two overlapping lists of seed servers. To bootstrap, one server collects
+//! promises to join its cluster until there are three members. During the chaos phase, links are cut or delayed, servers lose
+//! power or restart with empty disks, and one server may die permanently. A calm phase without faults follows. The checks are:
 //!
-//! - *safety*: over the whole run, no two clusters are ever seen.
-//! - *liveness*: in the calm one is founded, unless nodes wait for a promise's maker that is gone. They say so, and once
-//!   an operator has done what they say, it is founded.
+//! - *Safety*: at most one cluster forms during the whole run.
+//! - *Liveness*: a cluster forms in the calm phase, unless servers are waiting for a server that made a promise and then
+//!   disappeared. In that case they log instructions, and the cluster must form once an operator has followed them.
 //!
-//! Nodes are wiped only before a cluster is seen, and stay down for longer than a round of promises takes: what a node
-//! forgets after that, no protocol can see (`bootstrap` in the server says more). A wipe may come when all promises of a
-//! round are given and the cluster is not seen yet: then one of its founders is forgotten, and the schedule ends there.
+//! No protocol can tolerate servers that forget their promises at arbitrary times (see `server/src/cluster/bootstrap`). So a disk
+//! is wiped only before the test has observed a cluster, and its server stays down for longer than a round of promises. A wipe
+//! can still fall between the last promise and the test's first observation of the cluster. The cluster has then lost an initial
+//! member, and the run ends as inconclusive.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,40 +31,40 @@ use crate::world::hosts::{
 };
 use crate::world::{align_task_ids, lock};
 
-/// How long things go wrong, unless a cluster serves before.
+/// The length of the chaos phase. It ends sooner if a cluster starts serving.
 const CHAOS: Duration = Duration::from_secs(6);
 
-/// How long the calm may take: proposals that hang are given up after ten seconds.
+/// The time limit for the calm phase. It allows for stuck bootstrap proposals, which time out after ten seconds.
 const CALM: Duration = Duration::from_secs(40);
 
-/// How long things go on once a cluster serves, in the chaos and in the calm, to see no second one.
+/// How long each phase continues once a cluster is serving, to check that no second cluster forms.
 const AFTER: Duration = Duration::from_millis(1_500);
 
-/// Longer than a round of promises.
+/// How long a wiped server stays down: longer than a round of promises.
 const WIPED_FOR: Duration = Duration::from_millis(2_500);
 
 const HOSTS: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
 const EXPECT: usize = 3;
 
-/// What a schedule came to.
+/// What happened in one run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
-    /// Power cuts whose disk stayed.
+    /// The number of power cuts after which the server restarted with its data.
     pub crashes: usize,
-    /// Nodes that came back with an empty disk.
+    /// The number of restarts with an empty disk.
     pub wipes: usize,
-    /// Links that were cut or held up.
+    /// The number of times that links were cut or delayed.
     pub cuts: usize,
-    /// A node went down and stayed down.
+    /// Whether a server died permanently.
     pub death: bool,
-    /// It took an operator who wiped what the nodes named.
+    /// Whether bootstrap was stuck until an operator wiped the servers that asked for it in their logs.
     pub blocked: bool,
-    /// A founder was wiped in the moment of the founding.
+    /// Whether an initial member was wiped just as the cluster formed, which makes the run inconclusive.
     pub too_late: bool,
 }
 
 impl Outcome {
-    /// The same, in counts that add up.
+    /// Converts the outcome to counts that can be summed over runs.
     pub fn tally(&self) -> Tally {
         let mut tally = Tally::default();
         tally.add("founding schedules", 1);
@@ -78,7 +78,7 @@ impl Outcome {
     }
 }
 
-/// Whether the faults of many schedules bit: of fewer than 200 nothing is said.
+/// Whether every kind of fault occurred often enough. Always true for fewer than 200 runs, which are too few to judge.
 pub fn has_bitten(all: &Tally) -> bool {
     let more = |name: &str, than: u64| all.get(name) > than;
     all.get("founding schedules") < 200
@@ -86,14 +86,14 @@ pub fn has_bitten(all: &Tally) -> bool {
             && more("founding disks wiped", 50)
             && more("founding links cut", 500)
             && more("founding deaths", 10)
-            // Nearly all must be schedules that say something.
+            // Fewer than 1% of the runs may be inconclusive.
             && 100 * all.get("founding wipes that came too late") < all.get("founding schedules")
 }
 
-/// Runs the schedule of one seed.
+/// Runs one seed.
 ///
 /// # Panics
-/// When a check fails.
+/// If a check fails.
 pub fn run(seed: u64) -> Outcome {
     align_task_ids();
     raftlock_server::seed_thread_rng(seed);
@@ -105,7 +105,7 @@ pub fn run(seed: u64) -> Outcome {
         .with_target(false)
         .with_writer(move || writer.clone())
         .finish()
-        // The span with the host's name is turmoil's.
+        // Enable turmoil's span, which adds the host name to each line.
         .with(Targets::new().with_targets([("raftlock_server", Level::INFO), ("turmoil", Level::INFO)]));
     tracing::subscriber::with_default(subscriber, || Run::new(seed, log).run())
 }
@@ -117,12 +117,12 @@ struct Run<'a> {
     nodes: Nodes,
     ended: Ended,
     log: Log,
-    /// What is down, and when it starts again; for good without a time.
+    /// The hosts that are down, and when each restarts. `None` means never.
     down: BTreeMap<&'static str, Option<Duration>>,
     lists: [Vec<&'static str>; 2],
-    /// All clusters ever seen, and who was seen to belong to them, each with its storage id.
+    /// For each cluster ID observed so far, the host names and member IDs of its servers.
     clusters: BTreeMap<String, BTreeSet<(&'static str, u64)>>,
-    /// Storage ids that were on disks that were wiped, and when.
+    /// The member ID of each wiped disk, and when the disk was wiped.
     wiped: BTreeMap<u64, Duration>,
     serving: bool,
     steps: u64,
@@ -145,7 +145,7 @@ impl Run<'_> {
             1 => [HOSTS[..4].to_vec(), HOSTS[1..].to_vec()],
             _ => [HOSTS.to_vec(), HOSTS.to_vec()],
         };
-        // The smallest name proposes, so names are dealt out.
+        // The server with the smallest name proposes the cluster, so assign the names at random.
         let mut names = ["a", "b", "c", "d", "e"];
         rng.shuffle(&mut names);
         let (nodes, ended) = (Nodes::default(), Ended::default());
@@ -154,7 +154,7 @@ impl Run<'_> {
             let seeds = fitting[rng.usize(0..fitting.len())];
             let mut config = config(name, disk_id(seed, host), seeds, EXPECT);
             config.peer_advertise = Some(format!("{host}:{PEER_PORT}"));
-            // Slower than the defaults: what is simulated here is the time before there is a leader.
+            // Use slower Raft timers than the defaults: this test is about the time before there is a leader.
             config.heartbeat = Duration::from_millis(150);
             (config.election_min, config.election_max) =
                 (Duration::from_millis(750), Duration::from_millis(1_500));
@@ -260,7 +260,8 @@ impl Run<'_> {
         }
     }
 
-    /// One, where each list still has enough nodes without it.
+    /// Randomly decides whether to kill a server permanently. At most one dies, and only if each seed list still has enough
+    /// servers.
     fn may_die(&mut self) -> bool {
         !self.outcome.death && self.lists[0].len() > EXPECT && self.rng.bool()
     }
@@ -292,7 +293,7 @@ impl Run<'_> {
         }
     }
 
-    /// Everything works from here on; who is dead stays dead.
+    /// Starts the calm phase: heals all links. A server that died permanently stays down.
     fn calm(&mut self) {
         self.heal();
         let now = self.sim.elapsed();
@@ -327,7 +328,7 @@ impl Run<'_> {
         }
     }
 
-    /// Notes every cluster that any node belongs to.
+    /// Records which cluster each server belongs to, and panics if there is a second cluster.
     fn look(&mut self) {
         for (host, node) in &*lock(&self.nodes) {
             let status = node.status();
@@ -349,7 +350,7 @@ impl Run<'_> {
         }
     }
 
-    /// An operator does what the nodes say.
+    /// Acts as an operator: wipes the servers whose logs ask for it, and restarts the others.
     fn operate(&mut self) {
         self.outcome.blocked = true;
         let emptied = self.says("empty its data directory");
@@ -363,9 +364,9 @@ impl Run<'_> {
             self.power_cut(host, true);
             self.down.insert(host, Some(until));
         }
-        // The one that was stuck does not count as a second one: it never served and never will.
+        // The stuck cluster never served and never will, so its replacement does not count as a second cluster.
         self.clusters.clear();
-        // Those who saw it wait for it, until they are started again.
+        // Servers that saw the stuck cluster keep waiting for it until they are restarted.
         let others = HOSTS.into_iter().filter(|host| !self.down.contains_key(host));
         for host in others.collect::<Vec<_>>() {
             self.power_cut(host, false);
@@ -373,7 +374,7 @@ impl Run<'_> {
         }
     }
 
-    /// The nodes that said this lately.
+    /// The hosts whose recent log lines contain `what`.
     fn says(&self, what: &str) -> BTreeSet<&'static str> {
         let lines = &lock(&self.log.0).lines;
         let recent = &lines[lines.len().saturating_sub(3 * HOSTS.len())..];
@@ -401,7 +402,7 @@ fn disk_id(seed: u64, host: &str) -> String {
     format!("founding-{seed}-{host}")
 }
 
-/// What the nodes log, each line with the host that said it.
+/// The captured logs of all servers. Each line includes its host name.
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Lines>>);
 

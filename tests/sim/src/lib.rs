@@ -1,18 +1,18 @@
 //! Deterministic simulation: the same seed produces the same run.
 //!
 //! - [`world`]: a whole cluster in one thread, with simulated time, network and disks.
-//! - [`world::scenario`]: scripted tests in that world, such as those in `tests/sim/tests/scenarios`.
-//! - [`founders`]: simulated nodes that found a new cluster while faults happen.
-//! - [`history`]: records what clients asked, what they were answered, and which client believed to hold which lock, when and
-//!   with which token. Every run must pass its checks. They have numbers, see `tests/sim/README.md`.
-//! - [`crash_points`]: makes the store's disk fail at every possible moment, and checks what is on it afterwards.
-//! - [`simdisk`]: a SQLite VFS in memory, which loses unsynced data at a power cut.
-//! - [`clock_schedules`], [`table_rules`]: rules of the leader's clock and of the lock table that need no cluster.
-//! - [`fuzz`]: damaged and forged bytes for every decoder.
-//! - [`schedules`]: the SDK alone, over connections that fail, in thousands of schedules.
-//! - [`tally`]: counts what happened in a suite. Tallies can be added.
+//! - [`world::scenario`]: scripted tests of such a cluster, like those in `tests/sim/tests/scenarios`.
+//! - [`bootstrap`]: simulated servers bootstrap a new cluster under faults.
+//! - [`history`]: records the requests, responses and lock holds that clients observed. Every run must pass its checks, which
+//!   `tests/sim/README.md` lists.
+//! - [`crash_points`]: makes the store's disk fail at every possible moment, and checks what survives.
+//! - [`simdisk`]: an in-memory SQLite VFS that loses unsynced data in a power cut.
+//! - [`clock_schedules`], [`table_edge_cases`]: tests of the leader's clock and of the lock table that need no cluster.
+//! - [`fuzz`]: feeds corrupted and forged input to every decoder.
+//! - [`schedules`]: runs the SDK without a cluster, over faulty connections, with thousands of random timings.
+//! - [`tally`]: event counts that can be summed over runs.
 //!
-//! The checks look at what clients saw, never at what a server says of itself, except for the final state.
+//! The history checks rely on what clients observed. They use a server's own reports only for the final state.
 
 pub mod clock_schedules;
 pub mod crash_points;

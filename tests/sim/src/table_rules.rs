@@ -1,6 +1,9 @@
-//! Tests two rules of the lock table that clients of a healthy cluster never exercise: an unlock with an old token, and a
-//! command of a session whose deadline has passed while more sessions are due than one batch removes. (The other tests of the
-//! table are in its own crate.)
+//! Tests two edge cases of the lock table that clients of a healthy cluster never reach:
+//!
+//! - An unlock with a stale fencing token.
+//! - A command from an expired session that is still in the table, because more sessions expired than one batch can remove.
+//!
+//! The lock table's other tests are in its own crate.
 
 use lock_table::{
     Batch, CallId, Command, Limits, LockMode, LockTable, Metadata, Name, Outcome, Output, Owner,
@@ -9,13 +12,13 @@ use lock_table::{
 
 use crate::tally::Tally;
 
-/// Number of sessions: more than one batch removes.
+/// The number of sessions that expire together: more than one batch can remove.
 const DUE: u64 = 4_096 + 50;
 
-/// Tests both rules with random values from `seed`.
+/// Tests both cases with random values from `seed`.
 ///
 /// # Errors
-/// What was wrong.
+/// Describes the check that failed.
 pub fn run(seed: u64) -> Result<Tally, String> {
     let mut rng = fastrand::Rng::with_seed(seed);
     old_token(&mut rng)?;
@@ -35,7 +38,7 @@ impl Table {
         table
     }
 
-    /// Runs a batch and gives the outcome of each command.
+    /// Applies a batch and returns the outcome of each command.
     fn run(&mut self, dt_ms: u64, commands: Vec<Command>) -> Vec<Outcome> {
         let mut outputs = Vec::new();
         self.0.begin(Batch { commands, ..Batch::new(dt_ms) }).expect("rules that it knows");
@@ -56,7 +59,7 @@ fn owner(text: &str) -> Owner {
     Owner::new(text).expect("a good owner")
 }
 
-/// E5: an unlock with an old token does not release the newer grant.
+/// An unlock with a stale fencing token must not release a newer grant.
 fn old_token(rng: &mut fastrand::Rng) -> Result<(), String> {
     let mut table = Table::new();
     let lock = |ttl| Command::UnaryLock {
@@ -98,7 +101,7 @@ fn granted(outcomes: &[Outcome]) -> Result<Token, String> {
     }
 }
 
-/// T4: the table grants nothing to a session whose deadline has passed, even if the session is not yet removed.
+/// The table must grant nothing to an expired session, even if the session has not been removed yet.
 fn overdue(rng: &mut fastrand::Rng) -> Result<(), String> {
     let mut table = Table::new();
     let open = |at: u64| Command::Open {

@@ -1,19 +1,21 @@
-//! Counts by name: what happened in a suite. Tallies can be added over seeds, processes and runs.
+//! Named event counts for a test suite, which can be summed over seeds, processes and runs.
 //!
-//! Processes pass a tally on as one line of JSON. It contains no times or rates, because these cannot be added.
+//! A child process reports its tally as one line of JSON. A tally holds only values that can be summed, so it has no timestamps
+//! or rates.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Named counts. The names of one suite do not depend on its seed, only the counts do.
+/// Event counts by name. A suite uses the same names for every seed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Tally(BTreeMap<String, u64>);
 
 impl Tally {
-    /// Adds `more` to the count of `name`. Adding zero creates the name, so that a table also shows what never happened.
+    /// Adds `more` to the count of `name`. Adding zero creates the entry, so that the output also lists events that never
+    /// happened.
     pub fn add(&mut self, name: &str, more: u64) {
         *self.0.entry(name.to_owned()).or_default() += more;
     }
@@ -28,13 +30,13 @@ impl Tally {
         other.0.iter().for_each(|(name, more)| self.add(name, *more));
     }
 
-    /// Names and counts, by name.
+    /// Iterates over the names and counts, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = (&str, u64)> {
         self.0.iter().map(|(name, count)| (name.as_str(), *count))
     }
 }
 
-/// One line, as in `12 cuts, 3 deaths`.
+/// Formats the tally on one line, such as `12 cuts, 3 deaths`.
 impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, (name, count)) in self.iter().enumerate() {

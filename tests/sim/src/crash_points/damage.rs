@@ -1,9 +1,8 @@
-//! A disk that lies while nobody looks: one bit of a stopped node's files is flipped, or a file ends too early.
+//! Tests the store against silent disk corruption: while a server is stopped, one of its files is truncated or has a bit flipped.
 //!
-//! The store refuses to open, or what it reads is a state that it once had. It may be an *older* one: SQLite cannot
-//! tell a log of frames that was cut or damaged at its end from one whose last commits were never made, nor can
-//! anybody who has nothing but these files. That is why a node with a history of its own never counts as a quorum of
-//! one, and why a cluster has three.
+//! The store must either report an error or return a state that it once had. That state may be an *older* one: from the files
+//! alone, a SQLite write-ahead log with a truncated or corrupt tail is indistinguishable from one whose last commits never
+//! happened. Only replication protects against such a loss, which is one reason why a cluster has three servers.
 
 use std::collections::BTreeSet;
 
@@ -17,10 +16,10 @@ use crate::world::lock;
 
 const FILES: [&str; 4] = ["raft.db", "raft.db-wal", "snapshots.db", "snapshots.db-wal"];
 
-/// Damages of one image. Each opens a store, as a crash image does.
+/// The number of corruptions to try per seed. Each one requires opening a store.
 const DAMAGES: u64 = 60;
 
-/// Damages what the history of one seed leaves, one damage at a time.
+/// Runs the seed's script of store operations, then checks copies of the resulting files, each with one corruption.
 pub fn of_a_stopped_image(seed: u64, steps: usize) -> Tally {
     let script = Script::random(seed, steps);
     let mut rig = Rig::new();
@@ -51,7 +50,8 @@ pub fn of_a_stopped_image(seed: u64, steps: usize) -> Tally {
     tally
 }
 
-/// Each file by itself is as it once was, and what the one names the other has.
+/// Asserts that each of the two databases is in a state that it once had, and that `snapshots.db` contains the snapshot that
+/// `raft.db` points to.
 fn was_once(found: &Content, script: &Script, story: &str) {
     let log = script.versions.iter().any(|version| version.same_log(found));
     let snapshots = script.versions.iter().any(|version| version.snapshots == found.snapshots);
@@ -62,7 +62,7 @@ fn was_once(found: &Content, script: &Script, story: &str) {
     );
 }
 
-/// What an opened store holds; `None` if it refuses, at the start or when the damaged part is read.
+/// Opens the store and reads its content. Returns `None` if opening or reading fails.
 fn read(rig: &Rig, script: &Script) -> Option<Content> {
     let store = rig.open().ok()?;
     let content = Content::read(&store, &script.snapshot_ids);

@@ -1,4 +1,5 @@
-//! Every call of a history fails in turn: with an I/O error, for want of space, or because the power is gone.
+//! Tests the store against disk failures: each disk call that a script causes fails in turn, with an I/O error, a full disk or a
+//! power cut.
 
 use crate::simdisk::Fault;
 use raftlock_server::store::{Store, StoreError};
@@ -10,7 +11,7 @@ use super::walk::{check, works_on};
 use crate::tally::Tally;
 use crate::world::lock;
 
-/// Runs the history of one seed with the fault at each of its calls in turn, those of the first start included.
+/// Runs the seed's script once per disk call, injecting `fault` at that call. This includes the calls that create the store.
 pub fn at_every_call(seed: u64, steps: usize, fault: Fault) -> Tally {
     let script = Script::random(seed, steps);
     let mut dice = Dice(seed);
@@ -48,7 +49,8 @@ pub fn at_every_call(seed: u64, steps: usize, fault: Fault) -> Tally {
     tally
 }
 
-/// A store that failed answers everything with its first cause and touches the disk no more.
+/// Asserts that a failed store is poisoned: it reports the original disk error, rejects every write, and no longer writes to the
+/// disk.
 fn check_poisoned(rig: &Rig, store: Store, error: &StoreError, story: &str) {
     let poisoned = store.poisoned();
     let cause = poisoned.borrow().clone().unwrap_or_else(|| panic!("{story}: {error} did not poison"));

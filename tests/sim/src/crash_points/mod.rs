@@ -1,12 +1,15 @@
-//! Crash points of the store: whatever was told is there, nothing that was not asked for is, after a power cut at any
-//! moment; and a store whose disk failed writes nothing more.
+//! Crash tests for the store. After a power cut at any moment, every acknowledged write must be present, and nothing may appear
+//! that was never written. After a disk error, the store must not write again.
 //!
-//! A [`script`] is a random history of a store with a reference model beside it, [`run`](mod@run) performs it and notes
-//! what was asked and told, [`walk`](mod@walk) cuts the power after every event of it, [`faults`] lets every call of it
-//! fail in turn, and [`damage`] flips bits of what a stopped node left. All on the simulated disk of
-//! [`simdisk`](crate::simdisk); the [`rig`] is what tests of the store share.
+//! - [`script`] generates a random sequence of store operations, with the expected disk content after each one.
+//! - [`run`](mod@run) executes a script, and records which writes were submitted and which were acknowledged.
+//! - [`walk`](mod@walk) simulates a power cut after every disk event, and checks what is left on disk (the *crash image*).
+//! - [`faults`] makes each disk call fail in turn.
+//! - [`damage`] corrupts the files of a stopped server.
+//! - [`rig`] has helpers that the store's other tests also use.
 //!
-//! One seed is one history: [`run_seed`] puts it through all of them. Everything random follows from the seed.
+//! All of these use the simulated disk in [`simdisk`](crate::simdisk). The seed determines the script and every other random
+//! choice.
 
 pub mod damage;
 pub mod faults;
@@ -19,21 +22,22 @@ use crate::simdisk::Fault;
 
 use crate::tally::Tally;
 
-/// Steps of a history whose every event is a crash point.
+/// The number of operations in a script for the power cut and corruption tests.
 const STEPS: usize = 30;
 
-/// Steps of a history that is run again for each of its calls: the cost is the square of it.
+/// The number of operations in a script for the disk failure test. That test reruns the script for each disk call, so its cost is
+/// quadratic.
 const STEPS_OF_FAULTS: usize = 12;
 
-/// Puts the history of one seed through everything, with at most so many images of its walk.
+/// Runs the power cut, disk failure and corruption tests for one seed. `images` limits the number of crash images.
 ///
 /// # Panics
-/// When a check fails. The message has the seed and the place.
+/// If a check fails. The message names the seed and the crash point.
 pub fn run_seed(seed: u64, images: u64) -> Tally {
     let mut tally = Tally::default();
     tally.add("store histories", 1);
     tally.merge(&walk::walk(seed, STEPS, images));
-    // One kind of fault a seed: each run of a history is short, and there are hundreds.
+    // Each seed tests only one kind of fault, because each kind takes hundreds of short runs of the script.
     let fault = [Fault::Eio, Fault::Enospc, Fault::PowerCut][(seed % 3) as usize];
     tally.merge(&faults::at_every_call(seed, STEPS_OF_FAULTS, fault));
     tally.merge(&damage::of_a_stopped_image(seed, STEPS));
@@ -48,7 +52,7 @@ mod tests {
     fn what_was_told_survives_any_crash_and_a_failed_disk_writes_no_more() {
         let mut tally = Tally::default();
         std::thread::scope(|scope| {
-            // One for each kind of fault.
+            // One seed for each kind of fault.
             let runs = [0, 1, 2].map(|seed| scope.spawn(move || run_seed(seed, 250)));
             runs.into_iter().for_each(|run| tally.merge(&run.join().expect("nothing was found")));
         });

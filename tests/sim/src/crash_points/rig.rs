@@ -1,4 +1,5 @@
-//! What the store's tests share: stores on simulated disks, and futures that need no waiting.
+//! Shared helpers for store tests: they open stores on simulated disks, build test data, and call the store without an async
+//! runtime.
 
 use crate::simdisk::{self, Disk, Media, SharedDisk};
 use bytes::Bytes;
@@ -11,7 +12,8 @@ use std::task::{Context, Poll, Waker};
 
 use crate::world::lock;
 
-/// The answer of a call whose writer is inline: it is there at the first poll.
+/// Polls a store call once and returns its result. A simulated store writes on the calling thread, so the first poll completes
+/// the call.
 #[track_caller]
 pub fn now<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
@@ -20,7 +22,7 @@ pub fn now<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-/// A simulated disk with a name of its own, gone at the end of the test.
+/// A simulated disk that is mounted under a unique ID, and unmounted on drop.
 pub struct Rig {
     pub id: String,
     pub disk: SharedDisk,
@@ -46,7 +48,8 @@ impl Rig {
         Store::open(self.options())
     }
 
-    /// Cuts the power, and puts what is left in the machine.
+    /// Cuts the power, and remounts the disk with the surviving data. Each unsynced sector survives with a probability of `keep`
+    /// percent.
     pub fn power_cut(&mut self, seed: u64, keep: u32) {
         let left = {
             let mut disk = lock(&self.disk);
@@ -81,7 +84,7 @@ pub fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// Rows with an index of their own in them, `len` bytes each.
+/// Builds log rows for the indexes in `range`. Each row contains its own index, padded to `len` bytes.
 pub fn rows(range: std::ops::Range<u64>, len: usize) -> Vec<(u64, Bytes)> {
     range.map(|i| (i, Bytes::from(format!("{i:0len$}")))).collect()
 }
@@ -94,7 +97,7 @@ pub fn pointer(id: &str, covers: u64) -> SnapshotPointer {
     SnapshotPointer { id: id.to_owned(), covers: Some(covers), meta: bytes("meta") }
 }
 
-/// What `done` callbacks said, in their order.
+/// Records write callbacks in the order in which they ran: each callback's label, and whether its write succeeded.
 #[derive(Clone, Default)]
 pub struct Said(Arc<Mutex<Vec<(&'static str, bool)>>>);
 
@@ -109,13 +112,13 @@ impl Said {
     }
 }
 
-/// Appends and forgets the answer.
+/// Appends rows, and panics if the write fails.
 #[track_caller]
 pub fn append(store: &Store, rows: Vec<(u64, Bytes)>) {
     now(store.append(rows, Box::new(|reply| reply.expect("the disk is well")))).expect("rows in order");
 }
 
-/// Makes a finished snapshot of one chunk, and makes it current.
+/// Writes a complete snapshot with one chunk, and makes it the current snapshot.
 #[track_caller]
 pub fn snapshot_up_to(store: &Store, id: &str, covers: u64) {
     now(store.begin_snapshot(id, bytes("meta"))).unwrap();
@@ -124,13 +127,13 @@ pub fn snapshot_up_to(store: &Store, id: &str, covers: u64) {
     now(store.switch_snapshot(pointer(id, covers), None)).unwrap();
 }
 
-/// All of the log of a store that is well.
+/// Reads the whole log, and panics on an error.
 #[track_caller]
 pub fn whole_log(store: &Store) -> Vec<(u64, Bytes)> {
     log_in_bites(store).expect("a readable log")
 }
 
-/// All of the log, read in small bites.
+/// Reads the whole log in small pages.
 pub fn log_in_bites(store: &Store) -> Result<Vec<(u64, Bytes)>, StoreError> {
     let mut all = Vec::new();
     let mut from = 0;

@@ -1,4 +1,5 @@
-//! Running a script on a store, and knowing at each moment which versions may be on disk.
+//! Runs a script of operations on a store, and tracks which versions of the store's content a crash could leave on disk. Version
+//! `v` is `Script::versions[v]`.
 
 use super::rig::{bytes, now};
 use super::script::{Op, Script};
@@ -11,7 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Waker};
 
-/// How far a run came. Version `v` is asked for with mark `2 v`, told with `2 v + 1`.
+/// The highest version that was submitted to the store, and the highest that the store acknowledged. Both are also recorded in
+/// the disk's event trace: mark `2 * v` when version `v` is submitted, and `2 * v + 1` when it is acknowledged.
 #[derive(Clone)]
 pub struct Progress {
     disk: SharedDisk,
@@ -40,7 +42,7 @@ impl Progress {
     }
 }
 
-/// Runs the script on a store until its end or its first error; gives back the store it ended with.
+/// Runs the script to its end or its first error. Also returns the store, unless it failed to open.
 pub fn run(
     script: &Script,
     progress: &Progress,
@@ -102,7 +104,7 @@ fn perform(store: &Store, op: &Op, version: u64, progress: &Progress) -> Result<
     }
 }
 
-/// Tells of the version from inside the answer: that is when a caller acts on it.
+/// Appends rows. Records the acknowledgement inside the write callback, because that is when a real caller would act on it.
 fn append(store: &Store, rows: &[(u64, Bytes)], version: u64, progress: &Progress) -> Result<(), StoreError> {
     let (told, answer) = std::sync::mpsc::channel();
     let progress = progress.clone();
@@ -116,7 +118,8 @@ fn append(store: &Store, rows: &[(u64, Bytes)], version: u64, progress: &Progres
     answer.recv().expect("an inline writer has answered")
 }
 
-/// Queues the rest from inside the answer of the first append: version - 1, then version.
+/// Appends `first`, which produces `version - 1`. Its write callback queues the operations in `rest`, so they share one
+/// transaction, which produces `version`.
 fn group(
     store: &Store,
     first: &[(u64, Bytes)],
@@ -155,7 +158,7 @@ fn group(
     told.try_iter().collect()
 }
 
-/// Queues what the future asks for. Its answer comes later, to nobody.
+/// Polls a store call once to queue its write, and discards the result.
 fn poll_once<T>(future: impl Future<Output = T>) {
     let pending = pin!(future).poll(&mut Context::from_waker(Waker::noop())).is_pending();
     assert!(pending, "it is queued behind the transaction under way");

@@ -1,7 +1,7 @@
-//! Random histories of a store, and what each may leave on disk.
+//! Generates scripts: random sequences of store operations, with the expected disk content after each operation.
 //!
-//! A history is made with a reference model, which says after each step what a power cut may leave: `versions[v]` is
-//! the disk's content after `v` transactions. `run.rs` runs it.
+//! A reference model of the store computes what must survive a power cut: `versions[v]` is the disk's content after `v` steps.
+//! `run.rs` executes a script on the real store.
 
 use super::rig::{bytes, now};
 pub use crate::simdisk::Dice;
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-/// What a store holds that survives.
+/// The durable content of a store.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Content {
     pub vote: Option<Bytes>,
@@ -20,11 +20,11 @@ pub struct Content {
     pub floor: Option<Floor>,
     pub log: BTreeMap<u64, Bytes>,
     pub pointer: Option<SnapshotPointer>,
-    /// Finished ones: meta and chunks.
+    /// The metadata and chunks of each finished snapshot, by ID.
     pub snapshots: BTreeMap<String, (Bytes, Vec<Bytes>)>,
 }
 
-/// Bytes in short: how many, and a number that tells them from others.
+/// Formats bytes compactly, as their length and a short hash.
 struct Short<'a>(&'a [u8]);
 
 impl fmt::Debug for Short<'_> {
@@ -56,12 +56,12 @@ impl fmt::Debug for Content {
 const NAMES: [&str; 3] = ["identity", "boot", "promise"];
 
 impl Content {
-    /// Reads all of it from an open store that is well.
+    /// Reads a store's whole content, and panics on an error.
     pub fn of(store: &Store, snapshot_ids: &[String]) -> Self {
         Self::read(store, snapshot_ids).expect("a store that is well")
     }
 
-    /// Reads all of it, or says why a part cannot be read.
+    /// Reads a store's whole content.
     pub fn read(store: &Store, snapshot_ids: &[String]) -> Result<Self, StoreError> {
         let value = |name: &&str| Some(((*name).to_owned(), store.value(name)?));
         let mut snapshots = BTreeMap::new();
@@ -83,7 +83,7 @@ impl Content {
         })
     }
 
-    /// Whether the part in `raft.db` is the same.
+    /// Whether the data that is stored in `raft.db` (everything except the snapshots) is equal.
     pub fn same_log(&self, other: &Self) -> bool {
         Self { snapshots: BTreeMap::new(), ..self.clone() }
             == Self { snapshots: BTreeMap::new(), ..other.clone() }
@@ -115,23 +115,24 @@ pub enum Op {
     /// Begins, fills and finishes a snapshot.
     Snapshot(String, Vec<Bytes>),
     Keep(Vec<String>),
-    /// The rest is queued from inside the answer of the first append, so that it shares one transaction: two versions.
+    /// An append whose write callback queues further operations, so that those share one transaction. Produces two versions.
     Group(Vec<(u64, Bytes)>, Vec<Op>),
-    /// Closes and opens again.
+    /// Closes the store and reopens it.
     Close,
-    /// Leaves without closing and opens again.
+    /// Abandons the store without closing it, and reopens it.
     Leave,
 }
 
-/// A history with all that may be on disk during it.
+/// A sequence of operations, and every state that the disk passes through while they run.
 pub struct Script {
-    /// Each with the version that is on disk when it is done.
+    /// The operations, each with the version that is on disk once it completes.
     pub ops: Vec<(u64, Op)>,
     pub versions: Vec<Content>,
     pub snapshot_ids: Vec<String>,
 }
 
-/// What the calls see, what is on disk, what rides.
+/// The reference model of a store. `seen` is what reads return, and `disk` is what is durable. `committed` and `floor` (the last
+/// purged log entry) are deferred writes, which reach the disk with the next transaction.
 #[derive(Default)]
 struct Model {
     seen: Content,
@@ -178,7 +179,7 @@ impl Model {
         Self::change(&mut self.seen, op);
         match op {
             Op::Committed(index) => self.committed = Some(index.clone()),
-            // One that is not higher is ignored.
+            // The store ignores a purge that does not raise the floor.
             Op::Purge(floor) if self.floor.as_ref().is_some_and(|rides| rides.index >= floor.index) => {}
             Op::Purge(floor) => self.floor = Some(floor.clone()),
             Op::Snapshot(..) | Op::Keep(_) => Self::change(&mut self.disk, op),
@@ -196,12 +197,12 @@ impl Model {
 }
 
 impl Script {
-    /// A legal history of `len` steps, from an empty disk on.
+    /// Generates `len` valid operations, starting from an empty disk.
     pub fn random(seed: u64, len: usize) -> Self {
         Self::going_on(&Content::default(), seed, len)
     }
 
-    /// A legal history of `len` steps, from what an earlier life left.
+    /// Generates `len` valid operations, starting from the content `found` on disk after a crash.
     pub fn going_on(found: &Content, seed: u64, len: usize) -> Self {
         let mut dice = Dice(seed);
         let mut model = Model { seen: found.clone(), disk: found.clone(), ..Model::default() };
@@ -257,7 +258,7 @@ fn draw(dice: &mut Dice, seen: &Content, step: usize) -> Op {
         ),
         15 => match seen.snapshots.keys().next_back() {
             Some(id) => {
-                // A built one covers part of the log; a received one may go past its end.
+                // A locally built snapshot covers part of the log. A snapshot from the leader may extend past the end of the log.
                 let covers = seen.floor.as_ref().map_or(0, |f| f.index).max(next + dice.below(4)).max(1) - 1;
                 let covers = covers.max(seen.pointer.as_ref().and_then(|p| p.covers).unwrap_or(0));
                 let pointer = SnapshotPointer { id: id.clone(), covers: Some(covers), meta: bytes("m") };

@@ -1,4 +1,6 @@
-//! The walk: a power cut after every event of a history, and another life from what one of them left.
+//! Walks through the disk events of a script of store operations, and simulates a power cut after each event. The store must
+//! recover from every resulting *crash image* (the data left on disk). The test then continues from one of the images with a new
+//! script.
 
 use std::ops::RangeInclusive;
 
@@ -10,13 +12,13 @@ use super::script::{Content, Dice, Script};
 use crate::tally::Tally;
 use crate::world::lock;
 
-/// How much of what was not synced a power cut leaves, in percent of its sectors.
+/// The percentages of unsynced sectors that survive a power cut.
 const KEEP: [u32; 5] = [0, 10, 50, 90, 100];
 
-/// Lives of one disk: the second and third begin with what a crash left of the one before.
+/// The number of scripts that run on one disk. Each round after the first starts from a crash image of the previous round.
 const LIVES: u64 = 3;
 
-/// Opens what a crash left and compares it with the versions that may be there; gives which it is.
+/// Opens the store after a crash, asserts that its content is one of the `possible` versions, and returns the content.
 pub fn check(rig: &Rig, script: &Script, possible: RangeInclusive<usize>, story: &str) -> Content {
     let store = rig.open().unwrap_or_else(|e| panic!("{story}: does not open: {e}"));
     let found = Content::of(&store, &script.snapshot_ids);
@@ -31,7 +33,7 @@ pub fn check(rig: &Rig, script: &Script, possible: RangeInclusive<usize>, story:
     found
 }
 
-/// What a store does after a crash survives too.
+/// Asserts that a recovered store accepts an append, and that the append survives reopening.
 pub fn works_on(rig: &Rig, found: &Content, story: &str) {
     let store = rig.open().unwrap_or_else(|e| panic!("{story}: does not open: {e}"));
     let next = found.next();
@@ -41,7 +43,7 @@ pub fn works_on(rig: &Rig, found: &Content, story: &str) {
     assert_eq!(store.log_state().last, Some(next), "{story}");
 }
 
-/// Walks over every event of the history of one seed, life after life, until `images` were looked at.
+/// Runs all rounds for one seed. Stops early after checking `images` crash images.
 pub fn walk(seed: u64, steps: usize, images: u64) -> Tally {
     let mut tally = Tally::default();
     let (mut media, mut content) = (None, Content::default());
@@ -56,7 +58,8 @@ pub fn walk(seed: u64, steps: usize, images: u64) -> Tally {
     tally
 }
 
-/// Gives an image of a moment in this life, and what is on it.
+/// Runs one script and checks its crash images. Returns a randomly chosen image and its content for the next round, or `None` if
+/// the limit on images was reached first.
 fn one_life(
     seed: u64,
     life: u64,

@@ -1,24 +1,24 @@
-//! Damaged and forged bytes for every decoder. The decoder must refuse them, or give a value that is as valid as any other.
+//! Fuzzes every decoder with corrupted and forged input. A decoder must either reject the input or return a fully valid value.
 //!
-//! Valid bytes are changed in typical ways: bits flip, pieces are removed, duplicated, moved or copied from other inputs, and
-//! lengths are wrong. Where a checksum would hide the decoder behind it, the checksum is corrected. No input may cause a panic.
-//! An accepted value keeps every invariant, is encoded as it was decoded, and has the same effect again.
+//! The fuzzer mutates valid encodings: it flips bits, falsifies lengths, and removes, duplicates or splices in byte ranges. It
+//! then recomputes any checksum, so that the input reaches the decoder. No input may cause a panic. An accepted value must
+//! preserve every invariant, survive an encoding round trip, and have the same effect after that round trip.
 //!
 //! - `tables`: batches of commands, and snapshots.
-//! - `rows`: rows of the log, votes, and snapshot metadata.
+//! - `rows`: log entries, votes and snapshot metadata.
 
 mod rows;
 mod tables;
 
 use crate::tally::Tally;
 
-/// Changed inputs of each kind for each seed.
+/// The number of mutated inputs of each kind per seed.
 const INPUTS: usize = 200;
 
 /// Runs one seed.
 ///
 /// # Errors
-/// What was wrong, and the bytes that caused it.
+/// Describes the failed check and the input that caused it.
 pub fn run(seed: u64) -> Result<Tally, String> {
     let mut rng = fastrand::Rng::with_seed(seed);
     let mut tally = Tally::default();
@@ -28,7 +28,7 @@ pub fn run(seed: u64) -> Result<Tally, String> {
     Ok(tally)
 }
 
-/// Changes valid bytes, a little or a lot.
+/// Applies one to three random mutations to `bytes`. A mutation may copy data from `others`.
 pub fn change(rng: &mut fastrand::Rng, bytes: &mut Vec<u8>, others: &[Vec<u8>]) {
     for _ in 0..rng.usize(1..4) {
         let at = rng.usize(0..=bytes.len());
@@ -56,7 +56,7 @@ pub fn change(rng: &mut fastrand::Rng, bytes: &mut Vec<u8>, others: &[Vec<u8>]) 
                 let to = rng.usize(from..=other.len().min(from + 64));
                 bytes.splice(at..end, other[from..to].iter().copied());
             }
-            // The largest possible varint, which may replace a number, a length or a tag.
+            // A large varint of up to ten bytes, which may replace a number, a length or a tag.
             7 => {
                 let length = rng.usize(1..=10);
                 let mut number = vec![0xFF; length];
@@ -71,7 +71,7 @@ pub fn change(rng: &mut fastrand::Rng, bytes: &mut Vec<u8>, others: &[Vec<u8>]) 
     }
 }
 
-/// Counts whether an input was accepted or refused.
+/// Counts an input as accepted or rejected.
 fn count(tally: &mut Tally, what: &str, accepted: bool) {
     tally.add(&format!("{what} {}", if accepted { "accepted" } else { "refused" }), 1);
 }
@@ -89,7 +89,7 @@ mod tests {
         let mut all = Tally::default();
         (1..=10)
             .for_each(|seed| all.merge(&run(seed).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"))));
-        // Both must happen. Otherwise the inputs are too good or too bad to find anything.
+        // Both outcomes must occur. Otherwise the mutations are too mild or too destructive to find bugs.
         for what in ["batches", "snapshots", "rows"] {
             for how in ["accepted", "refused"] {
                 assert!(all.get(&format!("{what} {how}")) > 20, "{what} {how}: {all}");

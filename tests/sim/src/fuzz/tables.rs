@@ -1,4 +1,4 @@
-//! Batches of commands and snapshots of the lock table.
+//! Fuzzes the lock table's decoders for command batches and snapshots.
 
 use lock_table::{
     Batch, CallId, Command, JobSchedule, LeaseVersion, Limits, LockMode, LockTable, Metadata, Name, Owner,
@@ -9,12 +9,13 @@ use lock_table::{
 use super::{INPUTS, change, count, hex};
 use crate::tally::Tally;
 
-/// Format bytes of `lock_table`'s envelope, which is: format, CRC32C over format and body in little-endian, body.
+/// `lock_table` wraps encoded data in an envelope: a format byte, a little-endian CRC32C of the format byte and body, and then
+/// the body. These constants are the two format bytes and the length of the header.
 const BATCH: u8 = 0x11;
 const SNAPSHOT: u8 = 0x22;
 const ENVELOPE: usize = 5;
 
-/// There are few names, sessions and tickets, so that commands affect each other.
+/// The number of distinct lock names, sessions and tickets. It is small so that commands interact.
 const FEW: u64 = 6;
 
 pub(super) fn batches(rng: &mut fastrand::Rng, tally: &mut Tally) -> Result<(), String> {
@@ -81,7 +82,7 @@ pub(super) fn snapshots(rng: &mut fastrand::Rng, tally: &mut Tally) -> Result<()
     Ok(())
 }
 
-/// Adds the envelope. Its checksum is correct except in one of twenty cases.
+/// Wraps `body` in the envelope. One time in twenty, the checksum is deliberately wrong.
 fn sealed(rng: &mut fastrand::Rng, format: u8, body: &[u8]) -> Vec<u8> {
     let sum = crc32c::crc32c_append(crc32c::crc32c(&[format]), body);
     let wrong = u32::from(rng.u8(0..20) == 0);
@@ -93,7 +94,7 @@ fn chunks(table: &mut LockTable, budget: usize) -> Vec<Vec<u8>> {
     std::iter::from_fn(|| table.snapshot_step(budget)).collect()
 }
 
-/// A batch whose rules the table does not know has no effect. After every other batch the invariants must hold.
+/// Applies a batch and checks the table's invariants. A batch with an unsupported state machine version has no effect.
 fn apply(table: &mut LockTable, batch: Batch) -> Result<(), String> {
     let mut outputs = Vec::new();
     if table.begin(batch).is_ok() {
@@ -107,7 +108,8 @@ fn beginning(rng: &mut fastrand::Rng) -> Vec<Batch> {
     let configure = Command::Configure { settings, token_start: Token::new(rng.u64(0..1_000)) };
     let first = Batch { commands: vec![configure], ..Batch::new(0) };
     let mut batches: Vec<Batch> = (0..20).map(|_| some_batch(rng)).collect();
-    // The rules never fall, and each version gets to be the last.
+    // The state machine version cannot decrease, so all these batches use one version. It is random, so that each version is
+    // tested.
     let last = rng.u32(RULES_OLDEST..=RULES_NEWEST);
     batches.iter_mut().for_each(|batch| batch.rules = last);
     std::iter::once(first).chain(batches).collect()
@@ -134,7 +136,7 @@ fn some_ttl(rng: &mut fastrand::Rng) -> Ttl {
     Ttl::new(rng.u64(1_000..10_000))
 }
 
-/// Half of the times are too short.
+/// Sometimes returns a retention period for marking a lock done. Half of the periods are below the allowed minimum.
 fn some_keep(rng: &mut fastrand::Rng) -> Option<Ttl> {
     (rng.u8(0..3) == 0).then(|| Ttl::new(rng.u64(0..2_000)))
 }

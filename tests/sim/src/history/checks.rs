@@ -1,4 +1,5 @@
-//! Checks that compare two records each, for example two holds, or a read and a hold.
+//! History checks that compare pairs of records, such as two holds, or a read and a hold. The parent module defines the checks
+//! and their numbers (H1 and so on).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,7 +17,8 @@ pub(super) fn believers(state: &State) -> Result<(), Violation> {
         for next in holds.iter() {
             if let Some(before) = latest {
                 let believed_until = before.ended.unwrap_or(Duration::MAX);
-                // The holder hears of such an end later, perhaps even before it hears of the grant.
+                // An immediate revocation ends a hold before its client finds out, possibly even before the client learns of the
+                // grant.
                 let ended_at_once = |hold: &Hold| state.was_ended_at_once(hold.token, next.granted);
                 let is_excused = was_paused(state, &before.client, next.granted)
                     || ended_at_once(before)
@@ -74,7 +76,7 @@ pub(super) fn token_order(state: &State) -> Result<(), Violation> {
     if let Some(twice) = by_token.windows(2).find(twice) {
         return Err(Violation { check: "H3", seen: format!("one token, two grants: {twice:?}") });
     }
-    // From the highest token down: no lock may have been requested after a grant with a higher token was answered.
+    // Going down from the highest fencing token: no hold may have been requested after a client received a higher token.
     let mut earliest_answer_above: Option<&Hold> = None;
     for hold in by_token.iter().rev() {
         if let Some(above) = earliest_answer_above
@@ -103,7 +105,8 @@ pub(super) fn reads(state: &State) -> Result<(), Violation> {
             let is_older = read.token.is_some_and(|token| token < hold.token) && hold.granted < read.asked;
             let released_before = hold.released.is_some_and(|at| at < read.asked);
             let is_over = read.token == Some(hold.token) && released_before;
-            // A client that believed to hold the lock during the whole read does hold it, unless the client is frozen.
+            // If a client believed throughout the read that it held the lock, the read must see a holder, unless that client was
+            // frozen.
             let held = hold.granted < read.asked && hold.ended.is_none_or(|ended| ended > read.answered);
             let is_excused = was_paused(state, &hold.client, read.answered)
                 || state.was_ended_at_once(hold.token, read.answered);
@@ -116,7 +119,7 @@ pub(super) fn reads(state: &State) -> Result<(), Violation> {
     Ok(())
 }
 
-/// If a client sent no release, its lock is not granted again before its lease ends, as this client computes it.
+/// Unless a client sent a release, its lock must not be granted again before the lease expires by that client's calculation.
 pub(super) fn leases(state: &State) -> Result<(), Violation> {
     let mut by_lock: BTreeMap<&str, Vec<&Hold>> = BTreeMap::new();
     state.holds.iter().for_each(|hold| by_lock.entry(&hold.lock).or_default().push(hold));
@@ -135,11 +138,11 @@ pub(super) fn leases(state: &State) -> Result<(), Violation> {
     Ok(())
 }
 
-/// A lock that is closed after finished work is not granted before its time is over, unless somebody opens it.
+/// A lock that is marked done must not be granted during its retention period, unless the mark is cleared.
 pub(super) fn finished_work(state: &State) -> Result<(), Violation> {
     for done in &state.holds {
         let (Some(keep), Some(sent)) = (done.closed_for, done.ended) else { continue };
-        // The cluster counts from a later time, by a clock that may be faster than this one.
+        // The cluster starts the retention period after the release was sent, but its clock may run faster than the history's.
         let until = sent + keep.div_f64(CLOCK_RATE_MAX);
         let is_again =
             |next: &&Hold| next.lock == done.lock && next.token > done.token && next.granted < until;

@@ -1,29 +1,29 @@
-//! Records what clients saw, and checks what must be true of it whatever happened to the servers.
+//! Records what clients observed, and checks the guarantees that must hold regardless of server faults.
 //!
-//! The checks:
+//! The checks are numbered as in `tests/sim/README.md`:
 //!
-//! - H1 believers: per lock, no two exclusive holds overlap. A hold lasts from the moment when the client gets its guard until
-//!   it sends the release or sees the loss. No client believes to hold a lock after the replicated state has ended the hold.
-//!   The time in which the harness froze a client does not count.
-//! - H2 fenced resource: the tokens of accepted writes never decrease, and each was granted to its writer. A write with a lower
-//!   token than an accepted one is refused.
-//! - H3 token order: tokens are unique. A grant that was answered before another was requested has the lower token.
-//! - H4 answers: an answer about a lock is not older than the answers that were given before the request. If the log is known,
-//!   the answer was true at some moment between request and answer.
-//! - H5 search: per lock, the answered calls can be put in one order that fits their times and the behaviour of a lock.
-//! - H7 lease, lower bound: if a client sent no release, its lock is not granted again while the client may still rely on its
-//!   lease, nor before a confirmed extension is over.
-//! - H10 durability: at the end, every hold that was neither released nor lost is in the replicated state, with its token.
-//! - H12 finished work: after the cluster has confirmed that work is finished, nobody gets its lock again for the time that was asked
-//!   for, unless somebody opens the lock.
+//! - H1, mutual exclusion: exclusive holds of one lock never overlap. A hold lasts from when the client receives its guard until
+//!   it sends the release or notices that the lock is lost. No client believes that it holds a lock after the hold has ended in
+//!   the replicated state. A client is exempt while the harness has it frozen.
+//! - H2, fencing: the fencing tokens of accepted writes never decrease, and each was granted to its writer. A write is rejected
+//!   if a higher token has already been accepted.
+//! - H3, token order: fencing tokens are unique. A grant that was received before another was requested has the lower token.
+//! - H4, fresh responses: a response never reflects an older state than the responses received before its request. If the Raft
+//!   log is available, it must show that the response was true at some moment between request and response.
+//! - H5, linearizability: the calls on each lock can be ordered consistently with their timing and with lock semantics.
+//! - H7, minimum lease: unless a client sent a release, its lock is not granted again while the client may still rely on its
+//!   lease, including confirmed extensions.
+//! - H10, durability: at the end, every hold that was neither released nor lost is in the replicated state, with its token.
+//! - H12, done marks: once the cluster has confirmed that a lock is marked done (its job is finished), no client acquires the
+//!   lock during the retention period, unless the mark is cleared.
 //!
-//! A hold that somebody has ended at once is left out of H1 and H7: then only its token protects, as H2 and H3 say.
+//! H1 and H7 exclude holds that were revoked immediately (`raftlock revoke --now`). Only fencing (H2 and H3) protects those.
 //!
-//! An operation without an answer stays open for ever: it may have happened or not.
+//! An operation without a response stays pending forever: it may or may not have taken effect.
 //!
-//! [`History`] writes into `records`. `checks` compares pairs of records. `witness` compares them with the log. `search` needs
-//! no log, and uses only the order of tokens. A history can be saved as lines of JSON, so that a failed one can be examined
-//! again.
+//! `records` defines what a [`History`] stores. `checks` compares pairs of records, `against_log` compares records with the Raft
+//! log, and `linearizability` implements H5 without the log. A history can be saved as JSON lines, so that a failure can be
+//! examined later.
 
 mod checks;
 #[cfg(test)]
@@ -43,26 +43,26 @@ pub use records::Answer;
 use records::{Acquire, Extension, Hold, Pause, Read, Refusal, RevokeCall, State, Write};
 pub use witness::Timelines;
 
-/// Everything that clients saw in one run. Clones share it.
+/// Everything that clients observed in one run. Clones share the same records.
 #[derive(Clone)]
 pub struct History {
     now: Arc<dyn Fn() -> Duration + Send + Sync>,
     state: Arc<Mutex<State>>,
 }
 
-/// A hold that is being recorded.
+/// Identifies a recorded hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HoldId(usize);
 
-/// An acquire that is being recorded.
+/// Identifies a recorded acquire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AcquireId(usize);
 
-/// An extension that is being recorded.
+/// Identifies a recorded lease extension.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExtensionId(usize);
 
-/// How much faster one clock may run than another, by the contract: half a percent (rule T5).
+/// The highest clock rate that RaftLock's guarantees allow: 0.5% fast.
 const CLOCK_RATE_MAX: f64 = 1.005;
 
 /// The counts of one run.
@@ -70,11 +70,11 @@ const CLOCK_RATE_MAX: f64 = 1.005;
 pub struct Summary {
     /// Grants seen by clients.
     pub grants: usize,
-    /// Of them, released or lost.
+    /// Grants that were later released or lost.
     pub ended: usize,
     /// Writes that the resource accepted.
     pub writes: usize,
-    /// Writes that the resource refused because of their token.
+    /// Writes that the resource rejected because their fencing token was stale.
     pub stale_writes_refused: usize,
     /// Acquires, releases and extensions without a known outcome.
     pub unknown: usize,
@@ -91,12 +91,12 @@ impl fmt::Display for Summary {
     }
 }
 
-/// A check that failed: which, and what was seen.
+/// A failed check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     /// The number of the check, as in the module documentation.
     pub check: &'static str,
-    /// What was seen.
+    /// A description of the offending records.
     pub seen: String,
 }
 
@@ -124,8 +124,7 @@ impl History {
         (self.now)()
     }
 
-    /// Records that a client asks for locks. Call this before the client does. Without an answer the acquire stays open for
-    /// ever.
+    /// Records an acquire. Call this before the client sends it. The acquire stays pending until a response is recorded.
     pub fn asks(&self, client: &str, locks: &[String]) -> AcquireId {
         let (client, locks, asked) = (client.to_owned(), locks.to_owned(), self.now());
         let mut state = self.lock();
@@ -133,7 +132,7 @@ impl History {
         AcquireId(state.acquires.len() - 1)
     }
 
-    /// Records the answer. For an exclusive lock that was granted, call [`History::granted`] as well.
+    /// Records the response to an acquire. If an exclusive lock was granted, also call [`History::granted`].
     pub fn answered(&self, acquire: AcquireId, answer: Answer) {
         let now = self.now();
         self.lock().acquires[acquire.0].answer = Some((now, answer));
@@ -159,8 +158,8 @@ impl History {
         HoldId(state.holds.len() - 1)
     }
 
-    /// Records that the client relies on its lease for at least `remaining`, the time that its guard reports. Zero is ignored:
-    /// the lease is over, but zero does not say since when.
+    /// Records that the client relies on its lease for at least `remaining`, the time that its guard reports. Zero is ignored,
+    /// because it means that the lease expired at some unknown earlier time.
     pub fn promised(&self, hold: HoldId, remaining: Duration) {
         if remaining.is_zero() {
             return;
@@ -170,7 +169,7 @@ impl History {
         hold.promised = hold.promised.max(until);
     }
 
-    /// Records that the client requests a lease of another length. The old promise no longer counts from here on.
+    /// Records that the client requests a new TTL. The new lease may be shorter, so the deadline recorded so far is discarded.
     pub fn extending(&self, hold: HoldId, ttl: Duration) -> ExtensionId {
         let asked = self.now();
         let mut state = self.lock();
@@ -190,13 +189,13 @@ impl History {
         hold.promised = hold.promised.max(until);
     }
 
-    /// Records that the client sends its release. Call this before the client does.
+    /// Records a release. Call this before the client sends it.
     pub fn releasing(&self, hold: HoldId) {
         self.end(hold, false);
         self.lock().holds[hold.0].gave_back = true;
     }
 
-    /// The release was answered.
+    /// Records that the cluster confirmed the release.
     pub fn released(&self, hold: HoldId) {
         self.end(hold, true);
         let now = self.now();
@@ -204,25 +203,26 @@ impl History {
         (hold.gave_back, hold.released) = (true, Some(now));
     }
 
-    /// The release was answered, and the answer says that the lock is closed for `keep`, because the work is finished.
+    /// Records that the cluster confirmed the release, and marked the lock done for the retention period `keep`.
     pub fn finished(&self, hold: HoldId, keep: Duration) {
         self.released(hold);
         self.lock().holds[hold.0].closed_for = Some(keep);
     }
 
-    /// Records that somebody revokes the hold with this token, or opens the lock that was closed under it. Call this before the request
-    /// is sent. With `at_once`, the hold ends now, whatever its client believes.
+    /// Records a request to revoke the hold with this fencing token, or to clear the done mark that the hold left. Call this
+    /// before the request is sent. With `at_once`, the hold ends without waiting for its lease, even if its client still relies
+    /// on it.
     pub fn revoking(&self, token: u64, at_once: bool) {
         let asked = self.now();
         self.lock().revokes.push(RevokeCall { token, at_once, asked });
     }
 
-    /// The client was told that it lost the lock.
+    /// Records that the client learned that it has lost the lock.
     pub fn lost(&self, hold: HoldId) {
         self.end(hold, true);
     }
 
-    /// Records that a client's process ended. It no longer believes to hold any lock.
+    /// Records that a client's process exited, which ends all of its holds.
     pub fn died(&self, client: &str, now: Duration) {
         let mut state = self.lock();
         state.holds.iter_mut().filter(|hold| hold.client == client).for_each(|hold| {
@@ -235,7 +235,7 @@ impl History {
         self.paused_at(client, self.now());
     }
 
-    /// The same with an explicit time, for a harness that cannot read the history's clock.
+    /// Like [`History::paused`], with an explicit time, for a harness that cannot read the history's clock.
     pub fn paused_at(&self, client: &str, from: Duration) {
         self.lock().pauses.push(Pause { client: client.to_owned(), from, to: None });
     }
@@ -245,7 +245,7 @@ impl History {
         self.resumed_at(client, self.now());
     }
 
-    /// Whether a client believes to hold a lock.
+    /// Whether a client believes that it holds any lock.
     pub fn is_holding(&self, client: &str) -> bool {
         self.lock().holds.iter().any(|hold| hold.client == client && hold.ended.is_none())
     }
@@ -255,7 +255,7 @@ impl History {
         self.lock().pauses.iter().any(|pause| pause.client == client && pause.to.is_none())
     }
 
-    /// The same with an explicit time, for a harness that cannot read the history's clock.
+    /// Like [`History::resumed`], with an explicit time, for a harness that cannot read the history's clock.
     pub fn resumed_at(&self, client: &str, now: Duration) {
         let mut state = self.lock();
         let pause = state.pauses.iter_mut().rev().find(|pause| pause.client == client && pause.to.is_none());
@@ -268,19 +268,19 @@ impl History {
         self.lock().writes.push(write);
     }
 
-    /// Records an answer to the question who holds an exclusive lock.
+    /// Records a read of an exclusive lock. `token` is the holder's fencing token, or `None` if the lock was free.
     pub fn read(&self, client: &str, lock: &str, token: Option<u64>, asked: Duration) {
         let (client, lock, answered) = (client.to_owned(), lock.to_owned(), self.now());
         self.lock().reads.push(Read { client, lock, token, asked, answered });
     }
 
-    /// Records that a client did not get an exclusive lock and did not want to wait (longer). Either the lock is held, under
-    /// `token` if the answer contained it, or another client waits for it.
+    /// Records that an exclusive acquire was rejected or timed out because the lock had a holder or another waiter. `token` is
+    /// the holder's fencing token, if the response included it.
     pub fn refused(&self, client: &str, lock: &str, token: Option<u64>, asked: Duration) {
         self.not_granted(client, lock, token, false, asked);
     }
 
-    /// Records that a client did not get a lock because its work is finished, under `token`.
+    /// Records that an acquire was rejected because the hold with `token` had marked the lock done.
     pub fn found_closed(&self, client: &str, lock: &str, token: Option<u64>, asked: Duration) {
         self.not_granted(client, lock, token, true, asked);
     }
@@ -290,7 +290,7 @@ impl History {
         self.lock().refusals.push(Refusal { client, lock, token, is_closed, asked, answered });
     }
 
-    /// Number of operations that have no answer so far.
+    /// The number of operations that have no response so far.
     pub fn unknown(&self) -> usize {
         self.lock().unknown()
     }
@@ -314,15 +314,16 @@ impl History {
         })
     }
 
-    /// Runs H2 and H3, which must hold even when clocks differ by more than the contract allows.
+    /// Runs H2 and H3, which must hold even when clock drift exceeds the supported limit.
     pub fn check_tokens(&self) -> Result<(), Violation> {
         let state = self.lock();
         checks::fenced_resource(&state)?;
         checks::token_order(&state)
     }
 
-    /// Runs H1, H4 and H7 against the log: no client believes to hold a lock after the log has ended its lease, no lease ends
-    /// in the log while its client may still rely on it, and every answer was true at some moment between request and answer.
+    /// Runs H1, H4 and H7 against the Raft log: no client believes that it holds a lock after the hold has ended in the log, no
+    /// lease expires in the log while its client may still rely on it, and every response was true at some moment during its
+    /// call.
     pub fn check_against(&self, log: &Timelines) -> Result<(), Violation> {
         let state = self.lock();
         witness::beliefs(&state, log)?;
@@ -330,7 +331,7 @@ impl History {
         witness::answers(&state, log)
     }
 
-    /// As lines of JSON.
+    /// Serializes the history as JSON lines.
     pub fn lines(&self) -> String {
         let state = self.lock().clone();
         state.into_lines()
@@ -339,19 +340,20 @@ impl History {
     /// Parses the output of [`lines`](History::lines).
     ///
     /// # Errors
-    /// A line that does not belong to a history, and its number.
+    /// If a line is not a valid record. The error includes the line number.
     pub fn of_lines(lines: &str) -> anyhow::Result<History> {
         let state = State::of_lines(lines)?;
         Ok(History { state: Arc::new(Mutex::new(state)), ..History::new() })
     }
 
-    /// Every grant that a client saw: its owner, the lock, the token.
+    /// Every grant that a client observed, as (client, lock name, fencing token).
     pub fn grants(&self) -> Vec<(String, String, u64)> {
         let state = self.lock();
         state.holds.iter().map(|hold| (hold.client.clone(), hold.lock.clone(), hold.token)).collect()
     }
 
-    /// Runs H10 against the holders in the replicated state: (lock, token).
+    /// Runs H10 against the holders in the replicated state, given as (lock name, fencing token). Returns the number of active
+    /// holds.
     pub fn check_durable(&self, holders: &BTreeSet<(String, u64)>) -> Result<usize, Violation> {
         let state = self.lock();
         let standing: Vec<&Hold> = state.holds.iter().filter(|hold| hold.ended.is_none()).collect();

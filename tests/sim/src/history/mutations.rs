@@ -1,5 +1,5 @@
-//! Tests the checks themselves. Thousands of generated histories of correct locks pass all checks. Each of them fails after a
-//! change that a bug would cause.
+//! Mutation tests for the history checks. Thousands of generated valid histories must pass every check, and must fail once they
+//! are mutated to imitate a bug.
 
 use super::*;
 
@@ -7,14 +7,14 @@ fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// A run of correct locks: what its clients saw, and what is in the log.
+/// A generated run of a correct lock service: what its clients observed, and what its Raft log shows.
 #[derive(Clone, Default)]
 struct Good {
     state: State,
     log: Timelines,
 }
 
-/// One or two locks, two to four clients.
+/// Generates a valid run with one or two locks and two to four clients.
 fn good(seed: u64) -> Good {
     let mut rng = fastrand::Rng::with_seed(seed);
     let mut made = Made { clients: rng.u8(2..=4), rng, good: Good::default(), effects: Vec::new() };
@@ -24,17 +24,19 @@ fn good(seed: u64) -> Good {
     made.numbered()
 }
 
-/// A history under construction. Each token is the time of its grant in microseconds, until all grants are known.
+/// A run under construction. Until `numbered` assigns the final fencing tokens, each token is the time of its grant in
+/// microseconds.
 struct Made {
     rng: fastrand::Rng,
     clients: u8,
     good: Good,
-    /// Grants and ends of holds: time, lock, token, and whether it is a grant.
+    /// The start and end of each hold, as (time, lock name, fencing token, whether this is the start).
     effects: Vec<(Duration, String, u64, bool)>,
 }
 
 impl Made {
-    /// Adds grants, releases, expired leases, reads, writes, refusals, clients that die, and lost answers.
+    /// Generates the activity on one lock: grants, releases, lease expirations, reads, writes, rejections, client crashes and
+    /// lost responses.
     fn one_lock(&mut self, lock: &str) {
         let mut now = ms(1_000);
         for _ in 0..self.rng.u64(6..16) {
@@ -53,7 +55,7 @@ impl Made {
         let is_known = self.rng.u8(0..5) > 0;
         let over = match is_known {
             true => self.known(&client, lock, token, asked, granted),
-            // The answer to the client was lost, and the lease expires.
+            // The response to the client was lost, so the lease expires.
             false => granted + ms(self.rng.u64(100..300)),
         };
         let answer = is_known.then_some((granted, Answer::Granted(token)));
@@ -63,7 +65,7 @@ impl Made {
         over + ms(self.rng.u64(5..100))
     }
 
-    /// Adds a hold that its client knows of. Returns when it is over.
+    /// Adds a hold whose client received the grant. Returns the time at which the hold ends in the log.
     fn known(
         &mut self,
         client: &str,
@@ -99,7 +101,7 @@ impl Made {
         let late = state.holds.iter().rfind(|other| other.lock == lock).filter(|_| self.rng.bool()).cloned();
         state.writes.push(Write { resource: lock.clone(), client, token, accepted: true });
         if let Some(late) = late {
-            // A write of the previous holder, which arrives late.
+            // A delayed write from the previous holder.
             let Hold { client, token, .. } = late;
             state.writes.push(Write { resource: lock, client, token, accepted: false });
         }
@@ -109,7 +111,7 @@ impl Made {
             (hold.gave_back, hold.released) = (true, self.rng.bool().then_some(stops + ms(10)));
             stops + ms(8)
         } else {
-            // The client was killed, and its lease ends later.
+            // The client was killed, and its lease expires later.
             let hold_id = state.holds.len();
             if self.rng.bool() {
                 let (asked, ttl) = (granted + ms(22), ms(self.rng.u64(300..600)));
@@ -129,7 +131,7 @@ impl Made {
         self.good.state.reads.push(Read { client, lock, token, asked, answered });
     }
 
-    /// Replaces the tokens by small numbers in the order of their grants, and writes the log.
+    /// Renumbers the fencing tokens from 1 in grant order, and builds the log.
     fn numbered(mut self) -> Good {
         self.effects.sort();
         let granted = self.effects.iter().filter(|(.., is_grant)| *is_grant).map(|(_, _, token, _)| *token);
@@ -162,22 +164,23 @@ fn history(good: &Good) -> History {
     History { state: Arc::new(Mutex::new(good.state.clone())), ..History::new() }
 }
 
-/// The check that fails without the log, if one does.
+/// Runs the checks that do not use the log, and returns the first one that fails.
 fn alone(good: &Good) -> Option<&'static str> {
     history(good).check().err().map(|violation| violation.check)
 }
 
-/// The check that fails against the log, if one does.
+/// Runs the checks that use the log, and returns the first one that fails.
 fn against_the_log(good: &Good) -> Option<&'static str> {
     history(good).check_against(&good.log).err().map(|violation| violation.check)
 }
 
-/// The next hold of the same lock.
+/// The index of the next hold of the same lock as the hold at index `at`.
 fn next_of(state: &State, at: usize) -> Option<usize> {
     (at + 1..state.holds.len()).find(|next| state.holds[*next].lock == state.holds[at].lock)
 }
 
-/// Changes what clients saw, as a bug would, at one hold. `None`: this hold cannot be changed so.
+/// Imitates a bug by changing the records of the hold at the given index. Returns `None` if the mutation does not apply to that
+/// hold.
 type Mutation = fn(&mut State, usize) -> Option<()>;
 
 const MUTATIONS: [(&str, Mutation); 13] = [
@@ -204,7 +207,7 @@ const MUTATIONS: [(&str, Mutation); 13] = [
         Some(())
     }),
     ("a release that is dropped", |state, at| {
-        // The cluster confirmed the release but did not do it: the next read sees the lock held.
+        // The cluster confirmed the release but did not apply it, so the next read sees the lock as held.
         let (lock, token) = (state.holds[at].lock.clone(), state.holds[at].token);
         let released = state.holds[at].released?;
         let mut reads = state.reads.iter_mut();
@@ -239,7 +242,7 @@ const MUTATIONS: [(&str, Mutation); 13] = [
         let is_known = state.holds.iter().any(|hold| Some(hold.token) == last.token);
         let (lock, asked) = (last.lock.clone(), last.asked);
         let of_it = |acquire: &Acquire| acquire.locks.contains(&lock) && acquire.answer.is_none();
-        // Every open acquire of this lock was sent after the read.
+        // Move every pending acquire of this lock to after the read, so that none can explain the holder that the read saw.
         let open = state.acquires.iter_mut().filter(|acquire| of_it(acquire));
         open.for_each(|acquire| acquire.asked = asked + ms(100));
         (!is_known).then_some(())
@@ -262,7 +265,7 @@ const MUTATIONS: [(&str, Mutation); 13] = [
     }),
 ];
 
-/// Applies a mutation to good histories. Returns those that it could change, with their seeds.
+/// Applies a mutation to 300 generated runs. Returns the runs to which it applied, with their seeds.
 fn mutated(mutate: Mutation) -> impl Iterator<Item = (u64, Good)> {
     (0..300).filter_map(move |seed| {
         let mut good = good(seed);
@@ -291,7 +294,6 @@ fn every_mutation_is_seen_wherever_it_is() {
     }
 }
 
-/// `search` finds these mutations without the other checks.
 #[test]
 fn the_search_alone_sees_what_touches_the_lock() {
     let others =
@@ -303,7 +305,6 @@ fn the_search_alone_sees_what_touches_the_lock() {
     }
 }
 
-/// So does the comparison with the log.
 #[test]
 fn the_log_alone_contradicts_what_was_never_so() {
     let others = [
@@ -319,7 +320,7 @@ fn the_log_alone_contradicts_what_was_never_so() {
     }
 }
 
-/// An effect in the log belongs to a call only if it happened between request and answer.
+/// An effect in the log can belong to a call only if it happened between the request and the response.
 #[test]
 fn the_log_contradicts_what_has_another_time() {
     for seed in 0..300 {

@@ -1,4 +1,5 @@
-//! The records of a history, and the JSON lines in which it is saved.
+//! The record types of a client history, and their serialization as JSON lines. In each record, `asked` is when the request was
+//! sent.
 
 use std::time::Duration;
 
@@ -30,70 +31,70 @@ enum Line {
     Revoke(RevokeCall),
 }
 
-/// An answer to the question who holds an exclusive lock.
+/// A completed read of an exclusive lock's holder.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Read {
     pub(super) client: String,
     pub(super) lock: String,
-    /// The token of the holder; none if the lock is free.
+    /// The holder's fencing token, or `None` if the lock was free.
     pub(super) token: Option<u64>,
     pub(super) asked: Duration,
     pub(super) answered: Duration,
 }
 
-/// A client did not get an exclusive lock, and did not want to wait (longer): the lock is held, or another client waits for it.
+/// An exclusive acquire that was rejected or timed out, because the lock had a holder or another waiter, or was marked done.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Refusal {
     pub(super) client: String,
     pub(super) lock: String,
-    /// The token of the holder, if the answer contained it.
+    /// The holder's fencing token, if the response included it.
     pub(super) token: Option<u64>,
-    /// Nobody holds the lock: it is closed, because its work was finished under `token`.
+    /// Whether the lock was marked done rather than held. If so, `token` identifies the hold that marked it.
     pub(super) is_closed: bool,
     pub(super) asked: Duration,
     pub(super) answered: Duration,
 }
 
-/// Somebody revokes the hold with this token, or opens the lock that was closed under it.
+/// A request to revoke the hold with this fencing token, or to clear the done mark that the hold left.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct RevokeCall {
     pub(super) token: u64,
-    /// The hold ends now, whatever its client believes.
+    /// Whether the hold ends without waiting for its lease, even if its client still relies on it.
     pub(super) at_once: bool,
-    /// It may have an effect at any later time.
+    /// The request may take effect at any time after this.
     pub(super) asked: Duration,
 }
 
-/// A client asks for one or more locks. It gets all or none.
+/// A request for one or more locks. The client gets all of them or none.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Acquire {
     pub(super) client: String,
     pub(super) locks: Vec<String>,
     pub(super) asked: Duration,
-    /// `None`: there was no answer. The locks may be granted at any later time, and released after that.
+    /// `None` if no response arrived. The locks may then have been granted, and freed again, at any time after the request.
     pub(super) answer: Option<(Duration, Answer)>,
 }
 
 /// The outcome of an acquire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
-    /// The client holds it, under this token.
+    /// The client holds the lock, with this fencing token.
     Granted(u64),
     /// The client neither holds the lock nor waits for it.
     Refused,
 }
 
-/// A holder asks for a lease of another length.
+/// A holder's request for a new TTL.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Extension {
     pub(super) hold: usize,
     pub(super) ttl: Duration,
     pub(super) asked: Duration,
-    /// `None`: there was no answer.
+    /// `None` if no response arrived.
     pub(super) answered: Option<Duration>,
 }
 
-/// One guard, as its client saw it.
+/// One hold of a lock, as its client observed it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Hold {
     pub(super) client: String,
@@ -107,11 +108,12 @@ pub(super) struct Hold {
     pub(super) gave_back: bool,
     /// When the cluster confirmed the release.
     pub(super) released: Option<Duration>,
-    /// Whether the hold is over for certain. A release that was sent may have been lost with its client.
+    /// Whether the hold has definitely ended. Sending a release is not enough, because the release may be lost if the client
+    /// dies.
     pub(super) surely_over: bool,
-    /// The earliest end of the lease, as the client computes it: from the time before it sent its last renewal.
+    /// The earliest time at which the lease can expire. The client counts from just before it sent its last renewal.
     pub(super) promised: Duration,
-    /// The cluster confirmed that the work is finished, and that the lock is closed for so long.
+    /// The retention period, if the cluster confirmed that this hold marked the lock done.
     pub(super) closed_for: Option<Duration>,
 }
 
@@ -131,14 +133,14 @@ pub(super) struct Pause {
 }
 
 impl State {
-    /// Whether somebody revoked this token before `at`. It may be over since then, although its client believes in it and was promised a
-    /// longer lease, if the revocation ended the hold at once: from then on only the token protects.
+    /// Whether an immediate revocation of the hold with this fencing token was requested by time `at`. Such a hold may end while
+    /// its client still relies on the lease, so only fencing protects the resource.
     pub(super) fn was_ended_at_once(&self, token: u64, at: Duration) -> bool {
         self.revokes_of(token).any(|revoke| revoke.at_once && revoke.asked <= at)
     }
 
-    /// Until when a client may rely on its lease. If the lock was revoked, the SDK gives it back as soon as the application has lost it,
-    /// which is a little before the lease is over.
+    /// The time until which the client may rely on its lease. For a revoked lock, this is slightly before the lease expires,
+    /// because the SDK releases the lock as soon as it has reported the loss to the application.
     pub(super) fn relied_on_until(&self, hold: &Hold) -> Duration {
         let is_lost = hold.surely_over && !hold.gave_back;
         let lost = hold.ended.filter(|_| is_lost && self.revokes_of(hold.token).next().is_some());

@@ -1,37 +1,38 @@
-//! H5: checks that the calls on one lock can be put in an order that fits their times and the behaviour of a lock.
+//! Checks that the calls on each lock are linearizable (check H5 in `tests/sim/README.md`).
 //!
-//! Just-in-time linearization (G. Lowe, "Testing for linearizability", 2016; after Wing and Gong): the search goes through
-//! calls and answers in the order of their times. When a call is answered, it must have taken effect, before or after other
-//! open calls. The search keeps all possible states. If none is left, there is no valid order.
+//! The algorithm is just-in-time linearization (G. Lowe, "Testing for linearizability", 2016; based on Wing and Gong). It
+//! processes requests and responses in time order. By the time of its response, a call must have taken effect, either before or
+//! after each of the other pending calls. The search tracks every possible state of the lock. If no state is left, there is no
+//! valid order.
 //!
-//! The search does not use the log, and of tokens it uses only their order. A lease that was not released may end by itself
-//! once its client no longer relies on it. Calls without an answer may have had an effect or not.
+//! The search does not use the Raft log, and depends only on the order of fencing tokens. An unreleased lease may expire at any
+//! time after its client stops relying on it. A call without a response may or may not have taken effect.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::{Answer, State, Violation};
 
-/// With more possible states than this at one time, the search fails: too many calls of the history are open at once.
+/// The search gives up beyond this many possible states, which means that the history has too many concurrent calls.
 const POSSIBLE_MAX: usize = 200_000;
 
 /// What a call does to a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Effect {
-    /// Takes the lock with this token. The lock is free, and no earlier token was higher.
+    /// Acquires the lock with this fencing token. The lock must be free, and the token must exceed all earlier ones.
     Take(u64),
-    /// Frees the lock. This token must hold it.
+    /// Frees the lock, which must be held with this fencing token.
     Free(u64),
     /// Reads the lock, and finds this holder.
     Find(Option<u64>),
 }
 
-/// One call: it takes effect between its two times.
+/// A call, which takes effect at some point between its request and its response.
 #[derive(Clone, Debug)]
 struct Call {
     effect: Effect,
     asked: Duration,
-    /// `None`: it may take effect at any later time, or never.
+    /// `None` if no response arrived. The call may then take effect at any later time, or never.
     answered: Option<Duration>,
 }
 
@@ -40,7 +41,7 @@ struct Call {
 struct Possible {
     holder: Option<u64>,
     highest: u64,
-    /// Open calls that have taken effect.
+    /// The pending calls that have already taken effect.
     done: BTreeSet<usize>,
 }
 
@@ -65,15 +66,15 @@ fn calls(state: &State, lock: &str) -> Vec<Call> {
         });
         let free = |asked, answered| Call { effect: Effect::Free(hold.token), asked, answered };
         if hold.gave_back {
-            // If somebody has ended the hold before, the release has no effect, and may be answered nevertheless.
+            // If an immediate revocation has already ended the hold, the release has no effect but may still be confirmed.
             let had_effect = |released: &Duration| !state.was_ended_at_once(hold.token, *released);
             calls.push(free(hold.ended.unwrap_or(hold.granted), hold.released.filter(had_effect)));
         }
-        // Somebody has ended the hold, if it was not over before.
+        // An immediate revocation frees the lock, unless the hold had already ended.
         let at_once = state.revokes_of(hold.token).filter(|revoke| revoke.at_once);
         calls.extend(at_once.map(|revoke| free(revoke.asked, None)));
-        // A client that was frozen, or that stopped believing without a release, does not know when its hold ended. It did not
-        // end before the promised time.
+        // A client that was frozen, died or lost its lock does not know when the hold ended. The hold cannot have ended before
+        // the lease deadline that the client relied on.
         let of_its_client = state.pauses.iter().filter(|pause| pause.client == hold.client);
         let frozen =
             of_its_client.filter(|pause| pause.to.is_none_or(|to| to > hold.granted)).map(|pause| pause.from);
@@ -88,12 +89,12 @@ fn calls(state: &State, lock: &str) -> Vec<Call> {
     let reads = state.reads.iter().filter(|read| read.lock == lock);
     let reads = reads.map(|read| (read.token, read.asked, read.answered));
     let refusals = state.refusals.iter().filter(|refusal| refusal.lock == lock && refusal.token.is_some());
-    // Nobody holds a lock that is closed after finished work.
+    // A lock that is marked done has no holder.
     let refusals = refusals
         .map(|refusal| (refusal.token.filter(|_| !refusal.is_closed), refusal.asked, refusal.answered));
     for (found, asked, answered) in reads.chain(refusals) {
-        // The client with this token never got its answer: the grant, and later its end, happened at some time after the
-        // request.
+        // No client recorded this fencing token, so the response with the grant was lost. The grant, and later the end of the
+        // hold, happened at unknown times after the request.
         if let Some(token) = found
             && known.insert(token)
             && let Some(asked) = may_have_asked(state, lock, token)
@@ -106,12 +107,12 @@ fn calls(state: &State, lock: &str) -> Vec<Call> {
     calls
 }
 
-/// When the earliest client asked that may have been granted `token`, if no client reports this token. `None`: there is no such
-/// client. A client that was granted a higher token counts: it may have had this one before, and lost it with its session
-/// before it got the answer.
+/// For a fencing token that no client recorded, returns the request time of the earliest acquire that could have been granted it,
+/// if any. An acquire that returned a higher token qualifies: it may have been granted `token` first, and have lost its session
+/// before the response arrived.
 fn may_have_asked(state: &State, lock: &str, token: u64) -> Option<Duration> {
     if state.acquires.is_empty() {
-        // This history contains no acquires.
+        // This history does not record acquires, so any request time is possible.
         return Some(Duration::ZERO);
     }
     let asks = state.acquires.iter().filter(|acquire| acquire.locks.iter().any(|name| name == lock));
@@ -122,9 +123,9 @@ fn may_have_asked(state: &State, lock: &str, token: u64) -> Option<Duration> {
     may.map(|acquire| acquire.asked).min()
 }
 
-/// Returns an error if there is no valid order: the first answer that fits none.
+/// Searches for a valid order of the calls. The error names the first response that no order can explain.
 fn one_order(calls: &[Call]) -> Result<(), String> {
-    // Calls come before answers of the same time, because they may overlap.
+    // At equal times, requests sort before responses, so that the calls count as concurrent.
     let mut steps: Vec<(Duration, bool, usize)> = Vec::new();
     for (at, call) in calls.iter().enumerate() {
         steps.push((call.asked, false, at));
@@ -153,7 +154,7 @@ fn one_order(calls: &[Call]) -> Result<(), String> {
     Ok(())
 }
 
-/// All possible states after the answer to call `at`.
+/// Returns all possible states after the response to `calls[at]`.
 fn answered(
     calls: &[Call],
     under_way: &BTreeSet<usize>,
@@ -182,7 +183,7 @@ fn answered(
 }
 
 impl Possible {
-    /// The lock after a call that changes it, if it can have this effect now.
+    /// The state after `call` acquires or frees the lock, or `None` if it cannot do so in this state.
     fn after(&self, call: &Call, at: usize) -> Option<Possible> {
         let mut next = self.clone();
         match call.effect {
@@ -192,14 +193,14 @@ impl Possible {
             Effect::Free(token) if self.holder == Some(token) => next.holder = None,
             _ => return None,
         }
-        // A call without an answer needs no mark: it cannot take effect twice.
+        // A call without a response is not tracked in `done`: fencing tokens only increase, so it cannot take effect twice.
         if call.answered.is_some() {
             next.done.insert(at);
         }
         Some(next)
     }
 
-    /// Whether a call without an answer may still have an effect, now or later.
+    /// Whether a call without a response can still take effect, now or later.
     fn may(&self, effect: Effect) -> bool {
         match effect {
             Effect::Take(token) => token > self.highest,

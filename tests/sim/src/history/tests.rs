@@ -1,4 +1,5 @@
-//! Each check fails on the smallest history that violates it, and passes on a similar correct one.
+//! Unit tests for the history checks. Each check must fail on a minimal history that violates it, and pass on a similar valid
+//! one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

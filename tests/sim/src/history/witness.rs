@@ -1,5 +1,5 @@
-//! Compares what clients saw with the log: the holders of every exclusive lock over time, from the replicated state. A change
-//! counts from the moment when the first node applied it. It was committed by then.
+//! Compares what clients observed with the Raft log, which shows the actual state of every exclusive lock over time. A change is
+//! dated to when the first server applied it, by which time it was committed. The parent module defines the check numbers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,30 +7,31 @@ use std::time::Duration;
 use super::checks::was_paused;
 use super::{Refusal, State, Violation};
 
-/// By lock: every change of its holder's token, in order.
+/// The state of each lock over time, according to the Raft log. Each timeline lists its changes in order.
 #[derive(Clone, Debug, Default)]
 pub struct Timelines {
+    /// For each lock, its holder's fencing token, or `None` while it is free.
     changes: BTreeMap<String, Vec<(Duration, Option<u64>)>>,
-    /// By lock: every change of whether a client waits for it, in order.
+    /// For each lock, whether it has waiters.
     queues: BTreeMap<String, Vec<(Duration, bool)>>,
-    /// By lock: every change of whether it is closed after finished work, and under which token, in order.
+    /// For each lock, the fencing token of the hold that marked it done, or `None` while it has no done mark.
     closed: BTreeMap<String, Vec<(Duration, Option<u64>)>>,
-    /// By token: when it no longer held any lock.
+    /// For each fencing token, when its hold ended.
     over: BTreeMap<u64, Duration>,
 }
 
 impl Timelines {
-    /// Records who holds a lock from now on. Ignores a holder that did not change.
+    /// Records the fencing token of a lock's holder from time `at`. Does nothing if the holder is unchanged.
     pub fn holds(&mut self, at: Duration, lock: &str, token: Option<u64>) {
         note(self.changes.entry(lock.to_owned()).or_default(), at, token);
     }
 
-    /// Records whether a lock is closed from now on, and under which token its work was finished.
+    /// Records a lock's done mark from time `at`: the fencing token of the hold that set it, or `None` for no mark.
     pub fn closed(&mut self, at: Duration, lock: &str, token: Option<u64>) {
         note(self.closed.entry(lock.to_owned()).or_default(), at, token);
     }
 
-    /// Records whether any client waits for a lock from now on.
+    /// Records whether a lock has waiters from time `at`.
     pub fn waits(&mut self, at: Duration, lock: &str, anybody: bool) {
         let changes = self.queues.entry(lock.to_owned()).or_default();
         if changes.last().is_some_and(|(_, last)| *last) != anybody {
@@ -38,22 +39,22 @@ impl Timelines {
         }
     }
 
-    /// Records that a token no longer holds any lock.
+    /// Records that the hold with this fencing token has ended.
     pub fn ends(&mut self, at: Duration, token: u64) {
         self.over.entry(token).or_insert(at);
     }
 
-    /// Whether `is_so` is true for the lock's holder at some moment between `from` and `to`, both included.
+    /// Whether the lock's holder satisfies `is_so` at some moment between `from` and `to`, inclusive.
     fn ever(&self, lock: &str, from: Duration, to: Duration, is_so: impl Fn(Option<u64>) -> bool) -> bool {
         ever(self.changes.get(lock), from, to, is_so)
     }
 
-    /// Whether the lock was closed under this token at some moment between `from` and `to`.
+    /// Whether the lock had a done mark with this fencing token at some moment between `from` and `to`.
     fn ever_closed(&self, lock: &str, from: Duration, to: Duration, token: Option<u64>) -> bool {
         ever(self.closed.get(lock), from, to, |closed| closed == token)
     }
 
-    /// Whether a client held the lock or waited for it, or it was closed, at some moment between `from` and `to`.
+    /// Whether the lock had a holder, a waiter or a done mark at some moment between `from` and `to`.
     fn ever_busy(&self, lock: &str, from: Duration, to: Duration) -> bool {
         let tokens = [self.changes.get(lock), self.closed.get(lock)];
         tokens.into_iter().any(|tokens| ever(tokens, from, to, |token| token.is_some()))
@@ -61,14 +62,15 @@ impl Timelines {
     }
 }
 
-/// Adds a token that is not the last one.
+/// Appends `token` to a timeline, unless it equals the current value.
 fn note(changes: &mut Vec<(Duration, Option<u64>)>, at: Duration, token: Option<u64>) {
     if changes.last().and_then(|(_, token)| *token) != token {
         changes.push((at, token));
     }
 }
 
-/// Tests the value at `from` and every change until `to`. A value that ended exactly at `from` counts too.
+/// Whether a timeline satisfies `is_so` at some moment between `from` and `to`. A value that was replaced exactly at `from`
+/// counts.
 fn ever<T: Copy + Default>(
     changes: Option<&Vec<(Duration, T)>>,
     from: Duration,
@@ -129,7 +131,8 @@ pub(super) fn answers(state: &State, log: &Timelines) -> Result<(), Violation> {
         let Some(released) = hold.released else { continue };
         let over = log.over.get(&hold.token).copied();
         let was_late = |over| {
-            // If the answer is lost, the client learns only that the hold is over, not that somebody has ended it before the release.
+            // A hold may end before its release only through an immediate revocation. The release can then still appear to
+            // succeed: after a lost response, the client learns only that the hold has ended, not why.
             hold.ended.is_some_and(|sent| over < sent) && !state.was_ended_at_once(hold.token, over)
         };
         if over.is_none_or(|over| over > released || was_late(over)) {

@@ -1,4 +1,4 @@
-//! The application of a schedule: it makes a few acquires, and ends each guard in one of several ways.
+//! A simulated application for the SDK tests. It acquires a few locks, and disposes of each guard in a randomly chosen way.
 
 use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex};
@@ -10,29 +10,28 @@ use crate::history::{Answer, History, HoldId};
 use crate::tally::Tally;
 use crate::world::lock;
 
-/// Mostly short leases. With a long lease, a lock that was granted after a wait can end before the lease does: the leader frees
-/// it if it does not hear from the client for some time after the grant.
+/// The ranges that TTLs are drawn from. Most are short. The long range covers a special case: the leader frees a lock that was
+/// granted after a wait if the client does not confirm the grant within 10 s, even though the lease has not expired.
 const TTL_MS: [std::ops::Range<u64>; 4] = [1_000..4_000, 1_000..4_000, 1_000..4_000, 11_000..15_000];
 
-/// The longest lease of a schedule.
+/// The longest TTL that an application uses.
 pub(super) const TTL_MAX: Duration = Duration::from_millis(TTL_MS[3].end);
 
-/// A guard that is ended with less time than this left may expire before its release is sent.
+/// If a guard is released with less time than this left, its lease may expire before the release is sent.
 const LAST_MOMENT: Duration = Duration::from_millis(20);
 
-/// How long a lock stays closed after finished work. Short, so that others get it again.
+/// The retention period of a lock that is marked done. It is short, so that other clients can acquire the lock again.
 const KEEP: Duration = Duration::from_secs(1);
 
-/// Name in the tally: acquires of a lock that was closed after finished work.
+/// The tally key for acquires that found the lock marked done.
 pub(super) const FOUND_CLOSED: &str = "locks found closed";
 
-/// Name in the tally: guards that ended within [`LAST_MOMENT`].
+/// The tally key for guards that were released with less than [`LAST_MOMENT`] left.
 pub(super) const AT_THE_LAST_MOMENT: &str = "guards ended at the last moment";
 
-/// Name in the tally: guards that were lost.
+/// The tally key for guards whose lock was lost.
 pub(super) const LOST: &str = "guards lost";
 
-/// One application.
 pub(super) struct App {
     pub(super) name: String,
     pub(super) client: Client,
@@ -42,7 +41,7 @@ pub(super) struct App {
     pub(super) tally: Arc<Mutex<Tally>>,
 }
 
-/// How a guard ends. All but the first two release the lock without waiting for the answer.
+/// The ways to dispose of a guard. Only `Release` and `Finish` wait for the leader's response.
 #[derive(Clone, Copy, Debug)]
 enum Ending {
     Release,
@@ -80,7 +79,7 @@ impl App {
         Duration::from_millis(self.rng.u64(range))
     }
 
-    /// A few acquires, one after another.
+    /// Acquires a few locks, one after another.
     pub(super) async fn live(mut self) {
         for _ in 0..self.rng.u8(1..5) {
             self.pause(0..300).await;
@@ -97,7 +96,7 @@ impl App {
         let answer = match self.rng.u8(0..6) {
             0 => builder.try_acquire().await,
             1 | 2 => {
-                // Dropped while it waits, or just when it is granted.
+                // The timeout may drop the acquire while it is waiting, or just as the lock is granted.
                 let patience = Duration::from_millis(self.rng.u64(0..400));
                 match tokio::time::timeout(patience, builder.into_future()).await {
                     Ok(answer) => answer.map(Some),
@@ -138,7 +137,7 @@ impl App {
                 self.count("extensions");
             }
         }
-        // Sometimes hold the lock until just before the lease ends.
+        // Sometimes hold the lock until just before the lease expires.
         let rest = match self.rng.u8(0..4) {
             0 => guard.remaining().saturating_sub(LAST_MOMENT.mul_f64(self.rng.f64())),
             _ => Duration::from_millis(self.rng.u64(0..900)),

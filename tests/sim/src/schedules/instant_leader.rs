@@ -1,5 +1,5 @@
-//! The lock table behind session streams, without a log: what a client sees of a leader, on nobody's clock and in nobody's
-//! threads. For suites that try the client in thousands of schedules.
+//! A stand-in for the leader: the real lock table and session streams, without a Raft log, a clock or threads. It is fast enough
+//! to test the SDK with thousands of seeds.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use raftlock_server::session_streams::{
     EventQueue, Leader, Origin, StreamId, Streams, respond_to_resume, take_op,
 };
 
-/// A leader that commits at once. What a client says is one batch for each operation.
+/// A leader that commits immediately. Each client operation becomes its own batch.
 #[derive(Debug)]
 pub struct InstantLeader {
     table: LockTable,
@@ -28,7 +28,7 @@ pub struct InstantLeaderStream {
 }
 
 impl InstantLeaderStream {
-    /// The next message to the client; `None` at the end of the stream. Waits for either. Cancel safe.
+    /// Waits for the next message to the client. Returns `None` when the stream closes. Cancel safe.
     pub async fn next(&self) -> Option<SessionResponse> {
         self.queue.next().await.ok()
     }
@@ -44,28 +44,27 @@ impl Default for InstantLeader {
 }
 
 impl InstantLeader {
-    /// The table, as it is now.
     pub fn table(&self) -> &LockTable {
         &self.table
     }
 
-    /// Takes a stream in.
+    /// Opens a client stream.
     pub fn open(&mut self) -> InstantLeaderStream {
         let queue = EventQueue::new();
         InstantLeaderStream { id: self.streams.open(queue.clone()), queue }
     }
 
-    /// Lets a stream go. Its sessions live on.
+    /// Closes a client stream. Its sessions stay open.
     pub fn close(&mut self, stream: &InstantLeaderStream) {
         self.streams.close(stream.id);
     }
 
-    /// Lets cluster time pass, at most two ticks at a time.
+    /// Advances cluster time by `dt_ms`, which must be at most `raftlock_server::clock::DT_MAX`.
     pub fn pass(&mut self, dt_ms: u64) {
         self.apply(Batch::new(dt_ms), Vec::new());
     }
 
-    /// Takes what a client says, in its order.
+    /// Executes the operations of a client's message in order.
     pub fn take(&mut self, stream: &InstantLeaderStream, message: SessionRequest) {
         for op in message.ops.into_iter().filter_map(|op| op.op) {
             if let Some((resume, secret)) = take_op(self, stream.id, op) {
@@ -74,7 +73,7 @@ impl InstantLeader {
         }
     }
 
-    /// Revokes the hold of a lock. Returns whether there is one.
+    /// Revokes a lock, or clears its done mark. Returns whether the lock was held.
     pub fn revoke(&mut self, name: &str) -> bool {
         let Some(holder) = self.table.get(name, 1).holders.pop() else { return false };
         let (name, by) = (Name::new(name).expect("a held lock has it"), holder.owner);

@@ -1,5 +1,5 @@
-//! The leader of a schedule: the product's lock table and streams behind an in-memory gRPC server, its clock ticks, and a
-//! record of who held which lock when.
+//! The server side of the SDK tests. Serves an [`InstantLeader`] over in-memory gRPC connections, advances its clock, and records
+//! the holders of each lock over time.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -18,10 +18,10 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::history::Timelines;
 use crate::world::lock;
 
-/// The same as the product's.
+/// The interval at which an idle leader advances cluster time, as in the real server.
 const TICK: Duration = raftlock_server::clock::TICK;
 
-/// Clones share it.
+/// A handle to the simulated leader. Clones share its state.
 #[derive(Clone)]
 pub(super) struct Leader(Arc<Mutex<State>>);
 
@@ -32,7 +32,7 @@ struct State {
     moved: Instant,
     locks: Vec<String>,
     log: Timelines,
-    /// Tokens that hold a lock.
+    /// The fencing tokens of the current holders.
     standing: Vec<u64>,
     broken: Option<String>,
 }
@@ -69,7 +69,8 @@ impl Leader {
         tokio::spawn(tonic::transport::Server::builder().add_service(service).serve_with_incoming(incoming));
     }
 
-    /// Returns who held which lock when. Fails if the table was inconsistent, or if a session, a held lock or a waiter is left.
+    /// Returns the holders of each lock over time. Fails if the table violated an invariant, or if a session, held lock or waiter
+    /// remains.
     pub(super) fn verdict(&self) -> Result<Timelines, String> {
         let state = lock(&self.0);
         if let Some(broken) = &state.broken {
@@ -82,13 +83,13 @@ impl Leader {
         Ok(state.log.clone())
     }
 
-    /// The token under which a lock is held, or was closed.
+    /// The fencing token of the lock's holder, or of the hold that marked it done.
     pub(super) fn token(&self, name: &str) -> Option<u64> {
         let state = lock(&self.0);
         state.instant.table().get(name, 1).holders.first().map(|holder| holder.token.get())
     }
 
-    /// Revokes a lock, as an operator does at any moment. Returns whether it was held.
+    /// Revokes a lock, as an operator might at any moment. Returns whether the lock was held.
     pub(super) fn revoke(&self, name: &str) -> bool {
         self.with(|instant| instant.revoke(name))
     }

@@ -1,5 +1,5 @@
-//! Connections in memory. Each direction delays its data. A connection is cut, or loses data, at times that follow from the
-//! seed.
+//! In-memory connections between the SDK and the simulated leader. They delay data by random times in both directions, and a test
+//! can cut them or make them lose data.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -13,13 +13,13 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::world::lock;
 
-/// Bytes that may be in transit in one direction.
+/// The buffer size for each direction, in bytes.
 const UNDER_WAY: usize = 64 * 1024;
 
 /// Data is delayed in pieces of at most this many bytes.
 const PIECE: usize = 4 * 1024;
 
-/// The connections of one client. Clones share them.
+/// A handle to all connections of one client. Clones share the same state.
 #[derive(Clone)]
 pub(super) struct Lines(Arc<Shared>);
 
@@ -33,11 +33,11 @@ struct State {
     rng: fastrand::Rng,
     /// The longest delay of a piece, in milliseconds.
     delay_ms: u64,
-    /// New connections are refused.
+    /// Whether dials fail with "connection refused".
     down: bool,
-    /// What the leader sends is lost.
+    /// Whether data from the leader is discarded.
     deaf: bool,
-    /// Ends the connections that are open.
+    /// Canceling this token closes all open connections.
     cut: CancellationToken,
 }
 
@@ -49,19 +49,19 @@ impl Lines {
         Lines(Arc::new(Shared { state: Mutex::new(state), accepted }))
     }
 
-    /// Ends all connections.
+    /// Closes all connections.
     pub(super) fn cut(&self) {
         let mut state = lock(&self.0.state);
         std::mem::replace(&mut state.cut, CancellationToken::new()).cancel();
     }
 
-    /// Refuses new connections, or accepts them again.
+    /// Sets whether dials fail with "connection refused".
     pub(super) fn set_down(&self, down: bool) {
         lock(&self.0.state).down = down;
     }
 
-    /// Starts or stops the loss of what the leader sends. When the loss stops, all connections are cut: a connection with
-    /// missing bytes cannot continue.
+    /// Starts or stops discarding data from the leader. Stopping closes all connections, because a connection that has lost bytes
+    /// cannot continue.
     pub(super) fn set_deaf(&self, deaf: bool) {
         let was_deaf = std::mem::replace(&mut lock(&self.0.state).deaf, deaf);
         if was_deaf && !deaf {
@@ -76,7 +76,7 @@ impl Lines {
         lock(&self.0.state).delay_ms = 1;
     }
 
-    /// Opens a connection: the `dial` function of the SDK.
+    /// Opens a connection. The SDK uses this as its `dial` function.
     pub(super) async fn dial(self) -> io::Result<Connection> {
         let cut = {
             let state = lock(&self.0.state);
@@ -130,7 +130,7 @@ impl Lines {
         tokio::join!(take_in, hand_out);
     }
 
-    /// The delay of one piece; `None`: it is lost.
+    /// Chooses the delay for one piece of data. Returns `None` if the piece is to be discarded.
     fn delay(&self, from_leader: bool) -> Option<Duration> {
         let mut state = lock(&self.0.state);
         if from_leader && state.deaf {

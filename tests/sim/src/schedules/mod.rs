@@ -1,16 +1,15 @@
-//! Tests the SDK alone in thousands of schedules: guards dropped in every way, renewals that race with the end of a lease,
-//! acquires dropped just when they are granted, answers that arrive late or are lost with their connection.
+//! Tests the SDK without a cluster, in thousands of *schedules*: random sequences of client actions and network faults, one per
+//! seed. They cover every way to drop a guard, renewals that race with lease expiry, acquires that are dropped just as they are
+//! granted, and responses that are late or lost.
 //!
-//! All runs in one thread, in tokio's paused time. The clients are the product's. The leader is the product's lock table and
-//! session streams without a log (`instant_leader`), so that a schedule takes a few milliseconds.
-//! The connections delay, lose and cut data.
+//! Everything runs on one thread, with tokio's clock paused. The SDK, lock table and session streams are the real ones. There is
+//! no Raft log, so a schedule takes only a few milliseconds.
 //!
-//! ```text
-//! lines  connections in memory, and what happens to them
-//! leader the leader behind them
-//! app    what applications do with their guards
-//! run    one schedule, and what must hold of it
-//! ```
+//! - `connections`: in-memory connections that delay data, lose data or close.
+//! - `instant_leader`: the lock table and session streams, committing immediately.
+//! - `leader`: the gRPC server and clock around `instant_leader`.
+//! - `app`: the simulated applications.
+//! - `run`: runs one schedule and checks the result.
 
 mod app;
 mod instant_leader;

@@ -1,5 +1,5 @@
-//! One schedule: two or three applications over connections that fail, then over good connections until all clients have
-//! closed.
+//! Runs one random schedule of the SDK tests. Two or three applications use locks over faulty connections. The connections are
+//! then healed, the clients close, and their history is checked.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -16,20 +16,20 @@ use crate::history::History;
 use crate::tally::Tally;
 use crate::world::lock;
 
-/// Limit for an application, in paused time. Applications need less: they make at most four acquires, and each waits at most 5
-/// s.
+/// The time limit for an application, in simulated time. It is generous: an application makes at most four acquires, and each
+/// waits for at most 5 s.
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// Limit for a close over good connections, which takes a few round trips.
+/// The time limit for closing a client over healthy connections, which takes a few round trips.
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
 
-/// Name in the tally: held locks that the operator revoked.
+/// The tally key for held locks that the operator revoked.
 const REVOKED: &str = "locks revoked";
 
 /// Runs the schedule of one seed.
 ///
 /// # Errors
-/// The check that failed.
+/// Describes the check that failed.
 pub fn run(seed: u64) -> Result<Tally, String> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     runtime.enable_time().start_paused(true);
@@ -77,15 +77,15 @@ async fn schedule(seed: u64) -> Result<Tally, String> {
     trouble.inspect(tokio::task::JoinHandle::abort);
     for (client, lines) in &clients {
         lines.heal();
-        // E: `close` returns only after everything that was dropped before is released.
+        // `close` returns only after the locks of all dropped guards have been released.
         timeout(CLOSE_LIMIT, client.close())
             .await
             .map_err(|_| format!("a close takes longer than {CLOSE_LIMIT:?}"))?;
     }
     let mut tally = lock(&tally).clone();
     if has_faults || tally.get(AT_THE_LAST_MOMENT) + tally.get(LOST) > 0 {
-        // A client considers a lease over slightly before the leader does. Such a lease has no release: wait until the leader
-        // ends it.
+        // A client considers its lease expired slightly before the leader does, and then sends no release. Wait until such leases
+        // have also expired on the leader.
         tokio::time::sleep(TTL_MAX + Duration::from_secs(2)).await;
     }
     let log = leader.verdict().map_err(|what| format!("{what} (lines failed: {has_faults})"))?;
@@ -131,12 +131,12 @@ async fn operator(
     }
 }
 
-/// Makes the connections of one client after another fail and work again, until this task is aborted.
+/// Repeatedly injects a fault into a random client's connections and heals it, until this task is aborted.
 async fn trouble(lines: Vec<Lines>, mut rng: fastrand::Rng, tally: Arc<Mutex<Tally>>) {
     loop {
         tokio::time::sleep(Duration::from_millis(rng.u64(50..1_500))).await;
         let one = &lines[rng.usize(0..lines.len())];
-        // Can be longer than a lease.
+        // The fault can outlast a lease.
         let time = Duration::from_millis(rng.u64(10..2_500));
         let what = match rng.u8(0..4) {
             0 | 1 => {
@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn a_few_schedules_of_clients() {
         let mut all = Tally::default();
-        // The last two found a thread that never slept, and a caller that waited though its lock was lost.
+        // The last two seeds are regression tests: for a busy loop, and for a caller that kept waiting after its lock was lost.
         (1..=100)
             .chain([3_899, 6_386])
             .for_each(|seed| all.merge(&run(seed).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"))));

@@ -1,4 +1,4 @@
-//! One simulated disk as the running process sees it, with its faults.
+//! A simulated disk: the files that a running process sees, and fault injection for its I/O calls.
 
 use super::media::{DiskEvent, Inode, Media, write};
 use rusqlite::ffi;
@@ -6,21 +6,19 @@ use std::collections::BTreeMap;
 use std::ffi::c_int;
 use std::sync::Arc;
 
-/// What happens at a chosen call.
+/// A fault to inject at a chosen call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// This one call fails. A sync that fails loses what it should have brought to rest.
+    /// The call fails with an I/O error. A failed sync may lose the data that it should have made durable.
     Eio,
-    /// This one call fails for want of space.
+    /// The call fails because the disk is full.
     Enospc,
-    /// This call and all after it fail.
+    /// The call and all later mutating calls fail.
     PowerCut,
 }
 
-/// A disk: what the process sees, and what a power cut would leave.
-///
-/// - Every mutating call counts as one in `ops`, also a failed one.
-/// - `seen` and `media` get the same changes in the same order.
+/// A simulated disk. `seen` holds the file contents that the process reads, and `media` tracks what would survive a power cut.
+/// Both receive the same changes in the same order. `ops` counts the mutating calls, including one that an injected fault fails.
 #[derive(Debug, Default)]
 pub struct Disk {
     seen: BTreeMap<Inode, Vec<u8>>,
@@ -41,59 +39,59 @@ impl Disk {
         Self::default()
     }
 
-    /// The disk of a machine that starts from what a crash left.
+    /// Creates a disk from the data that survived a crash.
     pub fn boot(media: Media) -> Self {
         let media = media.at_boot();
         let inode_next = media.names.values().max().map_or(0, |i| i + 1);
         Self { seen: media.data.clone(), names: media.names.clone(), inode_next, media, ..Self::default() }
     }
 
-    /// Lets the `op`-th mutating call (from 1, counted over the disk's life) fail.
+    /// Makes mutating call number `op` fail, counting from 1 since the disk was created.
     pub fn fail_at(&mut self, op: u64, fault: Fault) {
         self.fault = Some((op, fault));
     }
 
-    /// Lets the `read`-th read (from 1, counted over the disk's life) fail.
+    /// Makes read number `read` fail, counting from 1 since the disk was created.
     pub fn fail_read_at(&mut self, read: u64) {
         self.read_fault = Some(read);
     }
 
-    /// From now on every mutating call fails: the power is gone, or the process is.
+    /// Makes all further mutating calls fail, to simulate a power cut or a killed process.
     pub fn kill(&mut self) {
         self.dead = true;
     }
 
-    /// How many mutating calls there were.
+    /// The number of mutating calls so far.
     pub fn ops(&self) -> u64 {
         self.ops
     }
 
-    /// How many reads there were.
+    /// The number of reads so far.
     pub fn reads(&self) -> u64 {
         self.reads
     }
 
-    /// Starts to record events.
+    /// Starts recording disk events.
     pub fn record(&mut self) {
         self.trace = Some(Vec::new());
     }
 
-    /// The events since [`record`](Self::record), which ends.
+    /// Stops recording, and returns the events since [`record`](Self::record) was called.
     pub fn take_trace(&mut self) -> Vec<DiskEvent> {
         self.trace.take().unwrap_or_default()
     }
 
-    /// Puts a note of the test into the record.
+    /// Inserts a test-defined marker into the recorded events.
     pub fn mark(&mut self, note: u64) {
         self.push(DiskEvent::Mark(note));
     }
 
-    /// What a power cut would leave now; see [`Media::crash`].
+    /// Returns the data that would survive a power cut now. See [`Media::crash`].
     pub fn crash(&self, seed: u64, keep: u32) -> Media {
         self.media.crash(seed, keep)
     }
 
-    /// What the process sees of a file now.
+    /// A file's current contents, including unsynced writes.
     pub fn file(&self, name: &str) -> Option<&[u8]> {
         self.names.get(name).and_then(|i| self.seen.get(i)).map(Vec::as_slice)
     }
@@ -121,7 +119,7 @@ impl Disk {
         if sync_folder { self.sync_folder() } else { Ok(()) }
     }
 
-    /// Fills `out` from `offset`; says whether all of it was there. The rest is zeros.
+    /// Fills `out` from `offset`, padding with zeros past the end of the file. Returns `false` for such a short read.
     pub(super) fn read(&mut self, inode: Inode, offset: usize, out: &mut [u8]) -> Result<bool, c_int> {
         self.reads += 1;
         if self.read_fault == Some(self.reads) {
@@ -177,7 +175,7 @@ impl Disk {
         self.media.push(event);
     }
 
-    /// Counts a mutating call and lets it fail where a fault was ordered.
+    /// Counts a mutating call, and fails it if a fault is scheduled for it.
     fn op(&mut self, failure: c_int) -> Result<(), c_int> {
         if self.dead {
             return Err(failure);

@@ -1,43 +1,43 @@
-//! What is safely on a disk, what is only on its way there, and what a power cut makes of the two.
+//! The durability model of the simulated disk: which data is durable, which is pending, and what survives a power cut.
 //!
-//! The rules are those of a Linux file system on a disk with a write cache: a sync of a file brings its data and
-//! size to rest; without it each 512-byte sector may arrive or not, in any order. The folder is journalled: of its
-//! changes since its last sync a prefix arrives. A *failed* sync brings nothing, all or half of the sectors to rest,
-//! and the rest is gone for good: the pages count as clean, so no later sync writes them, though reads still show them.
+//! The model is a Linux file system on a disk with a write cache:
+//!
+//! - Syncing a file makes its data and size durable. Until then, each 512-byte sector may or may not survive, in any order.
+//! - The directory is journaled, so a prefix of its unsynced changes survives.
+//! - A *failed* sync makes none, half or all of the sectors durable. The others never reach the disk: their pages are marked
+//!   clean, so no later sync writes them, although reads still return them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The unit that arrives whole or not at all.
+/// The unit of atomic writes.
 const SECTOR_BYTES: usize = 512;
 
 /// A file's number on its disk; never reused.
 pub type Inode = u64;
 
-/// One change of the disk, in the order in which the process made them.
+/// A change that the process made to the disk.
 #[derive(Debug, Clone)]
 pub enum DiskEvent {
-    /// A name was made for a new file.
+    /// A file was created.
     Create(String, Inode),
-    /// A name was removed.
+    /// A file was unlinked.
     Delete(String),
     /// Bytes were written at an offset.
     Write(Inode, usize, Arc<[u8]>),
-    /// The file was cut, or grown, to a length.
+    /// The file was truncated or extended to a length.
     Truncate(Inode, usize),
     /// The file was synced.
     Sync(Inode),
-    /// A sync of the file failed; the number decides what arrived all the same.
+    /// A sync of the file failed. The number seeds the choice of sectors that became durable anyway.
     SyncFailed(Inode, u64),
-    /// The folder was synced.
+    /// The directory was synced.
     DirSync,
-    /// A note of the test's own; no change.
+    /// A test-defined marker, which does not change the disk.
     Mark(u64),
 }
 
-/// What a power cut would leave.
-///
-/// - `data` and `names` are at rest; `pending` is in the order of the calls.
+/// The physical state of a disk. `data` and `names` are durable. `pending` holds the unsynced changes, in order.
 #[derive(Debug, Clone, Default)]
 pub struct Media {
     pub(super) data: BTreeMap<Inode, Vec<u8>>,
@@ -46,7 +46,7 @@ pub struct Media {
 }
 
 impl Media {
-    /// Takes the next event.
+    /// Applies the next event.
     pub fn push(&mut self, event: DiskEvent) {
         match event {
             DiskEvent::Sync(inode) => {
@@ -65,12 +65,12 @@ impl Media {
         }
     }
 
-    /// Whether all crash images are the same now.
+    /// Whether no change is pending, so that a power cut can have only one result.
     pub fn is_at_rest(&self) -> bool {
         self.pending.is_empty()
     }
 
-    /// What is left after a power cut now, when each unsynced sector arrived with `keep` percent.
+    /// Returns the state after a power cut now. Each unsynced sector survives with a probability of `keep` percent.
     pub fn crash(&self, seed: u64, keep: u32) -> Media {
         let mut dice = Dice(seed);
         let mut left = Media { data: self.data.clone(), names: self.names.clone(), pending: Vec::new() };
@@ -89,13 +89,13 @@ impl Media {
         left
     }
 
-    /// The resting bytes of a file, to look at or to damage.
+    /// The durable bytes of a file, for a test to inspect or corrupt.
     pub fn file_mut(&mut self, name: &str) -> Option<&mut Vec<u8>> {
         let inode = self.names.get(name)?;
         Some(self.data.entry(*inode).or_default())
     }
 
-    /// What a start finds: no file without a name, nothing on its way.
+    /// Returns the state after a reboot, which discards unlinked files and pending changes.
     pub(super) fn at_boot(mut self) -> Media {
         let named: BTreeMap<Inode, Vec<u8>> =
             self.names.values().map(|i| (*i, self.data.remove(i).unwrap_or_default())).collect();
@@ -120,7 +120,7 @@ impl Media {
         }
     }
 
-    /// Settles each sector of a write, or the whole of another change, with `keep` percent.
+    /// Makes a change durable with a probability of `keep` percent. For a write, this is decided separately for each sector.
     fn settle_part(&mut self, event: &DiskEvent, keep: u32, dice: &mut Dice) {
         match event {
             DiskEvent::Write(inode, offset, bytes) => {
@@ -155,7 +155,7 @@ fn is_of_folder(event: &DiskEvent) -> bool {
     matches!(event, DiskEvent::Create(..) | DiskEvent::Delete(_))
 }
 
-/// Cuts a write at the disk's sector borders.
+/// Splits a write at sector boundaries.
 fn sectors(offset: usize, bytes: &[u8]) -> Vec<(usize, &[u8])> {
     let mut pieces = Vec::new();
     let (mut at, mut rest) = (offset, bytes);
@@ -169,11 +169,11 @@ fn sectors(offset: usize, bytes: &[u8]) -> Vec<(usize, &[u8])> {
     pieces
 }
 
-/// SplitMix64: small, and the same everywhere.
+/// A SplitMix64 random number generator, which is small and produces the same sequence on every platform.
 pub struct Dice(pub u64);
 
 impl Dice {
-    /// A number below `n`.
+    /// Returns a random number in `0..n`.
     pub fn below(&mut self, n: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;

@@ -1,15 +1,21 @@
-//! A disk that forgets: a SQLite VFS in memory, for tests and simulation only.
+//! A simulated disk that loses unsynced data in a power cut. It is an in-memory SQLite VFS, for tests only.
 //!
-//! A [`Disk`] is what the process sees plus what a power cut would leave ([`Media`]). Every change is one
-//! [`DiskEvent`]; the same events serve live faults ([`Disk::fail_at`]) and the offline walk over all crash points
-//! (feed them to a [`Media`] one by one, ask it for a crash image after each, [`Disk::boot`] that image).
+//! A [`Disk`] holds the files that the process sees, and a [`Media`] that tracks what would survive a power cut (the *crash
+//! image*). Tests can inject faults into a running store with [`Disk::fail_at`]. They can also record every change as a
+//! [`DiskEvent`] and examine all crash points afterward: feed the events to a [`Media`] one by one, take a crash image after
+//! each, and pass it to [`Disk::boot`].
 //!
-//! SQLite finds a disk by path: `"<disk id>/<file>"`, in one table for the process. Nothing here reads a clock or
-//! draws randomness: a crash image is a function of its seed.
+//! SQLite paths have the form `"<disk id>/<file>"`, and the ID is looked up in a process-wide table. This module uses no clock or
+//! system randomness, so a crash image is determined by its seed.
 //!
-//! A power cut of a running node, in this order: [`Disk::kill`] (so that code which runs while the node is
-//! dropped writes nothing), drop the node, [`Disk::crash`], [`mount`] what is left under the same id, open again.
-//! Locks are not simulated: two stores on one disk are not refused.
+//! To cut the power of a running server:
+//!
+//! 1. Call [`Disk::kill`], so that the server's destructors cannot write.
+//! 2. Drop the server.
+//! 3. Call [`Disk::crash`], and [`mount`] the image under the same ID.
+//! 4. Reopen the store.
+//!
+//! File locks are not simulated, so nothing prevents two stores from opening the same disk.
 
 mod disk;
 mod media;
@@ -23,12 +29,12 @@ use crate::world::lock;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-/// A disk as SQLite's callbacks and the test share it.
+/// A disk that is shared between SQLite's callbacks and the test.
 pub type SharedDisk = Arc<Mutex<Disk>>;
 
 static DISKS: Mutex<BTreeMap<String, SharedDisk>> = Mutex::new(BTreeMap::new());
 
-/// Puts `disk` under `id`, in the place of an earlier one. Files that are open on the earlier one stay with it.
+/// Mounts `disk` as `id`, replacing any previous disk with that ID. Files that are already open keep using the previous disk.
 pub fn mount(id: &str, disk: Disk) -> SharedDisk {
     vfs::register();
     let disk = Arc::new(Mutex::new(disk));
@@ -41,7 +47,7 @@ pub fn mounted(id: &str) -> Option<SharedDisk> {
     lock(&DISKS).get(id).cloned()
 }
 
-/// Forgets the disk that is mounted as `id`.
+/// Removes the disk that is mounted as `id`.
 pub fn unmount(id: &str) {
     lock(&DISKS).remove(id);
 }

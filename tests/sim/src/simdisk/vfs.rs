@@ -1,8 +1,8 @@
-//! The simulated disk as SQLite sees it: a VFS of C callbacks.
+//! The SQLite VFS (a table of C callbacks) that gives SQLite access to the simulated disks.
 //!
-//! No shared memory and no mmap (`iVersion` 1): WAL mode then needs `locking_mode=EXCLUSIVE` first, which is what
-//! the store does anyway. The device characteristics are those of the unix VFS, so that SQLite takes the code path
-//! of production. A panic here would abort the process, so nothing indexes or unwraps.
+//! Files support neither shared memory nor mmap (`iVersion` 1). WAL mode therefore requires `locking_mode=EXCLUSIVE`, which the
+//! store sets anyway. The device characteristics match the unix VFS, so that SQLite takes the same code paths as in production. A
+//! panic in a callback would abort the process, so the callbacks avoid indexing and unwrapping.
 
 use super::disk::Disk;
 use super::{SharedDisk, mounted};
@@ -19,11 +19,11 @@ pub const VFS: &str = "sim";
 
 const PATH_BYTES_MAX: c_int = 512;
 
-/// Registers the VFS beside the operating system's; [`super::mount`] does it.
+/// Registers the VFS once, without making it the default. Called by [`super::mount`].
 pub(super) fn register() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        // SQLite links the table into its list, so it must stay where it is and be writable: it is leaked.
+        // Leak the table: SQLite links it into its list of VFSes, so it must stay writable and never move.
         let table = Box::into_raw(Box::new(table()));
         // SAFETY: `table` points to a leaked, complete `sqlite3_vfs`.
         let code = unsafe { ffi::sqlite3_vfs_register(table, 0) };
@@ -58,18 +58,18 @@ fn table() -> sqlite3_vfs {
     }
 }
 
-/// SQLite allocates `szOsFile` bytes and hands them to every callback.
+/// SQLite's per-file state. SQLite allocates `szOsFile` bytes for it, and passes it to every file callback.
 #[repr(C)]
 struct SimulatedFile {
     base: sqlite3_file,
     handle: *mut OpenFile,
 }
 
-/// An open file. It stays with the disk it was opened on, whatever is mounted later.
+/// An open file. It keeps using the disk that it was opened on, even if another disk is later mounted under the same ID.
 struct OpenFile {
     disk: SharedDisk,
     inode: u64,
-    /// A newly made journal or WAL: like the unix VFS, its first sync also syncs the folder.
+    /// Set for a newly created journal or WAL. As in the unix VFS, the file's first sync also syncs the directory.
     folder_sync_due: bool,
 }
 
@@ -116,7 +116,7 @@ unsafe fn find(path: *const c_char) -> Option<(SharedDisk, String)> {
 /// Runs `f` on the open file's handle.
 ///
 /// # Safety
-/// `file` is one that [`open`] has filled and [`close`] has not seen, in use by this call only.
+/// `file` must have been initialized by [`open`], not yet passed to [`close`], and not be in use by another call.
 unsafe fn with<R>(file: *mut sqlite3_file, f: impl FnOnce(&mut Disk, &mut OpenFile) -> R) -> R {
     // SAFETY: by contract `handle` came from `Box::into_raw` in `open`, and SQLite uses a file from one call at a
     // time.
@@ -133,9 +133,10 @@ unsafe extern "C" fn open(
     flags: c_int,
     flags_out: *mut c_int,
 ) -> c_int {
-    // SAFETY: SQLite hands `szOsFile` bytes, enough for a `SimulatedFile`. Null methods: do not close what failed to open.
+    // SAFETY: SQLite passes `szOsFile` bytes, enough for a `SimulatedFile`. A null `pMethods` tells SQLite not to call `close` if
+    // the open fails.
     unsafe { (*file).pMethods = std::ptr::null() };
-    // SAFETY: SQLite's path is null (a temporary file, which we refuse) or a C string.
+    // SAFETY: `path` is a C string, or null for a temporary file, which this VFS rejects.
     let Some((disk, name)) = (unsafe { find(path) }) else {
         return ffi::SQLITE_CANTOPEN;
     };
@@ -151,7 +152,7 @@ unsafe extern "C" fn open(
     drop(inner);
     let journal = flags & (ffi::SQLITE_OPEN_WAL | ffi::SQLITE_OPEN_MAIN_JOURNAL) != 0;
     let handle = Box::new(OpenFile { disk, inode, folder_sync_due: new && journal });
-    // SAFETY: as above; `flags_out` is null or SQLite's to be written.
+    // SAFETY: `file` has room for a `SimulatedFile`, and `flags_out` is null or a valid output pointer.
     unsafe {
         let file = file.cast::<SimulatedFile>();
         (*file).handle = Box::into_raw(handle);
@@ -164,7 +165,7 @@ unsafe extern "C" fn open(
 }
 
 unsafe extern "C" fn close(file: *mut sqlite3_file) -> c_int {
-    // SAFETY: SQLite closes once what `open` filled; the box goes back to where it came from.
+    // SAFETY: `handle` came from `Box::into_raw` in `open`, and SQLite closes each file only once.
     unsafe {
         let file = file.cast::<SimulatedFile>();
         drop(Box::from_raw((*file).handle));
@@ -174,7 +175,7 @@ unsafe extern "C" fn close(file: *mut sqlite3_file) -> c_int {
 }
 
 unsafe extern "C" fn read(file: *mut sqlite3_file, out: *mut c_void, len: c_int, offset: i64) -> c_int {
-    // SAFETY: SQLite hands a buffer of `len` bytes and an open file.
+    // SAFETY: SQLite passes a buffer of `len` bytes and an open file.
     let result = unsafe {
         let out = slice::from_raw_parts_mut(out.cast::<u8>(), len as usize);
         with(file, |disk, handle| disk.read(handle.inode, offset as usize, out))
@@ -187,7 +188,7 @@ unsafe extern "C" fn read(file: *mut sqlite3_file, out: *mut c_void, len: c_int,
 }
 
 unsafe extern "C" fn write(file: *mut sqlite3_file, bytes: *const c_void, len: c_int, offset: i64) -> c_int {
-    // SAFETY: SQLite hands `len` readable bytes and an open file.
+    // SAFETY: SQLite passes `len` readable bytes and an open file.
     unsafe {
         let bytes = slice::from_raw_parts(bytes.cast::<u8>(), len as usize);
         code(with(file, |disk, handle| disk.write(handle.inode, offset as usize, bytes)))
@@ -195,7 +196,7 @@ unsafe extern "C" fn write(file: *mut sqlite3_file, bytes: *const c_void, len: c
 }
 
 unsafe extern "C" fn truncate(file: *mut sqlite3_file, len: i64) -> c_int {
-    // SAFETY: SQLite hands an open file.
+    // SAFETY: SQLite passes an open file.
     code(unsafe { with(file, |disk, handle| disk.truncate(handle.inode, len as usize)) })
 }
 
@@ -208,12 +209,12 @@ unsafe extern "C" fn sync(file: *mut sqlite3_file, _: c_int) -> c_int {
         }
         Ok(())
     };
-    // SAFETY: SQLite hands an open file.
+    // SAFETY: SQLite passes an open file.
     code(unsafe { with(file, work) })
 }
 
 unsafe extern "C" fn file_size(file: *mut sqlite3_file, len: *mut i64) -> c_int {
-    // SAFETY: SQLite hands an open file and a place for the answer.
+    // SAFETY: SQLite passes an open file and a valid output pointer.
     unsafe { *len = with(file, |disk, handle| disk.len(handle.inode)) as i64 };
     ffi::SQLITE_OK
 }
@@ -223,7 +224,7 @@ unsafe extern "C" fn lock(_: *mut sqlite3_file, _: c_int) -> c_int {
 }
 
 unsafe extern "C" fn check_reserved_lock(_: *mut sqlite3_file, held: *mut c_int) -> c_int {
-    // SAFETY: SQLite hands a place for the answer.
+    // SAFETY: SQLite passes a valid output pointer.
     unsafe { *held = 0 };
     ffi::SQLITE_OK
 }
@@ -241,7 +242,7 @@ unsafe extern "C" fn device_characteristics(_: *mut sqlite3_file) -> c_int {
 }
 
 unsafe extern "C" fn delete(_: *mut sqlite3_vfs, path: *const c_char, sync_folder: c_int) -> c_int {
-    // SAFETY: SQLite hands a C string.
+    // SAFETY: SQLite passes a C string.
     match unsafe { find(path) } {
         Some((disk, name)) => code(hold(&disk).delete(&name, sync_folder != 0)),
         None => ffi::SQLITE_IOERR_DELETE_NOENT,
@@ -249,7 +250,7 @@ unsafe extern "C" fn delete(_: *mut sqlite3_vfs, path: *const c_char, sync_folde
 }
 
 unsafe extern "C" fn access(_: *mut sqlite3_vfs, path: *const c_char, _: c_int, there: *mut c_int) -> c_int {
-    // SAFETY: SQLite hands a C string, and a place for the answer.
+    // SAFETY: SQLite passes a C string and a valid output pointer.
     unsafe {
         // An empty file counts as absent, as in the unix VFS.
         let found = find(path).is_some_and(|(disk, name)| {
@@ -267,7 +268,7 @@ unsafe extern "C" fn full_path(
     len: c_int,
     out: *mut c_char,
 ) -> c_int {
-    // SAFETY: SQLite hands a C string and `len` bytes for its copy.
+    // SAFETY: SQLite passes a C string and `len` bytes for its copy.
     unsafe {
         let path = CStr::from_ptr(path).to_bytes_with_nul();
         if path.len() > len as usize {
@@ -279,7 +280,7 @@ unsafe extern "C" fn full_path(
 }
 
 unsafe extern "C" fn randomness(_: *mut sqlite3_vfs, len: c_int, out: *mut c_char) -> c_int {
-    // SAFETY: SQLite hands `len` bytes to fill.
+    // SAFETY: SQLite passes `len` bytes to fill.
     unsafe { std::ptr::write_bytes(out.cast::<u8>(), 7, len as usize) };
     len
 }
@@ -289,13 +290,15 @@ unsafe extern "C" fn sleep(_: *mut sqlite3_vfs, microseconds: c_int) -> c_int {
 }
 
 unsafe extern "C" fn current_time(_: *mut sqlite3_vfs, days: *mut f64) -> c_int {
-    // SAFETY: SQLite hands a place for the answer: a constant Julian day.
+    // The time is a constant, in Julian days.
+    // SAFETY: SQLite passes a valid output pointer.
     unsafe { *days = 2_460_000.5 };
     ffi::SQLITE_OK
 }
 
 unsafe extern "C" fn current_time_ms(_: *mut sqlite3_vfs, ms: *mut i64) -> c_int {
-    // SAFETY: SQLite hands a place for the answer: the same day in milliseconds.
+    // This is the constant of `current_time`, in milliseconds.
+    // SAFETY: SQLite passes a valid output pointer.
     unsafe { *ms = 212_544_043_200_000 };
     ffi::SQLITE_OK
 }

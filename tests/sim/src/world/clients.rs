@@ -1,6 +1,7 @@
-//! Applications of the simulated world. Each is a process with one SDK client, which acquires locks, writes with its token, and
-//! releases in every possible way. In the chaos phase its actions follow from the seed. In the calm phase after it, each client
-//! takes every lock once. This fails if a waiter was forgotten.
+//! The simulated applications. Each is a process with one SDK client that acquires locks, writes to a fenced resource, and
+//! releases the locks in every possible way. While faults are injected (the chaos phase), its actions are random. In the
+//! fault-free calm phase that follows, each client must acquire every lock once, which fails if the cluster has forgotten a
+//! waiter.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,24 +21,25 @@ use super::run::Trace;
 use crate::history::{AcquireId, Answer, History, HoldId};
 use crate::tally::Tally;
 
-/// How long a client may wait for one lock in the calm phase. The longest lease of a dead process is 17 s, a lock whose node
-/// was replaced may have to wait for a new leader, and seven other clients take the lock too.
+/// How long a client may wait for one lock in the calm phase. This allows for a dead process's lease (up to 17 s), an election
+/// after a server was replaced, and seven other clients that also acquire the lock.
 pub(crate) const CALM_WAIT: Duration = Duration::from_secs(50);
 
-/// How much longer than its lease a lost lock stays held, with some requests.
+/// The lock delay that some acquires use: how long a lost lock stays unavailable after its lease expires.
 const LOCK_DELAY: Duration = Duration::from_millis(500);
 
-/// How long a lock stays closed after finished work, in milliseconds. Short, so that others get it again.
+/// The retention period of a lock that is marked done, in milliseconds. It is short, so that other clients can acquire the lock
+/// again.
 const KEEP_MS: std::ops::Range<u64> = 1_000..3_000;
 
-/// The same if the cluster does not know of the work at first. Longer than most leases: if it never knows, somebody else does the work
-/// meanwhile.
+/// The retention period when all servers lose power just before the lock is marked done. It is longer than most leases, so if the
+/// mark were lost, another client would run the job again within the period and fail the history check.
 const LONG_KEEP_MS: std::ops::Range<u64> = 8_000..15_000;
 
-/// The highest token that each resource has seen.
+/// The highest fencing token that each resource has seen.
 type Resources = Arc<Mutex<BTreeMap<String, u64>>>;
 
-/// What all clients share.
+/// The state that all clients share.
 #[derive(Clone)]
 pub(crate) struct Shared {
     pub(crate) plan: Arc<Plan>,
@@ -48,9 +50,9 @@ pub(crate) struct Shared {
     resources: Resources,
     /// The first client that did not get its lock in the calm phase, as an error message.
     pub(crate) unserved: Arc<Mutex<Option<String>>>,
-    /// Hosts whose processes have ended by themselves. Each gets a new one.
+    /// Hosts whose client process has exited and must be restarted.
     pub(crate) exits: Arc<Mutex<Vec<&'static str>>>,
-    /// All nodes are to lose power now: a client has done its work, and no node knows it yet.
+    /// Requests a power cut of all servers. A client sets this when it has finished a job but not yet marked the lock done.
     pub(crate) blackout: Arc<AtomicBool>,
     /// Hosts whose clients have finished the calm phase.
     pub(crate) done: Arc<Mutex<Vec<&'static str>>>,
@@ -73,7 +75,7 @@ impl Shared {
         }
     }
 
-    /// Whether a client has waited too long for a lock in the calm phase, since `began`. This ends the run.
+    /// Whether a client that started waiting at `began` has exceeded [`CALM_WAIT`]. If so, records an error that fails the run.
     pub(super) fn is_unserved(&self, client: &str, name: &str, began: Duration) -> bool {
         let late = self.history.now() - began;
         if late >= CALM_WAIT {
@@ -87,7 +89,7 @@ impl Shared {
         lock(&self.tally).add(what, 1);
     }
 
-    /// A client's write arrives. The resource accepts it unless it has seen a higher token.
+    /// Applies a client's write. The resource accepts the write unless it has seen a higher fencing token.
     pub(super) fn write(&self, resource: &str, client: &str, token: u64) {
         let accepted = {
             let mut resources = lock(&self.resources);
@@ -100,7 +102,7 @@ impl Shared {
     }
 }
 
-/// One process. After a restart it is a new one, with a new name.
+/// A client process. Each restart creates a new process with a new name.
 struct Process {
     shared: Shared,
     host: &'static str,
@@ -108,11 +110,11 @@ struct Process {
     ice: Freezer,
     rng: fastrand::Rng,
     client: Client,
-    /// The rate of its clock.
+    /// The speed of the process's clock, relative to simulated time.
     rate: f64,
 }
 
-/// Runs the application of one host. `life` counts the starts of its process.
+/// Runs the application on `host`. `life` is the number of times that its process has been started.
 pub(crate) async fn work(host: &'static str, life: u64, shared: Shared, ice: Freezer) -> turmoil::Result {
     let mut process = Process::start(host, life, shared.clone(), ice.clone())?;
     ice.around(async move {
@@ -127,7 +129,7 @@ pub(crate) async fn work(host: &'static str, life: u64, shared: Shared, ice: Fre
     Ok(())
 }
 
-/// The SDK client of the process `name` on `host`, whose clock runs at `rate`. It knows all servers.
+/// Creates the SDK client for the process `name` on `host`, with all servers as endpoints and a clock that runs at `rate`.
 pub(super) fn sdk_client(
     shared: &Shared,
     host: &'static str,
@@ -211,11 +213,11 @@ impl Process {
         self.pause(1..80).await;
     }
 
-    /// An acquire that the application drops while it waits, or just when it is granted.
+    /// Starts an acquire, and drops it while it is waiting or just as the lock is granted.
     async fn change_of_mind(&mut self) {
         let (lock, ttl) = (self.some_lock(), self.some_ttl());
         let patience = Duration::from_millis(self.rng.u64(0..200));
-        // The outcome is ignored: the acquire stays open in the history.
+        // The outcome is ignored, so the acquire stays pending in the history.
         self.shared.history.asks(&self.name, std::slice::from_ref(&lock));
         let acquire = self.client.lock(&lock).ttl(ttl).into_future();
         if tokio::time::timeout(patience, acquire).await.is_err() {
@@ -224,8 +226,7 @@ impl Process {
         }
     }
 
-    /// Takes shared locks and permits. Several clients hold them at once, so they are not recorded in the history, which is
-    /// about exclusive holders.
+    /// Acquires a read lock or semaphore permits. These are not recorded in the history, which covers only exclusive locks.
     async fn share(&mut self) {
         let ttl = self.some_ttl();
         let builder = match self.rng.bool() {
@@ -248,7 +249,7 @@ impl Process {
         }
     }
 
-    /// Revokes somebody's hold. If the lock is closed after finished work, opens it.
+    /// Revokes a random lock, or clears its done mark.
     async fn revoke(&mut self) {
         let name = self.some_lock();
         let Ok(info) = self.client.get(&name).await else { return };
@@ -256,7 +257,7 @@ impl Process {
         self.shared.history.revoking(holder.token.get(), false);
         match self.client.revoke(&name, holder.token, "it takes too long").await {
             Ok(_) if holder.done => self.shared.count("closed locks opened"),
-            // Zero: it was over before.
+            // A zero duration means that the hold had already ended.
             Ok(ends_in) if !ends_in.is_zero() => self.shared.count("holds revoked"),
             Ok(_) | Err(_) => {}
         }
@@ -267,7 +268,7 @@ impl Process {
         Errand::new(self.shared.clone(), &self.name, self.rate, name, takes)
     }
 
-    /// Stands for election, and leads until its work is done.
+    /// Runs work under the SDK's leader election (`lead`) until the work completes.
     async fn lead(&mut self) {
         let (name, ttl) = (self.some_lock(), self.some_ttl());
         let errand = self.errand(&name);
@@ -280,14 +281,14 @@ impl Process {
         }
     }
 
-    /// Work that is not to be done again for some time. Sometimes it fails, and then the next one does it.
+    /// Runs a job with `once`, which marks the lock done on success. Sometimes the job fails, which leaves it to the next client.
     async fn once(&mut self) {
         let (name, fails) = (self.some_lock(), self.rng.u8(0..4) == 0);
         let is_unlucky = !fails && self.rng.u8(0..4) == 0 && self.now() < self.shared.plan.chaos;
         let keep = Duration::from_millis(self.rng.u64(if is_unlucky { LONG_KEEP_MS } else { KEEP_MS }));
         let errand = self.errand(&name);
         let (work, blackout) = (errand.clone(), self.shared.blackout.clone());
-        // The error of work that fails is `None`.
+        // `Err(None)` means that the job failed, and `Err(Some(_))` is an SDK error.
         let done: Result<_, Option<Error>> = self
             .client
             .once(&name, keep, async move |turn| {
@@ -314,7 +315,7 @@ impl Process {
         }
     }
 
-    /// Ends the process at once. What the SDK has not sent by now, it never sends.
+    /// Exits the process immediately. Requests that the SDK has not sent yet are lost.
     async fn exit(&self) {
         self.shared.count("clients that ended right after their work");
         self.say("ends");
@@ -335,8 +336,9 @@ impl Process {
         self.hold(&names, guard.map(Some), asked, acquire).await;
     }
 
-    /// A request that the SDK repeats when it is granted after a wait. All of a client share a session. If one of them leaves a lock to
-    /// nobody, the session goes on holding it.
+    /// Builds an acquire with a lock delay, which the SDK resends to confirm a grant that follows a wait. These acquires all have
+    /// the same TTL, and so share a session. If the SDK leaks one of the grants, that session keeps the lock held, which exposes
+    /// the leak.
     fn delayed(&self, name: &str) -> LockBuilder {
         let ttl = Duration::from_millis(self.shared.plan.ttl_ms.start);
         self.client.lock(name).ttl(ttl).lock_delay(LOCK_DELAY)
@@ -356,7 +358,7 @@ impl Process {
         self.hold(&[name], guard, asked, acquire).await;
     }
 
-    /// Works while it holds the guard, then releases it in one of several ways.
+    /// Records the result of an acquire. If it was granted, works under the lock and then releases it in one of several ways.
     async fn hold(
         &mut self,
         names: &[String],
@@ -395,7 +397,7 @@ impl Process {
                 why = guard.lost() => return self.lost(names, &held, why),
                 _ = guard.revoked() => {
                     self.shared.count("holders told of their revocation");
-                    // Some give the lock back in time. The others lose it when its lease is over.
+                    // Half of the holders release the lock in time. The others lose it when the lease expires.
                     if self.rng.bool() {
                         break;
                     }
@@ -406,7 +408,8 @@ impl Process {
             }
             self.note_promise(&guard, &held);
             if guard.is_held() {
-                // The client has checked its guard, and then sends the write: the write arrives whatever happens to the lock.
+                // Once the client has checked its guard and sent the write, the write arrives even if the lock is lost in the
+                // meantime.
                 let write = self.write(&names[0], token);
                 noting_the_loss(&guard, &held, &history, write).await;
             }
@@ -423,7 +426,7 @@ impl Process {
             self.annotate(&guard, &held).await;
         }
         held.iter().for_each(|hold| history.releasing(*hold));
-        // In the calm phase every client wants every lock.
+        // Mark locks done only in the chaos phase, because in the calm phase every client must acquire every lock.
         let may_close = names.len() == 1 && self.now() < self.shared.plan.chaos;
         match self.rng.u8(0..32) {
             0..8 => drop(guard),
@@ -443,7 +446,8 @@ impl Process {
         self.say(&format!("is through with {names:?}"));
     }
 
-    /// Records why a client did not get its locks. Returns whether the cluster has said so.
+    /// Records why an acquire failed. Returns `true` for a wait timeout or a done mark, which the history treats as definite
+    /// rejections.
     fn not_granted(&self, names: &[String], error: &Error, asked: Duration) -> bool {
         let history = &self.shared.history;
         self.shared.count("acquires without a grant");
@@ -485,7 +489,7 @@ impl Process {
         self.say(&format!("lost {names:?}: {why}"));
     }
 
-    /// Changes the metadata of its lock. Only the holder can do so: whoever reads after the answer sees the new metadata.
+    /// Updates a held lock's metadata, and checks that a later read returns it. No other client can change it in between.
     async fn annotate(&mut self, guard: &LockGuard, held: &[HoldId]) {
         let history = self.shared.history.clone();
         let step = self.rng.u32(..).to_string();
@@ -505,7 +509,7 @@ impl Process {
         }
     }
 
-    /// Records for how long, at least, the client relies on its lease.
+    /// Records the remaining lease that the guard reports, which the cluster must honor.
     fn note_promise(&self, guard: &LockGuard, held: &[HoldId]) {
         let remaining = guard.remaining().div_f64(self.rate);
         held.iter().for_each(|hold| self.shared.history.promised(*hold, remaining));
@@ -538,7 +542,7 @@ impl Process {
     }
 }
 
-/// Runs `work`. Records a loss of the guard as soon as it is visible, as another task that uses the guard would see it.
+/// Runs `work`. If the lock is lost meanwhile, records the loss as soon as another task that uses the guard could see it.
 async fn noting_the_loss<T>(
     guard: &LockGuard,
     held: &[HoldId],

@@ -10,7 +10,7 @@ use super::plan::{CLIENTS, NODES};
 use super::probe::PROBE;
 use super::reader::READER;
 
-/// The longest round-trip times that a seed chooses from, in milliseconds. Each link has between half and all of the chosen time.
+/// Each run picks one of these maximum round-trip times, in milliseconds. Each link then gets 50% to 100% of that time.
 const ROUND_TRIPS_MS: [u64; 5] = [4, 20, 45, 70, 100];
 
 /// The fsync time of a slow disk, in milliseconds.
@@ -19,15 +19,15 @@ const FSYNC_MS: RangeInclusive<u64> = 10..=100;
 /// The lookup time when the first of two DNS servers is down: the resolver's default timeout, plus the second query.
 const SLOW_LOOKUP_MS: RangeInclusive<u64> = 5_005..=5_100;
 
-/// The most that jitter adds to the delay of a message, as a share of that delay.
+/// The maximum jitter, as a fraction of a message's delay.
 const JITTER: f64 = 0.2;
 
-/// The network and disks of one run.
+/// The network, disk and DNS latencies of one run.
 #[derive(Clone, Debug)]
 pub(crate) struct Conditions {
-    /// By pair of hosts, the smaller name first.
+    /// The round-trip time for each pair of hosts, with the smaller name first.
     round_trips: BTreeMap<(&'static str, &'static str), Duration>,
-    /// In the order of [`NODES`].
+    /// The fsync time of each server, in the order of [`NODES`].
     pub(crate) fsyncs: Vec<Duration>,
     /// How long a server's DNS lookup takes once the resolver is slow. Zero if the resolver is never slow.
     pub(crate) lookup: Duration,

@@ -1,5 +1,6 @@
-//! A fixed script for stale reads: the leader's acknowledgements are held back until the other servers have elected a new leader and
-//! granted a lock. They arrive while the old leader is asked who holds that lock. The history checks judge its response.
+//! A scripted test for stale reads. The followers' acknowledgements to the leader are held back until a new leader has been
+//! elected and has granted a lock. They are then delivered while the old leader is serving a read of that lock. The history
+//! checks verify that the read is not stale.
 
 use std::time::Duration;
 
@@ -11,20 +12,21 @@ use super::run::{QUIET_LIMIT, World};
 /// How long the cluster serves before the fault, so that the leader has leases and appends entries.
 const WARM_UP: Duration = Duration::from_secs(1);
 
-/// Long enough for the leader to fill its pipeline, so that it appends nothing that the followers do not receive.
+/// How long the leader's requests still reach its followers while their responses are held back. This is long enough for the
+/// leader to reach its limit of uncommitted batches, so that it later appends no entries that the followers lack.
 const ONE_WAY: Duration = Duration::from_millis(400);
 
-/// The time from the election to the first server's responses. The new leader has granted the lock by then.
+/// The time from the election until the first follower's responses are delivered. The new leader has granted the lock by then.
 const FIRST_DELIVERY: Duration = Duration::from_millis(250);
 
-/// The time until the next server's responses. The old leader advances its commit index meanwhile.
+/// The time between the deliveries from successive followers, during which the old leader advances its commit index.
 const DELIVERY_GAP: Duration = Duration::from_millis(30);
 
 impl World {
     pub(super) fn run_deposed(&mut self, faults: &mut Faults) -> Result<(), String> {
         self.bootstrap(faults)?;
         self.probe.start(Load::CallsAndHold);
-        // After a slow election, the old leader has stopped serving before it is asked. The fault is then injected again.
+        // If the election is slow, the old leader stops serving before the read arrives. In that case, inject the fault again.
         while faults.tally.get(DELIVERED_DURING_A_READ) == 0 {
             if self.now() > self.plan.chaos {
                 return Err(format!("H11: the run is invalid: no {DELIVERED_DURING_A_READ}"));

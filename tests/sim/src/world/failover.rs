@@ -1,8 +1,8 @@
-//! A fixed script for a cluster with default settings on a slow network or on slow disks: it starts cold, idles, and then loses
-//! one leader to SIGKILL and one to SIGSTOP, while a client acquires, reads and holds locks.
+//! A scripted failover test with default server settings, on a slow network or slow disks. The cluster bootstraps, idles, and
+//! then loses one leader to SIGKILL and one to SIGSTOP, while a client acquires, reads and holds locks.
 //!
-//! Between the faults there is no election, and no gap of 2 s without a grant or without a read. A failover takes at most 4 s.
-//! The lock that the client holds, with a TTL of 10 s, is never lost.
+//! Between the faults, there must be no election, and neither grants nor reads may pause for 2 s. A failover may take at most 4
+//! s. The client must never lose the lock that it holds with a 10 s TTL.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::run::{QUIET_LIMIT, World};
 pub struct Setup {
     /// The number of servers, all of them voters.
     pub voters: usize,
-    /// The round-trip time between servers, before jitter. A client has half of that to each server.
+    /// The round-trip time between servers, before jitter. The round trip from a client to any server is half as long.
     pub round_trip_ms: u64,
     /// The fsync time of every disk.
     pub fsync_ms: u64,
@@ -64,10 +64,10 @@ const GAP_MAX: Duration = Duration::from_secs(2);
 /// The longest time from the loss of a leader until the next leader has served a grant and a read.
 const FAILOVER_MAX: Duration = Duration::from_secs(4);
 
-/// The time between two steps of the script: longer than [`GAP_MAX`], so that a stall shows.
+/// The time between two steps of the script. It is longer than [`GAP_MAX`], so that a stall is detected.
 const STEADY: Duration = Duration::from_secs(3);
 
-/// A pause that causes no election on a fast network.
+/// How long each server is frozen on a fast network. A pause of this length must not cause an election.
 const PAUSE: Duration = Duration::from_millis(500);
 
 impl World {
@@ -76,7 +76,7 @@ impl World {
         let term = self.term();
         self.say("idle");
         if Setup::of(self.plan.seed).is_fast() {
-            // The idle period is spent on pauses: without appends, only heartbeats keep the leader in place.
+            // Pause each server while the cluster is idle, when there are no appends and only heartbeats prevent an election.
             for host in self.plan.hosts() {
                 faults.freeze(self, host, PAUSE);
                 self.run_for(STEADY, faults)?;
@@ -114,7 +114,8 @@ impl World {
         let began = self.now();
         let what = format!("a failover after {signal}");
         self.until(&what, FAILOVER_MAX, faults, |world| world.watch.last_term() > old_term)?;
-        // Responses of the old leader have arrived by the time that the new leader commits its first entry.
+        // The old leader's last responses arrive before the new leader commits its first entry, so later ones come from the new
+        // leader.
         let elected = Some(self.now());
         let left = FAILOVER_MAX.saturating_sub(self.now() - began);
         self.until(&format!("the rest of {what}"), left, faults, |world| {

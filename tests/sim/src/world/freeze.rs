@@ -1,5 +1,5 @@
-//! Freezes a simulated process, as SIGSTOP does: futures that are wrapped with [`Freezer::around`] are not polled while it is
-//! frozen. Its clock continues, and received bytes wait in its sockets, as in a real kernel.
+//! Freezes a simulated process, as SIGSTOP does. While the process is frozen, futures wrapped with [`Freezer::around`] are not
+//! polled. The process's clock keeps running and incoming data waits in its sockets, as with a real kernel.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker};
 
 use super::lock;
 
-/// Whether one process is frozen. Clones share it.
+/// A handle that freezes and resumes one process. Clones control the same process.
 #[derive(Clone, Default)]
 pub(crate) struct Freezer(Arc<Mutex<State>>);
 

@@ -1,5 +1,5 @@
-//! Simulated nodes: the product's own nodes, on turmoil's network, with a clock of adjustable rate and a disk that loses
-//! unsynced data.
+//! Runs real servers on simulated hosts. Each host has turmoil's simulated network, a clock with an adjustable rate, and a disk
+//! that loses unsynced data in a power cut.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,43 +20,43 @@ use super::lock;
 pub(crate) const CLIENT_PORT: u16 = 50051;
 pub(crate) const PEER_PORT: u16 = 50052;
 
-/// The nodes that are up, by host.
+/// The servers that are up, by host.
 pub(crate) type Nodes = Arc<Mutex<BTreeMap<&'static str, Arc<Node>>>>;
 
-/// The valve of each host's disk, through which the harness delays its writes. A restarted node gets a new one.
+/// Each host's [`Valve`], which lets the harness delay disk writes. A restarted server gets a new one.
 pub(crate) type Valves = Arc<Mutex<BTreeMap<&'static str, Valve>>>;
 
-/// The nodes that ended by themselves, and why.
+/// The servers that have exited with an error, by host.
 pub(crate) type Ended = Arc<Mutex<BTreeMap<&'static str, NodeError>>>;
 
-/// The service manager of each host. A restarted node gets a new one.
+/// The service manager of each host. A restarted server gets a new one.
 pub(crate) type Managers = Arc<Mutex<BTreeMap<&'static str, ServiceManager>>>;
 
-/// Asks a node to stop, as SIGTERM does.
+/// Asks a server to stop, as SIGTERM does.
 #[derive(Clone, Default)]
 pub(crate) struct ServiceManager {
     pub(crate) stop: Arc<Notify>,
-    /// The node leaves its cluster before it stops.
+    /// Whether the server should leave its cluster before it stops.
     pub(crate) leaves: Arc<AtomicBool>,
-    /// The node has stopped.
+    /// Set once the server has stopped.
     pub(crate) has_stopped: Arc<AtomicBool>,
 }
 
-/// The hosts that refuse connections. turmoil keeps data for a host without a process until the host has one. A real kernel
-/// refuses the connection at once.
+/// The hosts for which dials fail with "connection refused". A real kernel does this immediately if no process is listening,
+/// whereas turmoil would queue the connection until the host restarts.
 pub(crate) type Refusing = Arc<Mutex<BTreeSet<&'static str>>>;
 
 /// The hosts whose disks have little free space.
 pub(crate) type LowDisks = Arc<Mutex<BTreeSet<&'static str>>>;
 
-/// The peer ports of the hosts that came back at another port than [`PEER_PORT`]. Only name resolution uses them, as DNS would:
-/// nodes find a seed at its current port, but every address that they stored still has the old port.
+/// The peer ports of servers that restarted on a different port, which simulates a change of address. Only name resolution uses
+/// this map, like DNS: a seed's name resolves to the current port, but addresses that servers have stored keep the old port.
 pub(crate) type Moved = Arc<Mutex<BTreeMap<&'static str, u16>>>;
 
-/// A refusal takes as long as the shortest round trip.
+/// How long a dial takes to fail with "connection refused": the shortest round trip.
 const REFUSED_AFTER: Duration = Duration::from_millis(2);
 
-/// The configuration of a simulated node.
+/// The configuration of a simulated server.
 pub(crate) fn config(host: &str, disk: String, seeds: &[&str], expect: usize) -> Config {
     let mut config = Config::new(host, disk);
     config.listen = format!("0.0.0.0:{CLIENT_PORT}");
@@ -68,7 +68,7 @@ pub(crate) fn config(host: &str, disk: String, seeds: &[&str], expect: usize) ->
     config
 }
 
-/// The simulated network, clock and disk of a node.
+/// The simulated network, clock and disk of a server.
 pub(crate) fn environment(
     rate: f64,
     witness: Option<Arc<dyn Witness>>,
@@ -85,7 +85,7 @@ pub(crate) fn environment(
     }
 }
 
-/// Runs a node until its host is crashed, or is to stop. If the node ends by itself, records the reason and ends its process.
+/// Runs a server until its host crashes or `manager` stops it. If the server fails, records the error in `ended`.
 pub(crate) async fn serve(
     host: &'static str,
     config: Config,
@@ -126,7 +126,7 @@ pub(crate) async fn serve(
     std::future::pending().await
 }
 
-/// The state of every node, for the message of a failed check.
+/// Describes the state of every server, for failure messages.
 pub(crate) fn describe(nodes: &Nodes, ended: &Ended) -> String {
     let nodes = lock(nodes);
     let views = nodes.iter().map(|(host, node)| {
@@ -209,7 +209,7 @@ impl FreeSpace for SimSpace {
     }
 }
 
-/// A monotonic clock that starts with its node and has its own rate.
+/// A monotonic clock that starts with its server and has its own rate.
 #[derive(Debug)]
 struct SimClock {
     start: tokio::time::Instant,

@@ -1,14 +1,12 @@
-//! The liveness mode, after TigerBeetle's simulator: a majority of voters that can reach each other must serve, whatever is wrong
-//! with the other servers.
+//! Liveness mode, modeled on TigerBeetle's simulator: a majority of voters that can reach each other must serve requests,
+//! whatever is wrong with the other servers. A run has four phases:
 //!
-//! ```text
-//! bootstrap  the cluster forms under the run's steady conditions
-//! chaos      random faults, as in every run
-//! majority   a random majority is healed; all other faults stay, and more are added. A new client must get a grant and a read
-//!            within 10 s. Every other client must get every lock
-//! idle       no lock is held, so no append renews the leader's lease; the network pauses once. A new client must again get a
-//!            grant and a read within 10 s, and a leader in the majority must stay the leader
-//! ```
+//! 1. Bootstrap: the cluster forms, with the network, disk and DNS latencies chosen for the run.
+//! 2. Chaos: random faults are injected, as in the `safety` suite.
+//! 3. Majority: a random majority is healed. All other faults remain, and more are added. A new client must get a grant and a
+//!    read within 10 s, and the other clients must each acquire every lock.
+//! 4. Idle: no lock is held, so only heartbeats renew the leader's lease, and the network pauses once. A new client must again
+//!    get a grant and a read within 10 s. If the leader is in the majority, it must remain the leader.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -42,14 +40,15 @@ impl World {
 
         self.say("idle");
         let (index, term) = (self.watch.last_index(), self.watch.last_term());
-        // A last-resort leader is expected to step down.
+        // Exempt a leader that runs with `--last-resort-leader`, because it is expected to step down.
         let leader =
             majority.iter().find(|host| self.leads(host, term) && Some(**host) != self.plan.last_resort);
         faults.pause_links(self, &majority, LATE_HEARTBEAT);
         self.run_for(IDLE, faults)?;
         faults.tally.add("idle periods without appends", (self.watch.last_index() == index).into());
         self.must_serve("after an idle period", faults)?;
-        // A new leader serves for a moment even if its heartbeats fail, so service alone would hide a cycle of elections.
+        // A new leader serves briefly even if its heartbeats fail, so successful requests alone do not rule out endless
+        // elections.
         if let Some(leader) = leader.filter(|_| self.watch.last_term() != term) {
             return Err(format!(
                 "liveness: the healthy leader {leader} was replaced while idle; {}",
@@ -92,7 +91,7 @@ impl World {
         })
     }
 
-    /// Whether the probe has exited, and one of `hosts` has applied the whole log and has no session, lock or waiter.
+    /// Whether the probe client has exited, and one of `hosts` has applied the whole log and has no session, lock or waiter.
     pub(super) fn is_idle(&self, hosts: &[&str]) -> bool {
         let nodes = lock(&self.nodes);
         let mut views = hosts.iter().filter_map(|host| Some(nodes.get(host)?.status()));

@@ -1,4 +1,6 @@
-//! Work that an application leaves to the SDK: `lead` and `once` run it while they hold the lock, and drop it when the lock is lost.
+//! The work that simulated applications pass to the SDK's `lead` and `once`. The SDK acquires the lock, runs the work, and
+//! cancels it if the lock is lost. The application does not see the acquires, so this module records them in the history on the
+//! SDK's behalf.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -9,21 +11,21 @@ use super::clients::Shared;
 use super::lock;
 use crate::history::{AcquireId, Answer, History, HoldId};
 
-/// The work for one lock. `lead` runs a clone in each of its terms.
+/// The work to do under one lock. `lead` runs a clone each time that it acquires the lock.
 #[derive(Clone)]
 pub(super) struct Errand {
     pub(super) shared: Shared,
-    /// The process that does it.
+    /// The name of the client process that does the work.
     pub(super) client: String,
     pub(super) lock: String,
-    /// The rate of its clock.
+    /// The speed of the client's clock, relative to simulated time.
     pub(super) rate: f64,
-    /// The acquire that the SDK makes now, and since when it may do so.
+    /// The SDK's current acquire, and the earliest time at which it can have been sent.
     acquire: Arc<Mutex<(AcquireId, Duration)>>,
     takes: Duration,
 }
 
-/// The belief of a client that it holds a lock: until its work is done, or is dropped before.
+/// A hold whose work is in progress. If the SDK cancels the work, dropping this value records the hold as lost.
 struct Belief {
     history: History,
     hold: HoldId,
@@ -31,7 +33,7 @@ struct Belief {
 }
 
 impl Errand {
-    /// To be made just before the SDK gets it.
+    /// Creates the work and records its first acquire. Call this just before passing the work to the SDK.
     pub(super) fn new(shared: Shared, client: &str, rate: f64, lock: &str, takes: Duration) -> Errand {
         let acquire = shared.history.asks(client, &[lock.to_owned()]);
         let acquire = Arc::new(Mutex::new((acquire, shared.history.now())));
@@ -53,8 +55,8 @@ impl Errand {
         hold
     }
 
-    /// Records a grant. If the lock is lost, the SDK asks again, from now on at the earliest. Returns since when it may have asked for
-    /// this grant.
+    /// Records that the current acquire was granted, and returns the earliest time at which it can have been sent. Also records a
+    /// new pending acquire, because the SDK reacquires the lock if it is lost.
     fn granted(&self, token: u64) -> Duration {
         let history = &self.shared.history;
         let next = (history.asks(&self.client, std::slice::from_ref(&self.lock)), history.now());
@@ -63,7 +65,8 @@ impl Errand {
         asked
     }
 
-    /// The SDK does not ask for the lock any more. Returns since when it may have asked.
+    /// Records that the SDK has stopped acquiring the lock. Returns the earliest time at which its last acquire can have been
+    /// sent.
     pub(super) fn is_over(&self) -> Duration {
         let (acquire, asked) = *lock(&self.acquire);
         self.shared.history.answered(acquire, Answer::Refused);

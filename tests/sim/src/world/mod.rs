@@ -1,32 +1,38 @@
-//! A whole cluster and its clients in one thread, on simulated time, network and disks: one seed, one run.
+//! Simulates a whole cluster and its clients on one thread, with simulated time, network and disks.
 //!
-//! The servers and the SDK are the product's own code, openraft and SQLite included. The harness replaces their environment:
-//! turmoil's network, tokio's paused clock, a disk that loses unsynced data, and random numbers that follow from the seed. The
-//! same seed gives the same run, line by line, if tokio's own choices are seeded too: that requires `--cfg tokio_unstable`,
-//! which `.cargo/config.toml` sets.
+//! The servers and the SDK are the real code, including openraft and SQLite. The harness replaces only their environment, with
+//! turmoil's network, tokio's paused clock, a disk that loses unsynced data, and seeded random numbers. The same seed produces
+//! exactly the same run, provided that tokio's own random choices are seeded too. That requires `--cfg tokio_unstable`, which
+//! `.cargo/config.toml` sets.
 //!
-//! ```text
-//! plan     what a run is to be like, drawn from its seed
-//! conditions  steady latency, fsync time and DNS lookup time, in the liveness mode and the failover script
-//! network  dials and lookups under those conditions
-//! hosts    nodes on the simulated network, clock and disk
-//! clients  what applications do, and what they saw
-//! managed_work  work that applications leave to the SDK: `lead` and `once`
-//! unary    applications without the SDK, which wait for their locks by unary calls
-//! reader   somebody who asks every server who holds what
-//! operator somebody who asks for another leader and hangs up, or ends somebody's hold at once
-//! probe    a client that measures availability
-//! freeze   a process that stands still
-//! rights   the rights file of some runs, which changes
-//! faults   what goes wrong, and when it is over
-//! watch    what must hold of the log and of every node, looked at while it happens
-//! run      chaos, calm, quiet; and what is checked at the end
-//! liveness the liveness mode: only a majority is healed, and must serve
-//! failover the failover script: limits on elections and gaps with default settings
-//! placement the placement script: leadership leaves a distant last-resort server, and does not flap
-//! deposed  the script for stale reads: late acknowledgements reach a deposed leader during a read
-//! scenario tests that script their own servers, faults and clients
-//! ```
+//! The environment:
+//!
+//! - `plan`: the parameters of a run, derived from its seed.
+//! - `conditions`: constant network, fsync and DNS latencies.
+//! - `network`: dials and DNS lookups with those latencies.
+//! - `hosts`: runs servers on the simulated network, clocks and disks.
+//! - `acl`: an ACL file that changes during some runs.
+//! - `faults`: injects and heals faults.
+//! - `freeze`: suspends a client process, as SIGSTOP does.
+//!
+//! The clients:
+//!
+//! - `clients`: applications that use the SDK.
+//! - `managed_work`: the work that those applications pass to the SDK's `lead` and `once`.
+//! - `unary`: applications that make unary gRPC calls without the SDK.
+//! - `reader`: reads lock holders from every server.
+//! - `operator`: requests leadership transfers and revokes locks.
+//! - `probe`: measures availability.
+//!
+//! The tests and checks:
+//!
+//! - `run`: drives a run through its phases, and checks the final state.
+//! - `log_checker`: checks each log entry that a server applies.
+//! - `liveness`: heals only a majority, which must then serve requests.
+//! - `failover`: checks failover time and leader stability with default settings.
+//! - `placement`: checks that leadership moves away from a distant last-resort server and does not flap.
+//! - `deposed`: checks that late acknowledgements do not make a deposed leader serve a stale read.
+//! - `scenario`: support for tests that script their own servers, faults and clients.
 
 mod clients;
 mod conditions;
@@ -58,8 +64,8 @@ pub fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
-/// Advances tokio's counter of task ids to a multiple of 64. The ids determine the order in which a crashed host's tasks are
-/// dropped, and so the order of events at its peers.
+/// Advances tokio's task ID counter to a multiple of 64, so that earlier tasks in this process do not affect a run. The IDs
+/// determine the order in which a crashed host's tasks are dropped, and therefore the order of events at its peers.
 pub(crate) fn align_task_ids() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
     runtime.block_on(async {

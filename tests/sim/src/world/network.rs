@@ -1,8 +1,8 @@
 //! Dials and DNS lookups that take as long as real ones, for runs with steady [`Conditions`].
 //!
-//! In turmoil a dial takes half a round trip, and fails immediately across a partition. Here a dial takes the round trips of TCP
-//! and TLS, and a partition in either direction is silent. To that end a listener sends one byte on each new connection, which
-//! stands for the SYN-ACK.
+//! In turmoil, a dial takes half a round trip, and fails immediately across a partition. Here a dial takes as many round trips as
+//! TCP and TLS would, and hangs if there is a partition in either direction. To model this, a listener sends one byte on each new
+//! connection, which represents the SYN-ACK.
 
 use std::io;
 use std::net::SocketAddr;
@@ -22,16 +22,16 @@ use super::lock;
 /// Linux's initial retransmission timeout.
 const SYN_RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The round trips of a client's dial after the TCP handshake: the handshake of TLS 1.3.
+/// The round trips that a client needs for the TLS 1.3 handshake, after the TCP handshake.
 const CLIENT_TLS_ROUND_TRIPS: u32 = 1;
 
-/// The same for a server, which also waits until its peer has accepted its certificate.
+/// The TLS round trips when a server dials a peer. The server also waits for the peer to accept its certificate.
 const PEER_TLS_ROUND_TRIPS: u32 = 2;
 
 /// The state of the network that all hosts share.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Network {
-    /// `None`: clients use turmoil's own dials, and servers the network of `hosts`.
+    /// If `None`, clients dial directly through turmoil, and servers use the simpler network in `hosts.rs`.
     pub(crate) conditions: Option<Arc<Conditions>>,
     pub(crate) refusing: Refusing,
     pub(crate) moved: Moved,
@@ -63,7 +63,8 @@ pub(crate) struct HostNet {
 }
 
 impl HostNet {
-    /// Resolves `address`. A slow resolver returns the address that is current when the lookup ends, as a second DNS server does.
+    /// Resolves `address`. A slow lookup returns the address that is current when it completes, as after a fallback to a second
+    /// DNS server.
     async fn look_up(&self, address: &str) -> io::Result<SocketAddr> {
         if address.parse::<SocketAddr>().is_err() && self.network.resolver_is_slow.load(Ordering::Relaxed) {
             sleep(self.conditions.lookup).await;
@@ -71,7 +72,8 @@ impl HostNet {
         self.address_of(address)
     }
 
-    /// A turmoil host cannot change its IP address. So the name of a server that has moved resolves to another port.
+    /// Resolves `address` without delay. A turmoil host cannot change its IP address, so a server that has moved gets another
+    /// port instead.
     fn address_of(&self, address: &str) -> io::Result<SocketAddr> {
         if let Ok(numeric) = address.parse() {
             return Ok(numeric);
@@ -101,7 +103,8 @@ impl HostNet {
             }
             match timeout_at(sent + SYN_RETRY_AFTER, handshake(to)).await {
                 Ok(Ok(stream)) => return Ok(stream),
-                // turmoil also reports a SYN that a partition drops as refused, but without any delay.
+                // turmoil also reports "connection refused" when a partition drops the SYN, but instantly. Only a delayed error
+                // is real.
                 Ok(Err(_)) if Instant::now() > sent => return Err(io::ErrorKind::ConnectionRefused.into()),
                 Ok(Err(_)) | Err(_) => sleep_until(sent + SYN_RETRY_AFTER).await,
             }

@@ -1,5 +1,6 @@
-//! An operator who requests a leadership transfer and disconnects after a random time. The node must not get stuck in the
-//! middle of the transfer. The operator also ends holds at once, whose clients may still believe in them.
+//! A simulated operator who requests leadership transfers and disconnects after a random time, which must not leave a server
+//! stuck in mid-transfer. The operator also revokes locks immediately (`raftlock revoke --now`), while their holders may still
+//! rely on them.
 
 use std::time::Duration;
 
@@ -17,18 +18,18 @@ use super::reader::node;
 /// The operator's host name.
 pub(crate) const OPERATOR: &str = "operator";
 
-/// Pause between two calls, in milliseconds. Each call may cause an election.
+/// The pause between transfer requests, in milliseconds. Each request may cause an election.
 const EVERY_MS: std::ops::Range<u64> = 2_000..8_000;
 
-/// How long the operator waits for an answer, in milliseconds. A leadership transfer takes some tens of milliseconds here.
+/// How long the operator waits for a response, in milliseconds. A simulated transfer takes tens of milliseconds.
 const PATIENCE_MS: std::ops::Range<u64> = 0..100;
 
-/// Pause between two holds that the operator ends, in milliseconds.
+/// The pause between revocations, in milliseconds.
 const REVOKES_EVERY_MS: std::ops::Range<u64> = 500..4_000;
 
-/// Sends requests to randomly chosen nodes, in the chaos phase only.
+/// Sends requests to random servers for as long as faults are being injected.
 pub(crate) async fn operate(shared: Shared) -> turmoil::Result {
-    // A transfer would disturb that script.
+    // A leadership transfer would interfere with the scripted test in `deposed.rs`.
     if shared.plan.mode == Mode::Deposed {
         return Ok(());
     }
@@ -59,7 +60,7 @@ async fn revoke(shared: Shared) {
     while shared.history.now() < shared.plan.chaos {
         tokio::time::sleep(Duration::from_millis(rng.u64(REVOKES_EVERY_MS))).await;
         let (at, lock) = (rng.usize(0..nodes.len()), format!("lock-{}", rng.usize(0..shared.plan.locks)));
-        // A call fails if its node does. The operator then looks at another lock.
+        // Ignore errors: the server may be down, and the next iteration picks a server and a lock again.
         let _ = end_at_once(&mut nodes[at], lock, &shared).await;
     }
 }

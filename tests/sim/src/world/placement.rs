@@ -1,7 +1,9 @@
-//! Leader placement: a script for a cluster with one distant server that is marked as last resort, while a client acquires, reads
-//! and holds locks. The seed chooses the distant server, two faults and their timing, and three (odd seeds) or five voters.
+//! A scripted test of leader placement. One distant server runs with `--last-resort-leader`, so it should lead only when none of
+//! the other, *near* servers can. A client acquires, reads and holds locks throughout. The seed chooses the last-resort server,
+//! two faults and their timing, and the number of voters (three for odd seeds, otherwise five).
 //!
-//! After each fault, a near server leads within 30 s, and then there is no further election. The client never loses its lock.
+//! After each fault, a near server must lead within 30 s, with no further election afterward. The client must never lose its
+//! lock.
 
 use std::time::Duration;
 
@@ -10,13 +12,13 @@ use super::lock;
 use super::probe::Load;
 use super::run::{QUIET_LIMIT, World};
 
-/// How long the marked server may lead while an unmarked one is healthy.
+/// How long the last-resort server may lead while a near server is healthy.
 const MOVES_WITHIN: Duration = Duration::from_secs(30);
 
-/// How long leadership must then stay put: longer than a marked leader needs for a transfer.
+/// How long a near leader must then remain the leader: longer than a last-resort leader takes to transfer leadership.
 const STAYS_FOR: Duration = Duration::from_secs(6);
 
-/// How long the marked server must lead undisturbed when no other server reaches a quorum.
+/// How long the last-resort server must keep leading in a star topology, where no other server can reach a quorum.
 const STAR_FOR: Duration = Duration::from_secs(10);
 
 /// The longest time from the loss of a leader until the next one has committed an entry.
@@ -26,9 +28,9 @@ const ELECTED_WITHIN: Duration = Duration::from_secs(4);
 enum PlacementFault {
     LeaderKilled,
     LeaderFrozen,
-    /// The marked server has to lead for a while.
+    /// A partition forces the last-resort server to lead for a while.
     FarLeads,
-    /// The same, and its successor dies in the middle of the transfer.
+    /// Like `FarLeads`, but when the last-resort server transfers leadership, its successor is killed in mid-transfer.
     SuccessorKilled,
 }
 
@@ -42,7 +44,7 @@ impl World {
         self.until_near_leads(faults)?;
         self.run_for(Duration::from_secs(1), faults)?;
 
-        // Any four consecutive seeds have every fault with both sizes.
+        // Any four consecutive seeds cover every fault with both cluster sizes.
         let mut script =
             [[LeaderKilled, FarLeads], [LeaderFrozen, SuccessorKilled]][(self.plan.seed / 2 % 2) as usize];
         rng.shuffle(&mut script);
@@ -83,7 +85,7 @@ impl World {
         self.until("every lease ends", QUIET_LIMIT, faults, |world| world.is_idle(hosts))
     }
 
-    /// After the faults of an ordinary run: checks that an unmarked voter becomes the leader, and stays.
+    /// Checks that a near server becomes and remains the leader. The `safety` suite calls this after healing its faults.
     pub(super) fn check_placement(&mut self, faults: &mut Faults) -> Result<(), String> {
         let term = self.until_near_leads(faults)?;
         self.run_for(STAYS_FOR, faults)?;
@@ -111,7 +113,7 @@ impl World {
         })
     }
 
-    /// Leaves the marked server as the only one that can win an election, and then lets another one recover.
+    /// Makes the last-resort server the only one that can win an election. Afterward, lets a near server become eligible again.
     fn make_far_lead(
         &mut self,
         leader: &'static str,
@@ -121,22 +123,22 @@ impl World {
     ) -> Result<(), String> {
         self.near_links().for_each(|(one, other)| self.sim.partition(one, other));
         if self.plan.founders == 3 {
-            // The leader and the marked server are a quorum, and the third server falls behind.
+            // The leader and the last-resort server form a quorum, and the third server falls behind.
             self.run_for(Duration::from_millis(500), faults)?;
             faults.kill(self, leader, Duration::from_secs(1));
             return self.expect_successor(term, true, faults);
         }
-        // Every near server responds to the marked leader, but none of them could win an election.
+        // Every near server can reach the last-resort server, but none of them can win an election.
         self.expect_successor(term, true, faults)?;
         self.until_served(faults)?;
         self.stay_steady(star_for, self.term(), faults)?;
-        // One near server still reaches only the marked one.
+        // Leave the former leader partitioned from the other near servers.
         let links = self.near_links().filter(|(one, other)| *one != leader && *other != leader);
         links.for_each(|(one, other)| self.sim.repair(one, other));
         Ok(())
     }
 
-    /// Waits for the leader after `old_term`, and checks whether it is the marked server.
+    /// Waits for a leader with a term above `old_term`. `is_marked` says whether it must be the last-resort server.
     fn expect_successor(
         &mut self,
         old_term: u64,
@@ -148,7 +150,8 @@ impl World {
         self.until("an election", limit, faults, |world| successor(world).is_some())?;
         let host = successor(self).map(|(host, _)| host);
         self.say(&format!("{host:?} leads after {:?}", self.now() - began));
-        // Four near servers can split their votes for so long that the marked one stands too.
+        // Four near servers can split the vote for so long that the last-resort server also becomes a candidate, so accept any
+        // winner.
         let is_open = !is_marked && self.plan.founders > 3;
         match is_open || (host == self.plan.last_resort) == is_marked {
             true => Ok(()),

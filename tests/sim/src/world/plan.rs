@@ -1,4 +1,4 @@
-//! The parameters of a run. They follow from the seed alone.
+//! The parameters of a simulated run, derived from its mode and seed.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -7,16 +7,16 @@ use std::time::Duration;
 use super::conditions::Conditions;
 use super::failover::Setup;
 
-/// The founders of the cluster, and one more node that may join later.
+/// The host names for up to five initial servers, and one more that may join later.
 pub(crate) const NODES: [&str; 6] = ["n1", "n2", "n3", "n4", "n5", "n6"];
 
-/// Clients, at most.
+/// The host names for clients. A run uses the first [`Plan::clients`] of them.
 pub(crate) const CLIENTS: [&str; 8] = ["c1", "c2", "c3", "c4", "c5", "c6", "c7", "c8"];
 
-/// How much the rate of a clock may be off by the contract: half a percent, see rule T5 of the clients' deadline.
+/// The maximum clock drift that RaftLock's guarantees allow: 0.5%.
 const RATE_OFF: f64 = 0.005;
 
-/// How much it is off in runs that exceed the contract. In these runs only the guarantees about tokens must hold.
+/// The maximum drift in runs that deliberately exceed that limit. These runs check only the fencing guarantees.
 const RATE_WILD: f64 = 0.1;
 
 /// What a run requires of the cluster, in addition to the safety checks.
@@ -26,56 +26,56 @@ pub enum Mode {
     Healing,
     /// After random faults only a majority is healed, and must serve.
     Liveness,
-    /// The fixed script of [`failover`](super::failover).
+    /// The scripted test in [`failover`](super::failover).
     Failover,
-    /// The script of `placement`.
+    /// The scripted test in `placement.rs`.
     Placement,
-    /// The script of `deposed`.
+    /// The scripted test in `deposed.rs`.
     Deposed,
 }
 
 /// The plan of one run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Everything random follows from it.
+    /// The seed for every random choice in the run.
     pub seed: u64,
-    /// What the run requires.
+    /// The kind of run.
     pub mode: Mode,
-    /// Steady latency, fsync time and DNS lookup time. `None`: only faults slow anything down.
+    /// Constant network, fsync and DNS latencies. If `None`, only faults slow anything down.
     pub(crate) conditions: Option<Arc<Conditions>>,
-    /// Nodes that found the cluster.
+    /// The number of servers that bootstrap the cluster.
     pub founders: usize,
-    /// When another node joins it, if one does.
+    /// When an additional server joins the cluster, if one does.
     pub joins_at: Option<Duration>,
-    /// Clients that work.
+    /// The number of clients.
     pub clients: usize,
-    /// How many of them use unary calls and no SDK, at most.
+    /// The maximum number of clients that make unary calls instead of using the SDK.
     pub unary: usize,
-    /// Exclusive locks that they share.
+    /// The number of exclusive locks that the clients compete for.
     pub locks: usize,
-    /// Leases, in milliseconds.
+    /// The range of TTLs, in milliseconds.
     pub ttl_ms: std::ops::Range<u64>,
     /// How long faults are injected.
     pub chaos: Duration,
     /// The longest delay of a message.
     pub latency_max: Duration,
-    /// Bytes of log after which a node takes a snapshot. With a small value, slow followers need a snapshot to catch up.
+    /// Bytes of log after which a server takes a snapshot. With a small value, slow followers need a snapshot to catch up.
     pub snapshot_log_bytes: u64,
     /// Whether dead members are removed.
     pub remove_dead: bool,
-    /// Whether nodes come back at other addresses. In such a run no disk is lost.
+    /// Whether servers may restart at different addresses. No disk is lost in such a run.
     pub moves: bool,
-    /// Whether the acknowledgements to a leader are held back until it is deposed, and the reader checks each election.
+    /// Whether to hold back acknowledgements to a leader until it is deposed, and to test for stale reads after each election.
     pub late_responses: bool,
     /// The server that leads only as a last resort, if there is one.
     pub last_resort: Option<&'static str>,
-    /// The clock rates of nodes and of clients, in the order of their hosts.
+    /// The clock rates of servers and of clients, in the order of their hosts.
     pub rates: [Vec<f64>; 2],
-    /// Whether clocks are off by more than the contract allows.
+    /// Whether clock drift exceeds the supported limit.
     pub wild_clocks: bool,
-    /// Pause between two faults, in milliseconds.
+    /// The pause between two faults, in milliseconds.
     pub pause_ms: std::ops::Range<u64>,
-    /// How many new locks and sessions each node allows per second, if there is a rights file.
+    /// The ACL file's limit on new locks and sessions per second on each server. If `None`, the run has no ACL file.
     pub rate: Option<u32>,
 }
 
@@ -98,8 +98,8 @@ impl Plan {
         let off = if wild_clocks { RATE_WILD } else { RATE_OFF };
         let rates = [NODES.len(), CLIENTS.len()]
             .map(|count| (0..count).map(|_| 1.0 + off * (2.0 * rng.f64() - 1.0)).collect());
-        // With a long lease, a lock that was granted after a wait can end before the lease does: the leader frees it if it does
-        // not hear from the client for some time after the grant.
+        // Long TTLs cover a special case: the leader frees a lock that was granted after a wait if the client does not confirm
+        // the grant within 10 s, even though the lease has not expired.
         let ttl_from = if rng.u8(0..6) == 0 { rng.u64(10_000..12_000) } else { rng.u64(1_000..5_000) };
         let pause_from = rng.u64(100..1_500);
         Plan {
@@ -126,8 +126,9 @@ impl Plan {
         }
     }
 
-    /// The voters stay on the same hosts, so that a majority of hosts is a quorum. Clocks keep the contract, so that every check
-    /// applies. The chaos is shorter and has fewer clients: its main job here is to leave the cluster in a random state.
+    /// The plan for liveness mode. Dead members are not removed, so that a majority of the initial hosts remains a quorum. Clock
+    /// drift stays within the limit, so that every check applies. The chaos phase is shorter and has fewer clients, because its
+    /// main purpose here is to leave the cluster in a random state.
     fn liveness(seed: u64) -> Plan {
         let mut rng = fastrand::Rng::with_seed(seed ^ 0x11FE_0E55);
         let conditions = Conditions::random(&mut rng);
@@ -142,7 +143,8 @@ impl Plan {
             chaos: bootstrap + Duration::from_millis(rng.u64(8_000..18_000)),
             remove_dead: false,
             late_responses: false,
-            // While the table remembers a finished unary request, the leader appends ticks, and the cluster is not really idle.
+            // Keep unary clients rare. While the lock table remembers a finished unary request, the leader keeps appending
+            // entries to advance cluster time, so the cluster is not really idle.
             unary: usize::from(rng.u8(0..4) == 0),
             rates: [NODES.len(), CLIENTS.len()]
                 .map(|count| (0..count).map(|_| 1.0 + RATE_OFF * (2.0 * rng.f64() - 1.0)).collect()),
@@ -152,7 +154,7 @@ impl Plan {
         }
     }
 
-    /// No random faults, and no client but the probe.
+    /// The plan for the failover test, which has no random faults and no client other than the availability probe.
     fn failover(seed: u64) -> Plan {
         let Setup { voters, round_trip_ms, fsync_ms } = Setup::of(seed);
         let ms = Duration::from_millis;
@@ -169,7 +171,7 @@ impl Plan {
         }
     }
 
-    /// Like the failover script, with one distant server.
+    /// Like the failover plan, with one distant server.
     fn placement(seed: u64) -> Plan {
         let founders = if seed % 2 == 1 { 3 } else { 5 };
         let far = NODES[(seed / 4) as usize % founders];
@@ -182,7 +184,8 @@ impl Plan {
         }
     }
 
-    /// Like the failover script on a fast network. `chaos` limits how long the script may take to reach its case.
+    /// Like the failover plan, on a fast network. Here `chaos` limits how long the test may try to get a read to a deposed
+    /// leader.
     fn deposed(seed: u64) -> Plan {
         Plan {
             mode: Mode::Deposed,
@@ -202,18 +205,18 @@ impl Plan {
         }
     }
 
-    /// The hosts that may run a node.
+    /// The hosts that may run a server.
     pub(crate) fn hosts(&self) -> &'static [&'static str] {
         let count = self.founders + usize::from(self.joins_at.is_some());
         &NODES[..count]
     }
 
-    /// The number of a host that runs a client.
+    /// The index of a client's host in `client_hosts`.
     pub(crate) fn client_at(&self, host: &str) -> usize {
         self.client_hosts().iter().position(|client| *client == host).expect("it runs a client")
     }
 
-    /// Whether a client uses unary calls. The first one always uses the SDK.
+    /// Whether the client on `host` makes unary calls. The first client always uses the SDK.
     pub(crate) fn is_unary(&self, host: &str) -> bool {
         let at = self.client_at(host);
         at > 0 && at + self.unary >= self.clients

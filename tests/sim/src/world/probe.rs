@@ -1,5 +1,6 @@
-//! A client that measures availability. On request it starts as a new process that knows all servers, and then acquires,
-//! releases and reads a lock of its own in a loop. Its operations go into the history like those of any client.
+//! The probe: a simulated client that measures availability. Each start creates a new process with all servers as its endpoints,
+//! which acquires, releases and reads its own lock in a loop. Its operations are recorded in the history like those of any
+//! client.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -18,7 +19,7 @@ pub(crate) const PROBE: &str = "probe";
 
 const TTL: Duration = Duration::from_secs(10);
 
-/// Pause between two grants, and between two reads.
+/// The pause between iterations of the acquire loop and of the read loop.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// What the probe does.
@@ -112,7 +113,7 @@ impl ProbeProcess {
         while self.is_wanted() {
             if let Some((guard, hold)) = self.acquire(&self.name).await {
                 lock(&self.probe.seen).granted = Some(self.shared.history.now());
-                // The release runs in the background. Waiting for it would add a second operation to each measured gap.
+                // Release in the background. Waiting would add the release's latency to the measured time between grants.
                 self.shared.history.releasing(hold);
                 drop(guard);
             }

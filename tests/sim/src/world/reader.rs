@@ -1,6 +1,6 @@
-//! A client that reads who holds which lock, from every node, in the chaos phase only. It also asks deposed leaders that do not know
-//! of the new term: they must not answer from their own state. In some runs it acquires a lock from each new leader, so that this
-//! state is sure to be stale.
+//! A simulated client that looks for stale reads. While faults are being injected, it reads lock holders from every server. That
+//! includes deposed leaders that do not know of the new term yet, which must not respond from their local state. In some runs,
+//! the client first acquires a lock from each new leader, which guarantees that a deposed leader's state is stale.
 
 use std::time::Duration;
 
@@ -18,22 +18,23 @@ use crate::history::Answer;
 /// The reader's host name.
 pub(crate) const READER: &str = "reader";
 
-/// Pause between two reads from one node.
+/// The pause between two reads from one server.
 const EVERY: Duration = Duration::from_millis(150);
 
-/// Limit for one read. A node that does not answer is asked again later.
+/// The timeout for one read. A server that does not respond is tried again later.
 const LIMIT: Duration = Duration::from_secs(2);
 
-/// How soon the reader notices a new leader.
+/// How often the reader checks for a new leader.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// The lease of the lock that the reader acquires from a new leader. Longer than [`LIMIT`], so it outlasts its response.
+/// The TTL of the lock that the reader acquires from a new leader. It exceeds [`LIMIT`], so the lock is still held when the
+/// response arrives.
 const TTL: Duration = Duration::from_secs(3);
 
-/// The name in the tally for how often the reader has asked all nodes for such a lock.
+/// The tally key that counts how often the reader acquired a lock from a new leader and then read it from all servers.
 pub(super) const READS_AFTER_ELECTIONS: &str = "reads after elections";
 
-/// Reads from each node in a separate task, so that a silent node does not delay the others.
+/// Reads from each server in a separate task, so that a silent server does not delay the others.
 pub(crate) async fn read(shared: Shared, log: Watch) -> turmoil::Result {
     if shared.plan.late_responses {
         tokio::spawn(follow_elections(shared.clone(), log));
@@ -45,17 +46,17 @@ pub(crate) async fn read(shared: Shared, log: Watch) -> turmoil::Result {
     std::future::pending().await
 }
 
-/// A connection from the host `from` to a node's client port. It is opened at the first call.
+/// A channel from the host `from` to a server's client port. It connects on the first call, and calls time out after [`LIMIT`].
 pub(crate) fn node(shared: &Shared, from: &'static str, host: &'static str) -> Channel {
     connect(&shared.network, from, host, CLIENT_PORT, |endpoint| endpoint.timeout(LIMIT))
 }
 
-/// The same, for calls that may take longer.
+/// A channel to a server's client port without a call timeout, for calls that wait for a lock.
 pub(super) fn waiting_node(shared: &Shared, from: &'static str, host: &'static str) -> Channel {
     connect(&shared.network, from, host, CLIENT_PORT, |endpoint| endpoint)
 }
 
-/// A connection from the host `from` to any port of a node.
+/// A connection from the host `from` to any port of a server.
 pub(super) fn connect(
     network: &Network,
     from: &'static str,
@@ -96,7 +97,7 @@ async fn follow_elections(shared: Shared, log: Watch) {
     }
 }
 
-/// Acquires a new lock from `leader`, and then reads it from all nodes concurrently.
+/// Acquires a new lock from `leader`, and then reads it from all servers concurrently.
 async fn read_own_write(leader: &'static str, lock: String, shared: Shared) {
     let (history, client) =
         (&shared.history, |host: &'static str| RaftLockClient::new(node(&shared, READER, host)));

@@ -1,4 +1,5 @@
-//! The rights file that all nodes of some runs read. It limits how fast clients may ask for new locks. Its lists change while the nodes run.
+//! The ACL file that the servers share in some simulated runs. It limits the rate of new locks, and a fault rewrites it during
+//! the run to withdraw a permission.
 
 use std::path::PathBuf;
 
@@ -6,7 +7,7 @@ use tempfile::TempDir;
 
 use super::plan::Plan;
 
-/// The file, and what is always in it.
+/// An ACL file in a temporary directory, and the settings that stay the same when it is rewritten.
 pub(crate) struct RightsFolder {
     folder: TempDir,
     rate: u32,
@@ -14,7 +15,7 @@ pub(crate) struct RightsFolder {
 }
 
 impl RightsFolder {
-    /// `None`: the run has no rights file.
+    /// Creates the file. Returns `None` if the plan has no ACL file.
     pub(crate) fn of(plan: &Plan) -> Option<RightsFolder> {
         let folder = tempfile::tempdir().expect("a folder for the rights file");
         let rights = RightsFolder { folder, rate: plan.rate?, locks: plan.locks };
@@ -26,7 +27,7 @@ impl RightsFolder {
         self.folder.path().join("rights.toml")
     }
 
-    /// All clients may do everything, but nobody may take the lock with the number `without`.
+    /// Rewrites the file. It allows everything that the clients do, except acquiring the lock with the index `without`.
     pub(crate) fn write(&self, without: Option<usize>) {
         let locks = (0..self.locks).filter(|at| Some(*at) != without).map(|at| format!("lock-{at}"));
         let locks: Vec<String> = locks.chain(["shared", "permits", "own-*"].map(str::to_owned)).collect();

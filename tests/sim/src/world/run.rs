@@ -1,6 +1,11 @@
-//! One run has three phases: chaos, in which faults happen; calm, in which nothing fails and every client gets every lock;
-//! quiet, after which no session, lock or waiter is left. Most rules are checked all the time, and all of them at the end.
-//! The liveness mode and the fixed scripts have phases of their own, and the same checks.
+//! Builds the simulated cluster and runs one seed. A run of the `safety` suite has three phases:
+//!
+//! 1. Chaos: random faults are injected.
+//! 2. Calm: all faults are healed, and every client must acquire every lock.
+//! 3. Quiet: the clients have finished, and every session, lock and waiter must disappear.
+//!
+//! Most invariants are checked continuously, and all of them at the end. Liveness mode and the scripted tests have their own
+//! phases, but the same checks.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,16 +36,16 @@ use crate::tally::Tally;
 /// One step of the simulation. A message takes at least two steps, so a commit is slower than on a real network.
 pub(super) const TICK: Duration = Duration::from_millis(5);
 
-/// Limit for the whole calm phase, in which several waits follow each other.
+/// The time limit for the whole calm phase, in which each client waits for several locks in turn.
 pub(super) const CALM_LIMIT: Duration = Duration::from_secs(3 * CALM_WAIT.as_secs());
 
-/// The longest lease of a plan, plus the time for which cluster time may stand still, plus a reserve.
+/// The time limit for the quiet phase: the longest TTL, plus the time for which cluster time may stall, plus a margin.
 pub(super) const QUIET_LIMIT: Duration = Duration::from_secs(30);
 
-/// Reading the state of the nodes costs time: do it once in so many steps.
+/// The number of steps between polls for a log violation. Polling in every step would slow the simulation down.
 const LOOK_EVERY: u64 = 10;
 
-/// What happened, one line for each event, in order.
+/// The event log of a run, with one line per event.
 #[derive(Clone, Default)]
 pub(crate) struct Trace(Arc<Mutex<Vec<String>>>);
 
@@ -59,21 +64,21 @@ pub struct Outcome {
     pub tally: Tally,
 }
 
-/// A run that failed: what was wrong, and everything that happened before.
+/// The report of a failed run.
 #[derive(Debug)]
 pub struct Failure {
     /// The check that failed, and what was seen.
     pub what: String,
     /// Everything that happened before the failure.
     pub trace: Vec<String>,
-    /// What the clients saw, as lines of JSON.
+    /// The client history, as JSON lines.
     pub history: String,
 }
 
 /// Runs the plan of one seed to its end.
 ///
 /// # Errors
-/// The first check that failed.
+/// Describes the first check that failed.
 pub fn run(mode: Mode, seed: u64) -> Result<Outcome, Failure> {
     align_task_ids();
     raftlock_server::seed_thread_rng(seed);
@@ -100,7 +105,7 @@ pub fn run(mode: Mode, seed: u64) -> Result<Outcome, Failure> {
     }
 }
 
-/// The world while it runs.
+/// A running simulation: its servers, clients, network and checks.
 pub(crate) struct World {
     pub(crate) plan: Arc<Plan>,
     pub(crate) sim: turmoil::Sim<'static>,
@@ -156,7 +161,8 @@ impl World {
                 }
                 if let Some(port) = lock(&network.moved).get(host) {
                     config.peer_listen = format!("0.0.0.0:{port}");
-                    // In the liveness mode a node moves as a pod does: its name stays, and resolves to the new address.
+                    // In liveness mode, a server moves like a Kubernetes pod: it keeps its name, which resolves to the new
+                    // address.
                     config.peer_advertise =
                         (plan.mode == Mode::Liveness).then(|| format!("{host}:{PEER_PORT}"));
                 }
@@ -243,7 +249,7 @@ impl World {
         self.trace.line(self.now(), &format!("--- {what}"));
     }
 
-    /// A node that reports itself as the leader. It may have been deposed.
+    /// A server that reports itself as the leader. It may have been deposed.
     pub(crate) fn leader(&self) -> Option<(&'static str, Arc<Node>)> {
         let nodes = lock(&self.nodes);
         let leads = |node: &Node| node.status().node.is_some_and(|node| node.role == "leader");
@@ -324,7 +330,7 @@ impl World {
         Ok(())
     }
 
-    /// Whether no session is open, no client waits, and every node has applied the same entries.
+    /// Whether no session is open, no client waits, and every server has applied the same entries.
     fn is_quiet(&self) -> bool {
         let nodes = lock(&self.nodes);
         let views = nodes.values().map(|node| node.status());
@@ -380,7 +386,7 @@ impl World {
         Ok(tally)
     }
 
-    /// Drops everything. The disks are disabled before, so that nothing is written to them.
+    /// Tears down the simulation. Disables the disks first, so that destructors cannot write to them.
     fn end(self) {
         let World { plan, sim, nodes, .. } = self;
         let ids = plan.hosts().iter().map(|host| disk_id(plan.seed, host));

@@ -1,5 +1,5 @@
-//! Clients without the SDK: they wait for their locks by unary calls, as programs in other languages do, and follow the rules of
-//! `docs/guides/other-languages.md`.
+//! Simulated clients that make unary gRPC calls instead of using the SDK, like applications in other languages. They follow the
+//! protocol described in `docs/guides/other-languages.md`.
 
 use std::time::Duration;
 
@@ -20,34 +20,34 @@ use raftlock_harness::batch;
 /// How long a client waits for a lock, in milliseconds.
 const WAIT_MS: std::ops::Range<u64> = 500..8_000;
 
-/// After how long some hang up, in milliseconds.
+/// Some acquires are canceled by their caller after a time in this range, in milliseconds.
 const PATIENCE_MS: std::ops::Range<u64> = 0..3_000;
 
-/// Limit for a call that does not wait for a lock.
+/// The timeout for a call that does not wait for a lock.
 const LIMIT: Duration = Duration::from_secs(2);
 
-/// The lease of a lock that a client waits for although it holds it. Longer than the wait.
+/// The TTL of the lock in the cancellation check (`leaves_its_place`). The lease must outlast the check.
 const OWN_TTL: Duration = Duration::from_secs(10);
 
-/// How long it waits for that lock.
+/// How long the client waits in the cancellation check before it cancels its calls.
 const HANGS_UP_AFTER: Duration = Duration::from_millis(500);
 
-/// How long the place of a client that has hung up may stay, if it called a follower.
+/// How long a canceled call may keep its queue position if it was sent through a follower.
 const LEFT_AFTER: Duration = Duration::from_secs(4);
 
-/// Each renewal of a hold asks for a TTL that is this much longer, so that a delayed renewal could shorten the lease.
+/// Each renewal requests a TTL this much longer than the last, to test that a delayed earlier renewal does not shorten the lease.
 const TTL_STEP: Duration = Duration::from_millis(500);
 
 /// How long a long poll lasts, in milliseconds.
 const POLL_MS: std::ops::Range<i64> = 100..3_000;
 
-/// The shortest TTL whose routine renewals wait for others on the leader.
+/// The shortest TTL for which the leader delays routine renewals, so that several can share a commit.
 const LINGERS_FROM: Duration = Duration::from_secs(5);
 
-/// The part of its lease on which a client relies. The rest is for clocks that differ by a percent.
+/// The fraction of its lease that a client relies on. The rest is a margin for clock rates that differ by up to 1%.
 const RELIED_ON: f64 = 0.98;
 
-/// Runs the application of one host. `life` counts the starts of its process.
+/// Runs the application on `host`. `life` is the number of times that its process has been started.
 pub(crate) async fn work(host: &'static str, life: u64, shared: Shared, ice: Freezer) -> turmoil::Result {
     let mut client = UnaryClient::start(host, life, shared.clone());
     ice.around(async move { client.work().await }).await;
@@ -55,18 +55,18 @@ pub(crate) async fn work(host: &'static str, life: u64, shared: Shared, ice: Fre
     Ok(())
 }
 
-/// One process. After a restart it is a new one, with a new name.
+/// A client process. Each restart creates a new process with a new name.
 struct UnaryClient {
     shared: Shared,
     name: String,
     rng: fastrand::Rng,
-    /// The rate of its clock.
+    /// The speed of the process's clock, relative to simulated time.
     rate: f64,
     nodes: Vec<RaftLockClient<Channel>>,
-    /// The node that gets the next call.
+    /// The index of the server that receives the next call.
     at: usize,
     requests: u64,
-    /// From the newest response that confirmed a lease.
+    /// The `lease_version` of the latest response that confirmed a lease.
     lease_version: u64,
 }
 
@@ -76,7 +76,7 @@ struct UnaryHold {
     token: u64,
     ttl: Duration,
     hold: HoldId,
-    /// When it stops relying on its lease.
+    /// When the client stops relying on the lease.
     until: Duration,
 }
 
@@ -119,17 +119,18 @@ impl UnaryClient {
                 self.pause(50..200).await;
             }
         }
-        // The next check needs two particular servers, which may never recover in the liveness mode.
+        // The cancellation check needs the first two servers, which may never recover in liveness mode.
         if self.shared.plan.mode == Mode::Liveness {
             return;
         }
-        // If the leader changes just then, the place stays until its lease is over. That does not happen three times.
+        // If the leader changes during the check, the waiter stays queued until its lease expires. So allow three attempts.
         let mut stayed = 0;
         loop {
             match self.leaves_its_place().await {
                 Some(true) => return,
                 Some(false) => stayed += 1,
-                // All clients share one rate limit. The run's time limit ends these retries.
+                // The call was not queued, perhaps because of the rate limit that all clients share. The run's time limit bounds
+                // the retries.
                 None => {}
             }
             assert!(stayed < 3, "{} hung up, and still waits", self.name);
@@ -137,8 +138,9 @@ impl UnaryClient {
         }
     }
 
-    /// Waits for a lock that it holds itself, with two copies of one call, as after a lost connection. Then hangs up. Returns whether
-    /// its place is given up soon, or `None` if it never got a place.
+    /// Checks that a canceled call leaves the queue. Acquires a lock, waits for the same lock with two copies of one call (as
+    /// after a lost connection), and cancels both. Returns whether the waiter was removed in time, or `None` if it was never
+    /// queued.
     async fn leaves_its_place(&mut self) -> Option<bool> {
         let first = self.requests + 1;
         let name = format!("own-{}-{first}", self.name);
@@ -178,7 +180,8 @@ impl UnaryClient {
         tokio::time::sleep(Duration::from_millis(self.rng.u64(ms))).await;
     }
 
-    /// Waits for a lock, works, and releases it. Hangs up when its patience is over. Returns whether it had the lock.
+    /// Waits for a lock, works under it, and releases it. Cancels the wait after `patience`. Returns whether the lock was
+    /// acquired.
     async fn take(&mut self, name: &str, wait: Duration, patience: Duration) -> bool {
         let ttl = Duration::from_millis(self.rng.u64(self.shared.plan.ttl_ms.clone()));
         self.requests += 1;
@@ -199,7 +202,7 @@ impl UnaryClient {
         };
         let Some((answer, sent)) = answer else {
             self.say(&format!("gives up {name}"));
-            // Some tell the cluster. The others leave it to their lease.
+            // Half of the clients leave the queue explicitly. The others let their lease expire.
             if self.rng.bool() {
                 self.unlock(name, &request.request_id, 0).await;
             }
@@ -217,7 +220,8 @@ impl UnaryClient {
         }
         let token = answer.fencing_token;
         self.lease_version = answer.lease_version;
-        // Nobody knows at which moment of the wait the lease began. It counts from before the call, or before the first renewal.
+        // The client cannot know when during the wait its lease began. So it counts the lease from when it sent the last call, or
+        // renews immediately and counts from when it sent the renewal.
         let lease = Duration::from_millis(answer.remaining_ms as u64).min(ttl);
         let confirmed = match self.uses_batch() && self.now() < sent + lease / 3 {
             true => RenewAnswer::Until(sent + lease.mul_f64(RELIED_ON).div_f64(self.rate)),
@@ -245,8 +249,8 @@ impl UnaryClient {
         self.requests.is_multiple_of(3)
     }
 
-    /// Sends the call, and repeats it at another node if there is no answer: it then finds its place, or its lock. Also returns when the
-    /// last call was sent.
+    /// Sends the `Lock` call, and retries on another server if it fails. A retry resumes the original queue position or returns
+    /// the original grant. Returns the response, and the time at which the last attempt was sent.
     async fn wait_for(&mut self, request: &LockRequest, wait: Duration) -> Option<(LockResponse, Duration)> {
         let end = self.now() + wait;
         loop {
@@ -264,7 +268,7 @@ impl UnaryClient {
             let status = match answer {
                 Ok(answer) if answer.queued => continue,
                 Ok(answer) => return Some((answer, sent)),
-                // The cluster is still under rules 1.
+                // The cluster still runs state machine version 1, which does not support long polling.
                 Err(status) if status.message().contains("answerMs") => return None,
                 Err(status) => status,
             };
@@ -285,14 +289,14 @@ impl UnaryClient {
         }
     }
 
-    /// Works, renews, and releases.
+    /// Writes to the fenced resource while renewing the lease, and then releases the lock.
     async fn hold(&mut self, mut held: UnaryHold, request_id: &str) {
         let history = self.shared.history.clone();
         history.promised(held.hold, held.until - self.now());
         if held.ttl >= LINGERS_FROM && self.now() < self.shared.plan.chaos && self.rng.u8(0..8) == 0 {
             let due = held.until.saturating_sub(held.ttl * 2 / 3).saturating_sub(self.now());
             self.relying(&held, tokio::time::sleep(due)).await;
-            // Without a version, the renewal has no TTL.
+            // Clear the version so that `renew` sends no TTL, as in a routine renewal.
             self.lease_version = 0;
             self.shared.count("routine unary renewals");
             let left = held.until.saturating_sub(self.now());
@@ -305,7 +309,8 @@ impl UnaryClient {
             }
         }
         for _ in 0..self.rng.u8(0..=3) {
-            // The client has checked its lease, and then sends the write: it arrives whatever happens to the lock.
+            // Once the client has checked its lease and sent the write, the write arrives even if the lock is lost in the
+            // meantime.
             let arrives = Duration::from_millis(self.rng.u64(1..300));
             self.relying(&held, tokio::time::sleep(arrives)).await;
             self.shared.write(&held.name, &self.name, held.token);
@@ -326,7 +331,7 @@ impl UnaryClient {
                     history.lost(held.hold);
                     return self.say(&format!("does not hold {name} any more"));
                 }
-                // The lease goes on, or is over.
+                // Without a response, the previous deadline still applies.
                 Ok(RenewAnswer::Unknown) | Err(_) => {}
             }
         }
@@ -341,7 +346,7 @@ impl UnaryClient {
         self.say(&format!("is through with {}", held.name));
     }
 
-    /// Does `work`. Records it when the lease ends meanwhile.
+    /// Runs `work`, and records the lock as lost if the lease expires in the meantime.
     async fn relying(&self, held: &UnaryHold, work: impl Future<Output = ()>) {
         let mut work = std::pin::pin!(work);
         if timeout(held.until.saturating_sub(self.now()), &mut work).await.is_err() {
@@ -357,7 +362,7 @@ impl UnaryClient {
         let request = RenewRequest {
             resource_id: name.to_owned(),
             client_id: self.name.clone(),
-            // Without a version, a delayed TTL could shorten the lease.
+            // Send a TTL only with a lease version. Otherwise a delayed renewal could shorten the lease.
             ttl_ms: if is_at_least || self.lease_version == 0 { 0 } else { ttl_ms },
             at_least_ms: if is_at_least { ttl_ms } else { 0 },
             lease_version: self.lease_version,
@@ -380,7 +385,7 @@ impl UnaryClient {
         }
     }
 
-    /// Releases a lock, or ends its wait if there is no token. Returns whether a server has answered.
+    /// Releases a lock, or leaves its queue if `token` is 0. Returns whether a server responded.
     async fn unlock(&mut self, name: &str, request_id: &str, token: u64) -> bool {
         let request = UnlockRequest {
             resource_id: name.to_owned(),
@@ -401,17 +406,17 @@ impl UnaryClient {
     }
 }
 
-/// The answer to a renewal.
+/// The outcome of a renewal.
 enum RenewAnswer {
-    /// The client relies on its lease until then.
+    /// The client may rely on its lease until this time.
     Until(Duration),
-    /// The lease is not renewed any more.
+    /// The lock was revoked, so its lease can no longer be renewed.
     Revoked,
     NotHeld,
     Unknown,
 }
 
-/// With a limit for the answer.
+/// Builds a request that times out after [`LIMIT`].
 fn soon<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(LIMIT);

@@ -1,13 +1,13 @@
-//! Checks the log and every node during the run.
+//! Observes every log entry that the simulated servers apply, and checks these invariants:
 //!
-//! - An index has the same content on every node, at every time, and after every crash: a committed entry is never lost and
-//!   never changed. (Raft: leader completeness, state machine safety.)
-//! - Terms do not decrease along the log.
-//! - After the same entry, every table has the same running hash, also after restarts and snapshots.
-//! - A node applies entries in order, without gaps.
-//! - Cluster time never runs faster than real time, and each entry advances it by exactly its `dt`.
-//! - A lease ends on time: not before its TTL has passed in cluster time since the last renewal, and not much later. In the
-//!   calm phase this also holds in real time.
+//! - Each log index has the same entry on every server, even after crashes: a committed entry is never lost or changed (Raft's
+//!   leader completeness and state machine safety).
+//! - Terms never decrease along the log.
+//! - After the same entry, every lock table has the same running hash, even after restarts and snapshots.
+//! - A server applies entries in order, without gaps.
+//! - Cluster time, in which leases are measured, never outruns real time. Each entry advances it by exactly the entry's `dt_ms`.
+//! - A lease expires on time: no earlier than one TTL of cluster time after its last renewal, and not much later. In the calm
+//!   phase, after all faults have healed, this also holds in real time.
 //! - A replay of the log gives exactly the grants that the clients saw.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,21 +25,21 @@ use super::run::Trace;
 use crate::history::Timelines;
 use crate::tally::Tally;
 
-/// How long cluster time may stand still in the calm phase, because of nodes that start after the last fault, elections, or the
-/// replacement of a leader.
+/// How long cluster time may stall in the calm phase, while servers restart after the last fault or a leader is elected or
+/// replaced.
 const STANDS_MAX: Duration = Duration::from_secs(10);
 
-/// What every node has applied, and the first violation.
+/// Records the entries that the servers have applied, and the first invariant violation.
 #[derive(Clone, Default)]
 pub(crate) struct Watch(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
     log: BTreeMap<u64, Entry>,
-    /// The last index that each host has applied in this life.
+    /// The last index that each server has applied since it last started.
     applied: BTreeMap<&'static str, u64>,
     trace: Trace,
-    /// The clock rates of the slowest and of the fastest node.
+    /// The clock rates of the slowest and of the fastest server.
     rates: (f64, f64),
     installs: u64,
     leaders: u64,
@@ -50,7 +50,7 @@ struct State {
 }
 
 struct Entry {
-    /// When it was first applied.
+    /// When the first server applied the entry.
     at: Duration,
     term: u64,
     leader: u64,
@@ -63,7 +63,7 @@ impl Watch {
         Watch(Arc::new(Mutex::new(State { rates, trace, ..State::default() })))
     }
 
-    /// The witness of a node, from one start to its end.
+    /// Creates the hook through which a server reports the entries that it applies. Call this each time the server starts.
     pub(crate) fn of(&self, host: &'static str) -> Arc<dyn Witness> {
         lock(&self.0).applied.remove(host);
         Arc::new(HostWitness { host, watch: self.clone() })
@@ -74,17 +74,17 @@ impl Watch {
         lock(&self.0).broken.clone()
     }
 
-    /// The last index that any node has applied.
+    /// The last index that any server has applied.
     pub(crate) fn last_index(&self) -> u64 {
         lock(&self.0).log.last_key_value().map_or(0, |(index, _)| *index)
     }
 
-    /// The term of that entry.
+    /// The term of the last applied entry.
     pub(crate) fn last_term(&self) -> u64 {
         lock(&self.0).log.last_key_value().map_or(0, |(_, entry)| entry.term)
     }
 
-    /// The host that was the first to apply that entry, which is its leader.
+    /// The server that first applied the last entry, and was therefore the leader at that time.
     pub(crate) fn last_leader(&self) -> Option<&'static str> {
         lock(&self.0).foremost
     }
@@ -100,8 +100,8 @@ impl Watch {
         tally
     }
 
-    /// Replays the log with an empty table. The result must be the same table; it also contains all grants. No fault happens
-    /// after `calm`.
+    /// Replays the log into an empty lock table, checks that its hash matches the servers' after each entry, and collects all
+    /// grants. `calm` is the time after which no fault was injected.
     pub(crate) fn replay(&self, calm: Duration) -> Result<Replay, String> {
         let state = lock(&self.0);
         let (rate_min, rate_max) = state.rates;
@@ -127,28 +127,28 @@ impl Watch {
 #[derive(Default)]
 pub(crate) struct Replay {
     pub(crate) table: LockTable,
-    /// By token: the owner and the names.
+    /// The owner and lock names of each grant, by fencing token.
     pub(crate) grants: BTreeMap<u64, (String, Vec<String>)>,
-    /// Who held which lock when.
+    /// The holders of each lock over time.
     pub(crate) timelines: Timelines,
-    /// Tokens that hold a lock.
+    /// The fencing tokens of the current holders.
     standing: BTreeSet<u64>,
-    /// What happened to names within the current entry.
+    /// The states that locks passed through within the current entry.
     within: Vec<(String, Passing)>,
-    /// Tokens whose work is finished.
+    /// The fencing tokens of the holds that marked their lock done.
     finished: BTreeSet<u64>,
-    /// Every name that a client requested.
+    /// Every lock name that a client requested.
     names: BTreeSet<String>,
     leases: BTreeMap<u64, Lease>,
     calm: Duration,
     rate_min: f64,
-    /// Leases that expired in the calm phase. If there is none, the limit in real time was not tested.
+    /// The number of leases that expired in the calm phase. If it is zero, the real-time limit was not tested.
     pub(crate) ended_in_the_calm: u64,
     owners: BTreeMap<u64, String>,
     asked: BTreeMap<(u64, u64), Vec<String>>,
 }
 
-/// A state of a lock that may be over at the end of the same entry.
+/// A lock state that can begin and end within one log entry.
 enum Passing {
     Held(u64),
     WaitedFor,
@@ -197,8 +197,8 @@ impl Replay {
         });
     }
 
-    /// H8: a lease ends when its TTL has passed in cluster time since the last renewal, and at most two ticks later. In the
-    /// calm phase this also holds in real time, plus the time for which cluster time may stand still.
+    /// Checks that a lease expires one TTL of cluster time after its last renewal, or at most `DT_MAX` later (H8 in
+    /// `tests/sim/README.md`). In the calm phase this must also hold in real time, allowing for a stall of [`STANDS_MAX`].
     fn note_leases(
         &mut self,
         at: Duration,
@@ -222,8 +222,7 @@ impl Replay {
             if *cause == EndCause::Expired && at >= self.calm {
                 self.ended_in_the_calm += 1;
                 let bound = Duration::from_millis(ttl_ms + late).div_f64(self.rate_min);
-                // For a lease from the chaos phase only the time in the calm phase counts: cluster time may have stood still
-                // before.
+                // Count only the time in the calm phase, because faults may have stalled cluster time before it.
                 let lasted = at - renewed.max(self.calm);
                 if lasted > bound + STANDS_MAX {
                     return Err(format!(
@@ -326,7 +325,7 @@ impl Replay {
             self.within.extend(grant.1.iter().map(|name| (name.clone(), Passing::Held(token))));
         }
         match self.grants.insert(token, grant.clone()) {
-            // A repeated request gets the same answer.
+            // A retry returns the same grant again, so a duplicate fencing token is an error only if the grants differ.
             Some(before) if before != grant => Err(format!("token {token}: to {before:?} and to {grant:?}")),
             _ => Ok(()),
         }
@@ -389,7 +388,7 @@ impl State {
         self.first(host, entry, now)
     }
 
-    /// Records an entry that no node has applied before.
+    /// Records an entry that no server has applied before.
     fn first(&mut self, host: &str, entry: &Applied<'_>, now: Duration) -> Result<(), String> {
         let Applied { index, term, leader, batch, fingerprint } = *entry;
         let before = self.log.last_key_value().map(|(last, entry)| (*last, entry.term, entry.leader));
@@ -413,7 +412,8 @@ impl State {
 mod tests {
     use super::*;
 
-    /// Tests a lease while cluster time stands still. `renewed` and `over` are seconds of real time.
+    /// Checks a lease that is last renewed at second `renewed` and ends at second `over` of real time, while cluster time is
+    /// stalled.
     fn ends(ttl_ms: u64, cause: EndCause, renewed: u64, over: u64) -> Result<(), String> {
         let mut replay = Replay { calm: Duration::from_secs(10), rate_min: 1.0, ..Replay::default() };
         replay.note_leases(Duration::from_secs(renewed), &[], &[(1, Some(ttl_ms))])?;

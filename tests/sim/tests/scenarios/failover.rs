@@ -1,5 +1,6 @@
-//! Failover, and seeds of the suites with a fixed script: availability on slow networks and slow disks, leader placement, and reads at a
-//! deposed leader. `failover.rs`, `placement.rs` and `deposed.rs` in `tests/sim/src/world` have the scripts and their limits.
+//! Tests failover, availability on slow networks and disks, leader placement, and reads from a deposed leader. Most tests run one
+//! seed of a scripted suite. The scripts and their time limits are in `failover.rs`, `placement.rs` and `deposed.rs` under
+//! `tests/sim/src/world`.
 
 use raftlock_sim::world::Mode;
 use raftlock_sim::world::failover::{SETUPS, Setup};
@@ -16,7 +17,7 @@ fn a_killed_leader_is_replaced_within_a_second() {
     });
 }
 
-/// The full run has every setup.
+/// Runs the `failover` suite with one setup. The full CI run covers all setups.
 fn stays_available(setup: Setup) {
     let position = SETUPS.iter().position(|known| *known == setup).expect("a setup of the suite");
     run_seeds(Mode::Failover, &[1 + position as u64]);

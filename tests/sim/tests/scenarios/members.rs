@@ -1,4 +1,4 @@
-//! Servers join, leave, crash, return with an empty disk, and replace each other.
+//! Membership tests: servers join, leave, crash, restart with an empty disk, and replace each other.
 
 use std::time::Duration;
 
@@ -240,7 +240,7 @@ fn a_learner_replaces_a_dead_voter_after_remove_dead_after() {
         let killed = now();
         cluster.kill(dead).await;
         until_members(cluster, &[leader, follower, "n4"], &[]).await;
-        // The time counts from the last response to a ping.
+        // The 10 s count from the dead server's last response to a ping, which was shortly before the kill.
         assert_elapsed(killed, 9_500..=11_000);
         cluster.start(dead).await;
         assert_removed(cluster, dead).await;
@@ -260,7 +260,7 @@ fn a_rejected_join_names_the_cause() {
         ] {
             assert_eq!(assert_rejected(join(cluster, request).await, text).code(), code);
         }
-        // A member's new address counts only once the member responds there.
+        // A member's new address takes effect only once the member responds at that address.
         let members =
             || Vec::from_iter(cluster.status("n1").members.into_iter().map(|member| member.peer_address));
         let before = members();
@@ -286,7 +286,7 @@ fn a_retried_join_does_not_undo_a_removal() {
         assert_eq!(learners_after_join().await, ["n7"]);
         cluster.change(leader, remove("n7")).await.expect("the learner is removed");
         assert_eq!(learners_after_join().await, [""; 0]);
-        // Another leader, which has restarted since, knows of the removal too.
+        // The removal is remembered across a restart and a leader change.
         cluster.restart(next).await;
         cluster.change(next, transfer_to(next)).await.expect("the leadership is transferred");
         assert_eq!(learners_after_join().await, [""; 0]);
@@ -297,7 +297,7 @@ fn a_retried_join_does_not_undo_a_removal() {
 fn a_server_that_is_removed_before_its_first_log_entry_finds_out() {
     scenario(async |cluster| {
         cluster.bootstrap::<1>().await;
-        // n3 is not running, so no log entry reaches n2.
+        // n2 advertises the address of n3, which is not running, so no log entry reaches n2.
         cluster.configure("n2", |settings| settings.config.peer_advertise = Some("n3:50052".to_owned()));
         cluster.start("n2").await;
         cluster.until("n2 is a member", || cluster.member("n1", "n2").is_some()).await;
@@ -345,7 +345,7 @@ pub async fn until_members(cluster: &Cluster, voters: &[Server], learners: &[Ser
         .await;
 }
 
-/// Waits until a wiped server has taken the place of its old member in a cluster of three.
+/// Waits until a wiped server has replaced its old member in a cluster of three.
 async fn until_replaced(cluster: &Cluster, server: Server) {
     let is_new =
         |observer| cluster.member(observer, server).is_some_and(|member| member.id == cluster.id(server));
@@ -372,7 +372,7 @@ fn replace(old: &str, new: &str) -> Change {
     Change::Replace(ReplaceMember { old: old.to_owned(), new: new.to_owned() })
 }
 
-/// The request of a server that is not running.
+/// Builds a join request on behalf of a server that is not running.
 pub fn join_request(id: u64, name: &str) -> JoinRequest {
     let (peer_address, client_address) = ("n6:50052".to_owned(), "n6:50051".to_owned());
     let node =

@@ -1,5 +1,5 @@
-//! Three servers whose links are cut: every caller gets a response, no caller waits at a server that cannot help, and every pending
-//! request is executed at most once.
+//! Network partitions in a cluster of three. Every caller must get a response, no caller may keep waiting on a server that cannot
+//! serve it, and every pending request must be executed at most once.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -64,7 +64,7 @@ fn a_partitioned_leader_responds_to_every_call() {
 #[test]
 fn a_leader_whose_quorum_returns_serves_again() {
     scenario(async |cluster| {
-        // These two do not stand for election during the scenario.
+        // Long election timeouts keep n2 and n3 from starting an election during the scenario.
         for server in ["n2", "n3"] {
             cluster.configure(server, |settings| {
                 settings.config.election_min = Duration::from_secs(30);
@@ -116,14 +116,14 @@ fn a_follower_that_loses_its_leader_sends_its_clients_away_once() {
         let [leader, follower, third] = cluster.bootstrap().await;
         let mut stream = Stream::over(cluster.raw_client(follower)).await;
         let session = stream.session().await;
-        // The third server reaches both others, so the leader stays the leader, and the follower finds no other one.
+        // The third server still reaches both others, so the leader keeps its quorum and the follower finds no new leader.
         cluster.cut(follower, leader);
         stream.say([acquire(session, 1, "s".into())]).await;
         stream.hear_draining().await;
         assert_granted_once(&mut Stream::over(cluster.raw_client(third)).await, session).await;
         sleep(Duration::from_secs(5)).await;
 
-        // A client that stayed keeps its stream.
+        // A client that ignored the request to reconnect keeps its stream.
         cluster.heal();
         let moved = stream.until(|event| {
             assert!(!matches!(event, Event::Draining(_)), "a second notice in one outage");
@@ -150,7 +150,8 @@ fn a_partitioned_leader_fails_health_checks_before_it_stops_serving() {
                 (check().await == ServingStatus::NotServing).then_some(())
             })
             .await;
-        // One longest election timeout, and then three. Both count from the last acknowledged heartbeat.
+        // Health checks fail after one maximum election timeout, and the leader stops serving after three. Both periods start at
+        // the last acknowledged heartbeat.
         assert_elapsed(isolated, 500..=650);
         cluster.until("the leader stops serving", || !cluster.status(leader).ready).await;
         assert_elapsed(isolated, 1_700..=1_850);

@@ -1,6 +1,7 @@
-//! A server with `--last-resort-leader`, here called marked, leads only while no other server can.
+//! Tests leader placement. A server that runs with `--last-resort-leader` (a *marked* server) must lead only while no other
+//! server can.
 //!
-//! The follower with the lower member ID gets the mark: without it, that server would be the first to stand for election.
+//! The tests mark the follower with the lower member ID, which would otherwise be the first to start an election.
 
 use std::time::Duration;
 
@@ -34,8 +35,8 @@ fn a_crash_of_the_leader_elects_the_unmarked_server_within_a_second() {
         // No lock is held, so the log does not grow and both followers can win.
         let [leader, far, near] = cluster.bootstrap().await;
         mark(cluster, far).await;
-        // Lets the restarted server finish its checks of the leader's port. Unlike a kernel, the simulator does not refuse a dial that is
-        // in flight when its target is killed.
+        // Wait for the restarted server to finish probing the leader's port. Unlike a real kernel, the simulator does not fail a
+        // dial that is in flight when its target is killed.
         sleep(Duration::from_millis(500)).await;
         let killed = now();
         cluster.kill(leader).await;
@@ -76,7 +77,7 @@ fn low_disk_takes_precedence_over_the_mark() {
         let term = cluster.status(far).term;
         acquire(cluster, "granted by the marked server", &[leader, near]).await;
 
-        // The marked leader skips the server that is still low.
+        // The marked leader's transfer skips the server that is still low on disk space.
         cluster.free_disk(near);
         until_leads(cluster, near).await;
         assert_eq!(cluster.status(near).term, term + 1);
@@ -98,7 +99,7 @@ fn a_cluster_of_marked_servers_serves_and_prefers_the_first_that_loses_its_mark(
         acquire(cluster, "k", &[one, other]).await;
 
         let term = cluster.status(one).term;
-        // Longer than a marked leader waits before a transfer.
+        // Wait longer than a marked leader does before it transfers leadership.
         sleep(Duration::from_secs(6)).await;
         cluster.configure(leader, |settings| settings.extra.last_resort_leader = false);
         cluster.start(leader).await;
@@ -107,7 +108,7 @@ fn a_cluster_of_marked_servers_serves_and_prefers_the_first_that_loses_its_mark(
     });
 }
 
-/// Restarts a server with the mark, and waits until the leader knows of it.
+/// Restarts a server with `--last-resort-leader`, and waits until the leader has learned of the setting.
 async fn mark(cluster: &Cluster, server: Server) {
     cluster.configure(server, |settings| settings.extra.last_resort_leader = true);
     cluster.restart(server).await;
@@ -115,7 +116,7 @@ async fn mark(cluster: &Cluster, server: Server) {
     replicate(cluster, &cluster.running()).await;
 }
 
-/// Acquires a lock, and waits until `followers` have it. Returns the fencing token.
+/// Acquires a lock, and waits until the grant is replicated to `followers`. Returns the fencing token.
 async fn acquire(cluster: &Cluster, name: &str, followers: &[Server]) -> u64 {
     let mut leader = cluster.raw_client(cluster.leader().await);
     let granted = leader.lock(lock(name, "a")).await.expect("the leader serves").into_inner();

@@ -1,4 +1,5 @@
-//! A leadership transfer that fails is an outage until the next election, so a leader starts only one that can succeed.
+//! Tests leadership transfers. A failed transfer causes an outage until the next election, so a leader must start only transfers
+//! that can succeed.
 
 use std::time::Duration;
 
@@ -55,8 +56,8 @@ fn a_former_leader_is_not_ready_until_it_reaches_its_successor() {
 fn a_server_that_has_just_restarted_takes_over() {
     scenario(async |cluster| {
         let [first, second, _] = cluster.bootstrap().await;
-        // While the target is down, the leader backs off from redialing the connection for heartbeats and transfers. The next append
-        // dials at once. The downtimes put the transfer at different points of that pause.
+        // While the target is down, the leader backs off from redialing the connection that carries heartbeats and transfers,
+        // whereas an append redials immediately. Varying the downtime starts the transfer at different points in the backoff.
         let targets = [second, first].into_iter().cycle();
         for (target, downtime_ms) in targets.zip((100..400).step_by(30)) {
             cluster.stop(target).await;
@@ -110,15 +111,16 @@ fn a_stopping_leader_transfers_to_a_voter_that_is_alive() {
     });
 }
 
-/// An empty name means any voter.
+/// Builds a request to transfer leadership to `name`. An empty name means any voter.
 pub fn transfer_to(name: &str) -> Change {
     Change::TransferLeader(name.to_owned())
 }
 
-/// Commits an entry, and waits until the leader knows that `followers` have it. Their responses also tell the leader their ranks.
+/// Commits an entry, and waits until the leader knows that `followers` have it. Their responses also tell the leader how suitable
+/// each is as a successor.
 pub async fn replicate(cluster: &Cluster, followers: &[Server]) {
     let leader = cluster.leader().await;
-    // Unlike a lock, a limit causes no further entries.
+    // Set a limit rather than acquire a lock, because a lease would make the leader keep appending entries.
     let limit = SetLimit { name: "table_bytes_max".into(), value: 256 << 20 };
     cluster.change(leader, Change::Limit(limit)).await.expect("the limit is set");
     until_replicated(cluster, followers).await;

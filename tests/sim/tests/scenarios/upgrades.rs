@@ -1,4 +1,4 @@
-//! When a cluster switches to a newer state machine version.
+//! Tests when a cluster switches to a newer state machine version (`rules` in the status) during a rolling upgrade.
 
 use std::time::Duration;
 
@@ -26,14 +26,15 @@ fn the_version_is_upgraded_a_day_after_the_last_member_supports_it() {
         cluster.configure_all(|settings| settings.rules = RULES_OLDEST);
         grow_to_three(cluster).await;
         let load = Load::start(cluster);
-        // The token floor has to wait for the newer version too.
+        // The token floor (a lower bound for fencing tokens) requires the newer version, so it takes effect only after the
+        // switch.
         cluster.configure_all(|settings| settings.config.token_floor = TOKEN_FLOOR);
         for server in ["n1", "n2", "n3"] {
             load.continues().await;
             upgrade(cluster, server).await;
         }
 
-        // Until the day is over, a server of the older version may join.
+        // During the 24-hour countdown, a server with the older version may still join.
         until_left(cluster, 24 * HOUR).await;
         cluster.jump_clocks(23 * HOUR);
         until_left(cluster, HOUR).await;
@@ -44,7 +45,7 @@ fn the_version_is_upgraded_a_day_after_the_last_member_supports_it() {
         load.continues().await;
         assert!(all_use(RULES_OLDEST), "a member does not support the newer version");
 
-        // The day starts again. Neither a restart nor a new leader resets it.
+        // Upgrading the last member restarts the countdown. Neither a plain restart nor a leader change resets it.
         upgrade(cluster, "n4").await;
         until_left(cluster, 24 * HOUR).await;
         cluster.jump_clocks(23 * HOUR);
@@ -53,7 +54,7 @@ fn the_version_is_upgraded_a_day_after_the_last_member_supports_it() {
         cluster.restart(old_leader).await;
         until_left(cluster, HOUR).await;
 
-        // A member that is down may return with an older version.
+        // The switch waits for a member that is down, because that member might restart with an older version.
         cluster.kill(old_leader).await;
         until_dead(cluster, old_leader).await;
         cluster.jump_clocks(2 * HOUR);
@@ -97,7 +98,7 @@ async fn upgrade(cluster: &Cluster, server: Server) {
 /// Waits until every running server reports that the upgrade is due in `left`, or up to a minute sooner.
 async fn until_left(cluster: &Cluster, left: Duration) {
     let left_ms = left.as_millis() as u64;
-    // A server reports the whole day before it has started to count.
+    // Exclude `left` itself: a server also reports the full 24 hours before its countdown has started.
     let expected = left_ms.saturating_sub(60_000)..=left_ms.saturating_sub(1);
     let counts = |server| {
         let status = cluster.status(server);

@@ -1,4 +1,4 @@
-//! Runs the crash-point tests of the store, one random history for each seed.
+//! The `crash` suite: runs the store's crash-point tests, with one random script of store operations per seed.
 
 use std::panic::catch_unwind;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,21 +8,22 @@ use anyhow::anyhow;
 use super::Tally;
 use super::jobs::share_out;
 
-/// The most crash images from one history. A history with checkpoints and large snapshots has more events than this.
+/// The maximum number of crash images (disk contents after a power cut) to check per script. A script with checkpoints and large
+/// snapshots has more disk events than this.
 const IMAGES_OF_A_WALK: u64 = 4_000;
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// The first history
+    /// The first seed
     #[arg(long, default_value_t = 1)]
     from: u64,
-    /// How many histories
+    /// The number of seeds to run
     #[arg(long, conflicts_with = "images")]
     seeds: Option<u64>,
-    /// Runs histories until there are this many crash images
+    /// Runs seeds until this many crash images have been checked
     #[arg(long, default_value_t = 10_000)]
     images: u64,
-    /// How many run in parallel
+    /// The number of seeds to run in parallel
     #[arg(long, default_value_t = 2)]
     jobs: u64,
 }

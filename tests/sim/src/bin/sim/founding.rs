@@ -1,4 +1,4 @@
-//! Runs the tests in which new nodes found a cluster, one schedule for each seed.
+//! The `bootstrap` suite: new servers bootstrap a cluster under faults, with one random fault schedule per seed.
 
 use raftlock_sim::founders;
 
@@ -6,10 +6,10 @@ use super::Tally;
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// The first schedule
+    /// The first seed
     #[arg(long, default_value_t = 1)]
     from: u64,
-    /// How many
+    /// The number of seeds to run
     #[arg(long, default_value_t = 200)]
     seeds: u64,
 }

@@ -1,4 +1,4 @@
-//! Runs seeds in several threads and adds their tallies.
+//! Runs seeds on several threads and sums their tallies (event counts). Also limits how long a seed may run.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, mpsc};
@@ -8,14 +8,15 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::Tally;
 
-/// The most CPU time for one seed. The slowest takes about 30 s in a debug build.
+/// The CPU time limit for one seed. The slowest seed takes about 30 s in a debug build.
 const CPU_LIMIT: Duration = Duration::from_secs(300);
 
-/// The most real time for one seed, in case it blocks.
+/// The real-time limit for one seed, in case it blocks.
 const TIME_LIMIT_S: u32 = 1_800;
 
-/// Runs one seed in this process, and exits if that exceeds a limit. Simulated time stops while a task is ready, so no simulated
-/// timeout ends a task that keeps waking itself. Counting CPU time keeps a busy machine from failing the seed.
+/// Runs one seed, and exits the process if the seed exceeds a time limit. Simulated time does not advance while a task is
+/// runnable, so no simulated timeout can stop a task that keeps waking itself. The tighter limit is on CPU time, so that a busy
+/// machine does not fail the seed.
 pub fn bounded<T>(seed: u64, run: impl FnOnce() -> T) -> T {
     let cpu_time = || Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default();
     let (began, (running, ended)) = (cpu_time(), mpsc::channel::<()>());
@@ -36,8 +37,8 @@ pub fn bounded<T>(seed: u64, run: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Runs every seed in `jobs` threads, and adds the tallies. Returns the first failure, after the other threads have finished
-/// their current seed.
+/// Distributes the seeds over `jobs` threads, and sums their tallies. Returns the first failure, after the other threads have
+/// finished their current seeds.
 pub fn share_out(
     jobs: u64,
     seeds: impl Iterator<Item = u64> + Send,

@@ -1,7 +1,7 @@
 //! Runs a suite of the simulator: `sim SUITE --help`.
 //!
-//! A suite prints its counts and exits with 0. Or it prints the check that failed and the command that repeats the failure, and
-//! exits with 1. `tests/sim/run` builds and runs this program.
+//! On success, a suite prints its event counts and exits with 0. On failure, it prints the failed check and a command that
+//! reproduces the failure, and exits with 1. `tests/sim/run` builds and runs this binary.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -27,7 +27,7 @@ mod world;
 #[derive(Parser)]
 #[command(name = "sim", about = "Runs a suite of the RaftLock simulator", max_term_width = 100)]
 struct Cli {
-    /// Writes the counts of the suite to this file, as JSON
+    /// Writes the suite's event counts to this file, as JSON
     #[arg(long, global = true)]
     tally: Option<PathBuf>,
     #[command(subcommand)]
@@ -36,32 +36,32 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Suite {
-    /// Every crash point of the store
+    /// Crashes the store at every possible point, and checks what survives
     Crash(crash::Args),
-    /// A cluster and its clients in one thread, while faults happen
+    /// Runs a cluster and its clients under random faults, and checks the safety guarantees
     Safety(world::Args),
-    /// The same on slow networks and disks; only a majority is healed, and must serve
+    /// Like `safety`, on slow networks and disks; heals only a majority, which must then serve
     Liveness(world::Args),
-    /// Limits on elections and failover time at fixed latencies, in simulated time
+    /// Checks failover time and the absence of needless elections, at fixed latencies
     Failover(world::Args),
-    /// Leadership leaves a distant last-resort server and does not flap, in simulated time
+    /// Checks that leadership moves away from a distant last-resort server and does not flap
     Placement(world::Args),
-    /// Late acknowledgements reach a deposed leader during a read, in simulated time
+    /// Delivers late acknowledgements to a deposed leader, and checks that its reads are not stale
     Deposed(world::Args),
-    /// New servers bootstrap a cluster while faults happen
+    /// Bootstraps a cluster from new servers under random faults
     Bootstrap(founding::Args),
-    /// The SDK alone, over connections that fail
+    /// Runs the SDK without a cluster, over faulty connections
     Schedules(quick::Args),
-    /// The leader's clock under stalls and changes of leader
+    /// Tests the leader's clock under stalls and leader changes
     Clock(quick::Args),
-    /// Old tokens and expired sessions at the lock table
+    /// Tests the lock table with stale fencing tokens and expired sessions
     Table(quick::Args),
-    /// Every check that needs no log, for a saved history
+    /// Rechecks a saved client history, with every check that does not need the Raft log
     History {
-        /// The history, as lines of JSON
+        /// The history, as JSON lines
         file: PathBuf,
     },
-    /// Damaged and forged bytes for every decoder
+    /// Feeds corrupted and forged input to every decoder
     Fuzz(quick::Args),
 }
 
@@ -78,7 +78,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Prints the product's log output if `RUST_LOG` is set.
+/// Prints the server and SDK logs if `RUST_LOG` is set.
 fn show_log() -> anyhow::Result<()> {
     if let Ok(filter) = std::env::var("RUST_LOG") {
         let filter: Targets = filter.parse().context("RUST_LOG")?;

@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 
 use super::Tally;
 
-/// Runs this program with `arguments`, and returns the tally of its suite. The error contains the child's stderr.
+/// Runs this binary with `arguments`, and returns the suite's event counts. An error contains the child's stderr.
 pub fn run(arguments: &[&str]) -> anyhow::Result<Tally> {
     let file = tempfile::Builder::new().prefix("tally-").tempfile()?;
     let mut command = Command::new(std::env::current_exe().context("the path of this program")?);

@@ -1,4 +1,4 @@
-//! Runs suites that need no cluster, one seed after another, in threads of this process.
+//! Runs the suites that need no cluster. Their seeds run on threads of this process.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -10,10 +10,10 @@ pub struct Args {
     /// The first seed
     #[arg(long, default_value_t = 1)]
     from: u64,
-    /// How many
+    /// The number of seeds to run
     #[arg(long, default_value_t = 1_000)]
     seeds: u64,
-    /// How many run in parallel
+    /// The number of seeds to run in parallel
     #[arg(long, default_value_t = 2)]
     jobs: u64,
 }

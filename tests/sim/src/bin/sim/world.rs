@@ -1,4 +1,5 @@
-//! Runs the simulation. Each seed has its own process: a failed run may abort its process, and no run may affect the next one.
+//! Runs the suites that simulate a whole cluster. Each seed gets its own process, because a failed run may abort, and no run may
+//! affect the next one.
 
 use std::path::{Path, PathBuf};
 
@@ -8,21 +9,21 @@ use raftlock_sim::world::Mode;
 use super::jobs::{bounded, share_out};
 use super::{Tally, process};
 
-/// Seeds that reach a rare case.
+/// Regression seeds, each of which triggers a rare case.
 const FIXTURES: &str = include_str!("../../../seeds");
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// The first seed. By default 1; `safety` then runs the seeds of tests/sim/seeds first
+    /// The first seed. If omitted, starts at 1, and `safety` first runs the seeds in tests/sim/seeds
     #[arg(long)]
     from: Option<u64>,
-    /// How many
+    /// The number of seeds to run
     #[arg(long, default_value_t = 10)]
     seeds: u64,
-    /// How many run in parallel
+    /// The number of seeds to run in parallel
     #[arg(long, default_value_t = 2)]
     jobs: u64,
-    /// Writes all events of the run into this file; only for a single seed
+    /// Writes all events of the run to this file; only with `--seeds 1`
     #[arg(long)]
     trace: Option<PathBuf>,
 }
@@ -59,7 +60,7 @@ fn suite(mode: Mode) -> &'static str {
     }
 }
 
-/// Checks that a seed gives the same run twice. Otherwise a failure could not be repeated.
+/// Checks that a seed produces the same run twice. Otherwise a failure could not be reproduced.
 fn repeats(suite: &str, seed: u64) -> anyhow::Result<()> {
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("trace").display().to_string();
@@ -75,9 +76,9 @@ fn repeats(suite: &str, seed: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// H11: a run proves nothing if its faults did not happen. These are the least counts for a hundred seeds. Events that are
-/// rarer than [`OFTEN`] are only checked in runs of at least [`RARE_SEEDS`] seeds: in a hundred seeds they may happen half as
-/// often by chance.
+/// The minimum count of each event per 100 seeds of the `safety` suite. A run proves nothing if its faults never happened (check
+/// H11 in `tests/sim/README.md`). Minimums below [`OFTEN`] apply only to runs of at least [`RARE_SEEDS`] seeds, because in 100
+/// seeds a rare event may by chance occur half as often as usual.
 const COVERED: [(&str, u64); 59] = [
     ("acknowledgements delivered to a deposed leader during a read", 3),
     ("acknowledgements held back", 30),
@@ -140,7 +141,7 @@ const COVERED: [(&str, u64); 59] = [
     ("work that failed", 20),
 ];
 
-/// The same for the liveness mode.
+/// The minimum count of each event per 100 seeds of the `liveness` suite.
 const LIVENESS_COVERED: [(&str, u64); 14] = [
     ("disks stalled permanently", 5),
     ("grants", 500),

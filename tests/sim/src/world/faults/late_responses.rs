@@ -1,10 +1,9 @@
-//! The fault that delays a leader's acknowledgements until the other servers have replaced it. No message is lost.
+//! A fault that holds back the followers' acknowledgements to a leader until that leader has been replaced. No message is lost.
+//! The fault has three phases:
 //!
-//! ```text
-//! one way   the responses to the leader's requests are held back; all other messages pass
-//! both ways all messages between the leader and the other servers are held back, so those elect a new leader
-//! delivery  some time after that election, the old leader gets the responses of one server after another, and nothing else
-//! ```
+//! 1. The responses to the leader's requests are held back. All other messages are delivered.
+//! 2. All messages between the leader and the other servers are held back, so the other servers elect a new leader.
+//! 3. Some time after the election, the old leader receives the held responses, one server at a time, and no other messages.
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -16,10 +15,11 @@ use crate::world::lock;
 use crate::world::reader::READS_AFTER_ELECTIONS;
 use crate::world::run::World;
 
-/// The fault's name in the tally.
+/// The tally key for this fault.
 pub(super) const HELD_BACK: &str = "acknowledgements held back";
 
-/// The name in the tally for the dangerous case: the deposed leader still serves, and its followers have acknowledged its whole log.
+/// The tally key for the case that risks a stale read: the deposed leader is still serving, and the late responses acknowledge
+/// its whole log.
 pub(crate) const DELIVERED_DURING_A_READ: &str =
     "acknowledgements delivered to a deposed leader during a read";
 
@@ -29,20 +29,20 @@ const EVERY_MS: Range<u64> = 5_000..10_000;
 /// How long the fault lasts: longer than an election and the delivery.
 pub(crate) const LASTS: Duration = Duration::from_secs(3);
 
-/// How long the leader's requests still pass, in milliseconds. An idle leader appends an entry every 200 ms.
+/// The length of the first phase, in milliseconds. For comparison, an idle leader appends an entry every 200 ms.
 const ONE_WAY_MS: Range<u64> = 100..500;
 
 /// How long after the election a server's responses arrive, in milliseconds.
 const DELIVERY_MS: Range<u64> = 50..600;
 
-/// One such fault in progress.
+/// The state of the fault while it is active.
 pub(super) struct LateResponses {
     leader: &'static str,
     term: u64,
     one_way_until: Duration,
     ends: Duration,
     elected_at: Option<Duration>,
-    /// The servers whose responses are still held back, and how long after the election those arrive.
+    /// The servers whose responses are still held back, each with the time from the election to the delivery.
     deliveries: Vec<(&'static str, Duration)>,
     /// The last log index that any other server had received from the leader.
     replicated: u64,
@@ -51,7 +51,7 @@ pub(super) struct LateResponses {
 }
 
 impl Faults {
-    /// Injects the fault at random times, beside the other faults.
+    /// Injects the fault at random intervals, independently of the other faults.
     pub(super) fn hold_responses_if_due(&mut self, world: &World) {
         if world.now() < self.next_late_responses {
             return;
@@ -92,7 +92,7 @@ impl Faults {
         world.say(&format!("the responses to {leader} are held back"));
     }
 
-    /// Delivers the messages that the fault in progress lets pass. Called before each step.
+    /// Delivers the held messages that the fault's current phase allows. Called before each simulation step.
     pub(super) fn pass_held_messages(&mut self, world: &World) {
         let now = world.now();
         self.late_responses.take_if(|fault| now >= fault.ends);
@@ -125,7 +125,8 @@ impl Faults {
     }
 }
 
-/// Delivers some of the messages between two servers. `passes` is told whether a message is a response to a request of `leader`.
+/// Delivers the held messages between two servers that `passes` selects. Its argument is whether a message is a response to
+/// `leader`.
 fn deliver(world: &World, leader: &str, other: &str, passes: impl Fn(bool) -> bool) {
     let (leader, other): (IpAddr, IpAddr) = (world.sim.lookup(leader), world.sim.lookup(other));
     world.sim.links(|links| {
@@ -145,7 +146,7 @@ struct LogIndexes {
     last: u64,
 }
 
-/// Zero for a server that is down.
+/// A server's commit index and last log index. Both are zero if the server is down.
 fn log_indexes(world: &World, host: &str) -> LogIndexes {
     let status = lock(&world.nodes).get(host).map(|node| node.status());
     status

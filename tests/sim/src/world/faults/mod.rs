@@ -1,8 +1,8 @@
-//! The faults of a run, and when each of them ends. This is one file so that each fault stands beside its end.
+//! Injects random faults into the simulated cluster, and heals them. This is one file so that each fault is next to its repair.
 //!
-//! The permanent loss of a disk (wiped, failed, with a flipped bit) is worse than a power cut: the node loses log entries that
-//! it has acknowledged. The cluster promises to survive one such loss. So the losses come one at a time: the next one only when
-//! the node that lost its disk is a member again under a new id, and its old id is no member any more.
+//! Losing a disk (through a wipe, an I/O error or corruption) is worse than a power cut, because the server loses log entries
+//! that it has acknowledged. The cluster is guaranteed to survive only one such loss at a time. So no further disk is lost until
+//! the affected server has rejoined under a new member ID, and its old ID has been removed.
 
 pub(super) mod late_responses;
 mod permanent;
@@ -24,16 +24,16 @@ use super::run::{World, disk_id};
 use crate::tally::Tally;
 use late_responses::{HELD_BACK, LateResponses};
 
-/// How long a node may continue to serve after its disk has failed.
+/// How long a server may continue to serve after its disk has failed.
 const FAILED_FOR: Duration = Duration::from_secs(2);
 
 /// How long an operator takes to insert an empty disk, in milliseconds.
 const REPLACED_AFTER_MS: std::ops::Range<u64> = 1_000..2_000;
 
-/// The thaw, and what the process then does by itself, take one step of the simulation each.
+/// How long a resumed client still counts as frozen. Waking up and reacting take one simulation step each.
 const THAW: Duration = Duration::from_millis(20);
 
-/// What ends a fault.
+/// An action that heals a fault.
 enum Undo {
     Repair(&'static str, &'static str),
     Release(&'static str, &'static str),
@@ -59,21 +59,21 @@ struct Ordered {
 pub(crate) struct Faults {
     pub(crate) tally: Tally,
     rng: fastrand::Rng,
-    /// Chooses the new ports of restarted nodes, in runs in which nodes move.
+    /// Chooses the new ports of restarted servers, in runs in which servers move.
     ports: Option<fastrand::Rng>,
     next: Duration,
     undo: Vec<(Duration, Undo)>,
-    /// Nodes that are down. An [`Undo::Start`] is scheduled for each.
+    /// Servers that are down. An [`Undo::Start`] is scheduled for each.
     down: Vec<&'static str>,
-    /// The node that lost its disk last, and the id that it had before.
+    /// The server that lost its disk last, and the ID that it had before.
     lost: Option<(&'static str, u64)>,
     ordered: Option<Ordered>,
-    /// Slow disks. In one of so many steps, on average, the disk completes the writes that wait.
+    /// The slow disks. A disk with the value `n` completes its pending writes once every `n` simulation steps, on average.
     slow: BTreeMap<&'static str, u32>,
     lives: BTreeMap<&'static str, u64>,
-    /// Nodes that were asked to stop, and are not down yet.
+    /// Servers that were asked to stop, and are not down yet.
     stopping: Vec<&'static str>,
-    /// The nodes outside the healed majority of the liveness mode. Their faults never end.
+    /// In liveness mode, the servers outside the healed majority. Their faults are permanent.
     abandoned: Vec<&'static str>,
     late_responses: Option<LateResponses>,
     next_late_responses: Duration,
@@ -106,7 +106,7 @@ enum Kind {
     RightTaken,
 }
 
-/// All kinds, with their names in the tally.
+/// Every kind of fault, with its tally key.
 const KINDS: [(Kind, &str); 23] = [
     (Kind::Partition, "partitions of two"),
     (Kind::OneWay, "one-way partitions"),
@@ -133,12 +133,12 @@ const KINDS: [(Kind, &str); 23] = [
     (Kind::RightTaken, "rights taken away"),
 ];
 
-/// How a node goes down.
+/// How a server goes down.
 #[derive(Clone, Copy)]
 enum Down {
-    /// Its process ends. Its written data is kept, its peers see their connections close, and its ports refuse new ones.
+    /// The process is killed. Its written data survives, its connections close, and new dials fail with "connection refused".
     Process,
-    /// Its machine loses power. Only `keep` percent of the unsynced data is kept, and the peers are not notified.
+    /// The machine loses power. Only `keep` percent of the unsynced data survives, and the peers are not notified.
     Machine { keep: u32 },
 }
 
@@ -164,13 +164,13 @@ impl Faults {
         }
     }
 
-    /// H11: a run without faults proves nothing. A fault counts only if it had a target.
+    /// Whether any fault was injected. A run without faults proves nothing (check H11 in `tests/sim/README.md`).
     pub(crate) fn have_bitten(&self) -> bool {
         let mut names = KINDS.iter().map(|(_, name)| *name).chain([HELD_BACK]);
         !self.abandoned.is_empty() || names.any(|name| self.tally.get(name) > 0)
     }
 
-    /// Called before each step of the chaos.
+    /// Injects and heals the faults that are due. Called before each simulation step of the chaos phase.
     pub(crate) fn go_on(&mut self, world: &mut World) -> Result<(), String> {
         self.look_after(world)?;
         if world.shared.blackout.swap(false, Ordering::Relaxed) {
@@ -188,7 +188,7 @@ impl Faults {
         Ok(())
     }
 
-    /// Ends all faults.
+    /// Heals all faults.
     pub(crate) fn over(&mut self, world: &mut World) {
         if let Some(ordered) = self.ordered.take_if(|ordered| ordered.hit.is_none()) {
             lock(&ordered.disk).fail_at(0, Fault::Eio);
@@ -200,21 +200,21 @@ impl Faults {
         heal_links(world, &everybody(&world.plan));
     }
 
-    /// Kills a node's process, and restarts it after `time`.
+    /// Kills a server's process, and restarts it after `time`.
     pub(crate) fn kill(&mut self, world: &mut World, host: &'static str, time: Duration) {
         let ms = time.as_millis() as u64;
         self.take_down(world, host, Down::Process, Disk::boot, ms..ms + 1);
         self.tally.add("kills", 1);
     }
 
-    /// Makes a node silent for `time`, as SIGSTOP does.
+    /// Makes a server unresponsive for `time`, as SIGSTOP does.
     pub(crate) fn freeze(&mut self, world: &World, host: &'static str, time: Duration) {
         world.say(&format!("{host} is frozen for {time:?}"));
         self.stall(world, host, time.as_millis() as u64);
         self.tally.add("nodes stalled", 1);
     }
 
-    /// Ends the faults that are due, and does the work of an operator. Called before each step.
+    /// Heals the faults that are due, restarts exited processes, and replaces failed disks. Called before each simulation step.
     pub(crate) fn look_after(&mut self, world: &mut World) -> Result<(), String> {
         let now = world.now();
         let (due, later) = std::mem::take(&mut self.undo).into_iter().partition(|(at, _)| *at <= now);
@@ -356,7 +356,7 @@ impl Faults {
                 true
             }
             Kind::Rejected => {
-                // A firewall that rejects connections in the node's name: to its peers the process seems to have ended.
+                // A firewall rejects connections to the server, so its peers conclude that its process has exited.
                 let leader = world.leader().map(|(host, _)| host).filter(|_| self.rng.bool());
                 let Some(host) = leader.or_else(|| self.some_up(world)) else { return false };
                 let cut_off: Vec<&str> = hosts.iter().copied().filter(|_| self.rng.bool()).collect();
@@ -423,7 +423,8 @@ impl Faults {
                 true
             }
             Kind::DisksLow => {
-                // The leader hands over to a node with room. If there is none, it refuses new locks.
+                // A leader that is low on disk space transfers leadership to a server that is not. If there is none, it rejects
+                // new locks.
                 let one = hosts[self.rng.usize(0..hosts.len())];
                 let all = self.rng.bool();
                 let ms = self.rng.u64(1_000..8_000);
@@ -443,7 +444,7 @@ impl Faults {
             Kind::RightTaken => {
                 let Some(rights) = &world.rights else { return false };
                 rights.write(Some(self.rng.usize(0..world.plan.locks)));
-                // The nodes read the file every five seconds.
+                // The fault must outlast the five-second interval at which servers reload the ACL file.
                 self.later(world, 6_000..15_000, Undo::Acl);
                 true
             }
@@ -458,7 +459,8 @@ impl Faults {
         }
     }
 
-    /// To others the node seems to be stalled, but its own timers continue.
+    /// Holds back a server's messages and disk writes for `ms`. The server appears frozen to others, but its own timers keep
+    /// running.
     fn stall(&mut self, world: &World, host: &'static str, ms: u64) {
         self.stall_the_disk(world, host, ms..ms + 1);
         for other in everybody(&world.plan).into_iter().filter(|other| *other != host) {
@@ -467,7 +469,7 @@ impl Faults {
         }
     }
 
-    /// Cuts every link between two nodes for which `is_cut` is true. Returns whether there was one.
+    /// Cuts the links between servers that `is_cut` selects, for `ms`. Returns whether any link was cut.
     fn cut(&mut self, world: &mut World, ms: u64, is_cut: impl Fn(&str, &str) -> bool) -> bool {
         let hosts = world.plan.hosts();
         let mut any = false;
@@ -485,7 +487,8 @@ impl Faults {
         Down::Machine { keep: self.rng.u32(0..=100) }
     }
 
-    /// Takes a node down. It starts again after some time, on the disk that `next` makes of the remaining data.
+    /// Takes a server down, and schedules its restart after a random time in `ms`. `next` builds its new disk from the surviving
+    /// data.
     fn take_down(
         &mut self,
         world: &mut World,
@@ -519,7 +522,7 @@ impl Faults {
         self.later(world, ms, Undo::Start(host));
     }
 
-    /// Ends the process of a client, and starts another one. Does nothing while it is frozen.
+    /// Kills a client's process and starts a new one. Does nothing and returns `false` if the client is frozen.
     fn kill_client(&mut self, world: &mut World, at: usize, host: &'static str) -> bool {
         let name = self.process(host);
         if world.shared.history.is_paused(&name) {
@@ -533,15 +536,15 @@ impl Faults {
         true
     }
 
-    /// Delays all writes of a node's disk, and the answers that depend on them.
+    /// Delays all of a server's disk writes, and therefore the responses that depend on them.
     fn stall_the_disk(&mut self, world: &World, host: &'static str, ms: std::ops::Range<u64>) {
         lock(&world.valves)[host].shut();
         self.later(world, ms, Undo::Disk(host));
     }
 
-    /// Destroys a node's disk, or schedules its failure. Does nothing unless the cluster is whole.
+    /// Wipes or corrupts a server's disk, or schedules an I/O error. Does nothing unless the cluster is fully healthy.
     fn lose_a_disk(&mut self, world: &mut World, kind: Kind) -> bool {
-        // A node with an empty disk replaces its old member automatically only if it has the old address.
+        // A server with an empty disk replaces its old member automatically only if it has the old address.
         if self.ports.is_some() || self.ordered.is_some() || !self.is_whole(world) {
             return false;
         }
@@ -566,8 +569,8 @@ impl Faults {
         true
     }
 
-    /// Flips a bit on a stopped node's disk. If the store detects the damage, the node must refuse to start. If the store
-    /// cannot detect it, an operator who knows of it inserts an empty disk.
+    /// Stops a server and flips a bit on its disk. If the store detects the corruption, the server must refuse to start.
+    /// Otherwise the server gets an empty disk, as it would from an operator who knew of the corruption.
     fn flip_a_bit(&mut self, world: &mut World, host: &'static str) {
         let file = ["raft.db", "raft.db-wal", "snapshots.db"][self.rng.usize(0..3)];
         let place = self.rng.f64();
@@ -590,7 +593,7 @@ impl Faults {
         self.tally.add("flipped bits that nobody can see", (!refused).into());
     }
 
-    /// Checks that a node ends in time after its disk has failed.
+    /// Checks that a server exits promptly after its scheduled disk fault has occurred.
     fn look_at_ordered(&mut self, world: &mut World) -> Result<(), String> {
         let Some(ordered) = &mut self.ordered else { return Ok(()) };
         let now = world.now();
@@ -612,7 +615,8 @@ impl Faults {
         }
     }
 
-    /// Gives an empty disk to every node that ended by itself, if the reason requires it. Any other reason is an error.
+    /// Restarts each server that has exited with an empty disk. Fails unless the server exited because it was removed, had stale
+    /// data, or suffered an injected disk failure.
     fn replace_the_ended(&mut self, world: &mut World) -> Result<(), String> {
         let ended: Vec<(&'static str, NodeError)> =
             lock(&world.ended).iter().map(|(host, why)| (*host, why.clone())).collect();
@@ -629,9 +633,9 @@ impl Faults {
         Ok(())
     }
 
-    /// Whether no node is down, no fault is active, every member is alive and caught up, and a node that lost its disk is a
-    /// member again. A fault that only refuses new locks does not count. The leader's list of members counts only if its whole
-    /// log is committed: an uncommitted change may be lost with the leader, and then the old member is still needed.
+    /// Whether all servers are up, no fault is active, every member is alive and caught up, and any server that lost its disk has
+    /// rejoined. Faults that only reject new locks are ignored. The leader's whole log must also be committed: an uncommitted
+    /// membership change could be lost with the leader, and the old member would then still be needed.
     fn is_whole(&mut self, world: &World) -> bool {
         let Some((_, leader)) = world.leader() else { return false };
         let status = leader.status();
@@ -670,7 +674,7 @@ impl Faults {
         (at, hosts[at])
     }
 
-    /// A client that holds a lock, if there is one: a fault harms it more.
+    /// Picks a random client. Prefers one that holds a lock, because a fault does more harm there.
     fn some_holder(&mut self, world: &World) -> (usize, &'static str) {
         let hosts = world.plan.client_hosts().iter().copied().enumerate();
         let holds = |(_, host): &(usize, &'static str)| world.shared.history.is_holding(&self.process(host));
@@ -681,7 +685,7 @@ impl Faults {
         }
     }
 
-    /// The current name of the process of a host.
+    /// The name of the client process that is currently running on `host`.
     fn process(&self, host: &str) -> String {
         format!("{host}.{}", self.lives.get(host).unwrap_or(&1))
     }
@@ -692,7 +696,7 @@ fn everybody(plan: &Plan) -> Vec<&'static str> {
     plan.hosts().iter().chain(plan.client_hosts()).copied().chain(probe).collect()
 }
 
-/// Repairs every link among `hosts`, and delivers the messages that were held up.
+/// Repairs every link among `hosts`, and delivers the messages that were held back.
 fn heal_links(world: &World, hosts: &[&'static str]) {
     for (at, one) in hosts.iter().enumerate() {
         for other in &hosts[at + 1..] {
@@ -706,7 +710,7 @@ fn id_of(node: &Node) -> u64 {
     node.status().node.map_or(0, |node| node.id)
 }
 
-/// Whether this is how a node ends when its disk has failed.
+/// Whether a disk failure can cause this exit error.
 fn is_of_the_disk(why: &NodeError) -> bool {
     matches!(why, NodeError::Store(_) | NodeError::Raft(_))
 }

@@ -1,4 +1,4 @@
-//! The faults of the liveness mode that never end.
+//! Permanent faults for liveness mode, which heals a majority of the voters and leaves the other servers faulty.
 
 use std::time::Duration;
 
@@ -15,13 +15,13 @@ enum Fate {
     PoweredOff,
     Frozen,
     DiskStalled,
-    /// Each of its links to other servers works, is cut, or is cut in one direction.
+    /// Each of the server's links to other servers is randomly left intact, cut, or cut in one direction.
     LinksCut,
-    /// It reaches one server of the majority, and no other server.
+    /// The server can reach only one other server, which is in the majority.
     OneLinkLeft,
 }
 
-/// The fates that are drawn, with their names in the tally. Cut links have the most combinations, so they are drawn twice as often.
+/// The fates to choose from, with their tally keys. `LinksCut` has the most variations, so it is listed twice.
 const FATES: [(Fate, &str); 8] = [
     (Fate::Unchanged, "servers left as they were"),
     (Fate::Killed, "servers killed permanently"),
@@ -36,8 +36,8 @@ const FATES: [(Fate, &str); 8] = [
 const ONE_LINK_LEFT: (Fate, &str) = (Fate::OneLinkLeft, "servers with one link left");
 
 impl Faults {
-    /// Ends the faults of a random majority of the voters, of the clients, and of the links among all of those. Every other fault
-    /// becomes permanent, and each server outside the majority may get one more. Returns the majority.
+    /// Heals a random majority of the voters, the clients, and the links among all of these. Every other fault becomes permanent,
+    /// and each server outside the majority may get one more. Returns the majority.
     pub(crate) fn heal_a_majority(&mut self, world: &mut World) -> Vec<&'static str> {
         let leader = world.leader().map(|(host, _)| host);
         let majority = self.choose_majority(world, leader);
@@ -56,7 +56,7 @@ impl Faults {
         healed.retain(|host| !self.abandoned.contains(host));
         super::heal_links(world, &healed);
         for host in self.abandoned.clone() {
-            // A leader that is still heard is harder to replace than a dead one.
+            // A leader that can still reach one follower is harder to replace than a dead leader.
             let (fate, name) = match Some(host) == leader && self.rng.bool() {
                 true => ONE_LINK_LEFT,
                 false => FATES[self.rng.usize(0..FATES.len())],

@@ -1,4 +1,4 @@
-//! What a scenario can do: start and stop servers, inject faults, connect clients, and wait.
+//! The API of scripted scenarios: start and stop simulated servers, inject faults, connect clients, and wait for conditions.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -41,10 +41,10 @@ use crate::world::watch::Watch;
 /// A server's name, from `n1` to `n6`. It is also the name of its host and its disk.
 pub type Server = &'static str;
 
-/// What a server starts with.
+/// The settings that a server starts with.
 #[derive(Clone)]
 pub struct ServerSettings {
-    /// The defaults, apart from addresses and seeds.
+    /// Initially the default configuration, apart from addresses and seeds.
     pub config: Config,
     /// The settings that are not in `config`.
     pub extra: ExtraConfig,
@@ -52,7 +52,7 @@ pub struct ServerSettings {
     pub rules: u32,
 }
 
-/// A change that turmoil allows only between two steps.
+/// A crash or restart of a host, which turmoil allows only between simulation steps.
 type HostChange = Box<dyn FnOnce(&mut turmoil::Sim<'_>)>;
 
 /// The servers of a scenario, and their network and disks. Every wait panics after 30 simulated seconds.
@@ -60,7 +60,7 @@ type HostChange = Box<dyn FnOnce(&mut turmoil::Sim<'_>)>;
 pub struct Cluster {
     settings: Rc<RefCell<BTreeMap<Server, ServerSettings>>>,
     host_changes: Rc<RefCell<Vec<HostChange>>>,
-    /// The seed of the last SDK client.
+    /// The random seed of the most recently created SDK client.
     client_seed: Rc<Cell<u64>>,
     clock_offset: Arc<Mutex<Duration>>,
     nodes: Nodes,
@@ -83,7 +83,7 @@ impl Cluster {
             self.configure(server, |settings| settings.config.bootstrap_expect = (N > 1).then_some(N));
             self.start(server).await;
         }
-        // Until then the leader rejects membership changes.
+        // The leader rejects membership changes until the cluster's initial settings are applied.
         self.until("the cluster's settings are applied", || {
             servers.iter().all(|server| !self.status(server).limits.is_empty())
         })
@@ -94,12 +94,12 @@ impl Cluster {
         servers
     }
 
-    /// Changes what a server starts with from now on.
+    /// Changes a server's settings. They take effect at its next start.
     pub fn configure(&self, server: Server, change: impl FnOnce(&mut ServerSettings)) {
         change(self.settings.borrow_mut().get_mut(server).expect("a server from n1 to n6"));
     }
 
-    /// The same for all servers.
+    /// Changes the settings of every server. They take effect at each server's next start.
     pub fn configure_all(&self, change: impl Fn(&mut ServerSettings)) {
         self.settings.borrow_mut().values_mut().for_each(change);
     }
@@ -109,7 +109,7 @@ impl Cluster {
         self.try_start(server).await.unwrap_or_else(|error| panic!("{server} failed to start: {error}"));
     }
 
-    /// The same for a server that may refuse to start.
+    /// Starts a server, and returns the error if it refuses to start.
     pub async fn try_start(&self, server: Server) -> Result<(), NodeError> {
         assert!(lock(&self.network.refusing).remove(server), "{server} is already running");
         self.change_host(move |sim| sim.bounce(server)).await;
@@ -179,7 +179,7 @@ impl Cluster {
         self.until("the disk is low", || self.status(server).disk_low).await;
     }
 
-    /// Gives the space back.
+    /// Undoes [`fill_disk`](Self::fill_disk).
     pub fn free_disk(&self, server: Server) {
         lock(&self.low_disks).remove(server);
     }
@@ -201,7 +201,8 @@ impl Cluster {
         }
     }
 
-    /// Advances every server's monotonic clock at once, without firing timers. For periods that are too long to simulate.
+    /// Moves every server's monotonic clock forward instantly, without firing timers. Use this for periods that are too long to
+    /// simulate.
     pub fn jump_clocks(&self, time: Duration) {
         *lock(&self.clock_offset) += time;
     }
@@ -232,12 +233,13 @@ impl Cluster {
         PeerClient::new(connect(&self.network, OPERATOR, server, PEER_PORT, |endpoint| endpoint))
     }
 
-    /// Asks a server for a change, as `raftlock members` does, and returns the response's message. Retries while there is no leader.
+    /// Requests a cluster change, as `raftlock members` does, and returns the response's message. Retries while there is no
+    /// leader.
     pub async fn change(&self, server: Server, change: Change) -> Result<String, Status> {
         self.change_members(server, ChangeMembersRequest { change: Some(change), force: false }).await
     }
 
-    /// The same with `--force`.
+    /// Like [`change`](Self::change), with `--force`.
     pub async fn force(&self, server: Server, change: Change) -> Result<String, Status> {
         self.change_members(server, ChangeMembersRequest { change: Some(change), force: true }).await
     }
@@ -301,7 +303,7 @@ impl Cluster {
         self.eventually(what, async || holds().then_some(())).await;
     }
 
-    /// Repeats `attempt` until it returns a value.
+    /// Retries `attempt` until it returns a value.
     pub async fn eventually<T>(&self, what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
         let attempts = async {
             loop {

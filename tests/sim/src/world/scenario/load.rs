@@ -19,7 +19,7 @@ const HOT_LOCKS: usize = 2;
 /// A client's pause between two acquires.
 const PAUSE: Duration = Duration::from_millis(150);
 
-/// Three clients. Each keeps every tenth lock until the end.
+/// A background load of three clients. Each client keeps every tenth lock that it acquires until the scenario ends.
 pub struct Load {
     cluster: Cluster,
     progress: Progress,

@@ -1,7 +1,7 @@
 //! Scripted scenarios: ordinary tests that control real servers in simulated time. `tests/sim/README.md` has an example.
 //!
-//! The script runs on a simulated host of its own, as do its clients and the tasks that it spawns. `tokio::time` is simulated time, in
-//! steps of 5 ms. The log checks of the random suites (`watch.rs`) apply throughout.
+//! The script, its clients and the tasks that it spawns share one simulated host. `tokio::time` is simulated, and advances in
+//! steps of 5 ms. The Raft log invariants in `log_checker.rs` are checked throughout.
 //!
 //! A scenario does the same thing in every run. Set `SCENARIO_SEED` to a number to vary member IDs and timeouts. A failed scenario prints the
 //! servers' log, which `RUST_LOG` filters.
@@ -22,16 +22,16 @@ use super::operator::OPERATOR;
 use super::run::TICK;
 use super::{Mode, align_task_ids};
 
-/// The limit of a wait for progress, in simulated time.
+/// The timeout for each wait, in simulated time.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// The limit of a whole scenario, in simulated time.
+/// The timeout for a whole scenario, in simulated time.
 const SCENARIO_MAX: Duration = Duration::from_secs(180);
 
 /// Runs `script` with six servers, `n1` to `n6`, none of which is running yet. Call it once per test, on the test's thread.
 ///
 /// # Panics
-/// If the script panics, a log check fails, or a server exits and the script does not ask [why](Cluster::exit_error).
+/// If the script panics, a log check fails, or a server exits and the script does not call [`Cluster::exit_error`] for it.
 pub fn scenario(script: impl AsyncFnOnce(&Cluster) + 'static) {
     in_own_process("script", || {
         let seed = std::env::var("SCENARIO_SEED")

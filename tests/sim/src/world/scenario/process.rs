@@ -12,17 +12,17 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-/// Set in the child process, to the name of the part that it runs.
+/// The environment variable that tells a child process which part of the test to run.
 const CHILD_PART: &str = "RAFTLOCK_SCENARIO_PROCESS";
 
 /// The child's last line if the test passed.
 const PASSED: &str = "the scenario passed";
 
-/// The limit in CPU time, which a busy machine does not use up. Simulated time stalls while a task is ready, so only this limit stops a
-/// busy loop.
+/// The CPU time limit, which is unaffected by other load on the machine. Simulated time does not advance while a task is
+/// runnable, so no simulated timeout can stop a busy loop.
 const CPU_SECONDS_MAX: i64 = 600;
 
-/// The limit in real time, which stops a deadlock.
+/// The real-time limit, which catches deadlocks.
 const REAL_SECONDS_MAX: u32 = 3_600;
 
 /// Starts this test binary again with only the current test, which then calls `test`. Each `part` of a test gets a new process.
@@ -43,7 +43,7 @@ pub(super) fn in_own_process(part: &str, test: impl FnOnce()) {
 }
 
 fn run_as_child(test: impl FnOnce()) {
-    // The first panic is the cause. Unwinding through the simulator would add others.
+    // Exit on the first panic. Unwinding through the simulator would trigger more panics that obscure the cause.
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         report(panic);
@@ -74,6 +74,6 @@ fn show_log() {
     let time: fn(&mut Writer<'_>) -> fmt::Result = |line| write!(line, "{:>8.3}", super::now().as_secs_f64());
     let log = tracing_subscriber::fmt().with_max_level(Level::TRACE).with_timer(time).with_target(false);
     let log = log.with_ansi(false).with_writer(std::io::stderr).finish();
-    // The span with the server's name is turmoil's.
+    // Enable turmoil's span, which adds the server's name to each line.
     log.with(filter.with_target("turmoil::sim", Level::INFO)).init();
 }
