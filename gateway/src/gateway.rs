@@ -66,12 +66,12 @@ impl Gateway {
             );
         }
         if let Some(directory) = &settings.tls {
-            let folder = TlsDirectory::open(
+            let certificates = TlsDirectory::open(
                 directory,
                 if is_public { ca_only_config } else { TlsFiles::client_config },
             );
             environment.dial =
-                tls::over(environment.dial, folder.map_err(|error| StartError::Tls("--tls", error))?);
+                tls::over(environment.dial, certificates.map_err(|error| StartError::Tls("--tls", error))?);
         }
         let dialer = Dialer { environment, has_tls: settings.tls.is_some(), is_public };
         let servers = Arc::new(Servers::new(settings.endpoints, dialer));
@@ -177,8 +177,8 @@ async fn serve_client(
     mut session: Session,
     stop: CancellationToken,
 ) {
-    if let Some(folder) = tls {
-        let handshake = timeout(HANDSHAKE_LIMIT, TlsAcceptor::from(folder.current().await).accept(stream));
+    if let Some(certificates) = tls {
+        let handshake = timeout(HANDSHAKE_LIMIT, TlsAcceptor::from(certificates.current().await).accept(stream));
         stream = match Box::pin(handshake).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(stream) => {
                 session.tls_name = stream.get_ref().1.server_name().map(str::to_owned);

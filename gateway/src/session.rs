@@ -180,8 +180,8 @@ impl Session {
             && let Some(credentials) = &self.credentials
         {
             // Sentinel clients look for another primary only when their connection closes.
-            let is_cut_off = self.shared.health.check(credentials, PATIENCE).is_err();
-            self.is_over |= is_cut_off && self.shared.is_sentinel.load(Ordering::Relaxed);
+            let is_partitioned = self.shared.health.check(credentials, PATIENCE).is_err();
+            self.is_over |= is_partitioned && self.shared.is_sentinel.load(Ordering::Relaxed);
         }
         result.unwrap_or_else(|rejection| {
             self.note(&rejection);

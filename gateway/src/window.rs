@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn windows_are_bounded_each_and_together_but_each_connection_runs_one_command() {
+    fn per_connection_and_global_limits_apply_except_to_a_connections_first_command() {
         let pipelined = Arc::new(Semaphore::new(CONNECTION_KEYS_MAX + 1));
         let mut windows = [(); 3].map(|()| Window::new(pipelined.clone()));
         let started = windows
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn each_key_of_a_command_counts() {
+    fn each_key_of_a_command_counts_toward_the_limit() {
         let mut window = Window::new(Arc::new(Semaphore::new(PIPELINED_KEYS_MAX)));
         let wide = Scope { names: (0..64).map(|at| format!("wide {at}")).collect(), is_open: false };
         let fitting = (0..1_000).take_while(|at| {
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_that_leaves_its_scope_blocks_later_ones_and_never_follows_one() {
+    fn widening_a_scope_blocks_later_commands_and_fails_if_one_already_uses_the_lock() {
         let mut window = Window::new(Arc::new(Semaphore::new(10)));
         let [_, script, _] = ["earlier", "declared", "later"].map(|name| start(&mut window, name).unwrap());
         assert!(script.covers(&["declared".to_owned()]) && !script.covers(&["earlier".to_owned()]));

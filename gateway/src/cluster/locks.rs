@@ -231,7 +231,7 @@ impl Caller {
             }
             return Ok(Updated::Gone);
         }
-        if renewed.remaining_ms < milliseconds(ttl) && self.repeat_lock(lease).await? == Updated::Gone {
+        if renewed.remaining_ms < milliseconds(ttl) && self.resend_lock(lease).await? == Updated::Gone {
             return Ok(Updated::Gone);
         }
         (lease.confirmed, lease.version) = (Some(sent), IssuedVersion::new(renewed.lease_version, false));
@@ -241,15 +241,15 @@ impl Caller {
 
     /// Extends the lease by sending the `Lock` again, because state machine versions 1 and 2 ignore `at_least_ms`. Such a retry
     /// never shortens a lease. But if the hold has just ended, the retry starts a new hold, which must be released.
-    async fn repeat_lock(&self, lease: &Lease) -> Result<Updated, Rejection> {
+    async fn resend_lock(&self, lease: &Lease) -> Result<Updated, Rejection> {
         let Lease { ref name, ref claim, token, ttl, .. } = *lease;
-        let repeated =
+        let resent =
             self.call(lock_request(name, &claim.renewing(token), ttl), Batcher::lock).await.response?;
-        if repeated.success && repeated.fencing_token == token {
+        if resent.success && resent.fencing_token == token {
             return Ok(Updated::Done);
         }
-        if repeated.success {
-            self.give_back(name, claim, repeated.fencing_token).await?;
+        if resent.success {
+            self.give_back(name, claim, resent.fencing_token).await?;
         }
         Ok(Updated::Gone)
     }

@@ -78,7 +78,7 @@ async fn a_public_gateway_needs_a_valid_password_despite_an_anonymous_table_and_
 }
 
 #[tokio::test]
-async fn a_client_without_a_password_gets_little_room_and_time() {
+async fn an_unauthenticated_client_has_a_size_limit_and_a_deadline() {
     let (cluster, _acl) = with_acl(&billing("rlk_right")).await;
     let address = start(public(&cluster)).await;
     let (mut known, mut silent) = (logged_in(&address, "rlk_right").await, Redis::connect(&address).await);
@@ -107,8 +107,8 @@ async fn a_public_gateway_stops_serving_when_the_servers_lose_their_acl_file() {
     cluster.restart(0).await;
     cluster.ready().await;
     let (auth, lock) = tokio::join!(
-        stranger.unanswered(&["AUTH", "rlk_wrong"]),
-        known.unanswered(&["SET", "k", "v", "NX", "EX", "600"])
+        stranger.expect_no_leader(&["AUTH", "rlk_wrong"]),
+        known.expect_no_leader(&["SET", "k", "v", "NX", "EX", "600"])
     );
     assert!(!auth.contains("ACL"), "{auth}");
     assert!(lock.contains("no ACL file"), "{lock}");

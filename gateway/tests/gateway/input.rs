@@ -58,7 +58,7 @@ async fn random_commands_each_get_one_reply_in_order() {
 }
 
 #[tokio::test]
-async fn connections_beyond_the_limit_are_turned_away() {
+async fn connections_beyond_the_limit_are_rejected() {
     let cluster = Cluster::start(1).await;
     let mut settings = settings(&cluster);
     settings.connections_max = 1;

@@ -23,7 +23,7 @@ struct Tap {
 }
 
 /// A request with this value sets [`Tap::drops_responses`].
-const UNANSWERED: &str = "unanswered";
+const DROP_TRIGGER: &str = "unanswered";
 
 fn tap(settings: &mut Settings) -> Arc<Tap> {
     let tap = Arc::new(Tap::default());
@@ -41,8 +41,8 @@ fn tap(settings: &mut Settings) -> Arc<Tap> {
                         *tap.sent.lock().expect("not poisoned").entry(target.address.clone()).or_default() +=
                             count;
                         if buffer[..count]
-                            .windows(UNANSWERED.len())
-                            .any(|bytes| bytes == UNANSWERED.as_bytes())
+                            .windows(DROP_TRIGGER.len())
+                            .any(|bytes| bytes == DROP_TRIGGER.as_bytes())
                         {
                             tap.drops_responses.store(true, Ordering::SeqCst);
                         }
@@ -77,7 +77,7 @@ async fn a_lock_with_an_unknown_outcome_is_released_in_the_background() {
     let mut redis = Redis::connect(&start(settings).await).await;
     redis.check("GET k => nil").await;
     tap.drops_responses.store(true, Ordering::SeqCst);
-    redis.unanswered(&["SET", "k", "v", "NX", "EX", "600"]).await;
+    redis.expect_no_leader(&["SET", "k", "v", "NX", "EX", "600"]).await;
     assert_eq!(client.get("k").await.expect("a response").holders.len(), 1);
     tap.drops_responses.store(false, Ordering::SeqCst);
     eventually("the lock is free", async || client.get("k").await.ok()?.holders.is_empty().then_some(()))
@@ -96,8 +96,8 @@ async fn a_lock_with_an_unknown_outcome_is_kept_if_a_retry_can_recognize_it() {
     let mut redis = Redis::connect(&gateway.address()).await;
     let serving = tokio::spawn(gateway.serve(stop.clone().cancelled_owned()));
 
-    redis.unanswered(&["EVAL", acquire, "1", "k", UNANSWERED]).await;
-    assert_eq!(other.eval(acquire, &format!("1 k {UNANSWERED}")).await, "\"already yours\"");
+    redis.expect_no_leader(&["EVAL", acquire, "1", "k", DROP_TRIGGER]).await;
+    assert_eq!(other.eval(acquire, &format!("1 k {DROP_TRIGGER}")).await, "\"already yours\"");
     tap.drops_responses.store(false, Ordering::SeqCst);
     // A shutdown waits for background releases.
     stop.cancel();
@@ -131,7 +131,7 @@ async fn calls_go_to_the_leader_also_after_a_failover() {
 }
 
 #[tokio::test]
-async fn a_follower_is_enough() {
+async fn the_gateway_works_with_a_follower_as_its_only_endpoint() {
     let cluster = Cluster::start(3).await;
     let mut settings = settings(&cluster);
     settings.endpoints = vec![cluster.address(cluster.follower().await)];
@@ -149,13 +149,13 @@ async fn the_gateway_never_switches_to_another_cluster() {
     first.stop(0).await;
     second.restart(0).await;
     second.ready().await;
-    let reply = redis.unanswered(&["SET", "k", "w", "NX", "EX", "600"]).await;
+    let reply = redis.expect_no_leader(&["SET", "k", "w", "NX", "EX", "600"]).await;
     assert!(reply.contains("restart the gateway"), "{reply}");
     assert!(second.connect().await.get("k").await.expect("a response").holders.is_empty());
 }
 
 #[tokio::test]
-async fn a_gateway_that_is_cut_off_fails_health_checks_and_recovers() {
+async fn a_partitioned_gateway_fails_health_checks_and_recovers() {
     let cluster = Cluster::start(1).await;
     let mut settings = settings(&cluster);
     let tap = tap(&mut settings);
@@ -172,7 +172,7 @@ async fn a_gateway_that_is_cut_off_fails_health_checks_and_recovers() {
     eventually("PING fails", async || ping().await.starts_with("-NOLEADER").then_some(())).await;
     client.check("SENTINEL get-master-addr-by-name mymaster => nil").await;
     assert!(client.ask("SENTINEL masters").await.contains("s_down"));
-    client.unanswered(&["GET", "k"]).await;
+    client.expect_no_leader(&["GET", "k"]).await;
     assert_eq!(client.reply().await, "closed", "a Sentinel client must look for another primary");
 
     tap.drops_responses.store(false, Ordering::SeqCst);

@@ -94,14 +94,14 @@ impl Redis {
     }
 
     /// Sends a command that the gateway must reject with `NOLEADER`, and returns that error.
-    pub async fn unanswered(&mut self, words: &[&str]) -> String {
+    pub async fn expect_no_leader(&mut self, words: &[&str]) -> String {
         self.write(&request(words)).await;
         let reply = self.any_reply().await;
         assert_starts(&reply, "-NOLEADER");
         reply
     }
 
-    /// Fails on `NOLEADER`, which no test expects unless it calls [`unanswered`](Self::unanswered).
+    /// Fails on `NOLEADER`, which no test expects unless it calls [`expect_no_leader`](Self::expect_no_leader).
     pub async fn reply(&mut self) -> String {
         let reply = self.any_reply().await;
         assert!(!reply.starts_with("-NOLEADER"), "{reply}");

@@ -142,19 +142,19 @@ fn program() -> clap::Command {
 }
 
 /// The process aborts at most this long after a panic, even if writing the message to stderr blocks.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const PANIC_MESSAGE_LIMIT: Duration = Duration::from_secs(1);
 
 /// Aborts the process when a thread panics. tokio would stop only the task that panicked, and a server with a broken invariant
 /// would keep running.
 fn abort_on_panic() {
-    let say = std::panic::take_hook();
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         let _ = std::thread::Builder::new().spawn(|| {
-            std::thread::sleep(LAST_WORDS);
+            std::thread::sleep(PANIC_MESSAGE_LIMIT);
             std::process::abort();
         });
         stderr::flush();
-        say(panic);
+        default_hook(panic);
         std::process::abort();
     }));
 }
@@ -162,19 +162,19 @@ fn abort_on_panic() {
 /// How many free bytes glibc keeps at the top of the heap. With the default of 128 KiB, each batch would return its memory to the
 /// kernel, and the next batch would have to fault it back in.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
-const FREE_AT_THE_END_MAX: libc::c_int = 8 * 1024 * 1024;
+const TRIM_THRESHOLD: libc::c_int = 8 * 1024 * 1024;
 
 /// Blocks of at least this size get a mapping of their own, and go back to the kernel when they are freed.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
-const MAPPED_FROM: libc::c_int = 2 * 1024 * 1024;
+const MMAP_THRESHOLD: libc::c_int = 2 * 1024 * 1024;
 
 /// Sets glibc's allocator thresholds. Call this before other threads start.
 fn tune_malloc() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     // SAFETY: sets two parameters of glibc's allocator, which ignores invalid values.
     unsafe {
-        libc::mallopt(libc::M_MMAP_THRESHOLD, MAPPED_FROM);
-        libc::mallopt(libc::M_TRIM_THRESHOLD, FREE_AT_THE_END_MAX);
+        libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, TRIM_THRESHOLD);
     }
 }
 
@@ -223,36 +223,36 @@ fn execute(command: Subcommands, target: Result<Target, Failure>) -> Result<Exit
             logging::start("warn", LogFormat::Text)?;
             done(block_on(redis::execute(args, target?)))
         }
-        Subcommands::Lock(args) => ask(target, async |target| lock::execute(args, target).await),
-        Subcommands::Unlock(args) => ask(target, async |target| unlock::execute(args, target).await),
-        Subcommands::Renew(args) => ask(target, async |target| renew::execute(args, target).await),
-        Subcommands::Revoke(args) => ask(target, async |target| revoke::execute(args, target).await),
-        Subcommands::Get(args) => ask(target, async |target| get::execute(args, target).await),
-        Subcommands::Watch(args) => ask(target, async |target| watch::execute(args, target).await),
-        Subcommands::Why(args) => ask(target, async |target| why::execute(args, target).await),
-        Subcommands::List(args) => ask_or_read(async || list::execute(args, target).await),
-        Subcommands::History(args) => ask(target, async |target| history::execute(args, target).await),
-        Subcommands::Teams(args) => ask(target, async |target| teams::execute(args, target).await),
-        Subcommands::Status(args) => ask(target, async |target| status::execute(args, target).await),
-        Subcommands::Members(args) => ask(target, async |target| members::execute(args, target).await),
-        Subcommands::Limits(args) => ask(target, async |target| limits::execute(args, target).await),
-        Subcommands::LogLevel(args) => ask(target, async |target| log_level::execute(args, target).await),
-        Subcommands::TransferLeader(args) => ask(target, async |target| transfer_leader::execute(args, target).await),
-        Subcommands::Health(args) => ask(target, async |target| health::execute(args, target).await),
-        Subcommands::Dashboard(args) => ask(target, async |target| dashboard::execute(args, target).await),
+        Subcommands::Lock(args) => run_with_target(target, async |target| lock::execute(args, target).await),
+        Subcommands::Unlock(args) => run_with_target(target, async |target| unlock::execute(args, target).await),
+        Subcommands::Renew(args) => run_with_target(target, async |target| renew::execute(args, target).await),
+        Subcommands::Revoke(args) => run_with_target(target, async |target| revoke::execute(args, target).await),
+        Subcommands::Get(args) => run_with_target(target, async |target| get::execute(args, target).await),
+        Subcommands::Watch(args) => run_with_target(target, async |target| watch::execute(args, target).await),
+        Subcommands::Why(args) => run_with_target(target, async |target| why::execute(args, target).await),
+        Subcommands::List(args) => run_client(async || list::execute(args, target).await),
+        Subcommands::History(args) => run_with_target(target, async |target| history::execute(args, target).await),
+        Subcommands::Teams(args) => run_with_target(target, async |target| teams::execute(args, target).await),
+        Subcommands::Status(args) => run_with_target(target, async |target| status::execute(args, target).await),
+        Subcommands::Members(args) => run_with_target(target, async |target| members::execute(args, target).await),
+        Subcommands::Limits(args) => run_with_target(target, async |target| limits::execute(args, target).await),
+        Subcommands::LogLevel(args) => run_with_target(target, async |target| log_level::execute(args, target).await),
+        Subcommands::TransferLeader(args) => run_with_target(target, async |target| transfer_leader::execute(args, target).await),
+        Subcommands::Health(args) => run_with_target(target, async |target| health::execute(args, target).await),
+        Subcommands::Dashboard(args) => run_with_target(target, async |target| dashboard::execute(args, target).await),
     }
 }
 
 /// Runs a client command that needs valid endpoints.
-fn ask(
+fn run_with_target(
     target: Result<Target, Failure>,
     command: impl AsyncFnOnce(&Target) -> Result<(), Failure>,
 ) -> Result<ExitCode, Failure> {
-    ask_or_read(async || command(&target?).await)
+    run_client(async || command(&target?).await)
 }
 
 /// Runs a client command with the default signal handling and logging.
-fn ask_or_read(command: impl AsyncFnOnce() -> Result<(), Failure>) -> Result<ExitCode, Failure> {
+fn run_client(command: impl AsyncFnOnce() -> Result<(), Failure>) -> Result<ExitCode, Failure> {
     signals::end_on_signals();
     logging::start("warn", LogFormat::Text)?;
     done(block_on(command()))
@@ -267,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_sound_and_every_flag_has_a_variable() {
+    fn the_clap_definition_is_valid_and_every_flag_has_a_variable() {
         let command = env::with_variables(Cli::command());
         for command in std::iter::once(&command).chain(command.get_subcommands()) {
             for flag in command.get_arguments().filter(|arg| arg.get_long().is_some()) {

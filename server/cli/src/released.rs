@@ -10,7 +10,7 @@ use crate::args::env;
 use crate::output::failure::Failure;
 
 #[test]
-fn the_command_line_is_kept() {
+fn the_command_line_is_backward_compatible() {
     let mut command = env::with_variables(Cli::command());
     command.build();
     let mut lines = of_command(&command);

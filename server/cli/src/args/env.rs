@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_of_kubernetes_are_known() {
+    fn kubernetes_service_variables_are_recognized() {
         for (name, value) in [
             ("RAFTLOCK_SERVICE_HOST", "10.0.0.7"),
             ("RAFTLOCK_SERVICE_PORT", "50051"),
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_names_where_the_value_is() {
+    fn an_error_names_the_variable_that_set_the_flag() {
         let source = |flag: &str| (flag == "peer-listen").then(|| "RAFTLOCK_PEER_LISTEN".to_owned());
         assert_eq!(with_source("--peer-listen: x", source), "RAFTLOCK_PEER_LISTEN: x");
         assert_eq!(with_source("--peer-listen", source), "RAFTLOCK_PEER_LISTEN");

@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn one_dash_is_as_good_as_two() {
+    fn long_flags_are_accepted_with_one_dash() {
         reads("-host 192.168.1.100 -port 8080 lock a", "--host 192.168.1.100 --port 8080 lock a");
         reads("lock -ttl 60 a -id=me -help", "lock --ttl 60 a --id=me --help");
         reads("serve -heartbeat 60ms -insecure -seeds a", "serve --heartbeat 60ms --insecure --seeds a");
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn what_belongs_to_others_stays_as_it_is() {
+    fn flag_values_and_child_command_arguments_are_unchanged() {
         reads("run -ttl 5 job -id me ls -id", "run --ttl 5 job --id me ls -id");
         reads(
             "run job --metadata a=b --kill-after=5s -- -id",

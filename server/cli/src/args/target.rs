@@ -86,9 +86,9 @@ impl Target {
     /// Determines the servers, at least one, as `host:port`. The command line overrides the environment. On the command line,
     /// `--endpoints` cannot be combined with `--host` or `--port`.
     pub fn settled(self, matches: &ArgMatches) -> Result<Target, Failure> {
-        let said = |flag| matches.value_source(flag) == Some(ValueSource::CommandLine);
-        let one = said("host") || said("port");
-        if said("endpoints") && one {
+        let is_given = |flag| matches.value_source(flag) == Some(ValueSource::CommandLine);
+        let one = is_given("host") || is_given("port");
+        if is_given("endpoints") && one {
             return Err(Failure::Usage("--endpoints cannot be combined with --host or --port".into()));
         }
         let has_tls = self.tls.is_some();
@@ -109,14 +109,14 @@ impl Target {
         let token = self.token()?;
         let mut environment = self.environment;
         environment.resolve = environment.resolve.map(raftlock_server::cached_resolver);
-        if let Some(folder) = &self.tls {
-            let folder = TlsDirectory::open(folder, TlsFiles::client_config);
-            let folder = folder.map_err(|error| Failure::Usage(format!("--tls {error}")))?;
-            environment.dial = tls::over(environment.dial, folder);
+        if let Some(directory) = &self.tls {
+            let directory = TlsDirectory::open(directory, TlsFiles::client_config);
+            let directory = directory.map_err(|error| Failure::Usage(format!("--tls {error}")))?;
+            environment.dial = tls::over(environment.dial, directory);
         }
         environment.auth_token = token.map(|token| AuthToken::new(token, has_tls));
         let has_id = matches.value_source("id").is_some_and(|source| source != ValueSource::DefaultValue);
-        Ok(Target { endpoints, has_id, is_named: one || said("endpoints"), environment, ..self })
+        Ok(Target { endpoints, has_id, is_named: one || is_given("endpoints"), environment, ..self })
     }
 
     /// The auth token to send. A token file is validated here, because a missing file would later look like unreachable servers.
@@ -207,12 +207,12 @@ mod tests {
 
     fn addresses(flags: &[&str]) -> Vec<String> {
         let matches = Line::command().get_matches_from(std::iter::once(&"raftlock").chain(flags));
-        let line = Line::from_arg_matches(&matches).expect("sound");
-        line.target.settled(&matches).expect("sound").endpoints
+        let line = Line::from_arg_matches(&matches).expect("valid");
+        line.target.settled(&matches).expect("valid").endpoints
     }
 
     #[test]
-    fn without_a_flag_it_is_the_port_of_this_machine() {
+    fn host_and_port_default_to_localhost_50051() {
         assert_eq!(addresses(&[]), ["localhost:50051"]);
         assert_eq!(addresses(&["--host", "example", "--port", "8080"]), ["example:8080"]);
         assert_eq!(addresses(&["--host", "example"]), ["example:50051"]);
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_are_written_in_two_ways() {
+    fn an_endpoint_is_host_and_port_with_an_optional_scheme() {
         assert_eq!(address("n1:50051", false).ok().as_deref(), Some("n1:50051"));
         assert_eq!(address("http://n1:50051/", false).ok().as_deref(), Some("n1:50051"));
         assert_eq!(address("HTTP://n1:50051", false).ok().as_deref(), Some("n1:50051"));
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn what_people_write_around_a_token_is_no_token() {
+    fn an_auth_token_with_quotes_or_extra_text_is_rejected() {
         assert_eq!(check_token("rlk_1\n"), Ok(()));
         for wrong in ["", "\n", "\"rlk_1\"", "'rlk_1'", "\u{feff}rlk_1", "Bearer rlk_1", "rlk_1\nrlk_2"] {
             assert!(check_token(wrong).is_err(), "{wrong:?}");
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kubernetes_service_variable_is_a_port_too() {
+    fn a_kubernetes_service_url_is_accepted_as_a_port() {
         assert_eq!(port("50051"), Ok(50051));
         assert_eq!(port("tcp://10.0.0.7:50051"), Ok(50051));
         assert!(port("0").is_err() && port("tcp://x").is_err() && port("http").is_err());

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn pairs_and_permits() {
+    fn key_value_pairs_and_permits_are_parsed() {
         assert_eq!(key_value("a=b=c"), Ok(("a".into(), "b=c".into())));
         assert!(key_value("a").is_err() && key_value("=b").is_err());
         assert_eq!(permits("2/10"), Ok((2, 10)));

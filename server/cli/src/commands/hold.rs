@@ -140,7 +140,7 @@ pub async fn close(client: &Client) {
 fn asked_to_end() -> Result<impl Future<Output = ()>, Failure> {
     let mut signals = Signals::listen()?;
     // At a terminal, or as PID 1 of a container, this process holds the locks for no other application.
-    let ends_on_signals = std::io::stdin().is_terminal() || signals::is_first_process();
+    let ends_on_signals = std::io::stdin().is_terminal() || signals::is_pid_1();
     let (sender, ended) = oneshot::channel();
     std::thread::spawn(move || {
         read_something();

@@ -24,7 +24,7 @@ impl CtrlC {
 }
 
 /// Always false, because Windows has no PID 1 with special signal handling.
-pub fn is_first_process() -> bool {
+pub fn is_pid_1() -> bool {
     false
 }
 

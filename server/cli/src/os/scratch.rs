@@ -8,19 +8,19 @@ use crate::output::failure::Failure;
 
 /// A temporary directory that only this process uses, and only this user can read. Deleted when dropped.
 #[derive(Debug)]
-pub struct Folder(PathBuf);
+pub struct ScratchDir(PathBuf);
 
-impl Folder {
+impl ScratchDir {
     /// Creates the directory in `parent`.
-    pub fn within(parent: &Path, name: &str) -> Result<Folder, Failure> {
-        let folder = parent.join(format!("raftlock-{name}-{}", std::process::id()));
+    pub fn within(parent: &Path, name: &str) -> Result<ScratchDir, Failure> {
+        let directory = parent.join(format!("raftlock-{name}-{}", std::process::id()));
         let mut private = std::fs::DirBuilder::new();
         #[cfg(unix)]
         std::os::unix::fs::DirBuilderExt::mode(&mut private, 0o700);
-        match private.create(&folder) {
-            Ok(()) => Ok(Folder(folder)),
+        match private.create(&directory) {
+            Ok(()) => Ok(ScratchDir(directory)),
             Err(error) => {
-                Err(Failure::Other(format!("cannot create directory {}: {error}", folder.display())))
+                Err(Failure::Other(format!("cannot create directory {}: {error}", directory.display())))
             }
         }
     }
@@ -30,7 +30,7 @@ impl Folder {
     }
 }
 
-impl Drop for Folder {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         // Errors are ignored, because the files are small and temporary.
         let _ = std::fs::remove_dir_all(&self.0);

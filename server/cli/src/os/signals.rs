@@ -13,7 +13,7 @@ use crate::output::failure::Failure;
 
 /// Signals that `run` forwards to its command. Without a handler, each would terminate `run`, and the lock would stay held until
 /// its lease expires. All other signals cannot be caught, or report a fault in this process.
-const PASSED_ON: [i32; 11] = [
+const FORWARDED: [i32; 11] = [
     libc::SIGTERM,
     libc::SIGINT,
     libc::SIGHUP,
@@ -28,7 +28,7 @@ const PASSED_ON: [i32; 11] = [
 ];
 
 /// Signals that always request termination. In contrast, SIGHUP often requests a reload, and SIGQUIT a thread dump.
-const ENDING: [i32; 2] = [libc::SIGTERM, libc::SIGINT];
+const TERMINATING: [i32; 2] = [libc::SIGTERM, libc::SIGINT];
 
 /// Signals that ask a service to reload its configuration or reopen its logs.
 const RELOADING: [i32; 3] = [libc::SIGHUP, libc::SIGUSR1, libc::SIGUSR2];
@@ -40,9 +40,9 @@ const REPORT_LIMIT: Duration = Duration::from_millis(10);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SignalRequest {
     /// SIGCHLD: the state of a child changed.
-    LookAtChild,
+    CheckChild,
     /// Forward this signal to the command.
-    PassOn(i32),
+    Forward(i32),
     /// Stop until SIGCONT.
     Suspend,
 }
@@ -51,38 +51,38 @@ pub enum SignalRequest {
 /// command.
 pub struct Signals {
     streams: Vec<(SignalRequest, Signal)>,
-    /// The last signal in [`ENDING`] that was received.
+    /// The last signal in [`TERMINATING`] that was received.
     ending: Option<i32>,
     /// With a controlling terminal, SIGHUP means that the terminal was closed.
     has_terminal: bool,
 }
 
 impl Signals {
-    /// Listens for the signals in [`PASSED_ON`].
+    /// Listens for the signals in [`FORWARDED`].
     pub fn listen() -> Result<Signals, Failure> {
         let mut signals = Signals {
             streams: Vec::new(),
             ending: None,
             has_terminal: std::fs::File::open("/dev/tty").is_ok(),
         };
-        for number in PASSED_ON {
-            signals.add(number, SignalRequest::PassOn(number))?;
+        for number in FORWARDED {
+            signals.add(number, SignalRequest::Forward(number))?;
         }
         mask_reloads(libc::SIG_UNBLOCK);
         Ok(signals)
     }
 
     /// Also listens for SIGCHLD and SIGTSTP, which matter once the command is running.
-    pub fn add_those_of_the_command(&mut self) -> Result<(), Failure> {
-        self.add(libc::SIGCHLD, SignalRequest::LookAtChild)?;
+    pub fn add_job_control_signals(&mut self) -> Result<(), Failure> {
+        self.add(libc::SIGCHLD, SignalRequest::CheckChild)?;
         self.add(libc::SIGTSTP, SignalRequest::Suspend)
     }
 
-    fn add(&mut self, number: i32, asked: SignalRequest) -> Result<(), Failure> {
+    fn add(&mut self, number: i32, request: SignalRequest) -> Result<(), Failure> {
         let failed = |error: io::Error| Failure::Other(format!("cannot install signal handlers: {error}"));
         if !is_ignored(number).map_err(failed)? {
             let stream = signal(SignalKind::from_raw(number)).map_err(failed)?;
-            self.streams.push((asked, stream));
+            self.streams.push((request, stream));
         }
         Ok(())
     }
@@ -90,14 +90,14 @@ impl Signals {
     /// Waits for the next signal. Cancel safe.
     pub async fn next(&mut self) -> SignalRequest {
         poll_fn(|cx| {
-            for (asked, stream) in &mut self.streams {
+            for (request, stream) in &mut self.streams {
                 if let Poll::Ready(Some(())) = stream.poll_recv(cx) {
-                    if let SignalRequest::PassOn(signal) = *asked
-                        && ENDING.contains(&signal)
+                    if let SignalRequest::Forward(signal) = *request
+                        && TERMINATING.contains(&signal)
                     {
                         self.ending = Some(signal);
                     }
-                    return Poll::Ready(*asked);
+                    return Poll::Ready(*request);
                 }
             }
             Poll::Pending
@@ -105,11 +105,11 @@ impl Signals {
         .await
     }
 
-    /// Waits for the next signal in [`PASSED_ON`]. With no command to forward it to, such a signal means termination. Cancel
+    /// Waits for the next signal in [`FORWARDED`]. With no command to forward it to, such a signal means termination. Cancel
     /// safe.
     pub async fn next_to_end(&mut self) -> i32 {
         loop {
-            if let SignalRequest::PassOn(signal) = self.next().await {
+            if let SignalRequest::Forward(signal) = self.next().await {
                 return signal;
             }
         }
@@ -140,9 +140,9 @@ impl Signals {
 
     /// Makes termination signals terminate this process again. Returns the last such signal that was already received.
     pub async fn end_by_default(&mut self) -> Option<i32> {
-        for (asked, _) in &self.streams {
-            if let SignalRequest::PassOn(signal) = *asked
-                && ENDING.contains(&signal)
+        for (request, _) in &self.streams {
+            if let SignalRequest::Forward(signal) = *request
+                && TERMINATING.contains(&signal)
             {
                 end_on(signal);
             }
@@ -209,13 +209,13 @@ fn mask_reloads(how: i32) {
 }
 
 /// Whether this process is PID 1 in its namespace.
-pub fn is_first_process() -> bool {
+pub fn is_pid_1() -> bool {
     std::process::id() == 1
 }
 
 /// Makes the usual signals terminate this process even if it is PID 1. For subcommands that install no signal handlers.
 pub fn end_on_signals() {
-    if is_first_process() {
+    if is_pid_1() {
         for signal in [libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGQUIT] {
             if !is_ignored(signal).unwrap_or(true) {
                 end_on(signal);
@@ -231,7 +231,7 @@ fn end_on(signal: i32) {
         unsafe { libc::_exit(128 + signal) }
     }
     let action =
-        if is_first_process() { end as extern "C" fn(i32) as libc::sighandler_t } else { libc::SIG_DFL };
+        if is_pid_1() { end as extern "C" fn(i32) as libc::sighandler_t } else { libc::SIG_DFL };
     // SAFETY: sets a handler that makes one system call, or the default action.
     unsafe { libc::signal(signal, action) };
 }

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_brief() {
+    fn durations_are_truncated_for_display() {
         let of = |ms| brief(Duration::from_millis(ms));
         assert_eq!(of(0), "0s");
         assert_eq!(of(29_990), "29.9s");

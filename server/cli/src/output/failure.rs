@@ -85,8 +85,8 @@ fn not_granted(timeout: &raftlock::WaitTimeout) -> String {
         (Some(waiter), None) => text += &format!(": {waiter} is ahead in the queue"),
         (None, _) => text += &format!(" was not granted within {}", brief(timeout.waited)),
     }
-    if let Some(place) = timeout.place {
-        text += &format!("; your queue position was {place}");
+    if let Some(position) = timeout.place {
+        text += &format!("; your queue position was {position}");
     }
     for failure in &timeout.unreachable {
         text += &format!("\n  {failure}");

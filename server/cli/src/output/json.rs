@@ -4,13 +4,13 @@ use raftlock_server::protocol_json::{Message, fields};
 use serde_json::{Value, json};
 
 /// Converts a response to JSON. `kind` is the name of its protobuf message.
-pub fn as_json(kind: &str, answer: &impl Message) -> Value {
-    for_scripts(fields(kind, answer))
+pub fn as_json(kind: &str, response: &impl Message) -> Value {
+    for_scripts(fields(kind, response))
 }
 
 /// Like [`as_json`], and adds the lock's `name`.
-pub fn about(name: &str, kind: &str, answer: &impl Message) -> Value {
-    let mut json = as_json(kind, answer);
+pub fn about(name: &str, kind: &str, response: &impl Message) -> Value {
+    let mut json = as_json(kind, response);
     json["name"] = json!(name);
     json
 }

@@ -234,14 +234,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_that_others_wrote_acts_on_a_terminal() {
+    fn terminal_control_characters_are_escaped() {
         let shown = visible("k=\x1b]0;pwned\x07\x1b[2Jx \u{9b}31m \u{202e}cba\ttab é\n");
         assert_eq!(shown, "k=\\u001b]0;pwned\\u0007\\u001b[2Jx \\u009b31m \\u202ecba\\u0009tab é\n");
-        assert_eq!(cell("a\nb".to_owned()), "a\\nb", "no row of its own");
+        assert_eq!(cell("a\nb".to_owned()), "a\\nb", "a newline must not start a new row");
     }
 
     #[test]
-    fn names_that_look_the_same_are_told_apart() {
+    fn invisible_characters_in_names_are_shown_as_code_points() {
         assert_eq!(with_unseen("nightly\u{a0}"), "nightly[U+00A0]");
         assert_eq!(with_unseen("nightly "), "nightly[U+0020]");
         assert_eq!(with_unseen("ni\u{200b}ghtly"), "ni[U+200B]ghtly");
@@ -250,17 +250,17 @@ mod tests {
     }
 
     #[test]
-    fn tokens_of_clients_are_cut_short() {
+    fn auth_tokens_are_redacted() {
         assert_eq!(without_tokens("'rlk_0aF9' and rlk_b: no"), "'rlk_…' and rlk_…: no");
         assert_eq!(without_tokens("rlk_…"), "rlk_…");
         assert_eq!(without_tokens("nothing"), "nothing");
     }
 
     #[test]
-    fn a_column_that_is_printed_in_parts_gets_no_narrower() {
+    fn an_incrementally_printed_column_never_shrinks() {
         let mut rows = Rows::new(["NAME"]);
-        rows.print([["long name".to_owned()]]).expect("stdout takes it");
-        rows.print([["x".to_owned()]]).expect("stdout takes it");
+        rows.print([["long name".to_owned()]]).expect("stdout is writable");
+        rows.print([["x".to_owned()]]).expect("stdout is writable");
         assert_eq!(rows.widths, [9]);
     }
 }

@@ -43,7 +43,7 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn a_shell_reads_back_any_text() {
+    fn quoted_text_round_trips_through_a_shell() {
         let parts = [
             "a",
             " ",
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_never_a_flag() {
+    fn a_lock_name_is_never_parsed_as_a_flag() {
         assert_eq!(command("get", "job:1", ""), "raftlock get job:1");
         assert_eq!(command("revoke", "a b", "--token 7"), "raftlock revoke 'a b' --token 7");
         assert_eq!(command("revoke", "--now", "--token 7"), "raftlock revoke --token 7 -- --now");

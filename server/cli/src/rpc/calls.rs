@@ -24,13 +24,13 @@ use tonic_types::StatusExt;
 use crate::args::target::Target;
 use crate::output::failure::{Failure, chain};
 use crate::output::print::brief;
-use crate::rpc::dial::{self, Dialled, Dials};
+use crate::rpc::dial::{self, Dialed, Dials};
 
 /// How long servers are tried, in addition to the first DNS lookup and to the time that the call waits for a lock.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// How long one server may take to respond, if there are other servers to try.
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+const RESPONSE_LIMIT: Duration = Duration::from_secs(2);
 
 /// No attempt starts with less time left than this, because it could time out with an unknown outcome.
 const LAST_MOMENT: Duration = Duration::from_millis(500);
@@ -53,7 +53,7 @@ pub struct Attempt {
     /// Time since the first attempt.
     pub elapsed: Duration,
     /// Whether an earlier attempt may have been executed.
-    pub is_repeat: bool,
+    pub is_retry: bool,
     /// How long the response may take.
     limit: Duration,
 }
@@ -71,7 +71,7 @@ impl Attempt {
 #[derive(Debug)]
 pub enum NoResponse {
     /// The server rejected the request, because it is invalid or cannot be executed.
-    Refused(Status),
+    Rejected(Status),
     /// No leader responded.
     NoLeader {
         /// Whether the call may have been executed.
@@ -88,7 +88,7 @@ impl NoResponse {
     /// empty string, because it does not matter whether they were executed.
     pub fn into_failure(self, unknown: &str) -> Failure {
         match self {
-            NoResponse::Refused(status) => refused(&status),
+            NoResponse::Rejected(status) => rejected(&status),
             NoResponse::NoLeader { may_be_done: true, tried, .. } if !unknown.is_empty() => {
                 Failure::NoLeader(format!(
                     "no response from the leader, so the outcome is unknown: {unknown}{tried}"
@@ -122,7 +122,7 @@ fn with_flag(message: &str) -> String {
     field.map_or(message.to_owned(), |(flag, problem)| format!("{flag}:{problem}"))
 }
 
-fn refused(status: &Status) -> Failure {
+fn rejected(status: &Status) -> Failure {
     let text = with_flag(status.message());
     let reason = status.get_details_error_info().map(|info| info.reason);
     match (reason.as_deref(), status.code()) {
@@ -137,13 +137,13 @@ fn refused(status: &Status) -> Failure {
 /// Converts the error of a call on a connection that the caller opened itself, as in `bench`.
 pub fn failed(status: Status) -> Failure {
     match classify(status) {
-        TryError::Refused(status) => refused(&status),
-        TryError::NotDone(why) | TryError::Unknown(why) => Failure::NoLeader(why),
+        AttemptError::Rejected(status) => rejected(&status),
+        AttemptError::NotDone(why) | AttemptError::Unknown(why) => Failure::NoLeader(why),
     }
 }
 
 /// Makes an idempotent call, and retries it even after an unknown outcome. `wait` is how long the call may wait for a lock.
-pub async fn repeatable<A>(
+pub async fn idempotent<A>(
     target: &Target,
     wait: Duration,
     call: impl AsyncFn(Attempt) -> Result<Response<A>, Status>,
@@ -151,7 +151,7 @@ pub async fn repeatable<A>(
     Rounds { wait, ..Rounds::of(target) }.run(call).await
 }
 
-/// Like [`repeatable`], for a slow operation: each attempt's time limit is extended by `lasts`.
+/// Like [`idempotent`], for a slow operation: each attempt's time limit is extended by `lasts`.
 pub async fn lasting<A>(
     target: &Target,
     lasts: Duration,
@@ -165,27 +165,27 @@ pub async fn once<A>(
     target: &Target,
     call: impl AsyncFn(Attempt) -> Result<Response<A>, Status>,
 ) -> Result<A, NoResponse> {
-    Rounds { is_repeatable: false, ..Rounds::of(target) }.run(call).await
+    Rounds { is_idempotent: false, ..Rounds::of(target) }.run(call).await
 }
 
 /// Requests the status of each server behind one DNS name, without retries. The result includes servers that do not respond.
 pub async fn statuses(target: &Target, name: &str) -> Vec<(String, Result<StatusResponse, Failure>)> {
-    let (mut answers, mut silent) = (BTreeMap::new(), Vec::new());
-    let mut dials = Dials::new(&target.environment, &[name.to_owned()], ANSWER_LIMIT);
+    let (mut responses, mut silent) = (BTreeMap::new(), Vec::new());
+    let mut dials = Dials::new(&target.environment, &[name.to_owned()], RESPONSE_LIMIT);
     while let Some((endpoint, channel)) = dials.next().await {
-        let answer = match channel {
+        let response = match channel {
             Ok(channel) => ask_status(channel).await,
             Err(why) => Err(Failure::NoLeader(why.to_string())),
         };
-        match answer {
+        match response {
             Ok(status) => {
-                drop(answers.insert(status.node.as_ref().map(|node| node.id), (endpoint, Ok(status))))
+                drop(responses.insert(status.node.as_ref().map(|node| node.id), (endpoint, Ok(status))))
             }
             Err(why) => silent.push((endpoint, Err(why))),
         }
     }
-    let mut all: Vec<_> = answers.into_values().collect();
-    silent.retain(|(endpoint, _)| is_missed(endpoint, all.iter().map(|(answered, _)| answered.as_str())));
+    let mut all: Vec<_> = responses.into_values().collect();
+    silent.retain(|(endpoint, _)| is_missed(endpoint, all.iter().map(|(reached, _)| reached.as_str())));
     all.append(&mut silent);
     all
 }
@@ -195,33 +195,33 @@ pub async fn each<A>(
     target: &Target,
     call: impl AsyncFn(ServerChannel) -> Result<Response<A>, Status>,
 ) -> Vec<(String, Result<A, Failure>)> {
-    let mut answers = Vec::new();
-    let mut dials = Dials::new(&target.environment, &target.endpoints, ANSWER_LIMIT);
+    let mut responses = Vec::new();
+    let mut dials = Dials::new(&target.environment, &target.endpoints, RESPONSE_LIMIT);
     while let Some((endpoint, channel)) = dials.next().await {
-        let answer = match channel {
-            Ok(channel) => match timeout(ANSWER_LIMIT, call(channel)).await {
-                Ok(answer) => answer.map(Response::into_inner).map_err(failed),
-                Err(_) => Err(Failure::NoLeader(format!("no response within {}", brief(ANSWER_LIMIT)))),
+        let response = match channel {
+            Ok(channel) => match timeout(RESPONSE_LIMIT, call(channel)).await {
+                Ok(response) => response.map(Response::into_inner).map_err(failed),
+                Err(_) => Err(Failure::NoLeader(format!("no response within {}", brief(RESPONSE_LIMIT)))),
             },
             Err(why) => Err(Failure::NoLeader(why.to_string())),
         };
-        answers.push((endpoint, answer));
+        responses.push((endpoint, response));
     }
-    answers
+    responses
 }
 
 /// Collects the successful responses. Fails if there are none, or if any server rejected the call.
-pub fn some_answers<A>(asked: Vec<(String, Result<A, Failure>)>) -> Result<Vec<A>, Failure> {
-    let (mut answers, mut silent) = (Vec::new(), String::new());
-    for (endpoint, answer) in asked {
-        match answer {
-            Ok(answer) => answers.push(answer),
+pub fn successful_responses<A>(results: Vec<(String, Result<A, Failure>)>) -> Result<Vec<A>, Failure> {
+    let (mut responses, mut silent) = (Vec::new(), String::new());
+    for (endpoint, response) in results {
+        match response {
+            Ok(response) => responses.push(response),
             Err(Failure::NoLeader(why)) => silent += &format!("\n  {endpoint}: {why}"),
-            Err(refused) => return Err(refused),
+            Err(rejection) => return Err(rejection),
         }
     }
-    match answers.is_empty() {
-        false => Ok(answers),
+    match responses.is_empty() {
+        false => Ok(responses),
         true => Err(Failure::NoLeader(format!("no server responded{silent}"))),
     }
 }
@@ -240,22 +240,22 @@ pub async fn connect(target: &Target, address: &str) -> Result<ServerChannel, Fa
 
 async fn ask_status(channel: ServerChannel) -> Result<StatusResponse, Failure> {
     let mut client = AdminClient::new(channel);
-    match timeout(ANSWER_LIMIT, client.status(StatusRequest {})).await {
-        Ok(Ok(answer)) => Ok(answer.into_inner()),
-        Ok(Err(status)) => Err(match refused(&status) {
+    match timeout(RESPONSE_LIMIT, client.status(StatusRequest {})).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) => Err(match rejected(&status) {
             Failure::NotAllowed(why) => Failure::NotAllowed(why),
             _ => Failure::NoLeader(in_words(&status)),
         }),
-        Err(_) => Err(Failure::NoLeader(format!("no response within {}", brief(ANSWER_LIMIT)))),
+        Err(_) => Err(Failure::NoLeader(format!("no response within {}", brief(RESPONSE_LIMIT)))),
     }
 }
 
 /// Why one attempt failed.
-enum TryError {
+enum AttemptError {
     /// The server did not execute the call.
     NotDone(String),
     Unknown(String),
-    Refused(Status),
+    Rejected(Status),
 }
 
 /// Tries all endpoints, round after round, until the time limit is reached.
@@ -266,7 +266,7 @@ struct Rounds<'a> {
     /// Additional time for each response.
     lasts: Duration,
     /// Whether the call can be retried after an unknown outcome.
-    is_repeatable: bool,
+    is_idempotent: bool,
     /// The last failure of each endpoint. Each round looks up DNS names again, so this may contain addresses that are no longer
     /// used.
     misses: BTreeMap<String, String>,
@@ -283,7 +283,7 @@ impl Rounds<'_> {
             target,
             wait,
             lasts,
-            is_repeatable: true,
+            is_idempotent: true,
             misses: BTreeMap::new(),
             any_unknown: false,
             may_change: false,
@@ -304,15 +304,15 @@ impl Rounds<'_> {
                 Ok(_) if left < LAST_MOMENT => continue,
                 Ok(channel) => {
                     let attempt = self.attempt(channel.clone(), left, dials.has_others());
-                    let (limit, is_probed) = (attempt.limit, self.is_repeatable && self.lasts.is_zero());
-                    let mut response = Box::pin(answered(call(attempt), limit));
+                    let (limit, is_probed) = (attempt.limit, self.is_idempotent && self.lasts.is_zero());
+                    let mut response = Box::pin(await_response(call(attempt), limit));
                     tokio::select! {
                         biased;
                         outcome = &mut response => outcome,
                         () = until_unhealthy(channel), if is_probed => {
                             abandoned.truncate(ABANDONED_MAX - 1);
                             abandoned.push_front(response);
-                            Err(TryError::Unknown("no response, and the server failed a health check".into()))
+                            Err(AttemptError::Unknown("no response, and the server failed a health check".into()))
                         }
                     }
                 }
@@ -321,16 +321,16 @@ impl Rounds<'_> {
                     self.misses.insert(endpoint, why.to_string());
                     continue;
                 }
-                Err(why) => Err(TryError::NotDone(why.to_string())),
+                Err(why) => Err(AttemptError::NotDone(why.to_string())),
             };
             match outcome {
-                Ok(answer) => return Ok(answer),
-                Err(TryError::Refused(status)) => return Err(NoResponse::Refused(status)),
-                Err(TryError::NotDone(why)) => drop(self.misses.insert(endpoint, why)),
-                Err(TryError::Unknown(why)) => {
+                Ok(response) => return Ok(response),
+                Err(AttemptError::Rejected(status)) => return Err(NoResponse::Rejected(status)),
+                Err(AttemptError::NotDone(why)) => drop(self.misses.insert(endpoint, why)),
+                Err(AttemptError::Unknown(why)) => {
                     self.misses.insert(endpoint, why);
                     self.any_unknown = true;
-                    if !self.is_repeatable {
+                    if !self.is_idempotent {
                         return Err(self.given_up(Some(limit)));
                     }
                 }
@@ -343,29 +343,29 @@ impl Rounds<'_> {
     }
 
     /// The next dial result, from this round or a later round. `None` at the time limit, or if no further round can help.
-    async fn next_connection(&mut self, dials: &mut Dials) -> Option<Dialled> {
+    async fn next_connection(&mut self, dials: &mut Dials) -> Option<Dialed> {
         loop {
             let has_time = dials.left() >= LAST_MOMENT + self.next_round.duration_since(Instant::now());
             tokio::select! {
                 biased;
-                dialled = dials.next() => match dialled {
+                dialed = dials.next() => match dialed {
                     None if self.may_change && has_time => sleep_until(self.next_round).await,
-                    dialled => return dialled,
+                    dialed => return dialed,
                 },
                 () = sleep_until(self.next_round), if has_time => {}
             }
-            dials.repeat();
+            dials.start_round();
             (self.may_change, self.next_round) = (false, Instant::now() + REDIAL_DELAY);
         }
     }
 
     fn attempt(&self, channel: ServerChannel, left: Duration, has_others: bool) -> Attempt {
-        let limit = if has_others { left.min(ANSWER_LIMIT + self.wait) } else { left };
+        let limit = if has_others { left.min(RESPONSE_LIMIT + self.wait) } else { left };
         Attempt {
             admin: AdminClient::new(channel.clone()),
             client: RaftLockClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX),
             elapsed: (PATIENCE + self.wait).saturating_sub(left),
-            is_repeat: self.any_unknown,
+            is_retry: self.any_unknown,
             limit: limit + self.lasts,
         }
     }
@@ -387,29 +387,29 @@ async fn until_unhealthy(channel: ServerChannel) {
     }
 }
 
-async fn answered<A>(
+async fn await_response<A>(
     call: impl Future<Output = Result<Response<A>, Status>>,
     limit: Duration,
-) -> Result<A, TryError> {
+) -> Result<A, AttemptError> {
     match timeout(limit, call).await {
-        Ok(Ok(answer)) => Ok(answer.into_inner()),
+        Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(classify(status)),
-        Err(_) => Err(TryError::Unknown(format!("no response within {}", brief(limit)))),
+        Err(_) => Err(AttemptError::Unknown(format!("no response within {}", brief(limit)))),
     }
 }
 
-fn classify(status: Status) -> TryError {
+fn classify(status: Status) -> AttemptError {
     let is_ours = status.get_details_error_info().is_some();
     match status.code() {
-        Code::Unavailable if is_ours => TryError::NotDone(in_words(&status)),
+        Code::Unavailable if is_ours => AttemptError::NotDone(in_words(&status)),
         // The status is from some other gRPC server, or from a proxy that did not forward the call.
         Code::Unimplemented | Code::PermissionDenied | Code::Unauthenticated if !is_ours => {
-            TryError::NotDone(format!("request rejected ({}); is this a RaftLock server?", in_words(&status)))
+            AttemptError::NotDone(format!("request rejected ({}); is this a RaftLock server?", in_words(&status)))
         }
         Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown | Code::Internal => {
-            TryError::Unknown(in_words(&status))
+            AttemptError::Unknown(in_words(&status))
         }
-        _ => TryError::Refused(status),
+        _ => AttemptError::Rejected(status),
     }
 }
 
@@ -447,20 +447,20 @@ mod tests {
             None => Status::new(code, "why"),
         };
         match classify(status) {
-            TryError::NotDone(_) => "not done",
-            TryError::Unknown(_) => "unknown",
-            TryError::Refused(_) => "refused",
+            AttemptError::NotDone(_) => "not done",
+            AttemptError::Unknown(_) => "unknown",
+            AttemptError::Rejected(_) => "rejected",
         }
     }
 
     #[test]
-    fn what_was_certainly_not_done_is_told_from_what_is_unknown() {
+    fn statuses_are_classified_by_whether_the_call_may_have_been_executed() {
         assert_eq!(miss(Code::Unavailable, Some("NO_LEADER")), "not done");
         assert_eq!(miss(Code::Unavailable, None), "unknown");
         assert_eq!(miss(Code::DeadlineExceeded, Some("OUTCOME_UNKNOWN")), "unknown");
         assert_eq!(miss(Code::Unknown, None), "unknown");
-        assert_eq!(miss(Code::InvalidArgument, Some("INVALID_ARGUMENT")), "refused");
-        assert_eq!(miss(Code::Unimplemented, None), "not done", "another may be a RaftLock server");
+        assert_eq!(miss(Code::InvalidArgument, Some("INVALID_ARGUMENT")), "rejected");
+        assert_eq!(miss(Code::Unimplemented, None), "not done", "another endpoint may be a RaftLock server");
     }
 
     /// Two names whose lookups take `lookup`. `a:1` is black-holed, and connecting to `b:1` takes `dial`.
@@ -490,9 +490,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn slow_lookups_and_handshakes_do_not_use_up_the_time_of_a_call() {
         let target = distant(Duration::from_millis(5_100), Duration::from_millis(1_200));
-        repeatable(&target, Duration::ZERO, async |_| Ok(Response::new(()))).await.expect("an answer");
-        let answers = each(&target, async |_| Ok(Response::new(()))).await;
-        assert!(answers.iter().any(|(endpoint, answer)| endpoint == "b:1" && answer.is_ok()));
+        idempotent(&target, Duration::ZERO, async |_| Ok(Response::new(()))).await.expect("a response");
+        let responses = each(&target, async |_| Ok(Response::new(()))).await;
+        assert!(responses.iter().any(|(endpoint, response)| endpoint == "b:1" && response.is_ok()));
     }
 
     #[tokio::test(start_paused = true)]
@@ -505,23 +505,23 @@ mod tests {
                 true => Err(Status::with_error_details(Code::Unavailable, "no leader", details.clone())),
                 false => Ok(Response::new(())),
             };
-            repeatable(&target, Duration::ZERO, call).await.expect("an answer");
+            idempotent(&target, Duration::ZERO, call).await.expect("a response");
             assert!(recovers.elapsed() < Duration::from_millis(400), "{outage_ms}: {:?}", recovers.elapsed());
         }
     }
 
     #[test]
-    fn a_refusal_names_the_flag() {
+    fn a_rejection_names_the_flag_instead_of_the_field() {
         assert_eq!(with_flag("ttl_ms: must be at least 1 second"), "--ttl: must be at least 1 second");
         assert_eq!(with_flag("ttl_ms and more"), "ttl_ms and more");
         assert_eq!(with_flag("metadata: is 5 KiB"), "metadata: is 5 KiB");
     }
 
     #[test]
-    fn what_was_refused_decides_the_exit_code() {
+    fn the_rejection_reason_determines_the_exit_code() {
         let code = |code, reason| {
             let details = ErrorDetails::with_error_info(reason, "raftlock", HashMap::new());
-            refused(&Status::with_error_details(code, "why", details)).exit_code()
+            rejected(&Status::with_error_details(code, "why", details)).exit_code()
         };
         assert_eq!(code(Code::InvalidArgument, "INVALID_ARGUMENT"), 2);
         assert_eq!(code(Code::FailedPrecondition, "TOKEN_REQUIRED"), 2);

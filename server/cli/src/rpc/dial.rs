@@ -23,7 +23,7 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 const PING: Duration = Duration::from_secs(2);
 
 /// An endpoint as the user sees it, and its connection or why there is none.
-pub type Dialled = (String, io::Result<ServerChannel>);
+pub type Dialed = (String, io::Result<ServerChannel>);
 
 /// A host name, and the result of its DNS lookup.
 type LookedUp = (String, io::Result<Vec<String>>);
@@ -39,9 +39,9 @@ pub struct Dials {
     unknown: BTreeSet<String>,
     /// Addresses that have not been dialed yet. The resolver bounds their number for each name.
     waiting: VecDeque<ConnectTarget>,
-    dialling: FuturesUnordered<BoxFuture<'static, Dialled>>,
+    dialing: FuturesUnordered<BoxFuture<'static, Dialed>>,
     /// The endpoints that have been dialed, each with the start time of its attempt if that is still in progress.
-    dialled: BTreeMap<String, Option<Instant>>,
+    dialed: BTreeMap<String, Option<Instant>>,
     next_at: Instant,
     limit: Duration,
     until: Instant,
@@ -60,20 +60,20 @@ impl Dials {
             looked_up: names.iter().cloned().collect(),
             unknown: names.iter().cloned().collect(),
             waiting: VecDeque::new(),
-            dialling: FuturesUnordered::new(),
-            dialled: BTreeMap::new(),
+            dialing: FuturesUnordered::new(),
+            dialed: BTreeMap::new(),
             next_at: now,
             limit,
             until: now + limit,
             has_connected: false,
             has_others: names.len() > 1,
         };
-        dials.repeat();
+        dials.start_round();
         dials
     }
 
     /// Starts another round, without waiting for the current round's slow lookups and connection attempts.
-    pub fn repeat(&mut self) {
+    pub fn start_round(&mut self) {
         for name in self.names.iter().filter(|&name| self.looked_up.remove(name)).cloned() {
             let lookup = match &self.environment.resolve {
                 Some(resolve) => resolve(name.clone()),
@@ -94,7 +94,7 @@ impl Dials {
     }
 
     /// The next result: a connection, or why there is none. `None` when all addresses were tried. Cancel safe.
-    pub async fn next(&mut self) -> Option<Dialled> {
+    pub async fn next(&mut self) -> Option<Dialed> {
         loop {
             tokio::select! {
                 biased;
@@ -108,9 +108,9 @@ impl Dials {
                         Err(why) => return Some((name, Err(why))),
                     }
                 }
-                Some((endpoint, channel)) = self.dialling.next() => {
+                Some((endpoint, channel)) = self.dialing.next() => {
                     self.next_at = Instant::now();
-                    self.dialled.insert(endpoint.clone(), None);
+                    self.dialed.insert(endpoint.clone(), None);
                     self.has_connected |= channel.is_ok();
                     return Some((endpoint, channel));
                 }
@@ -124,7 +124,7 @@ impl Dials {
         self.has_others |= addresses.len() > 1;
         for address in addresses {
             let target = ConnectTarget { name: name.to_owned(), address };
-            let started = self.dialled.get(&endpoint(&target)).copied().flatten();
+            let started = self.dialed.get(&endpoint(&target)).copied().flatten();
             if started.is_none_or(|at| at.elapsed() >= REDIAL_DELAY) && !self.waiting.contains(&target) {
                 self.waiting.push_back(target);
             }
@@ -135,10 +135,10 @@ impl Dials {
         let Some(target) = self.waiting.pop_front() else { return };
         let (now, endpoint) = (Instant::now(), endpoint(&target));
         self.next_at = now + HEAD_START;
-        let is_first = self.dialled.insert(endpoint.clone(), Some(now)).is_none();
+        let is_first = self.dialed.insert(endpoint.clone(), Some(now)).is_none();
         let until = now + DIAL_LIMIT.min(if is_first { self.limit } else { self.left() });
         let environment = self.environment.clone();
-        self.dialling.push(Box::pin(async move { (endpoint, open(environment, target, now, until).await) }));
+        self.dialing.push(Box::pin(async move { (endpoint, open(environment, target, now, until).await) }));
     }
 }
 
@@ -187,13 +187,13 @@ mod tests {
     use super::*;
 
     /// A port that accepts connections, sends these bytes, and then nothing more.
-    async fn speaks(words: &'static [u8]) -> String {
+    async fn fake_server(words: &'static [u8]) -> String {
         let port = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = port.local_addr().expect("bound").to_string();
         tokio::spawn(async move {
             let mut accepted = Vec::new();
             while let Ok((mut stream, _)) = port.accept().await {
-                stream.write_all(words).await.expect("somebody listens");
+                stream.write_all(words).await.expect("the client is connected");
                 accepted.push(stream);
             }
         });
@@ -204,23 +204,23 @@ mod tests {
     const SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
 
     #[tokio::test]
-    async fn silent_endpoints_cost_their_head_start() {
-        let (silent, server) = (speaks(b"").await, speaks(SETTINGS).await);
+    async fn silent_endpoints_do_not_block_later_endpoints() {
+        let (silent, server) = (fake_server(b"").await, fake_server(SETTINGS).await);
         let environment = ClientEnvironment::production();
         let mut dials =
             Dials::new(&environment, &[silent.clone(), silent, server.clone()], Duration::from_secs(60));
-        let (first, channel) = dials.next().await.expect("one is there");
-        assert_eq!((first, channel.is_ok()), (server, true), "no silent one has failed before");
+        let (first, channel) = dials.next().await.expect("a dial result");
+        assert_eq!((first, channel.is_ok()), (server, true), "the server connects before the silent endpoints time out");
         assert!(dials.has_others());
     }
 
     #[tokio::test]
-    async fn what_is_no_server_is_told() {
+    async fn the_error_describes_a_peer_that_is_silent_or_not_http2() {
         let environment = ClientEnvironment::production();
-        let told = async |words| {
-            connect(&environment, &speaks(words).await).await.expect_err("no server").to_string()
+        let error_for = async |words| {
+            connect(&environment, &fake_server(words).await).await.expect_err("no server").to_string()
         };
-        assert!(told(b"SSH-2.0-OpenSSH_9.2\r\n").await.contains("SSH-2.0-OpenSSH_9.2"));
-        assert!(told(b"").await.contains("connected, but the server sent nothing within"));
+        assert!(error_for(b"SSH-2.0-OpenSSH_9.2\r\n").await.contains("SSH-2.0-OpenSSH_9.2"));
+        assert!(error_for(b"").await.contains("connected, but the server sent nothing within"));
     }
 }

@@ -69,7 +69,7 @@ pub fn execute(args: Args) -> Result<(), Failure> {
         names.iter().try_for_each(|name| check(flag, name))?;
     }
     args.also.iter().try_for_each(|name| check("--also", name.strip_prefix("*.").unwrap_or(name)))?;
-    if let Some(name) = args.node.iter().find(|node| args.client.contains(node)) {
+    if let Some(name) = args.node.iter().find(|server| args.client.contains(server)) {
         return Err(Failure::Usage(format!(
             "{name} is listed in both --node and --client; use different names"
         )));
@@ -83,12 +83,12 @@ pub fn execute(args: Args) -> Result<(), Failure> {
         args.cluster_name,
         args.dir.display()
     ));
-    for node in &args.node {
-        let all = [&peer_certificate_name(&args.cluster_name), node, "localhost", "127.0.0.1", "::1"];
+    for server in &args.node {
+        let all = [&peer_certificate_name(&args.cluster_name), server, "localhost", "127.0.0.1", "::1"];
         let names: Vec<String> =
             all.into_iter().map(str::to_owned).chain(args.also.iter().cloned()).collect();
         let usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        ca.certify(&args.dir, node, CertificateParams::new(names).map_err(failed)?, usages)?;
+        ca.certify(&args.dir, server, CertificateParams::new(names).map_err(failed)?, usages)?;
     }
     for client in &args.client {
         let uri = client_certificate_name(&args.cluster_name, client);
@@ -105,8 +105,8 @@ fn check(flag: &str, name: &str) -> Result<(), Failure> {
         let hint = if name.starts_with('[') { "; write an IPv6 address without brackets" } else { "" };
         return Err(Failure::Usage(format!("{flag}: expected a host without a port, got {name:?}{hint}")));
     }
-    let is_sound = |c: char| c.is_ascii_alphanumeric() || ".-_:".contains(c);
-    if name.is_empty() || name.starts_with('.') || !name.chars().all(is_sound) {
+    let is_valid = |c: char| c.is_ascii_alphanumeric() || ".-_:".contains(c);
+    if name.is_empty() || name.starts_with('.') || !name.chars().all(is_valid) {
         let text = format!(
             "{flag}: invalid name {name:?}; use letters, digits, dots, dashes and underscores, with no leading dot"
         );
@@ -126,15 +126,15 @@ struct Ca {
 }
 
 impl Ca {
-    /// Reads the CA in `folder`, or creates a new CA there.
-    fn open(folder: &Path) -> Result<Ca, Failure> {
-        let (ca_crt, ca_key) = (folder.join("ca.crt"), folder.join("ca.key"));
+    /// Reads the CA in `directory`, or creates a new CA there.
+    fn open(directory: &Path) -> Result<Ca, Failure> {
+        let (ca_crt, ca_key) = (directory.join("ca.crt"), directory.join("ca.key"));
         let read = |path: &Path| {
             let read = raftlock::small_file::read_to_string(path);
             read.map_err(|error| Failure::Other(format!("cannot read {}: {error}", path.display())))
         };
         if !ca_crt.exists() && !ca_key.exists() {
-            std::fs::create_dir_all(folder).map_err(|error| cannot_write(folder, &error))?;
+            std::fs::create_dir_all(directory).map_err(|error| cannot_write(directory, &error))?;
             let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
             write(&ca_key, &key.serialize_pem(), 0o600)?;
         }
@@ -166,7 +166,7 @@ impl Ca {
     /// Issues a certificate, and writes it to the subdirectory `name` in the layout that --tls expects.
     fn certify(
         &self,
-        folder: &Path,
+        directory: &Path,
         name: &str,
         mut params: CertificateParams,
         usages: Vec<ExtendedKeyUsagePurpose>,
@@ -181,14 +181,14 @@ impl Ca {
         let is_signed = raftlock::tls::is_signed_by(&certificate.pem(), &self.certificates);
         if !is_signed.map_err(|error| Failure::Other(error.to_string()))? {
             let text = "do not match, or were not created by `raftlock cert`";
-            return Err(Failure::Other(format!("{}: ca.crt and ca.key {text}", folder.display())));
+            return Err(Failure::Other(format!("{}: ca.crt and ca.key {text}", directory.display())));
         }
-        let folder = folder.join(name);
-        std::fs::create_dir_all(&folder).map_err(|error| cannot_write(&folder, &error))?;
-        write(&folder.join("ca.crt"), &self.certificates, 0o644)?;
-        write(&folder.join("tls.key"), &key.serialize_pem(), 0o600)?;
-        write(&folder.join("tls.crt"), &certificate.pem(), 0o644)?;
-        print::line(folder.display())
+        let directory = directory.join(name);
+        std::fs::create_dir_all(&directory).map_err(|error| cannot_write(&directory, &error))?;
+        write(&directory.join("ca.crt"), &self.certificates, 0o644)?;
+        write(&directory.join("tls.key"), &key.serialize_pem(), 0o600)?;
+        write(&directory.join("tls.crt"), &certificate.pem(), 0o644)?;
+        print::line(directory.display())
     }
 }
 

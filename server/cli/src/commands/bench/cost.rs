@@ -55,15 +55,15 @@ impl CostReading {
         let term =
             |reading: &CostReading| reading.statuses.iter().map(|status| status.term).max().unwrap_or(0);
         // The readings are comparable only if no server has restarted, which resets its counters.
-        let is_whole = self.statuses.len() == before.statuses.len()
+        let is_comparable = self.statuses.len() == before.statuses.len()
             && self
                 .statuses
                 .iter()
                 .zip(&before.statuses)
                 .all(|(now, then)| work(now).flushes >= work(then).flushes);
         Cost {
-            wal_bytes_per_op: (is_whole && commands > 0.0).then(|| wal / commands),
-            ops_per_batch: (is_whole && batches > 0.0).then(|| commands / batches),
+            wal_bytes_per_op: (is_comparable && commands > 0.0).then(|| wal / commands),
+            ops_per_batch: (is_comparable && batches > 0.0).then(|| commands / batches),
             cpu_s_server: self
                 .server_cpu
                 .zip(before.server_cpu)

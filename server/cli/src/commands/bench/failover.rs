@@ -8,7 +8,7 @@ use std::time::Duration;
 use raftlock_proto::v1::change_members_request::Change;
 use raftlock_server::clock::Clock;
 
-use super::figures::{histogram, micros};
+use super::results::{histogram, micros};
 use super::load::Measured;
 use super::pairs::connect;
 use super::{Args, Bench, Workload};
@@ -105,6 +105,6 @@ async fn change_leader(bench: &mut Bench, args: &Args) -> Result<(), Failure> {
             tokio::time::sleep(SETTLE / 2).await;
             local.begin(leader)
         }
-        _ => members::ask_for(Change::TransferLeader(String::new()), false, &bench.target).await.map(drop),
+        _ => members::request_change(Change::TransferLeader(String::new()), false, &bench.target).await.map(drop),
     }
 }

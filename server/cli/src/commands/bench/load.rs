@@ -12,11 +12,11 @@ use hdrhistogram::Histogram;
 use raftlock_server::clock::Clock;
 use tokio::task::JoinSet;
 
-use super::figures::{histogram, micros};
+use super::results::{histogram, micros};
 use crate::output::failure::Failure;
 
 /// The maximum number of in-flight calls in an open loop. Reaching it means that the cluster cannot sustain the rate.
-pub const WAITING_MAX: usize = 100_000;
+pub const IN_FLIGHT_MAX: usize = 100_000;
 
 /// The latencies and the total duration of `ops` operations.
 #[derive(Debug)]
@@ -34,17 +34,17 @@ impl Measured {
     }
 
     /// Adds a metric to `more`.
-    pub fn with(mut self, what: &'static str, figure: f64) -> Measured {
-        self.more.insert(what, figure);
+    pub fn with(mut self, what: &'static str, value: f64) -> Measured {
+        self.more.insert(what, value);
         self
     }
 }
 
-/// Runs a closed loop of `clients` clients while `goes_on` returns true for the elapsed time. `op` gets its client's number.
+/// Runs a closed loop of `clients` clients while `should_continue` returns true for the elapsed time. `op` gets its client's number.
 pub async fn closed<F, Fut>(
     clock: &Arc<dyn Clock>,
     clients: usize,
-    goes_on: impl Fn(Duration) -> bool + Clone + 'static,
+    should_continue: impl Fn(Duration) -> bool + Clone + 'static,
     op: F,
 ) -> Result<Measured, Failure>
 where
@@ -57,11 +57,11 @@ where
         let times = Rc::new(RefCell::new(histogram()));
         let mut tasks: JoinSet<Result<(), Failure>> = JoinSet::new();
         for client in 0..clients {
-            let (op, clock, times, goes_on) = (op.clone(), clock.clone(), times.clone(), goes_on.clone());
+            let (op, clock, times, should_continue) = (op.clone(), clock.clone(), times.clone(), should_continue.clone());
             tasks.spawn_local(async move {
                 loop {
                     let at = clock.monotonic();
-                    if !goes_on(at - began) {
+                    if !should_continue(at - began) {
                         return Ok(());
                     }
                     op(client).await?;
@@ -108,9 +108,9 @@ where
             while let Some(done) = tasks.try_join_next() {
                 times.saturating_record(done.expect("an operation does not panic")?);
             }
-            if tasks.len() >= WAITING_MAX {
+            if tasks.len() >= IN_FLIGHT_MAX {
                 return Err(Failure::Other(format!(
-                    "{WAITING_MAX} requests are in flight: the cluster cannot sustain this rate; lower --rate"
+                    "{IN_FLIGHT_MAX} requests are in flight: the cluster cannot sustain this rate; lower --rate"
                 )));
             }
             let (op, clock) = (op.clone(), clock.clone());

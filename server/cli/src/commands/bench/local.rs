@@ -12,7 +12,7 @@ use tokio::process::{Child, Command};
 use crate::args::target::Target;
 use crate::commands::cluster::members;
 use crate::commands::run::kill_with_parent;
-use crate::os::scratch::{Folder, free_ports};
+use crate::os::scratch::{ScratchDir, free_ports};
 use crate::output::failure::Failure;
 use crate::rpc::calls;
 
@@ -29,15 +29,15 @@ const STOP_LIMIT: Duration = Duration::from_secs(10);
 pub struct SpawnedCluster {
     /// The connection settings for clients of this cluster.
     pub target: Target,
-    nodes: Vec<SpawnedNode>,
+    servers: Vec<SpawnedServer>,
     // Declared after the servers, so that they are killed before their data is deleted.
-    folder: Folder,
+    directory: ScratchDir,
     /// Keeps the ports reserved, so that a killed server can use them again.
     _ports: FreePorts,
 }
 
 #[derive(Debug)]
-struct SpawnedNode {
+struct SpawnedServer {
     name: String,
     address: String,
     arguments: Vec<String>,
@@ -54,13 +54,13 @@ impl SpawnedCluster {
     ) -> Result<SpawnedCluster, Failure> {
         let here = std::env::current_dir()
             .map_err(|error| Failure::Other(format!("cannot determine the current directory: {error}")))?;
-        let folder = Folder::within(&here, "bench")?;
+        let directory = ScratchDir::within(&here, "bench")?;
         let ports = free_ports(2 * count)?;
         let (clients, peers) = ports.addresses.split_at(count);
-        let nodes = (0..count).map(|at| {
+        let servers = (0..count).map(|at| {
             let name = format!("bench-{}", at + 1);
             let address = clients[at].clone();
-            let data = folder.path().join(&name).display().to_string();
+            let data = directory.path().join(&name).display().to_string();
             let mut arguments = vec![
                 "serve".to_owned(),
                 format!("--node-name={name}"),
@@ -73,32 +73,32 @@ impl SpawnedCluster {
                 "--cluster-name=bench".to_owned(),
                 "--ballast=0".to_owned(),
             ];
-            arguments.extend(target.tls.iter().map(|folder| format!("--tls={}", folder.display())));
+            arguments.extend(target.tls.iter().map(|directory| format!("--tls={}", directory.display())));
             arguments.extend(settings.iter().cloned());
-            let log = folder.path().join(format!("{name}.log"));
-            SpawnedNode { name, address, arguments, log, child: None }
+            let log = directory.path().join(format!("{name}.log"));
+            SpawnedServer { name, address, arguments, log, child: None }
         });
-        let nodes = nodes.collect();
+        let servers = servers.collect();
         let target = target.with(clients.to_vec());
-        let mut local = SpawnedCluster { target, nodes, folder, _ports: ports };
+        let mut local = SpawnedCluster { target, servers, directory, _ports: ports };
         for at in 0..count {
             local.begin(at)?;
         }
         local.ready().await?;
         // Remove the memory limit, so that ten million locks fit.
         let limit = SetLimit { name: "table_bytes_max".to_owned(), value: u64::MAX };
-        members::ask_for(Change::Limit(limit), false, &local.target).await?;
+        members::request_change(Change::Limit(limit), false, &local.target).await?;
         Ok(local)
     }
 
     /// Starts a server that is down.
     pub fn begin(&mut self, at: usize) -> Result<(), Failure> {
-        let node = &mut self.nodes[at];
-        let failed = |error: std::io::Error| Failure::Other(format!("{}: {error}", node.name));
+        let server = &mut self.servers[at];
+        let failed = |error: std::io::Error| Failure::Other(format!("{}: {error}", server.name));
         let program = std::env::current_exe().map_err(failed)?;
-        let log = std::fs::File::options().create(true).append(true).open(&node.log).map_err(failed)?;
+        let log = std::fs::File::options().create(true).append(true).open(&server.log).map_err(failed)?;
         let mut command = Command::new(program);
-        command.args(&node.arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        command.args(&server.arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         // The servers must not inherit the variables that configure the benchmark.
         for (name, _) in std::env::vars_os() {
             let name = name.to_string_lossy().into_owned();
@@ -110,25 +110,25 @@ impl SpawnedCluster {
         let parent = std::process::id();
         // SAFETY: `kill_with_parent` makes system calls that are safe after a fork, and allocates nothing.
         unsafe { command.pre_exec(move || kill_with_parent(parent)) };
-        node.child = Some(command.kill_on_drop(true).spawn().map_err(failed)?);
+        server.child = Some(command.kill_on_drop(true).spawn().map_err(failed)?);
         Ok(())
     }
 
     /// Waits until every running server is ready.
     pub async fn ready(&mut self) -> Result<(), Failure> {
-        for at in 0..self.nodes.len() {
+        for at in 0..self.servers.len() {
             let waiting = async {
                 loop {
-                    let node = &mut self.nodes[at];
-                    let Some(child) = &mut node.child else { return Ok(()) };
+                    let server = &mut self.servers[at];
+                    let Some(child) = &mut server.child else { return Ok(()) };
                     if let Ok(Some(status)) = child.try_wait() {
-                        let said = std::fs::read_to_string(&node.log).unwrap_or_default();
+                        let output = std::fs::read_to_string(&server.log).unwrap_or_default();
                         return Err(Failure::Other(format!(
-                            "{} exited unexpectedly ({status}):\n{said}",
-                            node.name
+                            "{} exited unexpectedly ({status}):\n{output}",
+                            server.name
                         )));
                     }
-                    if calls::status(&self.target, &node.address).await.is_ok_and(|status| status.ready) {
+                    if calls::status(&self.target, &server.address).await.is_ok_and(|status| status.ready) {
                         return Ok(());
                     }
                     tokio::time::sleep(POLL_INTERVAL).await;
@@ -143,26 +143,26 @@ impl SpawnedCluster {
     }
 
     /// The directory that contains the servers' data and logs.
-    pub fn folder(&self) -> &std::path::Path {
-        self.folder.path()
+    pub fn directory(&self) -> &std::path::Path {
+        self.directory.path()
     }
 
     /// The process IDs of the running servers.
     pub fn pids(&self) -> Vec<u32> {
-        self.nodes.iter().filter_map(|node| node.child.as_ref()?.id()).collect()
+        self.servers.iter().filter_map(|server| server.child.as_ref()?.id()).collect()
     }
 
     /// The process ID of one server, if it is running.
     pub fn pid(&self, at: usize) -> Option<u32> {
-        self.nodes[at].child.as_ref()?.id()
+        self.servers[at].child.as_ref()?.id()
     }
 
     /// Waits until a server reports that it is the leader, and returns its index.
     pub async fn leader(&self) -> Result<usize, Failure> {
         let looking = async {
             loop {
-                for (at, node) in self.nodes.iter().enumerate().filter(|(_, node)| node.child.is_some()) {
-                    if calls::status(&self.target, &node.address).await.is_ok_and(|status| leads(&status)) {
+                for (at, server) in self.servers.iter().enumerate().filter(|(_, server)| server.child.is_some()) {
+                    if calls::status(&self.target, &server.address).await.is_ok_and(|status| leads(&status)) {
                         return at;
                     }
                 }
@@ -175,16 +175,16 @@ impl SpawnedCluster {
 
     /// Kills a server with SIGKILL.
     pub async fn kill(&mut self, at: usize) -> Result<(), Failure> {
-        let node = &mut self.nodes[at];
-        let Some(mut child) = node.child.take() else { return Ok(()) };
-        child.kill().await.map_err(|error| Failure::Other(format!("{}: {error}", node.name)))
+        let server = &mut self.servers[at];
+        let Some(mut child) = server.child.take() else { return Ok(()) };
+        child.kill().await.map_err(|error| Failure::Other(format!("{}: {error}", server.name)))
     }
 
     /// Stops all servers with SIGTERM.
     pub async fn stop(mut self) -> Result<(), Failure> {
-        for node in &mut self.nodes {
-            let Some(mut child) = node.child.take() else { continue };
-            let ended = |error: &dyn std::fmt::Display| Failure::Other(format!("{}: {error}", node.name));
+        for server in &mut self.servers {
+            let Some(mut child) = server.child.take() else { continue };
+            let ended = |error: &dyn std::fmt::Display| Failure::Other(format!("{}: {error}", server.name));
             if let Some(pid) = child.id().and_then(|pid| rustix::process::Pid::from_raw(pid as i32)) {
                 rustix::process::kill_process(pid, rustix::process::Signal::TERM)
                     .map_err(|error| ended(&error))?;
@@ -201,5 +201,5 @@ impl SpawnedCluster {
 
 /// Whether the server reports that it is the leader.
 pub fn leads(status: &StatusResponse) -> bool {
-    status.node.as_ref().is_some_and(|node| node.role == "leader")
+    status.node.as_ref().is_some_and(|server| server.role == "leader")
 }

@@ -1,22 +1,22 @@
 //! `raftlock bench`: measures a cluster under load from its clients, and what the load costs the servers.
 //!
 //! ```text
-//! floor     measures the disk: no replicated write can be faster
-//! local     starts a cluster on this machine
-//! load      closed and open load loops
-//! crowd     thousands of sessions, without the SDK
-//! scale     workloads with many sessions, locks or waiters
-//! pairs     workloads that acquire and release locks
-//! failover  kills the leader under load, or transfers its leadership
-//! cost      processor time, log bytes, batches and elections of a run
-//! figures   prints the results
+//! fsync         measures the disk: no replicated write can be faster
+//! local         starts a cluster on this machine
+//! load          closed-loop and open-loop load generators
+//! raw_sessions  opens thousands of sessions, without the SDK
+//! scale         workloads with many sessions, locks or waiters
+//! pairs         workloads that acquire and release locks
+//! failover      kills the leader under load, or transfers its leadership
+//! cost          CPU time, log bytes, batches and elections of a run
+//! results       prints the results
 //! ```
 
 mod cost;
-mod crowd;
+mod raw_sessions;
 mod failover;
-mod figures;
-mod floor;
+mod results;
+mod fsync;
 mod load;
 mod local;
 mod pairs;
@@ -32,7 +32,7 @@ use raftlock_server::clock::{Clock, SystemClock};
 use raftlock_server::host::usage_of;
 
 use self::cost::{Cost, CostReading};
-use self::figures::Measurement;
+use self::results::Measurement;
 use self::load::Measured;
 use self::local::SpawnedCluster;
 use crate::args::target::Target;
@@ -44,7 +44,7 @@ use crate::output::logging::{self, LogFormat};
 const FLOOR_TIME: Duration = Duration::from_millis(500);
 
 /// The maximum number of concurrent clients. With more, this process would be the bottleneck.
-const AT_ONCE_MAX: u32 = 100_000;
+const CLIENTS_MAX: u32 = 100_000;
 
 /// Time between two updates of the progress bar.
 const PROGRESS: Duration = Duration::from_millis(200);
@@ -164,7 +164,7 @@ impl Workload {
 
 /// The spelling of `value` on the command line.
 fn name(value: impl ValueEnum) -> String {
-    value.to_possible_value().expect("none is hidden").get_name().to_owned()
+    value.to_possible_value().expect("no value is hidden").get_name().to_owned()
 }
 
 /// Runs the workload once for each number of clients, and prints the results.
@@ -172,43 +172,43 @@ pub fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), Failur
     logging::start("error", LogFormat::Text)?;
     // An invalid endpoint is reported later, and only if the workload needs the endpoints.
     let are_named = target.as_ref().map_or(true, |target| target.is_named);
-    let nodes = args.local.unwrap_or(if are_named { 0 } else { 3 });
-    check(&args, nodes)?;
+    let servers = args.local.unwrap_or(if are_named { 0 } else { 3 });
+    check(&args, servers)?;
     let rows = crate::os::runtime::block_on(async {
         let mut signals = Signals::listen()?;
         tokio::select! {
-            rows = measure(&args, nodes, target) => rows,
+            rows = measure(&args, servers, target) => rows,
             _ = signals.next_to_end() => Err(Failure::Other("interrupted".into())),
         }
     })?;
-    if args.json { figures::print_json(&rows) } else { figures::print_table(&rows) }
+    if args.json { results::print_json(&rows) } else { results::print_table(&rows) }
 }
 
-fn check(args: &Args, nodes: u32) -> Result<(), Failure> {
+fn check(args: &Args, servers: u32) -> Result<(), Failure> {
     use Workload::{Failover, Floor, Hot, Mixed, Pairs, Restart, Shared, Snapshot, Steady, Transfer};
     let is = |workloads: &[Workload]| workloads.contains(&args.workload);
-    let is_crowded = is(&[Pairs, Hot, Shared, Mixed, Steady, Failover, Transfer]);
-    let has_crowd = args.clients.iter().any(|&clients| clients > AT_ONCE_MAX);
+    let has_concurrent_clients = is(&[Pairs, Hot, Shared, Mixed, Steady, Failover, Transfer]);
+    let has_too_many_clients = args.clients.iter().any(|&clients| clients > CLIENTS_MAX);
     let wrong = [
         (args.rate.is_some() && !is(&[Pairs]), "--rate applies only to the pairs workload"),
         (
-            args.settings.is_some() && nodes == 0,
+            args.settings.is_some() && servers == 0,
             "--settings applies only to servers started by bench: use --local 1 or more",
         ),
         (
             args.api == Api::Unary && !is(&[Pairs, Steady]),
             "--api unary applies only to the pairs and steady workloads",
         ),
-        (is(&[Failover]) && nodes < 3, "the failover workload kills servers: use --local 3 or more"),
-        (is(&[Restart]) && nodes == 0, "the restart workload kills servers: use --local 1 or more"),
-        (is(&[Snapshot]) && nodes < 3, "the snapshot workload kills a server: use --local 3 or more"),
-        (is_crowded && has_crowd, "--clients: must be at most 100000 for this workload"),
+        (is(&[Failover]) && servers < 3, "the failover workload kills servers: use --local 3 or more"),
+        (is(&[Restart]) && servers == 0, "the restart workload kills servers: use --local 1 or more"),
+        (is(&[Snapshot]) && servers < 3, "the snapshot workload kills a server: use --local 3 or more"),
+        (has_concurrent_clients && has_too_many_clients, "--clients: must be at most 100000 for this workload"),
         (
-            is(&[Transfer]) && nodes == 1,
+            is(&[Transfer]) && servers == 1,
             "the transfer workload needs more than one server: use --local 3 or more",
         ),
         (
-            is(&[Floor]) && nodes == 0,
+            is(&[Floor]) && servers == 0,
             "the floor workload measures the local disk: omit --endpoints, --host, --port and --local 0",
         ),
     ];
@@ -220,7 +220,7 @@ fn check(args: &Args, nodes: u32) -> Result<(), Failure> {
 
 async fn measure(
     args: &Args,
-    nodes: u32,
+    servers: u32,
     target: Result<Target, Failure>,
 ) -> Result<Vec<Measurement>, Failure> {
     let counts = match (args.clients.is_empty(), args.rate) {
@@ -233,15 +233,15 @@ async fn measure(
         return floor_rows(args, counts);
     }
     let target = target?;
-    let mut bench = match nodes {
+    let mut bench = match servers {
         0 => Bench::of(target, None),
-        nodes => {
+        servers => {
             // Lower the snapshot threshold, so that a snapshot is nearly always in progress.
             let snapshots =
                 (args.workload == Workload::Snapshot).then(|| "--snapshot-log-bytes=4MiB".to_owned());
             let settings = args.settings.iter().map(|file| format!("--config={}", file.display()));
             let settings: Vec<String> = settings.chain(snapshots).collect();
-            let local = SpawnedCluster::start(nodes as usize, &settings, &target).await?;
+            let local = SpawnedCluster::start(servers as usize, &settings, &target).await?;
             Bench::of(local.target.clone(), Some(local))
         }
     };
@@ -256,11 +256,11 @@ async fn measure(
 }
 
 fn floor_rows(args: &Args, counts: &[u32]) -> Result<Vec<Measurement>, Failure> {
-    let folder = crate::os::scratch::Folder::within(Path::new("."), "floor")?;
+    let directory = crate::os::scratch::ScratchDir::within(Path::new("."), "floor")?;
     let time = Duration::from_secs(args.secs);
     let measured = counts.iter().map(|&writers| {
         let _bar = Progress::begin(&format!("floor --clients {writers}"), time);
-        let times = flushes(folder.path(), writers as usize, time)?;
+        let times = measure_fsyncs(directory.path(), writers as usize, time)?;
         let ops = times.len();
         let measured = Measured::new(times, ops, time);
         Ok(row(args, writers as usize, 0, measured, Cost::default(), [None, None]))
@@ -268,9 +268,9 @@ fn floor_rows(args: &Args, counts: &[u32]) -> Result<Vec<Measurement>, Failure> 
     measured.collect()
 }
 
-fn flushes(folder: &Path, writers: usize, time: Duration) -> Result<hdrhistogram::Histogram<u64>, Failure> {
-    let failed = |error| Failure::Other(format!("cannot write to {}: {error}", folder.display()));
-    floor::flushes(folder, writers, time).map_err(failed)
+fn measure_fsyncs(directory: &Path, writers: usize, time: Duration) -> Result<hdrhistogram::Histogram<u64>, Failure> {
+    let failed = |error| Failure::Other(format!("cannot write to {}: {error}", directory.display()));
+    fsync::measure_fsyncs(directory, writers, time).map_err(failed)
 }
 
 /// The cluster under load.
@@ -287,14 +287,14 @@ impl Bench {
     }
 
     async fn run(&mut self, args: &Args, clients: usize) -> Result<Measurement, Failure> {
-        let flush = match &self.local {
+        let fsync_us = match &self.local {
             Some(local) => {
                 let median = |writers| {
                     Ok::<_, Failure>(Some(
-                        flushes(local.folder(), writers, FLOOR_TIME)?.value_at_quantile(0.5),
+                        measure_fsyncs(local.directory(), writers, FLOOR_TIME)?.value_at_quantile(0.5),
                     ))
                 };
-                [median(1)?, median(floor::WRITERS)?]
+                [median(1)?, median(fsync::WRITERS)?]
             }
             None => [None, None],
         };
@@ -319,7 +319,7 @@ impl Bench {
             }
         };
         let cost = self.read().await.since(&before);
-        Ok(row(args, clients, self.addresses.len(), measured, cost, flush))
+        Ok(row(args, clients, self.addresses.len(), measured, cost, fsync_us))
     }
 
     /// The highest resident memory of any server, if it is known.
@@ -337,7 +337,7 @@ impl Bench {
 fn row(
     args: &Args,
     clients: usize,
-    nodes: usize,
+    servers: usize,
     Measured { times, ops, took, more }: Measured,
     cost: Cost,
     [flush_us, flush3_us]: [Option<u64>; 2],
@@ -346,7 +346,7 @@ fn row(
     let row = Measurement {
         workload: name(args.workload),
         clients,
-        nodes,
+        nodes: servers,
         api: name(args.api),
         secs,
         ops,
@@ -385,7 +385,7 @@ impl Progress {
     }
 
     fn new(title: &str, template: &str, bar: ProgressBar) -> Progress {
-        let style = ProgressStyle::with_template(template).expect("a sound template");
+        let style = ProgressStyle::with_template(template).expect("the template is valid");
         Progress(bar.with_style(style).with_message(title.to_owned()))
     }
 }

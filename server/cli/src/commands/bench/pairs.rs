@@ -10,7 +10,7 @@ use raftlock::{Client, LockGuard};
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{LockRequest, UnlockRequest};
 
-use super::figures::{histogram, micros};
+use super::results::{histogram, micros};
 use super::load::{self, Measured};
 use super::{Api, Args, Bench, Workload};
 use crate::args::target::Target;
@@ -21,7 +21,7 @@ use crate::rpc::calls;
 const TTL: Duration = Duration::from_secs(30);
 
 /// The number of locks in an open loop. Equals the limit on in-flight calls, so that no two calls contend for a lock.
-const LOCKS: usize = load::WAITING_MAX;
+const LOCKS: usize = load::IN_FLIGHT_MAX;
 
 /// Runs the workload for `time`.
 pub async fn run(bench: &Bench, args: &Args, clients: usize, time: Duration) -> Result<Measured, Failure> {
@@ -41,7 +41,7 @@ pub async fn connect(target: &Target) -> Result<Client, Failure> {
 }
 
 /// Runs `pairs` as background load for another workload.
-pub async fn beside(bench: &Bench, clients: usize, time: Duration) -> Result<Measured, Failure> {
+pub async fn background(bench: &Bench, clients: usize, time: Duration) -> Result<Measured, Failure> {
     session(bench, None, clients, time).await
 }
 
@@ -105,7 +105,7 @@ async fn mixed(bench: &Bench, clients: usize, time: Duration) -> Result<Measured
             Ok(())
         }
     };
-    let measured = load::closed(&bench.clock, clients, move |so_long| so_long < time, op).await;
+    let measured = load::closed(&bench.clock, clients, move |elapsed| elapsed < time, op).await;
     holders.borrow_mut().clear();
     client.close().await;
     measured
@@ -173,7 +173,7 @@ where
 {
     match rate {
         Some(rate) => load::open(&bench.clock, f64::from(rate), time, pair).await,
-        None => load::closed(&bench.clock, clients, move |so_long| so_long < time, pair).await,
+        None => load::closed(&bench.clock, clients, move |elapsed| elapsed < time, pair).await,
     }
 }
 
@@ -196,7 +196,7 @@ async fn hot(bench: &Bench, clients: usize, time: Duration) -> Result<Measured, 
             Ok(guard.release().await?)
         }
     };
-    let measured = load::closed(&bench.clock, clients, move |so_long| so_long < time, hand_over).await;
+    let measured = load::closed(&bench.clock, clients, move |elapsed| elapsed < time, hand_over).await;
     client.close().await;
     let times = times.borrow().clone();
     Ok(Measured { times, ..measured? })
@@ -212,7 +212,7 @@ async fn shared(bench: &Bench, clients: usize, time: Duration) -> Result<Measure
             Ok(guard.release().await?)
         }
     };
-    let measured = load::closed(&bench.clock, clients, move |so_long| so_long < time, pair).await;
+    let measured = load::closed(&bench.clock, clients, move |elapsed| elapsed < time, pair).await;
     client.close().await;
     measured
 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use raftlock_server::host::usage_of;
 
-use super::crowd::{RawSessions, STREAM_SESSIONS};
-use super::figures::{histogram, micros};
+use super::raw_sessions::{RawSessions, STREAM_SESSIONS};
+use super::results::{histogram, micros};
 use super::load::{self, Measured};
 use super::{Args, Bench, Workload, pairs};
 use crate::output::failure::Failure;
@@ -22,7 +22,7 @@ const TTL: Duration = Duration::from_secs(10);
 const LONG_TTL: Duration = Duration::from_secs(3_600);
 
 /// The number of background clients that acquire and release locks during a workload.
-const BESIDE: usize = 64;
+const BACKGROUND_CLIENTS: usize = 64;
 
 /// How long the cluster may take to free expired sessions.
 const FREED_LIMIT: Duration = Duration::from_secs(120);
@@ -46,38 +46,38 @@ pub async fn run(bench: &mut Bench, args: &Args, count: usize, time: Duration) -
         Workload::Waiters => waiters(bench, count, time).await,
         Workload::Restart => restart(bench, count).await,
         Workload::Snapshot => snapshot(bench, count, time).await,
-        other => unreachable!("{other:?} has a file of its own"),
+        other => unreachable!("{other:?} is not a scale workload"),
     }
 }
 
 /// Renews all sessions every third of their TTL: first for `time` on an idle cluster, then for `time` with background clients.
 /// Latency is measured in the first phase, from when a stream's renewal was due until its last response.
 async fn renew(bench: &Bench, count: usize, time: Duration) -> Result<Measured, Failure> {
-    let mut crowd = RawSessions::open(bench, count, TTL).await?;
+    let mut raw_sessions = RawSessions::open(bench, count, TTL).await?;
     let leader = match &bench.local {
         Some(local) => local.pid(local.leader().await?),
         None => None,
     };
     let cpu = || Some(usage_of(leader?)?.cpu_seconds);
     let (before, began) = (cpu(), bench.clock.monotonic());
-    let mut measured = renewed(bench, &mut crowd, count, time).await?;
+    let mut measured = renewed(bench, &mut raw_sessions, count, time).await?;
     if let Some((now, before)) = cpu().zip(before) {
         let share = (now - before) / (bench.clock.monotonic() - began).as_secs_f64();
         measured = measured.with("leader_core_percent", 100.0 * share);
     }
-    let beside = pairs::beside(bench, BESIDE, time);
-    let (_, others) = tokio::try_join!(renewed(bench, &mut crowd, count, time), beside)?;
+    let background = pairs::background(bench, BACKGROUND_CLIENTS, time);
+    let (_, others) = tokio::try_join!(renewed(bench, &mut raw_sessions, count, time), background)?;
     Ok(measured.with("others_per_s", others.ops as f64 / others.took.as_secs_f64()))
 }
 
 async fn renewed(
     bench: &Bench,
-    crowd: &mut RawSessions,
+    raw_sessions: &mut RawSessions,
     count: usize,
     time: Duration,
 ) -> Result<Measured, Failure> {
     let (clock, began) = (bench.clock.clone(), bench.clock.monotonic());
-    let renewing = crowd.streams.iter_mut().enumerate().map(|(at, stream)| {
+    let renewing = raw_sessions.streams.iter_mut().enumerate().map(|(at, stream)| {
         let clock = clock.clone();
         async move {
             let mut times = Vec::new();
@@ -102,16 +102,16 @@ async fn renewed(
 
 /// Lets many sessions, each holding a lock, expire simultaneously. Latency is measured on the background clients.
 async fn expire(bench: &Bench, count: usize) -> Result<Measured, Failure> {
-    let mut crowd = RawSessions::open(bench, count, TTL).await?;
-    let holding = crowd.streams.iter_mut().enumerate().map(|(at, stream)| {
+    let mut raw_sessions = RawSessions::open(bench, count, TTL).await?;
+    let holding = raw_sessions.streams.iter_mut().enumerate().map(|(at, stream)| {
         let names = (0..stream.sessions.len()).map(|number| format!("bench-{at}-{number}"));
         stream.acquire(names.collect(), false)
     });
     try_join_all(holding).await?;
     // Renew all sessions, so that they expire at nearly the same time.
-    try_join_all(crowd.streams.iter_mut().map(super::crowd::CrowdStream::renew)).await?;
+    try_join_all(raw_sessions.streams.iter_mut().map(super::raw_sessions::RawStream::renew)).await?;
     let due = bench.clock.monotonic() + TTL;
-    let working = pairs::beside(bench, BESIDE, TTL + Duration::from_secs(5));
+    let working = pairs::background(bench, BACKGROUND_CLIENTS, TTL + Duration::from_secs(5));
     let freed = async {
         tokio::time::sleep(due.saturating_sub(bench.clock.monotonic())).await;
         loop {
@@ -134,8 +134,8 @@ async fn expire(bench: &Bench, count: usize) -> Result<Measured, Failure> {
 
 async fn sessions(bench: &Bench, count: usize, time: Duration) -> Result<Measured, Failure> {
     let before = bench.rss();
-    let _crowd = RawSessions::open(bench, count, LONG_TTL).await?;
-    weighed(bench, before, count, "rss_bytes_per_session", time).await
+    let _raw_sessions = RawSessions::open(bench, count, LONG_TTL).await?;
+    measure_memory(bench, before, count, "rss_bytes_per_session", time).await
 }
 
 async fn connections(bench: &Bench, count: usize, time: Duration) -> Result<Measured, Failure> {
@@ -144,38 +144,38 @@ async fn connections(bench: &Bench, count: usize, time: Duration) -> Result<Meas
         None => 0,
     };
     let before = bench.rss();
-    let _crowd = RawSessions::connect(&bench.target, &bench.addresses[leader], count, LONG_TTL).await?;
-    weighed(bench, before, count, "rss_bytes_per_connection", time).await
+    let _raw_sessions = RawSessions::connect(&bench.target, &bench.addresses[leader], count, LONG_TTL).await?;
+    measure_memory(bench, before, count, "rss_bytes_per_connection", time).await
 }
 
 async fn held(bench: &Bench, count: usize, time: Duration) -> Result<Measured, Failure> {
     let before = bench.rss();
-    let _crowd = hold(bench, count).await?;
-    weighed(bench, before, count, "rss_bytes_per_lock", time).await
+    let _raw_sessions = hold(bench, count).await?;
+    measure_memory(bench, before, count, "rss_bytes_per_lock", time).await
 }
 
 async fn waiters(bench: &Bench, count: usize, time: Duration) -> Result<Measured, Failure> {
     let mut holder = RawSessions::open(bench, 1, LONG_TTL).await?;
     let stream = &mut holder.streams[0];
     stream.acquire(vec!["bench-waited-for".to_owned()], false).await?;
-    let mut crowd = RawSessions::open(bench, count.div_ceil(SESSION_LOCKS), LONG_TTL).await?;
+    let mut raw_sessions = RawSessions::open(bench, count.div_ceil(SESSION_LOCKS), LONG_TTL).await?;
     let before = bench.rss();
-    spread(&mut crowd, count, true, |_, _| "bench-waited-for".to_owned()).await?;
-    weighed(bench, before, count, "rss_bytes_per_waiter", time).await
+    spread(&mut raw_sessions, count, true, |_, _| "bench-waited-for".to_owned()).await?;
+    measure_memory(bench, before, count, "rss_bytes_per_waiter", time).await
 }
 
 /// Kills all servers while `count` locks are held. Measures the time from their restart until the cluster grants a lock.
 async fn restart(bench: &mut Bench, count: usize) -> Result<Measured, Failure> {
     let began = bench.clock.monotonic();
-    let crowd = hold(bench, count).await?;
-    drop(crowd);
-    let nodes = bench.addresses.len();
-    let local = bench.local.as_mut().expect("it was checked");
-    for at in 0..nodes {
+    let raw_sessions = hold(bench, count).await?;
+    drop(raw_sessions);
+    let servers = bench.addresses.len();
+    let local = bench.local.as_mut().expect("this workload requires a local cluster");
+    for at in 0..servers {
         local.kill(at).await?;
     }
     let started = bench.clock.monotonic();
-    for at in 0..nodes {
+    for at in 0..servers {
         local.begin(at)?;
     }
     local.ready().await?;
@@ -184,7 +184,7 @@ async fn restart(bench: &mut Bench, count: usize) -> Result<Measured, Failure> {
     let serving = bench.clock.monotonic() - started;
     client.close().await;
     // Ask the leader, because followers may still be applying entries.
-    let leader = bench.local.as_ref().expect("as above").leader().await?;
+    let leader = bench.local.as_ref().expect("this workload requires a local cluster").leader().await?;
     let status = calls::status(&bench.target, &bench.addresses[leader]).await?;
     if (status.locks as usize) < count {
         return Err(Failure::Other(format!("only {} of {count} locks survived the restart", status.locks)));
@@ -197,26 +197,26 @@ async fn restart(bench: &mut Bench, count: usize) -> Result<Measured, Failure> {
 /// Measures background clients while the servers take snapshots of `count` held locks. One server is down until the log entries
 /// that it lacks are purged, so it must install a snapshot. Runs for at least `time`, and until that server has caught up.
 async fn snapshot(bench: &mut Bench, count: usize, time: Duration) -> Result<Measured, Failure> {
-    let _crowd = hold(bench, count).await?;
-    let local = bench.local.as_mut().expect("it was checked");
+    let _raw_sessions = hold(bench, count).await?;
+    let local = bench.local.as_mut().expect("this workload requires a local cluster");
     let leader = local.leader().await?;
-    let away = (leader + 1) % bench.addresses.len();
-    local.kill(away).await?;
+    let lagging = (leader + 1) % bench.addresses.len();
+    local.kill(lagging).await?;
     let (target, addresses) = (bench.target.clone(), bench.addresses.clone());
     let status = async |at: usize| calls::status(&target, &addresses[at]).await;
     let before = status(leader).await?;
     let client = pairs::connect(&target.with(vec![addresses[leader].clone()])).await?;
     let is_back = Rc::new(Cell::new(false));
     let watched = is_back.clone();
-    let goes_on = move |so_long| so_long < time || !watched.get();
+    let should_continue = move |elapsed| elapsed < time || !watched.get();
     let clock = bench.clock.clone();
     let worker = client.clone();
     let pair = move |number| pairs::private(worker.clone(), number);
-    let working = load::closed(&clock, BESIDE, goes_on, pair);
-    let travelling = async {
+    let working = load::closed(&clock, BACKGROUND_CLIENTS, should_continue, pair);
+    let catching_up = async {
         let began = clock.monotonic();
         let in_time = async |what: &str| match clock.monotonic() - began {
-            so_long if so_long > CATCH_UP_LIMIT => {
+            elapsed if elapsed > CATCH_UP_LIMIT => {
                 Err(Failure::Other(format!("{what} within {CATCH_UP_LIMIT:?}")))
             }
             _ => {
@@ -227,36 +227,36 @@ async fn snapshot(bench: &mut Bench, count: usize, time: Duration) -> Result<Mea
         while status(leader).await?.purged_index <= before.last_log_index {
             in_time("the leader did not compact its log").await?;
         }
-        local.begin(away)?;
+        local.begin(lagging)?;
         local.ready().await?;
-        while status(away).await?.snapshot_index <= before.last_log_index {
+        while status(lagging).await?.snapshot_index <= before.last_log_index {
             in_time("the restarted server did not receive a snapshot").await?;
         }
         is_back.set(true);
         Ok::<_, Failure>(clock.monotonic() - began)
     };
-    let (measured, caught_up) = tokio::try_join!(working, travelling)?;
+    let (measured, caught_up) = tokio::try_join!(working, catching_up)?;
     client.close().await;
     Ok(measured.with("caught_up_ms", caught_up.as_secs_f64() * 1e3))
 }
 
 /// Acquires `count` locks, a thousand in each session.
 async fn hold(bench: &Bench, count: usize) -> Result<RawSessions, Failure> {
-    let mut crowd = RawSessions::open(bench, count.div_ceil(SESSION_LOCKS), LONG_TTL).await?;
+    let mut raw_sessions = RawSessions::open(bench, count.div_ceil(SESSION_LOCKS), LONG_TTL).await?;
     // Each lock name has 16 bytes.
-    spread(&mut crowd, count, false, |at, number| format!("held{at:04}{number:08}")).await?;
-    Ok(crowd)
+    spread(&mut raw_sessions, count, false, |at, number| format!("held{at:04}{number:08}")).await?;
+    Ok(raw_sessions)
 }
 
 /// Acquires `count` locks, spread evenly over the streams. `name` gets the index of the stream and of the lock on that stream.
 async fn spread(
-    crowd: &mut RawSessions,
+    raw_sessions: &mut RawSessions,
     count: usize,
     waits: bool,
     name: impl Fn(usize, usize) -> String,
 ) -> Result<(), Failure> {
-    let streams = crowd.streams.len();
-    for (at, stream) in crowd.streams.iter_mut().enumerate() {
+    let streams = raw_sessions.streams.len();
+    for (at, stream) in raw_sessions.streams.iter_mut().enumerate() {
         let share = count / streams + usize::from(at < count % streams);
         stream.acquire((0..share).map(|number| name(at, number)).collect(), waits).await?;
     }
@@ -265,7 +265,7 @@ async fn spread(
 
 /// Measures the memory growth since `before`, divided by `count`, on the server that uses the most memory. Then measures the
 /// latency of background clients.
-async fn weighed(
+async fn measure_memory(
     bench: &Bench,
     before: Option<u64>,
     count: usize,
@@ -273,7 +273,7 @@ async fn weighed(
     time: Duration,
 ) -> Result<Measured, Failure> {
     let grown = bench.rss().zip(before).map(|(now, before)| now.saturating_sub(before));
-    let measured = pairs::beside(bench, BESIDE, time).await?;
+    let measured = pairs::background(bench, BACKGROUND_CLIENTS, time).await?;
     Ok(match grown {
         Some(grown) => measured.with(what, grown as f64 / count as f64),
         None => measured,

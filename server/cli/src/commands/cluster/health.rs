@@ -54,44 +54,44 @@ pub struct Args {
 
 /// Requests the status of each server once, and prints whether it is healthy.
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
-    let asked = status::ask_all(target).await;
+    let statuses = status::ask_all(target).await;
     if args.json {
-        print::json(&Value::Array(asked.iter().map(as_json).collect()))?;
+        print::json(&Value::Array(statuses.iter().map(as_json).collect()))?;
     }
-    for healthy in asked.iter().filter(|asked| is_healthy(asked)) {
+    for healthy in statuses.iter().filter(|server| is_healthy(server)) {
         if !args.json {
             print::line(in_words(healthy))?;
         }
     }
-    let members = asked.iter().find(|asked| is_healthy(asked)).and_then(|(_, answer)| answer.as_ref().ok());
+    let members = statuses.iter().find(|server| is_healthy(server)).and_then(|(_, response)| response.as_ref().ok());
     for member in members.iter().flat_map(|status| &status.members) {
         if member.role == "voter" && member.state == "dead" {
             print::aside(format_args!("warning: voter {} is down; restart or replace it", member.name));
         }
     }
-    for (address, warning) in asked.iter().filter_map(|asked| Some((&asked.0, timing_warning(asked)?))) {
+    for (address, warning) in statuses.iter().filter_map(|server| Some((&server.0, timing_warning(server)?))) {
         print::aside(format_args!("warning: {address}: {warning}"));
     }
-    let mut sick = if args.before_restart {
-        restart_check::objections(&asked, args.restart_first.as_deref())
+    let mut problems = if args.before_restart {
+        restart_check::objections(&statuses, args.restart_first.as_deref())
     } else {
-        let unhealthy = asked.iter().filter(|asked| !is_healthy(asked)).map(in_words);
-        unhealthy.chain(status::several_clusters(&asked)).collect()
+        let unhealthy = statuses.iter().filter(|server| !is_healthy(server)).map(in_words);
+        unhealthy.chain(status::split_brain(&statuses)).collect()
     };
-    let full = asked.iter().find_map(|(_, answer)| answer.as_ref().ok().and_then(no_new_locks));
+    let full = statuses.iter().find_map(|(_, response)| response.as_ref().ok().and_then(no_new_locks));
     match (full, args.new_locks) {
-        (Some(why), true) => sick.push(format!("the cluster is rejecting new locks: {why}")),
+        (Some(why), true) => problems.push(format!("the cluster is rejecting new locks: {why}")),
         (Some(why), false) => {
             print::aside(format_args!("warning: the cluster is rejecting new locks: {why}"))
         }
         (None, _) => {}
     }
-    match status::not_allowed(&asked) {
-        Some(refused) => Err(refused),
-        None if sick.is_empty() => Ok(()),
+    match status::not_allowed(&statuses) {
+        Some(denied) => Err(denied),
+        None if problems.is_empty() => Ok(()),
         None => {
-            sick.extend(args.hint);
-            Err(Failure::NoLeader(sick.join("\n  ")))
+            problems.extend(args.hint);
+            Err(Failure::NoLeader(problems.join("\n  ")))
         }
     }
 }
@@ -99,16 +99,16 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 /// Why the cluster is rejecting new locks, if `status` is from the leader and gives a reason.
 fn no_new_locks(status: &StatusResponse) -> Option<&str> {
     let leads = status.node.as_ref().is_some_and(|node| node.role == "leader");
-    let gives_way = !status.ready && !status.other_cluster.is_empty();
-    status.no_new_locks.as_deref().filter(|why| leads && !gives_way && !why.is_empty())
+    let yields = !status.ready && !status.other_cluster.is_empty();
+    status.no_new_locks.as_deref().filter(|why| leads && !yields && !why.is_empty())
 }
 
-fn timing_warning((_, answer): &ServerStatus) -> Option<&str> {
-    answer.as_ref().ok().map(|status| &*status.timing_warning).filter(|warning| !warning.is_empty())
+fn timing_warning((_, response): &ServerStatus) -> Option<&str> {
+    response.as_ref().ok().map(|status| &*status.timing_warning).filter(|warning| !warning.is_empty())
 }
 
-fn as_json(asked: &ServerStatus) -> Value {
-    let (address, answer) = asked;
-    let leader = answer.as_ref().map(|status| status.leader_name.clone()).unwrap_or_default();
-    json!({ "endpoint": address, "healthy": is_healthy(asked), "leader_name": leader, "no_new_locks": answer.as_ref().ok().and_then(no_new_locks), "timing_warning": timing_warning(asked), "error": answer.as_ref().err().map(Failure::to_string) })
+fn as_json(server: &ServerStatus) -> Value {
+    let (address, response) = server;
+    let leader = response.as_ref().map(|status| status.leader_name.clone()).unwrap_or_default();
+    json!({ "endpoint": address, "healthy": is_healthy(server), "leader_name": leader, "no_new_locks": response.as_ref().ok().and_then(no_new_locks), "timing_warning": timing_warning(server), "error": response.as_ref().err().map(Failure::to_string) })
 }

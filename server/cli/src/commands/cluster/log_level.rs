@@ -62,7 +62,7 @@ pub async fn execute(Args { level, duration }: Args, target: &Target) -> Result<
         async |channel| AdminClient::new(channel).set_log_level(request.clone()).await.map_err(explain);
     let responses = calls::each(target, call).await;
     if responses.iter().all(|(_, response)| response.is_err()) {
-        return calls::some_answers(responses).map(drop);
+        return calls::successful_responses(responses).map(drop);
     }
     let mut changed = Vec::new();
     for (endpoint, response) in responses {

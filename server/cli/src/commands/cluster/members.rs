@@ -106,7 +106,7 @@ pub async fn change(change: Change, force: bool, target: &Target) -> Result<(), 
         }
     };
     tokio::select! {
-        answer = ask_for(change.clone(), force, target) => print::line(answer?),
+        response = request_change(change.clone(), force, target) => print::line(response?),
         never = report => never,
     }
 }
@@ -128,16 +128,16 @@ fn awaited(change: &Change, view: &StatusResponse) -> String {
 }
 
 /// Sends a cluster change to any server, which forwards it to the leader. Retries are safe, because changes are idempotent.
-pub async fn ask_for(change: Change, force: bool, target: &Target) -> Result<String, Failure> {
+pub async fn request_change(change: Change, force: bool, target: &Target) -> Result<String, Failure> {
     let request = ChangeMembersRequest { change: Some(change), force };
-    let answer = calls::lasting(target, CHANGE_WAIT, async |mut attempt| {
+    let response = calls::lasting(target, CHANGE_WAIT, async |mut attempt| {
         let request = attempt.request(request.clone());
         attempt.admin.change_members(request).await
     });
-    let answer = answer
+    let response = response
         .await
         .map_err(|why| why.into_failure("the change may have been applied; check with `raftlock members`"))?;
-    Ok(answer.message)
+    Ok(response.message)
 }
 
 async fn show(args: &Args, target: &Target) -> Result<(), Failure> {
@@ -158,10 +158,10 @@ async fn show(args: &Args, target: &Target) -> Result<(), Failure> {
 /// The leader's status if the leader responds, because only the leader knows each member's replication lag. Otherwise the status
 /// with the highest term.
 pub async fn best_view(target: &Target) -> Result<StatusResponse, Failure> {
-    let asked = status::ask_all(target).await;
-    let views = asked.iter().filter_map(|(_, answer)| answer.as_ref().ok());
+    let statuses = status::ask_all(target).await;
+    let views = statuses.iter().filter_map(|(_, response)| response.as_ref().ok());
     let Some(newest) = views.max_by_key(|view| (view.term, is_leaders(view))) else {
-        return Err(status::nobody(&asked));
+        return Err(status::no_status_failure(&statuses));
     };
     if !is_leaders(newest)
         && !newest.leader_address.is_empty()

@@ -5,12 +5,12 @@ use raftlock_server::lacks_voters;
 
 use super::status::ServerStatus;
 
-pub fn is_healthy((_, answer): &ServerStatus) -> bool {
-    matches!(answer, Ok(StatusResponse { ready: true, .. }))
+pub fn is_healthy((_, response): &ServerStatus) -> bool {
+    matches!(response, Ok(StatusResponse { ready: true, .. }))
 }
 
-pub fn in_words((address, answer): &ServerStatus) -> String {
-    match answer {
+pub fn in_words((address, response): &ServerStatus) -> String {
+    match response {
         Ok(StatusResponse { ready: true, leader_name, other_cluster, .. }) => match &**other_cluster {
             "" => format!("{address} is healthy; the leader is {leader_name}"),
             other => {

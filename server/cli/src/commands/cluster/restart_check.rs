@@ -15,19 +15,19 @@ const VOTERS_MIN: usize = 3;
 /// Returns the reasons against a rolling restart: none if it is safe.
 ///
 /// The voter named `first` need not be ready. It restarts first, and the next restart waits until it is ready.
-pub fn objections(asked: &[ServerStatus], first: Option<&str>) -> Vec<String> {
-    let Some(view) = newest_view(asked) else { return asked.iter().map(in_words).collect() };
+pub fn objections(statuses: &[ServerStatus], first: Option<&str>) -> Vec<String> {
+    let Some(view) = newest_view(statuses) else { return statuses.iter().map(in_words).collect() };
     let mut voters: Vec<_> = view.members.iter().filter(|member| member.role == "voter").collect();
     voters.sort_by_key(|voter| &voter.name);
     // `first` is exempt only while it is not ready. Otherwise it must pass every check: its restart would not repair a broken
     // link.
     let is_excused = |voter: &MemberStatus| {
-        first == Some(&voter.name) && own_status(voter, asked).is_some_and(|own| !is_healthy(own))
+        first == Some(&voter.name) && own_status(voter, statuses).is_some_and(|own| !is_healthy(own))
     };
     let mut objections: Vec<_> = voters
         .iter()
         .filter(|voter| !is_excused(voter))
-        .filter_map(|voter| objection(voter, asked).or_else(|| broken_links(voter, &voters, asked)))
+        .filter_map(|voter| objection(voter, statuses).or_else(|| broken_links(voter, &voters, statuses)))
         .collect();
     if voters.len() < VOTERS_MIN {
         let count = voters.len();
@@ -35,13 +35,13 @@ pub fn objections(asked: &[ServerStatus], first: Option<&str>) -> Vec<String> {
             "a restart needs {VOTERS_MIN} voters to keep a quorum, but the cluster has {count}"
         ));
     }
-    objections.extend(status::several_clusters(asked));
+    objections.extend(status::split_brain(statuses));
     objections
 }
 
 /// The status of the ready server that knows the membership best.
-fn newest_view(asked: &[ServerStatus]) -> Option<&StatusResponse> {
-    let ready = asked.iter().filter_map(|(_, answer)| answer.as_ref().ok()).filter(|view| view.ready);
+fn newest_view(statuses: &[ServerStatus]) -> Option<&StatusResponse> {
+    let ready = statuses.iter().filter_map(|(_, response)| response.as_ref().ok()).filter(|view| view.ready);
     ready.max_by_key(|view| (view.term, is_from(view, view.leader_id), view.last_log_index))
 }
 
@@ -50,17 +50,17 @@ fn is_from(status: &StatusResponse, id: u64) -> bool {
 }
 
 /// What the voter's own endpoint returned. `None` if the voter is not among the endpoints.
-fn own_status<'a>(voter: &MemberStatus, asked: &'a [ServerStatus]) -> Option<&'a ServerStatus> {
-    asked.iter().find(|(endpoint, answer)| match answer {
+fn own_status<'a>(voter: &MemberStatus, statuses: &'a [ServerStatus]) -> Option<&'a ServerStatus> {
+    statuses.iter().find(|(endpoint, response)| match response {
         Ok(status) => is_from(status, voter.id),
         // An endpoint with a DNS name is followed by the address that it resolved to.
         Err(_) => endpoint.split(' ').next() == Some(voter.address.as_str()),
     })
 }
 
-fn objection(voter: &MemberStatus, asked: &[ServerStatus]) -> Option<String> {
+fn objection(voter: &MemberStatus, statuses: &[ServerStatus]) -> Option<String> {
     let MemberStatus { name, state, lag, .. } = voter;
-    match own_status(voter, asked) {
+    match own_status(voter, statuses) {
         Some(own) if !is_healthy(own) => Some(format!("voter {name} is not ready: {}", in_words(own))),
         _ if state == "dead" => Some(format!("voter {name} is not ready: it is down; restart or replace it")),
         Some(_) => lag
@@ -74,9 +74,9 @@ fn objection(voter: &MemberStatus, asked: &[ServerStatus]) -> Option<String> {
 
 /// Names the voters whose own status shows `voter` as dead. The leader may reach them all, but they must reach each other to
 /// elect its successor.
-fn broken_links(voter: &MemberStatus, voters: &[&MemberStatus], asked: &[ServerStatus]) -> Option<String> {
+fn broken_links(voter: &MemberStatus, voters: &[&MemberStatus], statuses: &[ServerStatus]) -> Option<String> {
     let misses_voter = |other: &MemberStatus| {
-        let views = asked.iter().filter_map(|(_, answer)| answer.as_ref().ok());
+        let views = statuses.iter().filter_map(|(_, response)| response.as_ref().ok());
         let mut seen =
             views.filter(|view| view.ready && is_from(view, other.id)).flat_map(|view| &view.members);
         seen.any(|member| member.id == voter.id && member.state == "dead")
@@ -129,9 +129,9 @@ mod tests {
             {
                 missed.state = "dead".to_owned();
             }
-            let answer =
+            let response =
                 if word.ends_with('!') { Err(Failure::NoLeader("refused".to_owned())) } else { Ok(status) };
-            (format!("n{0}:1 (10.0.0.{0}:1)", &word[..1]), answer)
+            (format!("n{0}:1 (10.0.0.{0}:1)", &word[..1]), response)
         };
         objections(&endpoints.split(' ').map(ask).collect::<Vec<_>>(), first).join("\n")
     }

@@ -37,31 +37,31 @@ pub struct Args {
 pub type ServerStatus = (String, Result<StatusResponse, Failure>);
 
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
-    let asked = ask_all(target).await;
+    let statuses = ask_all(target).await;
     if args.json {
-        print::json(&Value::Array(asked.iter().map(as_json).collect()))?;
+        print::json(&Value::Array(statuses.iter().map(as_json).collect()))?;
     }
-    let answers: Vec<&StatusResponse> = asked.iter().filter_map(|(_, answer)| answer.as_ref().ok()).collect();
-    if answers.is_empty() {
-        return Err(nobody(&asked));
+    let responses: Vec<&StatusResponse> = statuses.iter().filter_map(|(_, response)| response.as_ref().ok()).collect();
+    if responses.is_empty() {
+        return Err(no_status_failure(&statuses));
     }
     if !args.json {
-        print::facts(facts(&answers))?;
+        print::facts(facts(&responses))?;
         for (address, why) in
-            asked.iter().filter_map(|(address, answer)| Some((address, answer.as_ref().err()?)))
+            statuses.iter().filter_map(|(address, response)| Some((address, response.as_ref().err()?)))
         {
             print::line(format_args!("{address}: unreachable: {why}"))?;
         }
     }
-    several_clusters(&asked).map_or(Ok(()), |why| Err(Failure::Usage(why)))
+    split_brain(&statuses).map_or(Ok(()), |why| Err(Failure::Usage(why)))
 }
 
 /// Returns an error message if the servers do not all belong to one cluster, in which case two clients can hold the same lock.
-pub fn several_clusters(asked: &[ServerStatus]) -> Option<String> {
-    let answers = asked.iter().filter_map(|(address, answer)| Some((address, answer.as_ref().ok()?)));
-    let founded: Vec<_> = answers.filter(|(_, status)| !status.cluster_id.is_empty()).collect();
-    let (first, one) = founded.first()?;
-    if let Some((other, _)) = founded.iter().find(|(_, status)| status.cluster_id != one.cluster_id) {
+pub fn split_brain(statuses: &[ServerStatus]) -> Option<String> {
+    let responses = statuses.iter().filter_map(|(address, response)| Some((address, response.as_ref().ok()?)));
+    let bootstrapped: Vec<_> = responses.filter(|(_, status)| !status.cluster_id.is_empty()).collect();
+    let (first, one) = bootstrapped.first()?;
+    if let Some((other, _)) = bootstrapped.iter().find(|(_, status)| status.cluster_id != one.cluster_id) {
         return Some(format!(
             "--endpoints: {first} and {other} belong to different clusters and can grant the same lock twice"
         ));
@@ -69,7 +69,7 @@ pub fn several_clusters(asked: &[ServerStatus]) -> Option<String> {
     // A server may be reachable at several endpoints, but it advertises only one peer address. So two peer addresses for one ID
     // mean that a data directory was copied.
     let mut servers = BTreeMap::new();
-    founded.iter().find_map(|(other, status)| {
+    bootstrapped.iter().find_map(|(other, status)| {
         let node = status.node.as_ref()?;
         let (first, peer_address) = *servers.entry(node.id).or_insert((other, &node.peer_address));
         (*peer_address != node.peer_address).then(|| {
@@ -83,36 +83,36 @@ pub fn several_clusters(asked: &[ServerStatus]) -> Option<String> {
 
 /// Requests the status of all servers concurrently. One DNS name may resolve to several servers.
 pub async fn ask_all(target: &Target) -> Vec<ServerStatus> {
-    let asked = target.endpoints.iter().map(|name| calls::statuses(target, name));
-    join_all(asked).await.into_iter().flatten().collect()
+    let requests = target.endpoints.iter().map(|name| calls::statuses(target, name));
+    join_all(requests).await.into_iter().flatten().collect()
 }
 
 /// The failure to report when no server returned its status.
-pub fn nobody(asked: &[ServerStatus]) -> Failure {
-    if let Some(refused) = not_allowed(asked) {
-        return refused;
+pub fn no_status_failure(statuses: &[ServerStatus]) -> Failure {
+    if let Some(denied) = not_allowed(statuses) {
+        return denied;
     }
-    let reasons = asked
+    let reasons = statuses
         .iter()
-        .filter_map(|(address, answer)| Some(format!("\n  {address}: {}", answer.as_ref().err()?)));
+        .filter_map(|(address, response)| Some(format!("\n  {address}: {}", response.as_ref().err()?)));
     Failure::NoLeader(format!("no server responded{}", reasons.collect::<String>()))
 }
 
 /// The failure to report if any server denied the status request.
-pub fn not_allowed(asked: &[ServerStatus]) -> Option<Failure> {
-    asked.iter().find_map(|(_, answer)| match answer {
+pub fn not_allowed(statuses: &[ServerStatus]) -> Option<Failure> {
+    statuses.iter().find_map(|(_, response)| match response {
         Err(Failure::NotAllowed(why)) => Some(Failure::NotAllowed(why.clone())),
         _ => None,
     })
 }
 
 /// The status table, with one row for each field and one column for each server.
-fn facts(answers: &[&StatusResponse]) -> Vec<Vec<String>> {
+fn facts(responses: &[&StatusResponse]) -> Vec<Vec<String>> {
     let fact = |what: &str, of: &dyn Fn(&StatusResponse) -> String| {
-        let cells = answers.iter().map(|answer| of(answer));
+        let cells = responses.iter().map(|response| of(response));
         std::iter::once(what.to_owned()).chain(cells).collect()
     };
-    let node = |answer: &StatusResponse| answer.node.clone().unwrap_or_default();
+    let node = |response: &StatusResponse| response.node.clone().unwrap_or_default();
     vec![
         fact("node", &|s| node(s).name),
         fact("id", &|s| node(s).id.to_string()),
@@ -132,7 +132,7 @@ fn facts(answers: &[&StatusResponse]) -> Vec<Vec<String>> {
         fact("sessions", &|s| s.sessions.to_string()),
         fact("waiting", &|s| s.waiters.to_string()),
         fact("table", &table),
-        fact("rules", &rules),
+        fact("rules", &state_machine_version),
         fact("last token", &|s| s.last_token.to_string()),
         fact("tick stalls", &|s| s.tick_stalls.to_string()),
         fact("cluster clock", &|s| or_dash(&s.cluster_clock)),
@@ -161,7 +161,7 @@ fn table(status: &StatusResponse) -> String {
 
 /// Describes the state machine version. If an upgrade is pending, adds when it will happen, or which members delay it because
 /// they are down or do not support the new version.
-fn rules(status: &StatusResponse) -> String {
+fn state_machine_version(status: &StatusResponse) -> String {
     let newest = status.members.iter().map(|member| member.rules).max().unwrap_or_default();
     let is_missing = |member: &&MemberStatus| member.rules < newest || member.state == "dead";
     let missing: Vec<&str> = status.members.iter().filter(is_missing).map(|member| &*member.name).collect();
@@ -201,8 +201,8 @@ fn or_dash(text: &str) -> String {
     if text.is_empty() { "-" } else { text }.to_owned()
 }
 
-fn as_json((address, answer): &ServerStatus) -> Value {
-    let mut status = match answer {
+fn as_json((address, response): &ServerStatus) -> Value {
+    let mut status = match response {
         Ok(status) => status.clone(),
         Err(why) => return json!({ "endpoint": address, "error": why.to_string() }),
     };

@@ -15,7 +15,7 @@ use crate::output::{json, print};
 use crate::rpc::calls;
 
 /// The interval over which the request rate is measured.
-const COUNTED: Duration = Duration::from_secs(1);
+const RATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Show usage and quotas for each principal.
 ///
@@ -36,32 +36,32 @@ pub struct Args {
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let clock = SystemClock::shared();
     let (began, before) = (clock.monotonic(), totals(&ask_each(target).await?));
-    tokio::time::sleep(COUNTED).await;
+    tokio::time::sleep(RATE_INTERVAL).await;
     let reports = ask_each(target).await?;
     let (after, busiest) = (totals(&reports), most_streams(&reports));
     let seconds = (clock.monotonic() - began).as_secs_f64();
-    let mut teams: Vec<TeamUsage> = after.into_values().collect();
-    teams.sort_by(|one, other| other.bytes.cmp(&one.bytes).then_with(|| one.name.cmp(&other.name)));
+    let mut principals: Vec<TeamUsage> = after.into_values().collect();
+    principals.sort_by(|one, other| other.bytes.cmp(&one.bytes).then_with(|| one.name.cmp(&other.name)));
     if args.json {
         return print::json(&Value::Array(
-            teams.iter().map(|team| json::as_json("TeamUsage", team)).collect(),
+            principals.iter().map(|principal| json::as_json("TeamUsage", principal)).collect(),
         ));
     }
-    let rows = teams.iter().map(|team| {
+    let rows = principals.iter().map(|principal| {
         let requests =
-            team.requests - before.get(&team.name).map_or(0, |team| team.requests).min(team.requests);
+            principal.requests - before.get(&principal.name).map_or(0, |principal| principal.requests).min(principal.requests);
         [
-            if team.name.is_empty() { "-".to_owned() } else { team.name.clone() },
-            of(team.locks, team.locks_max),
-            team.waiters.to_string(),
-            match team.bytes_max {
-                0 => brief_bytes(team.bytes),
-                most => format!("{} of {}", brief_bytes(team.bytes), brief_bytes(most)),
+            if principal.name.is_empty() { "-".to_owned() } else { principal.name.clone() },
+            of(principal.locks, principal.locks_max),
+            principal.waiters.to_string(),
+            match principal.bytes_max {
+                0 => brief_bytes(principal.bytes),
+                most => format!("{} of {}", brief_bytes(principal.bytes), brief_bytes(most)),
             },
-            streams(team, &busiest),
+            streams(principal, &busiest),
             format!("{:.0}", requests as f64 / seconds),
-            team.refused.to_string(),
-            certificate(team.certificate_end),
+            principal.denied.to_string(),
+            certificate(principal.certificate_end),
         ]
     });
     print::table(
@@ -86,9 +86,9 @@ fn certificate(end: i64) -> String {
 
 /// Returns one usage report for each principal from each server.
 pub async fn ask_each(target: &Target) -> Result<Vec<TeamUsage>, Failure> {
-    let asked =
+    let results =
         calls::each(target, async |channel| AdminClient::new(channel).teams(TeamsRequest {}).await).await;
-    Ok(calls::some_answers(asked)?.into_iter().flat_map(|answer| answer.teams).collect())
+    Ok(calls::successful_responses(results)?.into_iter().flat_map(|response| response.teams).collect())
 }
 
 /// The quota applies per server, so it is compared with the busiest server and not with the total.
@@ -99,9 +99,9 @@ fn streams(total: &TeamUsage, busiest: &BTreeMap<&str, u64>) -> String {
 /// The streams of each principal on the server where it has the most.
 fn most_streams(reports: &[TeamUsage]) -> BTreeMap<&str, u64> {
     let mut most = BTreeMap::new();
-    for team in reports {
-        let streams: &mut u64 = most.entry(team.name.as_str()).or_default();
-        *streams = team.streams.max(*streams);
+    for principal in reports {
+        let streams: &mut u64 = most.entry(principal.name.as_str()).or_default();
+        *streams = principal.streams.max(*streams);
     }
     most
 }
@@ -109,16 +109,16 @@ fn most_streams(reports: &[TeamUsage]) -> BTreeMap<&str, u64> {
 /// Merges the reports by principal, summing the counters that each server keeps separately.
 fn totals(reports: &[TeamUsage]) -> BTreeMap<String, TeamUsage> {
     let mut all: BTreeMap<String, TeamUsage> = BTreeMap::new();
-    for team in reports {
-        let Some(sum) = all.get_mut(&team.name) else {
-            all.insert(team.name.clone(), team.clone());
+    for principal in reports {
+        let Some(sum) = all.get_mut(&principal.name) else {
+            all.insert(principal.name.clone(), principal.clone());
             continue;
         };
-        sum.streams += team.streams;
-        sum.requests += team.requests;
-        sum.refused += team.refused;
-        if sum.certificate_end == 0 || (1..sum.certificate_end).contains(&team.certificate_end) {
-            sum.certificate_end = team.certificate_end;
+        sum.streams += principal.streams;
+        sum.requests += principal.requests;
+        sum.denied += principal.denied;
+        if sum.certificate_end == 0 || (1..sum.certificate_end).contains(&principal.certificate_end) {
+            sum.certificate_end = principal.certificate_end;
         }
     }
     all

@@ -7,13 +7,13 @@
 //! |---|---|
 //! | Other machines | The listener is on loopback only |
 //! | Other users of this machine | Each call needs an access key, which is generated at startup |
-//! | Key leaks in logs or screenshots | The key is in the URL fragment, which browsers never send and `page.js` removes |
+//! | Key leaks in logs or screenshots | The key is in the URL fragment, which browsers never send and `dashboard.js` removes |
 //! | Cross-site requests | A call must be JSON, have an `authorization` header, and come from the dashboard's origin |
 //! | DNS rebinding | `host` must be `127.0.0.1`, `[::1]` or `localhost`. Any port is allowed, for tunnels |
 //! | HTML in lock names or metadata | Both are rendered as text, and `content-security-policy` blocks all other scripts |
 
-mod answers;
-mod past;
+mod api;
+mod lock_history;
 mod quotas;
 
 use std::convert::Infallible;
@@ -36,7 +36,7 @@ use tokio::net::TcpListener;
 use crate::args::target::Target;
 use crate::output::failure::Failure;
 use crate::output::print;
-use answers::Answers;
+use api::DashboardApi;
 
 const EXAMPLES: &str = "Examples:
   # Serve the dashboard for a cluster
@@ -86,26 +86,26 @@ const HEADERS: [(&str, &str); 6] = [
     ("cross-origin-resource-policy", "same-origin"),
 ];
 
-/// The script, styles and API method that `raftlock demo --page` adds to the dashboard.
+/// The script, styles and API method that `raftlock demo --dashboard` adds to the dashboard.
 pub struct PageAddition<'a> {
-    /// Appended to `page.js`, so it can use everything that `page.js` defines.
+    /// Appended to `dashboard.js`, so it can use everything that `dashboard.js` defines.
     pub script: &'static str,
     pub style: &'static str,
     /// Handles the API method `demo`.
-    pub answer: &'a dyn Fn(&Value) -> Result<Value, Failure>,
+    pub handler: &'a dyn Fn(&Value) -> Result<Value, Failure>,
 }
 
 /// Serves the dashboard until a signal terminates the process.
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
-    serve(args.page_port, Answers { target, read_only: args.read_only }, None).await
+    serve(args.page_port, DashboardApi { target, read_only: args.read_only }, None).await
 }
 
 /// Serves the dashboard with `addition`, until the future is dropped.
 pub async fn serve_with(addition: PageAddition<'_>, port: u16, target: &Target) -> Result<(), Failure> {
-    serve(port, Answers { target, read_only: false }, Some(addition)).await
+    serve(port, DashboardApi { target, read_only: false }, Some(addition)).await
 }
 
-async fn serve(port: u16, answers: Answers<'_>, addition: Option<PageAddition<'_>>) -> Result<(), Failure> {
+async fn serve(port: u16, api: DashboardApi<'_>, addition: Option<PageAddition<'_>>) -> Result<(), Failure> {
     let failed = |error: std::io::Error| Failure::Other(format!("--page-port {port}: {error}"));
     let listener = match TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await {
         Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {
@@ -122,16 +122,16 @@ async fn serve(port: u16, answers: Answers<'_>, addition: Option<PageAddition<'_
     })?;
     print::line(format_args!("  http://{address}/#key={key}"))?;
     print::line("Press Ctrl-C to stop.")?;
-    let page = DashboardPage { key, answers, addition };
+    let dashboard = DashboardServer { key, api, addition };
     let mut connections = FuturesUnordered::new();
     loop {
         tokio::select! {
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
                 let Ok((stream, _)) = accepted else { continue };
-                let answer = service_fn(|request| page.answer(request));
+                let service = service_fn(|request| dashboard.handle(request));
                 let mut server = http1::Builder::new();
                 server.timer(TokioTimer::new()).header_read_timeout(REQUEST_LIMIT);
-                connections.push(server.serve_connection(TokioIo::new(stream), answer));
+                connections.push(server.serve_connection(TokioIo::new(stream), service));
             }
             Some(_) = connections.next() => {}
         }
@@ -139,25 +139,25 @@ async fn serve(port: u16, answers: Answers<'_>, addition: Option<PageAddition<'_
 }
 
 /// The dashboard's HTTP handler, with the access key that API calls must present.
-struct DashboardPage<'a> {
+struct DashboardServer<'a> {
     key: String,
-    answers: Answers<'a>,
+    api: DashboardApi<'a>,
     addition: Option<PageAddition<'a>>,
 }
 
-impl DashboardPage<'_> {
-    async fn answer(&self, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
+impl DashboardServer<'_> {
+    async fn handle(&self, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
         let (status, kind, body) = match *request.method() {
             Method::GET if is_loopback_host(request.headers()) => {
                 file(request.uri().path(), self.addition.as_ref())
             }
-            Method::GET => refusal(
+            Method::GET => text_error(
                 StatusCode::MISDIRECTED_REQUEST,
                 "unexpected Host header; open the URL that raftlock printed",
             ),
             _ => {
-                let (status, answer) = self.call(request).await;
-                (status, "application/json", answer.to_string())
+                let (status, response) = self.call(request).await;
+                (status, "application/json", response.to_string())
             }
         };
         let mut response = Response::new(Full::new(Bytes::from(body)));
@@ -171,41 +171,41 @@ impl DashboardPage<'_> {
 
     /// Authenticates and executes one API call.
     async fn call(&self, request: Request<Incoming>) -> (StatusCode, Value) {
-        let refused =
+        let reject =
             |status, code: &str, message: &str| (status, json!({ "code": code, "message": message }));
         let headers = request.headers();
         let is_json = headers.get(CONTENT_TYPE).is_some_and(|kind| kind == "application/json");
-        if request.method() != Method::POST || !is_json || !is_loopback_host(headers) || !is_own_page(headers)
+        if request.method() != Method::POST || !is_json || !is_loopback_host(headers) || !is_same_origin(headers)
         {
-            return refused(StatusCode::FORBIDDEN, "foreign", "the request did not come from the dashboard");
+            return reject(StatusCode::FORBIDDEN, "foreign", "the request did not come from the dashboard");
         }
         let shown = headers.get(AUTHORIZATION).map_or(&b""[..], |shown| shown.as_bytes());
-        if !is_same(shown, format!("Bearer {}", self.key).as_bytes()) {
-            return refused(StatusCode::UNAUTHORIZED, "key", "invalid access key");
+        if !constant_time_eq(shown, format!("Bearer {}", self.key).as_bytes()) {
+            return reject(StatusCode::UNAUTHORIZED, "key", "invalid access key");
         }
         let path = request.uri().path().to_owned();
         let body = Limited::new(request.into_body(), REQUEST_BYTES_MAX).collect();
         let Ok(Ok(body)) = tokio::time::timeout(REQUEST_LIMIT, body).await else {
-            return refused(StatusCode::BAD_REQUEST, "body", "the request body is too large or timed out");
+            return reject(StatusCode::BAD_REQUEST, "body", "the request body is too large or timed out");
         };
-        let Ok(asked) = serde_json::from_slice(&body.to_bytes()) else {
-            return refused(StatusCode::BAD_REQUEST, "body", "the request body is not valid JSON");
+        let Ok(params) = serde_json::from_slice(&body.to_bytes()) else {
+            return reject(StatusCode::BAD_REQUEST, "body", "the request body is not valid JSON");
         };
-        let answer = match (path.strip_prefix("/api/").unwrap_or_default(), &self.addition) {
-            ("demo", Some(addition)) => Some((addition.answer)(&asked)),
-            (call, _) => self.answers.to(call, &asked).await,
+        let response = match (path.strip_prefix("/api/").unwrap_or_default(), &self.addition) {
+            ("demo", Some(addition)) => Some((addition.handler)(&params)),
+            (call, _) => self.api.handle(call, &params).await,
         };
-        match answer {
-            Some(Ok(answer)) => (StatusCode::OK, answer),
+        match response {
+            Some(Ok(response)) => (StatusCode::OK, response),
             Some(Err(failure)) => {
                 let (status, code) = match failure {
                     Failure::NotAllowed(_) => (StatusCode::FORBIDDEN, "permission_denied"),
                     Failure::NoLeader(_) => (StatusCode::BAD_GATEWAY, "unavailable"),
                     _ => (StatusCode::BAD_REQUEST, "refused"),
                 };
-                refused(status, code, &failure.to_string())
+                reject(status, code, &failure.to_string())
             }
-            None => refused(StatusCode::NOT_FOUND, "not_found", "unknown API method"),
+            None => reject(StatusCode::NOT_FOUND, "not_found", "unknown API method"),
         }
     }
 }
@@ -220,14 +220,14 @@ fn is_loopback_host(headers: &HeaderMap) -> bool {
 }
 
 /// Returns false for a cross-origin request.
-fn is_own_page(headers: &HeaderMap) -> bool {
+fn is_same_origin(headers: &HeaderMap) -> bool {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     headers.get(ORIGIN).is_none_or(|origin| origin == format!("http://{host}").as_str())
         && headers.get("sec-fetch-site").is_none_or(|site| site == "same-origin")
 }
 
 /// Compares in constant time, so that timing does not reveal how much of a key is correct.
-fn is_same(shown: &[u8], wanted: &[u8]) -> bool {
+fn constant_time_eq(shown: &[u8], wanted: &[u8]) -> bool {
     shown.len() == wanted.len() && shown.iter().zip(wanted).fold(0, |differ, (a, b)| differ | (a ^ b)) == 0
 }
 
@@ -237,11 +237,11 @@ fn file(path: &str, addition: Option<&PageAddition<'_>>) -> (StatusCode, &'stati
         "/" => ("text/html; charset=utf-8", [include_str!("page.html"), ""]),
         "/page.css" => ("text/css; charset=utf-8", [include_str!("page.css"), style]),
         "/page.js" => ("text/javascript; charset=utf-8", [include_str!("page.js"), script]),
-        _ => return refusal(StatusCode::NOT_FOUND, "not found"),
+        _ => return text_error(StatusCode::NOT_FOUND, "not found"),
     };
     (StatusCode::OK, kind, parts.concat())
 }
 
-fn refusal(status: StatusCode, why: &str) -> (StatusCode, &'static str, String) {
+fn text_error(status: StatusCode, why: &str) -> (StatusCode, &'static str, String) {
     (status, "text/plain; charset=utf-8", why.to_owned())
 }

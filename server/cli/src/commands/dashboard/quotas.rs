@@ -10,31 +10,31 @@ use serde_json::{Value, json};
 /// A principal is shown once it uses this percentage of a quota, which leaves the operator time to act.
 const NEAR_PERCENT: u64 = 80;
 
-/// The quotas that are nearly exhausted, fullest first. `teams` has one report per principal and server. The highest count is
+/// The quotas that are nearly exhausted, fullest first. `reports` has one report per principal and server. The highest count is
 /// used rather than the sum, because the streams quota applies per server.
-pub fn nearly_used(teams: &[TeamUsage]) -> Value {
+pub fn nearly_used(reports: &[TeamUsage]) -> Value {
     let mut near = Vec::new();
-    for team in teams {
-        for (quota, has, most) in [
-            ("locks", team.locks, team.locks_max),
-            ("memory", team.bytes, team.bytes_max),
-            ("streams", team.streams, team.streams_max),
+    for principal in reports {
+        for (quota, count, limit) in [
+            ("locks", principal.locks, principal.locks_max),
+            ("memory", principal.bytes, principal.bytes_max),
+            ("streams", principal.streams, principal.streams_max),
         ] {
-            let percent = has.saturating_mul(100).checked_div(most).unwrap_or_default();
+            let percent = count.saturating_mul(100).checked_div(limit).unwrap_or_default();
             if percent >= NEAR_PERCENT {
-                near.push((Reverse(percent), &team.name, quota, has, most));
+                near.push((Reverse(percent), &principal.name, quota, count, limit));
             }
         }
     }
     near.sort_unstable();
     let mut shown = BTreeSet::new();
-    near.retain(|&(_, team, quota, ..)| shown.insert((team, quota)));
-    let rows = near.into_iter().map(|(Reverse(percent), team, quota, has, most)| {
+    near.retain(|&(_, principal, quota, ..)| shown.insert((principal, quota)));
+    let rows = near.into_iter().map(|(Reverse(percent), principal, quota, count, limit)| {
         let used = match quota {
-            "memory" => format!("{} of {}", brief_bytes(has), brief_bytes(most)),
-            _ => format!("{has} of {most} {quota}"),
+            "memory" => format!("{} of {}", brief_bytes(count), brief_bytes(limit)),
+            _ => format!("{count} of {limit} {quota}"),
         };
-        json!({ "team": team, "used": used, "percent": percent })
+        json!({ "team": principal, "used": used, "percent": percent })
     });
     rows.collect()
 }
@@ -44,15 +44,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_fullest_server_counts_and_not_the_sum() {
-        let team = |name: &str, streams| TeamUsage {
+    fn usage_is_the_maximum_over_servers_not_the_sum() {
+        let principal = |name: &str, streams| TeamUsage {
             name: name.into(),
             streams,
             streams_max: 10,
             locks: 99,
             ..Default::default()
         };
-        let near = nearly_used(&[team("a", 7), team("a", 7), team("b", 8), team("c", 9), team("c", 10)]);
+        let near = nearly_used(&[principal("a", 7), principal("a", 7), principal("b", 8), principal("c", 9), principal("c", 10)]);
         let wanted = json!([
             { "team": "c", "used": "10 of 10 streams", "percent": 100 },
             { "team": "b", "used": "8 of 10 streams", "percent": 80 },

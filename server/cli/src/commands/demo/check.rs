@@ -61,25 +61,25 @@ mod tests {
     }
 
     #[test]
-    fn holds_one_after_another_are_fine_in_whatever_order_they_were_noted() {
+    fn consecutive_holds_pass_regardless_of_recording_order() {
         let found = check(&[hold("a", 3, 5, 9), hold("a", 1, 0, 5), hold("b", 2, 1, 9)]);
         assert_eq!(found, Ok(Findings { grants: 3, locks: 2, longest_pause: Duration::from_secs(4) }));
     }
 
     #[test]
-    fn an_overlap_is_found() {
+    fn overlapping_holds_fail_the_check() {
         let error = check(&[hold("a", 1, 0, 5), hold("a", 2, 4, 6)]).expect_err("they overlap");
         assert_eq!(error, "w2 acquired a while w1 held it");
     }
 
     #[test]
-    fn a_token_that_falls_is_found() {
-        let error = check(&[hold("a", 2, 0, 1), hold("a", 1, 2, 3)]).expect_err("the token falls");
+    fn a_decreasing_fencing_token_fails_the_check() {
+        let error = check(&[hold("a", 2, 0, 1), hold("a", 1, 2, 3)]).expect_err("the fencing token decreases");
         assert_eq!(error, "w1 acquired a with fencing token 1 after w2 had 2");
     }
 
     #[test]
-    fn nothing_is_no_success() {
+    fn a_run_without_grants_fails_the_check() {
         assert!(check(&[]).is_err());
     }
 }

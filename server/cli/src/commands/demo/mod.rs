@@ -4,8 +4,8 @@
 //! lock had two holders. With `--page`, the interactive demo in `browser.rs` runs instead.
 
 mod check;
-mod nodes;
-mod page;
+mod servers;
+mod browser;
 mod scene;
 mod worker;
 
@@ -19,9 +19,9 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::check::Hold;
-use self::nodes::DemoNodes;
+use self::servers::DemoServers;
 use crate::args::env;
-use crate::os::scratch::Folder;
+use crate::os::scratch::ScratchDir;
 use crate::os::signals::Signals;
 use crate::output::failure::{Failure, chain};
 use crate::output::logging::{self, LogFormat};
@@ -72,48 +72,48 @@ pub fn execute(args: Args) -> Result<(), Failure> {
         return Err(Failure::Usage("--page-port requires --page".into()));
     }
     logging::start("off", LogFormat::Text)?;
-    let folder = folder()?;
+    let directory = directory()?;
     crate::os::runtime::block_on(async {
         let mut signals = Signals::listen()?;
         if args.page {
             let stop = async {
                 signals.next().await;
             };
-            return page::show(args.page_port, folder.path(), stop).await;
+            return browser::show(args.page_port, directory.path(), stop).await;
         }
         tokio::select! {
-            outcome = play(args, folder.path()) => outcome,
+            outcome = play(args, directory.path()) => outcome,
             _ = signals.next() => Err(Failure::Other("interrupted".into())),
         }
     })
 }
 
-async fn play(args: Args, folder: &Path) -> Result<(), Failure> {
+async fn play(args: Args, directory: &Path) -> Result<(), Failure> {
     let (workers, time) = (args.workers, Duration::from_secs(args.seconds));
-    print::line(format_args!("Starting three servers in one process, with data in {}", folder.display()))?;
-    let mut nodes = DemoNodes::start(folder).await?;
-    let stage = Arc::new(DemoState::default());
-    stage.say(format_args!("{} is the leader", nodes.leader().await?))?;
-    stage.say(format_args!("{workers} workers contend for {}", LOCKS.join(", ")))?;
+    print::line(format_args!("Starting three servers in one process, with data in {}", directory.display()))?;
+    let mut servers = DemoServers::start(directory).await?;
+    let state = Arc::new(DemoState::default());
+    state.say(format_args!("{} is the leader", servers.leader().await?))?;
+    state.say(format_args!("{workers} workers contend for {}", LOCKS.join(", ")))?;
 
     let mut working = JoinSet::new();
     for number in 1..=workers {
-        working.spawn(work(format!("worker-{number}"), nodes.endpoints(), stage.clone()));
+        working.spawn(work(format!("worker-{number}"), servers.endpoints(), state.clone()));
     }
     tokio::time::sleep(time / 3).await;
-    let leader = nodes.leader().await?;
-    stage.say(format_args!("*** killing the leader, {leader} ***"))?;
-    nodes.kill(&leader).await;
-    let successor = nodes.leader().await?;
-    stage.say(format_args!("*** {successor} is the new leader ***"))?;
+    let leader = servers.leader().await?;
+    state.say(format_args!("*** killing the leader, {leader} ***"))?;
+    servers.kill(&leader).await;
+    let successor = servers.leader().await?;
+    state.say(format_args!("*** {successor} is the new leader ***"))?;
     tokio::time::sleep(time * 2 / 3).await;
 
-    stage.over.cancel();
+    state.over.cancel();
     while let Some(worked) = working.join_next().await {
         worked.map_err(|error| Failure::Other(format!("a worker failed: {error}")))??;
     }
-    nodes.stop().await;
-    let holds = std::mem::take(&mut *stage.holds.lock().expect("nobody panics while adding a hold"));
+    servers.stop().await;
+    let holds = std::mem::take(&mut *state.holds.lock().expect("the mutex is not poisoned"));
     report(&holds)
 }
 
@@ -157,7 +157,7 @@ impl DemoState {
 }
 
 /// Runs a worker, which acquires one lock after another until the demo ends.
-async fn work(name: String, endpoints: Vec<String>, stage: Arc<DemoState>) -> Result<(), Failure> {
+async fn work(name: String, endpoints: Vec<String>, state: Arc<DemoState>) -> Result<(), Failure> {
     let failed = |error: raftlock::Error| Failure::Other(format!("{name}: {}", chain(&error)));
     let client = Client::builder().endpoints(endpoints).owner(&name).default_ttl(TTL);
     let client = client.connect().await.map_err(failed)?;
@@ -165,34 +165,34 @@ async fn work(name: String, endpoints: Vec<String>, stage: Arc<DemoState>) -> Re
         let lock = LOCKS[rand::random_range(0..LOCKS.len())];
         let granted = tokio::select! {
             granted = client.lock(lock) => granted.map_err(failed)?,
-            () = stage.over.cancelled() => break,
+            () = state.over.cancelled() => break,
         };
-        hold(&name, granted, &stage).await?;
+        hold(&name, granted, &state).await?;
     }
     client.close().await;
     Ok(())
 }
 
 /// Holds a lock for a while, and records when the worker believed that it held it.
-async fn hold(worker: &str, guard: LockGuard, stage: &DemoState) -> Result<(), Failure> {
-    let from = stage.clock.monotonic();
+async fn hold(worker: &str, guard: LockGuard, state: &DemoState) -> Result<(), Failure> {
+    let from = state.clock.monotonic();
     let (lock, token) = (guard.name().to_owned(), guard.token().get());
-    stage.say(format_args!("{worker:<10} holds {lock:<9} fencing token {token}"))?;
+    state.say(format_args!("{worker:<10} holds {lock:<9} fencing token {token}"))?;
     tokio::select! {
         () = tokio::time::sleep(Duration::from_millis(rand::random_range(HOLD_MS))) => {}
-        why = guard.lost() => stage.say(format_args!("{worker:<10} lost  {lock:<9} {why}"))?,
+        why = guard.lost() => state.say(format_args!("{worker:<10} lost  {lock:<9} {why}"))?,
     }
-    let until = stage.clock.monotonic();
+    let until = state.clock.monotonic();
     // Dropping the guard releases the lock without waiting for the response.
     drop(guard);
     let hold = Hold { lock, worker: worker.to_owned(), token, from, until };
-    stage.holds.lock().expect("nobody panics while adding a hold").push(hold);
+    state.holds.lock().expect("the mutex is not poisoned").push(hold);
     Ok(())
 }
 
 /// Creates the directory for the servers' data: in `./target` if that exists, otherwise in the system's temporary directory.
-fn folder() -> Result<Folder, Failure> {
+fn directory() -> Result<ScratchDir, Failure> {
     let target = Path::new("target");
     let parent = if target.is_dir() { target.to_owned() } else { std::env::temp_dir() };
-    Folder::within(&parent, "demo")
+    ScratchDir::within(&parent, "demo")
 }

@@ -58,7 +58,7 @@ pub struct DemoScene(watch::Sender<SceneState>);
 struct SceneState {
     workers: BTreeMap<&'static str, (Activity, Weak<LockGuard>)>,
     /// The last write that the account accepted, which has the highest fencing token.
-    taken: AccountWrite,
+    accepted: AccountWrite,
     /// Recent writes, newest first. A rejected write is paired with the higher fencing token that caused the rejection, and stays
     /// in the list until the next story starts.
     writes: VecDeque<(AccountWrite, Option<u64>)>,
@@ -72,8 +72,8 @@ struct SceneState {
 impl DemoScene {
     /// Returns the current state to the browser. The request may also `press` a button, which is ignored while a story is in
     /// progress.
-    pub fn answer(&self, asked: &Value) -> Result<Value, Failure> {
-        let pressed = Option::<Button>::deserialize(&asked["press"]);
+    pub fn handle(&self, request: &Value) -> Result<Value, Failure> {
+        let pressed = Option::<Button>::deserialize(&request["press"]);
         let pressed = pressed.map_err(|error| Failure::Usage(format!("press: {error}")))?;
         self.0.send_if_modified(|state| {
             let begins = pressed.is_some() && !state.is_playing;
@@ -113,7 +113,7 @@ impl DemoScene {
     }
 
     /// Appends a line to the story.
-    pub fn tell(&self, line: String) {
+    pub fn narrate(&self, line: String) {
         self.0.send_modify(|state| state.story.push(line));
     }
 
@@ -129,10 +129,10 @@ impl DemoScene {
     pub fn write(&self, write: AccountWrite) -> Result<(), u64> {
         let mut higher = None;
         self.0.send_modify(|state| {
-            if write.token < state.taken.token {
-                higher = Some(state.taken.token);
+            if write.token < state.accepted.token {
+                higher = Some(state.accepted.token);
             } else {
-                state.taken = write;
+                state.accepted = write;
             }
             state.writes.push_front((write, higher));
             if state.writes.iter().position(|(_, higher)| higher.is_some()) == Some(WRITES_MAX) {
@@ -144,15 +144,15 @@ impl DemoScene {
     }
 
     pub fn highest_token(&self) -> u64 {
-        self.0.borrow().taken.token
+        self.0.borrow().accepted.token
     }
 
     /// Waits for a write with a higher fencing token. Returns `None` on timeout, which happens if an outside client holds the
     /// lock.
     pub async fn write_after(&self, token: u64) -> Option<AccountWrite> {
         let mut changes = self.0.subscribe();
-        let written = changes.wait_for(|state| state.taken.token > token);
-        Some(tokio::time::timeout(NEXT_HOLDER_LIMIT, written).await.ok()?.ok()?.taken)
+        let written = changes.wait_for(|state| state.accepted.token > token);
+        Some(tokio::time::timeout(NEXT_HOLDER_LIMIT, written).await.ok()?.ok()?.accepted)
     }
 }
 

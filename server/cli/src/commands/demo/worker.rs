@@ -70,7 +70,7 @@ impl<'a> DemoWorker<'a> {
         tokio::select! {
             () = sleep(TURN) => return,
             _ = guard.revoked() => return,
-            _ = guard.run(self.write_until_refused(guard)) => return,
+            _ = guard.run(self.write_until_rejected(guard)) => return,
             () = self.scene.pressed(Button::Freeze) => self.freeze(guard).await,
             () = self.scene.pressed(Button::Cut) => self.lose_network(guard).await,
         }
@@ -85,17 +85,17 @@ impl<'a> DemoWorker<'a> {
         // The SDK renews on its own thread, so cut the connections: a paused process would send nothing.
         self.wires.isolate(name, self.endpoints);
         self.show(Activity::Frozen, guard);
-        self.scene.tell(format!("{name} held the lock with fencing token {token}. It checked its lease, then paused just before a write. With no renewals, the lease expired."));
-        self.tell_next_holder(guard).await;
+        self.scene.narrate(format!("{name} held the lock with fencing token {token}. It checked its lease, then paused just before a write. With no renewals, the lease expired."));
+        self.narrate_next_holder(guard).await;
         sleep(READING_PAUSE).await;
         self.scene
-            .tell(format!("{name} resumed, unaware that it had lost the lock, and wrote with {token}."));
+            .narrate(format!("{name} resumed, unaware that it had lost the lock, and wrote with {token}."));
         match self.write(guard) {
-            Ok(()) => self.scene.tell(
+            Ok(()) => self.scene.narrate(
                 "The account accepted the write, because no other worker had written in the meantime."
                     .to_owned(),
             ),
-            Err(higher) => self.tell_refusal(higher, guard),
+            Err(higher) => self.narrate_rejection(higher, guard),
         }
     }
 
@@ -104,24 +104,24 @@ impl<'a> DemoWorker<'a> {
         let name = self.name;
         self.wires.isolate(name, self.endpoints);
         self.show(Activity::CutOff, guard);
-        self.scene.tell(format!(
+        self.scene.narrate(format!(
             "{name} was partitioned from the lock servers and could not renew its lease. It could still reach the account, and kept writing while the lease was valid."
         ));
-        match guard.run(self.write_until_refused(guard)).await {
+        match guard.run(self.write_until_rejected(guard)).await {
             // An operator has revoked the lock without waiting for its lease to expire.
-            Ok(higher) => self.tell_refusal(higher, guard),
+            Ok(higher) => self.narrate_rejection(higher, guard),
             Err(_) => {
                 self.show(Activity::Stopped, guard);
-                self.scene.tell(format!(
+                self.scene.narrate(format!(
                     "{name} detected on its own clock that the lease had expired, and stopped writing."
                 ));
-                self.tell_next_holder(guard).await;
+                self.narrate_next_holder(guard).await;
             }
         }
     }
 
     /// Writes until the account rejects a write. Returns the higher fencing token that the account has seen.
-    async fn write_until_refused(&self, guard: &LockGuard) -> u64 {
+    async fn write_until_rejected(&self, guard: &LockGuard) -> u64 {
         loop {
             if let Err(higher) = self.write(guard) {
                 return higher;
@@ -134,20 +134,20 @@ impl<'a> DemoWorker<'a> {
         self.scene.write(AccountWrite { worker: self.name, token: guard.token().get() })
     }
 
-    async fn tell_next_holder(&self, guard: &LockGuard) {
+    async fn narrate_next_holder(&self, guard: &LockGuard) {
         if let Some(AccountWrite { worker, token }) = self.scene.write_after(guard.token().get()).await {
             let token = short(token);
-            self.scene.tell(format!(
+            self.scene.narrate(format!(
                 "The cluster granted the lock to {worker}, which wrote with the higher fencing token {token}."
             ));
         }
     }
 
-    fn tell_refusal(&self, higher: u64, guard: &Arc<LockGuard>) {
+    fn narrate_rejection(&self, higher: u64, guard: &Arc<LockGuard>) {
         self.show(Activity::Refused, guard);
         let higher = short(higher);
         // demo.js highlights the line that starts with "Rejected".
-        self.scene.tell(format!("Rejected: the account had already seen the higher fencing token {higher}."));
+        self.scene.narrate(format!("Rejected: the account had already seen the higher fencing token {higher}."));
     }
 
     fn show(&self, activity: Activity, guard: &Arc<LockGuard>) {

@@ -44,14 +44,14 @@ fn above_zero(token: &str) -> Result<u64, String> {
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let Some(fencing_token) = args.token else {
         let lock = whole(args.resource, target).await?;
-        return if args.json { print::json(&as_json(&lock)) } else { for_people(&lock) };
+        return if args.json { print::json(&as_json(&lock)) } else { print_lock(&lock) };
     };
     let request = GetLockRequest { resource_id: args.resource, fencing_token, ..Default::default() };
     let lock = ask(request, target).await?;
     let is_held = lock.holders.iter().any(|holder| !holder.done);
     match (args.json, is_held) {
         (true, _) => print::json(&as_json(&lock))?,
-        (false, true) => for_people(&lock)?,
+        (false, true) => print_lock(&lock)?,
         (false, false) => {}
     }
     let not_held =
@@ -72,7 +72,7 @@ pub async fn whole(resource_id: String, target: &Target) -> Result<GetLockRespon
 
 /// Requests a lock with its first thousand holders and waiters.
 pub async fn ask(request: GetLockRequest, target: &Target) -> Result<GetLockResponse, Failure> {
-    let lock = calls::repeatable(target, Duration::ZERO, async |mut attempt: calls::Attempt| {
+    let lock = calls::idempotent(target, Duration::ZERO, async |mut attempt: calls::Attempt| {
         let request = attempt.request(request.clone());
         attempt.client.get_lock(request).await
     });
@@ -80,7 +80,7 @@ pub async fn ask(request: GetLockRequest, target: &Target) -> Result<GetLockResp
 }
 
 /// Prints a lock with its holders and waiters.
-pub fn for_people(lock: &GetLockResponse) -> Result<(), Failure> {
+pub fn print_lock(lock: &GetLockResponse) -> Result<(), Failure> {
     let name = print::name(&lock.resource_id);
     if let [done] = &lock.holders[..]
         && done.done

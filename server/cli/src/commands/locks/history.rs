@@ -12,7 +12,7 @@ use raftlock_proto::v1::{HistoryRequest, HistoryResponse, ListLocksRequest, Lock
 use serde_json::{Value, json};
 
 use super::{get, list};
-use crate::args::moment;
+use crate::args::timestamp;
 use crate::args::target::Target;
 use crate::output::failure::Failure;
 use crate::output::{json, print};
@@ -58,10 +58,10 @@ pub struct Args {
     ///
     /// TIME is a duration before now (24h), a time of day (02:13), a date (2026-01-31), or a date and time
     /// (2026-01-31T02:13:00+01:00). Times without an offset are in UTC.
-    #[arg(long, value_name = "TIME", value_parser = moment::parse)]
+    #[arg(long, value_name = "TIME", value_parser = timestamp::parse)]
     since: Option<i64>,
     /// Show only grants that were held at TIME. Accepts the same formats as --since.
-    #[arg(long, value_name = "TIME", value_parser = moment::parse, conflicts_with = "since")]
+    #[arg(long, value_name = "TIME", value_parser = timestamp::parse, conflicts_with = "since")]
     at: Option<i64>,
     /// Show the N most recent grants, up to 1000.
     #[arg(long, value_name = "N", default_value = "100", value_parser = clap::value_parser!(u32).range(1..=1000))]
@@ -84,20 +84,20 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     };
     let asked = ask_each(&request, target).await;
     let missing: Vec<String> =
-        asked.iter().filter(|(_, answer)| answer.is_err()).map(|(name, _)| name.clone()).collect();
+        asked.iter().filter(|(_, response)| response.is_err()).map(|(name, _)| name.clone()).collect();
     let is_unreadable =
-        |answer: &Result<HistoryResponse, Failure>| answer.as_ref().is_ok_and(|answer| answer.unreadable);
+        |response: &Result<HistoryResponse, Failure>| response.as_ref().is_ok_and(|response| response.unreadable);
     let damaged: Vec<String> =
-        asked.iter().filter(|(_, answer)| is_unreadable(answer)).map(|(name, _)| name.clone()).collect();
-    let answers = calls::some_answers(asked)?;
-    let mut holds = merged(&answers, args.limit as usize);
-    let answers = most_complete(answers);
-    let timed_out = answers.iter().all(|answer| answer.timed_out);
-    let unreadable = answers.iter().all(|answer| answer.unreadable);
+        asked.iter().filter(|(_, response)| is_unreadable(response)).map(|(name, _)| name.clone()).collect();
+    let responses = calls::successful_responses(asked)?;
+    let mut holds = merged(&responses, args.limit as usize);
+    let responses = most_complete(responses);
+    let timed_out = responses.iter().all(|response| response.timed_out);
+    let unreadable = responses.iter().all(|response| response.unreadable);
     // Current holders fill the rest of --limit. For a single lock they matter most, so they take priority over past grants.
     let room = args.limit as usize - if args.resource.is_some() { 0 } else { holds.len() };
     // Past grants need no leader, and matter most during an outage.
-    let (mut now, outcome) = match present(&args, room, target).await {
+    let (mut now, outcome) = match current_holds(&args, room, target).await {
         // Still a failure: a script must not take the partial result for the whole.
         Err(failure @ Failure::NoLeader(_)) => (Vec::new(), Err(failure)),
         now => (now?, Ok(())),
@@ -106,10 +106,10 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     now.retain(|hold| request.until_ms == 0 || span(hold).from_ms <= request.until_ms);
     holds.drain(..(holds.len() + now.len()).saturating_sub(args.limit as usize));
     holds.extend(now);
-    let unseen = unseen(&answers, request.since_ms, request.until_ms);
-    let since = answers.iter().map(|answer| answer.reaches_back_ms).min().unwrap_or_default();
-    let only_lost = answers.iter().all(|answer| answer.only_lost);
-    let left_out: u64 = answers.iter().map(|answer| answer.left_out).min().unwrap_or_default();
+    let unseen = unseen(&responses, request.since_ms, request.until_ms);
+    let since = responses.iter().map(|response| response.reaches_back_ms).min().unwrap_or_default();
+    let only_lost = responses.iter().all(|response| response.only_lost);
+    let left_out: u64 = responses.iter().map(|response| response.left_out).min().unwrap_or_default();
     if args.json {
         let holds: Vec<Value> = holds.iter().map(|hold| json::as_json("PastHold", hold)).collect();
         let unseen: Vec<Value> = unseen.iter().map(|span| json::as_json("TimeSpan", span)).collect();
@@ -203,11 +203,11 @@ pub fn span(hold: &PastHold) -> TimeSpan {
 }
 
 /// Merges the responses, and returns the newest holds up to the limit `most`, oldest first.
-pub fn merged(answers: &[HistoryResponse], most: usize) -> Vec<PastHold> {
+pub fn merged(responses: &[HistoryResponse], most: usize) -> Vec<PastHold> {
     // Among duplicates, prefer the earliest end time: a time that a server takes from its own clock can only be too late.
     let doubt = |hold: &PastHold| (span(hold).to_ms, hold.end_estimated, hold.start_estimated);
     let mut all: BTreeMap<(u64, &str, i32), &PastHold> = BTreeMap::new();
-    for hold in answers.iter().flat_map(|answer| &answer.holds) {
+    for hold in responses.iter().flat_map(|response| &response.holds) {
         // The revocation of a done mark has the same token as the hold that set the mark.
         let best = all.entry((hold.fencing_token, &hold.resource_id, hold.end)).or_insert(hold);
         if doubt(hold) < doubt(best) {
@@ -221,24 +221,24 @@ pub fn merged(answers: &[HistoryResponse], most: usize) -> Vec<PastHold> {
 
 /// Keeps only the most complete responses, from which the coverage of the history is reported. A server that records or searched
 /// less cannot fill another server's gaps.
-pub fn most_complete(mut answers: Vec<HistoryResponse>) -> Vec<HistoryResponse> {
-    let lack = |answer: &HistoryResponse| (answer.only_lost, !answer.unreadable, answer.timed_out);
-    let least = answers.iter().map(lack).min();
-    answers.retain(|answer| Some(lack(answer)) == least);
-    answers
+pub fn most_complete(mut responses: Vec<HistoryResponse>) -> Vec<HistoryResponse> {
+    let lack = |response: &HistoryResponse| (response.only_lost, !response.unreadable, response.timed_out);
+    let least = responses.iter().map(lack).min();
+    responses.retain(|response| Some(lack(response)) == least);
+    responses
 }
 
 /// The periods since `since_ms` for which no server has history. Includes the first gap after `until_ms`: a hold is recorded when
 /// it ends, so that gap can hide a matching hold too.
-pub fn unseen(answers: &[HistoryResponse], since_ms: i64, until_ms: i64) -> Vec<TimeSpan> {
-    let of = |answer: &HistoryResponse| -> Vec<TimeSpan> {
-        let before = TimeSpan { from_ms: i64::MIN, to_ms: answer.reaches_back_ms };
-        std::iter::once(before).chain(answer.gaps.iter().copied()).collect()
+pub fn unseen(responses: &[HistoryResponse], since_ms: i64, until_ms: i64) -> Vec<TimeSpan> {
+    let of = |response: &HistoryResponse| -> Vec<TimeSpan> {
+        let before = TimeSpan { from_ms: i64::MIN, to_ms: response.reaches_back_ms };
+        std::iter::once(before).chain(response.gaps.iter().copied()).collect()
     };
-    let reaches_back = answers.iter().map(|answer| answer.reaches_back_ms).min().unwrap_or_default();
+    let reaches_back = responses.iter().map(|response| response.reaches_back_ms).min().unwrap_or_default();
     let asked = TimeSpan { from_ms: since_ms.max(reaches_back), to_ms: i64::MAX };
-    let mut unseen = answers.iter().fold(vec![asked], |unseen, answer| {
-        let gaps = of(answer);
+    let mut unseen = responses.iter().fold(vec![asked], |unseen, response| {
+        let gaps = of(response);
         let both = unseen.iter().flat_map(|one| {
             gaps.iter().map(|other| TimeSpan {
                 from_ms: one.from_ms.max(other.from_ms),
@@ -255,7 +255,7 @@ pub fn unseen(answers: &[HistoryResponse], since_ms: i64, until_ms: i64) -> Vec<
 }
 
 /// The current holders of the matching locks, up to the limit `most`.
-async fn present(args: &Args, most: usize, target: &Target) -> Result<Vec<PastHold>, Failure> {
+async fn current_holds(args: &Args, most: usize, target: &Target) -> Result<Vec<PastHold>, Failure> {
     let now = print::unix_ms();
     let hold = |name: &str, holder: LockHolder| PastHold {
         resource_id: name.to_owned(),
@@ -337,14 +337,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_is_unseen_only_if_all_servers_missed_it() {
+    fn a_gap_is_reported_only_if_all_servers_have_it() {
         let server = |reaches_back_ms, gaps: &[(i64, i64)]| HistoryResponse {
             reaches_back_ms,
             gaps: gaps.iter().map(|&(from_ms, to_ms)| TimeSpan { from_ms, to_ms }).collect(),
             ..Default::default()
         };
-        let spans = |answers: &[HistoryResponse], since| -> Vec<(i64, i64)> {
-            unseen(answers, since, 0).iter().map(|span| (span.from_ms, span.to_ms)).collect()
+        let spans = |responses: &[HistoryResponse], since| -> Vec<(i64, i64)> {
+            unseen(responses, since, 0).iter().map(|span| (span.from_ms, span.to_ms)).collect()
         };
         assert_eq!(spans(&[server(10, &[(20, 30)])], 0), [(20, 30)]);
         assert_eq!(spans(&[server(10, &[(20, 30)])], 25), [(25, 30)]);
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn the_order_of_servers_does_not_decide_the_times() {
+    fn merging_prefers_the_most_accurate_times_over_the_first_response() {
         let server = |to_ms, start_estimated| HistoryResponse {
             holds: vec![PastHold {
                 held: Some(TimeSpan { from_ms: 1, to_ms }),

@@ -127,7 +127,7 @@ pub async fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), 
     }
 }
 
-/// The `limit` locks with the most waiters, as one page. A server sorts by queue length only to the nearest power of two, so this
+/// The `limit` locks with the most waiters, as one page. A server sorts by queue length only in power-of-two buckets, so this
 /// function reads until no later lock can have a longer queue, and sorts the result.
 async fn longest_queues(
     mut next: ListLocksRequest,
@@ -160,20 +160,20 @@ async fn longest_queues(
 /// very many holders, any server checks only the newest holders.
 pub async fn page(request: &ListLocksRequest, target: &Target) -> Result<ListLocksResponse, Failure> {
     let mut page = ask(request, target).await?;
-    let is_his = |owner: &str| owner.starts_with(&request.holder);
-    for lock in page.locks.iter_mut().filter(|lock| lock.holder_count > 1 && !is_his(&lock.owner)) {
+    let is_match = |owner: &str| owner.starts_with(&request.holder);
+    for lock in page.locks.iter_mut().filter(|lock| lock.holder_count > 1 && !is_match(&lock.owner)) {
         let holders = get::whole(lock.resource_id.clone(), target).await?.holders;
-        if let Some(his) = holders.into_iter().find(|holder| is_his(&holder.owner)) {
-            (lock.owner, lock.fencing_token) = (his.owner, his.fencing_token);
-            (lock.remaining_ms, lock.held_ms) = (his.remaining_ms, his.held_ms);
+        if let Some(matching) = holders.into_iter().find(|holder| is_match(&holder.owner)) {
+            (lock.owner, lock.fencing_token) = (matching.owner, matching.fencing_token);
+            (lock.remaining_ms, lock.held_ms) = (matching.remaining_ms, matching.held_ms);
         }
     }
-    page.locks.retain(|lock| is_his(&lock.owner));
+    page.locks.retain(|lock| is_match(&lock.owner));
     Ok(page)
 }
 
 async fn ask(request: &ListLocksRequest, target: &Target) -> Result<ListLocksResponse, Failure> {
-    let page = calls::repeatable(target, Duration::ZERO, async |mut attempt: calls::Attempt| {
+    let page = calls::idempotent(target, Duration::ZERO, async |mut attempt: calls::Attempt| {
         let request = attempt.request(request.clone());
         attempt.client.list_locks(request).await
     });

@@ -7,7 +7,7 @@ use raftlock_proto::v1::{ListLocksRequest, ListLocksResponse};
 use raftlock_server::LastState;
 
 use super::restore_script;
-use crate::os::scratch::Folder;
+use crate::os::scratch::ScratchDir;
 use crate::output::durations::{brief, brief_word};
 use crate::output::failure::Failure;
 use crate::output::print;
@@ -21,7 +21,7 @@ pub struct StoppedServer(LastState);
 impl StoppedServer {
     /// Reads a temporary copy of a stopped server's data directory.
     pub async fn read(dir: &Path) -> Result<StoppedServer, Failure> {
-        let copy = Folder::within(&std::env::temp_dir(), "list")?;
+        let copy = ScratchDir::within(&std::env::temp_dir(), "list")?;
         let read = LastState::read(dir, copy.path()).await;
         let state = read.map_err(|error| {
             Failure::Other(format!("cannot read data directory {}: {error}", dir.display()))

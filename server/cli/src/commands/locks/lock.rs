@@ -62,13 +62,13 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         metadata: args.hold.metadata.into_iter().collect(),
         ..LockRequest::default()
     };
-    let answered = calls::repeatable(target, wait, async |mut attempt: calls::Attempt| {
+    let result = calls::idempotent(target, wait, async |mut attempt: calls::Attempt| {
         // A retry waits only for the remaining time.
         let wait_ms = millis(wait.saturating_sub(attempt.elapsed));
         let request = attempt.request(LockRequest { wait_ms, ..request.clone() });
         let mut response = attempt.client.lock(request).await?;
         // A retry may find the grant of an earlier attempt. To the user, both are one call.
-        if attempt.is_repeat && response.get_ref().success {
+        if attempt.is_retry && response.get_ref().success {
             // Frozen: scripts match this message.
             response.get_mut().message = "Lock acquired".to_owned();
         }
@@ -76,18 +76,18 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     });
     let unknown =
         format!("{resource} may be held by {} until its lease expires; check with `raftlock get`", target.id);
-    let answer = answered.await.map_err(|reason| reason.into_failure(&unknown))?;
+    let response = result.await.map_err(|reason| reason.into_failure(&unknown))?;
     if args.json {
-        print::json(&json::about(&resource, "LockResponse", &answer))?;
+        print::json(&json::about(&resource, "LockResponse", &response))?;
     }
-    if !answer.success {
-        return Err(Failure::NotAcquired(not_acquired(&resource, &target.id, &answer)));
+    if !response.success {
+        return Err(Failure::NotAcquired(not_acquired(&resource, &target.id, &response)));
     }
     if !args.json {
-        let left = print::brief_ms(answer.remaining_ms);
+        let left = print::brief_ms(response.remaining_ms);
         print::line(format_args!(
             "{}: {resource} by {}, token {}, for {left}",
-            answer.message, target.id, answer.fencing_token
+            response.message, target.id, response.fencing_token
         ))?;
     }
     Ok(())
@@ -98,31 +98,31 @@ pub fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
-fn not_acquired(name: &str, id: &str, answer: &LockResponse) -> String {
-    let mut text = match (answer.holder.as_str(), answer.holder_count) {
-        ("", _) => return format!("{name}: {}", answer.message),
+fn not_acquired(name: &str, id: &str, response: &LockResponse) -> String {
+    let mut text = match (response.holder.as_str(), response.holder_count) {
+        ("", _) => return format!("{name}: {}", response.message),
         // No holder conflicts with the request: an earlier waiter is blocking it.
-        (waiter, _) if answer.fencing_token == 0 => {
+        (waiter, _) if response.fencing_token == 0 => {
             format!("Lock not acquired: {name}: {waiter} is ahead in the queue")
         }
-        (holder, _) if answer.done => {
-            let left = print::brief_ms(answer.remaining_ms);
+        (holder, _) if response.done => {
+            let left = print::brief_ms(response.remaining_ms);
             return format!(
                 "Lock not acquired: {name} was marked done by {holder}; the mark expires in {left}"
             );
         }
         (holder, count) => {
-            let (token, left) = (answer.fencing_token, print::brief_ms(answer.remaining_ms));
+            let (token, left) = (response.fencing_token, print::brief_ms(response.remaining_ms));
             let others = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
             format!(
                 "Lock not acquired: {name} is held by {holder}{others} for another {left} (token {token})"
             )
         }
     };
-    if answer.queue_length > 0 {
-        text += &format!("; {} waiting", answer.queue_length);
+    if response.queue_length > 0 {
+        text += &format!("; {} waiting", response.queue_length);
     }
-    if answer.holder == id && answer.fencing_token > 0 {
+    if response.holder == id && response.fencing_token > 0 {
         text += &format!(
             "\nThe holder has the same --id as you. To extend a lock acquired with `raftlock lock`, use \
              `{}`; `raftlock run` renews automatically",
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_names_the_holder_and_how_to_extend_your_own() {
+    fn a_failed_acquire_names_the_holder_and_suggests_renew_for_the_same_id() {
         let held = LockResponse {
             holder: "b".into(),
             holder_count: 2,

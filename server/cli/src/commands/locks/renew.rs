@@ -52,23 +52,23 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         fencing_token: args.token.unwrap_or(0),
         ..RenewRequest::default()
     };
-    let answer = match args.extend_only || ttl.is_none() {
+    let response = match args.extend_only || ttl.is_none() {
         true => renew(target, RenewRequest { at_least_ms: ttl_ms, ..hold }).await?,
         false => set_ttl(hold, ttl_ms, async |request| renew(target, request).await).await?,
     };
-    let (name, message, left) = (&resource, &answer.message, print::brief_ms(answer.remaining_ms));
-    if answer.success && args.extend_only && answer.remaining_ms < ttl_ms {
+    let (name, message, left) = (&resource, &response.message, print::brief_ms(response.remaining_ms));
+    if response.success && args.extend_only && response.remaining_ms < ttl_ms {
         return Err(Failure::Other(format!(
             "{name} was renewed for only {left}: --extend-only requires state machine version 3 (`rules` in \
              `raftlock status`); until the cluster is upgraded, use --ttl without it"
         )));
     }
     if args.json {
-        print::json(&json::about(name, "RenewResponse", &answer))?;
-    } else if answer.success {
+        print::json(&json::about(name, "RenewResponse", &response))?;
+    } else if response.success {
         print::line(format_args!("{message}: {name} for {left}"))?;
     }
-    match answer.success {
+    match response.success {
         true => Ok(()),
         false => Err(Failure::NotAcquired(format!("{name}: {message}"))),
     }
@@ -89,12 +89,12 @@ async fn set_ttl(
 
 /// Calls `Renew`. Every retry sends the same lease version.
 async fn renew(target: &Target, request: RenewRequest) -> Result<RenewResponse, Failure> {
-    let answered = calls::repeatable(target, Duration::ZERO, async |mut attempt: calls::Attempt| {
+    let result = calls::idempotent(target, Duration::ZERO, async |mut attempt: calls::Attempt| {
         let request = attempt.request(request.clone());
         attempt.client.renew(request).await
     });
     let unknown = format!("{} may have been renewed; check with `raftlock get`", request.resource_id);
-    answered.await.map_err(|reason| reason.into_failure(&unknown))
+    result.await.map_err(|reason| reason.into_failure(&unknown))
 }
 
 #[cfg(test)]

@@ -56,36 +56,36 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         keep_ms: lock::millis(args.keep),
         ..UnlockRequest::default()
     };
-    let is_repeat = Cell::new(false);
+    let is_retry = Cell::new(false);
     let release = async |mut attempt: calls::Attempt| {
-        is_repeat.set(attempt.is_repeat);
+        is_retry.set(attempt.is_retry);
         let request = attempt.request(request.clone());
         attempt.client.unlock(request).await
     };
-    let answered = match token {
-        Some(_) => calls::repeatable(target, Duration::ZERO, release).await,
+    let result = match token {
+        Some(_) => calls::idempotent(target, Duration::ZERO, release).await,
         None => calls::once(target, release).await,
     };
     let unknown = format!("{} may have been released; check with `raftlock get`", args.resource);
-    let mut answer = answered.map_err(|reason| reason.into_failure(&unknown))?;
-    if is_repeat.get()
-        && !answer.success
+    let mut response = result.map_err(|reason| reason.into_failure(&unknown))?;
+    if is_retry.get()
+        && !response.success
         && args.keep.is_zero()
         && !holders(&args.resource, target).await?.any(|held| Some(held.fencing_token) == token)
     {
         // This fencing token no longer holds the lock, so an earlier attempt released it, or its lease has expired. With --keep,
         // the server itself recognizes the retry.
         // Frozen: scripts match this message.
-        answer = UnlockResponse { success: true, message: "Lock released".to_owned() };
+        response = UnlockResponse { success: true, message: "Lock released".to_owned() };
     }
     if args.json {
-        print::json(&json::about(&args.resource, "UnlockResponse", &answer))?;
-    } else if answer.success {
-        print::line(format_args!("{}: {}", answer.message, args.resource))?;
+        print::json(&json::about(&args.resource, "UnlockResponse", &response))?;
+    } else if response.success {
+        print::line(format_args!("{}: {}", response.message, args.resource))?;
     }
-    match answer.success {
+    match response.success {
         true => Ok(()),
-        false => Err(Failure::NotAcquired(format!("{}: {}", args.resource, answer.message))),
+        false => Err(Failure::NotAcquired(format!("{}: {}", args.resource, response.message))),
     }
 }
 

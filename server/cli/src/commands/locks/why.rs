@@ -18,7 +18,7 @@ use crate::output::{print, shell};
 const LINKS_MAX: usize = 100;
 
 /// The maximum number of deadlocks to show. Further deadlocks appear once these are resolved.
-const RINGS_MAX: usize = 10;
+const CYCLES_MAX: usize = 10;
 
 /// How many locks are read concurrently when the list response lacks some of their holders or waiters.
 const READS_MAX: usize = 16;
@@ -61,17 +61,17 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         None => None,
     };
     if let Some(lock) = &lock {
-        get::for_people(lock)?;
+        get::print_lock(lock)?;
         from = lock.holders.iter().map(|holder| holder.owner.as_str()).collect();
         from.iter().try_for_each(|owner| graph.explain(owner))?;
     }
     let mut has_printed = lock.is_some();
-    for ring in graph.rings(&from) {
-        if is_still_there(&ring, target).await? {
+    for cycle in graph.cycles(&from) {
+        if is_still_there(&cycle, target).await? {
             if has_printed {
                 print::line("")?;
             }
-            tell(&ring)?;
+            print_deadlock(&cycle)?;
             has_printed = true;
         }
     }
@@ -144,7 +144,7 @@ impl WaitGraph {
 
     /// Prints the tree of holders that `owner` waits for, directly or indirectly.
     fn explain(&self, owner: &str) -> Result<(), Failure> {
-        let (mut told, mut lines) = (BTreeSet::from([owner]), 0);
+        let (mut visited, mut lines) = (BTreeSet::from([owner]), 0);
         let mut next: Vec<(usize, WaitLink<'_>)> = self.links(owner).map(|link| (0, link)).collect();
         next.reverse();
         if !next.is_empty() {
@@ -153,7 +153,7 @@ impl WaitGraph {
         while let Some((depth, link)) = next.pop().filter(|_| lines < LINKS_MAX) {
             print::line(format_args!("{:indent$}{link}", "", indent = 2 * depth))?;
             lines += 1;
-            if told.insert(&link.holder.owner) {
+            if visited.insert(&link.holder.owner) {
                 let further = next.len();
                 next.extend(self.links(&link.holder.owner).map(|link| (depth + 1, link)));
                 next[further..].reverse();
@@ -163,12 +163,12 @@ impl WaitGraph {
     }
 
     /// The cycles that are reachable from the owners in `from`: at least one for each group of owners that wait for each other.
-    fn rings<'a>(&'a self, from: &[&'a str]) -> Vec<Vec<WaitLink<'a>>> {
-        let (mut rings, mut done) = (Vec::new(), BTreeSet::new());
+    fn cycles<'a>(&'a self, from: &[&'a str]) -> Vec<Vec<WaitLink<'a>>> {
+        let (mut cycles, mut done) = (Vec::new(), BTreeSet::new());
         for owner in from {
-            self.follow(owner, &mut Vec::new(), &mut done, &mut rings);
+            self.follow(owner, &mut Vec::new(), &mut done, &mut cycles);
         }
-        rings
+        cycles
     }
 
     fn follow<'a>(
@@ -176,17 +176,17 @@ impl WaitGraph {
         owner: &'a str,
         path: &mut Vec<WaitLink<'a>>,
         done: &mut BTreeSet<&'a str>,
-        rings: &mut Vec<Vec<WaitLink<'a>>>,
+        cycles: &mut Vec<Vec<WaitLink<'a>>>,
     ) {
         for link in self.links(owner) {
             let next = link.holder.owner.as_str();
-            if done.contains(next) || rings.len() >= RINGS_MAX || path.len() >= LINKS_MAX {
+            if done.contains(next) || cycles.len() >= CYCLES_MAX || path.len() >= LINKS_MAX {
                 continue;
             }
             path.push(link);
             match path.iter().position(|link| link.waiter == next) {
-                Some(begins) => rings.push(path[begins..].to_vec()),
-                None => self.follow(next, path, done, rings),
+                Some(begins) => cycles.push(path[begins..].to_vec()),
+                None => self.follow(next, path, done, cycles),
             }
             path.pop();
         }
@@ -203,8 +203,8 @@ impl std::fmt::Display for WaitLink<'_> {
 }
 
 /// Reads the locks of a cycle again, and returns whether all its holders and waiters are unchanged.
-async fn is_still_there(ring: &[WaitLink<'_>], target: &Target) -> Result<bool, Failure> {
-    for link in ring {
+async fn is_still_there(cycle: &[WaitLink<'_>], target: &Target) -> Result<bool, Failure> {
+    for link in cycle {
         let lock = get::whole(link.lock.to_owned(), target).await?;
         let holds = lock.holders.iter().any(|holder| holder.fencing_token == link.holder.fencing_token);
         let mut waiters = lock.waiters.iter();
@@ -217,10 +217,10 @@ async fn is_still_there(ring: &[WaitLink<'_>], target: &Target) -> Result<bool, 
 }
 
 /// Prints a deadlock, and suggests revoking its newest hold, which loses the least work.
-fn tell(ring: &[WaitLink<'_>]) -> Result<(), Failure> {
+fn print_deadlock(cycle: &[WaitLink<'_>]) -> Result<(), Failure> {
     print::line("Deadlock: none of these holders can proceed until one releases a lock or stops waiting.")?;
-    ring.iter().try_for_each(|link| print::line(format_args!("  {link}")))?;
-    let newest = ring.iter().min_by_key(|link| link.holder.held_ms).expect("a ring has links");
+    cycle.iter().try_for_each(|link| print::line(format_args!("  {link}")))?;
+    let newest = cycle.iter().min_by_key(|link| link.holder.held_ms).expect("a cycle has at least one edge");
     let flags = format!("--token {} --reason deadlock", newest.holder.fencing_token);
     print::line(format_args!("To break the deadlock: {}", shell::command("revoke", newest.lock, &flags)))
 }
@@ -242,17 +242,17 @@ mod tests {
         }
     }
 
-    fn rings(locks: Vec<GetLockResponse>, from: &[&str]) -> Vec<String> {
+    fn cycles(locks: Vec<GetLockResponse>, from: &[&str]) -> Vec<String> {
         let graph = WaitGraph::of(locks);
-        let waiters = |ring: &Vec<WaitLink<'_>>| ring.iter().map(|link| link.waiter).collect::<String>();
-        graph.rings(from).iter().map(waiters).collect()
+        let waiters = |cycle: &Vec<WaitLink<'_>>| cycle.iter().map(|link| link.waiter).collect::<String>();
+        graph.cycles(from).iter().map(waiters).collect()
     }
 
     #[test]
-    fn rings_are_found_from_whoever_leads_there() {
+    fn a_deadlock_is_found_from_any_owner_that_it_blocks() {
         let two = || vec![lock("x", "a", &["b", "d"]), lock("y", "b", &["a", "e"])];
-        assert_eq!(rings(two(), &["a"]), ["ab"]);
-        assert_eq!(rings(two(), &["e", "d"]), ["ba"]);
+        assert_eq!(cycles(two(), &["a"]), ["ab"]);
+        assert_eq!(cycles(two(), &["e", "d"]), ["ba"]);
         let both = vec![
             lock("x", "a", &["b"]),
             lock("y", "b", &["a"]),
@@ -260,14 +260,14 @@ mod tests {
             lock("2", "q", &["r"]),
             lock("3", "r", &["p", "a"]),
         ];
-        assert_eq!(rings(both, &["a", "b", "p", "q", "r"]), ["ab", "rqp"]);
+        assert_eq!(cycles(both, &["a", "b", "p", "q", "r"]), ["ab", "rqp"]);
     }
 
     #[test]
-    fn a_queue_or_the_tasks_of_one_process_are_no_ring() {
+    fn queues_and_waits_within_one_owner_are_not_deadlocks() {
         assert!(
-            rings(vec![lock("x", "a", &["b", "c"]), lock("y", "b", &["c"])], &["a", "b", "c"]).is_empty()
+            cycles(vec![lock("x", "a", &["b", "c"]), lock("y", "b", &["c"])], &["a", "b", "c"]).is_empty()
         );
-        assert!(rings(vec![lock("x", "a", &["a", "a"])], &["a"]).is_empty());
+        assert!(cycles(vec![lock("x", "a", &["a", "a"])], &["a"]).is_empty());
     }
 }

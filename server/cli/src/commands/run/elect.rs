@@ -31,5 +31,5 @@ pub struct Args {
 }
 
 pub fn execute(args: Args, target: Target) -> Result<ExitCode, Failure> {
-    hold_while(args.command, args.permits.mode(), None, AtEnd::StandAgain, target)
+    hold_while(args.command, args.permits.mode(), None, AtEnd::Rejoin, target)
 }

@@ -10,7 +10,7 @@ use raftlock::{Client, DEFAULT_CONNECT_TIMEOUT, Done, Error, LockBuilder, LockGu
 use raftlock_server::clock::{Clock, SystemClock};
 use tokio::time::Instant;
 
-use super::keep::Keep;
+use super::retention::Keep;
 use super::{AtEnd, CommandArgs, NAME, POLL_INTERVAL, TOKEN, capacity, exit_code};
 use crate::args::target::Target;
 use crate::commands::hold::{close, release};
@@ -19,7 +19,7 @@ use crate::output::failure::Failure;
 use crate::output::print;
 
 /// How long to wait for the lock before printing who holds it.
-const SILENCE: Duration = Duration::from_secs(1);
+const REPORT_HOLDER_AFTER: Duration = Duration::from_secs(1);
 
 /// How long `once` retries if no server responds at startup. Long enough for a restart of the whole cluster, so that a cron job
 /// that starts during the restart still runs.
@@ -72,14 +72,14 @@ impl CommandLock {
     pub async fn acquire(&self) -> Result<Option<LockGuard>, Failure> {
         tokio::select! {
             acquired = self.acquire_and_renew() => match acquired {
-                Err(Error::Done(done)) if self.is_work() => {
+                Err(Error::Done(done)) if self.marks_done() => {
                     self.report_skip(&done);
                     Ok(None)
                 }
                 acquired => Ok(Some(acquired?)),
             },
-            failure = self.held_by_our_own() => Err(failure),
-            () = self.say_who_has_it() => unreachable!("it says it once, and rests"),
+            failure = self.held_by_parent() => Err(failure),
+            () = self.report_holder() => unreachable!("`report_holder` never returns"),
         }
     }
 
@@ -125,7 +125,7 @@ impl CommandLock {
 
     async fn request_patiently(&self, started: Instant) -> Result<LockGuard, Error> {
         match self.request_with_capacity(started).await {
-            Err(error @ Error::Unavailable(_)) if self.is_work() && self.wait.is_none() => {
+            Err(error @ Error::Unavailable(_)) if self.marks_done() && self.wait.is_none() => {
                 let (failure, limit) = (Failure::from(error), print::brief(SERVERS_LIMIT));
                 print::aside(format_args!("raftlock: {failure}\nraftlock: retrying for up to {limit}"));
                 let _ = tokio::time::timeout(SERVERS_LIMIT, self.reach_a_server()).await;
@@ -142,7 +142,7 @@ impl CommandLock {
             // Released versions of `run` fail immediately at a quota, and scripts rely on that.
             AtEnd::Release => Duration::ZERO,
             AtEnd::Finish(_) => SERVERS_LIMIT,
-            AtEnd::StandAgain => Duration::MAX,
+            AtEnd::Rejoin => Duration::MAX,
         });
         let request = || match wait_left() {
             Some(wait) => self.request.clone().wait(wait),
@@ -152,7 +152,7 @@ impl CommandLock {
     }
 
     /// Whether the lock is marked done when the command succeeds.
-    pub fn is_work(&self) -> bool {
+    pub fn marks_done(&self) -> bool {
         matches!(self.at_end, AtEnd::Finish(_))
     }
 
@@ -165,11 +165,11 @@ impl CommandLock {
 
     /// Completes only if this process was started by a `raftlock run` that still holds the same lock. Checks with the cluster,
     /// because the environment variables may be stale.
-    async fn held_by_our_own(&self) -> Failure {
-        let said = |variable| std::env::var(variable).ok();
-        let token = said(TOKEN).and_then(|token| token.parse::<u64>().ok());
+    async fn held_by_parent(&self) -> Failure {
+        let var = |variable| std::env::var(variable).ok();
+        let token = var(TOKEN).and_then(|token| token.parse::<u64>().ok());
         let name = &self.name;
-        if let Some(token) = token.filter(|_| said(NAME).as_ref() == Some(name))
+        if let Some(token) = token.filter(|_| var(NAME).as_ref() == Some(name))
             && let Ok(lock) = self.client.get(name).await
             && lock.holders.iter().any(|holder| holder.token.get() == token)
         {
@@ -181,10 +181,10 @@ impl CommandLock {
     }
 
     /// Prints the current holder once, if the wait is long. Never returns.
-    async fn say_who_has_it(&self) {
-        tokio::time::sleep(SILENCE).await;
+    async fn report_holder(&self) {
+        tokio::time::sleep(REPORT_HOLDER_AFTER).await;
         // With `once`, waiting is normal for all hosts but one, and cron would mail their output.
-        let is_wanted = !self.is_work() || std::io::stderr().is_terminal();
+        let is_wanted = !self.marks_done() || std::io::stderr().is_terminal();
         if is_wanted
             && let Ok(lock) = self.client.get(&self.name).await
             && let Some(holder) = lock.holders.first()
@@ -210,7 +210,7 @@ impl CommandLock {
 
     /// Releases the lock after the command has exited with `outcome`, or marks the lock done if `once` succeeded. `asked_to_end`
     /// is the last termination signal that this process received.
-    pub async fn give_back(
+    pub async fn release_or_mark_done(
         &self,
         guard: LockGuard,
         outcome: Result<ExitCode, Failure>,
@@ -232,8 +232,8 @@ impl CommandLock {
 
     async fn finish(&self, guard: LockGuard, keep: Keep) -> Result<(), Failure> {
         let since_start = self.clock.monotonic() - self.started;
-        let closed = keep.left(since_start);
-        let mut finishing = pin!(guard.finish_within_lease(closed));
+        let retention = keep.left(since_start);
+        let mut finishing = pin!(guard.finish_within_lease(retention));
         let finished = tokio::select! {
             finished = &mut finishing => finished,
             () = tokio::time::sleep(DEFAULT_CONNECT_TIMEOUT) => {
@@ -254,7 +254,7 @@ impl CommandLock {
             print::aside(format_args!(
                 "raftlock: marked {} done; it can run again after {}",
                 self.name,
-                print::in_utc(closed)
+                print::in_utc(retention)
             ));
         }
         Ok(())

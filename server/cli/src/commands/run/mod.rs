@@ -6,10 +6,10 @@
 //! SIGKILL before the lease expires (`plan.rs`). If this process is killed, stopped or stuck, the watchdog sends the SIGKILL by
 //! itself.
 
-mod again;
+mod reexec;
 mod capacity;
 pub mod elect;
-mod keep;
+mod retention;
 mod lock;
 mod mode;
 pub mod once;
@@ -18,7 +18,7 @@ mod terminal;
 mod tree;
 mod watchdog;
 #[cfg(test)]
-mod year;
+mod year_simulation;
 
 use std::ffi::OsString;
 use std::io;
@@ -28,7 +28,7 @@ use std::time::Duration;
 use raftlock::{DEFAULT_TTL, LockGuard, Mode, Revocation};
 use tokio::time::Instant;
 
-use self::keep::Keep;
+use self::retention::Keep;
 use self::lock::CommandLock;
 use self::mode::PermitsArgs;
 use self::plan::{Next, Plan};
@@ -56,7 +56,7 @@ const KILLED_LIMIT: Duration = Duration::from_secs(2);
 const KILLED: i32 = 128 + libc::SIGKILL;
 
 /// How often the command's processes are checked while they are being terminated.
-const LOOK_AT_END: Duration = Duration::from_millis(10);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// After the command exits, its leftover processes have this long to exit before they get SIGTERM. For example, the `tee` in `cmd
 /// | tee log` still has to write its last line.
@@ -111,7 +111,7 @@ pub enum AtEnd {
     /// `run`: the lock is released.
     Release,
     /// `elect`: the lock is released. If it was lost instead, this process waits for it again.
-    StandAgain,
+    Rejoin,
     /// `once`: if the exit code is 0, the lock is marked done for the retention period.
     Finish(Keep),
 }
@@ -147,7 +147,7 @@ pub fn hold_while(
 ) -> Result<ExitCode, Failure> {
     signals::defer_reloads();
     logging::start(logging::HOLDER_FILTER, LogFormat::Text)?;
-    let (program, arguments) = args.command.split_first().expect("the command line asks for at least one");
+    let (program, arguments) = args.command.split_first().expect("CMD is a required argument");
     let mut command = Command::new(program);
     let owner = target.owner();
     command.args(arguments).env(NAME, &args.lease.resource).env(OWNER, &owner);
@@ -165,7 +165,7 @@ pub fn hold_while(
         // Closing the client would release the lock.
         let stays_held = lock.stays_held(&outcome);
         let ended = match outcome {
-            Err(loss @ (Failure::Lost(_) | Failure::NoLeader(_))) if at_end == AtEnd::StandAgain => {
+            Err(loss @ (Failure::Lost(_) | Failure::NoLeader(_))) if at_end == AtEnd::Rejoin => {
                 print::aside(format_args!("raftlock: {loss}; waiting for the lock again"));
                 lock.outlast_outage(&mut signals).await.map(|signal| Ok(exit_code(128 + signal)))
             }
@@ -176,7 +176,7 @@ pub fn hold_while(
         }
         match ended {
             Some(outcome) => outcome,
-            None => again::begin(&mut signals, watchdog_id).await,
+            None => reexec::begin(&mut signals, watchdog_id).await,
         }
     });
     runtime.shutdown_background();
@@ -202,12 +202,12 @@ async fn run(
         std::mem::forget(guard);
         return outcome;
     }
-    let asked_to_end = if lock.is_work() { signals.asked_to_end().await } else { None };
-    let given_back = lock.give_back(guard, outcome, asked_to_end);
+    let asked_to_end = if lock.marks_done() { signals.asked_to_end().await } else { None };
+    let released = lock.release_or_mark_done(guard, outcome, asked_to_end);
     tokio::select! {
         // Poll the release first, or a pending signal would keep the done mark from reaching the cluster.
         biased;
-        outcome = given_back => outcome,
+        outcome = released => outcome,
         signal = signals.next_to_stop_service() => Ok(exit_code(128 + signal)),
     }
 }
@@ -220,7 +220,7 @@ async fn hold(
     mut watchdog: Watchdog,
 ) -> Result<ExitCode, Failure> {
     // Listen for SIGCHLD before the watchdog can exit, or its exit would be missed.
-    signals.add_those_of_the_command()?;
+    signals.add_job_control_signals()?;
     let lost_before =
         || Failure::Lost(format!("the lock {} was lost before the command could start", guard.name()));
     let plan = Plan::new(ttl, args.kill_after);
@@ -231,7 +231,7 @@ async fn hold(
     }
     let reports = watchdog.reports().map_err(watchdog_failed)?;
     // The watchdog may have been killed during a long wait. No command is running then, so the lock can be released.
-    if !matches!(watchdog.left(), Remaining::Somebody) {
+    if !matches!(watchdog.left(), Remaining::StillRunning) {
         return Err(watchdog_failed(io::Error::other("exited before it could start the command")));
     }
     watchdog.start(guard.token().get());
@@ -245,7 +245,7 @@ async fn hold(
             return Err(not_started(args, &io::Error::from_raw_os_error(error)));
         }
         // The watchdog was killed before it could report, and may already have started the command.
-        None if !watchdog.has_killed() => return Err(left_alone(guard.name())),
+        None if !watchdog.has_killed() => return Err(watchdog_killed(guard.name())),
         _ => return Err(lost_before()),
     };
     let tree = Tree { watchdog: watchdog.id, group };
@@ -256,7 +256,7 @@ async fn hold(
 }
 
 /// The failure to report if the watchdog was killed, so that the command may still be running.
-fn left_alone(name: &str) -> Failure {
+fn watchdog_killed(name: &str) -> Failure {
     Failure::NotReleased(format!(
         "the watchdog process was killed and the command may still be running, so the lock {name} is not released; it will be free \
          when its lease expires"
@@ -298,28 +298,28 @@ struct Supervisor<'a> {
 
 impl Supervisor<'_> {
     async fn run(mut self) -> Result<ExitCode, Failure> {
-        let ended = self.until_it_ends().await;
+        let ended = self.wait_for_exit().await;
         // Determine whether the command exited within its lease, before doing anything slow.
         let held = self.guard.is_held();
         let patience = match ended {
             Some(_) => FINISH_LIMIT,
             None => {
-                self.say_it_is_being_lost();
+                self.report_termination();
                 Duration::ZERO
             }
         };
-        let left = self.end_all(patience).await;
+        let left = self.terminate_all(patience).await;
         if let Some(terminal) = self.terminal {
             terminal.take_back_from(self.tree.group);
         }
         let name = self.guard.name();
         match (ended, left) {
-            (Some(code), Remaining::Nobody) if held => Ok(exit_code(code)),
+            (Some(code), Remaining::AllExited) if held => Ok(exit_code(code)),
             (_, Remaining::Unknown) => {
                 // Kill the processes that can still be found. On systems where the kernel does not kill the command along with
                 // the watchdog, these include the command itself.
                 let _ = self.tree.signal_group(libc::SIGKILL);
-                Err(left_alone(name))
+                Err(watchdog_killed(name))
             }
             _ => Err(Failure::Lost(match &self.revoked {
                 Some(why) => format!("the lock {name} was revoked by {why}"),
@@ -329,7 +329,7 @@ impl Supervisor<'_> {
     }
 
     /// Waits until the command exits, and returns its exit code. Returns `None` if the command must be terminated now.
-    async fn until_it_ends(&mut self) -> Option<i32> {
+    async fn wait_for_exit(&mut self) -> Option<i32> {
         loop {
             let Next::Run { at_most } = self.plan.next(self.guard.remaining()) else { return None };
             self.watchdog.kill_at(self.guard.remaining(), self.plan.watchdog_at());
@@ -343,10 +343,10 @@ impl Supervisor<'_> {
                     Some(Message::Stopped) => self.suspended_by_terminal(),
                     Some(_) => {}
                 },
-                asked = self.signals.next() => match asked {
-                    SignalRequest::PassOn(signal) => self.pass_on(signal),
+                request = self.signals.next() => match request {
+                    SignalRequest::Forward(signal) => self.forward(signal),
                     SignalRequest::Suspend => self.suspend(signals::stop_this_process),
-                    SignalRequest::LookAtChild => {}
+                    SignalRequest::CheckChild => {}
                 },
                 _ = self.guard.lost() => {}
                 why = self.guard.revoked() => {
@@ -362,51 +362,51 @@ impl Supervisor<'_> {
     /// lease is about to expire. Keeps forwarding signals until no process is left.
     ///
     /// A process that survives SIGKILL may continue its work. So the lock stays held and renewed, and this function returns
-    /// `Somebody` only when the lock is lost.
-    async fn end_all(&mut self, patience: Duration) -> Remaining {
-        let (began, mut asked, mut killed, mut is_told) = (Instant::now(), None, None, false);
+    /// `StillRunning` only when the lock is lost.
+    async fn terminate_all(&mut self, patience: Duration) -> Remaining {
+        let (began, mut terminated, mut killed, mut has_warned) = (Instant::now(), None, None, false);
         loop {
             let left = self.watchdog.left();
-            if left != Remaining::Somebody {
+            if left != Remaining::StillRunning {
                 return left;
             }
             self.watchdog.kill_at(self.guard.remaining(), self.plan.watchdog_at());
             let is_time = self.plan.next(self.guard.remaining()) == Next::Kill;
             // Skip SIGTERM if SIGKILL is due. The watchdog sends SIGCONT along with it, which would resume a stopped command too
             // late.
-            if asked.is_none() && !is_time && began.elapsed() >= patience {
+            if terminated.is_none() && !is_time && began.elapsed() >= patience {
                 if !patience.is_zero() {
-                    self.say_what_is_left();
+                    self.report_leftovers();
                 }
                 self.watchdog.terminate();
-                asked = Some(Instant::now());
+                terminated = Some(Instant::now());
             }
-            let is_time = is_time || asked.is_some_and(|at| at.elapsed() >= self.kill_after);
+            let is_time = is_time || terminated.is_some_and(|at| at.elapsed() >= self.kill_after);
             if killed.is_none() && is_time {
                 self.watchdog.kill();
                 killed = Some(Instant::now());
             }
             if killed.is_some_and(|at| at.elapsed() >= KILLED_LIMIT) {
                 let held = self.guard.is_held();
-                if !held || !is_told {
-                    self.say_who_cannot_be_ended(held);
+                if !held || !has_warned {
+                    self.report_unkillable(held);
                 }
                 if !held {
                     return left;
                 }
-                is_told = true;
+                has_warned = true;
             }
             tokio::select! {
-                asked = self.signals.next() => if let SignalRequest::PassOn(signal) = asked {
-                    self.pass_on(signal);
+                request = self.signals.next() => if let SignalRequest::Forward(signal) = request {
+                    self.forward(signal);
                 },
-                () = tokio::time::sleep(if is_told { POLL_INTERVAL } else { LOOK_AT_END }) => {}
+                () = tokio::time::sleep(if has_warned { POLL_INTERVAL } else { EXIT_POLL_INTERVAL }) => {}
             }
         }
     }
 
     /// Sends a signal to the command's process group, as a shell does.
-    fn pass_on(&self, signal: i32) {
+    fn forward(&self, signal: i32) {
         let sent = self.tree.signal_group(signal);
         if sent.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
             print::aside(format_args!(
@@ -433,7 +433,7 @@ impl Supervisor<'_> {
             terminal.take_back_from(self.tree.group);
         }
         stop();
-        if !self.is_in_order() {
+        if !self.may_keep_running() {
             return;
         }
         // This process is in the foreground again, so give the terminal to the command.
@@ -443,11 +443,11 @@ impl Supervisor<'_> {
         let _ = self.tree.signal_group(libc::SIGCONT);
     }
 
-    fn is_in_order(&self) -> bool {
+    fn may_keep_running(&self) -> bool {
         matches!(self.plan.next(self.guard.remaining()), Next::Run { .. })
     }
 
-    fn say_it_is_being_lost(&self) {
+    fn report_termination(&self) {
         let (name, left) = (self.guard.name(), print::brief(self.guard.remaining()));
         let what = match &self.revoked {
             Some(why) => format!("was revoked by {why}"),
@@ -458,14 +458,14 @@ impl Supervisor<'_> {
         ));
     }
 
-    fn say_what_is_left(&self) {
+    fn report_leftovers(&self) {
         print::aside(format_args!(
             "raftlock: the command left {} running; terminating leftover processes before releasing the lock",
             tree::names(&self.tree.living())
         ));
     }
 
-    fn say_who_cannot_be_ended(&self, held: bool) {
+    fn report_unkillable(&self, held: bool) {
         let (left, name) = (tree::names(&self.tree.living()), self.guard.name());
         let then = match held {
             true => format!("The lock {name} stays held until all processes exit"),

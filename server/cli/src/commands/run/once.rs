@@ -6,11 +6,11 @@ use std::time::Duration;
 use raftlock::{Mode, Schedule};
 use raftlock_proto::limits::{KEEP_MAX, KEEP_MIN};
 
-use super::keep::Keep;
+use super::retention::Keep;
 use super::{AtEnd, CommandArgs, hold_while};
 use crate::args::target::Target;
 use crate::args::values::EVERY_MIN;
-use crate::args::{moment, values};
+use crate::args::{timestamp, values};
 use crate::output::durations::unix_ms;
 use crate::output::failure::Failure;
 use crate::output::print::brief;
@@ -49,7 +49,7 @@ pub struct Args {
     min_gap: Option<Duration>,
     /// Count this run as having started at an earlier time, such as 02:00 or 2026-01-31T02:00:00+01:00 (UTC unless it has an offset).
     /// Use it to make up for a failed run without delaying the next one. A time in the future counts as now.
-    #[arg(long, value_name = "TIME", value_parser = moment::parse, conflicts_with = "keep")]
+    #[arg(long, value_name = "TIME", value_parser = timestamp::parse, conflicts_with = "keep")]
     started_at: Option<i64>,
     /// For one-off tasks, such as invoice-1234: how long to retain the done mark after CMD succeeds, from 1s to 366d.
     #[arg(long, value_name = "TIME", value_parser = values::duration, conflicts_with = "every")]

@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_lease_gives_all_the_time_asked_for() {
+    fn a_long_lease_allows_the_full_grace_period() {
         let plan = Plan::new(ms(30_000), ms(5_000));
         assert_eq!(plan.next(ms(20_000)), Next::Run { at_most: ms(14_000) });
         assert_eq!(plan.next(ms(6_000)), Next::Terminate { at_most: ms(5_000) });
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_lease_gives_what_it_can() {
+    fn a_short_lease_shortens_the_grace_period() {
         for ttl in [1_000, 2_000, 4_000, 10_000] {
             let plan = Plan::new(ms(ttl), ms(5_000));
             let (terminate_at, kill_at) = (plan.terminate_at, plan.kill_at);
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn no_patience_means_no_politeness() {
+    fn a_zero_grace_period_skips_sigterm() {
         let plan = Plan::new(ms(30_000), Duration::ZERO);
         assert_eq!(plan.next(ms(1_001)), Next::Run { at_most: ms(1) });
         assert_eq!(plan.next(ms(1_000)), Next::Kill);

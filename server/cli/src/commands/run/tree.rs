@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_known_by_its_line() {
+    fn proc_stat_is_parsed_and_zombies_are_skipped() {
         let read = |name, state, threads| {
             with_parent(&format!(
                 "4711 ({name}) {state} 4710 4711 4711 0 -1 4194304 0 0 0 0 0 0 0 0 20 0 {threads} 0 99"
@@ -176,6 +176,6 @@ mod tests {
         let (parent, process) = read("a) S (b", "R", 1).expect("a process");
         assert_eq!((parent, process.to_string().as_str()), (4710, "4711 (a) S (b)"));
         assert!(read("sh", "Z", 1).is_none());
-        assert!(read("java", "Z", 2).is_some(), "its first thread has ended, another works");
+        assert!(read("java", "Z", 2).is_some(), "the main thread has exited, but another thread is running");
     }
 }

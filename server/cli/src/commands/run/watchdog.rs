@@ -103,8 +103,8 @@ pub struct Watchdog {
 /// Whether any of the command's processes are still alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Remaining {
-    Somebody,
-    Nobody,
+    StillRunning,
+    AllExited,
     /// The watchdog was killed.
     Unknown,
 }
@@ -132,12 +132,12 @@ impl Watchdog {
 
     /// Tells the watchdog to start the command.
     pub fn start(&self, token: u64) {
-        self.tell(Message::Start(token));
+        self.send(Message::Start(token));
     }
 
     /// Tells the watchdog to send SIGTERM to all processes of the command.
     pub fn terminate(&self) {
-        self.tell(Message::Terminate);
+        self.send(Message::Terminate);
     }
 
     /// Tells the watchdog to kill all processes when only `reserve` of the lease is left. `remaining` is what is left now.
@@ -145,7 +145,7 @@ impl Watchdog {
         if !self.has_killed() {
             let at = (self.clock)() + remaining.saturating_sub(reserve);
             self.deadline = Some(at);
-            self.tell(Message::KillAt(u64::try_from(at.as_nanos()).unwrap_or(u64::MAX)));
+            self.send(Message::KillAt(u64::try_from(at.as_nanos()).unwrap_or(u64::MAX)));
         }
     }
 
@@ -160,13 +160,13 @@ impl Watchdog {
     }
 
     /// Whether any of the command's processes are alive. Reaps the watchdog, so call it again only after it has returned
-    /// `Somebody`.
+    /// `StillRunning`.
     pub fn left(&self) -> Remaining {
         let mut status = 0;
         // SAFETY: `status` outlives the call.
         match unsafe { libc::waitpid(self.id, &raw mut status, libc::WNOHANG) } {
-            0 => Remaining::Somebody,
-            id if id == self.id && libc::WIFEXITED(status) => Remaining::Nobody,
+            0 => Remaining::StillRunning,
+            id if id == self.id && libc::WIFEXITED(status) => Remaining::AllExited,
             _ => Remaining::Unknown,
         }
     }
@@ -177,7 +177,7 @@ impl Watchdog {
     }
 
     /// Sends a message. Ignores errors, because `run` detects a dead watchdog when the socket closes.
-    fn tell(&self, message: Message) {
+    fn send(&self, message: Message) {
         let _ = (&self.socket).write_all(&message.encode());
         // Continue the watchdog, which may have been stopped.
         // SAFETY: sends a signal to a child that is not reaped yet, and touches no memory.
@@ -216,13 +216,13 @@ fn watch(socket: &UnixStream, run: u32, clock: &LeaseClock, mut command: Command
             (NextStep::Start(token), _) => match start(command.env(TOKEN, token.to_string()), signals) {
                 Ok(group) => {
                     let started = Tree { watchdog: std::process::id().cast_signed(), group };
-                    let reports = socket.try_clone().expect("this process has some ten files open");
-                    tell(socket, Message::Started(group));
+                    let reports = socket.try_clone().expect("the watchdog has few open files");
+                    send(socket, Message::Started(group));
                     std::thread::spawn(move || reap(&reports, started));
                     tree = Some(started);
                 }
                 Err(error) => {
-                    return tell(socket, Message::NotStarted(error.raw_os_error().unwrap_or(libc::EINVAL)));
+                    return send(socket, Message::NotStarted(error.raw_os_error().unwrap_or(libc::EINVAL)));
                 }
             },
             (NextStep::Terminate, Some(tree)) => {
@@ -337,7 +337,7 @@ fn reap(socket: &UnixStream, tree: Tree) {
                     (None, Some(signal)) => Message::Ended(128 + signal),
                     (None, None) => Message::Stopped,
                 };
-                tell(socket, change);
+                send(socket, change);
             }
             _ => {}
         }
@@ -365,7 +365,7 @@ fn kill_all(tree: Tree, run: u32) {
     }
 }
 
-fn tell(mut socket: &UnixStream, message: Message) {
+fn send(mut socket: &UnixStream, message: Message) {
     // Errors are ignored: if `run` is gone, [`PendingMessages::next`] notices it.
     let _ = socket.write_all(&message.encode());
 }
@@ -402,11 +402,11 @@ fn set_name() {
 
 /// Waits at most `limit` until the socket has a message or is closed. Returns false on timeout.
 fn has_message(run: &UnixStream, limit: Duration) -> bool {
-    let mut asked = libc::pollfd { fd: run.as_raw_fd(), events: libc::POLLIN, revents: 0 };
+    let mut pollfd = libc::pollfd { fd: run.as_raw_fd(), events: libc::POLLIN, revents: 0 };
     // Round up, or the last fraction of a millisecond would be spent in a busy loop.
     let limit = limit.as_nanos().div_ceil(1_000_000);
-    // SAFETY: the pointer and the count describe `asked`, which outlives the call.
-    let ready = unsafe { libc::poll(&raw mut asked, 1, i32::try_from(limit).unwrap_or(i32::MAX)) };
+    // SAFETY: the pointer and the count describe `pollfd`, which outlives the call.
+    let ready = unsafe { libc::poll(&raw mut pollfd, 1, i32::try_from(limit).unwrap_or(i32::MAX)) };
     ready > 0
 }
 
@@ -442,7 +442,7 @@ mod tests {
     /// The steps that a watchdog takes if it receives `messages` with its clock at zero, and `run` dies after the first step.
     fn done(messages: &[Message]) -> Vec<NextStep> {
         let (run, watchdog) = UnixStream::pair().expect("a socket");
-        messages.iter().for_each(|message| tell(&run, *message));
+        messages.iter().for_each(|message| send(&run, *message));
         let clock: LeaseClock = Arc::new(|| Duration::ZERO);
         let mut orders = PendingMessages::default();
         let first = orders.next(&watchdog, &clock);
@@ -455,18 +455,18 @@ mod tests {
     }
 
     #[test]
-    fn an_old_deadline_does_not_count_once_a_new_one_was_said() {
+    fn a_newer_deadline_replaces_an_older_queued_deadline() {
         let renewed = done(&[Message::KillAt(0), Message::Start(7), Message::KillAt(u64::MAX)]);
         assert_eq!(renewed, [NextStep::Start(7), NextStep::RunIsGone]);
         assert_eq!(
             done(&[Message::KillAt(0), Message::Start(7)]),
             [NextStep::Kill],
-            "it does not even start"
+            "the command must not start after its deadline"
         );
     }
 
     #[test]
-    fn a_deadline_that_came_is_not_moved() {
+    fn a_deadline_that_has_passed_is_not_extended() {
         let (socket, mut its) = UnixStream::pair().expect("a socket");
         let seconds = Arc::new(AtomicU64::new(0));
         let clock = seconds.clone();
@@ -478,15 +478,15 @@ mod tests {
         seconds.store(29, Ordering::Relaxed);
         assert!(watchdog.has_killed());
         watchdog.kill_at(Duration::from_secs(30), Duration::from_secs(1));
-        assert!(watchdog.has_killed(), "though the lease was renewed since");
+        assert!(watchdog.has_killed(), "a later renewal must not extend the deadline");
         drop(watchdog);
-        let mut said = Vec::new();
-        its.read_to_end(&mut said).expect("a socket");
-        assert_eq!(said, Message::KillAt(29_000_000_000).encode());
+        let mut sent = Vec::new();
+        its.read_to_end(&mut sent).expect("a socket");
+        assert_eq!(sent, Message::KillAt(29_000_000_000).encode());
     }
 
     #[test]
-    fn messages_survive_the_socket() {
+    fn messages_round_trip_through_their_encoding() {
         use Message::*;
         let to_run = [Started(4711), NotStarted(2), Stopped, Ended(137)];
         for message in [Start(u64::MAX), KillAt(u64::MAX), Terminate].into_iter().chain(to_run) {

@@ -60,11 +60,11 @@ pub fn execute(args: Args) -> Result<(), Failure> {
     }
     let cluster_name = Config::new("", "").cluster_name;
     let file = AclFile::parse(&text, &cluster_name).map_err(wrong)?;
-    if let [client, right, name @ ..] = &args.may[..] {
+    if let [principal, permission, name @ ..] = &args.may[..] {
         let name = name.first().map_or("", String::as_str);
-        let is_allowed = file.check(client, right, name).map_err(Failure::Usage)?;
-        is_allowed.map_err(|refused| Failure::NotAllowed(refused.to_string()))?;
-        return print::line(format_args!("{client} may {right} {name}").to_string().trim_end());
+        let is_allowed = file.check(principal, permission, name).map_err(Failure::Usage)?;
+        is_allowed.map_err(|denied| Failure::NotAllowed(denied.to_string()))?;
+        return print::line(format_args!("{principal} may {permission} {name}").to_string().trim_end());
     }
     if file.principals().any(|principal| principal.table().has_newer_keys()) {
         print::aside(
@@ -78,6 +78,6 @@ pub fn execute(args: Args) -> Result<(), Failure> {
         ));
     }
     file.warnings().for_each(|warning| print::aside(format_args!("warning: {warning}")));
-    let clients = file.principals().count();
-    print::line(format_args!("{path} is a valid ACL file (principals: {clients})"))
+    let principals = file.principals().count();
+    print::line(format_args!("{path} is a valid ACL file (principals: {principals})"))
 }

@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_names_the_node() {
+    fn node_id_sets_the_server_name() {
         let name =
             |given: &str| ComposeEnv { node_id: Some(given.into()), ..ComposeEnv::default() }.node_name();
         assert_eq!(name("1").ok().flatten().as_deref(), Some("node1"));
@@ -94,14 +94,14 @@ mod tests {
     }
 
     #[test]
-    fn each_entry_gives_its_host() {
+    fn hosts_are_extracted_from_cluster_nodes() {
         assert_eq!(hosts("node1:50051, node2:50051,").as_deref(), Ok(&["node1".into(), "node2".into()][..]));
         assert_eq!(hosts("[fd00::1]:50051").as_deref(), Ok(&["[fd00::1]".into()][..]));
         assert_eq!(ComposeEnv::default().hosts().ok().flatten(), None);
     }
 
     #[test]
-    fn a_wrong_entry_is_named_together_with_the_variable() {
+    fn the_error_names_the_invalid_entry_and_the_variable() {
         for wrong in [
             "node2",
             "node2:",
@@ -115,11 +115,11 @@ mod tests {
             let error = hosts(&format!("node1:50051,{wrong}")).expect_err(wrong);
             assert!(error.contains("CLUSTER_NODES") && error.contains(&format!("{wrong:?}")), "{error}");
         }
-        assert!(hosts(" , ").expect_err("no node").contains("no servers are listed"));
+        assert!(hosts(" , ").expect_err("no servers").contains("no servers are listed"));
     }
 
     #[test]
-    fn two_nodes_on_one_host_would_share_a_peer_port() {
+    fn two_servers_on_one_host_are_rejected() {
         let error = hosts("localhost:50051,localhost:50061").expect_err("one host");
         assert!(error.contains("CLUSTER_NODES") && error.contains("RAFTLOCK_SEEDS"), "{error}");
     }

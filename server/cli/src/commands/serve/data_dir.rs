@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_path_that_was_meant_is_named() {
+    fn the_message_suggests_the_intended_path() {
         for (name, meant) in [
             ("~/locks", "/home/ann/locks"),
             ("~", "/home/ann"),
@@ -45,8 +45,8 @@ mod tests {
             ("/srv/$(POD_NAME)", "the full path"),
             ("~ann/locks", "the full path"),
         ] {
-            let told = oddity(Path::new(name), Some("/home/ann")).expect(name);
-            assert!(told.ends_with(&format!("use {meant}")), "{told}");
+            let message = oddity(Path::new(name), Some("/home/ann")).expect(name);
+            assert!(message.ends_with(&format!("use {meant}")), "{message}");
         }
         for name in ["data", "/srv/a b", "/srv/~", "/srv/cash$", "/srv/data-1", "a'b"] {
             assert_eq!(oddity(Path::new(name), None), None, "{name}");

@@ -71,7 +71,7 @@ pub fn execute(args: Args, unknown: &[String]) -> Result<(), Failure> {
     let file = toml::from_str(&text).map_err(|error| wrong(error.to_string()))?;
     let empty = text.trim().is_empty().then_some(&*path);
     // An error about a setting from the file must name the file instead of the flag.
-    let keys: toml::Table = text.parse().expect("it was read before");
+    let keys: toml::Table = text.parse().expect("the same text was parsed above");
     let source = |flag: &str| {
         let is_from_file = env::source(flag).is_none() && keys.contains_key(flag);
         is_from_file.then(|| format!("{}: {flag}", path.display()))
@@ -91,7 +91,7 @@ fn start(
     unknown: &[String],
 ) -> Result<(), Failure> {
     let log_format = flags.log_format.or(file.log_format).unwrap_or(LogFormat::Text);
-    let stays = flags.stay_when_failed.or(file.stay_when_failed).unwrap_or(false);
+    let stay_when_failed = flags.stay_when_failed.or(file.stay_when_failed).unwrap_or(false);
     let invalid = |error: ConfigError| Failure::Usage(format!("--{error}"));
     let mut extra = extra_config(&file, &flags).map_err(invalid)?;
     let config = layered(file, &ComposeEnv::read()?, flags, &host::host_name())?;
@@ -99,16 +99,16 @@ fn start(
     let empty = empty.map(|path| format!("--config: {} is empty", path.display()));
     let home = std::env::var("HOME").ok();
     let odd_dir = data_dir::oddity(&config.data_dir, home.as_deref()).map(|why| format!("--data-dir: {why}"));
-    let doubts: Vec<String> = [empty, odd_dir].into_iter().flatten().collect();
+    let warnings: Vec<String> = [empty, odd_dir].into_iter().flatten().collect();
     // A suspicious setting is fatal for a new server, which would bootstrap its own cluster. A server that has data only warns,
     // because it must still start after an upgrade.
     if !has_data(&config.data_dir)
-        && let Some(doubt) = doubts.first()
+        && let Some(warning) = warnings.first()
     {
-        return Err(Failure::Usage(doubt.clone()));
+        return Err(Failure::Usage(warning.clone()));
     }
     extra.log_control = Some(logging::start_adjustable(logging::SERVER_FILTER, log_format)?);
-    doubts.iter().for_each(|doubt| tracing::warn!("{doubt}"));
+    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     if !unknown.is_empty() {
         tracing::warn!(
             variables = unknown.join(", "),
@@ -119,14 +119,14 @@ fn start(
     if let Err(error) = host::raise_descriptors_max() {
         tracing::warn!(%error, "cannot raise the open file limit");
     }
-    crate::os::runtime::block_on(serve(config, extra, stays))
+    crate::os::runtime::block_on(serve(config, extra, stay_when_failed))
 }
 
 /// Signals within this time after the first signal count as duplicates of it.
-const REPEATED_SIGNAL_WINDOW: Duration = Duration::from_secs(1);
+const DUPLICATE_SIGNAL_WINDOW: Duration = Duration::from_secs(1);
 
-/// Runs the server. If `stays` is true, the process keeps serving its HTTP port after a disk failure, until it is signaled.
-async fn serve(config: Config, extra: ExtraConfig, stays: bool) -> Result<(), Failure> {
+/// Runs the server. If `stay_when_failed` is true, the process keeps serving its HTTP port after a disk failure, until it is signaled.
+async fn serve(config: Config, extra: ExtraConfig, stay_when_failed: bool) -> Result<(), Failure> {
     // Install the handlers first, so that a signal during a slow startup is not lost.
     let mut stops = Stops::listen()?;
     let mut node = tokio::select! {
@@ -149,7 +149,7 @@ async fn serve(config: Config, extra: ExtraConfig, stays: bool) -> Result<(), Fa
                 () = stops.next() => true,
                 _ = tokio::time::timeout(FAILED_LIMIT, node.stop_serving()) => false,
             };
-            if stays && !is_asked_to_end && matches!(failure, Failure::Disk(_)) {
+            if stay_when_failed && !is_asked_to_end && matches!(failure, Failure::Disk(_)) {
                 tracing::error!(%error, "server failed; waiting for a signal to exit (--stay-when-failed)");
                 stops.next().await;
             }
@@ -171,21 +171,21 @@ async fn within_limit(
     systemd::notify(STOPPING);
     tokio::select! {
         () = stop => Ok(()),
-        () = next_wish(stops) => Err(Failure::Other("graceful shutdown aborted by a second signal".into())),
+        () = second_signal(stops) => Err(Failure::Other("graceful shutdown aborted by a second signal".into())),
         () = tokio::time::sleep(limit) => {
             Err(Failure::Other(format!("graceful shutdown timed out after {}; exiting anyway", brief(limit))))
         }
     }
 }
 
-/// Waits for a signal after [`REPEATED_SIGNAL_WINDOW`]. A tool that stops a process group often signals each process twice.
-async fn next_wish(stops: &mut Stops) {
-    let repeats = async {
+/// Waits for a signal after [`DUPLICATE_SIGNAL_WINDOW`]. A tool that stops a process group often signals each process twice.
+async fn second_signal(stops: &mut Stops) {
+    let duplicates = async {
         loop {
             stops.next().await;
         }
     };
-    let _ = tokio::time::timeout(REPEATED_SIGNAL_WINDOW, repeats).await;
+    let _ = tokio::time::timeout(DUPLICATE_SIGNAL_WINDOW, duplicates).await;
     stops.next().await;
 }
 
@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_disk_itself_is_74() {
+    fn only_disk_and_data_failures_exit_with_74() {
         let source = || Arc::new(std::io::Error::from(std::io::ErrorKind::PermissionDenied));
         let code = |error| exit_on_failure(&NodeError::Store(error)).exit_code();
         assert_eq!(code(StoreError::Io { file: "raft.db", doing: "commit", source: source() }), 74);

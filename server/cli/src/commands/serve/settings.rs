@@ -292,7 +292,7 @@ mod tests {
             "node-name = 'from-file'\nheartbeat = '20ms'\nvoters = 5\nseeds = ['a', 'b:1']\ndefault-ttl = 12",
         );
         let flags = ServeSettings { node_name: Some("from-flag".into()), ..ServeSettings::default() };
-        let config = layered(given, &ComposeEnv::default(), flags, "host").expect("sound");
+        let config = layered(given, &ComposeEnv::default(), flags, "host").expect("valid");
         assert_eq!(config.node_name, "from-flag");
         assert_eq!(config.heartbeat, Duration::from_millis(20));
         assert_eq!((config.voters, config.seeds), (5, vec!["a".to_owned(), "b:1".to_owned()]));
@@ -314,11 +314,11 @@ mod tests {
     }
 
     #[test]
-    fn seeds_of_one_line_add_up_and_replace_those_of_the_file() {
+    fn seeds_flags_accumulate_and_replace_the_seeds_in_the_file() {
         let seeds = |flags: &[&str]| {
             let line = Line::parse_from(std::iter::once(&"raftlock").chain(flags));
             let given = file("seeds = 'x, y,'");
-            layered(given, &ComposeEnv::default(), line.settings, "host").expect("sound").seeds
+            layered(given, &ComposeEnv::default(), line.settings, "host").expect("valid").seeds
         };
         assert_eq!(seeds(&[]), ["x", "y"]);
         assert_eq!(seeds(&["--seeds", "a, b", "--seeds=c"]), ["a", "b", "c"]);
@@ -329,7 +329,7 @@ mod tests {
     fn a_wildcard_is_advertised_as_the_host() {
         let advertised = |text: &str| {
             layered(file(text), &ComposeEnv::default(), ServeSettings::default(), "h1")
-                .expect("sound")
+                .expect("valid")
                 .advertise
         };
         assert_eq!(advertised("listen = '0.0.0.0:7000'\nnode-name = 'n1'").as_deref(), Some("h1:7000"));
@@ -342,12 +342,12 @@ mod tests {
     }
 
     #[test]
-    fn node_id_and_cluster_nodes_name_the_node_and_its_cluster() {
+    fn compose_variables_set_the_server_name_and_seeds() {
         let compose = compose("2", "node1:50051,node2:50051,node3:50051");
         let given = file(
             "node-name = 'file'\nseeds = ['file']\nlisten = '0.0.0.0:50051'\npeer-listen = '0.0.0.0:50052'\ninsecure = true",
         );
-        let config = layered(given, &compose, ServeSettings::default(), "4f1b").expect("sound");
+        let config = layered(given, &compose, ServeSettings::default(), "4f1b").expect("valid");
         assert_eq!(config.node_name, "node2");
         assert_eq!(config.seeds, ["node1:50052", "node2:50052", "node3:50052"]);
         assert_eq!(config.bootstrap_expect, Some(3));
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn our_own_settings_win_over_both_and_over_what_is_wrong_in_them() {
+    fn flags_override_compose_variables_even_if_those_are_invalid() {
         let flags = || ServeSettings {
             node_name: Some("ours".into()),
             seeds: Some(vec!["a".into()]),
@@ -368,14 +368,14 @@ mod tests {
         assert_eq!((config.node_name.as_str(), config.bootstrap_expect), ("ours", None));
         assert_eq!((config.seeds, config.advertise.as_deref()), (vec!["a".into()], Some("4f1b:50051")));
         let expect = ServeSettings { bootstrap_expect: Some(2), ..ServeSettings::default() };
-        let config = layered(file(""), &compose("1", "a:1,b:1,c:1"), expect, "host").expect("sound");
+        let config = layered(file(""), &compose("1", "a:1,b:1,c:1"), expect, "host").expect("valid");
         assert_eq!(config.bootstrap_expect, Some(2));
         assert!(layered(file(""), &compose("x", "a:1"), ServeSettings::default(), "host").is_err());
         assert!(layered(file(""), &compose("1", "a"), ServeSettings::default(), "host").is_err());
     }
 
     #[test]
-    fn a_wrong_key_in_the_file_is_named() {
+    fn the_error_names_an_unknown_key_in_the_file() {
         let error = toml::from_str::<ServeSettings>("data_dir = 'x'").expect_err("the key has a dash");
         assert!(error.to_string().contains("data_dir"), "{error}");
     }

@@ -39,30 +39,30 @@ impl Revoker<'_> {
     /// Like [`ask`], but tries the open connection first.
     pub async fn ask(&self, request: RevokeRequest, holder: &str) -> Result<RevokeResponse, NoResponse> {
         let open = self.connection.borrow().clone();
-        let is_repeat = Cell::new(open.is_some());
+        let is_retry = Cell::new(open.is_some());
         if let Some(mut client) = open {
             let mut attempt = Request::new(request.clone());
             attempt.set_timeout(REUSE_LIMIT);
             match timeout(REUSE_LIMIT, client.revoke(attempt)).await {
-                Ok(Ok(answer)) => return Ok(answer.into_inner()),
+                Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(status)) if !matches!(calls::failed(status.clone()), Failure::NoLeader(_)) => {
-                    return Err(NoResponse::Refused(status));
+                    return Err(NoResponse::Rejected(status));
                 }
                 Ok(Err(_)) | Err(_) => drop(self.connection.take()),
             }
         }
-        let answered = calls::repeatable(self.target, Duration::ZERO, async |mut attempt: Attempt| {
-            is_repeat.set(is_repeat.get() || attempt.is_repeat);
+        let result = calls::idempotent(self.target, Duration::ZERO, async |mut attempt: Attempt| {
+            is_retry.set(is_retry.get() || attempt.is_retry);
             let request = attempt.request(request.clone());
-            let answer = attempt.client.revoke(request).await;
-            if answer.as_ref().err().is_none_or(|status| status.code() == tonic::Code::ResourceExhausted) {
+            let response = attempt.client.revoke(request).await;
+            if response.as_ref().err().is_none_or(|status| status.code() == tonic::Code::ResourceExhausted) {
                 self.connection.replace(Some(attempt.client));
             }
-            answer
+            response
         });
-        let answer = answered.await?;
-        if answer.success || !is_repeat.get() {
-            return Ok(answer);
+        let response = result.await?;
+        if response.success || !is_retry.get() {
+            return Ok(response);
         }
         // An earlier attempt has revoked the grant, or its lease has expired.
         Ok(RevokeResponse {

@@ -1,11 +1,11 @@
 //! `raftlock revoke NAME`: takes a lock away from its holder.
 
 pub mod call;
-mod many;
+mod bulk;
 
 use raftlock_proto::v1::{LockHolder, RevokeRequest, RevokeResponse};
 
-use self::many::{Chosen, Order};
+use self::bulk::{RevokeSelector, RevokeOptions};
 use super::get;
 use crate::args::target::Target;
 use crate::args::values;
@@ -80,15 +80,15 @@ fn selector(text: &str) -> Result<String, &'static str> {
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let Some(name) = &args.resource else {
         let (prefix, holder) = (args.prefix.unwrap_or_default(), args.holder.unwrap_or_default());
-        let order = Order { reason: args.reason, at_once: args.now, yes: args.yes, json: args.json };
-        return many::execute(&Chosen { prefix, holder, exact: args.exact, done: args.done }, order, target)
+        let options = RevokeOptions { reason: args.reason, immediately: args.now, yes: args.yes, json: args.json };
+        return bulk::execute(&RevokeSelector { prefix, holder, exact: args.exact, done: args.done }, options, target)
             .await;
     };
     let holder = match args.token {
         Some(_) => None,
         None => only_holder(name, target).await?,
     };
-    let answer = match args.token.or(holder.as_ref().map(|holder| holder.fencing_token)) {
+    let response = match args.token.or(holder.as_ref().map(|holder| holder.fencing_token)) {
         Some(fencing_token) => {
             let request = RevokeRequest {
                 resource_id: name.clone(),
@@ -107,21 +107,21 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         }
     };
     if args.json {
-        print::json(&json::about(name, "RevokeResponse", &answer))?;
-    } else if answer.success {
-        let left = print::brief_ms(answer.ends_in_ms);
-        match (holder.is_some_and(|holder| holder.done), answer.ends_in_ms) {
+        print::json(&json::about(name, "RevokeResponse", &response))?;
+    } else if response.success {
+        let left = print::brief_ms(response.ends_in_ms);
+        match (holder.is_some_and(|holder| holder.done), response.ends_in_ms) {
             (true, _) => print::line(format_args!("cleared the done mark of \"{name}\"")),
             (false, 0) => print::line(format_args!("revoked \"{name}\", effective immediately")),
             (false, _) => print::line(format_args!(
                 "revoked \"{name}\": it will be free when {} releases it, or in {left} at the latest",
-                answer.holder
+                response.holder
             )),
         }?;
     }
-    match answer.success {
+    match response.success {
         true => Ok(()),
-        false => Err(Failure::NotAcquired(format!("{name}: {}", answer.message))),
+        false => Err(Failure::NotAcquired(format!("{name}: {}", response.message))),
     }
 }
 

@@ -28,15 +28,15 @@ pub async fn of_lock(name: String, target: &Target) -> Result<Value, Failure> {
         return Err(Failure::Usage("the lock name must not be empty".to_owned()));
     }
     let request = HistoryRequest { resource_id: name, most: OF_LOCK_MAX as u32, ..Default::default() };
-    let answers = calls::some_answers(history::ask_each(&request, target).await)?;
-    let holds = history::merged(&answers, OF_LOCK_MAX);
-    let answers = history::most_complete(answers);
-    let unreadable = answers.iter().all(|answer| answer.unreadable);
+    let responses = calls::successful_responses(history::ask_each(&request, target).await)?;
+    let holds = history::merged(&responses, OF_LOCK_MAX);
+    let responses = history::most_complete(responses);
+    let unreadable = responses.iter().all(|response| response.unreadable);
     Ok(json!({
         "message": unreadable.then_some("The servers failed to read their history files. See their logs."),
         "holds": holds.iter().rev().map(row).collect::<Value>(),
-        "only_lost": answers.iter().all(|answer| answer.only_lost),
-        "has_gaps": answers.iter().all(|answer| answer.left_out > 0) || !history::unseen(&answers, 0, 0).is_empty(),
+        "only_lost": responses.iter().all(|response| response.only_lost),
+        "has_gaps": responses.iter().all(|response| response.left_out > 0) || !history::unseen(&responses, 0, 0).is_empty(),
     }))
 }
 
@@ -45,24 +45,24 @@ pub async fn lost(prefix: String, target: &Target) -> Result<Value, Failure> {
     let since_ms = print::unix_ms() - HOUR_MS;
     let request =
         HistoryRequest { prefix, since_ms, most: SEARCHED_MAX, only_lost: true, ..Default::default() };
-    let answers = calls::some_answers(history::ask_each(&request, target).await)?;
-    Ok(lost_among(&answers, since_ms))
+    let responses = calls::successful_responses(history::ask_each(&request, target).await)?;
+    Ok(lost_among(&responses, since_ms))
 }
 
 /// Merges the lost grants in the responses. Sets `only_since_ms` if the responses cover only part of the period, so that an empty
 /// list is not mistaken for an hour without losses.
-fn lost_among(answers: &[HistoryResponse], since_ms: i64) -> Value {
-    let mut holds = history::merged(answers, usize::MAX);
+fn lost_among(responses: &[HistoryResponse], since_ms: i64) -> Value {
+    let mut holds = history::merged(responses, usize::MAX);
     holds.retain(is_lost);
-    let searched_since = |answer: &HistoryResponse| match answer.holds.last() {
-        Some(oldest) if answer.more => history::span(oldest).to_ms,
-        _ => answer.gaps.iter().map(|gap| gap.to_ms).fold(answer.reaches_back_ms, i64::max),
+    let searched_since = |response: &HistoryResponse| match response.holds.last() {
+        Some(oldest) if response.more => history::span(oldest).to_ms,
+        _ => response.gaps.iter().map(|gap| gap.to_ms).fold(response.reaches_back_ms, i64::max),
     };
     json!({
         "holds": holds.iter().rev().take(LOST_MAX).map(row).collect::<Value>(),
         "count": holds.len(),
-        "more": answers.iter().any(|answer| answer.more),
-        "only_since_ms": answers.iter().map(searched_since).min().filter(|since| *since > since_ms),
+        "more": responses.iter().any(|response| response.more),
+        "only_since_ms": responses.iter().map(searched_since).min().filter(|since| *since > since_ms),
     })
 }
 
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn each_lost_hold_is_there_once_and_the_newest_first() {
+    fn lost_holds_are_deduplicated_and_listed_newest_first() {
         let one = server(&[(40, End::Released), (20, End::Expired)]);
         let lost = lost_among(&[one, server(&[(30, End::Revoked), (20, End::Expired)])], 10);
         assert_eq!(lost["count"], 2);
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_of_the_hour_is_not_told_as_all_of_it() {
+    fn partial_coverage_of_the_hour_is_reported() {
         let busy = HistoryResponse { more: true, ..server(&[(50, End::Released), (40, End::Done)]) };
         let young = HistoryResponse { reaches_back_ms: 30, ..server(&[]) };
         let both = [busy, young];

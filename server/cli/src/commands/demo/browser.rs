@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, Command, FromArgMatches};
 use futures_util::future::try_join_all;
 
-use super::nodes::DemoNodes;
+use super::servers::DemoServers;
 use super::scene::{AccountWrite, Button, DemoScene, short};
 use super::worker::DemoWorker;
 use crate::args::target::Target;
@@ -19,55 +19,55 @@ const WORKERS: [&str; 3] = ["worker-1", "worker-2", "worker-3"];
 const DOWN: Duration = Duration::from_secs(6);
 
 /// Runs the interactive demo until `stop` completes.
-pub async fn show(port: u16, folder: &Path, stop: impl Future<Output = ()>) -> Result<(), Failure> {
-    let mut nodes = DemoNodes::start(folder).await?;
+pub async fn show(port: u16, directory: &Path, stop: impl Future<Output = ()>) -> Result<(), Failure> {
+    let mut servers = DemoServers::start(directory).await?;
     let outcome = tokio::select! {
-        outcome = play(port, &mut nodes) => outcome,
+        outcome = play(port, &mut servers) => outcome,
         () = stop => Ok(()),
     };
     // A graceful shutdown would wait several seconds for a partitioned worker.
-    nodes.kill_all().await;
+    servers.kill_all().await;
     outcome
 }
 
-async fn play(port: u16, nodes: &mut DemoNodes) -> Result<(), Failure> {
-    nodes.leader().await?;
-    let (scene, endpoints) = (DemoScene::default(), nodes.endpoints());
+async fn play(port: u16, servers: &mut DemoServers) -> Result<(), Failure> {
+    servers.leader().await?;
+    let (scene, endpoints) = (DemoScene::default(), servers.endpoints());
     let target = target_of(endpoints.clone());
     let addition = PageAddition {
         script: include_str!("demo.js"),
         style: include_str!("demo.css"),
-        answer: &|asked| scene.answer(asked),
+        handler: &|request| scene.handle(request),
     };
     let work = async |name| DemoWorker::new(name, &endpoints, &scene)?.work().await;
     tokio::try_join!(
         try_join_all(WORKERS.map(&work)),
-        kill_leaders(nodes, &scene),
+        kill_leaders(servers, &scene),
         dashboard::serve_with(addition, port, &target),
     )?;
     Ok(())
 }
 
-async fn kill_leaders(nodes: &mut DemoNodes, scene: &DemoScene) -> Result<(), Failure> {
+async fn kill_leaders(servers: &mut DemoServers, scene: &DemoScene) -> Result<(), Failure> {
     loop {
         scene.pressed(Button::Kill).await;
-        let killed = nodes.leader().await?;
-        nodes.kill(&killed).await;
-        scene.tell(format!(
+        let killed = servers.leader().await?;
+        servers.kill(&killed).await;
+        scene.narrate(format!(
             "{killed}, the leader of the three lock servers, was killed. The workers kept running."
         ));
-        let successor = nodes.leader().await?;
-        scene.tell(format!("The other two servers elected {successor}, which already had a replica of the lock and its queue."));
+        let successor = servers.leader().await?;
+        scene.narrate(format!("The other two servers elected {successor}, which already had a replica of the lock and its queue."));
         if let Some(AccountWrite { worker, token }) = scene.write_after(scene.highest_token()).await {
-            scene.tell(format!(
+            scene.narrate(format!(
                 "The workers continued taking turns. {worker} was next, with fencing token {}.",
                 short(token)
             ));
         }
         tokio::time::sleep(DOWN).await;
-        nodes.start_missing().await?;
-        nodes.leader().await?;
-        scene.tell(format!("{killed} restarted and rejoined the cluster."));
+        servers.start_missing().await?;
+        servers.leader().await?;
+        scene.narrate(format!("{killed} restarted and rejoined the cluster."));
         scene.end_story();
     }
 }

@@ -67,7 +67,7 @@ mod tests {
     ];
 
     /// One invocation of `raftlock once` on one host, started by cron or by hand.
-    struct Line {
+    struct OnceInvocation {
         /// The start time, counted from the beginning of the year in UTC.
         start: Duration,
         keep: Keep,
@@ -76,17 +76,17 @@ mod tests {
     }
 
     /// The start times of the invocations whose work succeeded. Invocations get the lock in the order in which they started.
-    fn successes(mut lines: Vec<Line>, work: Duration) -> Vec<Duration> {
-        lines.sort_by_key(|line| line.start);
-        let (mut free_at, mut open_at, mut successes) = (Duration::ZERO, Duration::ZERO, Vec::new());
-        for Line { start, keep, dies_after } in lines {
+    fn successes(mut invocations: Vec<OnceInvocation>, work: Duration) -> Vec<Duration> {
+        invocations.sort_by_key(|invocation| invocation.start);
+        let (mut free_at, mut mark_expires_at, mut successes) = (Duration::ZERO, Duration::ZERO, Vec::new());
+        for OnceInvocation { start, keep, dies_after } in invocations {
             let begin = free_at.max(start);
-            if begin < open_at {
+            if begin < mark_expires_at {
                 continue; // The lock is marked done.
             }
             free_at = begin + dies_after.unwrap_or(work);
             if dies_after.is_none() {
-                open_at = free_at + keep.left(free_at - start);
+                mark_expires_at = free_at + keep.left(free_at - start);
                 successes.push(start);
             }
         }
@@ -102,20 +102,20 @@ mod tests {
 
     /// A year of nightly invocations on two hosts per zone, with clocks that differ by up to a minute. One night in ten, one of
     /// the hosts crashes within five hours.
-    fn a_year(zones: &[Zone], random: &mut StdRng) -> Vec<Line> {
+    fn a_year(zones: &[Zone], random: &mut StdRng) -> Vec<OnceInvocation> {
         let keep = Keep::every(DAY);
-        let mut lines = Vec::new();
+        let mut invocations = Vec::new();
         for (day, zone) in (1..=365).flat_map(|day| zones.iter().map(move |zone| (day, *zone))) {
             let dies_after = random.random_bool(0.1).then(|| HOUR.mul_f64(5.0 * random.random::<f64>()));
             for dies_after in [dies_after, None] {
-                lines.push(Line {
+                invocations.push(OnceInvocation {
                     start: at_two(zone, day) + MINUTE.mul_f64(random.random()),
                     keep,
                     dies_after,
                 });
             }
         }
-        lines
+        invocations
     }
 
     #[test]
@@ -138,17 +138,17 @@ mod tests {
 
     /// The manual rerun uses `--every 12h`, and starts between 07:00 and 15:00.
     #[test]
-    fn a_failed_night_that_is_repeated_by_hand_costs_no_other_night() {
+    fn a_manual_rerun_after_a_failure_does_not_skip_the_next_nightly_run() {
         let (berlin, keep) = (ZONES[3], Keep::every(DAY));
         for (work, hour) in
             [MINUTE, HOUR * 5].into_iter().flat_map(|work| (7..=15).map(move |hour| (work, hour)))
         {
             let cron = (1..=5).map(|day| {
                 let dies_after = (day == 3).then_some(MINUTE);
-                Line { start: at_two(berlin, day), keep, dies_after }
+                OnceInvocation { start: at_two(berlin, day), keep, dies_after }
             });
             let start = at_two(berlin, 3) + HOUR * (hour - 2);
-            let by_hand = Line { start, keep: Keep::every(HOUR * 12), dies_after: None };
+            let by_hand = OnceInvocation { start, keep: Keep::every(HOUR * 12), dies_after: None };
             let nights = [1, 2, 4, 5].map(|day| at_two(berlin, day));
             let expected = [nights[0], nights[1], start, nights[2], nights[3]];
             assert_eq!(successes(cron.chain([by_hand]).collect(), work), expected, "at {hour}, {work:?}");
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn the_name_stays_closed_for_a_moment_after_long_work() {
+    fn a_long_run_still_gets_a_minimum_retention_period() {
         let daily = Keep::every(DAY);
         assert_eq!((daily.left(MINUTE), daily.overruns(MINUTE)), (HOUR * 20 - MINUTE, false));
         assert_eq!((daily.left(HOUR * 22), daily.overruns(HOUR * 22)), (HOUR * 2, false));

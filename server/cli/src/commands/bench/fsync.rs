@@ -9,7 +9,7 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use raftlock_server::clock::SystemClock;
 
-use super::figures::histogram;
+use super::results::histogram;
 
 /// The size of the test file, which is overwritten cyclically like a write-ahead log.
 const FILE_BYTES: usize = 4 << 20;
@@ -19,13 +19,13 @@ const PAGE: usize = 4096;
 /// The number of writers that simulates three servers on one disk.
 pub const WRITERS: usize = 3;
 
-/// Writes in `writers` threads for at least `time`, each to its own file in `folder`. Returns the latencies of all writes, in
+/// Writes in `writers` threads for at least `time`, each to its own file in `directory`. Returns the latencies of all writes, in
 /// microseconds.
-pub fn flushes(folder: &Path, writers: usize, time: Duration) -> io::Result<Histogram<u64>> {
+pub fn measure_fsyncs(directory: &Path, writers: usize, time: Duration) -> io::Result<Histogram<u64>> {
     let mut all = histogram();
     std::thread::scope(|scope| {
         let writing: Vec<_> =
-            (0..writers).map(|number| scope.spawn(move || one_writer(folder, number, time))).collect();
+            (0..writers).map(|number| scope.spawn(move || one_writer(directory, number, time))).collect();
         for writer in writing {
             all.add(writer.join().expect("a writer does not panic")?).expect("all have the same bounds");
         }
@@ -33,20 +33,20 @@ pub fn flushes(folder: &Path, writers: usize, time: Duration) -> io::Result<Hist
     })
 }
 
-fn one_writer(folder: &Path, number: usize, time: Duration) -> io::Result<Histogram<u64>> {
-    let path = folder.join(format!("floor-{number}"));
+fn one_writer(directory: &Path, number: usize, time: Duration) -> io::Result<Histogram<u64>> {
+    let path = directory.join(format!("floor-{number}"));
     let file = File::options().create(true).truncate(true).read(true).write(true).open(&path)?;
     file.write_all_at(&vec![1; FILE_BYTES], 0)?;
     file.sync_all()?;
     let (clock, mut times) = (SystemClock::shared(), histogram());
     let began = clock.monotonic();
-    let places = (0..FILE_BYTES / PAGE).cycle();
-    for (turn, place) in places.enumerate() {
+    let pages = (0..FILE_BYTES / PAGE).cycle();
+    for (turn, page) in pages.enumerate() {
         let at = clock.monotonic();
         if at - began >= time {
             break;
         }
-        file.write_all_at(&[turn as u8; PAGE], (place * PAGE) as u64)?;
+        file.write_all_at(&[turn as u8; PAGE], (page * PAGE) as u64)?;
         file.sync_data()?;
         times.saturating_record((clock.monotonic() - at).as_micros() as u64);
     }

@@ -18,14 +18,14 @@ use crate::output::print;
 use crate::rpc::calls::NoResponse;
 
 /// How many `Revoke` calls run concurrently.
-const AT_A_TIME: usize = 64;
+const CONCURRENCY: usize = 64;
 
 /// The cluster limits how many revoked holds of one principal may be waiting to expire. Revocations beyond that limit are retried
 /// after this pause.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Selects the holds to revoke.
-pub struct Chosen {
+pub struct RevokeSelector {
     pub prefix: String,
     pub holder: String,
     /// `holder` is a whole name, not a prefix.
@@ -35,9 +35,9 @@ pub struct Chosen {
 }
 
 /// How to revoke the holds, and how to print the result.
-pub struct Order {
+pub struct RevokeOptions {
     pub reason: String,
-    pub at_once: bool,
+    pub immediately: bool,
     /// Confirms the revocation. Without it, the command only reports how many holds match.
     pub yes: bool,
     pub json: bool,
@@ -49,15 +49,15 @@ struct HoldToRevoke {
     owner: String,
 }
 
-pub async fn execute(chosen: &Chosen, order: Order, target: &Target) -> Result<(), Failure> {
-    let holds = find(chosen, target).await?;
+pub async fn execute(selector: &RevokeSelector, options: RevokeOptions, target: &Target) -> Result<(), Failure> {
+    let holds = find(selector, target).await?;
     let holders = holds.iter().map(|hold| &*hold.owner).collect::<BTreeSet<_>>().len();
     let count = holds.len();
     let what = format!("{} from {}", counted(count, "lock"), counted(holders, "holder"));
     if holds.is_empty() {
         return Err(Failure::NotAcquired("no matching locks are held".to_owned()));
     }
-    if !order.yes {
+    if !options.yes {
         let first = &holds[0];
         return Err(Failure::Usage(format!(
             "this would revoke {what}, including {} (held by {}); add --yes to confirm",
@@ -65,8 +65,8 @@ pub async fn execute(chosen: &Chosen, order: Order, target: &Target) -> Result<(
             first.owner
         )));
     }
-    let RevokeCounts { revoked, gone, longest } = revoke_all(holds, &order, target).await?;
-    if order.json {
+    let RevokeCounts { revoked, gone, longest } = revoke_all(holds, &options, target).await?;
+    if options.json {
         return print::json(
             &json!({ "revoked": revoked, "already_free": gone, "holders": holders, "ends_in_ms": longest }),
         );
@@ -85,9 +85,9 @@ fn counted(count: usize, what: &str) -> String {
 }
 
 /// Lists the selected holds. An older server ignores the `holder` filter, so the owners are checked here too.
-async fn find(chosen: &Chosen, target: &Target) -> Result<Vec<HoldToRevoke>, Failure> {
+async fn find(selector: &RevokeSelector, target: &Target) -> Result<Vec<HoldToRevoke>, Failure> {
     let mut holds = Vec::new();
-    let Chosen { prefix, holder, exact, done } = chosen;
+    let RevokeSelector { prefix, holder, exact, done } = selector;
     let mut next = ListLocksRequest {
         prefix: prefix.clone(),
         holder: holder.clone(),
@@ -134,7 +134,7 @@ struct RevokeCounts {
 /// Works in rounds, so that a holder at the cluster's limit delays no other holder.
 async fn revoke_all(
     mut holds: Vec<HoldToRevoke>,
-    order: &Order,
+    options: &RevokeOptions,
     target: &Target,
 ) -> Result<RevokeCounts, Failure> {
     let (revoker, mut counts, mut has_explained) = (Revoker::new(target), RevokeCounts::default(), false);
@@ -149,18 +149,18 @@ async fn revoke_all(
             let request = RevokeRequest {
                 resource_id: hold.name.clone(),
                 fencing_token: hold.token,
-                at_once: order.at_once,
+                at_once: options.immediately,
                 client_id: target.person(),
-                reason: order.reason.clone(),
+                reason: options.reason.clone(),
             };
-            let answer = revoker.ask(request, &hold.owner).await;
-            (hold, Some(answer))
+            let response = revoker.ask(request, &hold.owner).await;
+            (hold, Some(response))
         };
-        let mut answers = stream::iter(round).map(&attempt).buffer_unordered(AT_A_TIME);
-        while let Some((hold, answer)) = answers.next().await {
-            match answer {
-                Some(Ok(answer)) => counts.add(answer.success.then_some(answer.ends_in_ms)),
-                Some(Err(NoResponse::Refused(status)))
+        let mut responses = stream::iter(round).map(&attempt).buffer_unordered(CONCURRENCY);
+        while let Some((hold, response)) = responses.next().await {
+            match response {
+                Some(Ok(response)) => counts.add(response.success.then_some(response.ends_in_ms)),
+                Some(Err(NoResponse::Rejected(status)))
                     if status
                         .get_details_error_info()
                         .is_some_and(|info| info.reason == reason::LIMIT_REACHED) =>

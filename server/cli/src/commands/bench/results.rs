@@ -50,7 +50,7 @@ impl Measurement {
 
 /// A histogram with three significant digits, from 1 µs to 100 s.
 pub fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, 100_000_000, 3).expect("these bounds are sound")
+    Histogram::new_with_bounds(1, 100_000_000, 3).expect("the bounds are valid")
 }
 
 /// Converts a duration to microseconds, the unit of the histograms.
@@ -60,7 +60,7 @@ pub fn micros(time: Duration) -> u64 {
 
 /// Prints one JSON object per line.
 pub fn print_json(rows: &[Measurement]) -> Result<(), Failure> {
-    rows.iter().try_for_each(|row| print::line(serde_json::to_string(row).expect("numbers and names")))
+    rows.iter().try_for_each(|row| print::line(serde_json::to_string(row).expect("a measurement is serializable")))
 }
 
 /// Prints a table with one row per run.
@@ -111,8 +111,8 @@ pub fn print_table(rows: &[Measurement]) -> Result<(), Failure> {
     )
 }
 
-fn more(figures: &BTreeMap<&'static str, f64>) -> String {
-    let each = figures.iter().map(|(what, figure)| format!("{what} {figure:.0}"));
+fn more(metrics: &BTreeMap<&'static str, f64>) -> String {
+    let each = metrics.iter().map(|(what, value)| format!("{what} {value:.0}"));
     each.collect::<Vec<_>>().join(", ")
 }
 
@@ -157,7 +157,7 @@ mod tests {
     ];
 
     #[test]
-    fn a_line_has_every_field() {
+    fn a_json_line_has_every_field() {
         let row = Measurement {
             workload: "pairs".to_owned(),
             clients: 1,
@@ -179,12 +179,12 @@ mod tests {
         (1..=1_000).for_each(|us| times.saturating_record(us));
         let row = row.timed(&times);
         assert_eq!((row.p50_us, row.p99_us, row.max_us), (500, 990, 1_000));
-        let Value::Object(line) = serde_json::to_value(&row).expect("numbers and names") else { panic!() };
+        let Value::Object(line) = serde_json::to_value(&row).expect("a measurement is serializable") else { panic!() };
         assert!(FIELDS.iter().all(|field| line.contains_key(*field)) && line.len() == FIELDS.len());
     }
 
     #[test]
-    fn times_are_brief() {
+    fn latencies_are_formatted_in_a_suitable_unit() {
         assert_eq!(
             [time(90), time(9_999), time(12_345), time(12_345_678)],
             ["90 us", "9999 us", "12.3 ms", "12.3 s"]

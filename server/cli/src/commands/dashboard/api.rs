@@ -3,7 +3,7 @@
 use raftlock_proto::v1::{GetLockRequest, ListLocksRequest, LockSummary, RevokeRequest};
 use serde_json::{Value, json};
 
-use super::{past, quotas};
+use super::{lock_history, quotas};
 use crate::args::target::Target;
 use crate::commands::cluster::{status, teams};
 use crate::commands::locks::revoke::call;
@@ -18,16 +18,16 @@ const WAITED_FOR_MAX: u32 = 300;
 const PAGE_SIZE: u32 = 100;
 
 /// Handles API calls by calling the cluster with this process's credentials.
-pub struct Answers<'a> {
+pub struct DashboardApi<'a> {
     pub target: &'a Target,
     pub read_only: bool,
 }
 
-impl Answers<'_> {
+impl DashboardApi<'_> {
     /// Handles the API method named `call`. Returns `None` if there is no such method.
-    pub async fn to(&self, call: &str, asked: &Value) -> Option<Result<Value, Failure>> {
-        let text = |field: &str| asked[field].as_str().unwrap_or_default().to_owned();
-        let answer = match call {
+    pub async fn handle(&self, call: &str, params: &Value) -> Option<Result<Value, Failure>> {
+        let text = |field: &str| params[field].as_str().unwrap_or_default().to_owned();
+        let response = match call {
             "overview" => Ok(self.overview(text("prefix")).await),
             "list" => {
                 let (prefix, page_token) = (text("prefix"), text("page_token"));
@@ -41,30 +41,30 @@ impl Answers<'_> {
                 let lock = get::ask(request, self.target).await;
                 lock.map(|lock| as_json("GetLockResponse", &lock))
             }
-            "history" => past::of_lock(text("name"), self.target).await,
-            "lost" => past::lost(text("prefix"), self.target).await,
-            "quotas" => teams::ask_each(self.target).await.map(|teams| quotas::nearly_used(&teams)),
+            "history" => lock_history::of_lock(text("name"), self.target).await,
+            "lost" => lock_history::lost(text("prefix"), self.target).await,
+            "quotas" => teams::ask_each(self.target).await.map(|reports| quotas::nearly_used(&reports)),
             "revoke" if self.read_only => Err(Failure::NotAllowed(
                 "cannot revoke: the dashboard was started with --read-only".to_owned(),
             )),
             "revoke" => {
                 let request = RevokeRequest {
                     resource_id: text("name"),
-                    fencing_token: asked["token"]
+                    fencing_token: params["token"]
                         .as_u64()
                         .or_else(|| text("token").parse().ok())
                         .unwrap_or_default(),
                     client_id: self.target.person(),
                     reason: text("reason"),
-                    at_once: asked["at_once"].as_bool().unwrap_or_default(),
+                    at_once: params["at_once"].as_bool().unwrap_or_default(),
                 };
                 let revoked = call::ask(request, "", self.target).await;
                 let revoked = revoked.map_err(|reason| reason.into_failure("the lock may have been revoked"));
-                revoked.map(|answer| as_json("RevokeResponse", &answer))
+                revoked.map(|response| as_json("RevokeResponse", &response))
             }
             _ => return None,
         };
-        Some(answer.map(for_javascript))
+        Some(response.map(for_javascript))
     }
 
     /// The status of the servers, and the locks that have waiters. If either query fails, the result still contains the other.
@@ -74,8 +74,8 @@ impl Answers<'_> {
         let (servers, locks) = tokio::join!(status::ask_all(self.target), list::page(&request, self.target));
         let servers: Vec<Value> = servers
             .iter()
-            .map(|(endpoint, answer)| {
-                let mut server = match answer {
+            .map(|(endpoint, response)| {
+                let mut server = match response {
                     Ok(status) => as_json("StatusResponse", status),
                     Err(Failure::NotAllowed(why)) => json!({ "error": "permission_denied", "message": why }),
                     Err(why) if why.to_string().contains("refused") => json!({ "error": "gone" }),

@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moment_is_a_time_of_day_a_date_or_a_duration() {
+    fn a_timestamp_is_a_time_of_day_a_date_or_a_duration() {
         assert_eq!(ago("09:59"), Ok(60_000));
         assert_eq!(ago("10:00:01"), Ok(DAY_MS - 1000), "yesterday");
         assert_eq!(ago("2026-03-01 10:00"), Ok(DAY_MS));
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn offsets_count() {
+    fn utc_offsets_are_applied() {
         for text in [
             "2026-03-02T09:00:00Z",
             "2026-03-02t09:00:00z",
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_ignored() {
+    fn invalid_times_and_trailing_text_are_rejected() {
         for text in [
             "",
             "yesterday",

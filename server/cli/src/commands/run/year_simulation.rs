@@ -14,7 +14,7 @@ use raftlock::Schedule;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::keep::Keep;
+use super::retention::Keep;
 
 const SECOND: u64 = 1_000;
 const MINUTE: u64 = 60 * SECOND;
@@ -46,7 +46,7 @@ enum YearStep {
 
 struct Year {
     table: LockTable,
-    rules: u32,
+    version: u32,
     starts: Vec<JobStart>,
     outages: Vec<Range<u64>>,
     steps: BTreeSet<(u64, YearStep)>,
@@ -59,14 +59,14 @@ struct Year {
 
 impl Year {
     /// Simulates the year. Each of the `disasters` is an outage after which the cluster is restored from scratch.
-    fn run(rules: u32, starts: Vec<JobStart>, outages: Vec<Range<u64>>, disasters: &[Range<u64>]) -> Year {
+    fn run(version: u32, starts: Vec<JobStart>, outages: Vec<Range<u64>>, disasters: &[Range<u64>]) -> Year {
         let arrivals = starts.iter().enumerate().map(|(index, start)| (start.at, YearStep::Arrive(index)));
         let steps = arrivals.chain(disasters.iter().map(|lost| (lost.end - 1, YearStep::Restore))).collect();
         let mut outages = [outages.as_slice(), disasters].concat();
         outages.sort_by_key(|outage| outage.start);
         let (table, sessions) = (LockTable::new(), BTreeMap::new());
         let mut year =
-            Year { table, rules, starts, outages, steps, now: 0, sessions, ran: Vec::new(), reported: 0 };
+            Year { table, version, starts, outages, steps, now: 0, sessions, ran: Vec::new(), reported: 0 };
         year.bootstrap();
         while let Some((at, step)) = year.steps.pop_first() {
             match year.outage_at(at).filter(|_| step != YearStep::Restore) {
@@ -180,8 +180,8 @@ impl Year {
 
     fn apply(&mut self, batch: Batch) -> Vec<Output> {
         self.table
-            .begin(Batch { rules: self.rules, wall_ms: NEW_YEAR + self.now, ..batch })
-            .expect("known rules");
+            .begin(Batch { rules: self.version, wall_ms: NEW_YEAR + self.now, ..batch })
+            .expect("a supported state machine version");
         let mut outputs = Vec::new();
         while !self.table.step(usize::MAX, &mut outputs) {}
         for output in &outputs {
@@ -203,16 +203,16 @@ impl Year {
     }
 
     fn granted(&mut self, session: SessionId, token: Token) {
-        let (start, held) = self.sessions.get_mut(&session).expect("it asked");
+        let (start, held) = self.sessions.get_mut(&session).expect("the session is open");
         *held = token;
         self.steps.insert((self.now + start.work, YearStep::Finish(session)));
     }
 
     fn skipped(&mut self, session: SessionId, contention: &Contention) {
-        let (start, _) = self.sessions.remove(&session).expect("it asked");
+        let (start, _) = self.sessions.remove(&session).expect("the session is open");
         let is_reported = start.keep.is_unexpected_skip(Duration::from_millis(contention.last_run_ms));
         self.reported += usize::from(is_reported);
-        if self.rules == RULES_NEWEST {
+        if self.version == RULES_NEWEST {
             let age = start.at.saturating_sub(self.ran.last().expect("a run set the mark").at);
             assert_eq!(
                 is_reported,
@@ -307,7 +307,7 @@ fn every_run_of_a_year_happens_once_despite_outages_disasters_and_daylight_savin
 
 /// Shows that the scenario above passes only because the lock table knows the schedule, which version 2 does not.
 #[test]
-fn under_the_released_rules_the_same_outages_cost_runs() {
+fn outages_cause_skipped_runs_under_state_machine_version_2() {
     let (mut random, times) = (StdRng::seed_from_u64(0), cron_times(DAY));
     let starts = on_three_hosts(&times, every(DAY, None), MINUTE, &mut random);
     let year = Year::run(2, starts, outages(&times, DAY, &mut random), &[]);
@@ -334,7 +334,7 @@ fn a_shortened_period_takes_effect_with_its_first_run() {
 }
 
 #[test]
-fn a_timer_with_a_random_delay_runs_every_day_with_a_minimum_gap_and_reports_its_skips_without() {
+fn a_randomly_delayed_timer_runs_daily_with_min_gap_and_otherwise_reports_skips() {
     let times = Vec::from_iter((1..=365).map(|day| day * DAY));
     for seed in 0..20 {
         let year = |min_gap, hosts: usize| {

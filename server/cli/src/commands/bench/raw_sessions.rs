@@ -25,32 +25,32 @@ use crate::rpc::calls;
 pub const STREAM_SESSIONS: usize = 1_000;
 
 /// How many connections are opened concurrently: fewer than the backlog of a listening socket.
-const DIALLED_MAX: usize = 100;
+const CONCURRENT_DIALS_MAX: usize = 100;
 
 /// The maximum number of operations per message, far below the server's limit.
 const MESSAGE_OPS: usize = 500;
 
 /// The maximum number of in-flight operations on one stream.
-const UNANSWERED_MAX: usize = 4_000;
+const IN_FLIGHT_MAX: usize = 4_000;
 
 /// The maximum number of in-flight operations on all streams together: half the capacity of the leader's proposal queue.
-const CROWD_UNANSWERED_MAX: usize = 32_768;
+const TOTAL_IN_FLIGHT_MAX: usize = 32_768;
 
 /// How long a response may take before the run fails.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The session streams of one benchmark run.
 pub struct RawSessions {
-    pub streams: Vec<CrowdStream>,
+    pub streams: Vec<RawStream>,
 }
 
 /// One stream and its sessions.
-pub struct CrowdStream {
+pub struct RawStream {
     send: mpsc::Sender<SessionRequest>,
     receive: Streaming<SessionResponse>,
     pub sessions: Vec<u64>,
     /// The maximum number of in-flight operations on this stream.
-    unanswered_max: usize,
+    in_flight_max: usize,
     number: u64,
     /// The last ticket that was used in each session.
     ticket: u64,
@@ -63,7 +63,7 @@ impl RawSessions {
         let opening = (0..streams).map(|at| {
             let address = &bench.addresses[at % bench.addresses.len()];
             let sessions = STREAM_SESSIONS.min(sessions - at * STREAM_SESSIONS);
-            CrowdStream::open(&bench.target, address, sessions, streams, ttl)
+            RawStream::open(&bench.target, address, sessions, streams, ttl)
         });
         Ok(RawSessions { streams: try_join_all(opening).await? })
     }
@@ -77,15 +77,15 @@ impl RawSessions {
     ) -> Result<RawSessions, Failure> {
         let mut streams = Vec::with_capacity(connections);
         while streams.len() < connections {
-            let part = DIALLED_MAX.min(connections - streams.len());
-            let opening = (0..part).map(|_| CrowdStream::open(target, address, 1, connections, ttl));
+            let part = CONCURRENT_DIALS_MAX.min(connections - streams.len());
+            let opening = (0..part).map(|_| RawStream::open(target, address, 1, connections, ttl));
             streams.extend(try_join_all(opening).await?);
         }
         Ok(RawSessions { streams })
     }
 }
 
-impl CrowdStream {
+impl RawStream {
     /// Opens one of `streams` streams, with `sessions` sessions.
     async fn open(
         target: &Target,
@@ -93,15 +93,15 @@ impl CrowdStream {
         sessions: usize,
         streams: usize,
         ttl: Duration,
-    ) -> Result<CrowdStream, Failure> {
+    ) -> Result<RawStream, Failure> {
         let (send, requests) = mpsc::channel(16);
         let mut client = RaftLockClient::new(calls::connect(target, address).await?);
         let receive = client.session(ReceiverStream::new(requests)).await.map_err(calls::failed)?;
-        let mut stream = CrowdStream {
+        let mut stream = RawStream {
             send,
             receive: receive.into_inner(),
             sessions: Vec::new(),
-            unanswered_max: (CROWD_UNANSWERED_MAX / streams).clamp(1, UNANSWERED_MAX),
+            in_flight_max: (TOTAL_IN_FLIGHT_MAX / streams).clamp(1, IN_FLIGHT_MAX),
             number: 1,
             ticket: 0,
         };
@@ -124,40 +124,40 @@ impl CrowdStream {
             }
             _ => false,
         };
-        stream.ask(opens.collect(), keep).await?;
+        stream.execute(opens.collect(), keep).await?;
         stream.sessions = opened;
         Ok(stream)
     }
 
-    /// Sends the operations, and waits until each has its response. `counts` returns whether an event is such a response.
-    async fn ask(&mut self, ops: Vec<Op>, mut counts: impl FnMut(Event) -> bool) -> Result<(), Failure> {
-        let (mut ops, mut unanswered) = (ops.into_iter().peekable(), 0);
-        while ops.peek().is_some() || unanswered > 0 {
-            while unanswered < self.unanswered_max && ops.peek().is_some() {
-                let room = MESSAGE_OPS.min(self.unanswered_max - unanswered);
+    /// Sends the operations, and waits until each has its response. `is_response` returns whether an event is such a response.
+    async fn execute(&mut self, ops: Vec<Op>, mut is_response: impl FnMut(Event) -> bool) -> Result<(), Failure> {
+        let (mut ops, mut in_flight) = (ops.into_iter().peekable(), 0);
+        while ops.peek().is_some() || in_flight > 0 {
+            while in_flight < self.in_flight_max && ops.peek().is_some() {
+                let room = MESSAGE_OPS.min(self.in_flight_max - in_flight);
                 let part: Vec<SessionOp> =
                     ops.by_ref().take(room).map(|op| SessionOp { op: Some(op) }).collect();
-                unanswered += part.len();
-                self.say(part).await?;
+                in_flight += part.len();
+                self.send_ops(part).await?;
             }
-            for event in self.hear().await? {
-                unanswered -= usize::from(counts(event));
+            for event in self.next_events().await? {
+                in_flight -= usize::from(is_response(event));
             }
         }
         Ok(())
     }
 
-    async fn say(&mut self, ops: Vec<SessionOp>) -> Result<(), Failure> {
+    async fn send_ops(&mut self, ops: Vec<SessionOp>) -> Result<(), Failure> {
         let sent = self.send.send(SessionRequest { ops }).await;
         sent.map_err(|_| Failure::Other("a session stream closed unexpectedly".to_owned()))
     }
 
     /// Receives the events of the next message. An `Error`, `Lost` or `Moved` event fails the run.
-    async fn hear(&mut self) -> Result<Vec<Event>, Failure> {
-        let heard = tokio::time::timeout(PATIENCE, self.receive.message()).await;
-        let heard = heard
+    async fn next_events(&mut self) -> Result<Vec<Event>, Failure> {
+        let received = tokio::time::timeout(PATIENCE, self.receive.message()).await;
+        let received = received
             .map_err(|_| Failure::Other("timed out waiting for a response on a session stream".to_owned()))?;
-        let message = heard.map_err(calls::failed)?;
+        let message = received.map_err(calls::failed)?;
         let message =
             message.ok_or_else(|| Failure::Other("a session stream closed unexpectedly".to_owned()))?;
         let events: Vec<Event> =
@@ -174,10 +174,10 @@ impl CrowdStream {
         self.number += 1;
         let (sessions, number) = (self.sessions.clone(), self.number);
         let mut missing: BTreeSet<u64> = sessions.iter().copied().collect();
-        self.say(vec![SessionOp { op: Some(Op::Renew(RenewSessions { sessions, number, ttl_ms: 0 })) }])
+        self.send_ops(vec![SessionOp { op: Some(Op::Renew(RenewSessions { sessions, number, ttl_ms: 0 })) }])
             .await?;
         while !missing.is_empty() {
-            for event in self.hear().await? {
+            for event in self.next_events().await? {
                 if let Event::Renewed(renewed) = event
                     && renewed.number >= number
                 {
@@ -202,24 +202,24 @@ impl CrowdStream {
                 ticket: self.ticket,
                 names: vec![name],
                 wait: waits.then_some(acquire::Wait::WaitForever(true)),
-                // At most `UNANSWERED_MAX` operations are in flight, so all older tickets have their responses.
-                acked: self.ticket.saturating_sub(UNANSWERED_MAX as u64).max(1),
+                // At most `IN_FLIGHT_MAX` operations are in flight, so all older tickets have their responses.
+                acked: self.ticket.saturating_sub(IN_FLIGHT_MAX as u64).max(1),
                 ..Acquire::default()
             }));
         }
-        let mut refused = None;
-        let taken = self.ask(ops, |event| {
+        let mut rejected = None;
+        let taken = self.execute(ops, |event| {
             let Event::Outcome(outcome) = event else { return false };
             match outcome.outcome {
                 Some(Outcome::Granted(_)) => {}
                 Some(Outcome::Queued(_)) if waits => {}
-                other => refused = refused.take().or(other),
+                other => rejected = rejected.take().or(other),
             }
             true
         });
         taken.await?;
-        match refused {
-            Some(refused) => Err(Failure::Other(format!("a lock was not granted: {refused:?}"))),
+        match rejected {
+            Some(rejected) => Err(Failure::Other(format!("a lock was not granted: {rejected:?}"))),
             None => Ok(()),
         }
     }

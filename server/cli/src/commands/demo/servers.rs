@@ -18,19 +18,19 @@ const NAMES: [&str; 3] = ["server-1", "server-2", "server-3"];
 const ELECTION_LIMIT: Duration = Duration::from_secs(30);
 
 /// The demo's cluster. A killed server restarts with the same data and ports.
-pub struct DemoNodes {
+pub struct DemoServers {
     running: BTreeMap<String, Node>,
-    folder: PathBuf,
+    directory: PathBuf,
     /// The peer ports, followed by the client ports.
     ports: FreePorts,
 }
 
-impl DemoNodes {
-    pub async fn start(folder: &Path) -> Result<DemoNodes, Failure> {
+impl DemoServers {
+    pub async fn start(directory: &Path) -> Result<DemoServers, Failure> {
         let ports = free_ports(2 * NAMES.len())?;
-        let mut nodes = DemoNodes { running: BTreeMap::new(), folder: folder.to_owned(), ports };
-        nodes.start_missing().await?;
-        Ok(nodes)
+        let mut servers = DemoServers { running: BTreeMap::new(), directory: directory.to_owned(), ports };
+        servers.start_missing().await?;
+        Ok(servers)
     }
 
     /// Starts the servers that are not running.
@@ -40,7 +40,7 @@ impl DemoNodes {
             if self.running.contains_key(name) {
                 continue;
             }
-            let mut config = Config::new(name, self.folder.join(name));
+            let mut config = Config::new(name, self.directory.join(name));
             config.cluster_name = format!("demo-{}", std::process::id());
             config.listen = clients[at].clone();
             config.peer_listen = peers[at].clone();
@@ -49,8 +49,8 @@ impl DemoNodes {
             config.allow_volatile_data = true;
             config.ballast_bytes = 0;
             let started = Node::start(config, Environment::default()).await;
-            let node = started.map_err(|error| Failure::Other(format!("{name}: {}", chain(&error))))?;
-            self.running.insert(name.to_owned(), node);
+            let server = started.map_err(|error| Failure::Other(format!("{name}: {}", chain(&error))))?;
+            self.running.insert(name.to_owned(), server);
         }
         Ok(())
     }
@@ -63,9 +63,9 @@ impl DemoNodes {
     pub async fn leader(&self) -> Result<String, Failure> {
         let agreed = async {
             loop {
-                let told: Vec<String> = self.running.values().map(|node| node.status().leader_name).collect();
-                if told.iter().all(|leader| self.running.contains_key(leader) && *leader == told[0]) {
-                    return told[0].clone();
+                let leaders: Vec<String> = self.running.values().map(|server| server.status().leader_name).collect();
+                if leaders.iter().all(|leader| self.running.contains_key(leader) && *leader == leaders[0]) {
+                    return leaders[0].clone();
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
@@ -78,20 +78,20 @@ impl DemoNodes {
 
     /// Stops a server abruptly, as in a crash.
     pub async fn kill(&mut self, name: &str) {
-        if let Some(node) = self.running.remove(name) {
-            node.abandon().await;
+        if let Some(server) = self.running.remove(name) {
+            server.abandon().await;
         }
     }
 
     pub async fn kill_all(self) {
-        for node in self.running.into_values() {
-            node.abandon().await;
+        for server in self.running.into_values() {
+            server.abandon().await;
         }
     }
 
     pub async fn stop(self) {
-        for node in self.running.into_values() {
-            node.shutdown().await;
+        for server in self.running.into_values() {
+            server.shutdown().await;
         }
     }
 }
