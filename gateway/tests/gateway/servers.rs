@@ -23,7 +23,7 @@ struct Tap {
 }
 
 /// A request with this value sets [`Tap::drops_responses`].
-const DROP_TRIGGER: &str = "unanswered";
+const DROP_TRIGGER: &str = "drop-reply";
 
 fn tap(settings: &mut Settings) -> Arc<Tap> {
     let tap = Arc::new(Tap::default());

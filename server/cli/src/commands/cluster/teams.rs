@@ -60,7 +60,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             },
             streams(principal, &busiest),
             format!("{:.0}", requests as f64 / seconds),
-            principal.denied.to_string(),
+            principal.refused.to_string(),
             certificate(principal.certificate_end),
         ]
     });
@@ -116,7 +116,7 @@ fn totals(reports: &[TeamUsage]) -> BTreeMap<String, TeamUsage> {
         };
         sum.streams += principal.streams;
         sum.requests += principal.requests;
-        sum.denied += principal.denied;
+        sum.refused += principal.refused;
         if sum.certificate_end == 0 || (1..sum.certificate_end).contains(&principal.certificate_end) {
             sum.certificate_end = principal.certificate_end;
         }

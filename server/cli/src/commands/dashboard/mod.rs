@@ -7,7 +7,7 @@
 //! |---|---|
 //! | Other machines | The listener is on loopback only |
 //! | Other users of this machine | Each call needs an access key, which is generated at startup |
-//! | Key leaks in logs or screenshots | The key is in the URL fragment, which browsers never send and `dashboard.js` removes |
+//! | Key leaks in logs or screenshots | The key is in the URL fragment, which browsers never send and `page.js` removes |
 //! | Cross-site requests | A call must be JSON, have an `authorization` header, and come from the dashboard's origin |
 //! | DNS rebinding | `host` must be `127.0.0.1`, `[::1]` or `localhost`. Any port is allowed, for tunnels |
 //! | HTML in lock names or metadata | Both are rendered as text, and `content-security-policy` blocks all other scripts |
@@ -86,9 +86,9 @@ const HEADERS: [(&str, &str); 6] = [
     ("cross-origin-resource-policy", "same-origin"),
 ];
 
-/// The script, styles and API method that `raftlock demo --dashboard` adds to the dashboard.
+/// The script, styles and API method that `raftlock demo --page` adds to the dashboard.
 pub struct PageAddition<'a> {
-    /// Appended to `dashboard.js`, so it can use everything that `dashboard.js` defines.
+    /// Appended to `page.js`, so it can use everything that `page.js` defines.
     pub script: &'static str,
     pub style: &'static str,
     /// Handles the API method `demo`.

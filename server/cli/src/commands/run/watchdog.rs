@@ -132,12 +132,12 @@ impl Watchdog {
 
     /// Tells the watchdog to start the command.
     pub fn start(&self, token: u64) {
-        self.send(Message::Start(token));
+        self.tell(Message::Start(token));
     }
 
     /// Tells the watchdog to send SIGTERM to all processes of the command.
     pub fn terminate(&self) {
-        self.send(Message::Terminate);
+        self.tell(Message::Terminate);
     }
 
     /// Tells the watchdog to kill all processes when only `reserve` of the lease is left. `remaining` is what is left now.
@@ -145,7 +145,7 @@ impl Watchdog {
         if !self.has_killed() {
             let at = (self.clock)() + remaining.saturating_sub(reserve);
             self.deadline = Some(at);
-            self.send(Message::KillAt(u64::try_from(at.as_nanos()).unwrap_or(u64::MAX)));
+            self.tell(Message::KillAt(u64::try_from(at.as_nanos()).unwrap_or(u64::MAX)));
         }
     }
 
@@ -177,7 +177,7 @@ impl Watchdog {
     }
 
     /// Sends a message. Ignores errors, because `run` detects a dead watchdog when the socket closes.
-    fn send(&self, message: Message) {
+    fn tell(&self, message: Message) {
         let _ = (&self.socket).write_all(&message.encode());
         // Continue the watchdog, which may have been stopped.
         // SAFETY: sends a signal to a child that is not reaped yet, and touches no memory.
@@ -217,12 +217,12 @@ fn watch(socket: &UnixStream, run: u32, clock: &LeaseClock, mut command: Command
                 Ok(group) => {
                     let started = Tree { watchdog: std::process::id().cast_signed(), group };
                     let reports = socket.try_clone().expect("the watchdog has few open files");
-                    send(socket, Message::Started(group));
+                    tell(socket, Message::Started(group));
                     std::thread::spawn(move || reap(&reports, started));
                     tree = Some(started);
                 }
                 Err(error) => {
-                    return send(socket, Message::NotStarted(error.raw_os_error().unwrap_or(libc::EINVAL)));
+                    return tell(socket, Message::NotStarted(error.raw_os_error().unwrap_or(libc::EINVAL)));
                 }
             },
             (NextStep::Terminate, Some(tree)) => {
@@ -337,7 +337,7 @@ fn reap(socket: &UnixStream, tree: Tree) {
                     (None, Some(signal)) => Message::Ended(128 + signal),
                     (None, None) => Message::Stopped,
                 };
-                send(socket, change);
+                tell(socket, change);
             }
             _ => {}
         }
@@ -365,7 +365,7 @@ fn kill_all(tree: Tree, run: u32) {
     }
 }
 
-fn send(mut socket: &UnixStream, message: Message) {
+fn tell(mut socket: &UnixStream, message: Message) {
     // Errors are ignored: if `run` is gone, [`PendingMessages::next`] notices it.
     let _ = socket.write_all(&message.encode());
 }
@@ -442,7 +442,7 @@ mod tests {
     /// The steps that a watchdog takes if it receives `messages` with its clock at zero, and `run` dies after the first step.
     fn done(messages: &[Message]) -> Vec<NextStep> {
         let (run, watchdog) = UnixStream::pair().expect("a socket");
-        messages.iter().for_each(|message| send(&run, *message));
+        messages.iter().for_each(|message| tell(&run, *message));
         let clock: LeaseClock = Arc::new(|| Duration::ZERO);
         let mut orders = PendingMessages::default();
         let first = orders.next(&watchdog, &clock);
