@@ -1,4 +1,4 @@
-//! The token that a client shows to the servers.
+//! The auth token that a client sends to the servers, and the `authorization` header that carries it.
 
 use std::fmt;
 use std::io;
@@ -10,34 +10,34 @@ use std::sync::Arc;
 /// token that lists the maximum of 200 groups has about 13 KiB.
 pub const TOKEN_BYTES_MAX: usize = 15 * 1024;
 
-/// A token, and whether the client's connections are encrypted. Not part of the stable API.
+/// An auth token, and whether the client's connections are encrypted. Not part of the stable API.
 #[derive(Clone, Debug)]
 pub struct AuthToken {
     source: TokenSource,
     has_tls: bool,
 }
 
-/// Where the token comes from.
+/// Where the auth token comes from.
 #[derive(Clone)]
 pub enum TokenSource {
-    /// This is it.
+    /// The auth token itself.
     Text(Arc<str>),
-    /// It is the content of this file.
+    /// The path of a file that contains the auth token.
     File(PathBuf),
 }
 
 impl AuthToken {
-    /// `has_tls`: all connections of the client use TLS.
+    /// Set `has_tls` if all of the client's connections use TLS.
     pub fn new(source: TokenSource, has_tls: bool) -> AuthToken {
         AuthToken { source, has_tls }
     }
 
-    /// The value of the header `authorization`, for a connection to `address`. Reads the file again each time, so that the token may be
-    /// replaced.
+    /// Returns the `authorization` header value for a connection to `address`. Rereads the file on every call, so that the auth
+    /// token can be rotated.
     ///
     /// # Errors
-    /// The file cannot be read. The kind is `InvalidData` if the token is too long, or if others could read it on its way: the
-    /// connection leaves this machine without TLS.
+    /// Fails if the file cannot be read. Fails with `InvalidData` if the auth token is too long, or if it would be sent to a
+    /// remote host without TLS.
     pub async fn header(&self, address: &str) -> io::Result<String> {
         if !self.has_tls && !is_this_machine(address) {
             let text = "cannot send the auth token to a remote server without TLS";
@@ -71,7 +71,7 @@ pub fn is_this_machine(address: &str) -> bool {
     host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
-/// Without the token.
+/// Omits the auth token.
 impl fmt::Debug for TokenSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("TokenSource")

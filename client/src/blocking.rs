@@ -1,7 +1,8 @@
 //! Runs DNS lookups and file reads off the keeper's thread.
 //!
-//! `tokio::task::spawn_blocking` panics if the process cannot start a thread. The task that called it would never report back, so one
-//! moment at the thread limit would leave a lookup pending permanently. Here it is an ordinary error, which the caller retries.
+//! `tokio::task::spawn_blocking` panics if the process cannot start a thread. The calling task would never report a result, so
+//! even briefly hitting the thread limit would leave a lookup pending forever. This module returns an ordinary error instead, and
+//! the caller retries.
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! The builder of a client, with the defaults and checks of all settings.
+//! The client builder, including the defaults and validation of all settings.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -101,7 +101,8 @@ pub struct ClientBuilder {
     hook: Option<EventHook>,
     event_queues: Vec<EventSender>,
     connect_timeout: Option<Duration>,
-    /// `None`: that of the system. It is made anew for each client: a forked process must not use its parent's.
+    /// `None` selects the production environment. Each client creates its own, because a forked process must not use its
+    /// parent's.
     environment: Option<ClientEnvironment>,
 }
 
@@ -309,7 +310,7 @@ impl ClientBuilder {
         Client::start(self.into_config()?)
     }
 
-    /// Checks the settings, and makes no client. For the Python package; not part of the stable API.
+    /// Validates the settings without creating a client. For the Python package; not part of the stable API.
     #[doc(hidden)]
     pub fn check(&self) -> Result<(), Error> {
         self.clone().into_config().map(drop)
@@ -345,7 +346,7 @@ impl ClientBuilder {
     }
 }
 
-/// The owner of a client that sets none: `HOST:PID`. For the command line; not part of the stable API.
+/// Returns the default owner name, `HOST:PID`. For the CLI; not part of the stable API.
 pub fn default_owner() -> String {
     let host = host_name().filter(|host| limits::owner(host).is_ok());
     format!("{}:{}", host.as_deref().unwrap_or("localhost"), std::process::id())

@@ -1,6 +1,7 @@
-//! The client handle that callers clone.
+//! [`Client`], the cloneable handle through which applications use the SDK.
 //!
-//! It holds no connection and no lease. Every call posts a command to the keeper and awaits the answer, on any executor.
+//! The handle owns no connections or leases. Every call posts a command to the keeper (the client's background thread) and awaits
+//! the response, which works on any executor.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +24,7 @@ use crate::schedule::Schedule;
 use crate::transport::{Query, QueryResponse};
 use crate::watch::Watch;
 
-/// Locks per request of [`Client::list`].
+/// The number of locks that [`Client::list`] fetches per request.
 const PAGE_SIZE: u32 = 1_000;
 
 /// A client for a RaftLock cluster. Cloning is cheap, and all clones share one connection.
@@ -50,7 +51,7 @@ impl Client {
         Client::start_with(config, |config, reporter, inbox| Ok(Keeper::new(config, reporter, inbox)?.run()))
     }
 
-    /// `keeper` makes the future that executes the client's commands.
+    /// Starts a client whose commands are executed by the future that `keeper` returns.
     pub(crate) fn start_with<F: Future<Output = ()> + Send + 'static>(
         mut config: ClientConfig,
         keeper: impl FnOnce(ClientConfig, Reporter, mpsc::UnboundedReceiver<KeeperCommand>) -> io::Result<F>,
@@ -189,7 +190,7 @@ impl Client {
     ///
     /// The job is due unless a successful run started less than the [minimum gap](Schedule::min_gap) before this call. Returns
     /// `Some` if `work` ran here, or `None` if the run was skipped. Skipping is logged through `tracing` at WARN level if the last
-    /// run started more than half a period ago. As with [`once`](Client::once), the next waiter repeats work that failed.
+    /// run started more than half a period ago. As with [`once`](Client::once), the next waiter retries work that failed.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -441,7 +442,7 @@ impl Client {
                 hook.detach_if_current();
             }
             self.handle.send(KeeperCommand::Close { done });
-            // An error means that the keeper has already ended.
+            // An error means that the keeper has already exited.
             let _ = closed.await;
         }
     }

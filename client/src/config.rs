@@ -1,4 +1,4 @@
-//! Parses the endpoints that users pass, and holds the checked configuration of a client.
+//! Endpoint parsing, and a client's validated configuration.
 
 use std::time::Duration;
 
@@ -66,7 +66,7 @@ impl<S: AsRef<str>, const N: usize> From<[S; N]> for Endpoints {
 }
 
 impl Endpoints {
-    /// Distinct `host:port`s, in the order given.
+    /// Returns the `host:port` of each endpoint, in the order given and without duplicates.
     pub(crate) fn addresses(&self, tls: bool) -> Result<Vec<String>, Error> {
         let mut addresses = Vec::new();
         for endpoint in
@@ -84,8 +84,8 @@ impl Endpoints {
     }
 }
 
-/// `host:port` of one endpoint, or [`Error::InvalidArgument`]. `tls`: the client has a TLS folder. The command line calls this to
-/// check an endpoint before it creates a client. Not part of the stable API.
+/// Parses an endpoint into `host:port`, or fails with [`Error::InvalidArgument`]. Set `tls` if the client uses TLS. The CLI calls
+/// this to validate an endpoint before creating a client. Not part of the stable API.
 #[doc(hidden)]
 pub fn address(endpoint: &str, tls: bool) -> Result<String, Error> {
     let refused = |why: &str| Error::InvalidArgument(format!("endpoint {endpoint:?} {why}"));
@@ -120,7 +120,7 @@ pub(crate) struct ClientConfig {
     pub hook: Option<EventHook>,
     pub event_queues: Vec<EventSender>,
     pub connect_timeout: Duration,
-    /// The connect timeout starts only when the first DNS lookups have completed.
+    /// Whether the connect timeout starts only after the first DNS lookups have completed.
     pub waits_for_dns: bool,
     pub environment: ClientEnvironment,
 }

@@ -1,16 +1,16 @@
 //! Chooses the endpoint to try next, from the results of earlier attempts.
 //!
-//! No I/O, no clock, and no randomness except the start index from the caller.
+//! This module does no I/O and reads no clock. Its only randomness is the start index, which the caller provides.
 //!
-//! - Each address of a DNS name is an endpoint. Names are looked up again in each round. Until the answer arrives, the known
-//!   addresses are used.
-//! - In a *round*, every endpoint is tried once before any is tried again. Several may be tried at once. A round does not
-//!   wait for an endpoint that is still being dialled, and the next round skips that endpoint.
-//! - The first answer determines the client's cluster. An endpoint of another cluster counts as failed. The client changes to
-//!   another cluster only if most endpoints name it, none names the old one, and no session could hold a lock.
-//! - A server may name a leader that is not configured. Its address is tried only at the next connect, and only if the client's
-//!   cluster is known, so that the answer can be checked. Only a configured endpoint can name such a leader: otherwise unknown
-//!   servers that name each other would be tried for ever, without a pause.
+//! - Each address of a DNS name is a separate endpoint. Names are resolved again in every round, and the known addresses are used
+//!   until the lookup completes.
+//! - In a *round*, every endpoint is tried once before any is retried. Attempts may run concurrently. A round does not wait for
+//!   an endpoint that is still being dialed, and the next round skips that endpoint.
+//! - The first response pins the client's cluster ID, and an endpoint with a different ID counts as failed. The client switches
+//!   clusters only if a majority of the endpoints report the new ID, none reports the old ID, and no session could hold a lock.
+//! - A server's *leader hint* may point to an address that is not configured. That address is used only for the next attempt, and
+//!   only if the cluster ID is pinned, so that the response can be verified. Hints are accepted only from configured endpoints,
+//!   because unknown servers that point to each other would otherwise be retried forever, without backoff.
 
 use crate::environment::{ConnectTarget, is_missed};
 use crate::error::{EndpointFailure, Error, ServerFailure};
@@ -19,12 +19,12 @@ use crate::error::{EndpointFailure, Error, ServerFailure};
 pub(crate) struct EndpointRotation {
     known: Vec<EndpointRecord>,
     names: Vec<Name>,
-    /// The names must be looked up in this round.
+    /// Whether the DNS names have yet to be resolved in this round.
     names_are_due: bool,
-    /// Index from which the next endpoint is searched.
+    /// The index at which the search for the next endpoint starts.
     next: usize,
     next_standby: usize,
-    /// The leader that a failed endpoint named.
+    /// The leader hint from an endpoint that failed.
     hint: Option<ConnectTarget>,
     pub cluster: Option<String>,
 }
@@ -33,30 +33,30 @@ pub(crate) struct EndpointRotation {
 struct EndpointRecord {
     target: ConnectTarget,
     failure: Option<ServerFailure>,
-    /// In this round.
+    /// Whether the endpoint has been tried in this round.
     tried: bool,
-    /// An attempt is running, and is not overdue yet.
+    /// Whether a connection attempt is in progress and not yet overdue.
     dialling: bool,
     warned: bool,
 }
 
-/// A configured name that has to be looked up.
+/// A configured DNS name.
 #[derive(Debug)]
 struct Name {
     name: String,
-    /// Why its addresses are not known, if the last lookup found none.
+    /// The error of the last lookup, if it returned no addresses.
     failure: Option<ServerFailure>,
 }
 
-/// Whether an endpoint that answered belongs to the client's cluster.
+/// Whether an endpoint that responded belongs to the client's cluster.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Reached {
     Ours,
-    /// The endpoints agree on another cluster than `before`. The client uses it from now on.
+    /// The endpoints agree on a cluster other than `before`, and the client has switched to the new cluster.
     Changed {
         before: String,
     },
-    /// It belongs to another cluster, or is no RaftLock server. `is_news`: seen for the first time, so log a warning.
+    /// The endpoint belongs to another cluster or is not a RaftLock server. `is_news` is set only the first time.
     Foreign {
         reason: String,
         is_news: bool,
@@ -64,8 +64,8 @@ pub(crate) enum Reached {
 }
 
 impl EndpointRotation {
-    /// `addresses` are dialled as they are, `names` are looked up first. All are distinct, and there is at least one. `start`
-    /// is the index of the first to try.
+    /// `addresses` are dialed directly, whereas `names` are resolved first. There must be at least one endpoint, and no
+    /// duplicates. `start` is the index of the first endpoint to try.
     pub(crate) fn new(addresses: Vec<String>, mut names: Vec<String>, start: usize) -> EndpointRotation {
         if !names.is_empty() {
             let first = start % names.len();
@@ -85,22 +85,22 @@ impl EndpointRotation {
         }
     }
 
-    /// Number of known endpoints; at least one.
+    /// The number of known endpoints, or 1 if none is known yet.
     pub(crate) fn len(&self) -> usize {
         self.known.len().max(1)
     }
 
-    /// No address is known yet.
+    /// Whether no address is known yet.
     pub(crate) fn is_empty(&self) -> bool {
         self.known.is_empty()
     }
 
-    /// Whether an endpoint other than this one is known.
+    /// Whether an endpoint other than `address` is known.
     pub(crate) fn has_other(&self, address: &str) -> bool {
         self.known.iter().any(|known| known.target.address != address)
     }
 
-    /// The known endpoint with this name or address, if it is not `but`.
+    /// Finds a known endpoint by name or address. Never returns `but`.
     pub(crate) fn known(&self, said: &str, but: &ConnectTarget) -> Option<ConnectTarget> {
         self.find(said).map(|known| known.target.clone()).filter(|target| target.address != but.address)
     }
@@ -125,14 +125,14 @@ impl EndpointRotation {
         self.hint.is_some() || self.known.iter().any(is_open)
     }
 
-    /// Whether an endpoint other than `avoid` can be dialled, in this round or the next.
+    /// Whether an endpoint other than `avoid` can be dialed, in this round or the next.
     pub(crate) fn has_idle(&self, avoid: Option<&str>) -> bool {
         let is_idle =
             |known: &EndpointRecord| !known.dialling && avoid != Some(known.target.address.as_str());
         self.hint.is_some() || self.known.iter().any(is_idle)
     }
 
-    /// [`choose`](Self::choose) skips an endpoint while it is being dialled.
+    /// [`choose`](Self::choose) skips an endpoint while it is being dialed.
     pub(crate) fn set_dialling(&mut self, target: &ConnectTarget, dialling: bool) {
         self.at(target).into_iter().for_each(|known| known.dialling = dialling);
     }
@@ -143,7 +143,7 @@ impl EndpointRotation {
         self.names.iter().filter(|_| are_due).map(|name| name.name.clone()).collect()
     }
 
-    /// Stores the result of a lookup, and removes addresses that the name no longer has. True if there is a new address.
+    /// Stores the result of a lookup, and removes addresses that the name no longer has. Returns whether any address is new.
     pub(crate) fn looked_up(&mut self, name: &str, found: Result<Vec<String>, ServerFailure>) -> bool {
         let Some(of_name) = self.names.iter_mut().find(|known| known.name == name) else {
             return false;
@@ -159,7 +159,7 @@ impl EndpointRotation {
         self.known.retain(|known| known.target.name != name || addresses.contains(&known.target.address));
         let before = self.known.len();
         for address in addresses {
-            // Two names with one address are one endpoint.
+            // Names that resolve to the same address count as one endpoint.
             if !self.known.iter().any(|known| known.target.address == address) {
                 self.known.push(EndpointRecord::new(ConnectTarget { name: name.to_owned(), address }));
             }
@@ -167,8 +167,8 @@ impl EndpointRotation {
         self.known.len() > before
     }
 
-    /// The next endpoint to connect to; it counts as tried. `avoid` is the one in use, which the client wants to leave.
-    /// `prefer` is one that is already connected. `None` if there is none but `avoid`.
+    /// Returns the next endpoint to connect to, and marks it as tried. `avoid` is the endpoint that the client is failing over
+    /// from, and `prefer` is an endpoint with an open connection. Returns `None` if only `avoid` is available.
     pub(crate) fn choose(&mut self, avoid: Option<&str>, prefer: Option<&str>) -> Option<ConnectTarget> {
         let wanted = |target: &ConnectTarget| avoid != Some(target.address.as_str());
         if let Some(target) = self.hint.take().filter(wanted) {
@@ -188,12 +188,12 @@ impl EndpointRotation {
         Some(self.known[index].target.clone())
     }
 
-    /// Another endpoint was faster, so this attempt was aborted. The endpoint does not count as tried.
+    /// Marks the endpoint as untried. Called when its attempt is aborted because another endpoint connected first.
     pub(crate) fn not_tried(&mut self, target: &ConnectTarget) {
         self.at(target).into_iter().for_each(|known| known.tried = false);
     }
 
-    /// The endpoint for the standby connection. Another one each time, because the last may be down.
+    /// Chooses the endpoint for the standby connection. Rotates on every call, because the previous choice may be down.
     pub(crate) fn choose_standby(&mut self, in_use: &str) -> Option<ConnectTarget> {
         let in_turn = (0..self.known.len()).map(|i| (self.next_standby + i) % self.known.len());
         let index = in_turn.into_iter().find(|&i| self.known[i].target.address != in_use)?;
@@ -201,7 +201,7 @@ impl EndpointRotation {
         Some(self.known[index].target.clone())
     }
 
-    /// An attempt failed. True if the round is over and a pause is due. `avoid` is not tried anyway.
+    /// Records a failed attempt. Returns whether all endpoints except `avoid` have been tried, so the client must back off.
     pub(crate) fn failed(
         &mut self,
         target: &ConnectTarget,
@@ -218,8 +218,8 @@ impl EndpointRotation {
         !self.has_untried(avoid)
     }
 
-    /// A failed endpoint named a leader: try that next. Not if it was tried in this round, or two servers that name each other
-    /// would be tried for ever.
+    /// Makes the hinted leader the next endpoint to try, unless it was already tried in this round. Without that exception, two
+    /// servers that point to each other would be retried forever.
     fn note_leader(&mut self, leader: &str, avoid: Option<&str>) {
         let leader = leader.strip_prefix("http://").unwrap_or(leader);
         let target = match self.find(leader) {
@@ -233,7 +233,7 @@ impl EndpointRotation {
         }
     }
 
-    /// An endpoint answered and named its cluster. `is_free`: no session lives, so a change of the cluster loses no lock.
+    /// Checks the cluster ID that an endpoint reported. Set `is_free` if no session is alive, so that no lock can be lost.
     pub(crate) fn reached(
         &mut self,
         target: &ConnectTarget,
@@ -262,15 +262,15 @@ impl EndpointRotation {
         Reached::Foreign { reason, is_news }
     }
 
-    /// Whether the other endpoints agree with `target`, which names another cluster than the client's. Some may be down, but
-    /// more than half must name the new cluster, and none a different one. So one node that was set up anew takes no client
-    /// away from an unreachable cluster.
+    /// Whether the other endpoints confirm the new cluster ID that `target` reported. Some may be down, but a majority must
+    /// report the new ID, and none may report a different ID. This keeps a single reinstalled server from drawing clients away
+    /// from an unreachable cluster.
     fn others_agree(&self, target: &ConnectTarget, cluster: &str) -> bool {
         let mut naming = vec![target];
         let mut silent = Vec::new();
         for other in self.known.iter().filter(|known| known.target.address != target.address) {
             match &other.failure {
-                None => return false, // it was not asked yet, or serves
+                None => return false, // the endpoint is untried or healthy
                 Some(ServerFailure { cluster: Some(named), .. }) if named == cluster => {
                     naming.push(&other.target)
                 }
@@ -286,7 +286,7 @@ impl EndpointRotation {
         self.find(&target.address).is_some() && naming.len() > silent.len() + unknown
     }
 
-    /// The endpoint works: forget its last failure.
+    /// Clears the last failure of an endpoint that works.
     pub(crate) fn serves(&mut self, target: &ConnectTarget) {
         self.at(target).into_iter().for_each(|known| known.failure = None);
     }
@@ -297,7 +297,7 @@ impl EndpointRotation {
         self.names_are_due = !self.names.is_empty();
     }
 
-    /// The endpoint in use was lost: the others are tried first.
+    /// Records that the endpoint in use has failed, so that the other endpoints are tried first.
     pub(crate) fn lost(&mut self, target: &ConnectTarget, failure: &ServerFailure) {
         if let Some(index) = self.known.iter().position(|known| known.target.address == target.address) {
             self.next = (index + 1) % self.known.len();
@@ -305,19 +305,19 @@ impl EndpointRotation {
         }
     }
 
-    /// The error of an endpoint that does not know this client.
+    /// Returns the authentication error, if any endpoint failed to authenticate this client.
     pub(crate) fn not_known(&self) -> Option<Error> {
         self.known.iter().find_map(|known| known.failure.as_ref()?.not_known())
     }
 
-    /// Whether an endpoint has asked this client to retry later, as a server does that does not have the key of its JWT yet.
+    /// Whether an endpoint asked this client to retry later, for example because it lacks the signing key of the client's JWT.
     pub(crate) fn is_asked_to_retry(&self) -> bool {
         self.known
             .iter()
             .any(|known| known.failure.as_ref().is_some_and(|failure| failure.retry_after.is_some()))
     }
 
-    /// Whether every endpoint has refused this client.
+    /// Whether every endpoint has rejected this client.
     pub(crate) fn is_refused_by_all(&self) -> bool {
         let refuses =
             |known: &EndpointRecord| known.failure.as_ref().is_some_and(|failure| failure.is_refusal);
@@ -326,7 +326,7 @@ impl EndpointRotation {
             && self.names.iter().all(|name| name.failure.is_none())
     }
 
-    /// Why no endpoint answered, one by one.
+    /// Returns the reason why each endpoint has not responded.
     pub(crate) fn report(&self, in_use: Option<&str>) -> Vec<EndpointFailure> {
         let known = self.known.iter().map(|known| EndpointFailure {
             endpoint: known.target.name.clone(),
@@ -426,7 +426,7 @@ mod tests {
         e.reached(&ConnectTarget::named("a"), Some("C1"), false);
         let mut ask = || {
             let target = e.choose(Some("a"), None).unwrap();
-            // Both name the endpoint to avoid as the leader, which is ignored.
+            // Both endpoints report the avoided endpoint as the leader. That hint is ignored.
             let failure = ServerFailure { leader: Some("a".into()), ..ServerFailure::new("not the leader") };
             let is_over = e.failed(&target, &failure, Some("a"));
             (target.address, is_over)
@@ -448,17 +448,17 @@ mod tests {
     #[test]
     fn a_hint_is_followed_once_if_it_can_be_trusted() {
         let mut e = endpoints(&["a", "b", "c"]);
-        // A configured endpoint is tried at once.
+        // A hint that points to a configured endpoint is followed immediately.
         assert!(!fail(&mut e, "a", Some("c")));
         assert_eq!(next(&mut e), "c");
-        // One that was already tried is not.
+        // A hint that points to an endpoint that was already tried is ignored.
         assert!(!fail(&mut e, "c", Some("a")));
         assert_eq!(next(&mut e), "b");
         // An unknown server is not tried while the cluster is unknown.
         let mut e = endpoints(&["a", "b"]);
         fail(&mut e, "a", Some("x"));
         assert_eq!(next(&mut e), "b");
-        // Once the cluster is known, the answer can be checked.
+        // Once the cluster is known, the unknown server's response can be verified, so the hint is followed.
         assert_eq!(e.reached(&ConnectTarget::named("b"), Some("C1"), false), Reached::Ours);
         fail(&mut e, "b", Some("http://x"));
         assert_eq!(next(&mut e), "x");

@@ -1,4 +1,4 @@
-//! What the SDK takes from the system: the lease clock, an executor, DNS, connections and randomness.
+//! The SDK's dependencies on the operating system: the lease clock, an executor, DNS, connections and randomness.
 //!
 //! Nothing else in the crate reads the lease clock, sends a DNS query, opens a socket, starts a thread or draws a random number.
 //! Production uses [`ClientEnvironment::production`]. A simulation passes its own, so that the same seed gives the same run. Not
@@ -18,20 +18,20 @@ use tokio::net::TcpStream;
 use crate::auth_token::AuthToken;
 use crate::steady::{ClockChoice, SteadyClock};
 
-/// Counts at least the time that passed, also while the machine was suspended. Every check of a lease reads it.
+/// The clock that every lease check reads. It never undercounts elapsed time, and includes time spent suspended.
 pub type LeaseClock = Arc<dyn Fn() -> Duration + Send + Sync>;
 
 /// An endpoint to connect to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectTarget {
-    /// `host:port` as it was configured, or as a server named it.
+    /// The `host:port` from the configuration, or from a server's leader hint.
     pub name: String,
-    /// One of its addresses, or the name again if [`Dial`] looks it up.
+    /// One of the addresses that `name` resolves to, or `name` itself if [`Dial`] resolves it.
     pub address: String,
 }
 
 impl ConnectTarget {
-    /// [`Dial`] looks up the name, if needed.
+    /// Creates a target that leaves any DNS lookup to [`Dial`].
     pub fn named(name: &str) -> ConnectTarget {
         ConnectTarget { name: name.to_owned(), address: name.to_owned() }
     }
@@ -44,32 +44,32 @@ impl ConnectTarget {
 /// Opens a byte stream to the target's address.
 pub type Dial = Arc<dyn Fn(ConnectTarget) -> BoxFuture<'static, io::Result<Connection>> + Send + Sync>;
 
-/// Looks up the addresses, as `ip:port`, of `host:port`.
+/// Resolves `host:port` to a list of `ip:port` addresses.
 pub type Resolve = Arc<dyn Fn(String) -> BoxFuture<'static, io::Result<Vec<String>>> + Send + Sync>;
 
-/// Where the keeper runs.
+/// Where the keeper, the background task that renews leases, runs.
 #[derive(Clone)]
 pub enum Executor {
-    /// A thread and a runtime of its own, so that a blocked application stops neither renewal nor release.
+    /// A dedicated thread and runtime, so that a blocked application cannot delay renewals or releases.
     OwnThread,
-    /// This function gets the keeper's future and must run it on a tokio runtime. For simulations.
+    /// A function that receives the keeper's future and must run it on a tokio runtime. For simulations.
     Given(Arc<dyn Fn(BoxFuture<'static, ()>) + Send + Sync>),
 }
 
-/// Everything that the SDK takes from the system.
+/// All of the SDK's dependencies on the operating system.
 #[derive(Clone)]
 pub struct ClientEnvironment {
-    /// Reads the clock that leases are counted on.
+    /// The clock on which leases are measured.
     pub clock: LeaseClock,
     /// Runs the keeper.
     pub executor: Executor,
-    /// Looks up names. `None`: `dial` gets the names.
+    /// Resolves DNS names. If `None`, names are passed to `dial` unresolved.
     pub resolve: Option<Resolve>,
     /// Opens connections.
     pub dial: Dial,
-    /// The token that the client shows on its connections.
+    /// The auth token that the client sends on its connections.
     pub auth_token: Option<AuthToken>,
-    /// Seed of every random choice, session secrets included. `None`: the system's randomness.
+    /// Seeds every random choice, including session secrets. If `None`, the system's random source is used.
     pub seed: Option<u64>,
 }
 
@@ -94,19 +94,19 @@ impl fmt::Debug for ClientEnvironment {
     }
 }
 
-/// How long one endpoint is tried alone, before the next is tried at the same time. The Connection Attempt Delay of RFC 8305,
-/// 8: above nearly every round trip.
+/// How long a connection attempt runs before the next endpoint is tried in parallel. This is the Connection Attempt Delay of RFC
+/// 8305, section 8, which exceeds nearly all round-trip times.
 pub const HEAD_START: Duration = Duration::from_millis(250);
 
 /// How long a server may be silent after a request before the client sends a health check, and how long that check may take
-/// before the client also tries other servers. Above the round trip between any two regions.
+/// before the client also tries other servers. Exceeds the round-trip time between any two regions.
 pub const PROBE_DELAY: Duration = Duration::from_millis(500);
 
 /// Time limit for a DNS lookup. A default resolver spends 5 s on each name server that is down, for each search domain.
 pub const LOOKUP_LIMIT: Duration = Duration::from_secs(30);
 
-/// How long a connection attempt may last before another attempt to the same address starts beside it. A load balancer may
-/// have chosen a frozen server.
+/// How long a connection attempt runs before the same address is dialed again in parallel. A load balancer may have routed the
+/// first attempt to a frozen server.
 pub const REDIAL_DELAY: Duration = Duration::from_secs(1);
 
 /// Time limit for TCP, TLS and the start of HTTP/2 together. Allows for two lost packets.
@@ -122,8 +122,9 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 /// A connection, over TCP or any other transport.
 pub type Connection = Box<dyn ByteStream>;
 
-/// Whether a `silent` address counts as a server that is down, while other addresses of the same name `answered`. It does not
-/// if all of those are of the other family, IPv4 or IPv6: a server may listen on only one address of `localhost`.
+/// Whether the unresponsive address `silent` counts as a server that is down. `answered` lists the addresses of the same DNS name
+/// that did respond. If they all belong to the other IP family, `silent` does not count, because a server may listen on only the
+/// IPv4 or only the IPv6 address of a name such as `localhost`.
 pub fn is_missed<'a>(silent: &str, mut answered: impl Iterator<Item = &'a str>) -> bool {
     let is_v6 = |address: &str| address.contains('[');
     answered.next().is_none_or(|first| {
@@ -131,13 +132,13 @@ pub fn is_missed<'a>(silent: &str, mut answered: impl Iterator<Item = &'a str>) 
     })
 }
 
-/// The addresses of `host:port`, in the order in which the system would try them. The host may be an IPv6 address with the name of an interface:
-/// `[fe80::1%eth0]:50051`.
+/// Resolves `host:port`, returning the addresses in the system's order of preference. The host may be an IPv6 address with an
+/// interface name, such as `[fe80::1%eth0]:50051`.
 pub async fn look_up(address: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = address.parse() {
         return Ok(vec![address]);
     }
-    // The standard library knows an interface only by its number. The system knows its name, but not the brackets.
+    // The standard library parses only numeric interface IDs. The system resolver accepts interface names, but not brackets.
     let bracketed = address.strip_prefix('[').and_then(|rest| rest.rsplit_once("]:"));
     if let Some((host, port)) = bracketed
         && host.contains('%')
@@ -152,7 +153,7 @@ async fn ask_resolver(name: impl ToSocketAddrs + Send + 'static) -> io::Result<V
     crate::blocking::run(move || name.to_socket_addrs().map(Iterator::collect)).await?
 }
 
-/// As [`look_up`], in text, and each once.
+/// Like [`look_up`], but returns the addresses as strings, without duplicates.
 pub async fn resolve(name: String) -> io::Result<Vec<String>> {
     let mut addresses: Vec<String> = Vec::new();
     for address in look_up(&name).await?.into_iter().take(ADDRESSES_MAX) {
@@ -167,14 +168,14 @@ pub async fn resolve(name: String) -> io::Result<Vec<String>> {
     Ok(addresses)
 }
 
-/// Connects by TCP with `TCP_NODELAY`.
+/// Opens a TCP connection with `TCP_NODELAY`.
 pub async fn dial_tcp(address: String) -> io::Result<Connection> {
     let stream = TcpStream::connect(&*look_up(&address).await?).await?;
     stream.set_nodelay(true)?;
     Ok(Box::new(stream))
 }
 
-/// Every random choice of a client.
+/// The source of all of a client's random choices.
 #[derive(Debug)]
 pub(crate) struct Random {
     choices: fastrand::Rng,
@@ -191,8 +192,8 @@ impl Random {
         Ok(Random { choices: fastrand::Rng::with_seed(first), seeded: seed.is_some() })
     }
 
-    /// A session's secret. Comes from the system unless seeded, because a client that guesses it can take over the session's
-    /// locks.
+    /// Generates a session secret. Unless seeded, this uses the system's secure random source, because anyone who guesses the
+    /// secret can take over the session's locks.
     pub(crate) fn secret(&mut self) -> [u8; 16] {
         if self.seeded {
             return self.choices.u128(..).to_le_bytes();
@@ -200,7 +201,7 @@ impl Random {
         system_bytes().expect("the system gave randomness when this client was built")
     }
 
-    /// `mean`, up to `share` shorter or longer.
+    /// Returns `mean` with random jitter of up to the fraction `share` in either direction.
     pub(crate) fn around(&mut self, mean: Duration, share: f64) -> Duration {
         mean.mul_f64(1.0 - share + 2.0 * share * self.choices.f64())
     }

@@ -1,4 +1,4 @@
-//! The error type for callers, with variants named by what the caller can do, and the failure of one endpoint.
+//! The public error types, whose variants reflect how a caller can react, and the internal types for endpoint failures.
 //!
 //! Only this file converts a gRPC status into an error of this crate.
 
@@ -88,7 +88,7 @@ pub enum Error {
     System(Arc<io::Error>),
 }
 
-// The texts above contain their causes, so `source` does not return them: whoever prints both would print them twice.
+// The messages above include their causes, so `source` returns `None`. Otherwise an error chain would print each cause twice.
 impl From<LostReason> for Error {
     fn from(reason: LostReason) -> Self {
         Error::Lost(reason)
@@ -168,7 +168,7 @@ impl Error {
     }
 }
 
-/// The cluster refused an operation.
+/// Converts the cluster's rejection of an operation.
 impl From<OpError> for Error {
     fn from(OpError { reason, message, .. }: OpError) -> Error {
         let text = if message.is_empty() { reason.clone() } else { message };
@@ -218,7 +218,7 @@ pub struct WaitTimeout {
 }
 
 impl WaitTimeout {
-    /// `place` is the last one that the cluster reported before the end of the wait.
+    /// `place` is the last queue position that the cluster reported before the wait timed out.
     pub(crate) fn new(name: &str, waited: Duration, place: Option<u32>, why: LockContention) -> WaitTimeout {
         WaitTimeout {
             name: if why.name.is_empty() { name.to_owned() } else { why.name },
@@ -317,7 +317,7 @@ impl fmt::Display for Unavailable {
     }
 }
 
-/// Formats a duration for people: milliseconds below a second, then tenths of a second.
+/// Formats a duration for messages: in milliseconds if below a second, and otherwise to a tenth of a second.
 pub(crate) struct ForPeople(pub Duration);
 
 impl fmt::Display for ForPeople {
@@ -375,17 +375,17 @@ impl StdError for EndpointFailure {
     }
 }
 
-/// A failed connection, stream or call, as the keeper handles it.
+/// The internal description of a failed connection, stream or call.
 #[derive(Clone, Debug)]
 pub(crate) struct ServerFailure {
     pub reason: String,
-    /// `host:port` of the leader, if the server named it.
+    /// The leader's `host:port`, if the server sent a leader hint.
     pub leader: Option<String>,
-    /// The server's cluster, if it is not the client's.
+    /// The server's cluster ID, if it differs from the client's.
     pub cluster: Option<String>,
-    /// The server does not accept this client: another try does not help.
+    /// Whether the server rejected the client's credentials or TLS settings, in which case retrying does not help.
     pub is_refusal: bool,
-    /// Waiting this long may help.
+    /// The retry delay that the server requested.
     pub retry_after: Option<Duration>,
     pub source: Option<Arc<dyn StdError + Send + Sync>>,
 }
@@ -407,18 +407,18 @@ impl ServerFailure {
         ServerFailure::new(format!("no answer within {}", ForPeople(limit)))
     }
 
-    /// Uses the text of the innermost cause: "connection refused" tells more than "transport error".
+    /// Uses the message of the innermost cause, because "connection refused" is more helpful than "transport error".
     pub(crate) fn from_transport(error: impl StdError + Send + Sync + 'static) -> ServerFailure {
         ServerFailure::new(innermost_text(&error)).with_source(error)
     }
 
-    /// No connection. `InvalidData` says that client and server do not agree about TLS.
+    /// Describes a failure to connect. `InvalidData` means that the TLS settings of the client and server do not match.
     pub(crate) fn from_connecting(error: io::Error) -> ServerFailure {
         let is_refusal = error.kind() == io::ErrorKind::InvalidData;
         ServerFailure { is_refusal, ..ServerFailure::from_transport(error) }
     }
 
-    /// The error for the caller if the server does not know this client.
+    /// Returns the error for the caller if the server failed to authenticate this client.
     pub(crate) fn not_known(&self) -> Option<Error> {
         let status: &tonic::Status = self.source.as_deref()?.downcast_ref()?;
         let is_unknown = status.code() == tonic::Code::Unauthenticated;
@@ -446,7 +446,7 @@ impl ServerFailure {
     }
 }
 
-/// The text of the innermost cause. For the server; not part of the stable API.
+/// Returns the message of the innermost cause. For the server; not part of the stable API.
 pub fn innermost_text(mut error: &(dyn StdError + 'static)) -> String {
     while let Some(source) = error.source() {
         error = source;
@@ -454,11 +454,11 @@ pub fn innermost_text(mut error: &(dyn StdError + 'static)) -> String {
     error.to_string()
 }
 
-/// A failed unary call: try again, or tell the caller.
+/// A failed unary call, classified by whether to retry it or to return an error to the caller.
 #[derive(Clone, Debug)]
 pub(crate) enum CallFailure {
     Again(ServerFailure),
-    // The server works, and has ended this call alone: a watch has left changes out.
+    // Retry on the same server, which is healthy and aborted only this call, because a watch missed some changes.
     AgainHere,
     Final(Error),
 }
@@ -480,7 +480,7 @@ impl CallFailure {
                 message: status.message().to_owned(),
             }),
             Code::Aborted => CallFailure::AgainHere,
-            // A read changes nothing, so it is safe to repeat after any other error.
+            // A read has no side effects, so it is safe to retry after any other error.
             _ => CallFailure::Again(ServerFailure::from_status(status)),
         }
     }

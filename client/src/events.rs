@@ -1,4 +1,4 @@
-//! What a client tells its event hook. `report` makes the events, and `queue` carries them to the hook.
+//! The events that a client passes to its event hook. `report` creates them, and `queue` delivers them to the hook.
 
 pub(crate) mod queue;
 pub(crate) mod report;

@@ -1,8 +1,8 @@
-//! Lets a program end without leaving locks behind: when `main` returns, and on SIGTERM.
+//! Delays process exit until pending releases are confirmed, both when `main` returns and on SIGTERM.
 //!
-//! The threads of the keepers end with the process. So an exit handler waits until the cluster has answered every release. It
-//! runs when `main` returns and in `std::process::exit`. After a signal or an abort it does not run, and the locks are free
-//! when their TTL is over. [`crate::stop_on_sigterm`] changes that for SIGTERM.
+//! Each client's keeper thread dies with the process, so an `atexit` handler waits until the cluster has confirmed every release.
+//! The handler runs when `main` returns and in `std::process::exit`. It does not run after a fatal signal or an abort, in which
+//! case the locks are freed when their leases expire. [`crate::stop_on_sigterm`] enables a graceful exit on SIGTERM.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Once, TryLockError, Weak};
@@ -12,43 +12,43 @@ use tokio::sync::Notify;
 
 use crate::process::ProcessId;
 
-/// Longest wait for the answers to all releases. A reachable cluster answers within milliseconds; for another, waiting does not help.
+/// The longest wait for pending releases. A reachable cluster responds within milliseconds, so waiting longer does not help.
 const EXIT_LIMIT: Duration = Duration::from_secs(1);
 
-/// Pause between two looks at the keepers.
+/// How often the exiting thread polls the keepers.
 pub(crate) const PAUSE: Duration = Duration::from_millis(1);
 
-/// Keepers of this process, and copies from the process that it was forked from.
+/// The keepers of this process, plus any stale entries inherited from its parent in a fork.
 static KEEPERS: Mutex<Keepers> = Mutex::new(Vec::new());
 
 type Keepers = Vec<(ProcessId, Weak<ExitSignal>)>;
 
-/// What the end of the process waits for, in this order.
+/// The stages that an exiting process waits for, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum EndStage {
-    /// Each lock is given back, because its work has ended or was dropped, and each done mark is confirmed or given up.
+    /// All work has completed or been dropped, so no guard holds a lock, and every done mark is confirmed or has timed out.
     Work = 1,
-    /// The cluster has answered each release.
+    /// The cluster has confirmed every release.
     Releases = 2,
 }
 
-/// Asks one keeper to end, and the keeper reports how far it is.
+/// Tells one keeper that the process is exiting, and lets that keeper report its progress.
 #[derive(Debug, Default)]
 pub(crate) struct ExitSignal {
     requested: Notify,
-    /// The [`EndStage`] that the process waits for; 0: none.
+    /// The [`EndStage`] that the process is waiting for, or 0 if it is not exiting.
     asked: AtomicU8,
-    /// The last one that the keeper has reported.
+    /// The last stage that the keeper has completed.
     reported: AtomicU8,
 }
 
 impl ExitSignal {
-    /// Creates the signal for a keeper that the end of the process has to wait for.
+    /// Creates and registers the signal of a keeper that the process must wait for before exiting.
     pub(crate) fn registered() -> Arc<ExitSignal> {
         static HANDLER: Once = Once::new();
         HANDLER.call_once(|| {
-            // SAFETY: the handler is a function of this program without arguments. If there is no memory to register it, the
-            // process only ends without waiting.
+            // SAFETY: the handler takes no arguments and is linked into this binary. If registration fails for lack of memory,
+            // the process simply exits without waiting.
             unsafe { libc::atexit(wait_for_releases) };
         });
         let signal = Arc::<ExitSignal>::default();
@@ -59,23 +59,23 @@ impl ExitSignal {
         signal
     }
 
-    /// Resolves when the process waits for something new. Cancel safe.
+    /// Resolves when the process starts waiting for a new stage. Cancel safe.
     pub(crate) async fn requested(&self) {
         self.requested.notified().await;
     }
 
-    /// What the process waits for.
+    /// The stage that the process is waiting for, if it is exiting.
     pub(crate) fn asked(&self) -> Option<EndStage> {
         let asked = self.asked.load(Ordering::Relaxed);
         [EndStage::Work, EndStage::Releases].into_iter().find(|&stage| stage as u8 == asked)
     }
 
-    /// The keeper has done this, or has ended.
+    /// Records that the keeper has completed `stage`. A keeper that exits reports the last stage.
     pub(crate) fn report(&self, stage: EndStage) {
         self.reported.fetch_max(stage as u8, Ordering::Relaxed);
     }
 
-    /// Whether the keeper has done this. Asks it, if that is new.
+    /// Whether the keeper has completed `stage`. Notifies the keeper the first time that a stage is requested.
     fn has_done(&self, stage: EndStage) -> bool {
         if self.asked.fetch_max(stage as u8, Ordering::Relaxed) < stage as u8 {
             self.requested.notify_one();
@@ -84,8 +84,8 @@ impl ExitSignal {
     }
 }
 
-/// `None` if it is still locked after [`EXIT_LIMIT`]. Threads lock it only for a moment. So this process was forked in such a
-/// moment, and no thread of it will ever unlock the list.
+/// Locks the list of keepers, or returns `None` after [`EXIT_LIMIT`]. The mutex is only ever held briefly, so a timeout means
+/// that this process was forked while another thread held it, and it will never be unlocked.
 fn keepers() -> Option<MutexGuard<'static, Keepers>> {
     for _ in 0..EXIT_LIMIT.as_millis() {
         match KEEPERS.try_lock() {
@@ -97,19 +97,20 @@ fn keepers() -> Option<MutexGuard<'static, Keepers>> {
     None
 }
 
-/// Whether a keeper of this process was asked to end, and so grants no more locks.
+/// Whether any keeper has been told that the process is exiting, and has therefore stopped acquiring locks.
 pub(crate) fn is_process_ending() -> bool {
     let Some(keepers) = keepers() else { return false };
     let own = keepers.iter().filter(|(process, _)| *process == ProcessId::current());
     own.filter_map(|(_, keeper)| keeper.upgrade()).any(|keeper| keeper.asked().is_some())
 }
 
-/// Whether all keepers of this process have done this. Asks them, also those that began after the last call.
+/// Requests `stage` from all keepers of this process, including any started since the last call. Returns whether all have
+/// completed it.
 pub(crate) fn have_all_done(stage: EndStage) -> bool {
     let Some(keepers) = keepers() else { return true };
     let own = keepers.iter().filter(|(process, _)| *process == ProcessId::current());
     let own = own.filter_map(|(_, keeper)| keeper.upgrade());
-    // All are asked, also if one has not done it.
+    // Do not short-circuit, because every keeper must receive the request.
     own.filter(|keeper| !keeper.has_done(stage)).count() == 0
 }
 

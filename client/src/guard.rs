@@ -1,7 +1,7 @@
-//! The guard: the caller's handle of a held lock.
+//! [`LockGuard`], the application's handle to a held lock.
 //!
-//! A guard checks its own deadline on the lease clock, without the keeper. For everything else it sends a command to the
-//! keeper. Nothing here blocks or needs a runtime.
+//! A guard checks its deadline directly against the lease clock. For everything else, it sends a command to the keeper (the
+//! client's background thread). Nothing here blocks or needs a runtime.
 
 use std::fmt;
 use std::future::Future;
@@ -82,7 +82,7 @@ pub struct LockGuard {
     cell: Arc<GuardCell>,
     request: AcquireId,
     handle: KeeperHandle,
-    /// The release was already sent to the keeper.
+    /// Whether the release has already been sent to the keeper.
     is_given_back: bool,
     /// See [`LockGuard::for_aborted_work`].
     aborts_work: bool,
@@ -93,8 +93,9 @@ impl LockGuard {
         LockGuard { cell, request, handle, is_given_back: false, aborts_work: false }
     }
 
-    /// For a guard whose work the client aborts at a loss. Tasks and threads of that work may still be running, so after the maximum
-    /// hold time this guard never releases the lock: the lease expires. For the Python package; not part of the stable API.
+    /// Marks this guard as protecting work that is aborted when the lock is lost. Tasks and threads spawned by that work may keep
+    /// running, so after the maximum hold time the guard lets the lease expire instead of releasing the lock. For the Python
+    /// package; not part of the stable API.
     #[doc(hidden)]
     pub fn for_aborted_work(mut self) -> LockGuard {
         self.aborts_work = true;
@@ -283,7 +284,7 @@ impl LockGuard {
     pub async fn run<F: Future>(&self, work: F) -> Result<F::Output, Error> {
         let (mut lost, mut work) = (pin!(self.lost()), pin!(sigterm::under_lock(work)));
         let output = poll_fn(|cx| {
-            // After a freeze, the timer of `work` can wake this before the keeper does.
+            // After a process pause, a timer in `work` can wake this future before the keeper has signaled the loss.
             self.cell.check()?;
             match lost.as_mut().poll(cx) {
                 Poll::Ready(reason) => Poll::Ready(Err(reason)),
@@ -409,7 +410,7 @@ impl LockGuard {
     /// # Errors
     ///
     /// The same as [`release`](LockGuard::release). In addition, [`Error::InvalidArgument`] and [`Error::LimitReached`] mean that
-    /// the lock could not be marked done. The lock is then released, and the next holder repeats the work.
+    /// the lock could not be marked done. The lock is then released, and the next holder runs the work again.
     ///
     /// # Cancel safety
     ///
@@ -419,7 +420,7 @@ impl LockGuard {
     }
 
     /// Like [`finish`](LockGuard::finish), but retries through an outage until the cluster confirms the done mark or the lease
-    /// expires. On success, no client repeats the work during `keep`.
+    /// expires. On success, no client runs the work again during `keep`.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -442,13 +443,13 @@ impl LockGuard {
     ///
     /// See [`release`](LockGuard::release).
     pub fn finish_within_lease(self, keep: Duration) -> impl Future<Output = Result<(), Error>> + Send {
-        // Work that finished within the maximum hold time has the whole lease for its confirmation.
+        // The work completed within the maximum hold time, so the confirmation may take the rest of the lease.
         let left = self.cell.leased().unwrap_or_default();
         let finished = self.finish_within(keep, Some(left));
         async move { finished.await.map_err(|error| Error::MayRunAgain(Box::new(error))) }
     }
 
-    /// `limit`: how long to wait for the answer. `None`: as long as the connect timeout.
+    /// Marks the lock done, waiting up to `limit` for the response. `None` means the connect timeout.
     fn finish_within(
         self,
         keep: Duration,
@@ -456,14 +457,14 @@ impl LockGuard {
     ) -> impl Future<Output = Result<(), Error>> + Send {
         let allowed = limits::keep(keep).and_then(|()| self.check_leased());
         let (handle, name, token) = (self.handle.clone(), self.name().to_owned(), Some(self.token()));
-        // If it is not allowed, dropping the guard releases the lock.
+        // If validation failed, the guard is dropped here, which releases the lock.
         let finished = allowed.map(|()| self.give_back(Some(limits::whole_millis(keep)), limit));
         async move {
             let finished = finished?.await;
             if !matches!(finished, Err(Error::Lost(reason)) if reason != LostReason::MaxHold) {
                 return finished;
             }
-            // The answer was lost, or the lock was lost before. The lock itself tells.
+            // Either the response was lost, or the lock was lost before it could be marked done. Read the lock to find out which.
             let (request, query) = (handle.next_request(), Query::Lock { name, token });
             match handle.ask(|reply| KeeperCommand::Read { request, query, reply }).await {
                 Ok(QueryResponse::Lock(info)) if info.holders.iter().any(|holder| holder.done) => Ok(()),
@@ -540,7 +541,7 @@ impl LockGuard {
     }
 }
 
-/// Fails if the lock is lost, or if it is revoked: then renewals do not make it last longer.
+/// Fails if the lock is lost or revoked, because renewals cannot extend a revoked lock.
 fn check_renewed(cell: &GuardCell) -> Result<(), Error> {
     cell.check()?;
     if cell.revocation().is_some() { Err(LostReason::Revoked.into()) } else { Ok(()) }

@@ -1,4 +1,4 @@
-//! Plain data that callers read: tokens, modes, and what a lookup of a lock shows.
+//! Plain data types for callers: fencing tokens, lock modes, and the results of reading and listing locks.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -235,16 +235,16 @@ pub struct LockPage {
 pub(crate) struct LockContention {
     /// The name that could not be granted.
     pub name: String,
-    /// The holder whose lease ends last. If the lock is free: its oldest waiter.
+    /// The owner of the holder whose lease expires last or, if the lock has no holder, of the first waiter.
     pub owner: String,
     pub token: Option<FencingToken>,
-    /// What is left of that holder's lease; `None` if the lock is free.
+    /// The time remaining on that holder's lease, or `None` if the lock has no holder.
     pub remaining: Option<Duration>,
     pub holder_count: u32,
     pub queue_length: u32,
     pub place: Option<u32>,
-    /// The work of this lock is finished, and the holder left this metadata.
+    /// The metadata of the done mark, if the lock is marked done.
     pub done: Option<BTreeMap<String, String>>,
-    /// As in [`Done`](crate::Done).
+    /// See the field of the same name in [`Done`](crate::Done).
     pub last_run: Option<Duration>,
 }

@@ -1,7 +1,7 @@
-//! Computes when a lease is over for its holder: earlier than for the cluster, never later.
+//! Computes when a lease expires for its holder, which must never be later than it expires on the cluster.
 //!
-//! [`Lease`] computes the deadline of one session. Guards on any thread read it from [`LeaseCell`], and the keeper updates it
-//! there. A guard that sees the deadline pass closes the cell for good. [`GuardCell`] is one lock under such a lease.
+//! [`Lease`] computes one session's deadline. The keeper publishes the deadline in a [`LeaseCell`], which guards read from any
+//! thread. A guard that sees the deadline pass marks the cell as permanently expired. [`GuardCell`] is one lock under a lease.
 
 mod grant;
 
@@ -50,23 +50,23 @@ impl BootTime {
     }
 }
 
-/// What an answer did to the lease.
+/// The effect of a renewal response on the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RenewalResponse {
-    /// The lease now ends at this time.
+    /// The lease now expires at this time.
     Until(BootTime),
-    /// The answer contained nothing new.
+    /// The response contained nothing new.
     Known,
-    /// The answer came after the end of the lease, and has no effect.
+    /// The response arrived after the lease had expired, and has no effect.
     Late,
 }
 
 /// How long a lease lasts. Locks with the same terms share a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LeaseTerms {
-    /// For the client.
+    /// How long the lease lasts on the client.
     pub ttl: Duration,
-    /// How much longer it lasts for the cluster.
+    /// How much longer the lease lasts on the cluster.
     pub lock_delay: Duration,
 }
 
@@ -76,23 +76,23 @@ impl From<Duration> for LeaseTerms {
     }
 }
 
-/// The lease of one session, from the renewals it sent and the answers it got.
+/// One session's lease, computed from the numbered renewals that the client sent and the responses that it received.
 ///
-/// - The deadline counts from before the number in the answer was *first* queued. The cluster counts from when it applied that
-///   number, which is later.
-/// - If a later renewal asks for a shorter lease, the earlier end counts from then on: the cluster may have applied that renewal
-///   before its answer arrives.
+/// - The client counts the lease from just before it *first* queued the acknowledged renewal. The cluster counts from when it
+///   applied that renewal, which is later.
+/// - A renewal that shortens the lease takes effect as soon as it is queued, because the cluster may apply it before the response
+///   arrives.
 #[derive(Debug)]
 pub(crate) struct Lease {
-    /// The TTL of later renewals.
+    /// The TTL for future renewals.
     pub ttl: Duration,
     /// How much longer each lease is for the cluster than for the client.
     pub lock_delay: Duration,
-    /// The renewals above the highest answered one.
+    /// The renewals that are newer than the latest acknowledged renewal.
     queued: BTreeMap<Number, SentRenewal>,
     highest_answered: Option<(Number, SentRenewal)>,
     deadline: Option<BootTime>,
-    /// How long the last two answers took.
+    /// The latencies of the last two responses.
     latencies: [Option<Duration>; 2],
 }
 
@@ -108,8 +108,8 @@ impl SentRenewal {
     }
 }
 
-/// How much earlier than the cluster the holder ends a lease. Covers the rate error of two clocks, and the time between a check
-/// and the action after it.
+/// How much earlier a lease expires for the holder than on the cluster. Covers the drift between the two clocks, and the time
+/// between checking the lease and acting on the result.
 pub(crate) fn margin(ttl: Duration) -> Duration {
     (ttl / 100).max(Duration::from_millis(50))
 }
@@ -126,12 +126,12 @@ impl Lease {
         }
     }
 
-    /// The TTL that the cluster is asked for.
+    /// The TTL to request from the cluster, which includes the lock delay.
     pub(crate) fn asked_ttl(&self) -> Duration {
         self.ttl + self.lock_delay
     }
 
-    /// The cluster refused the TTL: returns to the last accepted one. False if that is the same.
+    /// Reverts to the last accepted TTL after the cluster has rejected a renewal. Returns whether the TTL changed.
     pub(crate) fn forget_ttl(&mut self) -> bool {
         let taken = self.highest_answered.map_or(self.ttl, |(_, renewal)| renewal.ttl);
         std::mem::replace(&mut self.ttl, taken) != taken
@@ -141,8 +141,8 @@ impl Lease {
         self.deadline
     }
 
-    /// A number is about to be queued. If it requests an earlier end of the lease, this moves the deadline and returns it: from
-    /// now on the cluster may apply the shorter lease.
+    /// Records that renewal `number` is about to be queued. If it shortens the lease, moves the deadline and returns the new
+    /// value, because the cluster may apply the renewal at any time from now on.
     pub(crate) fn queue(&mut self, number: Number, at: BootTime) -> Option<BootTime> {
         let end = self.queued.entry(number).or_insert(SentRenewal { at, ttl: self.ttl }).end();
         let deadline = self.deadline.as_mut().filter(|deadline| end < **deadline)?;
@@ -150,12 +150,12 @@ impl Lease {
         Some(end)
     }
 
-    /// When others may get the locks of a lease that is not renewed any more.
+    /// When other clients may acquire this lease's locks, if there are no further renewals.
     pub(crate) fn free_at(&self) -> Option<BootTime> {
         Some(self.deadline?.plus(margin(self.ttl) + self.lock_delay))
     }
 
-    /// When a number was queued. Known for the highest answered number and for those above it.
+    /// When renewal `number` was queued. Known only for the latest acknowledged renewal and newer ones.
     pub(crate) fn queued_at(&self, number: Number) -> Option<BootTime> {
         match self.highest_answered {
             Some((answered, renewal)) if answered == number => Some(renewal.at),
@@ -163,17 +163,17 @@ impl Lease {
         }
     }
 
-    /// How long an answer usually takes. The lower of two samples, because one may include a failover.
+    /// The typical response latency. Uses the lower of two samples, because one of them may include a failover.
     pub(crate) fn latency(&self) -> Duration {
         self.latencies.into_iter().flatten().min().unwrap_or_default()
     }
 
-    /// Whether a number above the highest answered one has no answer yet.
+    /// Whether any renewal is still awaiting a response.
     pub(crate) fn is_unanswered(&self) -> bool {
         !self.queued.is_empty()
     }
 
-    /// The cluster counts the lease from `number`, the highest that it has applied.
+    /// Handles a response in which the cluster reports `number` as the latest renewal that it has applied.
     pub(crate) fn answered(&mut self, number: Number, now: BootTime) -> RenewalResponse {
         if self.deadline.is_some_and(|deadline| now >= deadline) {
             return RenewalResponse::Late;
@@ -194,27 +194,26 @@ impl Lease {
     }
 }
 
-/// Shortest time limit for an answer, which takes a round trip and a commit.
+/// The minimum response timeout, which must cover a round trip and a commit.
 const ANSWER_LIMIT_MIN: Duration = Duration::from_millis(100);
 
-/// Longest time limit for an answer, however long the TTL. A stream that leaves a renewal unanswered for so long answers
-/// nothing else either, so waiting callers would not learn of their grants. HTTP/2 pings (`transport.rs`) detect dead
-/// connections, but not a live server that has lost its path to the leader. Five seconds are longer than an election. Trying
-/// another endpoint then costs one read.
+/// The maximum response timeout, regardless of the TTL. A stream that does not acknowledge a renewal for this long delivers
+/// nothing else either, so waiters would not learn of their grants. HTTP/2 pings (`transport.rs`) detect dead connections, but
+/// not a live server that cannot reach the leader. Five seconds is longer than an election, and failing over costs only one read.
 const ANSWER_LIMIT_MAX: Duration = Duration::from_secs(5);
 
-/// How long a renewal may stay unanswered before the next endpoint is tried: a ninth of the TTL, but at most an equal share of
-/// what is `left` of the lease, so that all `endpoints` can be tried before it is over. The share is the smaller one
-/// late in a lease, and while a longer TTL is requested than the cluster has granted.
+/// How long to wait for a renewal response before trying the next endpoint: a ninth of the TTL, but at most an equal share of the
+/// time `left` on the lease, so that all `endpoints` can be tried before it expires. The share is the tighter limit late in a
+/// lease, and while the cluster has yet to grant a longer TTL.
 pub(crate) fn answer_limit(ttl: Duration, left: Option<Duration>, endpoints: u32) -> Duration {
     let share = left.map_or(Duration::MAX, |left| left / (endpoints + 1));
     (ttl / 9).min(share).clamp(ANSWER_LIMIT_MIN, ANSWER_LIMIT_MAX)
 }
 
-/// A moment on the lease clock at which something ends: nanoseconds, or [`OVER`], or [`NEVER`].
+/// An atomic deadline on the lease clock: a time in nanoseconds, [`OVER`] or [`NEVER`].
 ///
-/// The first thread that sees the deadline pass sets it to [`OVER`], and then it never moves again. So a late renewal cannot
-/// make a lock held again that was already seen as lost.
+/// The first thread that sees the deadline pass sets it to [`OVER`], which is final. A late renewal therefore cannot revive a
+/// lock that has already been observed as lost.
 #[derive(Debug)]
 struct Deadline(AtomicU64);
 
@@ -226,7 +225,7 @@ impl Deadline {
         Deadline(AtomicU64::new(at.map_or(NEVER, BootTime::nanos)))
     }
 
-    /// What is left; `None` once over.
+    /// The time remaining, or `None` once the deadline has passed.
     fn remaining(&self, clock: &LeaseClock) -> Option<Duration> {
         loop {
             let deadline = self.0.load(Ordering::Acquire);
@@ -239,14 +238,14 @@ impl Deadline {
             if now < deadline {
                 return Some(Duration::from_nanos(deadline - now));
             }
-            // It may have been moved since it was read; then look again.
+            // If another thread has moved the deadline since the load, check again.
             if self.0.compare_exchange(deadline, OVER, Ordering::AcqRel, Ordering::Acquire).is_ok() {
                 return None;
             }
         }
     }
 
-    /// Moves the deadline; `None` removes it. False if it has already passed: then it stays so.
+    /// Moves the deadline, or removes it if `at` is `None`. Does nothing and returns `false` if it is already marked as expired.
     fn set(&self, at: Option<BootTime>) -> bool {
         let moved = |old| (old != OVER).then_some(at.map_or(NEVER, BootTime::nanos));
         self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, moved).is_ok()
@@ -260,7 +259,7 @@ impl Deadline {
 /// The deadline of a session's lease. Guards read it on any thread, without the keeper.
 pub(crate) struct LeaseCell {
     deadline: Deadline,
-    /// Whether renewals get no answer.
+    /// Whether a renewal is overdue.
     at_risk: watch::Sender<bool>,
     clock: LeaseClock,
     /// A forked child has a copy of this cell but no keeper, so it must not count the lock as held.
@@ -277,7 +276,7 @@ impl LeaseCell {
         }
     }
 
-    /// What is left; `None` once over.
+    /// The time remaining, or `None` once the lease has expired.
     pub(crate) fn remaining(&self) -> Option<Duration> {
         if ProcessId::current() != self.process {
             return None;
@@ -285,13 +284,13 @@ impl LeaseCell {
         self.deadline.remaining(&self.clock)
     }
 
-    /// What is left of the lease, or until an earlier deadline of a single lock.
+    /// The time until the lease expires or an individual lock's `earlier` deadline passes, whichever comes first.
     fn remaining_until(&self, earlier: &Deadline) -> Option<Duration> {
         let lease = self.remaining()?;
         Some(earlier.remaining(&self.clock)?.min(lease))
     }
 
-    /// Moves the deadline. False if the lease is over: then it stays so.
+    /// Moves the deadline. Does nothing and returns `false` if the lease is already marked as expired.
     pub(crate) fn set(&self, deadline: BootTime) -> bool {
         self.deadline.set(Some(deadline))
     }
@@ -308,9 +307,9 @@ impl LeaseCell {
         *self.at_risk.borrow()
     }
 
-    /// Resolves when renewals get no answer.
+    /// Resolves when a renewal is overdue.
     pub(crate) async fn until_at_risk(&self) {
-        // The sender lives as long as `self`.
+        // This cannot fail, because the sender lives as long as `self`.
         let _ = self.at_risk.subscribe().wait_for(|at_risk| *at_risk).await;
     }
 }
@@ -348,20 +347,21 @@ mod tests {
 
     #[test]
     fn the_deadline_counts_from_the_queueing_of_the_number_that_is_answered() {
-        // (renewals as (number, queued at), answers as (number, at, what it says)), TTL 10 s, margin 100 ms.
+        // Each case lists renewals as (number, time queued) and responses as (number, time received, expected result). The TTL is
+        // 10 s, so the margin is 100 ms.
         type Case<'a> = (&'a [(u64, u64)], &'a [(u64, u64, RenewalResponse)]);
         let until = |ms| RenewalResponse::Until(at(ms));
         let cases: [Case; 7] = [
             (&[(1, 1_000)], &[(1, 1_005, until(10_900))]),
-            // A slow answer gives no more time than a quick one.
+            // A slow response gives no more time than a fast response.
             (&[(1, 1_000)], &[(1, 9_000, until(10_900))]),
-            // Queued again under the same number: the first time counts.
+            // If the same renewal is queued twice, the lease counts from the first time.
             (&[(1, 1_000), (1, 4_000)], &[(1, 4_005, until(10_900))]),
-            // An old answer after a new one tells nothing.
+            // A response that arrives after a newer response is ignored.
             (&[(1, 0), (2, 3_000)], &[(2, 3_005, until(12_900)), (1, 3_006, RenewalResponse::Known)]),
-            // A number that was never queued gives nothing to count from.
+            // A response to a renewal that was never queued is ignored.
             (&[(1, 0)], &[(7, 5, RenewalResponse::Known)]),
-            // At the deadline or after it, the lease is lost, whatever the answer says.
+            // A response that arrives at or after the deadline cannot save the lease.
             (&[(1, 0), (2, 9_000)], &[(1, 1, until(9_900)), (2, 9_900, RenewalResponse::Late)]),
             (&[(1, 0)], &[(1, 9_900, RenewalResponse::Late)]),
         ];
@@ -379,10 +379,10 @@ mod tests {
         assert_eq!(lease.answered(Number(1), at(10)), RenewalResponse::Until(at(29_700)));
         lease.ttl = Duration::from_secs(5);
         assert_eq!(lease.queue(Number(3), at(2_000)), Some(at(6_950)));
-        // The answer to a renewal for 30 s, sent before, does not undo that.
+        // The response to an earlier 30 s renewal does not restore the longer lease.
         assert_eq!(lease.answered(Number(2), at(2_100)), RenewalResponse::Until(at(6_950)));
         assert_eq!(lease.answered(Number(3), at(2_200)), RenewalResponse::Until(at(6_950)));
-        // A longer one counts from its answer on.
+        // A longer TTL takes effect only when its response arrives.
         lease.ttl = Duration::from_secs(30);
         assert_eq!(lease.queue(Number(4), at(3_000)), None);
         assert_eq!(lease.deadline(), Some(at(6_950)));
@@ -406,13 +406,13 @@ mod tests {
         assert_eq!(limit(9_000, None, 3), ms(1_000));
         assert_eq!(limit(9_000, Some(5_910), 3), ms(1_000));
         assert_eq!(limit(600, None, 3), ms(100));
-        // Late in the lease, and with a TTL that is not granted yet.
+        // The remaining lease bounds the timeout late in the lease, and while a longer TTL has not been granted yet.
         assert_eq!(limit(9_000, Some(1_200), 3), ms(300));
         assert_eq!(limit(3_600_000, Some(1_200), 3), ms(300));
         assert_eq!(limit(9_000, Some(10), 3), ms(100));
         // A silent stream is noticed, however long the TTL.
         assert_eq!(limit(3_600_000, Some(2_000_000), 3), ms(5_000));
-        // Whatever each way is given, all are asked before the lease is over.
+        // Even if every endpoint uses its full timeout, all of them are tried before the lease expires.
         for (left, ways) in [(6_000, 3), (6_000, 9), (2_000, 5)] {
             let mut left = ms(left);
             for _ in 0..ways {

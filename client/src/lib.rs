@@ -50,9 +50,10 @@
 //! The examples in this documentation run against such a cluster: `cluster` is the test cluster, and
 //! `client` is a [`Client`] connected to it.
 
-// `client` and `lock` send commands to the `keeper`. The keeper owns the sessions (`session`, with `lease` and `tickets`) and
-// chooses among the `endpoints`. `wire` makes and packs its messages, `transport` sends them, with `tls` if the client has it. `guard` checks its lease without
-// the keeper. The keeper wakes those who wait for the loss of a lock, and reports to `events`. `stub` replaces the keeper in tests.
+// Module overview: `client` and `lock` send commands to the `keeper`, which runs on a background thread. The keeper owns the
+// sessions (`session`, with `lease` and `tickets`) and chooses among the `endpoints`. `wire` builds and batches the messages, and
+// `transport` sends them, optionally over `tls`. `guard` checks its lease without involving the keeper. When a lock is lost, the
+// keeper wakes the tasks that are waiting for that signal, and reports to `events`. `stub` replaces the keeper in tests.
 
 #![warn(missing_docs)]
 
@@ -122,7 +123,7 @@ pub use tokio_util::sync::CancellationToken;
 pub use transport::{ServerChannel, channel, is_serving};
 pub use watch::Watch;
 
-/// Compiles the code of the README.
+/// Compiles the README's examples as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;

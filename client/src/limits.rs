@@ -1,4 +1,4 @@
-//! Limits of the arguments of a request. They equal the cluster's limits, so the client can report a mistake without a request.
+//! Validates request arguments against the cluster's limits, so that the client can report a mistake without sending a request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -55,7 +55,7 @@ pub(crate) fn terms(LeaseTerms { ttl, lock_delay }: LeaseTerms) -> Result<(), Er
     check(both <= TTL_MAX, || format!("TTL plus lock delay must be at most 24h, got {both:?}"))
 }
 
-/// For the Python package; not part of the stable API.
+/// Validates a done mark's retention period. For the Python package; not part of the stable API.
 pub fn keep(keep: Duration) -> Result<(), Error> {
     let is_kept = (KEEP_MIN..=KEEP_MAX).contains(&keep);
     check(is_kept, || format!("retention period (keep) must be between 1s and 366 days, got {keep:?}"))
@@ -71,7 +71,7 @@ pub(crate) fn schedule(schedule: Schedule) -> Result<(), Error> {
     })
 }
 
-/// The reason of a revocation; it may be empty.
+/// Validates the reason for a revocation, which may be empty.
 pub(crate) fn reason(reason: &str) -> Result<(), Error> {
     if reason.is_empty() { Ok(()) } else { text("reason", reason, REASON_BYTES_MAX) }
 }
@@ -90,7 +90,8 @@ pub(crate) fn metadata(metadata: &BTreeMap<String, String>) -> Result<(), Error>
     })
 }
 
-/// Rounds a TTL down to whole milliseconds, the unit of the protocol. So no lease is counted longer than it was requested.
+/// Rounds a TTL down to whole milliseconds, the protocol's unit, so that the client never counts a longer lease than it
+/// requested.
 pub(crate) fn whole_millis(duration: Duration) -> Duration {
     Duration::from_millis(duration.as_millis() as u64)
 }
@@ -114,7 +115,7 @@ fn is_forbidden(c: char) -> bool {
         || u32::from(c) & 0xFFFE == 0xFFFE
 }
 
-/// Fails if a limit is not kept. The text says what the limit is.
+/// Fails with the message from `text` unless `is_kept` is true.
 fn check(is_kept: bool, text: impl FnOnce() -> String) -> Result<(), Error> {
     if is_kept { Ok(()) } else { Err(Error::InvalidArgument(text())) }
 }

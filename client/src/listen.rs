@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpSocket};
 
-/// Connections that wait to be accepted, as when a whole fleet reconnects after a failover. The system may have a lower limit.
+/// The accept backlog, sized for a whole fleet reconnecting after a failover. The operating system may impose a lower limit.
 const BACKLOG: u32 = 4_096;
 
 /// Listens on the first of `addresses` that works. `[::]` means every IPv6 and IPv4 address, whatever the system's default is, and
@@ -35,7 +35,7 @@ fn listen_on(mut address: SocketAddr, new_v6: fn() -> io::Result<TcpSocket>) -> 
     // On Windows, this option would allow two listeners on one port.
     #[cfg(unix)]
     socket.set_reuseaddr(true)?;
-    // Connections inherit this, so those of vanished hosts do not stay open forever.
+    // Accepted connections inherit this option, so connections from dead hosts do not stay open forever.
     socket.set_keepalive(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)

@@ -288,7 +288,7 @@ impl LockBuilder {
                 Ok(guard) => {
                     let guard = guard.for_aborted_work();
                     let output = guard.run(work.clone()(&guard)).await;
-                    // The next one leads as soon as this is sent. An error only says that the answer is missing.
+                    // The next candidate takes over once the release is sent. An error only means that it was not confirmed.
                     let _ = guard.release().await;
                     output
                 }
@@ -386,7 +386,7 @@ impl LockBuilder {
         let guard = match self.for_run(run.clone()).acquire_job().await? {
             Ok(guard) => guard,
             Err(done) => {
-                // Hosts that start together skip each other's runs all the time. An older run may mean that a period is missed.
+                // Skipping is routine when hosts start together, so warn only if the last run is old: a period may be missed.
                 if let Some(last_run) = done.last_run.filter(|&ago| ago > run.schedule.period() / 2) {
                     let (name, owner, last_run) = (&done.name, &done.owner, ForPeople(last_run));
                     tracing::warn!(name, owner, %last_run, "job skipped, although its last run is over half a period old");
@@ -429,7 +429,7 @@ impl LockBuilder {
         if kind == LeaseUse::Shared {
             self.handle.warn_of_short_ttl(terms.ttl);
         }
-        // Its renewals must be able to stop without affecting other locks.
+        // A lock with a maximum hold time needs its own session, so that its renewals can stop without affecting other locks.
         let kind = if kind == LeaseUse::Shared && lock.max_hold.is_some() { LeaseUse::Private } else { kind };
         let wait = wait.and_then(limits::finite);
         let LeaseTerms { ttl, lock_delay } = terms;
@@ -457,8 +457,8 @@ impl LockBuilder {
         Either::Right(Box::pin(unless_stopped(stop, acquiring)))
     }
 
-    /// Sends nothing before it is polled. One plain future with little state: a nested future is stored twice, and callers may
-    /// have thousands of these.
+    /// Returns the future that acquires the lock, which sends nothing until polled. It is a single flat future to keep it small:
+    /// a nested future would be stored twice, and an application may have thousands of pending acquires.
     fn acquire_now(self) -> impl Future<Output = Result<LockGuard, Error>> + Send {
         let name = self.wanted.lock.names.first().map(String::as_str);
         let span =
@@ -466,7 +466,7 @@ impl LockBuilder {
         let handle = self.handle.clone();
         let mut wanted = self.checked();
         let acquiring = async move {
-            // By reference: the future would store a second copy.
+            // Borrow the request, because moving it would store a second copy in the future.
             let wanted = wanted.as_mut().map_err(|error| error.clone())?;
             let wait_end = wanted.wait.map(|wait| Instant::now() + wait);
             loop {
@@ -477,7 +477,7 @@ impl LockBuilder {
                         Ok(answer) => answer.await.unwrap_or(Err(Error::Closed)),
                         Err(error) => Err(error),
                     };
-                // There is no await from here to the guard. So a grant ends in a guard or in a release.
+                // There is no await between here and creating the guard, so cancellation cannot leak a granted lock.
                 pending.is_pending = false;
                 let Acquired { cell, attempts, endpoint } = acquired?;
                 tracing::Span::current()
@@ -485,13 +485,14 @@ impl LockBuilder {
                     .record("attempt", attempts)
                     .record("endpoint", &*endpoint);
                 let guard = LockGuard::new(cell.clone(), request, handle.clone());
-                // The caller may poll late, after a blocked runtime or a suspended machine.
+                // The lock may already be lost if the caller polls late, after a blocked runtime or a suspended machine.
                 match cell.check() {
                     Ok(()) => return Ok(guard),
-                    // Asking again could take forever with a very short limit.
+                    // Do not retry: with a very short maximum hold time, the loop might never finish.
                     Err(lost @ LostReason::MaxHold) => return Err(lost.into()),
                     Err(lost) if wanted.wait == Some(Duration::ZERO) => return Err(lost.into()),
-                    // Whoever still waits asks again. Dropping the guard releases what is still held.
+                    // The caller is willing to wait, so retry. Dropping the guard releases the lock if the cluster still holds
+                    // it.
                     Err(_) => {}
                 }
                 wanted.wait = wait_end.map(|end| end.saturating_duration_since(Instant::now()));
@@ -528,7 +529,7 @@ impl fmt::Debug for LockBuilder {
     }
 }
 
-/// Tells the keeper when an acquire is dropped before its end.
+/// Notifies the keeper if an acquire future is dropped before it completes.
 struct PendingAcquire<'a> {
     handle: &'a KeeperHandle,
     request: AcquireId,
@@ -547,7 +548,7 @@ impl Drop for PendingAcquire<'_> {
 mod tests {
     use crate::Client;
 
-    // Callers may have thousands of these, each with a cache line for every 64 bytes.
+    // An application may have thousands of pending acquires, and every 64 bytes of each future take up a cache line.
     #[tokio::test]
     async fn an_acquire_under_way_is_small() {
         let client = Client::builder().endpoints("localhost:1").lazy().expect("a good endpoint");

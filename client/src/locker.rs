@@ -1,4 +1,5 @@
-//! What an application needs to mock its lock client: a trait, and constructors for the errors that only the client creates.
+//! Support for mocking the client in application tests: a trait, and constructors for errors that normally only the client
+//! creates.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;

@@ -1,5 +1,5 @@
-//! Detects forks. A forked child has a copy of the client and its guards, but no keeper. So they check the process before they
-//! act, and this check must be very cheap.
+//! Detects forks. A forked child inherits copies of the client and its guards, but not the keeper thread. Clients and guards
+//! therefore check which process they are in before every operation, so the check must be very cheap.
 
 #[cfg(target_os = "linux")]
 use std::sync::OnceLock;
@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub struct ProcessId(u64);
 
 impl ProcessId {
-    /// The calling process. A forked child has another ID than its parent.
+    /// Returns the ID of the calling process. A forked child's ID differs from its parent's.
     pub fn current() -> ProcessId {
         #[cfg(target_os = "linux")]
         if let Some(page) = PAGE.get_or_init(Page::map) {
@@ -21,7 +21,7 @@ impl ProcessId {
     }
 }
 
-/// The kernel clears this page in a forked child. `None` on kernels before 4.14: the process ID is then used, by a system call.
+/// The memory page that caches this process's ID. `None` on kernels before 4.14, where every check calls `getpid` instead.
 #[cfg(target_os = "linux")]
 static PAGE: OnceLock<Option<Page>> = OnceLock::new();
 
@@ -29,8 +29,8 @@ static PAGE: OnceLock<Option<Page>> = OnceLock::new();
 #[cfg(target_os = "linux")]
 static LAST: AtomicU64 = AtomicU64::new(0);
 
-/// A page of memory that the kernel empties in a forked child (madvise(2), MADV_WIPEONFORK), as BoringSSL and others use
-/// it to notice forks.
+/// A memory page that the kernel zeroes in a forked child (`MADV_WIPEONFORK` in madvise(2)). BoringSSL and others detect forks
+/// the same way.
 #[cfg(target_os = "linux")]
 #[derive(Debug)]
 struct Page(&'static AtomicU64);
@@ -45,15 +45,15 @@ impl Page {
         if at == libc::MAP_FAILED {
             return None;
         }
-        // SAFETY: it is the mapping from above, and no other code knows it; the advice changes nothing in this process.
+        // SAFETY: `at` is the mapping created above, which no other code uses. The advice has no effect in this process.
         if unsafe { libc::madvise(at, LEN, libc::MADV_WIPEONFORK) } != 0 {
             // SAFETY: nothing refers to the mapping.
             unsafe { libc::munmap(at, LEN) };
             return None;
         }
-        // SAFETY: the mapping is readable and writable, begins at a page and so is aligned, holds zeroes, which are a valid
-        // value, and is never unmapped. In a forked child it is there at the same address; the kernel empties the child's
-        // copy before the child runs, and the value is atomic, so its change behind the reference is allowed.
+        // SAFETY: the mapping is readable, writable, page-aligned and never unmapped, and zero is a valid value. A forked child
+        // has the mapping at the same address. The kernel zeroes the child's copy before the child runs, and an atomic may change
+        // behind a shared reference.
         Some(Page(unsafe { &*at.cast::<AtomicU64>() }))
     }
 
@@ -81,7 +81,7 @@ mod tests {
         let parent = ProcessId::current();
         assert_eq!(parent, ProcessId::current());
         assert_eq!(std::thread::spawn(ProcessId::current).join().expect("no panic"), parent);
-        // SAFETY: the child only looks at memory and ends, without the destructors and hooks of the parent.
+        // SAFETY: the child only accesses memory and then exits, without running the parent's destructors or exit handlers.
         let child = unsafe { libc::fork() };
         if child == 0 {
             let is_another = ProcessId::current() != parent && ProcessId::current() == ProcessId::current();
@@ -89,7 +89,7 @@ mod tests {
             unsafe { libc::_exit(i32::from(!is_another)) };
         }
         let mut status = -1;
-        // SAFETY: waits for the child from above; `status` outlives the call.
+        // SAFETY: `child` is the process forked above, and `status` outlives the call.
         assert_eq!(unsafe { libc::waitpid(child, &mut status, 0) }, child);
         assert_eq!(status, 0, "the child takes itself for its parent");
         assert_eq!(ProcessId::current(), parent);

@@ -1,4 +1,4 @@
-//! How long to pause between rounds of failed connections. The only user of the `backoff` crate.
+//! The backoff between rounds of failed connection attempts. Only this file uses the `backoff` crate.
 
 use std::time::Duration;
 
@@ -10,12 +10,11 @@ use crate::wire::RETRY_AFTER_MAX;
 
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// With this factor, a pause is about a third of the outage so far, so a client returns soon after an election.
+/// With this multiplier, a pause is about a third of the outage so far, so a client reconnects soon after an election.
 const GROWTH: f64 = 1.3;
-/// While a lock is held: just long enough that refused connections cause no busy loop.
+/// The pause while a lock is held, which is just long enough that "connection refused" errors do not cause a busy loop.
 const PAUSE_HELD: Duration = Duration::from_millis(100);
-/// Each pause is up to this share shorter or longer, so that clients which lost the same server do not connect to the next one
-/// together.
+/// The jitter of each pause, as a fraction, so that clients that lost the same server do not all reconnect together.
 const SPREAD: f64 = 0.5;
 
 #[derive(Debug)]
@@ -36,7 +35,7 @@ impl Retry {
         Retry { policy }
     }
 
-    /// Starts again with the shortest pause, because a server worked.
+    /// Resets the backoff after a successful connection.
     pub(crate) fn reset(&mut self) {
         self.policy.reset();
     }
@@ -46,8 +45,8 @@ impl Retry {
         random.around(PAUSE_HELD, SPREAD)
     }
 
-    /// The pause while no lock is held. `asked` is the pause that the server asked for. `lease` is what is left of a session's
-    /// lease: the pause takes at most a quarter of it.
+    /// The pause while no lock is held. `asked` is the delay that the server requested. `lease` is the time remaining on a
+    /// session's lease, and the pause is capped at a quarter of that time.
     pub(crate) fn pause(
         &mut self,
         random: &mut Random,

@@ -48,7 +48,7 @@ impl Schedule {
     }
 
     /// Returns the retention period for the done mark of a run that started `elapsed` ago: the rest of the minimum gap, but at
-    /// least a twelfth of the period and 1 s, so that a host that starts late does not repeat a long run.
+    /// least a twelfth of the period and 1 s, so that a host that starts late does not rerun a long job.
     pub fn keep(&self, elapsed: Duration) -> Duration {
         self.gap().saturating_sub(elapsed).max(self.period / 12).max(KEEP_MIN)
     }
@@ -65,7 +65,7 @@ impl From<Duration> for Schedule {
 pub(crate) struct RunStart {
     pub schedule: Schedule,
     clock: LeaseClock,
-    /// A reading of `clock`, and the age of the run at that time. The run may be older than the clock.
+    /// A reading of `clock`, at which time the run was `age` old. The start itself may predate the clock's zero.
     measured: Duration,
     age: Duration,
 }

@@ -1,13 +1,12 @@
-//! One session, as a state machine: attached to a stream or not, its lease, its tickets.
+//! The state machine of one session: its lease, its requests (tickets), and whether it is attached to a stream.
 //!
-//! No I/O: the keeper passes in the time, the numbers and the answers, and sends the operations. This file does not know the
-//! stream.
+//! An open or a resume *attaches* the session. There is no I/O here: the keeper passes in the time, renewal numbers and
+//! responses, and sends the resulting operations.
 //!
-//! - When the cluster ends a session, or its local deadline passes, its locks are lost for ever. But the time of the cluster stands
-//!   still during an outage, so it may still hold them. Then the session is resumed once more, only to be closed: see
-//!   [`ClientSession::left_behind`].
-//! - Except for the open or resume, operations are sent only while the session is attached. Those that an outage lost are
-//!   created again from the answer to the resume.
+//! - When the cluster ends a session or its local deadline passes, its locks are permanently lost. Cluster time stops during an
+//!   outage, though, so the cluster may still consider the locks held. The client then resumes the session once more, only to
+//!   close it. See [`ClientSession::left_behind`].
+//! - Other operations are sent only while attached. Those lost in an outage are recreated from the resume response.
 
 mod end;
 mod idle;
@@ -27,33 +26,32 @@ use crate::wire::{
 };
 use end::HoldLimit;
 
-/// Shortest time limit for the answer to a close, and to an attachment (open or resume) without a held lock: enough for slow
-/// links and an election.
+/// The minimum timeout for a close, and for an open or resume while no lock is held. Allows for slow links and an election.
 const ATTACH_LIMIT_MIN: Duration = Duration::from_secs(1);
 
-/// Longest time limit for these answers, however long the TTL: a caller waits, and another endpoint may answer.
+/// The maximum timeout for an open, resume or close, whatever the TTL: a caller is waiting, and another endpoint may respond.
 const ATTACH_LIMIT_MAX: Duration = Duration::from_secs(2);
 
-/// An answer gets at least this many times the usual latency, however little of the lease is left. With less, the client would
-/// leave every server just before its answer. Through a follower, an answer takes up to three times as long as from a nearby leader.
+/// The response timeout is at least this multiple of the usual latency, even late in a lease. Otherwise the client would abandon
+/// every server just before it responds. A follower can take three times as long as a nearby leader.
 const LATENCY_FACTOR: u32 = 4;
 
-/// Longest renewal interval while a session waits for a lock. After a wait, the cluster first grants a lock for only ten
-/// seconds, because the client may be gone. This leaves time for three renewals.
+/// The maximum renewal interval while waiting for a lock. The cluster initially grants a lock to a waiter for only ten seconds,
+/// because the waiter may be gone. This interval leaves time for three renewals.
 const RENEWAL_INTERVAL_WAITING: Duration = Duration::from_secs(3);
 
-/// Longest renewal interval after such a grant, until the cluster has applied a renewal. Only then does the lock survive an
-/// outage. One renewal covers all locks granted before it, so a busy lock costs no extra message.
+/// The maximum renewal interval until a renewal confirms a grant to a waiter. Only a confirmed lock survives an outage. One
+/// renewal confirms all earlier grants, so a contended lock needs no extra messages.
 const RENEWAL_INTERVAL_GRANTED: Duration = Duration::from_millis(500);
 
-/// The session is over: its guards are lost.
+/// The session has expired, so its locks are lost.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Over;
 
 #[derive(Debug, PartialEq)]
 enum Stage {
     Detached,
-    /// With the parts of the answer to a resume that have arrived.
+    /// An open or resume is in flight. Holds the parts of the resume response received so far.
     Attaching(Resumed),
     Attached,
 }
@@ -63,10 +61,9 @@ enum Stage {
 pub(crate) enum LeaseUse {
     /// All locks with the same terms. The lease is renewed as long as the session is used.
     Shared,
-    /// One lock that its caller renews. The client renews it only while it waits for the lock, once at the grant, and when the
-    /// caller asks for it.
+    /// One lock with `auto_renew(false)`. The lease is renewed only while waiting, once after the grant, and on `extend`.
     Own,
-    /// One lock with a maximum hold time. The lease is renewed like a shared one until then.
+    /// One lock with a maximum hold time. The lease is renewed automatically until that limit is reached.
     Private,
 }
 
@@ -79,28 +76,28 @@ pub(crate) struct ClientSession {
     id: Option<SessionId>,
     stage: Stage,
     lease: Lease,
-    /// Number of known endpoints, which share the time that is left of the lease.
+    /// The number of known endpoints. Response timeouts divide the remaining lease among them.
     pub endpoints: u32,
     cell: Option<Arc<LeaseCell>>,
-    /// The TTL was changed since the open. Every renewal names it, because the one with the change may have been lost.
+    /// Whether the TTL has changed since the open. If so, every renewal includes it, in case an earlier renewal was lost.
     names_ttl: bool,
     renew_at: Option<Instant>,
-    /// A renewal must be sent even in an own session: after the grant, for a caller, or after a refusal.
+    /// Whether a renewal is needed even without automatic renewal: after the grant, for `extend`, or after a rejection.
     owes_renewal: bool,
-    /// Callers that wait for a renewal, with its number once it is queued.
+    /// The pending `extend` calls, each with the number of its renewal once that is queued.
     extends: Vec<(AcquireId, Option<Number>)>,
     answer_by: Option<Instant>,
-    /// `answer_by` has been postponed for a busy cluster.
+    /// Whether `answer_by` has already been postponed for a busy cluster.
     has_waited_longer: bool,
-    /// The leader has been busy since then.
+    /// When the leader started rejecting this session's operations as busy.
     busy_since: Option<Instant>,
     attach_at: Option<Instant>,
     attached_at: Option<Instant>,
-    /// Until then the cluster may have this session, though no lease is known: its open was not answered, or it was lost.
+    /// Until when the session may exist on the cluster without a local lease, because its open got no response or it was lost.
     exists_until: Option<Instant>,
     idle_since: Option<Instant>,
     closing: CloseState,
-    /// When to repeat a close that was refused.
+    /// When to retry a rejected close.
     close_at: Option<Instant>,
     hold_limit: HoldLimit,
     /// Why the cluster last rejected a renewal or a resume, unless it has renewed the lease since.
@@ -184,7 +181,7 @@ impl ClientSession {
         answer_limit(self.lease.ttl, self.remaining(now), self.endpoints).max(attainable)
     }
 
-    /// How long an attachment may stay unanswered.
+    /// How long to wait for the response to an open or resume.
     pub(crate) fn attach_limit(&self, now: Now) -> Duration {
         if self.holds_locks() {
             self.answer_limit(now).min(ATTACH_LIMIT_MAX)
@@ -197,14 +194,14 @@ impl ClientSession {
         self.answer_limit(now).clamp(ATTACH_LIMIT_MIN, ATTACH_LIMIT_MAX)
     }
 
-    /// Pause before a refused operation is sent again: as long as the server asks, but only a part of the remaining lease.
+    /// The delay before retrying a rejected operation: what the server requested, capped at a quarter of the remaining lease.
     fn pause(&self, now: Now, error: &OpError) -> Duration {
         let pause = error.retry_after.unwrap_or(RETRY_PAUSE);
         self.remaining(now).map_or(pause, |left| pause.min((left / 4).max(RETRY_PAUSE)))
     }
 
-    /// An operation was refused for now. "Busy" from a leader counts as an answer, and the client stays there for a while. If
-    /// the server has no path to a leader, the time limit for an answer continues.
+    /// Records a transient rejection. A busy leader counts as responsive, so the client stays with it for a while. If the server
+    /// cannot reach a leader, the response timeout keeps running.
     fn note_refusal(&mut self, now: Now, error: &OpError) {
         self.refusal = Some(error.clone());
         if !error.is_misplaced() {
@@ -214,13 +211,13 @@ impl ClientSession {
         }
     }
 
-    /// An operation is being sent. This does not extend the time limit of earlier ones.
+    /// Starts the response timeout for an operation that is being sent. Never extends the timeout of earlier operations.
     fn expect_answer(&mut self, now: Now, limit: Duration) {
         let by = now.at + limit;
         self.answer_by = Some(self.answer_by.map_or(by, |before| before.min(by)));
     }
 
-    /// No answer is missing any more.
+    /// Clears the response timeout, because no response is outstanding.
     fn note_answer(&mut self) {
         self.answer_by = None;
         self.has_waited_longer = false;
@@ -229,7 +226,7 @@ impl ClientSession {
 
     // ------------------------------------------------------------------------------------------- attachment
 
-    /// A stream was opened. Returns the open or resume to send first.
+    /// Starts attaching the session to a stream. Returns the open or resume, which must be sent first.
     pub(crate) fn attach(&mut self, now: Now, key: Key, number: Number, attachment: Attachment) -> Op {
         let limit = self.attach_limit(now);
         self.expect_answer(now, limit);
@@ -264,7 +261,7 @@ impl ClientSession {
         }
     }
 
-    /// The stream has ended, or does not answer.
+    /// Detaches the session, because its stream has closed or is unresponsive.
     pub(crate) fn detach(&mut self) {
         self.stage = Stage::Detached;
         self.note_answer();
@@ -274,14 +271,14 @@ impl ClientSession {
         }
     }
 
-    /// The attachment was refused for now.
+    /// Schedules a retry of an open or resume that was rejected with a transient error.
     pub(crate) fn attach_later(&mut self, now: Now, error: &OpError) {
         self.stage = Stage::Detached;
         self.attach_at = Some(now.at + self.pause(now, error));
         self.note_refusal(now, error);
     }
 
-    /// The cluster no longer knows the attachment: resume on the same stream. At once, unless that was just done.
+    /// Schedules a resume on the same stream after `NOT_ATTACHED`: immediately, unless the session was only just attached.
     pub(crate) fn attach_again(&mut self, now: Now) {
         if self.stage == Stage::Attached {
             self.stage = Stage::Detached;
@@ -291,7 +288,7 @@ impl ClientSession {
         }
     }
 
-    /// Whether to send an open or resume now: the session is new, or the pause after a refusal is over.
+    /// Whether to send an open or resume now: the session is detached, and any retry delay has elapsed.
     pub(crate) fn wants_attachment(&self, now: Now) -> bool {
         self.stage == Stage::Detached && self.attach_at.is_none_or(|at| at <= now.at)
     }
@@ -305,12 +302,12 @@ impl ClientSession {
                 self.cell = Some(Arc::new(LeaseCell::new(self.clock.clone(), deadline)));
                 Ok(())
             }
-            // The answer is too late, or its number is unknown here: there is no valid lease.
+            // The response is too late or has an unknown renewal number, so there is no valid lease.
             RenewalResponse::Late | RenewalResponse::Known => Err(Over),
         }
     }
 
-    /// One part of the answer to a resume; the effects come with the last.
+    /// Handles one part of a resume response. The effects are produced when the last part arrives.
     pub(crate) fn resumed(
         &mut self,
         now: Now,
@@ -318,7 +315,7 @@ impl ClientSession {
         more: bool,
         effects: &mut Effects,
     ) -> Result<(), Over> {
-        // Without an ID, an open awaits its answer, and this is none.
+        // A session without an ID has sent an open rather than a resume, so it ignores this response.
         let (Some(_), Stage::Attaching(whole)) = (self.id, &mut self.stage) else { return Ok(()) };
         whole.held.extend(part.held);
         whole.queued.extend(part.queued);
@@ -347,8 +344,8 @@ impl ClientSession {
             && (self.renew_at.is_some_and(|at| at <= now.at) || self.is_renewal_late(now))
     }
 
-    /// Timers stop while the machine is suspended, but the lease does not. So a renewal can be due before its timer fires. At
-    /// half of the TTL, a renewal should always be under way.
+    /// Whether less than half of the TTL remains and no renewal is in flight. Timers stop while the machine is suspended but the
+    /// lease does not, so a renewal can be due before its timer fires.
     fn is_renewal_late(&self, now: Now) -> bool {
         let is_low = self.remaining(now).is_some_and(|left| left < self.lease.ttl / 2);
         is_low && !self.lease.is_unanswered()
@@ -370,7 +367,7 @@ impl ClientSession {
         self.owes_renewal = true;
     }
 
-    /// A caller wants a new TTL; on a lease that the client renews, it is only raised.
+    /// Renews the lease with the caller's TTL. The TTL of an automatically renewed lease can only be increased.
     pub(crate) fn extend(&mut self, now: Now, request: AcquireId, ttl: Duration) {
         let ttl = if self.kind != LeaseUse::Own { ttl.max(self.lease.ttl) } else { ttl };
         self.names_ttl |= ttl != self.lease.ttl;
@@ -387,7 +384,7 @@ impl ClientSession {
         std::mem::take(&mut self.extends).into_iter().map(|(request, _)| request).collect()
     }
 
-    /// A renewal under `number` is queued now, the next is due `pause` later. Returns the TTL that the renewal must name.
+    /// Records that renewal `number` is being queued, and schedules the next after `pause`. Returns the TTL to send, if any.
     pub(crate) fn renew(&mut self, now: Now, number: Number, pause: Duration) -> Option<Duration> {
         if let (Some(deadline), Some(cell)) = (self.lease.queue(number, now.boot), &self.cell) {
             cell.set(deadline);
@@ -411,14 +408,14 @@ impl ClientSession {
         at_most.min(self.lease.ttl / 3)
     }
 
-    /// The cluster has applied the renewals up to `number`. This answer counts on every stream.
+    /// Handles the response that the cluster has applied all renewals up to `number`. It may arrive on any stream.
     pub(crate) fn renewed(&mut self, now: Now, number: Number, effects: &mut Effects) -> Result<(), Over> {
         match self.lease.answered(number, now.boot) {
             RenewalResponse::Late => return Err(Over),
             RenewalResponse::Known => return Ok(()),
             RenewalResponse::Until(deadline) => {
                 let cell = self.cell.as_ref().expect("a session that renews was opened");
-                // A guard saw the old deadline pass and closed the cell: the lock is lost, whatever this answer allows.
+                // If a guard has already seen the old deadline pass, the lock stays lost despite this response.
                 if !cell.set(deadline) {
                     return Err(Over);
                 }
@@ -444,14 +441,14 @@ impl ClientSession {
         Ok(())
     }
 
-    /// The cluster ends the hold of a ticket with the lease that it had. The client counts on no more than the lease that it has now:
-    /// it was told of this before any later renewal. Returns the request and the end of its lock, if it is held.
+    /// Limits a revoked lock to the current lease, as the cluster does. This is safe because the client learns of a revocation
+    /// before any later renewal. If the lock is held, returns its request and expiry time.
     pub(crate) fn revoked(&mut self, ticket: Ticket) -> Option<(AcquireId, BootTime)> {
         let (held_until, free_at) = (self.lease.deadline()?, self.lease.free_at()?);
         self.tickets.revoke(ticket, LockEnd { held_until, free_at })
     }
 
-    /// The cluster refused the renewal. Returns the callers whose new TTL it does not allow; the last accepted TTL stays.
+    /// Handles a rejected renewal. If a new TTL is not allowed, restores the last accepted TTL and returns the calls to fail.
     pub(crate) fn renew_later(&mut self, now: Now, error: &OpError) -> Vec<AcquireId> {
         if self.is_closing() {
             self.close_later(now, error);
@@ -476,12 +473,12 @@ impl ClientSession {
         }
     }
 
-    /// Whether the local deadline has passed. This check closes the cell, so no later answer can extend the lease.
+    /// Whether the local deadline has passed. If so, marks the lease as expired, so that no later response can extend it.
     pub(crate) fn is_over(&self) -> bool {
         self.cell.as_ref().is_some_and(|cell| cell.remaining().is_none())
     }
 
-    /// An answer on the stream is overdue.
+    /// Whether the response to an open, resume, renewal or close is overdue.
     pub(crate) fn is_unanswered(&self, now: Now) -> bool {
         self.answer_by.is_some_and(|by| by <= now.at)
     }
@@ -519,14 +516,14 @@ impl ClientSession {
             } else if ticket == Ticket::NONE {
                 self.close_later(now, error);
             } else if error.is_busy() {
-                // A renewal tells an overloaded leader from a partitioned one.
+                // Renew soon, because a renewal distinguishes an overloaded leader from a partitioned one.
                 self.renew_at = self.renew_at.map(|at| at.min(now.at + BUSY_LIMIT));
             }
         }
         let held = self.tickets.held();
         self.tickets.outcome(ticket, outcome, now, &self.lease, effects);
-        // After the grant, only the caller renews an own session. This renewal lets the lock start with the whole TTL.
-        // A private session may stop renewing soon, so it confirms a grant after a wait immediately.
+        // Without automatic renewal, renew once now, so that the lock starts with its full TTL. A lock with a maximum hold time
+        // may stop renewing soon, so if it was granted after waiting, confirm the grant immediately.
         let confirms = self.kind == LeaseUse::Private && self.tickets.is_unconfirmed();
         if (self.kind == LeaseUse::Own || confirms) && self.tickets.held() > held {
             self.renew_now(now);
@@ -535,7 +532,7 @@ impl ClientSession {
         self.renew_at = self.renew_at.map(|at| at.min(renew_by));
     }
 
-    /// A request has no answer, though the stream works: it may have been lost between the server and the leader.
+    /// Whether a request's response is overdue on a working stream. The request may have been lost on its way to the leader.
     pub(crate) fn misses_an_answer(&self, now: Now) -> bool {
         self.is_attached()
             && (!self.is_closing() || self.must_stay_open())
@@ -547,10 +544,10 @@ impl ClientSession {
         let (Stage::Attached, Some(session)) = (&self.stage, self.id) else { return };
         match self.closing {
             CloseState::No => self.tickets.take_ops(session, now.at, ops),
-            // The end of the session would free the lock.
+            // Closing the session now would free a lock too early, or without its done mark.
             CloseState::Wanted if self.must_stay_open() => self.tickets.take_ops(session, now.at, ops),
             CloseState::Wanted if self.close_at.is_none_or(|at| at <= now.at) => {
-                // Send the releases first; their answers may still come.
+                // Send the releases first, so that they can still get responses.
                 self.tickets.take_ops(session, now.at, ops);
                 ops.push(Op::Close(v1::CloseSession { session: session.0 }));
                 self.closing = CloseState::Sent;

@@ -1,4 +1,4 @@
-//! What SIGTERM does to a program that holds locks.
+//! Graceful shutdown on SIGTERM for applications that hold locks.
 
 use std::sync::{Arc, OnceLock};
 
@@ -6,7 +6,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::error::Error;
 
-/// A signal within this time after the first one is a repeat of it: a tool that stops a group of processes often signals each of them twice.
+/// A second signal within this time is ignored as a duplicate, because tools that stop a process group often signal each process
+/// twice.
 #[cfg(unix)]
 const REPEATED_SIGNAL_WINDOW: std::time::Duration = std::time::Duration::from_secs(1);
 
@@ -20,12 +21,13 @@ pub(crate) fn is_handled() -> bool {
     STOP.get().is_some()
 }
 
-/// Marks the work of a lock, whose end the process waits for after the signal.
+/// Marks `work` as running under a lock. After SIGTERM, the process waits for such work to complete.
 pub(crate) fn under_lock<F: Future>(work: F) -> impl Future<Output = F::Output> {
     UNDER_LOCK.scope((), work)
 }
 
-/// What ends a wait that is polled by such work. It would otherwise wait for a lock that it never gets, and keep its own for ever.
+/// Returns the SIGTERM cancellation token if the caller is running under a lock. No locks are acquired after the signal, so a
+/// nested acquire must be canceled, or it would wait forever while holding the outer lock.
 pub(crate) fn stop_of_inner_wait() -> Option<CancellationToken> {
     let stop = STOP.get()?.as_ref().ok()?;
     UNDER_LOCK.try_with(|()| stop.clone()).ok()
@@ -90,16 +92,16 @@ fn listen() -> std::io::Result<CancellationToken> {
 
     use crate::exit::{EndStage, PAUSE, have_all_done, wait_for_releases};
 
-    /// Ends this process as the signal does without a handler.
+    /// Terminates the process as an unhandled SIGTERM would.
     fn end() {
         if std::process::id() == 1 {
-            // The kernel ends the first process of a container by no signal that it sends to itself.
+            // PID 1 in a container cannot terminate itself with a signal, because the kernel ignores the signal.
             low_level::exit(128 + SIGTERM);
         }
         let _ = low_level::emulate_default_handler(SIGTERM);
     }
 
-    // Until the thread runs, and in a forked process, which has no such thread, the signal has its usual effect.
+    // The signal keeps its default effect until the signal thread has started, and in a forked child, which lacks that thread.
     let (process, ends_at_once) = (std::process::id(), Arc::new(AtomicBool::new(true)));
     let at_once = ends_at_once.clone();
     let handler = move || {
@@ -107,7 +109,7 @@ fn listen() -> std::io::Result<CancellationToken> {
             end();
         }
     };
-    // SAFETY: the handler makes only calls that a signal handler may make.
+    // SAFETY: the handler calls only async-signal-safe functions.
     unsafe { low_level::register(SIGTERM, handler) }?;
     let mut signals = Signals::new([SIGTERM])?;
     let stop = CancellationToken::new();
@@ -117,10 +119,10 @@ fn listen() -> std::io::Result<CancellationToken> {
         move || {
             signals.forever().next();
             let mut waited = Duration::ZERO;
-            // The clients first: nobody who sees the token may get another lock.
+            // Notify the clients first, so that no task can acquire a lock after seeing the cancellation token fire.
             let mut is_done = have_all_done(EndStage::Work);
             stopped.cancel();
-            // As long as the work takes: whoever sent the signal knows how long that may be, and ends the program then.
+            // There is no timeout, because the supervisor that sent the signal kills the process after its own grace period.
             while !is_done {
                 std::thread::sleep(PAUSE);
                 waited += PAUSE;

@@ -2,30 +2,30 @@
 //!
 //! A time service corrects a small error by slewing: CLOCK_MONOTONIC and CLOCK_BOOTTIME then run up to 8.33 % faster or slower
 //! (chrony's default `maxslewrate`). CLOCK_MONOTONIC_RAW is not slewed, but stops while the machine is suspended. So this clock
-//! reads two clocks and compares the time that passed on each. A holder counts the larger one, so that it never believes in its
-//! lease for too long. The cluster counts the smaller one, so that it never ends a lease too early.
+//! reads two clocks and compares the time that elapsed on each. A holder uses the larger value, so that it never overestimates
+//! its lease. The cluster uses the smaller value, so that it never expires a lease early.
 //!
-//! Linux and macOS have the raw clock, and Windows has only that. On other systems, a time service must not slew by more than 1 %, the
-//! margin by which a holder ends each lease early.
+//! Linux and macOS have a raw clock, and the Windows clock is never slewed. On other systems, a time service must not slew by
+//! more than 1%, which is the safety margin that a holder subtracts from each lease.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// How long both clocks are compared from the same start. A longer span lets the clock include a larger slewing error. A
-/// shorter one adds the error of reading the clocks, some nanoseconds, more often.
+/// How long the two clocks are compared from the same starting point. A longer span admits a larger slewing error. A shorter span
+/// accumulates the error of reading the clocks, a few nanoseconds, more often.
 const SPAN: Duration = Duration::from_millis(100);
 
-/// Which of the two elapsed times counts.
+/// Whether to use the larger or the smaller of the two elapsed times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClockChoice {
-    /// At least the time that passed, suspension included. For holders.
+    /// Never undercounts elapsed time, and includes time spent suspended. Used by holders.
     AtLeast,
-    /// At most the time that passed. For the cluster.
+    /// Never overcounts elapsed time. Used by the cluster.
     AtMost,
 }
 
-/// Combines two clocks of the machine into one that never goes backwards. A forked process can go on with its copy: after a
-/// day, both copies differ by some milliseconds.
+/// Combines two system clocks into one monotonic clock. A forked child can keep using its copy, which drifts from the parent's by
+/// only a few milliseconds per day.
 #[derive(Debug)]
 pub struct SteadyClock {
     counts: ClockChoice,
@@ -34,20 +34,20 @@ pub struct SteadyClock {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Span {
-    /// Both clocks at the start of the span.
+    /// The readings of both system clocks at the start of the span.
     began: [Duration; 2],
-    /// This clock at the start of the span.
+    /// The combined clock's value at the start of the span.
     before: Duration,
 }
 
 impl SteadyClock {
-    /// Starts with the time of the first of the two clocks.
+    /// Creates a clock that starts at the current reading of the slewed system clock.
     pub fn new(counts: ClockChoice) -> SteadyClock {
         let began = read(counts);
         SteadyClock { counts, span: Mutex::new(Span { began, before: began[0] }) }
     }
 
-    /// The time now.
+    /// Returns the current time.
     pub fn now(&self) -> Duration {
         // Read the clocks with the mutex held. Otherwise a thread could get an earlier time than another thread got before.
         let mut span = self.span.lock().unwrap_or_else(PoisonError::into_inner);
@@ -87,14 +87,14 @@ fn read(counts: ClockChoice) -> [Duration; 2] {
     clocks.map(clock)
 }
 
-/// Reads the one clock of the system, which no time service slews. It counts suspended time.
+/// Reads the system's only monotonic clock, which is never slewed and includes time spent suspended.
 #[cfg(not(unix))]
 fn read(_: ClockChoice) -> [Duration; 2] {
     static START: std::sync::LazyLock<std::time::Instant> = std::sync::LazyLock::new(std::time::Instant::now);
     [START.elapsed(); 2]
 }
 
-/// Calls libc, so that tests can preload another clock.
+/// Reads a clock through libc, so that tests can fake it with `LD_PRELOAD`.
 #[cfg(unix)]
 fn clock(id: libc::clockid_t) -> Duration {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
@@ -108,10 +108,10 @@ fn clock(id: libc::clockid_t) -> Duration {
 mod tests {
     use super::*;
 
-    /// How fast a clock goes in each second.
+    /// Maps each second of the test to the clock's rate during that second.
     type Rate = fn(u64) -> f64;
 
-    /// The time that this clock counts in 60 s, read every 10 ms, if the first of its two clocks is slewed.
+    /// The time that the combined clock measures over 60 s, read every 10 ms, if the slewed clock runs at the given rate.
     fn counted(counts: ClockChoice, slewed: Rate) -> Duration {
         let mut span = Span { began: [Duration::ZERO; 2], before: Duration::ZERO };
         let (mut first, mut time) = (Duration::ZERO, Duration::ZERO);

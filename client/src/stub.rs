@@ -1,6 +1,8 @@
-//! A stand-in for the keeper, behind a real [`Client`]. It has no queue, no lock table and no network.
+//! A test double that replaces the keeper (the background thread) of a real [`Client`]. It has no wait queue, lock table or
+//! network.
 //!
-//! Users get it from `raftlock-testing` and from Python's `raftlock.testing`. It is here because it executes the keeper's commands.
+//! Users import it from `raftlock-testing` or Python's `raftlock.testing`. It lives in this crate because it executes the
+//! keeper's private commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -191,7 +193,7 @@ impl StubState {
                 drop(reply.send(self.acquire(request, wanted)))
             }
             KeeperCommand::Release { request, reply, .. } => {
-                // A lock that its guard saw lost is reported as such first.
+                // Report losses first, so that a lock that its guard saw expire is not reported as released.
                 self.renew();
                 let hold = self.holds.remove(&request).ok_or(LostReason::Expired.into());
                 let released = hold.map(|hold| self.reporter.released(self.now(), &hold.cell));

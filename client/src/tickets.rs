@@ -1,27 +1,24 @@
-//! The requests of one session: which operation each still needs, and what each answer means.
+//! Tracks a session's requests, each numbered by a *ticket*: which operation to send next, and what each response means.
 //!
-//! A client asks for three locks. Somebody else holds `b`, and the answer about `c` is lost with the connection:
+//! In this example, another client holds `b`, and the connection fails before the response for `c` arrives:
 //!
 //! ```text
-//! the caller        is sent                          is answered
+//! caller            request                          response
 //! lock("a")         acquire 1 a            acked 1   granted 1, token 7
-//! lock("b")         acquire 2 b            acked 2   queued 2, place 1
+//! lock("b")         acquire 2 b            acked 2   queued 2, position 1
 //! lock("c")         acquire 3 c            acked 3   -
 //!                   resume, on a new stream          held 1, queued 2
 //!                   acquire 3 c            acked 3   granted 3, token 8
 //! drops guard a     release 1, token 7     acked 4   finished 1
 //! ```
 //!
-//! The answer to the resume does not name ticket 3, so the cluster never had it, and it is sent again. Had it named 3 as held, the
-//! caller would have its guard without another request.
+//! The resume response omits ticket 3, so the cluster never received it, and the client resends it.
 //!
-//! No I/O: the caller passes in times and answers, and gets operations and effects. `session.rs` knows whether a stream is
-//! attached.
+//! There is no I/O here: `session.rs` tracks the stream, passes in times and responses, and gets back operations and effects.
 //!
-//! - `acked` is the lowest ticket that has no answer yet. "Queued" is an answer too: `acked` passes a request that still waits
-//!   for its lock.
-//! - A request keeps its ticket and its arguments over all repeats, so a repeat gets the outcome of the first one.
-//! - If the caller no longer wants a request, it is cancelled or released. This is repeated until it is answered.
+//! - `acked` is the lowest ticket without a response. "Queued" counts as a response, so `acked` advances past waiters.
+//! - A request keeps its ticket and arguments across retries, so a retry gets the outcome of the original request.
+//! - A request that the caller has abandoned is canceled or released, with retries until the cluster responds.
 
 mod effect;
 mod ends;
@@ -50,64 +47,64 @@ use notes::Note;
 use too_fast::TooFast;
 use unanswered::Unanswered;
 
-/// Identifies one call of a caller, and the guard that results from it.
+/// Identifies a call from the application, and the guard that results from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct AcquireId(pub u64);
 
-/// How far the newest ticket may be ahead of `acked`; the cluster refuses more.
+/// How far the newest ticket may be ahead of `acked`. The cluster rejects tickets beyond this window.
 pub(crate) const WINDOW: u64 = 65_536;
 
-/// Pause before a refused operation is sent again, if the answer names none.
+/// The delay before retrying a rejected operation, unless the response specifies a delay.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The pause doubles each time an overloaded leader rejects the same acquire, up to 800 ms.
 const BUSY_DOUBLINGS_MAX: u32 = 3;
 
-/// How long an operation may stay unanswered before the session is resumed. Its answer is due after one commit. With a connect
-/// timeout of five seconds, two seconds leave time for the resume and one more endpoint.
+/// How long to wait for an operation's response, which needs one commit, before resuming the session. With a connect timeout of
+/// five seconds, this leaves time for the resume and one more endpoint.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 
-/// The limit grows with each repeat, up to this factor, so that repeats do not overload a slow cluster.
+/// The response timeout grows with each retry, up to this factor, so that retries do not overload a slow cluster.
 const ANSWER_LIMIT_GROWTH: u32 = 4;
 
-/// How long a leader may refuse operations as busy. Then the session is resumed, and if that is not answered either, another
-/// endpoint is tried. A leader that is partitioned from the others, and does not know it yet, is busy as well. Acquires are exempt: an
-/// overloaded leader may reject them for long, and a resume would hold up renewals. They trigger a renewal within this time instead.
+/// How long a leader may reject operations as busy before the client resumes the session, and fails over if that fails too. A
+/// leader that has not yet noticed that it is partitioned also appears busy. Acquires are exempt, because overload can last long
+/// and a resume would delay renewals. A rejected acquire instead triggers a renewal within this time.
 pub(crate) const BUSY_LIMIT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 struct PendingTicket {
-    /// This and `lock` are `None` if only the cluster knew of this ticket, and no caller here does.
+    /// `request` and `lock` are `None` if the cluster reported this ticket but no local caller owns it.
     request: Option<AcquireId>,
     phase: Phase,
     lock: Option<Arc<LockArguments>>,
     wait: WaitLimit,
     sent: u32,
-    /// How often it was sent since its last answer.
+    /// How many times the operation has been sent since its last response.
     repeats: u32,
     /// When the caller made the request.
     asked: Option<BootTime>,
-    /// For a grant after a wait: the last renewal applied before it, and when the lock ends unless a newer one is applied.
+    /// For a grant to a waiter: the last renewal applied before the grant, and when the lock expires without a newer renewal.
     unconfirmed: Option<(Number, LockEnd)>,
-    /// When its answer is due, as counted in `awaited`.
+    /// The response deadline, which is also counted in `awaited`.
     answer_by: Option<Instant>,
-    /// When it was first refused for now, since the last resume.
+    /// The time of the first transient rejection since the last resume.
     refused_since: Option<Instant>,
-    /// The last refusal because its principal asks too fast, since the last resume.
+    /// The latest rate limit error since the last resume.
     too_fast: Option<Box<OpError>>,
-    /// Granted before the current resume was sent, so the answer must list it. A later grant may be missing there.
+    /// Whether the lock was granted before the current resume was sent. Only then must the resume response list it.
     settled: bool,
-    /// With the release, the lock is closed for so long: the work is finished.
+    /// The retention period, if the release also marks the lock done.
     keep: Option<Duration>,
-    /// The holder's new metadata, until the cluster has it.
+    /// A metadata update that the cluster has not confirmed yet.
     note: Option<Note>,
-    /// Newer metadata. It is sent when the note before is answered: an answer does not tell which of two it belongs to.
+    /// A newer update, held back until `note` is confirmed, because a response does not identify the update that it confirms.
     next_note: Option<Note>,
 }
 
 impl PendingTicket {
-    /// The lock of a release is not held any more, and the release may have arrived or not: somebody may have revoked the lock before.
-    /// Then finished work was not noted, so nobody may hear that it was. [`LockGuard::finish`](crate::LockGuard::finish) asks the lock.
+    /// The effect of a release when the lock is gone for an unknown reason. If the lock was revoked first, no done mark was set,
+    /// so success must not be reported. [`LockGuard::finish`](crate::LockGuard::finish) then reads the lock to check.
     fn over_somehow(&self) -> Effect {
         if self.keep.is_some() { Effect::Lost(LostReason::NotHolder) } else { Effect::Done }
     }
@@ -132,14 +129,14 @@ pub(crate) struct Tickets {
     /// Tickets whose operation must be sent again, and when.
     later: BTreeSet<(Instant, Ticket)>,
     too_fast: TooFast,
-    /// Number of answers due at each time. Operations that are sent together are due together, so there are few entries.
+    /// The number of responses due at each deadline. Operations sent together share a deadline, so there are few entries.
     awaited: BTreeMap<Instant, usize>,
     unanswered: Unanswered,
-    /// Held locks without an applied renewal since the grant, by the time at which they end.
+    /// Locks that were granted after waiting and not yet confirmed by a renewal, ordered by expiry.
     unconfirmed: BTreeSet<(LockEnd, Ticket)>,
-    /// Revoked locks that are still held, by the time at which they end.
+    /// Revoked locks that are still held, ordered by expiry.
     revoked: BTreeSet<(LockEnd, Ticket)>,
-    /// Locks that are lost, and when they are released.
+    /// Lost locks, ordered by when to release them.
     lost: BTreeSet<(BootTime, Ticket)>,
     last: Ticket,
     held: usize,
@@ -151,7 +148,7 @@ impl Tickets {
         self.entries.is_empty()
     }
 
-    /// Locks that a guard holds.
+    /// The number of held locks.
     pub(crate) fn held(&self) -> usize {
         self.held
     }
@@ -170,12 +167,12 @@ impl Tickets {
         self.queued > 0
     }
 
-    /// Some request still waits for a grant.
+    /// Whether any request is still waiting for a grant.
     pub(crate) fn is_asking(&self) -> bool {
         self.entries.values().any(|entry| matches!(entry.phase, Phase::Asking | Phase::Queued))
     }
 
-    /// The cluster has not answered every release and cancellation yet.
+    /// Whether any release or cancellation is still awaiting the cluster's response.
     pub(crate) fn has_unanswered_releases(&self) -> bool {
         self.entries.values().any(|entry| matches!(entry.phase, Phase::Cancelling | Phase::Releasing(_)))
     }
@@ -212,7 +209,7 @@ impl Tickets {
         self.by_request.get(&request).copied()
     }
 
-    /// The caller has finished the work of its lock: as it is released, it is closed for so long.
+    /// Releases the lock and marks it done for the retention period `keep`.
     pub(crate) fn finish(&mut self, request: AcquireId, keep: Duration) {
         if let Some(entry) = self.by_request.get(&request).and_then(|ticket| self.entries.get_mut(ticket)) {
             entry.keep = Some(keep);
@@ -220,19 +217,19 @@ impl Tickets {
         self.abandon(request);
     }
 
-    /// The calls that wait until the cluster has noted that their work is finished.
+    /// The calls that are waiting for the cluster to confirm a done mark.
     pub(crate) fn finishing(&self) -> impl Iterator<Item = AcquireId> {
         let finishing = self.entries.values().filter(|entry| entry.keep.is_some());
         finishing.filter_map(|entry| entry.request)
     }
 
-    /// Why a request was not taken yet, if its principal asks too fast.
+    /// The rate limit error that has kept the cluster from accepting this request, if any.
     pub(crate) fn too_fast(&self, request: AcquireId) -> Option<OpError> {
         let entry = self.entries.get(self.by_request.get(&request)?)?;
         entry.too_fast.as_deref().cloned()
     }
 
-    /// The caller no longer wants this request: it is cancelled, or released if it was granted.
+    /// Cancels a request that the caller no longer wants, or releases its lock if it was granted.
     pub(crate) fn abandon(&mut self, request: AcquireId) {
         let Some(&ticket) = self.by_request.get(&request) else {
             return;
@@ -246,7 +243,7 @@ impl Tickets {
         }
     }
 
-    /// The operations that are due, in order of their tickets.
+    /// Appends the operations that are due to `ops`, in ticket order.
     pub(crate) fn take_ops(&mut self, session: SessionId, now: Instant, ops: &mut Vec<Op>) {
         while let Some(&(at, ticket)) = self.later.first().filter(|(at, _)| *at <= now) {
             self.later.remove(&(at, ticket));
@@ -291,13 +288,13 @@ impl Tickets {
         }
     }
 
-    /// When something here becomes due: an operation to be sent again, or an answer.
+    /// The time of the next retry or response deadline.
     pub(crate) fn wakes_at(&self) -> Option<Instant> {
         let again = self.later.first().map(|(at, _)| *at);
         again.into_iter().chain(self.too_fast.next()).chain(self.answer_by()).min()
     }
 
-    /// When the first answer is overdue.
+    /// The earliest response deadline.
     pub(crate) fn answer_by(&self) -> Option<Instant> {
         self.awaited.first_key_value().map(|(by, _)| *by)
     }
@@ -317,7 +314,7 @@ impl Tickets {
         }
     }
 
-    /// A resume is about to be sent: its answer must list every lock that is held by now.
+    /// Prepares for sending a resume, whose response must list every lock that is held at this point.
     pub(crate) fn resuming(&mut self) {
         for entry in self.entries.values_mut() {
             entry.settled = matches!(entry.phase, Phase::Held(_) | Phase::Releasing(_));
@@ -326,13 +323,13 @@ impl Tickets {
             entry.too_fast = None;
             entry.note.iter_mut().for_each(|note| note.is_sent = false);
         }
-        // The answer decides anew what is to be sent, and it has a limit of its own.
+        // Clear all timers. The resume has its own timeout, and its response determines what to resend.
         self.later.clear();
         self.too_fast = TooFast::default();
         self.awaited.clear();
     }
 
-    /// One answer, or a later event for the same ticket.
+    /// Handles the response to a ticket's operation, or a later event for that ticket.
     pub(crate) fn outcome(
         &mut self,
         ticket: Ticket,
@@ -342,7 +339,7 @@ impl Tickets {
         effects: &mut Effects,
     ) {
         let Some(entry) = self.entries.get_mut(&ticket) else {
-            // No caller waits for this ticket any more, so it must be released or cancelled here.
+            // No caller waits for this ticket anymore, so it must be released or canceled here.
             match outcome {
                 _ if ticket > self.last => {}
                 TicketResponse::Granted(token)
@@ -367,10 +364,10 @@ impl Tickets {
                 self.later.insert((now.at + error.retry_after.unwrap_or(RETRY_PAUSE), ticket));
                 return self.await_answer(ticket, Some(since + BUSY_LIMIT));
             }
-            // The resume that follows sends it again.
+            // The session is about to be resumed, which resends the operation.
             (_, TicketResponse::Error(error)) if error.is_not_attached() => return,
 
-            // The caller waits, and may ask again soon.
+            // The request was rate-limited and the caller is willing to wait, so retry after the requested delay.
             (Phase::Asking | Phase::Queued, TicketResponse::Error(error))
                 if error.retry_after.is_some() && entry.wait != Some(Duration::ZERO) =>
             {
@@ -379,7 +376,7 @@ impl Tickets {
                 self.too_fast.push(ticket, now.at, pause);
                 return self.await_answer(ticket, None);
             }
-            // An earlier copy of the request may have been executed, and then its lock would be renewed for nobody.
+            // An earlier attempt may have succeeded. Cancel it, or the session would keep renewing a lock that has no guard.
             (phase @ (Phase::Asking | Phase::Queued), TicketResponse::Error(error))
                 if entry.sent > 1 || phase == Phase::Queued =>
             {
@@ -388,7 +385,7 @@ impl Tickets {
             }
             (Phase::Asking | Phase::Queued, outcome) => match outcome {
                 TicketResponse::Granted(token) => return self.granted(ticket, token, effects),
-                // The cluster may free it earlier than the lock delay allows. The answer to a repeat is a grant for the whole lease.
+                // An unconfirmed grant may expire without the lock delay. Retry the acquire to get a grant for the full lease.
                 TicketResponse::GrantedUnconfirmed(_) if !lease.lock_delay.is_zero() => {
                     return self.enter(ticket, Phase::Asking);
                 }
@@ -412,7 +409,7 @@ impl Tickets {
                 Phase::Held(_),
                 TicketResponse::Finished | TicketResponse::Forgotten | TicketResponse::NotHolder,
             ) => Effect::Lost(LostReason::NotHolder),
-            // The answer to new metadata, or a repeat of what is known.
+            // This is either the response to a metadata update or a duplicate response.
             (Phase::Held(_), answer) => {
                 let effect = match answer {
                     TicketResponse::Error(error) => Effect::Failed(error),
@@ -427,14 +424,14 @@ impl Tickets {
                 return self.await_answer(ticket, None);
             }
 
-            // This answers the acquire, not the cancel. The cancel undoes it, and its own answer follows.
+            // This responds to the acquire. The cancellation undoes the acquire, and gets its own response later.
             (
                 Phase::Cancelling,
                 TicketResponse::Granted(_)
                 | TicketResponse::GrantedUnconfirmed(_)
                 | TicketResponse::Queued { .. },
             ) => return,
-            // It may answer the acquire too, so the cancel is sent once more.
+            // The error may belong to the acquire rather than the cancellation, so send the cancellation once more.
             (Phase::Cancelling, TicketResponse::Error(_)) if entry.repeats < 2 => {
                 self.unsent.insert(ticket);
                 return;
@@ -444,7 +441,7 @@ impl Tickets {
                 return;
             }
 
-            // This answers the metadata that were sent before the release.
+            // This responds to a metadata update that was sent before the release.
             (Phase::Releasing(_), TicketResponse::Granted(_) | TicketResponse::Error(_))
                 if entry.note.take_if(|note| note.is_sent).is_some() =>
             {
@@ -452,12 +449,12 @@ impl Tickets {
             }
             (Phase::Releasing(_), TicketResponse::Finished) => Effect::Done,
             (Phase::Releasing(_), TicketResponse::Forgotten) => entry.over_somehow(),
-            // The lock cannot be closed. The caller learns why, and the lock is released.
+            // The lock cannot be marked done. Report the error to the caller, and release the lock without a mark.
             (Phase::Releasing(token), TicketResponse::Error(error)) if entry.keep.take().is_some() => {
                 effects.extend(entry.request.map(|request| (request, Effect::Failed(error))));
                 return self.enter(ticket, Phase::Releasing(token));
             }
-            // It may answer a repeat of the acquire.
+            // The error may belong to a retry of the acquire, so send the release once more.
             (Phase::Releasing(_), TicketResponse::Error(_)) if entry.repeats < 2 => {
                 self.unsent.insert(ticket);
                 return;
@@ -470,8 +467,8 @@ impl Tickets {
         self.end(ticket, effect, effects);
     }
 
-    /// The whole answer to a resume. Locks and queue places without a request here are released or cancelled. Requests that the
-    /// cluster does not know are sent again.
+    /// Reconciles the tickets with a complete resume response. Releases locks and cancels waiters that have no local caller, and
+    /// resends the requests that the cluster has not seen.
     pub(crate) fn resumed(&mut self, answer: &Resumed, effects: &mut Effects) {
         let held: BTreeMap<Ticket, FencingToken> = answer.held.iter().copied().collect();
         let queued: BTreeMap<Ticket, u32> = answer.queued.iter().copied().collect();
@@ -485,8 +482,8 @@ impl Tickets {
             let entry = &self.entries[&ticket];
             let (is_held, place) = (held.contains_key(&ticket), queued.get(&ticket));
             match (entry.phase, place) {
-                // The time of the grant is unknown. The answer to a repeat tells whether the lock is still held, and the repeat
-                // shows the cluster that this client is alive.
+                // The time of the grant is unknown, so retry the acquire. The response says whether the lock is still held, and
+                // the retry shows the cluster that this client is alive.
                 (Phase::Asking | Phase::Queued, _) if is_held => self.enter(ticket, Phase::Asking),
                 (Phase::Asking | Phase::Queued, Some(&place)) => self.queued(ticket, place, effects),
                 // A queued request was known to the cluster, so one that is unknown now has ended.
@@ -539,7 +536,7 @@ impl Tickets {
         effects.extend(self.entries[&ticket].request.map(|request| (request, Effect::Queued { place })));
     }
 
-    /// The acquire has its answer.
+    /// Records that the acquire has received a response.
     fn answered(&mut self, ticket: Ticket) {
         self.unanswered.remove(ticket);
         self.too_fast.remove(ticket);
@@ -576,14 +573,14 @@ impl Tickets {
         }
     }
 
-    /// The request is over, with this effect for its caller.
+    /// Removes a completed request and reports `effect` to its caller.
     fn end(&mut self, ticket: Ticket, effect: Effect, effects: &mut Effects) {
         effects.extend(self.remove(ticket).map(|request| (request, effect)));
     }
 
     fn remove(&mut self, ticket: Ticket) -> Option<AcquireId> {
         self.answered(ticket);
-        // This phase is not counted.
+        // Switching to `Asking`, which has no counter, removes the ticket from the `held` and `queued` counts.
         self.set_phase(ticket, Phase::Asking);
         self.unsent.remove(&ticket);
         let request = self.entries.remove(&ticket)?.request?;

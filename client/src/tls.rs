@@ -1,13 +1,14 @@
-//! TLS, from the PEM files in one folder. They have the names of a Kubernetes TLS secret:
+//! Loads the TLS configuration from the PEM files in a certificate directory. The file names match those of a Kubernetes TLS
+//! secret:
 //!
 //! | file | contains |
 //! |---|---|
 //! | `ca.crt` | the CAs whose certificates we accept |
 //! | `tls.crt`, `tls.key` | our certificate, followed by those of its intermediate CAs, and its key |
-//! | `crl.pem` | lists of revoked certificates; optional |
+//! | `crl.pem` | certificate revocation lists (optional) |
 //!
-//! Only TLS 1.3, without session resumption: a resumed session would skip the check of the certificates after a change of `ca.crt`.
-//! Not part of the stable API.
+//! Only TLS 1.3 is supported. Session resumption is disabled, because a resumed session would skip certificate verification after
+//! `ca.crt` changes. Not part of the stable API.
 
 pub(crate) mod settings;
 
@@ -37,10 +38,11 @@ use crate::environment::{Connection, Dial};
 /// The ALPN name of HTTP/2 (RFC 9113, 3.2).
 pub const HTTP2: &[u8] = b"h2";
 
-/// How often the files are read again, if connections are made. A secret that Kubernetes changes is in use soon after.
+/// The minimum interval between reloads, which new connections trigger. A rotated Kubernetes secret takes effect promptly.
 const READ_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a connection waits for the files. A file system that hangs must not stop clients and nodes that have a configuration.
+/// How long a connection waits for a reload. A hung file system must not block clients and servers that already have a
+/// configuration.
 const READ_LIMIT: Duration = Duration::from_secs(1);
 
 const MISSING: &str = "file not found";
@@ -48,14 +50,14 @@ const MISSING: &str = "file not found";
 /// U+FEFF in UTF-8.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// A certificate and those of its intermediate CAs, and its key.
+/// A certificate chain and its private key.
 pub type TlsIdentity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
-/// The content of the files. Has no `Debug`, because it contains the key.
+/// The contents of a certificate directory. Does not implement `Debug`, because it contains the private key.
 #[derive(PartialEq, Eq)]
 pub struct TlsFiles {
     ca: Vec<u8>,
-    /// If there are any, they replace `ca`.
+    /// The operating system's root certificates. If not empty, they are used instead of `ca`.
     system_roots: Vec<CertificateDer<'static>>,
     chain: Option<Vec<u8>>,
     key: Option<Vec<u8>>,
@@ -67,7 +69,7 @@ impl TlsFiles {
     pub fn read(folder: &Path) -> io::Result<TlsFiles> {
         let read = |name: &str| match crate::small_file::read(&folder.join(name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            // Editors of Windows put a byte order mark in front, which would hide the first item.
+            // Windows editors prepend a byte order mark, which would hide the first PEM block.
             read => read
                 .map(|pem| Some(pem.strip_prefix(BYTE_ORDER_MARK).map(<[u8]>::to_vec).unwrap_or(pem)))
                 .map_err(|error| wrong(name, error)),
@@ -81,7 +83,7 @@ impl TlsFiles {
         })
     }
 
-    /// Fails if an optional file is gone that was there before: somebody may be copying the files just now.
+    /// Fails if an optional file has disappeared since the last load, because the files may be in the middle of being replaced.
     fn check_complete(&self, before: &TlsFiles) -> io::Result<()> {
         let files = [
             ("tls.crt", &self.chain, &before.chain),
@@ -106,20 +108,20 @@ impl TlsFiles {
         Ok(Arc::new(roots))
     }
 
-    /// The lists of revoked certificates. A file without any is an error, else it would silently revoke nothing.
+    /// Parses the CRLs. A `crl.pem` without any CRL is an error, because it would silently revoke nothing.
     fn revocation_lists(&self) -> io::Result<Vec<CertificateRevocationListDer<'static>>> {
         self.revoked.as_ref().map_or(Ok(Vec::new()), |pem| items("crl.pem", pem))
     }
 
-    /// Checks the certificates of servers.
+    /// Returns a verifier for server certificates.
     pub fn server_verifier(&self) -> io::Result<Arc<WebPkiServerVerifier>> {
         let verifier = WebPkiServerVerifier::builder_with_provider(self.roots()?, provider());
-        // A list names the certificates of one CA. Those of the others need none.
+        // A CRL covers only one CA, so accept certificates from CAs that have no CRL.
         let verifier = verifier.with_crls(self.revocation_lists()?).allow_unknown_revocation_status();
         verifier.build().map_err(|error| wrong("ca.crt or crl.pem", error))
     }
 
-    /// Checks the certificates of clients. If not `needed`, it accepts clients without one.
+    /// Returns a verifier for client certificates. Unless `needed` is set, it also accepts clients without a certificate.
     pub fn client_verifier(&self, needed: bool) -> io::Result<Arc<dyn ClientCertVerifier>> {
         let verifier = WebPkiClientVerifier::builder_with_provider(self.roots()?, provider());
         let verifier = if needed { verifier } else { verifier.allow_unauthenticated() };
@@ -127,14 +129,14 @@ impl TlsFiles {
         verifier.build().map_err(|error| wrong("ca.crt or crl.pem", error))
     }
 
-    /// Our certificate and its key, if the folder has them.
+    /// Our certificate chain and private key, if the directory contains them.
     pub fn identity(&self) -> io::Result<Option<TlsIdentity>> {
         match (&self.chain, &self.key) {
             (None, None) => Ok(None),
             (Some(_), None) => Err(wrong("tls.key", MISSING)),
             (None, Some(_)) => Err(wrong("tls.crt", MISSING)),
             (Some(chain), Some(key)) => {
-                // Both kinds of keys with a password say so, in their first line or in their second one.
+                // Both encrypted key formats (PKCS #8 and legacy PEM) have this word in their first or second line.
                 let has_password = key.windows(9).any(|word| word == b"ENCRYPTED");
                 let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| match has_password {
                     true => wrong("tls.key", "key is encrypted; decrypt it with `openssl pkey -in tls.key`"),
@@ -145,7 +147,7 @@ impl TlsFiles {
         }
     }
 
-    /// For connections to servers.
+    /// Builds the configuration for connections to servers.
     pub fn client_config(&self) -> io::Result<Arc<TlsConfig>> {
         let config = TlsConfig::builder_with_provider(provider());
         let config = config.with_protocol_versions(&[&TLS13]).expect("the provider has TLS 1.3");
@@ -156,7 +158,7 @@ impl TlsFiles {
                 let checked =
                     self.client_verifier(true)?.verify_client_cert(&chain[0], &chain[1..], UnixTime::now());
                 match checked {
-                    // The servers may accept a CA that does not sign their own certificates.
+                    // An unknown issuer is allowed, because the servers may trust a client CA that is not in our `ca.crt`.
                     Ok(_) | Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {}
                     Err(error) => return Err(wrong_certificate(&error)),
                 }
@@ -169,14 +171,14 @@ impl TlsFiles {
     }
 }
 
-/// Whether a certificate for clients is signed by one of the CAs. Both are in the PEM format.
+/// Whether a client certificate is signed by one of the CAs in `ca`. Both arguments are PEM-encoded.
 pub fn is_signed_by(certificate: &str, ca: &str) -> io::Result<bool> {
     let files = TlsFiles { ca: ca.into(), system_roots: Vec::new(), chain: None, key: None, revoked: None };
     let chain: Vec<CertificateDer<'static>> = items("tls.crt", certificate.as_bytes())?;
     Ok(files.client_verifier(true)?.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()).is_ok())
 }
 
-/// The items of one kind in a PEM file, at least one. There may be others in between.
+/// Parses all PEM blocks of type `T`, skipping other types. Fails if there are none.
 fn items<T: PemObject>(file: &str, pem: &[u8]) -> io::Result<Vec<T>> {
     let items: Result<Vec<T>, _> = T::pem_slice_iter(pem).collect();
     let items =
@@ -184,7 +186,7 @@ fn items<T: PemObject>(file: &str, pem: &[u8]) -> io::Result<Vec<T>> {
     items.map_err(|error| unreadable(file, &error))
 }
 
-/// Does not contain the text of `error`, which may quote the key.
+/// Describes a PEM parse error without its original message, which may quote the private key.
 fn unreadable(file: &str, error: &pem::Error) -> io::Error {
     match error {
         pem::Error::NoItemsFound => wrong(file, "no PEM block of the expected type found"),
@@ -192,7 +194,7 @@ fn unreadable(file: &str, error: &pem::Error) -> io::Error {
     }
 }
 
-/// Named in each configuration, because the application may have chosen another one for its process.
+/// The crypto provider. Every configuration sets it explicitly, because the application may have installed a different default.
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
 }
@@ -201,7 +203,7 @@ fn wrong(file: &str, why: impl Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{file}: {why}"))
 }
 
-/// Our own certificate would be refused by others.
+/// Describes why remote hosts would reject our own certificate.
 pub fn wrong_certificate(error: &Error) -> io::Error {
     match error {
         Error::InvalidCertificate(why) => wrong("tls.crt", format!("certificate {}", fault(why))),
@@ -209,7 +211,7 @@ pub fn wrong_certificate(error: &Error) -> io::Error {
     }
 }
 
-/// The key cannot be used with the certificate.
+/// Describes why the private key cannot be used with the certificate.
 pub fn wrong_key(error: Error) -> io::Error {
     match error {
         Error::InconsistentKeys(_) => wrong("tls.key", "key does not match tls.crt"),
@@ -217,10 +219,10 @@ pub fn wrong_key(error: Error) -> io::Error {
     }
 }
 
-/// Makes a configuration from the files.
+/// Builds a configuration from the files.
 type MakeConfig<C> = dyn Fn(&TlsFiles) -> io::Result<Arc<C>> + Send + Sync;
 
-/// A folder whose files may be replaced while it is in use. `C` is made from them.
+/// A certificate directory whose files may be replaced while in use. `C` is the configuration that is built from the files.
 pub struct TlsDirectory<C> {
     path: PathBuf,
     make: Box<MakeConfig<C>>,
@@ -230,9 +232,9 @@ pub struct TlsDirectory<C> {
 struct Loaded<C> {
     files: TlsFiles,
     config: Arc<C>,
-    /// `None` while they are being read.
+    /// When the next reload is due, or `None` while a reload is in progress.
     next_read: Option<Instant>,
-    /// Why the files that are there now are not used.
+    /// Why the files currently on disk were rejected, if they were.
     refusal: Option<String>,
 }
 
@@ -240,7 +242,7 @@ struct Loaded<C> {
 pub type TlsFolder<C> = TlsDirectory<C>;
 
 impl<C: Send + Sync + 'static> TlsDirectory<C> {
-    /// Reads the files. The error names the file that is wrong.
+    /// Loads the files. An error identifies the invalid file.
     pub fn open(
         path: &Path,
         make: impl Fn(&TlsFiles) -> io::Result<Arc<C>> + Send + Sync + 'static,
@@ -252,26 +254,27 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
         Ok(Arc::new(TlsDirectory { path: path.to_owned(), make: Box::new(make), loaded: Mutex::new(loaded) }))
     }
 
-    /// The configuration for a new connection. Reads the files again if the last time is [`READ_INTERVAL`] ago. Files that do not
-    /// fit together change nothing: they may be half written.
+    /// Returns the configuration for a new connection, first reloading the files if [`READ_INTERVAL`] has elapsed. Inconsistent
+    /// files are ignored, because they may be partially written.
     pub async fn current(self: &Arc<Self>) -> Arc<C> {
         let is_due = self.loaded().next_read.take_if(|at| *at <= Instant::now()).is_some();
         if is_due {
             let folder = self.clone();
             if let Ok(Err(_)) = timeout(READ_LIMIT, crate::blocking::run(move || folder.reload())).await {
-                // There was no thread for the read, so the next connection tries again.
+                // No thread could be started for the reload, so let the next connection retry.
                 self.loaded().next_read = Some(Instant::now());
             }
         }
         self.loaded().config.clone()
     }
 
-    /// Whether the files that are there now are wrong, so that the ones from before are in use.
+    /// Whether the files currently on disk are invalid, so that the previous configuration is still in use.
     pub fn is_wrong(&self) -> bool {
         self.loaded().refusal.is_some()
     }
 
-    /// Only one call runs at a time, see `next_read`. The lock is free meanwhile: large revocation lists take long.
+    /// Reloads the files. `next_read` prevents concurrent calls. The mutex is not held while parsing, because large CRLs are
+    /// slow.
     fn reload(&self) {
         let read = TlsFiles::read(&self.path).and_then(|files| {
             let is_new = {
@@ -295,7 +298,7 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
                 let error = error.to_string();
                 if loaded.refusal.as_ref() != Some(&error) {
                     let folder = self.path.display();
-                    // Frozen: operators search their logs for this message.
+                    // Do not reword this message: operators search their logs for it.
                     tracing::warn!(%folder, error, "the TLS files are wrong; those from before stay in use");
                 }
                 loaded.refusal = Some(error);
@@ -308,7 +311,7 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
     }
 }
 
-/// Opens connections with TLS over those of `dial`. The server's certificate must have the name of the endpoint.
+/// Wraps the connections from `dial` in TLS. The server's certificate must be valid for the endpoint's host.
 pub fn over(dial: Dial, folder: Arc<TlsDirectory<TlsConfig>>) -> Dial {
     over_with(dial, move || {
         let folder = folder.clone();
@@ -330,7 +333,7 @@ where
     })
 }
 
-/// The host of `host:port`, as certificates have it.
+/// Extracts the host from `host:port`, in the form that certificates use.
 fn server_name(endpoint: &str) -> io::Result<ServerName<'static>> {
     let host = endpoint.rsplit_once(':').map_or(endpoint, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -338,7 +341,7 @@ fn server_name(endpoint: &str) -> io::Result<ServerName<'static>> {
     name.map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "host name is not a valid TLS server name"))
 }
 
-/// Makes the handshake as the client. A server that refuses our certificate says so only afterwards, as an error of the first read.
+/// Performs the client side of the handshake. If the server rejects our certificate, the error appears only on the first read.
 pub async fn connect(
     connection: Connection,
     config: Arc<TlsConfig>,
@@ -354,7 +357,7 @@ pub async fn connect(
     }
 }
 
-/// Makes an error of TLS say what the other side did. Its kind is `InvalidData`. Other errors stay as they are.
+/// Converts a TLS error into an `InvalidData` error that explains what the remote host did. Returns other errors unchanged.
 pub fn in_words(error: io::Error) -> io::Error {
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
     match tls.map(what_it_did) {
@@ -385,7 +388,7 @@ fn what_it_did(error: &Error) -> String {
     }
 }
 
-/// Why the other side refuses our certificate. `None` if the alert is about something else.
+/// Why the remote host rejected our certificate, or `None` if the alert is about something else.
 fn refusal(alert: AlertDescription) -> Option<&'static str> {
     match alert {
         AlertDescription::UnknownCA => Some("unknown CA"),
@@ -400,7 +403,7 @@ fn refusal(alert: AlertDescription) -> Option<&'static str> {
     }
 }
 
-/// What is wrong with a certificate.
+/// Describes a certificate error, as a phrase that follows the word "certificate".
 fn fault(error: &CertificateError) -> String {
     let between = |from: UnixTime, to: UnixTime| span(to.as_secs().saturating_sub(from.as_secs()));
     match error {
@@ -413,7 +416,7 @@ fn fault(error: &CertificateError) -> String {
         CertificateError::Revoked => "was revoked".to_owned(),
         CertificateError::UnknownIssuer => "is signed by a CA that is not in ca.crt".to_owned(),
         CertificateError::NotValidForNameContext { expected, presented } => {
-            // Each is the debug text of an enum, such as `DnsName("n1")`.
+            // Each presented name is the `Debug` output of an enum, such as `DnsName("n1")`.
             let name = |text: &str| {
                 text.split(['(', ')', '"']).filter(|part| !part.is_empty()).nth(1).map(str::to_owned)
             };
@@ -426,7 +429,7 @@ fn fault(error: &CertificateError) -> String {
     }
 }
 
-/// A time span in its largest unit of which there are two.
+/// Formats a duration in the largest unit that gives a value of at least 2.
 fn span(seconds: u64) -> String {
     let units = [(86_400, "days"), (3_600, "hours"), (60, "minutes")];
     let unit = units.into_iter().find(|(length, _)| seconds >= 2 * length);

@@ -1,6 +1,6 @@
 //! gRPC: connections, the session stream and a few unary calls. Only this file and `error.rs` use tonic.
 //!
-//! It makes no decisions and repeats nothing. The caller sets time limits.
+//! This layer contains no policy. Retries and timeouts are up to the caller.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -34,13 +34,13 @@ use crate::info::{FencingToken, Holder, LockInfo, LockPage, LockSummary, Mode, R
 use crate::tls;
 use crate::wire::{self, ServerEvent};
 
-/// HTTP/2 pings. A dead connection is detected after both times together. With the default TTL, renewals are at most 11 s apart, so a
-/// connection that carries them needs no pings.
+/// The HTTP/2 ping interval. A dead connection is detected after the interval plus the timeout. With the default TTL, renewals
+/// are at most 11 s apart, so a connection that carries them needs no pings.
 const PING_INTERVAL: Duration = Duration::from_secs(12);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Capacity of the channel to one stream, in messages. It is full if the server does not read. Then operations wait in the
-/// `SendQueue`. An outage clears that, and the next resume creates the operations again.
+/// The capacity of a stream's outbound channel, in messages. If the server stops reading, the channel fills up and operations
+/// wait in the `SendQueue`. An outage clears that queue, and the next resume recreates the operations.
 const OUTBOUND_MESSAGES: usize = 4;
 
 /// How many of a server's first bytes are kept: enough for the first line of a text protocol.
@@ -52,7 +52,7 @@ pub(crate) struct Conn {
     pub channel: ServerChannel,
     /// The same channel, without the auth token.
     bare: Channel,
-    /// Cancelled when the connection has ended.
+    /// Canceled when the connection closes.
     pub closed: CancellationToken,
 }
 
@@ -94,7 +94,7 @@ impl Connector {
         Ok(Conn { channel: InterceptedService::new(channel.clone(), authorization), bare: channel, closed })
     }
 
-    /// Gives an idle connection the current auth token, because its own may have expired. Keeps the old one if the file is unreadable.
+    /// Updates an idle connection's auth token, which may have expired. Keeps the old auth token if the file is unreadable.
     pub(crate) async fn refresh_token(&self, mut conn: Conn, target: &ConnectTarget) -> Conn {
         if let Ok(authorization) = Authorization::new(self.auth_token.as_ref(), &target.address).await {
             conn.channel = InterceptedService::new(conn.bare.clone(), authorization);
@@ -103,10 +103,10 @@ impl Connector {
     }
 }
 
-/// A connection that shows the client's token with each call. Not part of the stable API.
+/// A channel that sends the client's auth token with every call. Not part of the stable API.
 pub type ServerChannel = InterceptedService<Channel, Authorization>;
 
-/// The header `authorization`, if the client has a token.
+/// The `authorization` header, if the client has an auth token.
 #[derive(Clone, Debug)]
 pub struct Authorization(Option<AsciiMetadataValue>);
 
@@ -116,7 +116,7 @@ impl Authorization {
         let header: Result<AsciiMetadataValue, _> = token.header(address).await?.parse();
         let mut header =
             header.map_err(|_| io::Error::other("the auth token contains invalid characters"))?;
-        // Then neither `Debug` nor the compression table of HTTP/2 contains it.
+        // Keep the auth token out of `Debug` output and the HTTP/2 header compression table.
         header.set_sensitive(true);
         Ok(Authorization(Some(header)))
     }
@@ -131,8 +131,8 @@ impl Interceptor for Authorization {
     }
 }
 
-/// Returns a channel over this connection alone. The error describes what answered instead of a server. Its kind is `InvalidData` if
-/// the two sides do not agree about TLS, so that another try does not help. For the command line; not part of the stable API.
+/// Creates a channel that uses only this connection. If the remote end is not a RaftLock server, the error describes what
+/// responded. `InvalidData` means a TLS mismatch, which retrying cannot fix. For the CLI; not part of the stable API.
 pub async fn channel(
     connection: Connection,
     target: &ConnectTarget,
@@ -144,11 +144,12 @@ pub async fn channel(
     Ok(InterceptedService::new(channel, authorization))
 }
 
-/// HTTP/2 flow-control window of a connection: the largest that the protocol allows. So watches that nobody reads do not hold up renewals.
+/// The HTTP/2 connection flow-control window. It is the protocol's maximum, so that unread watches cannot block renewals.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
-/// Starts HTTP/2, and waits for the first bytes from the other side. No call is sent before that, so a frozen server or another
-/// program has executed nothing. The token is cancelled when the connection ends.
+/// Starts HTTP/2 and waits for the *greeting*: the first bytes from the remote end. No call is sent before then, so a frozen
+/// server or an unrelated service cannot have executed anything. The returned cancellation token fires when the connection
+/// closes.
 async fn greet(
     connection: Connection,
     name: &str,
@@ -167,7 +168,7 @@ async fn greet(
     let (reads, writes) = tokio::io::split(connection);
     let reads = GreetedReads { reads, greeting: Some(greeted), _ends: closed.clone().drop_guard() };
     let mut connection = Some(TokioIo::new(tokio::io::join(reads, writes)));
-    // tonic calls this again when the connection has ended.
+    // tonic calls the connector again after the connection closes. That call fails, so tonic never reconnects by itself.
     let connector = tower::service_fn(move |_: http::Uri| {
         ready(connection.take().ok_or_else(|| io::Error::new(io::ErrorKind::NotConnected, "disconnected")))
     });
@@ -184,11 +185,11 @@ async fn greet(
     Ok((channel.map_err(failed)?, closed))
 }
 
-/// Reports the first bytes that arrive, or the error that came instead of them. No bytes: the other side closed the connection.
+/// A reader that reports its first bytes or its first error. An empty greeting means that the remote end closed the connection.
 struct GreetedReads {
     reads: ReadHalf<Connection>,
     greeting: Option<oneshot::Sender<io::Result<Vec<u8>>>>,
-    /// Tells that the connection has ended.
+    /// Signals, when dropped, that the connection has closed.
     _ends: DropGuard,
 }
 
@@ -200,7 +201,7 @@ impl AsyncRead for GreetedReads {
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         let read = match std::task::ready!(Pin::new(&mut self.reads).poll_read(cx, buf)) {
-            // A connection that ended without a last message of TLS. HTTP/2 notices itself what is missing.
+            // The connection closed without a TLS `close_notify`. Treat that as EOF, because HTTP/2 detects truncation itself.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
             read => read,
         };
@@ -217,8 +218,8 @@ impl AsyncRead for GreetedReads {
     }
 }
 
-/// Fails if the other side does not speak HTTP/2, and says what it is. An HTTP/2 server starts with a SETTINGS frame (RFC 9113,
-/// 3.4). The first three bytes are the length of the frame. The first of them is 0, because a SETTINGS frame is short.
+/// Fails with a description of the remote end unless it speaks HTTP/2. An HTTP/2 server starts with a SETTINGS frame (RFC 9113,
+/// 3.4). A frame begins with a three-byte length, and SETTINGS frames are short, so the first byte is 0.
 fn check_greeting(greeting: &[u8]) -> io::Result<()> {
     /// Content type of a TLS alert (RFC 8446, 5.1).
     const TLS_ALERT: u8 = 21;
@@ -243,17 +244,19 @@ fn check_greeting(greeting: &[u8]) -> io::Result<()> {
     }
 }
 
-/// Sends a gRPC health check, which needs no permission and costs the cluster no commit. False if the server is not ready, or
-/// the connection accepts no new calls. For the command line; not part of the stable API.
+/// Sends a gRPC health check, which needs no permission and no commit. Returns `false` if the server is not ready, or if the
+/// connection accepts no new calls. For the CLI; not part of the stable API.
 pub async fn is_serving(channel: ServerChannel) -> bool {
     match HealthClient::new(channel).check(HealthCheckRequest::default()).await {
         Ok(response) => response.get_ref().status() == ServingStatus::Serving,
-        // Only a failed connection has a source. A proxy that forwards only RaftLock's own methods says nothing against the server.
+        // Only connection errors have a source. Apart from those and `Unavailable`, an error may come from a proxy that forwards
+        // only RaftLock's own methods, so it does not mean that the server is unhealthy.
         Err(status) => std::error::Error::source(&status).is_none() && status.code() != Code::Unavailable,
     }
 }
 
-/// Opens a session stream. Nothing is sent before the answer's header arrives, so a server of another cluster gets no secret.
+/// Opens a session stream. No message is sent until the response headers arrive, so a server of another cluster never sees a
+/// session secret.
 pub(crate) async fn open(conn: Conn) -> Result<AcceptedStream, ServerFailure> {
     let (outbound, requests) = mpsc::channel(OUTBOUND_MESSAGES);
     let answer = conn.client().session(ReceiverStream::new(requests)).await;
@@ -282,13 +285,13 @@ fn text(metadata: &MetadataMap, key: &str) -> Option<String> {
     metadata.get(key)?.to_str().ok().map(str::to_owned)
 }
 
-/// A call outside of sessions: a read, or a revocation. Both can be repeated.
+/// A call that needs no session: a read or a revocation. Both are safe to retry.
 #[derive(Clone, Debug)]
 pub(crate) enum Query {
     Lock { name: String, token: Option<FencingToken> },
     Page { prefix: String, size: u32, from: String },
     Revoke { name: String, token: FencingToken, by: String, reason: String },
-    // Has no answer: the states go to the channel, until there is an error.
+    // Has no single response. Lock states are sent to `states` until an error occurs.
     Watch { what: What, states: mpsc::Sender<WatchedStates> },
 }
 
@@ -298,13 +301,13 @@ impl Query {
     }
 }
 
-/// Some of the locks that are watched, as they were at one moment.
+/// One watch message: the states of some of the watched locks at one point in time.
 #[derive(Debug)]
 pub(crate) struct WatchedStates {
-    /// From here on, all locks are told again. Those that are not are free.
+    /// Whether this message starts a full snapshot. Locks that the snapshot omits are free.
     pub begins: bool,
     pub locks: Vec<LockInfo>,
-    /// All have been told.
+    /// Whether the snapshot is complete as of this message.
     pub complete: bool,
 }
 
@@ -315,10 +318,10 @@ pub(crate) enum QueryResponse {
     Revoked(Duration),
 }
 
-/// A watch without a message for so long has failed: the server sends one every 5 seconds.
+/// A watch fails after this long without a message. A healthy server sends a message every 5 seconds.
 const WATCH_SILENCE_MAX: Duration = Duration::from_secs(15);
 
-/// Passes on what the server tells, until an error. If the receiver is slow, HTTP/2 flow control slows the server down.
+/// Forwards watch messages to `states` until an error occurs. If the receiver is slow, HTTP/2 flow control slows the server down.
 async fn watch(
     mut client: RaftLockClient<ServerChannel>,
     cluster: &str,
@@ -336,7 +339,7 @@ async fn watch(
         let ended = || CallFailure::Again(ServerFailure::new("the server closed the watch stream"));
         let message = message.map_err(CallFailure::from_status)?.ok_or_else(ended)?;
         let locks = message.locks.into_iter().map(lock_info).collect();
-        // An error means that the watch was dropped. The keeper then ends this task.
+        // An error means that the watch was dropped, in which case the keeper aborts this task.
         let _ = states.send(WatchedStates { begins, locks, complete: message.complete }).await;
         begins = false;
     }
@@ -349,7 +352,7 @@ fn check_cluster(metadata: &MetadataMap, cluster: &str) -> Result<(), CallFailur
     }
 }
 
-/// Executes a read. An answer from another cluster is a failure.
+/// Executes a query. A response from another cluster counts as a failure.
 pub(crate) async fn read(conn: Conn, cluster: String, query: Query) -> Result<QueryResponse, CallFailure> {
     let mut client = conn.client();
     let (metadata, answer) = match query {

@@ -1,7 +1,7 @@
-//! Watching locks: each state once, in order, from whichever server the client is connected to.
+//! Lock watches, which deliver states in order and without duplicates, even across a failover.
 //!
-//! A server sends no history. After a change of server it tells all locks again, and [`Watch`] passes on only what differs from what
-//! the caller knows.
+//! Servers do not replay history. After a failover, the new server sends a full snapshot of the watched locks, and [`Watch`]
+//! yields only the locks that differ from what the caller has already seen.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::fmt;
@@ -41,23 +41,23 @@ pub struct Watch {
     handle: KeeperHandle,
     request: AcquireId,
     states: mpsc::Receiver<WatchedStates>,
-    /// Why there are no more states: the keeper's answer, then the error.
+    /// Receives the keeper's reason for terminating the watch, which is then stored in `error`.
     end: Option<oneshot::Receiver<Result<QueryResponse, Error>>>,
     error: Error,
-    /// The stream has returned the error.
+    /// Whether the `Stream` implementation has already yielded the error.
     has_failed: bool,
     known: KnownLocks,
-    /// States that the caller has not taken yet: those of one message.
+    /// The changes from the latest message that the caller has not consumed yet.
     news: VecDeque<LockInfo>,
 }
 
-/// What the caller knows.
+/// The lock states that have already been reported to the caller.
 #[derive(Default)]
 struct KnownLocks {
     hasher: RandomState,
     /// A hash of the state of each lock that is not free.
     hashes: HashMap<String, u64>,
-    /// While a server tells all locks again: those that it has not told yet.
+    /// While a snapshot is arriving: the known locks that it has not included so far.
     untold: Option<BTreeSet<String>>,
 }
 
@@ -67,7 +67,7 @@ impl Watch {
         let mut known = KnownLocks::default();
         let checked = match &what {
             What::ResourceId(name) => {
-                // So its first state is news, also if it is free.
+                // A placeholder hash makes the first state count as a change, even if the lock is free.
                 known.hashes.insert(name.clone(), 0);
                 limits::names(std::slice::from_ref(name))
             }
@@ -164,7 +164,7 @@ impl KnownLocks {
         news
     }
 
-    /// Returns the lock if this is news to the caller.
+    /// Records the lock's state, and returns it if it has changed.
     fn note(&mut self, lock: LockInfo) -> Option<LockInfo> {
         let is_news = if lock.is_free() {
             self.hashes.remove(&lock.name).is_some()
@@ -225,7 +225,7 @@ mod tests {
         let told = |locks: &[(&str, u64)]| locks.iter().map(|&(n, t)| (n.to_owned(), t)).collect::<Vec<_>>();
         assert_eq!(news(true, &[("a", 1), ("b", 2)], false), told(&[("a", 1), ("b", 2)]));
         assert_eq!(news(false, &[("c", 3)], true), told(&[("c", 3)]));
-        // The next server tells the end of the list before the list is complete.
+        // After a failover, the new snapshot omits `b`, which is reported as free only once the snapshot is complete.
         assert_eq!(news(true, &[("a", 1)], false), told(&[]));
         assert_eq!(news(false, &[("c", 4)], true), told(&[("c", 4), ("b", 0)]));
         assert_eq!(news(false, &[], true), told(&[]));

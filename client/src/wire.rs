@@ -1,7 +1,7 @@
-//! The messages of the session stream: operations, which wait here until the stream has room for them, and the server's events.
+//! The messages of the session stream: outgoing operations, which are queued here until the stream has room, and server events.
 //!
-//! An operation is a protobuf message from the start. An event becomes a type of this crate. This file makes no decisions. It
-//! drops an event that makes no sense: the next resume repairs the state, as after a lost message.
+//! Operations are built directly as protobuf messages, whereas events are converted to this crate's types. This file contains no
+//! policy. It drops malformed events, and the next resume repairs the state, as it does after a lost message.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,31 +18,31 @@ use crate::schedule::RunStart;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SessionId(pub u64);
 
-/// Shown by whoever resumes a session. Random, so that nobody can guess it.
+/// The credential that a client presents to resume a session. It is random, so that other clients cannot guess it.
 pub(crate) type SessionSecret = [u8; 16];
 
-/// Matches an open or a resume with its answer.
+/// Correlates an open or a resume with its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Key(pub u64);
 
-/// Number of a client's stream. A session belongs to the stream with the highest number.
+/// The sequence number of a client's stream. A session belongs to the stream with the highest number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Attachment(pub u64);
 
-/// Number of a request within its session. The first is 1.
+/// The sequence number of a request within its session, starting at 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Ticket(pub u64);
 
 impl Ticket {
-    /// Stands in the answer to a close, which has no ticket.
+    /// The placeholder in the response to a close, which has no ticket.
     pub(crate) const NONE: Ticket = Ticket(0);
 }
 
-/// Number of an open or a renewal; the client counts both together.
+/// The sequence number of an open or a renewal. Both use the same counter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Number(pub u64);
 
-/// What a caller wants to lock.
+/// The lock names and options of an acquire.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LockArguments {
     pub names: Vec<String>,
@@ -54,7 +54,7 @@ pub(crate) struct LockArguments {
 }
 
 impl LockArguments {
-    /// The operation that asks for the lock. Build it again for every retry, because it contains the age of a scheduled run.
+    /// Builds the acquire operation. Call this again for every retry, because the operation contains the age of a scheduled run.
     pub(crate) fn acquire(&self, session: SessionId, ticket: Ticket, wait: WaitLimit, acked: Ticket) -> Op {
         let (mode, permits, capacity) = match self.mode {
             Mode::Exclusive => (v1::Mode::Exclusive, 0, 0),
@@ -84,12 +84,12 @@ impl LockArguments {
     }
 }
 
-/// How long a request may wait in the queue. Zero: it is not queued. `None`: until the lock is granted.
+/// How long a request may wait in the queue. Zero means that it never queues, and `None` that it waits indefinitely.
 pub(crate) type WaitLimit = Option<Duration>;
 
-/// The operations that wait to be sent on one stream, in their order. The caller takes a message when the stream has room for
-/// it. Opens, resumes and renewals go first: a lease must not wait behind a burst of acquires. The size is bounded by the open
-/// tickets, because each has at most one operation here.
+/// The operations waiting to be sent on one stream, in order. The caller takes a message whenever the stream has room. Opens,
+/// resumes and renewals go first, because a lease must not wait behind a burst of acquires. Each pending ticket has at most one
+/// operation here, which bounds the queue.
 #[derive(Debug, Default)]
 pub(crate) struct SendQueue {
     urgent: VecDeque<v1::SessionOp>,
@@ -136,21 +136,21 @@ pub(crate) enum ServerEvent {
     Resumed { key: Key, part: Resumed, more: bool },
     Renewed { sessions: Vec<SessionId>, number: Number },
     Outcome { session: SessionId, ticket: Ticket, outcome: TicketResponse },
-    // The hold of a ticket ends, although its session goes on.
+    // The ticket's lock was revoked, but its session stays alive.
     Revoked { session: SessionId, ticket: Ticket, why: Revocation },
-    // The session is closed, or its lease has ended.
+    // The session was closed or has expired.
     Lost { session: SessionId, key: Key },
-    // Answers the resume with this key: another stream has a higher attachment number.
+    // The resume with this key failed, because a newer stream has taken over the session.
     Superseded { key: Key },
-    // The cluster refused an open or resume (see `key`), or a renewal (see `session`).
+    // The cluster rejected an open or resume (identified by `key`), or a renewal (identified by `session`).
     Failed { key: Key, session: SessionId, error: OpError },
     Draining,
     Moved,
-    // See `keeper/spread.rs`.
+    // The period over which clients should spread their reconnects. See `keeper/spread.rs`.
     Spread(Duration),
 }
 
-/// The state of a session in the answer to a resume.
+/// A session's state, as reported in a resume response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Resumed {
     pub held: Vec<(Ticket, FencingToken)>,
@@ -169,9 +169,9 @@ pub(crate) enum TicketResponse {
     },
     NotAcquired(LockContention),
     Finished,
-    /// It is neither queued nor held. The cluster does not know any more how it ended.
+    /// The ticket is neither queued nor held, and the cluster no longer remembers its outcome.
     Forgotten,
-    // It was held, and has ended without a release: revoked, or not confirmed in time after the grant.
+    // The cluster freed the lock without a release, because it was revoked or its grant was not confirmed in time.
     TakenBack {
         is_revoked: bool,
     },
@@ -179,8 +179,8 @@ pub(crate) enum TicketResponse {
     Error(OpError),
 }
 
-/// A grant after a wait. The cluster does not know whether this client is still alive. It frees the lock after `lasts`, unless
-/// it applies a renewal newer than `renewal`, or a repeat of the request, before that.
+/// A grant to a waiter, which the cluster cannot be sure is still alive. The cluster frees the lock after `lasts`, unless it
+/// first applies a renewal newer than `renewal` or a retry of the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct UnconfirmedGrant {
     pub token: FencingToken,
@@ -188,10 +188,10 @@ pub(crate) struct UnconfirmedGrant {
     pub lasts: Duration,
 }
 
-/// Longest pause that a server can ask for.
+/// The longest retry delay that a server can request.
 pub(crate) const RETRY_AFTER_MAX: Duration = Duration::from_secs(5);
 
-/// Why the cluster refused an operation.
+/// Why the cluster rejected an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct OpError {
     pub reason: String,
@@ -200,7 +200,7 @@ pub(crate) struct OpError {
 }
 
 impl OpError {
-    /// The operation was not executed, or its outcome is unknown. The client repeats it after a pause.
+    /// Whether the client should retry after a delay. The operation either was not executed or has an unknown outcome.
     pub(crate) fn is_transient(&self) -> bool {
         self.is_misplaced()
             || matches!(
@@ -209,12 +209,12 @@ impl OpError {
             )
     }
 
-    /// The server has no path to a leader. Another server may have one, so this does not count as an answer.
+    /// Whether the server cannot reach a leader. Another server might, so this error does not reset the response timeout.
     pub(crate) fn is_misplaced(&self) -> bool {
         matches!(self.reason.as_str(), reason::NOT_LEADER | reason::NO_LEADER | reason::NOT_SERVING)
     }
 
-    /// The leader is overloaded. It rejects new acquires first.
+    /// Whether the leader is overloaded. An overloaded leader rejects new acquires first.
     pub(crate) fn is_busy(&self) -> bool {
         self.reason == reason::QUEUE_BUSY
     }
@@ -228,7 +228,7 @@ pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// `None` for an event that this version does not know.
+/// Converts a protobuf event. Returns `None` if this version does not recognize the event.
 pub(crate) fn event(event: v1::SessionEvent) -> Option<ServerEvent> {
     use v1::session_event::Event as Wire;
     use v1::session_lost::Reason;
@@ -262,7 +262,7 @@ pub(crate) fn event(event: v1::SessionEvent) -> Option<ServerEvent> {
             Reason::Expired | Reason::Closed => {
                 ServerEvent::Lost { session: SessionId(m.session), key: Key(m.key) }
             }
-            // Without a key, it tells an older stream of this client that a newer one has the session.
+            // Without a key, this only notifies an old stream that the client's newer stream has taken over, so it is ignored.
             Reason::Superseded if m.key != 0 => ServerEvent::Superseded { key: Key(m.key) },
             Reason::Superseded | Reason::Unspecified => return None,
         },
@@ -275,7 +275,7 @@ pub(crate) fn event(event: v1::SessionEvent) -> Option<ServerEvent> {
     })
 }
 
-/// The error is a revocation, which is no answer.
+/// Converts a ticket's outcome. A revocation is returned as `Err`, because it is not a response to any operation.
 fn outcome(outcome: v1::ticket_outcome::Outcome) -> Result<TicketResponse, Revocation> {
     use v1::finished::How;
     use v1::ticket_outcome::Outcome as Wire;
@@ -368,7 +368,7 @@ mod tests {
             mode: Mode::Permits { permits: u32::MAX, capacity: u32::MAX },
             ..LockArguments::default()
         };
-        // One-byte keys and empty values cost the most beyond their own bytes.
+        // Tiny keys with empty values have the highest encoding overhead.
         lock.metadata =
             (0..limits::METADATA_BYTES_MAX / 2).map(|i| (format!("{i:02}"), String::new())).collect();
         let ticket = Ticket(u64::MAX);

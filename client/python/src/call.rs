@@ -1,7 +1,8 @@
-//! Calls of the SDK, which Python awaits as it likes: in a thread, an event loop or a greenlet.
+//! Exposes the SDK's futures as objects that Python can poll from a thread, an event loop or a greenlet.
 //!
-//! The SDK's thread renews the leases, so it must never wait for the GIL, Python's interpreter lock. When a call has an answer, that thread
-//! makes a socket readable, and no more. Python sees this and polls the call. No other thread and no runtime is needed.
+//! The SDK's thread renews the leases, so it must never wait for Python's global interpreter lock (GIL). When a call is ready,
+//! that thread only makes a socket (the *doorbell*) readable, and Python then polls the call. This needs no extra thread or
+//! runtime.
 
 use std::future::Future;
 use std::io::{Read, Write};
@@ -17,23 +18,23 @@ use pyo3::prelude::*;
 use crate::convert;
 use crate::process::OfProcess;
 
-/// Makes the result of a call. It runs with the GIL.
+/// Converts a call's result to a Python object. Runs with the GIL held.
 pub type ToPython = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
 
 type Running = Pin<Box<dyn Future<Output = Result<ToPython, raftlock::Error>> + Send>>;
 
-/// A call that was made and has no result yet. Dropping it cancels the request.
+/// A pending call. Dropping it cancels the request.
 #[pyclass(frozen, module = "raftlock._raftlock")]
 pub struct Call {
     running: OfProcess<Mutex<Option<Running>>>,
     warning: Option<PendingWarning>,
 }
 
-/// What a call wants to log. It is logged after the poll, because a handler is Python code, which may block or raise.
+/// A warning from a call. It is logged only after the poll, because log handlers are Python code that may block or raise.
 pub type PendingWarning = Arc<Mutex<Option<String>>>;
 
 impl Call {
-    /// `to_python` converts the answer.
+    /// Wraps a future whose output is converted by `to_python`.
     pub fn new<T: Send + 'static>(
         answer: impl Future<Output = Result<T, raftlock::Error>> + Send + 'static,
         to_python: impl FnOnce(Python<'_>, T) -> PyResult<Py<PyAny>> + Send + 'static,
@@ -46,7 +47,7 @@ impl Call {
         Call { running: OfProcess::new(Mutex::new(Some(running))), warning: None }
     }
 
-    /// Logs what the call leaves in `warning` to Python's `raftlock` logger.
+    /// Forwards any message that the call stores in `warning` to Python's `raftlock` logger.
     pub fn logging(self, warning: PendingWarning) -> Call {
         Call { warning: Some(warning), ..self }
     }
@@ -54,7 +55,8 @@ impl Call {
 
 #[pymethods]
 impl Call {
-    /// Returns `(result,)` if there is one, else `None`. Then `doorbell` rings with `number` when it is time to ask again.
+    /// Returns `(result,)` if the call has completed. Otherwise returns `None`, and signals `doorbell` with `number` when the
+    /// call should be polled again.
     #[pyo3(signature = (doorbell, number))]
     fn poll(
         &self,
@@ -80,7 +82,7 @@ impl Call {
         Ok(Some((to_python(py)?,)))
     }
 
-    /// Takes the request back, if it has no result yet.
+    /// Cancels the request if it is still pending.
     fn cancel(&self) {
         let running = self.running.get().and_then(|place| lock(place).take());
         drop(running);
@@ -92,14 +94,14 @@ impl Call {
 pub struct Doorbell(Arc<Ringer>);
 
 struct Ringer {
-    /// Calls to poll, by their numbers. As long as there are any, one byte is in the sockets.
+    /// The numbers of the calls to poll. While this list is not empty, the socket contains exactly one byte.
     numbers: Mutex<Vec<u64>>,
-    /// Both ends live equally long: writing to a closed socket would raise SIGPIPE.
+    /// Both ends are dropped together, because writing to a closed socket would raise SIGPIPE.
     writer: UnixStream,
     reader: UnixStream,
 }
 
-/// A caller without a doorbell polls at intervals.
+/// Returns a waker that signals `doorbell`. Without a doorbell, the waker does nothing, and the caller must poll periodically.
 pub fn waker(doorbell: Option<&Doorbell>, number: u64) -> Waker {
     match doorbell {
         Some(doorbell) => Arc::new(CallWaker { ringer: doorbell.0.clone(), number }).into(),
@@ -121,10 +123,10 @@ impl Doorbell {
         self.0.reader.as_raw_fd()
     }
 
-    /// The numbers of the calls to poll.
+    /// Resets the doorbell, and returns the numbers of the calls to poll.
     fn answer(&self) -> Vec<u64> {
         let mut numbers = lock(&self.0.numbers);
-        // Without a byte there are no numbers either.
+        // The read fails if the socket is empty, in which case the list is empty too.
         let _ = (&self.0.reader).read(&mut [0]);
         std::mem::take(&mut numbers)
     }
@@ -146,7 +148,7 @@ impl Wake for CallWaker {
     }
 }
 
-/// These locks are held for moments only. A panic in them would leave nothing half done.
+/// Locks a mutex, ignoring poisoning. The critical sections are short, and a panic in them cannot leave inconsistent state.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,4 @@
-//! Values and errors of the SDK as those of Python, whose classes are in `raftlock/_types.py`.
+//! Converts values and errors between the SDK and Python. The Python classes are in `raftlock/_types.py`.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use raftlock::{Error, Holder, LockInfo, LockSummary, LostReason, Mode, Revocation, Schedule, Waiter};
 
-/// A time from Python: seconds or a `timedelta`. `what` names it in errors.
+/// Converts a number of seconds or a `timedelta`. `what` is the argument's name, for error messages.
 pub fn duration(value: &Bound<'_, PyAny>, what: &str) -> PyResult<Duration> {
     let seconds = value.call_method0("total_seconds").unwrap_or_else(|_| value.clone());
     let wrong = |_| {
@@ -23,7 +23,7 @@ pub fn duration(value: &Bound<'_, PyAny>, what: &str) -> PyResult<Duration> {
     })
 }
 
-/// A maximum hold time, which may be `math.inf`.
+/// Converts a maximum hold time, which may be `math.inf`.
 pub fn limit(value: &Bound<'_, PyAny>, what: &str) -> PyResult<Duration> {
     match value.extract::<f64>() {
         Ok(f64::INFINITY) => Ok(Duration::MAX),
@@ -65,7 +65,7 @@ pub fn error(py: Python<'_>, error: &Error) -> PyErr {
     raised(py, error).unwrap_or_else(|failed| failed)
 }
 
-/// `LockLost`, with the SDK's explanation of the loss.
+/// Creates a `LockLost` exception with the SDK's explanation of the loss.
 pub fn lost(py: Python<'_>, reason: LostReason, detail: &str) -> PyErr {
     lock_lost(py, reason, &format!("lock lost: {detail}"))
 }
@@ -96,7 +96,7 @@ fn class_name(error: &Error) -> &'static str {
         Error::Closed => "ClientClosed",
         Error::QueueFull(_) | Error::LimitReached(_) => "LimitReached",
         Error::PermissionDenied(_) => "PermissionDenied",
-        // No server has answered until the lease ended.
+        // No server responded before the lease expired.
         Error::MayRunAgain(why) if matches!(**why, Error::Unavailable(_)) => "LockLost",
         Error::MayRunAgain(why) => class_name(why),
         _ => "RaftLockError",
@@ -127,7 +127,7 @@ fn raised(py: Python<'_>, error: &Error) -> PyResult<PyErr> {
     Ok(PyErr::from_value(raised))
 }
 
-/// A guard or a watch in a forked child.
+/// Creates the exception for using an inherited guard or watch in a forked child.
 pub fn inherited(py: Python<'_>) -> PyErr {
     let text = "this lock belongs to the parent process; a forked child does not hold it";
     lock_lost(py, LostReason::NotHolder, text)

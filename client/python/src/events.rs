@@ -1,4 +1,5 @@
-//! The SDK's events, for a Python thread that logs them or calls the hook. The SDK's thread only queues them and rings a doorbell.
+//! Passes the SDK's events to a Python thread, which logs them or calls the event hook. The SDK's thread only queues the events
+//! and signals a [`Doorbell`].
 
 use std::sync::Mutex;
 use std::task::{Context, Poll};
@@ -10,7 +11,7 @@ use raftlock::{EventReceiver, LockEvent};
 use crate::call::{Doorbell, lock, waker};
 use crate::process::OfProcess;
 
-/// Most events that are converted in one call, during which no other Python thread runs.
+/// The maximum number of events converted per call, which bounds how long other Python threads are blocked.
 const TAKEN_MAX: usize = 256;
 
 /// One queue of events. In a forked child it is empty and closed.
@@ -25,7 +26,8 @@ impl EventQueue {
 
 #[pymethods]
 impl EventQueue {
-    /// The fields of the next events. If there are none, `doorbell` rings when there are. `None` after the client's last event.
+    /// Returns the fields of the next events, or `None` after the client's last event. If the list is empty, `doorbell` is
+    /// signaled when an event arrives.
     #[pyo3(signature = (doorbell))]
     fn take<'py>(
         &self,

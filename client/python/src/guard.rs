@@ -1,4 +1,4 @@
-//! A held lock, which Python may ask from any thread.
+//! The Python wrapper for a held lock, which can be used from any thread.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, OnceLock};
@@ -11,7 +11,7 @@ use crate::call::{Call, lock};
 use crate::convert::{self, duration};
 use crate::process::OfProcess;
 
-/// The SDK's guard, until it is released. When Python drops this, the lock is released.
+/// Owns the SDK's guard until the lock is released. Garbage-collecting this object also releases the lock.
 #[pyclass(frozen, module = "raftlock._raftlock")]
 pub struct Guard {
     #[pyo3(get)]
@@ -19,7 +19,7 @@ pub struct Guard {
     #[pyo3(get)]
     token: u64,
     held: OfProcess<Mutex<Option<LockGuard>>>,
-    /// The explanation of the loss, if the guard was taken after its maximum hold time.
+    /// The explanation of the loss, saved if the guard was removed from `held` after its maximum hold time.
     overdue: OnceLock<String>,
 }
 
@@ -29,7 +29,7 @@ impl Guard {
         Guard { names, token, held: OfProcess::new(Mutex::new(Some(guard))), overdue: OnceLock::new() }
     }
 
-    /// Asks the guard, or fails if there is none any more.
+    /// Calls the closure with the guard. Fails if the guard has been released or belongs to the parent process.
     fn ask<T>(&self, py: Python<'_>, ask: impl FnOnce(&LockGuard) -> T) -> PyResult<T> {
         let held = self.held.get().ok_or_else(|| convert::inherited(py))?;
         let answer = lock(held).as_ref().map(ask);
@@ -51,7 +51,7 @@ impl Guard {
         Some(guard)
     }
 
-    /// Takes the guard to release it. One that is lost and not leased stays, so that its state can still be seen.
+    /// Takes the guard in order to release it. A lost guard that is no longer leased is kept, so that its state remains readable.
     fn take(&self, py: Python<'_>) -> PyResult<LockGuard> {
         if let Err(lost) = self.check(py) {
             return self.take_overdue().ok_or(lost);
@@ -64,7 +64,7 @@ impl Guard {
 
 #[pymethods]
 impl Guard {
-    /// Seconds; 0 if the lock is not held.
+    /// The time remaining in seconds, or 0 if the lock is not held.
     fn remaining(&self, py: Python<'_>) -> f64 {
         self.ask(py, LockGuard::remaining).unwrap_or_default().as_secs_f64()
     }
@@ -90,7 +90,7 @@ impl Guard {
         }
     }
 
-    /// Who has revoked the lock, or `None`.
+    /// Who revoked the lock and why, or `None` if it has not been revoked.
     fn revocation(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
         let revocation = self.ask(py, |guard| guard.revoked().now_or_never()).ok().flatten();
         revocation.map(|revocation| convert::revocation(py, revocation)).transpose()
@@ -126,18 +126,19 @@ impl Guard {
         Ok(Call::new(self.ask(py, |guard| guard.annotate(metadata))?, convert::none))
     }
 
-    /// The lock is renewed no more.
+    /// Lets the lock expire at the end of its current lease.
     fn expire(&self, py: Python<'_>, reason: &str) {
-        // One that is over needs nothing.
+        // An error means that the guard is already gone, so there is nothing to do.
         let _ = self.ask(py, |guard| guard.expire(reason));
     }
 
-    /// The work was canceled, but its threads may still run. After the maximum hold time, the lease is left to expire.
+    /// Lets the lease expire if the lock has exceeded its maximum hold time. Used for canceled work, whose threads may still be
+    /// running.
     fn abandon_if_overdue(&self) {
         drop(self.take_overdue().map(LockGuard::for_aborted_work));
     }
 
-    /// The lock is released at once; the call waits for the answer.
+    /// Sends the release immediately. The returned call waits for the cluster's response.
     fn release(&self, py: Python<'_>) -> PyResult<Call> {
         Ok(Call::new(self.take(py)?.release(), convert::none))
     }

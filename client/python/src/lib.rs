@@ -1,8 +1,8 @@
-//! The native half of the Python package: the Rust SDK, with its calls as objects that Python polls.
+//! The native module of the Python package. It wraps the Rust SDK, exposing its calls as objects that Python polls.
 //!
-//! `raftlock/_client.py` and `raftlock/_aio.py` are the half that users see, for threads and for asyncio. `call` says how the two halves
-//! wait for each other, `process` what happens in a forked child, and `convert` makes Python's values and errors.
-//! `events` feeds the logger and the event hook, and `stub` controls the client of `raftlock.testing`.
+//! The public API is in `raftlock/_client.py` (threads) and `raftlock/_aio.py` (asyncio). `call` lets Python wait for the SDK's
+//! futures, `process` handles forks, and `convert` creates Python values and exceptions. `events` feeds the logger and the event
+//! hook, and `stub` controls the stub client in `raftlock.testing`.
 
 mod call;
 mod convert;
@@ -23,12 +23,13 @@ use events::EventQueue;
 use guard::Guard;
 use process::OfProcess;
 
-/// The settings of a client, and the client that this process has made of them.
+/// A client's settings, and the SDK client that this process has created from them.
 #[pyclass(frozen, module = "raftlock._raftlock")]
 struct Client {
     settings: ClientBuilder,
     is_stub: bool,
-    /// Locked only with the GIL, which a process needs to fork. So it is never locked during a fork.
+    /// This mutex is locked only while holding the GIL. Forking also requires the GIL, so the mutex is never locked during a
+    /// fork.
     started: Mutex<Option<OfProcess<Started>>>,
 }
 
@@ -38,7 +39,7 @@ struct Started {
 }
 
 impl Client {
-    /// The client, which is made at its first use: no thread and no connection before that, and new ones after a fork.
+    /// Returns the SDK client, creating it on first use and again after a fork. Until then, there is no thread or connection.
     fn started(&self, py: Python<'_>) -> PyResult<raftlock::Client> {
         if let Some(started) = lock(&self.started).as_ref().and_then(OfProcess::get) {
             return Ok(started.client.clone());
@@ -89,7 +90,7 @@ impl Client {
         if let Some(limit) = default_max_hold {
             settings = settings.default_max_hold(convert::limit(&limit, "default_max_hold")?);
         }
-        // Only the SDK's own default excludes a slow first DNS lookup.
+        // Leave a default timeout unset, because the SDK excludes the first DNS lookup only if no timeout was set explicitly.
         let connect_timeout =
             connect_timeout.map(|timeout| duration(&timeout, "connect_timeout")).transpose()?;
         if let Some(timeout) = connect_timeout.filter(|&timeout| timeout != raftlock::DEFAULT_CONNECT_TIMEOUT)
@@ -121,7 +122,8 @@ impl Client {
         Ok(Client { settings, is_stub: stub, started: Mutex::default() })
     }
 
-    /// Starts the client in this process, and returns the queues for its logger and its hook. Returns none if it is already started.
+    /// Starts the client in this process, and returns the event queues for its logger and hook. Returns an empty list if the
+    /// client is already started.
     fn start(&self, py: Python<'_>, logs_all: bool, has_hook: bool) -> PyResult<Vec<EventQueue>> {
         if self.is_started() {
             return Ok(Vec::new());
@@ -133,7 +135,7 @@ impl Client {
         Ok(receivers.into_iter().map(EventQueue::new).collect())
     }
 
-    /// The controls of a stub that is started.
+    /// Returns the stub's controls, if this client is a stub and has been started.
     fn stub(&self) -> Option<stub::Stub> {
         lock(&self.started).as_ref()?.get()?.stub.clone().map(stub::Stub::new)
     }
@@ -229,7 +231,7 @@ impl Client {
         Ok(Watch(OfProcess::new(Arc::new(tokio::sync::Mutex::new(watch)))))
     }
 
-    /// Ends all sessions of this process.
+    /// Closes all of the client's sessions in this process.
     fn close(&self, py: Python<'_>) -> PyResult<Call> {
         let client = self.started(py)?;
         let closed = async move {
@@ -245,14 +247,14 @@ struct Watch(OfProcess<Arc<tokio::sync::Mutex<raftlock::Watch>>>);
 
 #[pymethods]
 impl Watch {
-    /// The next state. If several threads ask, each state goes to one of them.
+    /// Waits for the next state. If several threads are waiting, each state goes to only one of them.
     fn next(&self, py: Python<'_>) -> PyResult<Call> {
         let watch = self.0.get().ok_or_else(|| convert::inherited(py))?.clone();
         Ok(Call::new(async move { watch.lock().await.next().await }, convert::lock_info))
     }
 }
 
-/// Checks the time for which finished work is kept, before the work begins.
+/// Validates a done mark's retention period, so that an invalid value fails before the work starts.
 #[pyfunction]
 fn check_keep(py: Python<'_>, keep: Bound<'_, PyAny>) -> PyResult<()> {
     raftlock::check_keep(duration(&keep, "keep")?).map_err(|error| convert::error(py, &error))

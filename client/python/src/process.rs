@@ -1,9 +1,9 @@
-//! What a forked child inherits from its parent but must not touch.
+//! Keeps a forked child from using the SDK values that it inherits from its parent.
 
 use raftlock::process::ProcessId;
 
-/// A value that belongs to the process that made it. A forked child has a copy, but not the SDK's thread, which may have held locks of the
-/// value during the fork. So the child can neither use nor drop its copy: it leaks it.
+/// A value that belongs to the process that created it. A forked child inherits a copy but not the SDK's thread, which may have
+/// held mutexes inside the value during the fork. The child can neither use nor drop its copy safely, so the copy is leaked.
 pub struct OfProcess<T> {
     value: Option<T>,
     process: ProcessId,
@@ -14,7 +14,7 @@ impl<T> OfProcess<T> {
         OfProcess { value: Some(value), process: ProcessId::current() }
     }
 
-    /// `None` in a forked child.
+    /// Returns the value, or `None` in a forked child.
     pub fn get(&self) -> Option<&T> {
         self.value.as_ref().filter(|_| self.process == ProcessId::current())
     }

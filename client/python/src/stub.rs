@@ -1,8 +1,8 @@
-//! The controls of the SDK's stub, for `raftlock/testing.py`.
+//! Lets `raftlock/testing.py` control the SDK's stub client.
 
 use pyo3::prelude::*;
 
-/// Python makes one for each call, so it never crosses a fork.
+/// A handle to the stub. Python creates a new handle for every call, so a handle is never used across a fork.
 #[pyclass(frozen, module = "raftlock._raftlock")]
 pub struct Stub(raftlock::stub::Stub);
 

@@ -1,6 +1,6 @@
 //! The queue from the keeper to an event hook, and the hook's thread. The keeper never waits for room in the queue.
 //!
-//! The Python package reads such queues itself. Not part of the stable API.
+//! The Python package reads these queues directly. Not part of the stable API.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -15,7 +15,8 @@ use tracing::warn;
 
 use super::LockEvent;
 
-/// Holds a burst of tens of thousands of locks, and limits what a blocked hook costs to some megabytes.
+/// The queue's capacity. It absorbs a burst of tens of thousands of locks, but limits a blocked hook's backlog to a few
+/// megabytes.
 const EVENTS_MAX: usize = 65_536;
 
 /// Which events a queue gets.
@@ -23,7 +24,7 @@ const EVENTS_MAX: usize = 65_536;
 pub enum EventFilter {
     /// Every event.
     All,
-    /// All but `Acquired` and `Released`, so that acquiring and releasing cost nothing.
+    /// All events except `Acquired` and `Released`, which avoids any overhead on acquires and releases.
     Rare,
 }
 
@@ -57,7 +58,7 @@ impl EventSender {
     pub(super) fn send(&self, event: LockEvent) {
         if let Err(TrySendError::Full(_)) = self.events.try_send(event) {
             let dropped = self.dropped.fetch_add(1, Ordering::Relaxed) + 1;
-            // Ever more rarely, so that a blocked hook does not flood the log.
+            // Warn at exponentially growing intervals, so that a blocked hook does not flood the log.
             if dropped.is_power_of_two() {
                 warn!(dropped, "dropping lock events, because the event hook is too slow");
             }
@@ -120,7 +121,7 @@ pub(crate) struct HookThread {
 }
 
 impl HookThread {
-    /// A hook that closes its client must not wait for itself.
+    /// If called on the hook's thread, lets the client close without waiting for the hook, which would be waiting for itself.
     pub(crate) fn detach_if_current(&self) {
         if std::thread::current().id() == self.id {
             self.delivered.cancel();

@@ -1,4 +1,4 @@
-//! Turns what happens to locks into loss signals, events and log lines, in that order. Reads no clock.
+//! Reports changes to a client's locks: first signals any loss to the guard, then queues an event, and then logs. Reads no clock.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::lease::{BootTime, GuardCell};
 /// How long closing a client waits for its hook. A hook that updates metrics needs far less, even for a full queue.
 const DELIVERY_LIMIT: Duration = Duration::from_secs(1);
 
-/// The event queues of one client: usually none.
+/// A client's event queues. Most clients have none.
 #[derive(Debug, Default)]
 pub(crate) struct Reporter(pub Vec<EventSender>);
 
@@ -36,14 +36,14 @@ impl Reporter {
         debug!(name = cell.name(), token = cell.token.get(), ?held, "lock released");
     }
 
-    /// Like [`lost_with_session`](Self::lost_with_session), with a warning for this lock.
+    /// Like [`lost_with_session`](Self::lost_with_session), but also logs a warning for this lock.
     pub(crate) fn lost(&self, now: BootTime, cell: &GuardCell, reason: LostReason, why_expired: &str) {
         let (cause, reason) = self.lost_with_session(now, cell, reason, why_expired);
         warn!(name = cell.name(), token = cell.token.get(), cause = cause.code(), %reason, "lock lost");
     }
 
-    /// Signals the loss and sends its event. Returns its cause and explanation. A cause that the guard has already seen counts
-    /// instead of `reason`. `why_expired` may be empty.
+    /// Signals the loss to the guard, sends a `Lost` event, and returns the cause and its explanation. If the guard has already
+    /// observed a cause, that cause overrides `reason`. `why_expired` may be empty.
     pub(crate) fn lost_with_session(
         &self,
         now: BootTime,
@@ -70,7 +70,7 @@ impl Reporter {
         (reason, detail)
     }
 
-    /// The client is closed while this lock is held, or while its release is on the way to the keeper.
+    /// Reports a lock that was still held when the client closed, or whose release had not reached the keeper yet.
     pub(crate) fn closed(&self, now: BootTime, cell: &GuardCell) {
         match cell.end(LostReason::ClientClosed) {
             LostReason::Released => self.released(now, cell),

@@ -1,4 +1,4 @@
-//! The calls in progress: what each waits for, its time limits, and its answer.
+//! Tracks the application's calls in progress: their states, timeouts and responses.
 
 use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
@@ -16,26 +16,26 @@ use crate::info::LockContention;
 use crate::lease::{GuardCell, Now};
 use crate::transport::{self, Query, QueryResponse};
 
-/// How much longer than requested the client waits in the queue: two ticks of the cluster and a round trip. So the cluster's
-/// own answer, which names the holder, can arrive. Without a stream the wait ends on time.
+/// The grace period after a wait timeout: two ticks of the cluster's clock plus a round trip. It gives the cluster's own timeout
+/// response, which identifies the holder, time to arrive. There is no grace period while the client is disconnected.
 const WAIT_GRACE: Duration = Duration::from_millis(500);
 
-/// Pause before a read without an answer is sent again.
+/// The delay before a failed read is retried.
 const READ_PAUSE: Duration = Duration::from_millis(100);
 
-/// The shortest time that one attempt of a read gets. Through a follower, a read takes up to five round trips, so a shorter limit
-/// would cancel every attempt on a slow network.
+/// The minimum timeout for one read attempt. Through a follower, a read takes up to five round trips, so a shorter timeout would
+/// cancel every attempt on a slow network.
 const READ_ATTEMPT_MIN: Duration = Duration::from_millis(1_500);
 
-/// The average pause of a candidate that the cluster has no capacity for. Capacity returns when other clients release locks or an
-/// operator acts, so faster retries gain little.
+/// The average delay before an election candidate (`lead`) retries when the cluster is out of capacity. Capacity returns only
+/// when other clients release locks or an operator intervenes, so faster retries gain little.
 const CAPACITY_PAUSE: Duration = Duration::from_secs(1);
 
-/// One call in progress, or one guard.
+/// A call in progress, or a held lock.
 pub(super) struct Call {
     pub started: Instant,
     pub state: CallState,
-    /// Nearly always one, or none.
+    /// The call's pending timers. There is rarely more than one.
     timers: SmallVec<[(Instant, Timer); 1]>,
 }
 
@@ -43,19 +43,19 @@ pub(super) enum CallState {
     Connecting { reply: ReplySender<()> },
     Acquiring { slot: Slot, wanted: AcquireRequest, place: Option<u32>, reply: ReplySender<Acquired> },
     Holding { slot: Slot, cell: Arc<GuardCell> },
-    // Past its maximum hold time: reported as lost, but still leased.
+    // The lock has exceeded its maximum hold time. It has been reported as lost, but is still leased.
     Overdue { slot: Slot },
-    // The outcome of the release decides whether `unreported` was released or lost.
+    // The outcome of the release decides whether the lock in `unreported` is reported as released or as lost.
     Releasing { reply: Option<ReplySender<()>>, unreported: Option<Arc<GuardCell>>, marks_done: bool },
     Extending { slot: Slot, reply: ReplySender<()> },
     Annotating { reply: ReplySender<()> },
     Pausing { reply: ReplySender<()> },
-    // `task` is the read that was sent last, unless it failed or its connection is lost.
+    // `task` is the latest attempt, or `None` if that attempt failed or lost its connection.
     Reading { query: Query, task: Option<AbortOnDropHandle<()>>, reply: ReplySender<QueryResponse> },
 }
 
 impl Call {
-    /// False for calls in a session: `Keeper::need` counts the sessions themselves.
+    /// Returns `false` for calls that belong to a session, because `Keeper::need` accounts for sessions separately.
     pub(super) fn needs_stream(&self) -> bool {
         matches!(self.state, CallState::Connecting { .. } | CallState::Reading { .. })
     }
@@ -69,23 +69,23 @@ impl Call {
     }
 }
 
-/// What is due for a call.
+/// The kinds of timer that a call can set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Timer {
-    /// The connect timeout is over: fails the call if the client has never reached a server.
+    /// Fires after the connect timeout, and fails the call if the client has never reached a server.
     Contact,
-    /// The connect timeout is over: fails a call without a wait.
+    /// Fires after the connect timeout, and fails a call that has no wait timeout of its own.
     Limit,
     WaitEnd,
     WaitGrace,
     ReadAgain,
     PauseEnd,
-    /// The request has waited long in the queue. Does this client itself hold the lock?
+    /// Fires after a long wait in the queue, to check whether this client itself holds the lock.
     OwnLock,
 }
 
-/// All timers that are set: at most three a call. Most are cleared before they are due, and those that are set together are due
-/// together. So they are grouped by due time, and setting or clearing one needs no search through all. No group is empty.
+/// All pending timers, at most three per call. Most are cleared before they fire, and timers that are set together share a
+/// deadline. Grouping them by deadline therefore makes setting and clearing cheap. No group is empty.
 #[derive(Debug, Default)]
 pub(super) struct Timers(BTreeMap<Instant, FxHashSet<(AcquireId, Timer)>>);
 
@@ -103,7 +103,7 @@ impl Timers {
         }
     }
 
-    /// When the first is due.
+    /// The earliest deadline.
     pub(super) fn first(&self) -> Option<Instant> {
         self.0.first_key_value().map(|(at, _)| *at)
     }
@@ -175,7 +175,7 @@ impl Keeper {
         self.calls.insert(request, Call { started: now.at, state, timers: SmallVec::new() });
     }
 
-    /// Begins a call that fails if it has no answer within the connect timeout.
+    /// Starts a call that fails unless it gets a response within the connect timeout.
     pub(super) fn begin_limited(&mut self, now: Now, request: AcquireId, state: CallState) {
         self.begin(now, request, state);
         self.set_timer(request, now.at + self.connect_timeout, Timer::Limit);
@@ -200,7 +200,7 @@ impl Keeper {
         self.calls.remove(&request).map(|call| call.state)
     }
 
-    /// Ends a call and tells its caller, who may be gone. Whoever waits for a lock or for data can only get an error here.
+    /// Completes a call and sends `result` to its caller, if still waiting. For acquires and reads, only errors are delivered.
     pub(super) fn answer(&mut self, request: AcquireId, result: Result<(), Error>) {
         match self.finish(request) {
             Some(
@@ -221,7 +221,7 @@ impl Keeper {
         }
     }
 
-    /// The calls in a certain state, oldest first.
+    /// Returns the calls whose state matches the predicate, oldest first.
     fn calls_that(&self, are_meant: impl Fn(&CallState) -> bool) -> Vec<AcquireId> {
         let meant = self.calls.iter().filter(|(_, call)| are_meant(&call.state));
         let mut requests: Vec<AcquireId> = meant.map(|(&request, _)| request).collect();
@@ -229,14 +229,14 @@ impl Keeper {
         requests
     }
 
-    /// A stream to the client's cluster is open.
+    /// Completes all pending `connect` calls. Called when a stream to the client's cluster opens.
     pub(super) fn connected(&mut self) {
         for request in self.calls_that(|state| matches!(state, CallState::Connecting { .. })) {
             self.answer(request, Ok(()));
         }
     }
 
-    /// No server accepts this client: whoever waits for the first one need not wait longer.
+    /// Fails all calls that are waiting for the first connection. Called when every server has rejected this client.
     pub(super) fn refused(&mut self, now: Now) {
         let not_known = self.streams.endpoints.not_known();
         for request in self.calls_that(|state| !matches!(state, CallState::Pausing { .. })) {
@@ -247,8 +247,8 @@ impl Keeper {
         }
     }
 
-    /// Takes back all requests for locks, because the process is ending. Their callers go on waiting, as for a lock that others have: an
-    /// error could make the program drop work that it shall end.
+    /// Cancels all acquires in the cluster, because the process is exiting. Their callers keep waiting, as if the locks were held
+    /// elsewhere, because an error could make the application drop work that it should complete.
     pub(super) fn end_acquires(&mut self) {
         for request in self.calls_that(|state| matches!(state, CallState::Acquiring { .. })) {
             let call = self.calls.get_mut(&request).map(|call| &mut call.state);
@@ -261,7 +261,7 @@ impl Keeper {
         }
     }
 
-    /// Whether this keeper has done what the end of the process waits for.
+    /// Whether this keeper has completed the given stage of a process exit.
     pub(super) fn has_ended(&self, stage: EndStage) -> bool {
         match stage {
             EndStage::Work => !self.calls.values().any(|call| match &call.state {
@@ -274,7 +274,7 @@ impl Keeper {
         }
     }
 
-    /// Ends all calls and guards. Releases continue: closing the sessions answers them.
+    /// Fails all calls and marks all guards as lost. Releases stay pending, and complete when their sessions close.
     pub(super) fn end_calls(&mut self) {
         for request in self.calls_that(|state| !matches!(state, CallState::Releasing { .. })) {
             match self.finish(request) {
@@ -286,7 +286,7 @@ impl Keeper {
         }
     }
 
-    /// The keeper is gone, so these releases get no answer.
+    /// Fails all pending releases, which can no longer get a response because the keeper is exiting.
     pub(super) fn end_releases(&mut self) {
         for request in self.calls_that(|state| matches!(state, CallState::Releasing { .. })) {
             self.answer(request, Err(Error::Closed));
@@ -343,8 +343,8 @@ impl Keeper {
         }
     }
 
-    /// The wait ended by the client's clock. The request is cancelled, and the cancel is repeated until it is answered. If the
-    /// cluster never answered the request, it is unknown whether the lock was held, so the caller gets [`Error::Unavailable`].
+    /// Handles a wait that timed out on the client's clock. Cancels the request, retrying until the cluster confirms. If the
+    /// cluster never responded to the request, the lock may have been free, so the caller gets [`Error::Unavailable`].
     fn stop_waiting(&mut self, now: Now, request: AcquireId) {
         let Some(Call { state: CallState::Acquiring { slot, place, .. }, .. }) = self.calls.get(&request)
         else {
@@ -353,7 +353,7 @@ impl Keeper {
         let (slot, is_queued) = (*slot, place.is_some() || self.process_ends.is_some());
         let too_fast = self.sessions.get(slot).and_then(|session| session.tickets.too_fast(request));
         if is_queued {
-            // A process that is ending has asked no server.
+            // An exiting process does not send acquires, so there are no endpoint failures to report.
             let unreachable = if self.process_ends.is_some() { Vec::new() } else { self.streams.report() };
             self.not_acquired(request, LockContention::default(), unreachable);
             self.give_back(slot, request);
@@ -371,7 +371,7 @@ impl Keeper {
         self.fail(request, Error::Unavailable(Box::new(unavailable)));
     }
 
-    /// The caller gets this error. An acquire is cancelled; a release or a renewal continues.
+    /// Returns `error` to the caller. An acquire is canceled, whereas a release or renewal continues in the background.
     fn fail(&mut self, request: AcquireId, error: Error) {
         let Some(call) = self.calls.get_mut(&request) else { return };
         match call.state {
@@ -395,7 +395,7 @@ impl Keeper {
 
     // ------------------------------------------------------------------------------------------- reads
 
-    /// Sends the reads over the connection in use, whose server has named its cluster.
+    /// Sends the unsent reads over the current connection, whose cluster ID has been verified.
     pub(super) fn send_reads(&mut self, now: Now) {
         let (Some(stream), Some(cluster)) = (&self.streams.current, &self.streams.endpoints.cluster) else {
             return;
@@ -419,7 +419,7 @@ impl Keeper {
         }
     }
 
-    /// Another stream is or will be in use: sends all reads again on its connection.
+    /// Aborts all reads in flight, so that they are resent on the connection of the next stream.
     pub(super) fn resend_reads(&mut self) {
         for (&request, call) in &mut self.calls {
             if let CallState::Reading { task, .. } = &mut call.state {
@@ -444,7 +444,7 @@ impl Keeper {
                 *task = None;
                 self.unsent_reads.remove(&request);
                 self.set_timer(request, now.at + READ_PAUSE, Timer::ReadAgain);
-                // If there are sessions, their renewals show whether the stream works.
+                // Fail over only if there are no sessions. Otherwise, their renewals show whether the stream works.
                 if let CallFailure::Again(failure) = again
                     && self.sessions.is_empty()
                 {

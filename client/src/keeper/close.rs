@@ -1,4 +1,4 @@
-//! The end of the keeper: closing its sessions, and delivering its last events.
+//! Keeper shutdown: closing its sessions and delivering its last events.
 
 use std::time::Duration;
 
@@ -8,17 +8,17 @@ use super::Keeper;
 use crate::exit::EndStage;
 use crate::session::ClientSession;
 
-/// Longest wait for the cluster's answers when the client is closed.
+/// How long closing the client waits for the cluster's responses.
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
 
 impl Keeper {
-    /// Closes all sessions and then ends the keeper. Waiting callers get an error now. Guards are lost before their locks are
-    /// free.
+    /// Starts closing all sessions, after which the keeper exits. Waiting callers get an error immediately, and guards report
+    /// their locks as lost before the cluster frees them.
     pub(super) fn close(&mut self, done: Option<oneshot::Sender<()>>) {
         let now = self.now();
         self.closing_until.get_or_insert(now.at + CLOSE_LIMIT);
         self.closers.extend(done);
-        // First, so that a lock that has just become overdue keeps its lock delay.
+        // Check maximum hold times first, so that a lock that has just exceeded its limit keeps its lock delay.
         self.sessions.wake_all();
         self.end_overdue_holds(now);
         self.end_calls();
@@ -26,14 +26,14 @@ impl Keeper {
         self.sessions.iter_mut().for_each(ClientSession::close);
     }
 
-    /// Ends the keeper, and lets the calls of `Client::close` return once the event hook has received everything.
+    /// Drops the keeper, and lets `Client::close` return once the event hook has received all events.
     pub(super) async fn end(mut self) {
         let (delivered, _closers) = (self.reporter.delivered(), std::mem::take(&mut self.closers));
         drop(self);
         delivered.await;
     }
 
-    /// The cluster has not answered every release and cancellation yet.
+    /// Whether any release or cancellation is still awaiting the cluster's response.
     pub(super) fn has_unanswered_releases(&self) -> bool {
         let is_closing = self.closing_until.is_some();
         let mut tickets = self.sessions.iter().map(|session| &session.tickets);

@@ -1,4 +1,4 @@
-//! How callers and guards reach the keeper: the commands, the answers, and the handle that sends them.
+//! The commands that clients and guards send to the keeper (the client's background thread), and the handle that sends them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,11 +21,11 @@ use crate::tickets::AcquireId;
 use crate::transport::{Query, QueryResponse};
 use crate::wire::{LockArguments, WaitLimit};
 
-/// If it is dropped, the caller gets [`Error::Closed`].
+/// Delivers a command's result. If the sender is dropped, the caller gets [`Error::Closed`].
 pub(crate) type ReplySender<T> = oneshot::Sender<Result<T, Error>>;
 
-/// A command to the keeper. The queue is unbounded, but a call in progress posts at most two commands and a guard at most
-/// three, and the locks that a session may have limit the number of guards.
+/// A command for the keeper. The channel is unbounded but cannot grow indefinitely: a call posts at most two commands, a guard
+/// posts at most three, and the limit on locks per session bounds the number of guards.
 #[derive(Debug)]
 pub(crate) enum KeeperCommand {
     Connect {
@@ -37,9 +37,8 @@ pub(crate) enum KeeperCommand {
         wanted: AcquireRequest,
         reply: ReplySender<Acquired>,
     },
-    // Also cancels an acquire that is not answered yet.
-    // With `keep`, the work is finished: the lock stays closed for so long.
-    // `limit`: how long the caller waits for the reply, if not as long as the connect timeout.
+    // Releases a lock, or cancels a pending acquire. If `keep` is set, the lock is marked done for that retention period. `limit`
+    // is how long the caller waits for the reply, and defaults to the connect timeout.
     Release {
         request: AcquireId,
         keep: Option<Duration>,
@@ -62,7 +61,7 @@ pub(crate) enum KeeperCommand {
         guard: AcquireId,
         why: Revocation,
     },
-    // Replaces the release of a lock that is past its maximum hold time, if its work may still be running.
+    // Sent instead of `Release` if a lock has exceeded its maximum hold time and its work may still be running.
     LetExpire {
         guard: AcquireId,
     },
@@ -76,7 +75,7 @@ pub(crate) enum KeeperCommand {
         query: Query,
         reply: ReplySender<QueryResponse>,
     },
-    // For a watch, which has no end of its own.
+    // Cancels a watch, which never completes by itself.
     EndRead {
         request: AcquireId,
     },
@@ -86,14 +85,14 @@ pub(crate) enum KeeperCommand {
         limit: Option<Duration>,
         reply: ReplySender<()>,
     },
-    // `done` is dropped when the keeper has ended.
+    // `done` is dropped when the keeper has exited.
     Close {
         done: oneshot::Sender<()>,
     },
 }
 
 impl KeeperCommand {
-    /// A guard or an acquire was dropped.
+    /// Returns the command to send when a guard or a pending acquire is dropped.
     pub(crate) fn drop_of(request: AcquireId) -> KeeperCommand {
         KeeperCommand::Release { request, keep: None, limit: None, reply: None }
     }
@@ -111,16 +110,17 @@ pub(crate) struct AcquireRequest {
 #[derive(Debug)]
 pub(crate) struct Acquired {
     pub cell: Arc<GuardCell>,
-    /// How often the request was sent.
+    /// The number of times that the request was sent.
     pub attempts: u32,
     pub endpoint: Arc<str>,
 }
 
-/// With a lower TTL, a change of leader with default timers may cost a lock: TTL > 1.6·(gap + 0.5 s).
+/// With a shorter TTL, a lock may be lost during a leader election at the default server timeouts. To survive `g` seconds without
+/// a leader, the TTL must exceed 1.6·(g + 0.5 s).
 const TTL_SAFE: Duration = Duration::from_secs(4);
 
-/// Sends commands to the keeper. Clients, guards and acquires in progress each have one. When the last is dropped, the keeper
-/// ends.
+/// Sends commands to the keeper. Every client, guard and pending acquire owns a handle, and the keeper exits when the last handle
+/// is dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct KeeperHandle {
     commands: mpsc::UnboundedSender<KeeperCommand>,
@@ -192,12 +192,12 @@ impl KeeperHandle {
         AcquireId(self.shared.last_request.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
-    /// Posts a command without an answer. Has no effect if the keeper has ended.
+    /// Posts a command that has no response. Does nothing if the keeper has exited.
     pub(crate) fn send(&self, command: KeeperCommand) {
         let _ = self.commands.send(command);
     }
 
-    /// Posts a command at once. The returned receiver gets the answer.
+    /// Posts a command immediately, and returns a receiver for the response.
     pub(crate) fn post<T>(
         &self,
         command: impl FnOnce(ReplySender<T>) -> KeeperCommand,

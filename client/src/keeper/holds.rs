@@ -1,4 +1,5 @@
-//! How a hold ends: released, lost, or past its maximum hold time. Each hold is reported exactly once.
+//! The ways in which a client stops holding a lock: release, loss, or the maximum hold time. Each outcome is reported exactly
+//! once.
 //!
 //! At its maximum hold time a lock becomes *overdue*: its guard reports a loss and its private session is no longer renewed, but
 //! nothing is sent. The lock stays leased until its holder releases it or the lease expires.
@@ -14,8 +15,8 @@ use crate::lease::{GuardCell, Now};
 use crate::session::ClientSession;
 
 impl Keeper {
-    /// The caller releases a lock, or does not wait for it any more. `keep`: its work is finished, and the lock is closed for so long.
-    /// `reply`: with the time until which the caller waits for it.
+    /// Releases a lock, or cancels a pending acquire. If `keep` is set, the lock is marked done for that retention period.
+    /// `reply` holds the caller's reply channel and deadline.
     pub(super) fn release(
         &mut self,
         now: Now,
@@ -34,7 +35,7 @@ impl Keeper {
                     self.reporter.released(now.boot, cell);
                     (slot, None)
                 }
-                // In these two cases, the guard saw a deadline pass before the keeper did.
+                // In the next two arms, the guard saw a deadline pass before the keeper did.
                 Some(LostReason::MaxHold) => {
                     self.end_overdue_hold(now, slot);
                     return self.release(now, request, None, reply);
@@ -46,7 +47,7 @@ impl Keeper {
             },
             Some(&CallState::Overdue { slot }) => (slot, None),
             Some(_) => return,
-            // The lock was lost before its release came.
+            // The lock was lost before the release command arrived.
             None => return drop(reply.map(|(reply, _)| reply.send(Err(LostReason::Expired.into())))),
         };
         let (reply, until) = reply.unzip();
@@ -63,7 +64,7 @@ impl Keeper {
     /// Reports the outcome of a release that its caller waited for.
     pub(super) fn report_release(&self, cell: &GuardCell, marks_done: bool, result: &Result<(), Error>) {
         match *result {
-            // A done mark gets this outcome when its response was lost, and has then nearly always been set.
+            // Setting a done mark reports `NotHolder` if the response was lost. The mark has almost always been set in that case.
             Err(Error::Lost(LostReason::NotHolder)) if marks_done => self.reporter.released(self.turn, cell),
             Err(Error::Lost(reason)) => self.reporter.lost(self.turn, cell, reason, &self.why_expired(None)),
             _ => self.reporter.released(self.turn, cell),
@@ -93,7 +94,7 @@ impl Keeper {
         for request in requests {
             let Some(call) = self.calls.get_mut(&request) else { continue };
             let CallState::Holding { cell, .. } = &call.state else { continue };
-            // Otherwise the holder was just in time, and its release is on the way.
+            // If the reason is already `Released`, the holder was just in time, and its release command is on the way.
             if cell.end_quietly(LostReason::MaxHold) != LostReason::Released {
                 self.reporter.lost(now.boot, cell, LostReason::MaxHold, "");
                 call.state = CallState::Overdue { slot };
@@ -116,7 +117,7 @@ impl Keeper {
         }
     }
 
-    /// One lock is lost; its session lives.
+    /// Reports the loss of a single lock whose session is still alive.
     pub(super) fn lose_lock(&mut self, request: AcquireId, reason: LostReason) {
         if let Some(CallState::Holding { cell, .. }) = self.calls.get(&request).map(|call| &call.state) {
             self.reporter.lost(self.turn, cell, reason, &self.why_expired(None));
@@ -124,7 +125,7 @@ impl Keeper {
         self.answer(request, Err(reason.into()));
     }
 
-    /// Why a lease was not renewed: what its session knows, and each server's last error.
+    /// Explains why a lease was not renewed, using the session's state and each server's last error.
     pub(super) fn why_expired(&self, session: Option<&ClientSession>) -> String {
         if let Some(why) = session.and_then(ClientSession::why_no_renewal_was_sent) {
             return why.to_owned();

@@ -1,4 +1,4 @@
-//! The life of a lock in the keeper: requested, granted, changed, or lost with its session. `holds.rs` has its other ends.
+//! How the keeper acquires, extends and annotates locks, and handles revocations and lost sessions. Releases are in `holds.rs`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,13 +15,13 @@ use crate::session::{ClientSession, LeaseUse};
 use crate::tickets::{Effect, Effects};
 use crate::wire::{LockArguments, OpError};
 
-/// After so long a wait, the keeper checks whether the caller's own client holds the lock.
+/// How long a request waits before the keeper checks whether this client itself holds the lock.
 const OWN_LOCK_WAIT: Duration = Duration::from_secs(10);
 
-/// Shortest time between two such checks.
+/// The minimum interval between checks for a client that is waiting for its own lock.
 const OWN_LOCKS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An outage that lasts longer is logged. Most elections are shorter.
+/// Outages are logged only if they last longer than this. Most elections are shorter.
 const OUTAGE_MIN: Duration = Duration::from_secs(3);
 
 impl Keeper {
@@ -44,7 +44,8 @@ impl Keeper {
         self.submit_to(now, request, slot);
     }
 
-    /// As [`acquire`](Keeper::acquire) of a lock that others have for as long as the process lives.
+    /// Replaces [`acquire`](Keeper::acquire) while the process is exiting. Sends nothing, and acts as if the lock were held
+    /// elsewhere.
     pub(super) fn acquire_nothing(
         &mut self,
         now: Now,
@@ -61,7 +62,7 @@ impl Keeper {
         }
     }
 
-    /// Sends the request again, in a session that takes new requests, after its session or its answer was lost.
+    /// Resubmits a request whose session or response was lost, using a session that accepts new requests.
     fn submit(&mut self, now: Now, request: AcquireId) {
         if let Some(CallState::Acquiring { wanted, .. }) = self.calls.get(&request).map(|call| &call.state) {
             let (kind, terms) = (wanted.kind, wanted.terms);
@@ -122,7 +123,7 @@ impl Keeper {
         self.begin_limited(now, request, CallState::Extending { slot, reply });
     }
 
-    /// Replaces what others see of a held lock.
+    /// Replaces the metadata of a held lock.
     pub(super) fn annotate(
         &mut self,
         now: Now,
@@ -139,13 +140,13 @@ impl Keeper {
         self.session(slot).tickets.annotate(guard, request, metadata);
     }
 
-    /// Locks are not re-entrant. A program that acquires its own lock again waits for ever, so a warning says why. Only once,
-    /// because tasks of one program may also compete for a lock as intended.
+    /// Warns if the request is waiting for a lock that this client holds. Locks are not reentrant, so this may be a deadlock.
+    /// Warns only once, because an application's tasks may also compete for a lock intentionally.
     pub(super) fn warn_of_own_lock(&mut self, now: Now, request: AcquireId, lock: &LockArguments) {
         if self.warned_of_own_lock {
             return;
         }
-        // All guards are read, so this check must be rare.
+        // The check scans all guards, so it is rate-limited.
         let next = self.own_locks_seen.map(|seen| seen + OWN_LOCKS_CHECK_INTERVAL);
         if let Some(next) = next.filter(|&next| now.at < next) {
             return self.set_timer(request, next, Timer::OwnLock);
@@ -169,11 +170,11 @@ impl Keeper {
     /// "a server answers again".
     pub(super) fn tell_outage(&mut self, now: Now) {
         if self.sessions.is_empty() {
-            // No server is needed, so none is tried.
+            // Without sessions, the client stops reconnecting, so it cannot track an outage.
             (self.told_outage, self.streams.silent_since) = (None, None);
         }
         if self.is_paused(now) && self.told_outage.is_none() {
-            // A client that chooses not to connect has seen no outage.
+            // A deliberate pause before reconnecting (see `spread.rs`) is not an outage.
             self.streams.silent_since = None;
         }
         match (self.told_outage, self.streams.silent_since) {
@@ -230,8 +231,8 @@ impl Keeper {
         }
     }
 
-    /// Checks the lease once more, so that no lock of an ended session is handed out. Such a request stays here, and moves to a
-    /// new session when the old one is dropped.
+    /// Passes a grant to its caller. Rechecks the lease first, so that no guard is returned for an expired session. In that case
+    /// the request stays pending, and moves to a new session when the expired session is dropped.
     fn granted(
         &mut self,
         now: Now,
@@ -254,12 +255,12 @@ impl Keeper {
         let holding = CallState::Holding { slot, cell: cell.clone() };
         if let CallState::Acquiring { reply, .. } = std::mem::replace(&mut call.state, holding) {
             let endpoint = self.streams.current.as_ref().map(|stream| stream.endpoint.clone());
-            // A caller that is gone has posted `KeeperCommand::Release`.
+            // If the caller is gone, it has posted `KeeperCommand::Release`, so the lock does not leak.
             let _ = reply.send(Ok(Acquired { cell, attempts, endpoint: endpoint.unwrap_or_default() }));
         }
     }
 
-    /// `unreachable`: why no server reported the end of the wait, if none did.
+    /// Fails an acquire that was not granted. If no server reported the timeout, `unreachable` lists each endpoint's failure.
     pub(super) fn not_acquired(
         &mut self,
         request: AcquireId,
@@ -269,7 +270,7 @@ impl Keeper {
         let now = self.now();
         let started = self.calls.get(&request).map_or(now.at, |call| call.started);
         let Some(CallState::Acquiring { wanted, place, reply, .. }) = self.finish(request) else { return };
-        // Whoever did not want to wait has not waited.
+        // A request with a zero wait timeout never queued, so do not report its round trip as waiting time.
         let waited = if wanted.wait == Some(Duration::ZERO) { Duration::ZERO } else { now.at - started };
         let error = match contention {
             LockContention { done: Some(metadata), name, owner, token, remaining, last_run, .. } => {
@@ -284,8 +285,8 @@ impl Keeper {
         let _ = reply.send(Err(error));
     }
 
-    /// The request has ended, but its answer was lost: the wait was over, or the lock was granted and freed again while the
-    /// client was not connected. If the caller has time left, the request is sent again.
+    /// Handles a request whose final response was lost: while the client was disconnected, either the wait timed out or the lock
+    /// was granted and freed again. Resubmits the request if the caller has time left.
     fn over(&mut self, request: AcquireId) {
         let now = self.now();
         let waits_on = |call: &Call| match &call.state {
@@ -300,7 +301,8 @@ impl Keeper {
         }
     }
 
-    /// The lock now lasts as long as its session, unless the guard saw the earlier deadline pass: then it is lost.
+    /// Handles the renewal that confirms a grant to a waiter. The lock now lasts as long as its session, unless the guard has
+    /// already seen the confirmation deadline pass, in which case the lock is lost.
     fn confirmed(&mut self, slot: Slot, request: AcquireId) {
         if let Some(CallState::Holding { cell, .. }) = self.calls.get(&request).map(|call| &call.state)
             && !cell.confirm()
@@ -311,7 +313,7 @@ impl Keeper {
         }
     }
 
-    /// The caller does not know whether his lock is still in use: it ends with the lease that it has.
+    /// Lets a lock expire with its current lease, because the caller cannot tell whether the lock is still in use.
     pub(super) fn expire(&mut self, guard: AcquireId, why: Revocation) {
         if let Some(&CallState::Holding { slot, .. }) = self.calls.get(&guard).map(|call| &call.state)
             && let Some(ticket) = self.session(slot).tickets.ticket(guard)
@@ -321,7 +323,7 @@ impl Keeper {
         }
     }
 
-    /// A held lock is revoked: it ends at `ends`, whatever renewals are answered.
+    /// Marks a held lock as revoked. The lock expires at `ends`, regardless of later renewals.
     pub(super) fn revoked(&mut self, request: AcquireId, ends: BootTime, why: Revocation) {
         if let Some(CallState::Holding { cell, .. }) = self.calls.get(&request).map(|call| &call.state)
             && cell.revocation().is_none()
@@ -332,8 +334,8 @@ impl Keeper {
         }
     }
 
-    /// The session is over. Its guards are lost, and its waiting requests move to a new session. If the cluster may not know that it is over,
-    /// it is told.
+    /// Handles a lost session: marks its guards as lost and moves its waiting requests to a new session. If the cluster may still
+    /// consider the session alive, the client also closes it there.
     pub(super) fn lose(&mut self, slot: Slot, reason: LostReason) {
         let Some(mut session) = self.forget(slot) else { return };
         if let Some(cell) = session.cell() {
@@ -371,10 +373,11 @@ impl Keeper {
         }
     }
 
-    /// Ends a session that the cluster has closed, or refused to open, with this result for its requests. None of them is held.
+    /// Removes a session that the cluster has closed or declined to open, and completes its requests with `result`. None of the
+    /// requests holds a lock.
     pub(super) fn end_session(&mut self, slot: Slot, result: Result<(), OpError>) {
         let Some(session) = self.forget(slot) else { return };
-        // They were not noted: the end of the session has freed the lock.
+        // Pending done marks were not recorded, because closing the session freed their locks.
         for request in session.tickets.finishing() {
             self.answer(request, Err(LostReason::SessionEnded.into()));
         }

@@ -1,4 +1,4 @@
-//! The DNS lookups in flight: one for each name at most, with a time limit of their own.
+//! Tracks the DNS lookups in flight. There is at most one per name, and its timeout is independent of the connect timeout.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,7 +38,7 @@ impl Lookups {
         self.running.keys().any(|name| !self.completed.contains(name))
     }
 
-    /// The latest time at which the first lookup of a name completed.
+    /// The most recent time at which any name completed its first lookup.
     pub(super) fn first_completed_at(&self) -> Option<Instant> {
         self.first_completed_at
     }

@@ -1,7 +1,7 @@
-//! The keeper: owns every session of a client, renews leases, fails over, and releases locks that have no guard any more.
+//! The keeper owns all of a client's sessions. It renews leases, fails over, and releases locks whose guards were dropped.
 //!
-//! It runs on a thread of its own, so a blocked application stops none of that. Callers post commands and await answers; guards
-//! check their lease without it. One `select!` below receives all its events. Leases (`lease.rs`), requests (`tickets.rs`) and
+//! It runs on a dedicated thread, so a blocked application cannot stall it. Callers post commands and await responses, while
+//! guards check their leases directly. One `select!` loop receives all events. Leases (`lease.rs`), requests (`tickets.rs`) and
 //! sessions (`session.rs`) get the time from the keeper and tell it what is due. `endpoints.rs` chooses the server.
 
 mod calls;
@@ -58,37 +58,37 @@ enum KeeperEvent {
 /// Capacity of the channel from the tasks to the keeper. It is full only while the keeper is busy, and then the tasks wait.
 const KEEPER_EVENTS_MAX: usize = 64;
 
-/// Most commands handled in one turn, so that a burst is sent in few messages. Then the keeper handles the streams.
+/// The most commands handled per loop iteration. Large enough to send a burst in few messages, without starving the streams.
 const BURST: usize = 1_024;
 
-/// When at least this many calls were answered in one turn, the keeper waits briefly before it sends: the woken callers will post
-/// more commands, and one message can carry them all.
+/// After a message with at least this many responses, the keeper *lingers* (waits briefly) before sending. The callers that it
+/// has just woken will post more commands, and one message can carry them all.
 const LINGER_ANSWERS_MIN: usize = 4;
 
-/// How often the keeper yields its thread in this wait: some ten microseconds, if no other thread wants the processor.
+/// How many times the keeper yields while lingering. This takes tens of microseconds if no other thread needs the CPU.
 const LINGER_YIELDS_MAX: u32 = 16;
 
-/// Longest time for this wait: where many threads want the processor, each yield costs a time slice.
+/// The longest time to linger. When many threads compete for the CPU, each yield costs a whole time slice.
 const LINGER_MAX: Duration = Duration::from_micros(200);
 
-/// With this many commands the keeper sends at once: a larger message costs hardly less for each of them.
+/// The keeper stops lingering at this many commands, because a larger message barely lowers the cost per command.
 const BATCH_FULL_AT: usize = 128;
 
-/// Each renewal comes up to this share earlier or later, so that many clients do not renew at the same time.
+/// The jitter of the renewal interval, as a fraction, so that clients do not all renew at the same time.
 const RENEWAL_SPREAD: f64 = 0.1;
 
-/// Most sessions in one renewal: far below the size limit of a message.
+/// The maximum number of sessions per renewal operation, which keeps it far below the message size limit.
 const RENEWED_TOGETHER: usize = 1_000;
 
-/// With at most this many calls, the keeper checks in each turn whether any waits for the server. If none does, it needs no probe timer.
+/// With up to this many calls, every loop iteration scans them, and skips the health check timer if none awaits the server.
 const CALLS_SCANNED_MAX: usize = 8;
 
-/// The keeper's own number of a session. A session has it from the start; the cluster gives it a [`SessionId`] later.
+/// The keeper's local ID for a session. Unlike the [`SessionId`], which the cluster assigns, it exists from the start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Slot(u64);
 
 impl Slot {
-    /// That of no session.
+    /// A placeholder that refers to no session.
     const NONE: Slot = Slot(0);
 }
 
@@ -105,35 +105,35 @@ pub(crate) struct Keeper {
     reporter: Reporter,
     streams: ServerStreams,
     sessions: Sessions,
-    /// The shared sessions that take new requests, by the terms they were opened with.
+    /// The shared sessions that accept new requests, keyed by the TTL and lock delay that they were opened with.
     shared: BTreeMap<LeaseTerms, Slot>,
     by_id: BTreeMap<SessionId, Slot>,
-    /// Opens and resumes that await their answer.
+    /// The sessions whose open or resume is awaiting a response.
     by_key: BTreeMap<Key, Slot>,
     calls: FxHashMap<AcquireId, Call>,
-    /// Reads that must be sent. Some may have ended.
+    /// The reads that have yet to be sent. Some of these calls may have completed in the meantime.
     unsent_reads: BTreeSet<AcquireId>,
     timers: Timers,
     last_slot: u64,
     last_key: u64,
     last_number: u64,
-    /// The client is being closed. The keeper ends when all sessions are closed, and at this time at the latest.
+    /// Set while the client is closing. The keeper exits once all sessions are closed, or at this deadline.
     closing_until: Option<Instant>,
-    /// Dropped with the keeper, which ends the calls of `Client::close`.
+    /// Dropping these senders lets the pending `Client::close` calls return.
     closers: Vec<oneshot::Sender<()>>,
-    /// The client and all guards are dropped: no more commands will come.
+    /// Whether the client and all guards have been dropped, so that no more commands can arrive.
     is_unreferenced: bool,
-    /// Number of events in the last message; 0 after the wait of [`LINGER_ANSWERS_MIN`].
+    /// The number of events in the last message. Reset to 0 after lingering; see [`LINGER_ANSWERS_MIN`].
     fresh_answers: usize,
     exit: Arc<ExitSignal>,
-    /// What the end of the process waits for, since the exit handler runs or SIGTERM has come.
+    /// The stage that the process is waiting for, once its exit handler is running or it has received SIGTERM.
     process_ends: Option<EndStage>,
-    /// When the keeper last checked whether a caller waits for a lock of its own client, and whether it has warned of that.
+    /// When the keeper last checked whether a caller is waiting for a lock that this client holds.
     own_locks_seen: Option<Instant>,
     warned_of_own_lock: bool,
-    /// The outage that was logged, by its beginning.
+    /// The start time of the current outage, once the outage has been logged.
     told_outage: Option<Instant>,
-    /// Until then, the client neither connects nor resumes: see `spread.rs`.
+    /// The client neither connects nor resumes its sessions before this time. See `spread.rs`.
     paused_until: Option<Instant>,
 }
 
@@ -146,7 +146,7 @@ impl Keeper {
     ) -> io::Result<Keeper> {
         let environment = config.environment;
         let mut random = Random::new(environment.seed)?;
-        // Clients that share a list of endpoints shall not all begin with the same one.
+        // Start at a random endpoint, so that clients with the same endpoint list spread across the servers.
         let start = random.below(config.endpoints.len());
         let is_address =
             |endpoint: &String| environment.resolve.is_none() || endpoint.parse::<SocketAddr>().is_ok();
@@ -206,12 +206,12 @@ impl Keeper {
                     }
                 },
                 () = self.exit.requested() => {
-                    // Before the commands are taken: a release that was posted before this must be answered.
+                    // This precedes `take_commands`, so that the exit waits for every release that was posted earlier.
                     self.process_ends = self.exit.asked();
                     self.end_acquires();
                 }
                 () = self.streams.writable() => {}
-                // Last, because `tick` looks at what is due after every event anyway.
+                // Polled last, because `tick` checks the timers after every event anyway.
                 () = sleep_until(wake) => {}
             }
             self.take_commands();
@@ -225,7 +225,7 @@ impl Keeper {
         }
     }
 
-    /// Takes the commands that callers posted. See [`LINGER_ANSWERS_MIN`].
+    /// Handles the commands that callers have posted, possibly lingering for more. See [`LINGER_ANSWERS_MIN`].
     fn take_commands(&mut self) {
         let now = self.now();
         let yields_max =
@@ -273,7 +273,7 @@ impl Keeper {
         all.into_iter().flatten().min().unwrap_or(far)
     }
 
-    /// What the sessions and callers need of the streams.
+    /// Summarizes whether, and how urgently, the sessions and calls need a stream.
     fn need(&self, now: Now) -> Need {
         let held = self.sessions.iter().filter(|session| session.holds_locks());
         let held = held.filter_map(|session| Some((session.remaining(now)?, session.attach_limit(now))));
@@ -285,14 +285,14 @@ impl Keeper {
         }
     }
 
-    /// The same without the leases, for which all sessions must be read. They matter only when an attempt begins or ends.
+    /// Like `need`, but skips scanning all leases, which matter only when a connection attempt starts or completes.
     fn need_of_stream(&self, now: Now) -> Need {
         let sessions = !self.sessions.is_empty();
         let stream = (sessions || self.calls.values().any(Call::needs_stream)) && !self.is_paused(now);
         Need { now: now.at, stream, sessions, held: None, lease: None, slack: Duration::ZERO }
     }
 
-    /// Does what is due.
+    /// Performs all work that is due. Runs after every event.
     fn tick(&mut self) {
         let now = self.now();
         self.turn = now.boot;
@@ -320,8 +320,7 @@ impl Keeper {
         self.sessions.rest(now);
     }
 
-    /// Ends the sessions whose local deadline has passed, and the single locks that have passed an earlier deadline of their own.
-    /// Needs no network.
+    /// Expires the sessions, and the individual locks, whose local deadlines have passed. Needs no network.
     fn end_overdue_leases(&mut self, now: Now) {
         let mut effects = Vec::new();
         for slot in self.sessions.awake() {
@@ -335,7 +334,7 @@ impl Keeper {
         }
     }
 
-    /// Leaves the stream if an answer to a renewal or an attachment is overdue. The next endpoint may answer.
+    /// Fails over to the next endpoint if the response to a renewal, open or resume is overdue.
     fn leave_silent_stream(&mut self, now: Now) {
         let is_overdue = |sessions: &Sessions| sessions.any_awake(|session| session.is_unanswered(now));
         if is_overdue(&self.sessions) {
@@ -346,8 +345,8 @@ impl Keeper {
         }
     }
 
-    /// The stream answers renewals, but not a request. The request may have been lost between the server and the leader, as after
-    /// a change of leader that the server did not report. A resume shows what the cluster does not know, and that is sent again.
+    /// Resumes all sessions if renewals succeed but a request gets no response. The request may have been lost on its way to the
+    /// leader, as in a leader change that the server did not report. The resume reveals which requests must be resent.
     fn ask_for_missing_answers(&mut self, now: Now) {
         if let Some(stream) = &self.streams.current
             && self.sessions.any_awake(|session| session.misses_an_answer(now))
@@ -357,7 +356,7 @@ impl Keeper {
         }
     }
 
-    /// Resumes every session on the stream in use, because unanswered operations may be lost.
+    /// Resumes every session on the current stream, because operations in flight may have been lost.
     fn resume_all(&mut self) {
         self.streams.send_queue.clear();
         self.detach_all();
@@ -370,7 +369,7 @@ impl Keeper {
         self.resend_reads();
     }
 
-    /// If a stream is in use, `send` attaches the sessions to it at once. Each has the whole time limit for its answer.
+    /// Detaches all sessions and resets their response timeouts. If there is a current stream, `send` reattaches them right away.
     fn detach_all(&mut self) {
         self.by_key.clear();
         self.sessions.iter_mut().for_each(ClientSession::detach);
@@ -390,7 +389,7 @@ impl Keeper {
         }
     }
 
-    /// All sessions that are due get the same number. Those that keep their TTL share an operation.
+    /// Renews all sessions that are due, under one renewal number. Sessions whose TTL is unchanged share an operation.
     fn renew(&mut self, now: Now) {
         if !self.sessions.any_awake(|session| session.wants_renewal(now)) {
             return;
@@ -415,7 +414,7 @@ impl Keeper {
         }
     }
 
-    /// Queues the attachments that are due, and the operations of attached sessions.
+    /// Queues the opens and resumes that are due, and the operations of attached sessions.
     fn send(&mut self, now: Now) {
         let attachment = self.streams.current.as_ref().map(|stream| stream.id);
         let mut ops = Vec::new();
@@ -440,7 +439,7 @@ impl Keeper {
         }
         let has_two = attachment.is_some() && self.streams.retired.is_some();
         if has_two && self.sessions.iter().all(ClientSession::is_attached) {
-            // No answer on the stream before is needed any more.
+            // Every session has moved to the current stream, so responses on the previous stream are no longer needed.
             self.streams.retired = None;
         }
     }
@@ -493,8 +492,9 @@ impl Keeper {
         }
     }
 
-    /// Renewals, revocations and ends of sessions count on every stream. A stream reports a revocation before all later renewals, so none
-    /// of both may be left out. Other events count only on the stream in use: the resume has replaced what an older stream says. `effects` is empty before and after: one buffer serves a whole message.
+    /// Handles one server event. Renewals, revocations and lost sessions are accepted from any stream: a stream reports a
+    /// revocation before all later renewals, so neither kind may be skipped. Other events count only on the current stream, whose
+    /// resume supersedes older streams. `effects` is a scratch buffer for the whole message, and is left empty.
     fn on_event(&mut self, now: Now, stream: Attachment, event: ServerEvent, effects: &mut Effects) {
         match event {
             ServerEvent::Spread(spread) => self.note_spread_hint(spread),
@@ -574,7 +574,7 @@ impl Keeper {
         }
     }
 
-    /// The cluster refused an open, a resume or a renewal, because it is busy or at a limit. The stream still works.
+    /// Handles an open, resume or renewal that the cluster rejected because it is busy or at a limit. The stream still works.
     fn not_proposed(&mut self, now: Now, key: Key, session: SessionId, error: OpError) {
         if let Some(slot) = self.by_key.remove(&key) {
             let is_new = self.session(slot).id().is_none();

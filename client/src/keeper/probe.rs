@@ -1,7 +1,7 @@
-//! Decides when to probe the server of the stream in use, and whether that server is suspect.
+//! Decides when to send a health check (a probe) to the current server. A server is *suspect* if its probe fails or is overdue.
 //!
-//! Silence alone does not distinguish a frozen or partitioned server from a slow commit or a long wait. A health check does. A
-//! suspect stream stays in use until another one is open, so a false alarm cancels nothing.
+//! Silence alone cannot distinguish a frozen or partitioned server from a slow commit or a long wait, but a health check can. The
+//! stream to a suspect server stays in use until another stream is open, so a false alarm cancels nothing.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::environment::PROBE_DELAY;
 
-/// Silence after which a client probes if it only waits in a queue or watches. Such a client probes for as long as it waits.
+/// How long the server may be silent before a client that is only queued or watching probes it. Probing continues for the whole
+/// wait.
 const WAITING_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) struct Probe {
@@ -23,7 +24,7 @@ pub(super) struct Probe {
     is_suspect: bool,
 }
 
-/// What is due at [`Probe::wakes_at`].
+/// The action to take at [`Probe::wakes_at`].
 pub(super) enum ProbeStep {
     Send,
     /// The health check is overdue. It stays in flight: a late response clears the suspicion.
@@ -39,19 +40,19 @@ impl Probe {
         self.is_suspect
     }
 
-    /// The client sent a request that the server should answer promptly.
+    /// Records that the client sent a request that should get a prompt response.
     pub(super) fn asked(&mut self, now: Instant) {
         self.asked_at.get_or_insert(now);
     }
 
-    /// The server responded on the stream, or to a read.
+    /// Records that the server responded, either on the stream or to a read.
     pub(super) fn heard(&mut self, now: Instant) {
         if !self.is_suspect {
             *self = Probe::new(now);
         }
     }
 
-    /// Whether only a waiting caller would cause a health check.
+    /// Whether nothing is in flight and the server is not suspect, so that a health check is needed only if a caller is waiting.
     pub(super) fn is_at_rest(&self) -> bool {
         self.asked_at.is_none() && self.running.is_none() && !self.is_suspect
     }
@@ -72,7 +73,8 @@ impl Probe {
         }
     }
 
-    /// `is_waiting` tells whether any caller waits for the server. It may be slow, so it is called at most once a second.
+    /// Returns the step that is due, if any. `is_waiting` reports whether any caller is waiting for the server. That check may be
+    /// slow, so it runs at most once per second.
     pub(super) fn due(&mut self, now: Instant, is_waiting: impl FnOnce() -> bool) -> Option<ProbeStep> {
         self.wakes_at().filter(|at| *at <= now)?;
         if self.running.is_some() {
@@ -86,14 +88,14 @@ impl Probe {
         self.running = Some((now, task));
     }
 
-    /// The health check completed. False if its result is no longer wanted.
+    /// Records that the health check has completed. Returns `false` if its result is no longer needed.
     pub(super) fn completed(&mut self, now: Instant) -> bool {
         self.quiet_since = now;
         self.asked_at = self.asked_at.map(|_| now);
         self.running.take().is_some()
     }
 
-    /// Returns whether this is a change.
+    /// Returns whether the value changed.
     pub(super) fn set_suspect(&mut self, is_suspect: bool) -> bool {
         std::mem::replace(&mut self.is_suspect, is_suspect) != is_suspect
     }

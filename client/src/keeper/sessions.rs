@@ -1,7 +1,8 @@
-//! All sessions of a client, and when each is due. A client may have thousands: one for each lock with `auto_renew(false)`. So an event
-//! costs only what the sessions that it concerns cost.
+//! A client's sessions and their timers. A client may have thousands of sessions, one per lock with `auto_renew(false)`, so
+//! handling an event must touch only the affected sessions.
 //!
-//! A session that may have changed is *awake* until the end of the keeper's turn. Then its next alarm is set.
+//! A session that may have changed is *awake* until the end of the keeper's current loop iteration. The keeper then sets the
+//! session's *alarm*: the time at which it next needs attention.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,12 +13,13 @@ use super::Slot;
 use crate::lease::Now;
 use crate::session::ClientSession;
 
-/// All sessions are awake at least this often. Alarms are timers of tokio, which stop while the machine is suspended, and leases go on.
+/// All sessions are woken at least this often. Alarms use tokio's timers, which stop while the machine is suspended, but leases
+/// keep running.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct Sessions {
-    /// With their alarms.
+    /// Every session, with its alarm.
     all: BTreeMap<Slot, (ClientSession, Option<Instant>)>,
     alarms: BTreeSet<(Instant, Slot)>,
     awake: BTreeSet<Slot>,
@@ -37,14 +39,14 @@ impl Sessions {
         self.all.get(&slot).map(|(session, _)| session)
     }
 
-    /// Wakes the session.
+    /// Returns the session and marks it as awake.
     pub(super) fn get_mut(&mut self, slot: Slot) -> Option<&mut ClientSession> {
         let (session, _) = self.all.get_mut(&slot)?;
         self.awake.insert(slot);
         Some(session)
     }
 
-    /// Wakes all sessions.
+    /// Iterates over all sessions and marks them as awake.
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut ClientSession> {
         self.wake_all();
         self.all.values_mut().map(|(session, _)| session)
@@ -78,17 +80,17 @@ impl Sessions {
         self.awake.extend(due.map(|(_, slot)| *slot));
     }
 
-    /// Those that are awake at this moment, oldest first.
+    /// The sessions that are currently awake, oldest first.
     pub(super) fn awake(&self) -> Vec<Slot> {
         self.awake.iter().copied().collect()
     }
 
-    /// Whether this is true of a session that is awake.
+    /// Whether any awake session matches the predicate.
     pub(super) fn any_awake(&self, is_meant: impl Fn(&ClientSession) -> bool) -> bool {
         self.awake.iter().any(|slot| is_meant(&self.all[slot].0))
     }
 
-    /// The keeper has done what is due. Sets the alarms of those that are awake.
+    /// Sets the alarms of all awake sessions and puts them back to sleep. Called at the end of each loop iteration.
     pub(super) fn rest(&mut self, now: Now) {
         for slot in std::mem::take(&mut self.awake) {
             let (session, alarm) = self.all.get_mut(&slot).expect("whatever is awake is there");
@@ -103,7 +105,7 @@ impl Sessions {
         }
     }
 
-    /// When the next one is due, or the lease clock must be read.
+    /// The time of the next alarm or the next check of the lease clock, whichever is earlier.
     pub(super) fn wakes_at(&self) -> Option<Instant> {
         let check = self.all_awake_at.filter(|_| !self.is_empty()).map(|at| at + CLOCK_CHECK_INTERVAL);
         self.alarms.first().map(|(at, _)| *at).into_iter().chain(check).min()
@@ -132,7 +134,7 @@ mod tests {
         assert_eq!(sessions.awake().len(), 1_000);
         sessions.rest(now(0));
 
-        // This one is unused from now on, and has an alarm for that.
+        // Session 7 becomes idle, which sets an alarm for its idle timeout.
         sessions.get_mut(Slot(7)).expect("it is there").is_unused(now(100));
         sessions.wake_due(now(100));
         assert_eq!(sessions.awake(), [Slot(7)]);

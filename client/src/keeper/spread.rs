@@ -1,10 +1,12 @@
 //! Keeps a large fleet from overloading the servers after a failover.
 //!
-//! If thousands of clients reconnect together, responses are late. Each client then suspects its server and dials more connections, until
-//! nobody is served in time. But a client that only holds locks needs no server before its next renewal. So if the leader sends a spread hint,
-//! such an idle client pauses before it reconnects or resumes, and waits longer for responses.
+//! If thousands of clients reconnect together, responses slow down. Each client then suspects its server and dials more
+//! connections, until no client is served in time. However, an *idle* client, which only holds locks, does not need a server
+//! until its next renewal. A leader with many clients therefore sends a *spread hint*: the period over which to spread
+//! reconnects. An idle client then pauses before it reconnects or resumes its sessions, and waits longer for responses.
 //!
-//! Only availability depends on this file: a lease ends at its deadline in any case. Any call of the application ends a pause.
+//! Only availability depends on this file, because a lease expires at its deadline regardless. Any call from the application
+//! cancels the pause.
 
 use std::time::Duration;
 
@@ -13,27 +15,28 @@ use super::calls::Call;
 use crate::environment::PROBE_DELAY;
 use crate::lease::Now;
 
-/// The end of a lease, in which a client never delays anything. Enough to try several unresponsive servers.
+/// A client never delays anything during this final part of a lease, which is long enough to try several unresponsive servers.
 const RESERVE: Duration = Duration::from_secs(5);
 
-/// The longest pause, as a share of the time until the next renewal. The rest is for reconnecting before the lease is at risk.
+/// The longest pause, as a fraction of the time until the next renewal. The rest is for reconnecting before the lease is at risk.
 const PAUSE_SHARE_MAX: f64 = 0.9;
 
-/// Bounds the hint of a server. A cluster has at most 65,536 streams.
+/// The upper bound on a spread hint. It suffices because a cluster has at most 65,536 streams.
 const SPREAD_MAX: Duration = Duration::from_secs(60);
 
 impl Keeper {
-    /// A leader sends a spread hint. A smaller hint takes effect gradually, because a new leader does not have all streams yet.
+    /// Records the leader's spread hint. A smaller hint takes effect only gradually, because a new leader underestimates the
+    /// fleet until all clients have reconnected.
     pub(super) fn note_spread_hint(&mut self, spread: Duration) {
         self.streams.spread = self.streams.spread.max(spread.min(SPREAD_MAX));
     }
 
-    /// Called for each renewal. A new hint follows it if the fleet is still large.
+    /// Halves the spread after each renewal. If the fleet is still large, a new hint follows the renewal and restores the spread.
     pub(super) fn fade_spread(&mut self) {
         self.streams.spread /= 2;
     }
 
-    /// How long this client can safely wait for a busy cluster. Zero unless the client is idle. Reads all calls and sessions.
+    /// How long this client can safely wait for a busy cluster, or zero if the client is not idle. Scans all calls and sessions.
     pub(super) fn slack(&self, now: Now) -> Duration {
         if self.streams.spread < Duration::from_millis(1) || self.calls.values().any(Call::is_pending) {
             return Duration::ZERO;
@@ -45,8 +48,8 @@ impl Keeper {
         spare.min().unwrap_or_default().min(self.streams.spread)
     }
 
-    /// Starts a pause, unless one is running. Renewals are spread evenly over their interval already. So the pause is proportional to the time
-    /// until the next renewal, and does not put the lease at risk.
+    /// Starts a pause if the client is idle and not already paused. The fleet's renewals are already evenly distributed in time,
+    /// so a pause proportional to the time until the next renewal spreads the load without putting the lease at risk.
     pub(super) fn pause_if_idle(&mut self, now: Now) {
         let slack = self.slack(now);
         if slack.is_zero() || self.is_paused(now) {
@@ -64,7 +67,8 @@ impl Keeper {
         self.streams.standby.postpone(now.at, spread, &mut self.streams.random);
     }
 
-    /// Ends a pause that is over. If the application needs the cluster, or a lease has become short, also stops waiting for slow attempts.
+    /// Clears a pause that has elapsed. If the application needs the cluster or a lease is running low, cancels the pause early
+    /// and stops giving slow connection attempts extra time.
     pub(super) fn end_delays_if_due(&mut self, now: Now) {
         let is_urgent =
             (self.paused_until.is_some() || self.streams.has_extended_attempt()) && self.slack(now).is_zero();
@@ -88,7 +92,7 @@ impl Keeper {
         }
     }
 
-    /// A health check would only add to the load. An unresponsive server is still left when a renewal times out.
+    /// Skips an idle client's health check, which would only add to the load. The client still fails over if a renewal times out.
     pub(super) fn skip_probe_if_idle(&mut self, now: Now) {
         let probe = self.streams.current.as_ref().map(|stream| &stream.probe);
         if probe.is_some_and(|probe| probe.is_due_for_request(now.at))

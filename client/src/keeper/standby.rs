@@ -1,6 +1,7 @@
-//! A second open connection, so that the client need not connect first when it loses the stream in use.
+//! A standby connection to a second server, so that a failover does not have to wait for a handshake.
 //!
-//! It has no stream, so no secret is sent on it. The server's cluster is checked when the connection is used.
+//! The connection carries no stream, so no secret is sent on it. The server's cluster ID is verified when the client starts using
+//! the connection.
 
 use std::time::Duration;
 
@@ -12,17 +13,17 @@ use super::KeeperEvent;
 use crate::environment::{ConnectTarget, Random};
 use crate::transport::{Conn, Connector};
 
-/// Pause after a failed attempt, or after the end of a connection.
+/// The delay before redialing after a failed attempt or a closed connection.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// The mean delay of a standby connection, in multiples of the leader's hint. The delay is at least one hint, so that holders without any
-/// connection get in first.
+/// The mean delay before dialing a standby connection, as a multiple of the leader's spread hint (see `spread.rs`). The delay is
+/// never shorter than the hint, so that holders without any connection can connect first.
 const SPREAD_FACTOR: u32 = 4;
 
 #[derive(Default)]
 pub(super) struct Standby {
     attempt: Option<StandbyAttempt>,
-    /// When the next attempt begins; `None`: at once.
+    /// When the next attempt starts. `None` means immediately.
     next_at: Option<Instant>,
     last_id: u64,
 }
@@ -35,18 +36,18 @@ struct StandbyAttempt {
 }
 
 impl Standby {
-    /// When to open a connection; `None` if there is one already, or an attempt.
+    /// When to dial, or `None` if a connection is already open or being dialed.
     pub(super) fn wakes_at(&self, now: Instant) -> Option<Instant> {
         self.attempt.is_none().then(|| self.next_at.unwrap_or(now))
     }
 
-    /// The address it is connected to.
+    /// The address of the standby connection, if it is open.
     pub(super) fn address(&self) -> Option<&str> {
         let (address, conn) = self.attempt.as_ref()?.open.as_ref()?;
         (!conn.closed.is_cancelled()).then_some(address.as_str())
     }
 
-    /// Returns the connection if it leads to `target`. Another is opened later.
+    /// Takes the standby connection if it leads to `target`. A replacement is dialed later.
     pub(super) fn take(&mut self, target: &ConnectTarget) -> Option<Conn> {
         if self.address() != Some(target.address.as_str()) {
             return None;
@@ -68,7 +69,7 @@ impl Standby {
             let dialling = connector.connect(&target);
             if let Ok(Ok(conn)) = tokio::time::timeout(limit, dialling).await {
                 let closed = conn.closed.clone();
-                // Sending fails only if the keeper has ended, and then no connection is needed.
+                // Sending fails only if the keeper has exited, in which case no connection is needed.
                 let _ = keeper_events.send(KeeperEvent::StandbyReady { id, target, conn }).await;
                 closed.cancelled().await;
             }
@@ -90,8 +91,8 @@ impl Standby {
         }
     }
 
-    /// Delays the next attempt if the leader has sent a spread hint. An attempt that is late enough keeps its time: taking the latest of
-    /// several random times would concentrate a fleet's handshakes at the end of the period.
+    /// Delays the next attempt if the leader has sent a spread hint. An attempt that is already scheduled late enough is not
+    /// moved, because taking the latest of several random times would concentrate a fleet's handshakes at the end of the period.
     pub(super) fn postpone(&mut self, now: Instant, spread: Duration, random: &mut Random) {
         if !spread.is_zero() && self.next_at < Some(now + spread) {
             self.next_at = Some(now + random.around(spread * SPREAD_FACTOR, 0.75));

@@ -1,19 +1,19 @@
-//! The keeper's streams: the one in use, the one being opened, and the one just left.
-//! This is one file because connecting, probing and leaving all change the same attempts and rounds.
+//! Manages the keeper's streams: the current stream, the attempts to open a new stream, and the previous (retired) stream.
+//! This is one file because connecting, health checks and failover all modify the same connection attempts and endpoint rotation.
 //!
-//! This file decides when to connect, and to which endpoint; the keeper decides what is sent. Each task is aborted when the
-//! field with its handle is dropped.
+//! This file decides when and where to connect, and the keeper decides what to send. Each task is aborted when its handle is
+//! dropped. A *round* tries every endpoint once; see `endpoints.rs`.
 //!
-//! One endpoint is tried first. If it has opened no stream after [`HEAD_START`], the next is tried at the same time. So an
-//! address where packets get lost, or a frozen server, costs no more than that. An overdue attempt counts as failed but keeps
-//! running, so a slow handshake still completes.
+//! The client starts with one endpoint. If no stream is open after [`HEAD_START`], it tries the next endpoint in parallel, so a
+//! black-holed address or a frozen server adds at most that delay. An overdue attempt counts as failed but keeps running, so a
+//! slow handshake can still complete.
 //!
-//! When the server in use is suspect (`probe.rs`), all endpoints are tried while its stream stays in use. Its own address is tried
-//! last: behind a load balancer, that address leads to other servers too.
+//! When the current server is suspect (`probe.rs`), the client tries all endpoints while it keeps using the current stream. The
+//! suspect address is also tried, last, because it may be a load balancer in front of other servers.
 //!
-//! A client's first stream may end at a follower, which names the leader. If that is a known endpoint, it is tried once, while
-//! the first stream stays in use: then no follower must relay the operations. Later the client stays with its server. If all
-//! clients moved after each election, that would cost more than the relay.
+//! A client's first stream may reach a follower, which reports the leader's address. If that address is a known endpoint, the
+//! client tries it once, while still using the first stream, to avoid forwarding. After that, the client stays with its server,
+//! because moving all clients after every election would cost more than forwarding does.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -38,32 +38,32 @@ use crate::retry::Retry;
 use crate::transport::{self, AcceptedStream, Conn, Connector};
 use crate::wire::{Attachment, SendQueue};
 
-/// Shortest time after which an attempt to connect is overdue.
+/// The minimum time before a connection attempt counts as overdue.
 const ATTEMPT_MIN: Duration = Duration::from_millis(100);
 
-/// The connect timeout is divided among the endpoints, but into no more parts than these: a slow network needs its time too,
-/// and endpoints are also tried in parallel.
+/// The connect timeout is divided among the endpoints, but into at most this many shares. Smaller shares would be too short for a
+/// slow network, and endpoints are tried in parallel anyway.
 const SHARES_MAX: u32 = 5;
 
-/// A stream that worked for this long counts as a success when it ends. A shorter one counts as a failed attempt. Otherwise
-/// endpoints that accept, answer and end would be tried in a busy loop.
+/// A stream that closes after working for this long counts as a success, and a shorter-lived stream as a failed attempt.
+/// Otherwise, endpoints that accept a stream, respond and then close it would be retried in a busy loop.
 const STEADY: Duration = Duration::from_secs(1);
 
 /// The longest that an idle client waits for a stream on its standby connection. Longer than for a dial, because giving up costs a busy
 /// cluster another TLS handshake. A lease with the default TTL has less slack than this.
 const STANDBY_SLACK_MAX: Duration = Duration::from_secs(10);
 
-/// What the sessions need of the streams at this moment.
+/// Whether, and how urgently, the client currently needs a stream.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Need {
     pub now: Instant,
-    /// A session or a call needs a stream.
+    /// Whether any session or call needs a stream.
     pub stream: bool,
-    /// There are sessions, so a standby connection is useful.
+    /// Whether there are sessions, which makes a standby connection useful.
     pub sessions: bool,
-    /// A lock is held: what is left of the lease that ends first, and how long an attempt for it may last.
+    /// If any lock is held: the time remaining on the lease that expires first, and that session's timeout for an attempt.
     pub held: Option<(Duration, Duration)>,
-    /// What is left of the lease that ends first, whether or not it holds a lock.
+    /// The time remaining on the lease that expires first, whether or not its session holds a lock.
     pub lease: Option<Duration>,
     /// How long the client can safely wait for a busy cluster: see `spread.rs`.
     pub slack: Duration,
@@ -79,9 +79,9 @@ pub(super) struct OpenStream {
     since: Instant,
     draining: bool,
     pub probe: Probe,
-    /// The leader, if this is the first stream and its server is a follower. It is tried once.
+    /// The leader's endpoint, if this is the client's first stream and its server is a follower. The leader is tried once.
     better: Option<ConnectTarget>,
-    /// The server attached a session or answered a read here.
+    /// Whether the server has opened or resumed a session on this stream, or responded to a read.
     served: bool,
     _reader: AbortOnDropHandle<()>,
 }
@@ -95,12 +95,12 @@ impl OpenStream {
 struct ConnectAttempt {
     id: u64,
     target: ConnectTarget,
-    /// If it fails, the stream in use is kept.
+    /// Whether this is only an attempt to move to the leader. If the attempt fails, the client keeps its current stream.
     is_optional: bool,
     started: Instant,
-    /// How long until the attempt is overdue; `None` once it is.
+    /// How long after `started` the attempt becomes overdue, or `None` once it is overdue.
     patience: Option<Duration>,
-    /// The patience without the client's slack, if that has extended it.
+    /// The original `patience`, if it was extended because the client is idle (see `spread.rs`).
     usual_patience: Option<Duration>,
     _task: AbortOnDropHandle<()>,
 }
@@ -114,7 +114,7 @@ impl ConnectAttempt {
 pub(super) struct ServerStreams {
     resolve: Option<Resolve>,
     connector: Connector,
-    /// Makes every random choice of this client.
+    /// The source of all of this client's random choices.
     pub random: Random,
     keeper_events: mpsc::Sender<KeeperEvent>,
     connect_timeout: Duration,
@@ -122,11 +122,11 @@ pub(super) struct ServerStreams {
     retry: Retry,
     /// The stream in use.
     pub current: Option<OpenStream>,
-    /// The stream that was left last. Its late answers still count, but nothing is sent on it.
+    /// The previous stream. Late responses on it are still processed, but nothing more is sent.
     pub retired: Option<OpenStream>,
-    /// At most two for each endpoint: one that is overdue, and one that is not.
+    /// The connection attempts in progress. Each endpoint has at most one that is overdue and one that is not.
     attempts: Vec<ConnectAttempt>,
-    /// The next attempt, or the next round of them, begins then; `None`: at once.
+    /// When the next attempt or round starts. `None` means immediately.
     next_try: Option<Instant>,
     lookups: Lookups,
     round_since: Option<Instant>,
@@ -134,13 +134,13 @@ pub(super) struct ServerStreams {
     /// The leader's spread hint: see `spread.rs`.
     pub spread: Duration,
     pub send_queue: SendQueue,
-    /// Counts streams and tasks.
+    /// The last ID assigned to a stream or a connection attempt.
     last_id: u64,
-    /// Some endpoint of the cluster has accepted a stream since the client was made.
+    /// Whether any endpoint of the cluster has ever accepted a stream from this client.
     pub reached_any: bool,
-    /// Since when no server has answered.
+    /// The start of the current outage, during which no server has responded.
     pub silent_since: Option<Instant>,
-    /// The endpoints that failed while in use, and why. The keeper reports them in the same turn.
+    /// The endpoints that failed while in use, and why. The keeper reports them in the same loop iteration.
     pub failovers: Vec<(String, String)>,
 }
 
@@ -187,7 +187,7 @@ impl ServerStreams {
             .map(|stream| stream.endpoint.clone())
     }
 
-    /// Until when this client waited for its first addresses; `now` if it still does.
+    /// When the client's first DNS lookups completed, or `now` if the client is still waiting for them.
     pub(super) fn awaited_dns_until(&self, now: Instant) -> Option<Instant> {
         match !self.reached_any && self.lookups.is_first_running() {
             true => Some(now),
@@ -195,17 +195,17 @@ impl ServerStreams {
         }
     }
 
-    /// The part of the connect timeout for one endpoint, so that the others get theirs.
+    /// One endpoint's share of the connect timeout, which leaves time to try the other endpoints.
     pub(super) fn share(&self) -> Duration {
         self.connect_timeout / (self.endpoints.len() as u32).min(SHARES_MAX)
     }
 
-    /// Why there is no answer, endpoint by endpoint.
+    /// Returns the reason why each endpoint has not responded.
     pub(super) fn report(&self) -> Vec<EndpointFailure> {
         self.endpoints.report(self.endpoint_in_use())
     }
 
-    /// No server has ever accepted this client, and all of them have refused it.
+    /// Whether every server has rejected this client, and none has ever accepted it.
     pub(super) fn is_refused_everywhere(&self) -> bool {
         !self.reached_any && self.endpoints.is_refused_by_all()
     }
@@ -217,7 +217,7 @@ impl ServerStreams {
     ) -> AbortOnDropHandle<()> {
         let keeper_events = self.keeper_events.clone();
         AbortOnDropHandle::new(tokio::spawn(async move {
-            // Sending fails only if the keeper has ended, and then it needs no result.
+            // Sending fails only if the keeper has exited, in which case the result is not needed.
             let _ = keeper_events.send(work.await).await;
         }))
     }
@@ -245,7 +245,7 @@ impl ServerStreams {
         }
     }
 
-    /// When `start_due_attempts` has something to do, if nothing happens before.
+    /// When `start_due_attempts` next has work to do, unless an event arrives first.
     pub(super) fn wakes_at(&self, need: Need) -> Option<Instant> {
         let attempt = self.wants_attempt(need).then(|| self.next_try.unwrap_or(need.now));
         let standby = self.standby.wakes_at(need.now).filter(|_| self.wants_standby(need));
@@ -318,7 +318,7 @@ impl ServerStreams {
         self.attempts.iter().any(|attempt| attempt.usual_patience.is_some())
     }
 
-    /// Takes back the extra time that an idle client gave its attempts.
+    /// Cancels the extra time that the connection attempts were given while the client was idle.
     pub(super) fn cancel_extensions(&mut self, now: Instant) {
         for attempt in &mut self.attempts {
             if let Some(usual) = attempt.usual_patience.take() {
@@ -328,7 +328,7 @@ impl ServerStreams {
         }
     }
 
-    /// Lets the endpoints of overdue attempts be dialled again. The oldest overdue attempt of each endpoint keeps running.
+    /// Lets the endpoints of overdue attempts be dialed again. The oldest overdue attempt of each endpoint keeps running.
     fn fail_overdue_attempts(&mut self, need: Need) {
         let is_due = |attempt: &ConnectAttempt| attempt.overdue_at().is_some_and(|at| at <= need.now);
         while let Some(place) = self.attempts.iter().position(is_due) {
@@ -353,7 +353,7 @@ impl ServerStreams {
         self.next_try = None;
     }
 
-    /// Looks up all names, if this is a new round.
+    /// Resolves all DNS names at the start of a round.
     fn look_names_up(&mut self) {
         let Some(resolve) = self.resolve.clone() else { return };
         for name in self.endpoints.take_due_names() {
@@ -372,7 +372,7 @@ impl ServerStreams {
         }
     }
 
-    /// A lookup ended. New addresses are tried at once, unless an attempt is running.
+    /// Handles the result of a DNS lookup. New addresses are tried immediately, unless an attempt is in progress.
     pub(super) fn looked_up(&mut self, name: &str, found: Result<Vec<String>, ServerFailure>, need: Need) {
         self.lookups.completed(name, need.now);
         let found = found.map(|mut addresses| {
@@ -388,17 +388,18 @@ impl ServerStreams {
         }
     }
 
-    /// When an attempt is overdue: so that every endpoint is tried before the lease or the connect timeout is over.
+    /// How long an attempt may run before it is overdue. Leaves time to try every endpoint before the lease or the connect
+    /// timeout expires.
     fn patience(&self, need: Need) -> Duration {
         let limit = match need.held {
-            // The untried endpoints, this one, and one share in reserve.
+            // Divide the lease into one share per untried endpoint, one for this attempt, and one in reserve.
             Some((remaining, answer)) => answer.min(remaining / (self.endpoints.untried() as u32 + 2)),
             None => self.share(),
         };
         limit.min(self.connect_timeout).min(REDIAL_DELAY).max(ATTEMPT_MIN)
     }
 
-    /// An attempt ended. True if there is a new stream, and it leads to the client's cluster.
+    /// Handles the result of a connection attempt. Returns whether it opened a stream to the client's cluster.
     pub(super) fn connected(
         &mut self,
         attempt: u64,
@@ -451,7 +452,7 @@ impl ServerStreams {
         }
     }
 
-    /// An endpoint failed: try the next at once, or after a pause if the round is over.
+    /// Records a failed endpoint and schedules the next attempt: immediately, or after a backoff if the round is complete.
     fn try_next(&mut self, failed: &ConnectTarget, failure: &ServerFailure, need: Need) {
         if self.current.is_none() {
             self.silent_since.get_or_insert(need.now);
@@ -461,8 +462,8 @@ impl ServerStreams {
         self.next_try = round_is_over.then(|| need.now + self.pause(failure.retry_after, need));
     }
 
-    /// The pause is short while a lock is held and no stream is in use. Not if all servers refuse this client: each try costs them a TLS
-    /// handshake, and the next one will hardly help.
+    /// Returns the backoff between rounds. The backoff is short while the client holds a lock and has no stream, unless every
+    /// server rejects the client: each retry then costs a TLS handshake and is unlikely to succeed.
     fn pause(&mut self, asked: Option<Duration>, need: Need) -> Duration {
         match need.held {
             Some(_) if self.current.is_none() && !self.endpoints.is_refused_by_all() => {
@@ -515,8 +516,9 @@ impl ServerStreams {
 
     // ------------------------------------------------------------------------------------------- in use
 
-    /// The stream in use works. Starts a round, so that the others are tried at once if it is lost. At most once per
-    /// [`STEADY`]: otherwise streams that work only for a moment would keep a round from ending.
+    /// Records that the current stream works. Starts a new round, so that the other endpoints are tried immediately if the stream
+    /// fails. This happens at most once per [`STEADY`], or else short-lived streams would keep restarting the round, and the
+    /// client would never back off.
     pub(super) fn served(&mut self, now: Instant) {
         if let Some(stream) = self.current.as_mut().filter(|stream| !stream.served) {
             stream.served = true;
@@ -529,12 +531,12 @@ impl ServerStreams {
         }
     }
 
-    /// The server asked the client to leave. Soon after the stream was opened, that counts as a failed attempt, because the
-    /// next server may do the same.
+    /// Handles a draining server's request to move to another server. If the stream was opened only recently, it counts as a
+    /// failed attempt, because the next server may be draining too.
     pub(super) fn drain(&mut self, need: Need) {
         let Some(stream) = self.current.as_mut().filter(|stream| !stream.draining) else { return };
         stream.draining = true;
-        // With no other endpoint, only a failed probe makes the client dial this one again.
+        // Schedule a health check. If there is no other endpoint, only a failed check makes the client redial this endpoint.
         stream.probe.asked(need.now);
         if stream.is_steady(need.now) {
             self.begin_round(need.now);
@@ -546,12 +548,12 @@ impl ServerStreams {
         }
     }
 
-    /// The probe of this stream, if the stream is in use.
+    /// Returns the health check state of stream `id`, if that is the current stream.
     pub(super) fn probe_of(&mut self, id: Attachment) -> Option<&mut Probe> {
         self.current.as_mut().filter(|stream| stream.id == id).map(|stream| &mut stream.probe)
     }
 
-    /// Sends a health check if one is due. `is_waiting` tells whether any caller waits for the server.
+    /// Sends a health check if one is due. `is_waiting` reports whether any caller is waiting for the server.
     pub(super) fn probe(&mut self, now: Instant, is_waiting: impl FnOnce() -> bool) {
         let Some(stream) = &mut self.current else { return };
         match stream.probe.due(now, is_waiting) {
@@ -568,14 +570,14 @@ impl ServerStreams {
         }
     }
 
-    /// A health check completed.
+    /// Handles the result of a health check.
     pub(super) fn probed(&mut self, id: Attachment, is_serving: bool, now: Instant) {
         if self.probe_of(id).is_some_and(|probe| probe.completed(now)) {
             if is_serving { self.trust() } else { self.suspect(now) }
         }
     }
 
-    /// Starts to look for another server, beside the one in use.
+    /// Marks the current server as suspect and starts looking for another server, while keeping the current stream.
     fn suspect(&mut self, now: Instant) {
         let Some(stream) = &mut self.current else { return };
         if stream.probe.set_suspect(true) {
@@ -587,7 +589,7 @@ impl ServerStreams {
         }
     }
 
-    /// The server in use is ready: stops looking for another one.
+    /// Marks the current server as healthy and stops looking for another server.
     pub(super) fn trust(&mut self) {
         let Some(stream) = &mut self.current else { return };
         if stream.probe.set_suspect(false) {
@@ -596,8 +598,9 @@ impl ServerStreams {
         }
     }
 
-    /// The server of this stream has a leader. If the client left the stream and has no other, it uses the stream again: after a
-    /// full outage, a load balancer may refuse new connections until its health checks pass. Returns whether it does.
+    /// Called when the server of stream `id` has found a leader. If that stream is retired and the client has no other, makes it
+    /// current again and returns `true`. After a full outage, a load balancer may reject new connections until its health checks
+    /// pass.
     pub(super) fn return_to(&mut self, id: Attachment, now: Instant) -> bool {
         let has_none = self.current.is_none();
         let Some(stream) = self.retired.take_if(|stream| has_none && stream.id == id) else { return false };
@@ -612,7 +615,7 @@ impl ServerStreams {
         self.round_since = Some(now);
     }
 
-    /// The stream in use does not answer. The client leaves it, but reads from it until another has replaced it.
+    /// Retires the current stream because it is unresponsive. The client keeps reading from it until another stream replaces it.
     pub(super) fn give_up(&mut self, failure: ServerFailure, need: Need) {
         if let Some(stream) = self.current.take() {
             self.left(&stream, &failure, need);
@@ -620,7 +623,7 @@ impl ServerStreams {
         }
     }
 
-    /// A stream ended. True if it was the one in use.
+    /// Handles a closed stream. Returns whether it was the current stream.
     pub(super) fn ended(&mut self, id: Attachment, failure: ServerFailure, need: Need) -> bool {
         self.retired.take_if(|stream| stream.id == id);
         let ended = self.current.take_if(|stream| stream.id == id);
@@ -630,7 +633,7 @@ impl ServerStreams {
         ended.is_some()
     }
 
-    /// A stream that never served was only an attempt.
+    /// Records a failover event, unless the stream never worked and was therefore only a failed attempt.
     fn note_failover(&mut self, stream: &OpenStream, reason: &str) {
         if stream.served {
             self.failovers.push((stream.target.name.clone(), reason.to_owned()));
@@ -646,29 +649,29 @@ impl ServerStreams {
             self.begin_round(need.now);
             self.retry.reset();
             self.endpoints.lost(&stream.target, failure);
-            // While a lock is held, the next is tried at once. Otherwise a pause keeps clients from moving at the same time.
+            // A holder tries the next endpoint immediately. Other clients back off, so that they do not all reconnect together.
             self.next_try = need.held.is_none().then(|| need.now + self.pause(None, need));
         } else {
-            // The stream did not work, or not for long.
+            // The stream worked only briefly or not at all, so treat it as a failed attempt.
             self.try_next(&stream.target, failure, need);
         }
     }
 
-    /// Queues an operation for the stream in use. Without a stream it is dropped, and the next resume creates it again.
+    /// Queues an operation for the current stream. Without a stream, the operation is dropped, and the next resume recreates it.
     pub(super) fn push(&mut self, op: Op) {
         if self.current.is_some() {
             self.send_queue.push(op);
         }
     }
 
-    /// Sends as many messages as the stream takes now.
+    /// Sends as many messages as the stream currently has room for.
     pub(super) fn flush(&mut self, now: Instant) {
         let Some(stream) = &mut self.current else { return };
         if !self.send_queue.is_empty() {
             stream.probe.asked(now);
         }
         while !self.send_queue.is_empty()
-            // If the stream is closed, an event of its own reports that.
+            // A closed stream is ignored here, because its reader task reports the failure.
             && let Ok(place) = stream.outbound.try_reserve()
             && let Some(message) = self.send_queue.message()
         {
@@ -676,7 +679,7 @@ impl ServerStreams {
         }
     }
 
-    /// Resolves when the stream takes another message. Never resolves if none is waiting.
+    /// Resolves when the stream has room for another message. Never resolves if there is nothing to send.
     pub(super) fn writable(&self) -> impl Future<Output = ()> + use<> {
         let stream = self.current.as_ref().filter(|_| !self.send_queue.is_empty());
         let outbound = stream.map(|stream| stream.outbound.clone());

@@ -1,4 +1,4 @@
-//! One lock under a lease: its own deadlines, and why it ended.
+//! The state of one granted lock: the deadlines that apply in addition to its lease, and why it was lost or released.
 
 use std::sync::atomic::{Ordering, fence};
 use std::sync::{Arc, OnceLock};
@@ -12,28 +12,28 @@ use crate::error::LostReason;
 use crate::info::{FencingToken, Revocation};
 use crate::wire::LockArguments;
 
-/// The state of one grant, shared by the guard, the keeper and the futures that wait for its end. Both the guard and the keeper
-/// can end it. The first reason counts.
+/// The state of one grant, shared by the guard, the keeper and any futures that wait for the lock to be lost or released. Either
+/// the guard or the keeper can end the grant, and the first reason recorded wins.
 #[derive(Debug)]
 pub(crate) struct GuardCell {
     pub lock: Arc<LockArguments>,
     pub token: FencingToken,
     pub lease: Arc<LeaseCell>,
     pub granted: BootTime,
-    /// When the maximum hold time is over.
+    /// When the maximum hold time expires.
     hold_limit: Deadline,
-    /// Earlier deadline of a lock that was granted after a wait. Applies until the cluster has applied a newer renewal.
+    /// The confirmation deadline of a lock that was granted after waiting. Applies until the cluster has applied a newer renewal.
     unconfirmed: Deadline,
-    /// Created when the lock is revoked, or when the first caller waits for that.
+    /// Created lazily, when the lock is revoked or a caller first waits for a revocation.
     revoked: OnceLock<Box<SetOnce<RevokedLock>>>,
     end: OnceLock<LostReason>,
     /// The keeper's explanation of a loss.
     detail: OnceLock<Box<str>>,
-    /// Created when the first caller waits for the end. Most guards are released before that.
+    /// Created lazily, when a caller first waits for the grant to end. Most guards are released without needing it.
     over: OnceLock<CancellationToken>,
 }
 
-/// Until when a revoked lock is held, and why it was revoked.
+/// When a revoked lock expires, and why it was revoked.
 #[derive(Debug)]
 struct RevokedLock {
     ends: Deadline,
@@ -41,7 +41,8 @@ struct RevokedLock {
 }
 
 impl GuardCell {
-    /// The lock lasts as long as the lease, but only until `unconfirmed` if [`confirm`](Self::confirm) is not called before.
+    /// Creates a grant that lasts as long as `lease`, but expires at `unconfirmed` unless [`confirm`](Self::confirm) is called
+    /// first.
     pub(crate) fn new(
         lock: Arc<LockArguments>,
         token: FencingToken,
@@ -55,12 +56,12 @@ impl GuardCell {
         GuardCell { lock, token, lease, granted, hold_limit, unconfirmed, revoked, end, detail, over }
     }
 
-    /// Removes the earlier deadline. False if it has already passed.
+    /// Removes the confirmation deadline. Returns `false` if the deadline has already passed.
     pub(crate) fn confirm(&self) -> bool {
         self.unconfirmed.set(None)
     }
 
-    /// The lock ends at `ends`, whatever renewals are answered from now on. Only the first call counts.
+    /// Makes the lock expire at `ends`, regardless of later renewals. Only the first call has an effect.
     pub(crate) fn revoke(&self, ends: BootTime, why: Revocation) {
         let _ =
             self.revoked.get_or_init(Box::default).set(RevokedLock { ends: Deadline::new(Some(ends)), why });
@@ -81,7 +82,7 @@ impl GuardCell {
         &self.lock.names[0]
     }
 
-    /// Why the grant has ended, if somebody has noticed that. Reads no clock.
+    /// Why the grant ended, if the guard or the keeper has already recorded a reason. Does not read the clock.
     pub(crate) fn reason(&self) -> Option<LostReason> {
         self.end.get().copied()
     }
@@ -90,21 +91,21 @@ impl GuardCell {
         self.detail.get().map(AsRef::as_ref)
     }
 
-    /// Like [`end`](Self::end), but wakes nobody, so that [`lose`](Self::lose) can add the explanation first.
+    /// Like [`end`](Self::end), but wakes no tasks, so that [`lose`](Self::lose) can add the explanation first.
     pub(crate) fn end_quietly(&self, reason: LostReason) -> LostReason {
         *self.end.get_or_init(|| reason)
     }
 
-    /// Like [`end`](Self::end), with an explanation.
+    /// Like [`end`](Self::end), but also records an explanation.
     pub(crate) fn lose(&self, reason: LostReason, detail: &str) {
         self.detail.get_or_init(|| detail.into());
         self.end(reason);
     }
 
-    /// Ends the grant and wakes all who wait for it. Returns the first reason, which counts.
+    /// Ends the grant and wakes all waiting tasks. Returns the first reason recorded, which may differ from `reason`.
     pub(crate) fn end(&self, reason: LostReason) -> LostReason {
         let first = self.end_quietly(reason);
-        // Pairs with the fence in `over`: either this call finds the token, or `over` finds the end.
+        // Pairs with the fence in `over`: either this call sees the cancellation token, or `over` sees the reason.
         fence(Ordering::SeqCst);
         if let Some(over) = self.over.get() {
             over.cancel();
@@ -112,7 +113,7 @@ impl GuardCell {
         first
     }
 
-    /// Is cancelled when the grant ends.
+    /// Returns a cancellation token that fires when the grant ends.
     pub(crate) fn over(&self) -> &CancellationToken {
         let over = self.over.get_or_init(CancellationToken::new);
         fence(Ordering::SeqCst);
@@ -131,7 +132,7 @@ impl GuardCell {
         Some(leased.min(allowed))
     }
 
-    /// What is left without regard to the maximum hold time.
+    /// The time remaining, ignoring the maximum hold time.
     pub(crate) fn leased(&self) -> Option<Duration> {
         if self.end.get().is_some() {
             return None;
@@ -150,7 +151,7 @@ impl GuardCell {
         Some(remaining.min(left))
     }
 
-    /// Fails if the lock is not held any more.
+    /// Fails if the lock is no longer held.
     pub(crate) fn check(&self) -> Result<(), LostReason> {
         self.remaining().map(drop).ok_or_else(|| self.end(LostReason::Expired))
     }

@@ -1,4 +1,4 @@
-//! Keeps a candidate in an election while the cluster has no capacity for its request.
+//! Retries the acquire of a leader election candidate while the cluster is out of capacity, for example because a quota is full.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::error::Error;
 use crate::guard::LockGuard;
 use crate::keeper::KeeperCommand;
 
-/// How often the reason is reported again, so that it shows in the recent log of a service that is still waiting.
+/// How often the reason for retrying is reported, so that it appears in the recent log of a service that is still waiting.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 impl LockBuilder {

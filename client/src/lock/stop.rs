@@ -1,4 +1,4 @@
-//! Acquires that give up when the application stops.
+//! Cancels acquires when the application shuts down.
 
 use futures_util::future::OptionFuture;
 use tokio_util::sync::CancellationToken;
@@ -35,7 +35,8 @@ impl LockBuilder {
     }
 }
 
-/// Fails with [`Error::Stopped`] when `stop` is canceled, or on SIGTERM if the caller is the work of another lock.
+/// Awaits `waiting`, but fails with [`Error::Stopped`] when `stop` is canceled, or on SIGTERM if the caller is running under
+/// another lock.
 pub(super) async fn unless_stopped<T>(
     stop: Option<CancellationToken>,
     waiting: impl Future<Output = Result<T, Error>>,

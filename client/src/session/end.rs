@@ -7,7 +7,8 @@ use crate::lease::{BootTime, LeaseTerms, Now, margin};
 use crate::tickets::AcquireId;
 use crate::wire::OpError;
 
-/// How long the client tries to close a session that it has lost. If that fails, its locks are free a TTL after the outage.
+/// How long the client keeps trying to close a lost session. If that fails, the session's locks are freed one TTL after the
+/// outage.
 pub(super) const LEFT_BEHIND_LIMIT: Duration = Duration::from_secs(60 * 60);
 
 /// The maximum hold time of the session's only lock.
@@ -28,7 +29,7 @@ impl ClientSession {
         if let HoldLimit::At(until) = self.hold_limit { Some(until) } else { None }
     }
 
-    /// The maximum hold time has passed: the lease is left to expire.
+    /// Leaves the lease to expire, because the maximum hold time has passed.
     pub(crate) fn stop_renewing(&mut self) {
         self.hold_limit = HoldLimit::Passed;
     }
@@ -41,7 +42,7 @@ impl ClientSession {
         !self.lease.lock_delay.is_zero()
     }
 
-    /// For a lease that has expired through no fault of the servers.
+    /// Explains an expired lease if the cause was on the client's side. Returns `None` if the servers may be at fault.
     pub(crate) fn why_no_renewal_was_sent(&self) -> Option<&'static str> {
         if !self.is_renewed() {
             return Some("automatic renewal is off");
@@ -50,12 +51,12 @@ impl ClientSession {
         was_paused.then_some("the process was paused or had no CPU time")
     }
 
-    /// The cluster has not noted yet that some work is finished, or a lock was lost and others must not get it yet.
+    /// Whether the close must wait, because a done mark is still unconfirmed, or a lost lock must not be granted to others yet.
     pub(super) fn must_stay_open(&self) -> bool {
         self.tickets.finishing().next().is_some() || self.tickets.has_lost()
     }
 
-    /// Asks the cluster to end the session.
+    /// Schedules a request to close the session.
     pub(crate) fn close(&mut self) {
         if self.closing == CloseState::No {
             self.closing = CloseState::Wanted;
@@ -70,19 +71,20 @@ impl ClientSession {
         }
     }
 
-    /// Whether the cluster has no such session: the open was never sent, or so long ago that the lease is over. Otherwise an
-    /// open without an answer may have created one. It is then opened again, with the same secret, and closed.
+    /// Whether the session cannot exist on the cluster, because the open was never sent or its lease must have expired.
+    /// Otherwise, an open that got no response may have created the session, so the client reopens it with the same secret and
+    /// closes it.
     pub(crate) fn has_no_server_session(&self, now: Now) -> bool {
         let may_exist = self.exists_until.is_some_and(|until| until > now.at);
         self.cell.is_none() && self.stage == Stage::Detached && !may_exist
     }
 
-    /// What is left of a session whose local deadline has passed: a session to close, if the cluster may still hold locks or queue places
-    /// for it. Nobody can hold a lock by it any more.
+    /// Converts a locally expired session into a session that exists only to be closed, and can no longer back a guard. Returns
+    /// `None` if the cluster cannot have any locks or queue positions for it.
     ///
-    /// It is closed a little later: so there is as much time between the loss and the next grant as without an outage.
+    /// The close is delayed slightly, so that the gap between the loss and the next grant is as long as after a normal expiry.
     pub(crate) fn left_behind(self, now: Now) -> Option<ClientSession> {
-        // An overdue lock that was not released keeps its whole lease.
+        // An unreleased lock that has exceeded its maximum hold time must stay leased until its lease expires.
         if self.is_overdue() && self.holds_locks() {
             return None;
         }
@@ -97,13 +99,14 @@ impl ClientSession {
         })
     }
 
-    /// The holder has seen that this lock is over, though its session lives. Releases it when it would be over for the cluster too.
+    /// Schedules the release of a lock that its guard saw expire while the session is still alive. The release waits until the
+    /// lock would have expired on the cluster too.
     pub(crate) fn release_lost(&mut self, now: Now, request: AcquireId) {
         self.tickets.release_at(now.boot.plus(margin(self.lease.ttl)), request);
     }
 
-    /// Whether the session is unused: an own or private one after its lock, a shared one after a TTL without requests. So a client that
-    /// uses ever new TTLs does not collect sessions.
+    /// Whether the session can be closed: a single-lock session once its lock is gone, or a shared session after one TTL without
+    /// requests. This keeps a client that uses many different TTLs from accumulating sessions.
     pub(crate) fn is_unused(&mut self, now: Now) -> bool {
         if !self.tickets.is_empty() || !self.extends.is_empty() {
             self.idle_since = None;

@@ -1,4 +1,4 @@
-//! What `keeper/spread.rs` needs from a session.
+//! The session methods that let an idle client delay reconnecting after a failover. See `keeper/spread.rs`.
 
 use std::time::Duration;
 
@@ -11,14 +11,16 @@ impl ClientSession {
         self.tickets.only_holds() && self.extends.is_empty() && !self.is_closing()
     }
 
-    /// `None` if a renewal is overdue or unanswered, or the client does not renew this session.
+    /// The time until the next renewal, or `None` if a renewal is overdue or in flight, or the session is not renewed
+    /// automatically.
     pub(crate) fn until_renewal(&self, now: Now) -> Option<Duration> {
         let at =
             self.renew_at.filter(|at| *at > now.at && self.is_renewed() && !self.lease.is_unanswered())?;
         Some(at - now.at)
     }
 
-    /// During a pause, an elapsed timer would wake the keeper again and again. The session is attached when the pause ends.
+    /// Clears an elapsed timer for retrying an open or resume, which would make the keeper spin while reconnecting is paused. The
+    /// open or resume is sent after the pause.
     pub(crate) fn skip_attach_timer(&mut self, now: Now) {
         self.attach_at.take_if(|at| *at <= now.at);
     }

@@ -7,7 +7,7 @@ use crate::info::FencingToken;
 use crate::lease::BootTime;
 use crate::wire::UnconfirmedGrant;
 
-/// A session, and a clock that the test advances, for the lease and the timers.
+/// A session, with a manually advanced clock that drives both its lease and its timers.
 struct Rig {
     session: ClientSession,
     boot: Arc<Mutex<Duration>>,
@@ -142,7 +142,7 @@ fn renewals_are_due_each_third_and_late_answers_end_the_session() {
     assert!(rig.session.wants_renewal(rig.now()));
     let number = rig.renew();
     assert!(!rig.session.wants_renewal(rig.now()));
-    // After a ninth of the TTL without an answer, the client leaves the stream.
+    // After a ninth of the TTL without a response, the client fails over.
     assert_eq!(rig.wakes_in(), Some(Duration::from_secs(1)));
     rig.pass(1_000);
     assert!(rig.session.is_unanswered(rig.now()));
@@ -171,7 +171,7 @@ fn a_guard_that_saw_the_end_first_decides() {
 
 #[test]
 fn after_a_resume_an_open_number_is_followed_by_a_renewal() {
-    // (the number that the resume names, whether a renewal is due at once); 2 was queued and not answered.
+    // Each case is (the renewal number in the resume response, whether a renewal is due immediately). Renewal 2 got no response.
     for (named, is_due) in [(1, true), (2, false)] {
         let mut rig = Rig::holding(LeaseUse::Shared, 9);
         rig.pass(3_000);
@@ -201,18 +201,18 @@ fn an_attachment_has_more_time_while_no_lock_is_at_stake() {
 
 #[test]
 fn a_renewal_waits_for_no_more_than_a_share_of_what_is_left() {
-    // A longer TTL is asked for, and the cluster has not granted it yet.
+    // The client has requested a longer TTL, which the cluster has not granted yet.
     let mut rig = Rig::holding(LeaseUse::Shared, 9);
     rig.pass(3_000);
     rig.session.extend(rig.now(), AcquireId(7), Duration::from_secs(3_600));
     rig.renew();
     assert_eq!(rig.wakes_in(), Some(Duration::from_millis(5_910) / 3));
-    // Late in the lease.
+    // Late in the lease, the timeout shrinks with the remaining time.
     let mut rig = Rig::holding(LeaseUse::Shared, 9);
     rig.pass(8_310);
     rig.renew();
     assert_eq!(rig.wakes_in(), Some(Duration::from_millis(200)));
-    // And however long the TTL is, a silent stream is noticed.
+    // However long the TTL, an unresponsive stream is detected within 5 s.
     let mut rig = Rig::holding(LeaseUse::Shared, 3_600);
     rig.renew();
     assert_eq!(rig.wakes_in(), Some(Duration::from_secs(5)));
@@ -304,7 +304,7 @@ fn an_open_whose_answer_was_lost_is_asked_for_again_to_be_closed() {
     assert!(matches!(rig.attach(), Op::Open(open) if open.secret[..] == [7; 16]));
     rig.opened(2).unwrap();
     assert!(matches!(rig.ops()[..], [Op::Close(_)]));
-    // Without any answer for a TTL, the session has expired and needs no close.
+    // After a full TTL without a response, the session has expired and does not need to be closed.
     let mut rig = Rig::new(LeaseUse::Shared, 9);
     rig.attach();
     rig.session.detach();
@@ -352,7 +352,7 @@ fn an_own_session_is_renewed_once_after_the_grant() {
     rig.renewed(number).unwrap();
     rig.pass(5_000);
     assert!(!rig.session.wants_renewal(rig.now()));
-    // Its deadline is all that is left to wake for.
+    // The only remaining timer is the lease deadline.
     assert_eq!(rig.wakes_in(), Some(Duration::from_millis(9_000 - 90 - 5_000)));
 }
 
@@ -483,7 +483,7 @@ fn who_waits_renews_often_however_long_the_ttl() {
     assert!(!rig.session.wants_renewal(rig.now()), "nothing is waited for any more");
 }
 
-/// The cluster may say in one message that it granted a lock and that it had applied the renewal before.
+/// One message can contain both a grant and the response to a renewal that the cluster applied before that grant.
 #[test]
 fn a_grant_after_a_wait_is_followed_by_a_renewal_whatever_is_answered_with_it() {
     for kind in [LeaseUse::Own, LeaseUse::Shared] {

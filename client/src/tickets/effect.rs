@@ -1,4 +1,4 @@
-//! What the tickets of a session report to their callers.
+//! The outcomes that a session reports to the callers of its requests.
 
 use super::AcquireId;
 use crate::error::LostReason;
@@ -9,20 +9,20 @@ use crate::wire::OpError;
 /// What happened to a request.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Effect {
-    // The lock ends at `unconfirmed`, unless `Confirmed` comes before.
+    // If `unconfirmed` is set, the lock expires at that time unless `Confirmed` arrives first.
     Granted { token: FencingToken, attempts: u32, unconfirmed: Option<BootTime> },
     // The cluster has applied a renewal since the grant: the lock lasts as long as the session.
     Confirmed,
     Queued { place: u32 },
     NotAcquired(LockContention),
-    // The request has ended, but the answer that said how was lost.
+    // The request is no longer queued or held, but the response with its outcome was lost.
     Over,
     Failed(OpError),
     // The lock was lost before its release.
     Lost(LostReason),
-    // The lock is released, or renewed as its caller asked.
+    // The caller's release, renewal or metadata update succeeded.
     Done,
 }
 
-/// For the callers, in this order.
+/// The effects to deliver to callers, in order.
 pub(crate) type Effects = Vec<(AcquireId, Effect)>;

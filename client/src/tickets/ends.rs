@@ -1,4 +1,4 @@
-//! Locks that end before their session: those that were granted after a wait and not renewed since, and those that somebody revoked.
+//! Locks that can expire before their session does: revoked locks, and grants to waiters that no renewal has confirmed yet.
 
 use std::time::Duration;
 
@@ -7,23 +7,23 @@ use crate::error::LostReason;
 use crate::lease::{BootTime, margin};
 use crate::wire::{Number, Ticket, UnconfirmedGrant};
 
-/// When a single lock ends, though its session lives.
+/// When an individual lock expires while its session stays alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LockEnd {
-    /// For the holder.
+    /// When the holder must consider the lock lost.
     pub held_until: BootTime,
-    /// For the cluster: later. Others must not get the lock before this, because the holder's work may still be stopping.
+    /// The later time at which the cluster may grant the lock to others. Until then, the holder's work may still be stopping.
     pub free_at: BootTime,
 }
 
-/// With less time than this, the renewal that confirms a grant may come too late on a busy machine. A session that waits is renewed
-/// every three seconds, so its grants have more.
+/// The minimum time needed to confirm a grant. With less, the confirming renewal may be too late on a busy machine. A waiting
+/// session renews every three seconds, so its grants normally leave more time than this.
 const CONFIRM_MIN: Duration = Duration::from_secs(5);
 
 impl Tickets {
-    /// A grant after a wait. The cluster counts from the grant, but the client does not know that time. So it counts from the
-    /// later of two earlier times: its request, and the last renewal that was applied before the grant, which was queued at
-    /// `renewed`.
+    /// Handles a grant to a waiter. The cluster counts the confirmation deadline from the grant, whose time the client does not
+    /// know. The client therefore counts from the later of two times known to precede the grant: when it made the request, and
+    /// when it queued the last renewal that was applied before the grant (`renewed`).
     pub(super) fn granted_unconfirmed(
         &mut self,
         ticket: Ticket,
@@ -36,7 +36,7 @@ impl Tickets {
         let entry = self.entries.get_mut(&ticket).expect("the caller looked it up");
         let since = renewed.max(entry.asked).expect("whoever waits has asked");
         let end = LockEnd { held_until: since.plus(lasts - margin(lasts)), free_at: since.plus(lasts) };
-        // The answer to a repeat tells whether the lock is still held, and is a grant for the whole lease.
+        // If too little time is left, retry the acquire. If the lock is still held, the response grants it for the full lease.
         if now.until(end.held_until) < CONFIRM_MIN {
             return self.enter(ticket, Phase::Asking);
         }
@@ -45,7 +45,7 @@ impl Tickets {
         self.granted(ticket, token, effects);
     }
 
-    /// The cluster has applied a renewal. It counts for each lock that was granted before it and has not ended yet.
+    /// Confirms every unexpired lock that was granted before the cluster applied renewal `applied`.
     pub(crate) fn confirm(&mut self, applied: Number, now: BootTime, effects: &mut Effects) {
         let entries = &mut self.entries;
         self.unconfirmed.retain(|(end, ticket)| {
@@ -61,29 +61,30 @@ impl Tickets {
         });
     }
 
-    /// A lock was revoked, whose session has a lease until `end`. Returns its request and its end for the holder, if it is held.
+    /// Marks a lock as revoked, where `end` is the expiry of the session's current lease. If the lock is held, returns its
+    /// request and the holder's deadline.
     pub(crate) fn revoke(&mut self, ticket: Ticket, end: LockEnd) -> Option<(AcquireId, BootTime)> {
         let entry = self.entries.get(&ticket).filter(|entry| matches!(entry.phase, Phase::Held(_)))?;
-        // A lock that was granted after a wait may have an earlier end. No later renewal changes that for a revoked one.
+        // An unconfirmed grant may expire earlier. Once the lock is revoked, no renewal can lift that earlier deadline.
         let end = entry.unconfirmed.map_or(end, |(_, own)| own.min(end));
         self.revoked.insert((end, ticket));
         Some((entry.request?, end.held_until))
     }
 
-    /// Whether a lock is lost, and not released yet.
+    /// Whether any lost lock has yet to be released.
     pub(crate) fn has_lost(&self) -> bool {
         !self.lost.is_empty()
     }
 
-    /// When the next single lock is lost or released.
+    /// The next time at which an individual lock expires or must be released.
     pub(crate) fn ends_at(&self) -> Option<BootTime> {
         let held = [self.unconfirmed.first(), self.revoked.first()];
         let held = held.into_iter().flatten().map(|(end, _)| end.held_until);
         held.chain(self.lost.first().map(|(free_at, _)| *free_at)).min()
     }
 
-    /// Ends the locks for which no renewal was applied in time after their grants, and the revoked ones whose time is over. Releases them
-    /// when they are over for the cluster too.
+    /// Reports unconfirmed and revoked locks as lost once their deadlines pass, and releases them once they would have expired on
+    /// the cluster too.
     pub(crate) fn end_overdue(&mut self, now: BootTime, effects: &mut Effects) {
         while let Some(&(end, ticket)) = self.unconfirmed.first().filter(|(end, _)| end.held_until <= now) {
             self.unconfirmed.remove(&(end, ticket));
@@ -101,7 +102,7 @@ impl Tickets {
         }
     }
 
-    /// The holder has seen that its lock is over. Releases it at `free_at`.
+    /// Schedules the release, at `free_at`, of a lock that its guard has already seen expire.
     pub(crate) fn release_at(&mut self, free_at: BootTime, request: AcquireId) {
         if let Some(ticket) = self.by_request.remove(&request) {
             self.entries.get_mut(&ticket).expect("the index names live tickets").request = None;
@@ -110,7 +111,7 @@ impl Tickets {
     }
 
     fn lose(&mut self, ticket: Ticket, end: LockEnd, reason: LostReason, effects: &mut Effects) {
-        // It may have been released since.
+        // The lock may have been released in the meantime.
         if let Some(entry) = self.entries.get_mut(&ticket)
             && matches!(entry.phase, Phase::Held(_))
         {

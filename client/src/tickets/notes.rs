@@ -1,22 +1,22 @@
-//! New metadata of a held lock, until the cluster has them.
+//! Tracks metadata updates for a held lock (`LockGuard::annotate`) until the cluster confirms them.
 
 use std::collections::BTreeMap;
 
 use super::{AcquireId, Tickets};
 
-/// Most callers that wait for the same metadata. The oldest one beyond it is not answered, and gives up after its time limit.
+/// The maximum number of callers waiting for one update. Beyond that, the oldest caller gets no response and times out.
 const ANNOTATORS_MAX: usize = 1_024;
 
 #[derive(Debug, Default)]
 pub(super) struct Note {
     pub metadata: BTreeMap<String, String>,
     pub callers: Vec<AcquireId>,
-    /// It was sent since the last resume, so an answer comes.
+    /// Whether the update has been sent since the last resume, so that a response is expected.
     pub is_sent: bool,
 }
 
 impl Tickets {
-    /// Replaces the metadata of the lock of `guard`.
+    /// Queues an update that replaces the metadata of the lock held by `guard`.
     pub(crate) fn annotate(
         &mut self,
         guard: AcquireId,

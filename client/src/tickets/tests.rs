@@ -1,4 +1,4 @@
-//! Tests of how each answer, and each resume, changes the requests.
+//! Tests how responses and session resumes change the state of a session's requests (tickets).
 
 use super::*;
 use crate::environment::LeaseClock;
@@ -43,7 +43,8 @@ impl Rig {
         self.tickets.abandon(AcquireId(request));
     }
 
-    /// What is sent now, in short: `A3/1` is an acquire of ticket 3 with `acked` 1.
+    /// Returns the operations that are due, abbreviated. `A3/1` is an acquire of ticket 3 with `acked` 1, `C3/1` is its
+    /// cancellation, and `R3=5/1` is its release with fencing token 5.
     fn sent(&mut self) -> String {
         let mut ops = Vec::new();
         self.tickets.take_ops(SESSION, self.now, &mut ops);
@@ -135,7 +136,7 @@ fn each_answer_ends_a_request_in_its_own_way() {
                 rig.told(1, TicketResponse::Queued { place: 1 });
             }
             assert_eq!(rig.told(1, outcome.clone()), [(request(101), effect.clone())], "{outcome:?}");
-            // The cluster has this request in a queue, though it refused a repeat.
+            // The cluster rejected a retry but still has the original request queued, so the client must cancel it.
             let is_left = queued_first && matches!(outcome, TicketResponse::Error(_));
             assert_eq!(rig.sent(), if is_left { "C1/2" } else { "" });
             assert_eq!(rig.told(1, outcome.clone()), [], "told twice: {outcome:?}");
@@ -145,12 +146,12 @@ fn each_answer_ends_a_request_in_its_own_way() {
 
 #[test]
 fn an_abandoned_request_is_cancelled_released_or_forgotten() {
-    // Never sent: forgotten.
+    // A request that was never sent is simply forgotten.
     let mut rig = Rig::asking(1);
     rig.abandon(101);
     assert!(rig.tickets.is_empty());
     assert_eq!(rig.sent(), "");
-    // Unanswered: cancelled. The cancel also undoes a grant that arrives in the meantime.
+    // A request in flight is canceled. The cancellation also undoes a grant that arrives in the meantime.
     let mut rig = Rig::asking(1);
     rig.sent();
     rig.abandon(101);
@@ -159,7 +160,7 @@ fn an_abandoned_request_is_cancelled_released_or_forgotten() {
     assert!(!rig.tickets.is_empty(), "the cancel is not answered yet");
     assert_eq!(rig.told(1, TicketResponse::Finished), []);
     assert!(rig.tickets.is_empty());
-    // Granted: released, once.
+    // A granted lock is released exactly once.
     let mut rig = Rig::asking(1);
     rig.sent();
     rig.grant(1, 5);
@@ -170,7 +171,7 @@ fn an_abandoned_request_is_cancelled_released_or_forgotten() {
     assert!(rig.tickets.is_empty());
 }
 
-/// The first copy may have been granted, and then the session would renew the lock for nobody.
+/// The first attempt may have been granted, in which case the session would keep renewing a lock that has no guard.
 #[test]
 fn a_request_whose_repeat_is_refused_is_cancelled() {
     let mut rig = Rig::asking(1);
@@ -187,7 +188,7 @@ fn a_request_whose_repeat_is_refused_is_cancelled() {
 
 #[test]
 fn a_refused_acquire_does_not_answer_the_cancel_or_the_release_after_it() {
-    // The caller leaves before the refusal comes: before or after the cancel is sent.
+    // The caller abandons the request, and the rejection arrives either before or after the cancellation is sent.
     for is_sent in [false, true] {
         let mut rig = Rig::asking(1);
         rig.sent();
@@ -231,7 +232,7 @@ fn who_asks_too_fast_asks_again_one_after_the_other() {
         rig.now += ms(500);
         assert_eq!(rig.sent(), format!("A{ticket}/1"));
     }
-    // Who has given up delays nobody.
+    // Abandoned requests do not delay the remaining request.
     let mut rig = Rig::asking(100);
     rig.sent();
     (1..=100).for_each(|ticket| drop(rig.told(ticket, too_fast())));
@@ -239,7 +240,7 @@ fn who_asks_too_fast_asks_again_one_after_the_other() {
     rig.sent();
     rig.now += ms(500);
     assert_eq!(rig.sent(), "A100/1");
-    // Who does not wait is told.
+    // A request with a zero wait timeout fails instead of being retried.
     let mut rig = Rig::new();
     rig.tickets.acquire(request(101), Arc::default(), Some(Duration::ZERO), rig.boot());
     rig.sent();
@@ -269,20 +270,21 @@ fn no_ticket_runs_ahead_of_the_window() {
     let mut rig = Rig::asking(WINDOW + 10);
     assert_eq!(rig.sent().split(' ').count() as u64, WINDOW);
     assert_eq!(rig.sent(), "");
-    // The lowest ticket is answered: one more can be sent.
+    // A response to the lowest ticket advances the window by one.
     rig.told(1, TicketResponse::Queued { place: 1 });
     assert_eq!(rig.sent(), format!("A{}/2", WINDOW + 1));
-    // One in the middle is answered: no more can be sent.
+    // A response to a ticket in the middle does not advance the window.
     rig.told(500, TicketResponse::Queued { place: 2 });
     assert_eq!(rig.sent(), "");
 }
 
 #[test]
 fn a_resume_decides_about_every_request() {
-    // (state before; held, queued, finished and `acked` of the answer; effect; operation sent), for ticket 1 and token 5.
+    // Each case has the initial state; `held`, `queued`, `finished` and `acked` of the resume response; the expected effect; and
+    // the expected operation. All cases use ticket 1 and fencing token 5.
     type Case<'a> = (&'a str, &'a [(u64, u64)], &'a [(u64, u32)], &'a [u64], u64, &'a str, &'a str);
     let cases: &[Case<'_>] = &[
-        // The time of the grant is unknown: a repeat asks, and shows the cluster that the client is alive.
+        // The time of the grant is unknown, so the client retries the acquire, which also shows that it is alive.
         ("asking", &[(1, 5)], &[], &[], 1, "", "A1/1"),
         ("asking", &[], &[(1, 2)], &[], 1, "queued", ""),
         ("asking", &[], &[], &[1], 1, "over", ""),
@@ -362,7 +364,7 @@ fn a_grant_during_the_resume_need_not_be_in_its_answer() {
     rig.grant(2, 6);
     rig.abandon(102);
     assert_eq!(rig.resumed(&[], &[(1, 1)], &[], 1), []);
-    // The held lock stays held. The abandoned one is released, though the answer does not list it.
+    // The held lock stays held. The abandoned lock is released, even though the response does not list it.
     assert_eq!((rig.tickets.held(), rig.sent().as_str()), (1, "R2=6/3"));
 }
 
@@ -380,7 +382,7 @@ fn an_operation_without_an_answer_is_missed_and_ever_more_patiently() {
         assert_eq!(rig.tickets.answer_by(), None, "the resume has a limit of its own");
         assert_eq!(rig.resumed(&[], &[], &[], 1), []);
     }
-    // The earliest due time counts.
+    // With several operations in flight, the earliest deadline applies.
     let mut rig = Rig::asking(2);
     rig.sent();
     rig.now += s(1);
@@ -391,7 +393,7 @@ fn an_operation_without_an_answer_is_missed_and_ever_more_patiently() {
     assert_eq!(rig.tickets.answer_by(), Some(rig.now + s(2)));
     rig.told(3, TicketResponse::NotAcquired(LockContention::default()));
     assert_eq!(rig.tickets.answer_by(), None);
-    // An answer to the acquire does not answer the cancel. The answer to a release is awaited too.
+    // A response to the acquire does not complete the cancellation. Releases have a response deadline too.
     rig.abandon(101);
     rig.abandon(102);
     assert_eq!(rig.sent(), "C1/4 R2=5/4");
@@ -426,7 +428,7 @@ fn a_grant_or_a_place_that_nobody_awaits_is_given_back() {
     rig.abandon(101);
     rig.abandon(102);
     rig.sent();
-    // The cluster refused the cancels twice, so both requests are forgotten here.
+    // The cluster rejects each cancellation twice, so the client forgets both requests.
     for _ in 0..2 {
         rig.told(1, error("SOMETHING_NEW"));
         rig.told(2, error("SOMETHING_NEW"));
@@ -450,7 +452,7 @@ fn unconfirmed(token: u64, renewal: u64) -> TicketResponse {
     })
 }
 
-/// A request that waits in the queue since 0 s. Its renewals 1, 2, … were queued at these seconds.
+/// Returns a rig whose request has been waiting since time 0. `renewed` lists the seconds at which renewals 1, 2, … were queued.
 fn waiting(renewed: &[u64]) -> Rig {
     let mut rig = Rig::asking(1);
     rig.sent();
@@ -465,15 +467,15 @@ fn waiting(renewed: &[u64]) -> Rig {
 #[test]
 fn a_grant_after_a_wait_lasts_until_the_cluster_should_have_heard_of_us() {
     let s = Duration::from_secs;
-    // The time of a grant counts from the request or the last applied renewal, whichever is later. (renewals, now, renewal
-    // named by the grant, end of the lock; `None` if the request is sent again instead), in seconds.
+    // The deadline counts from the request or the last applied renewal, whichever is later. Each case is (renewal times, current
+    // time, renewal number in the grant, expected expiry), with times in seconds. `None` expects a retry of the acquire instead.
     let cases: [(&[u64], u64, u64, Option<u64>); 6] = [
         (&[], 2, 0, Some(10)),
         (&[0, 3, 6], 7, 3, Some(16)),
         (&[0, 3, 6], 7, 2, Some(13)),
-        // Too little is left for a renewal.
+        // Too little time is left to confirm the grant with a renewal.
         (&[0, 3], 10, 2, None),
-        // The client does not know the renewal.
+        // The renewal number is unknown to the client, so the deadline counts from the request.
         (&[0, 3], 4, 9, Some(10)),
         (&[0, 3], 8, 9, None),
     ];
@@ -488,7 +490,7 @@ fn a_grant_after_a_wait_lasts_until_the_cluster_should_have_heard_of_us() {
     }
 }
 
-/// The cluster gives one second to a session that was not renewed for long. The next renewal may be later than that.
+/// A session that has not renewed recently gets only one second to confirm a grant, and its next renewal may be too late.
 #[test]
 fn a_grant_for_a_moment_is_asked_for_again() {
     let mut rig = waiting(&[]);

@@ -1,5 +1,5 @@
-//! Requests that were refused because their principal asks too fast. They ask again one after the other: if all came back together, all but
-//! one would be refused again.
+//! Paces the retries of rate-limited requests. They are retried one at a time, because if they were retried together, all but one
+//! would be rejected again.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::wire::Ticket;
 #[derive(Debug, Default)]
 pub(super) struct TooFast {
     tickets: BTreeSet<Ticket>,
-    /// When the next one asks.
+    /// When the next retry is due.
     next: Option<Instant>,
     pause: Duration,
 }
@@ -23,7 +23,7 @@ impl TooFast {
         self.next.get_or_insert(now + pause);
     }
 
-    /// It asks no more, or has its answer: so it delays nobody.
+    /// Removes a request that was abandoned or has received a response, so that it does not delay the other requests.
     pub(super) fn remove(&mut self, ticket: Ticket) {
         self.tickets.remove(&ticket);
     }
@@ -32,7 +32,7 @@ impl TooFast {
         self.next
     }
 
-    /// The one that asks now.
+    /// Removes and returns the ticket to retry now, if a retry is due.
     pub(super) fn pop_due(&mut self, now: Instant) -> Option<Ticket> {
         self.next.filter(|at| *at <= now)?;
         let ticket = self.tickets.pop_first();

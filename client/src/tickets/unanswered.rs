@@ -1,15 +1,15 @@
-//! The tickets whose acquires have no answer yet.
+//! Tracks the tickets (request numbers) of the acquires that are still awaiting their first response.
 
 use std::collections::VecDeque;
 
 use crate::wire::Ticket;
 
-/// A set of tickets that are added in ascending order and removed in any. Only the lowest is ever read.
+/// A set of tickets that are added in ascending order and removed in any order. Only the lowest ticket is ever read.
 #[derive(Debug, Default)]
 pub(super) struct Unanswered {
     lowest: u64,
-    /// Whether each ticket from `lowest` on is in the set. The first one always is. Takes one byte for each ticket up to the
-    /// newest: as many as there are callers, or [`WINDOW`](super::WINDOW) if the lowest one is late.
+    /// Whether each ticket from `lowest` to the newest is in the set. The first entry is always `true`. The length is usually the
+    /// number of callers, but can reach [`WINDOW`](super::WINDOW) if the response to the lowest ticket is late.
     are_in: VecDeque<bool>,
 }
 
@@ -18,7 +18,7 @@ impl Unanswered {
         (!self.are_in.is_empty()).then_some(Ticket(self.lowest))
     }
 
-    /// Adds the ticket after the one that was added last.
+    /// Adds a ticket, which must directly follow the previously added ticket.
     pub(super) fn push(&mut self, ticket: Ticket) {
         if self.are_in.is_empty() {
             self.lowest = ticket.0;

@@ -8,10 +8,10 @@ use super::{TlsDirectory, TlsFiles, over, over_with};
 use crate::environment::Dial;
 use crate::error::Error;
 
-/// The TLS settings of a client builder. All but `from_environment` are explicit.
+/// The TLS settings of a client builder. The application sets all fields explicitly, except for `from_environment`.
 #[derive(Clone, Default)]
 pub(crate) struct TlsSettings {
-    /// `RAFTLOCK_TLS`, which counts only if nothing else is set.
+    /// The directory in `RAFTLOCK_TLS`, which is used only if nothing else is set.
     pub from_environment: Option<PathBuf>,
     pub directory: Option<PathBuf>,
     pub ca: Option<Vec<u8>>,

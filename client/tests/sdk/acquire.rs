@@ -1,4 +1,4 @@
-//! Acquires: their outcomes, their timing, and that a dropped acquire leaves nothing behind.
+//! Tests the outcomes and timing of acquires, and that a dropped acquire leaves no lock or waiter behind.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ async fn an_acquire_that_is_dropped_leaves_the_queue() {
     settle().await;
     waiting.abort();
     assert_eq!(stream.cancel().await.ticket, 1);
-    // Without an answer the client sends it again on the next stream.
+    // The cancellation gets no response, so the client resends it on the next stream.
     drop(stream);
     let mut next = node.stream().await;
     next.resumed(1, &[], &[(1, 1)]).await;
@@ -54,7 +54,7 @@ async fn an_acquire_that_is_dropped_before_any_answer_is_cancelled_or_released()
     stream.acquire().await;
     waiting.abort();
     assert_eq!(stream.cancel().await.ticket, 1);
-    // The grant crossed the cancel. The cancel releases it, so the client sends nothing more.
+    // The grant races with the cancellation. The cancellation releases the lock, so the client sends nothing more.
     stream.granted(1, 1, 5).await;
     stream.finished(1, 1).await;
     assert!(stream.is_quiet_for(s(5.0)).await);
@@ -89,7 +89,7 @@ async fn who_takes_a_grant_too_late_waits_for_the_next_one() {
     stream.open(1).await;
     stream.acquire().await;
     stream.granted(1, 1, 5).await;
-    // Nobody polls the future until the lease is over.
+    // The future is not polled until the lease has expired.
     stream.resumed(0, &[(1, 5)], &[]).await;
     assert_eq!(stream.release().await.token, 5);
     assert_eq!(stream.close().await.session, 1);
@@ -184,7 +184,8 @@ async fn a_wait_ends_by_the_callers_own_clock() {
     }
     assert_eq!(stream.cancel().await.ticket, 1);
 
-    // Without a stream the wait ends on time. The error is `Unavailable`, because no server was asked and the lock may be free.
+    // Without a stream, the wait times out with no grace period. The error is `Unavailable`, because no server received the
+    // request and the lock may be free.
     node.set(State::Down);
     drop(stream);
     settle().await;
@@ -341,7 +342,7 @@ async fn a_refusal_is_told_by_its_kind() {
     }
 }
 
-/// The cluster can have granted the lock to the first copy of a request, and refuse the second one.
+/// The cluster may grant the lock to the first attempt of a request, and then reject the retry.
 #[tokio::test(start_paused = true)]
 async fn a_lock_whose_caller_got_an_error_is_not_kept() {
     let (_net, mut node, client) = pair().await;
@@ -441,7 +442,7 @@ async fn a_burst_travels_in_few_messages_within_their_limit() {
     }
     stream.open(1).await;
     for ticket in 1..=3_000 {
-        // The script refuses a message that is too long, so the client must split them.
+        // The scripted server panics on an oversized message, so the client must split the burst.
         assert_eq!(stream.acquire().await.ticket, ticket);
     }
     assert!(stream.messages < 20, "{} messages", stream.messages);

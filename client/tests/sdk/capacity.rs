@@ -1,4 +1,4 @@
-//! A candidate in an election outlasts a full quota, table, queue or disk.
+//! Tests that a leader election candidate keeps retrying while a quota, the lock table, a wait queue or the disk is full.
 
 use raftlock::{CancellationToken, Error};
 use raftlock_proto::reason;

@@ -1,4 +1,4 @@
-//! The end of a client: what it releases, how long that takes, and that all of its tasks end.
+//! Tests closing and dropping a client: which locks are released, how long that takes, and that all background tasks exit.
 
 use std::sync::{Arc, Mutex};
 
@@ -117,7 +117,7 @@ async fn a_session_whose_open_was_not_answered_is_closed_as_well() {
     let Some(Op::Open(first)) = stream.op().await else { panic!("expected an open") };
     let closing = tokio::spawn(async move { client.close().await });
     assert_eq!(waiting.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
-    // The cluster opened the session, and the answer is lost.
+    // The cluster opened the session, but the response is lost.
     drop(stream);
     let mut next = node.stream().await;
     assert_eq!(next.open(1).await.secret, first.secret);

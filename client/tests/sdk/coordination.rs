@@ -1,4 +1,4 @@
-//! Locks as means to an end: revoked holds, work that is done once, leaders.
+//! Tests the coordination features: revocation, done marks and `once`, metadata updates, leader election and lock delays.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -44,7 +44,7 @@ async fn a_revoked_lock_ends_with_the_lease_that_it_had() {
     assert!(guard.remaining() > s(8.8), "there is time to finish");
     assert_eq!(guard.extend(s(60.0)).await.unwrap_err().kind(), ErrorKind::Lost);
 
-    // The session is renewed for its other locks. This one ends all the same, and is given back.
+    // The session keeps renewing for its other locks, but the revoked lock still expires and is released.
     stream.renews = true;
     assert_eq!(stream.release().await.token, 5);
     let after = queued.elapsed();
@@ -62,7 +62,7 @@ async fn a_lock_of_which_its_program_has_lost_track_ends_with_its_lease() {
     assert!(guard.is_held(), "who uses it can finish");
     let remaining = guard.remaining();
 
-    // The session is renewed for its other locks. This one ends all the same, and is given back after that.
+    // The session keeps renewing for its other locks, but this lock still expires and is then released.
     let expired = Instant::now();
     assert_eq!(stream.release().await.token, 5);
     assert!(expired.elapsed() >= remaining, "others could get it after {:?}", expired.elapsed());
@@ -114,7 +114,7 @@ async fn a_revocation_on_a_stream_that_was_left_counts() {
     old.send(Event::Draining(v1::Draining {})).await;
     let mut new = others.stream().await;
     let resume = new.resume().await;
-    // The old server has these two still on their way. The second one alone would make the lock last longer.
+    // These two events are still in flight from the old server. Processing only the renewal would wrongly extend the lock.
     old.outcome(1, 1, revoked()).await;
     old.renewed(renew.number, &[1]).await;
     settle().await;
@@ -143,7 +143,7 @@ async fn a_revocation_is_repeated_until_it_is_answered() {
         (sent[0].client_id.as_str(), sent[0].fencing_token, sent[0].reason.as_str()),
         ("me", 5, "stuck")
     );
-    // Nobody holds it under this token.
+    // The default response means that the lock is not held with this fencing token.
     assert_eq!(client.revoke("k", FencingToken::from(5), "").await.unwrap(), s(0.0));
     let long = client.revoke("k", FencingToken::from(5), &"x".repeat(257)).await;
     assert_eq!(long.unwrap_err().kind(), ErrorKind::InvalidArgument);
@@ -173,7 +173,7 @@ async fn finished_work_is_not_done_again() {
     }
 }
 
-/// The release of a lock that somebody has revoked before closes nothing. Then nobody may hear that the work is finished.
+/// If the lock was revoked before the release arrived, no done mark is set, and `finish` must not report success.
 #[tokio::test(start_paused = true)]
 async fn a_lost_answer_about_finished_work_is_looked_up() {
     for (is_closed, is_cut) in [(true, true), (false, true), (true, false), (false, false)] {
@@ -245,7 +245,7 @@ async fn once_runs_the_work_or_tells_that_it_was_done() {
     stream.outcome(1, 2, Outcome::Refused(done_by("me"))).await;
     assert_eq!(late.await.unwrap().unwrap(), None);
 
-    // Work that fails leaves no mark.
+    // Failed work sets no done mark.
     let failed = once(client.clone(), Err(Error::InvalidArgument("a wrong row".into())));
     stream.acquire().await;
     stream.granted(1, 3, 6).await;
@@ -262,7 +262,7 @@ async fn once_does_no_work_that_the_cluster_could_not_remember() {
     }
 }
 
-/// The only server dies when the work ends, and is away for longer than the connect timeout.
+/// The only server dies as the work completes, and stays down for longer than the connect timeout.
 #[tokio::test(start_paused = true)]
 async fn once_tells_the_cluster_until_it_knows_or_the_lease_ends() {
     for is_back in [true, false] {
@@ -308,7 +308,7 @@ async fn a_holder_changes_its_metadata() {
     };
     let sent = annotate(stream.op().await);
     assert_eq!((sent.token, sent.metadata["step"].as_str()), (5, "14/90"));
-    // The answer is lost, so it is sent again.
+    // The response is lost, so the client resends the update.
     net.set("a:1", State::Down);
     net.set("a:1", State::Up);
     let mut next = node.stream().await;
@@ -410,7 +410,7 @@ async fn a_lock_delay_makes_the_lease_longer_only_for_the_cluster() {
     assert_eq!(stream.open(1).await.ttl_ms, 14_000);
     stream.acquire().await;
     stream.outcome(1, 1, Outcome::Queued(v1::Queued { place: 1 })).await;
-    // After a wait, the cluster first grants the lock for a shorter time than the lease has.
+    // A waiter's initial grant is shorter than the full lease.
     stream.outcome(1, 1, Outcome::Granted(v1::Granted { token: 5, renewal: 1, unheard_ms: 10_000 })).await;
     assert_eq!(stream.acquire().await.ticket, 1, "it asks for the whole lease");
     assert!(!waiting.is_finished());
@@ -448,7 +448,7 @@ async fn an_annotation_is_not_acknowledged_by_the_answer_to_the_one_before() {
     first.await.unwrap().unwrap();
     assert_eq!(step(stream.op().await), "3", "the newest");
     assert!(!second.is_finished() && !third.is_finished(), "the cluster does not have it yet");
-    // The leader fails before it takes this one.
+    // The leader fails before it applies this update.
     net.set("a:1", State::Down);
     net.set("a:1", State::Up);
     let mut next = node.stream().await;
@@ -470,7 +470,7 @@ async fn a_client_that_is_closed_first_reports_finished_work() {
     settle().await;
     let closing = tokio::spawn(async move { client.close().await });
     assert_eq!(stream.release().await.keep_ms, 60_000, "the end of the session would free the lock");
-    // The session ends before that is applied.
+    // The session expires before the done mark is applied.
     stream.lost(1, v1::session_lost::Reason::Expired).await;
     assert!(finishing.await.unwrap().is_err(), "the lock is free, not closed");
     closing.await.unwrap();
@@ -498,7 +498,7 @@ async fn finished_work_is_reported_again_while_the_client_closes() {
     let finishing = tokio::spawn(guard.finish(s(60.0)));
     assert_eq!(stream.release().await.keep_ms, 60_000);
     let closing = tokio::spawn(async move { client.close().await });
-    // There is no answer: it may have been lost on the way to the leader.
+    // The release gets no response, as if it were lost on its way to the leader, so the client resumes and retries.
     stream.resumed(1, &[(1, 5)], &[]).await;
     assert_eq!(stream.release().await.keep_ms, 60_000);
     stream.finished(1, 1).await;

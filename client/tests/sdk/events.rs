@@ -1,4 +1,4 @@
-//! Events and the explanations of losses.
+//! Tests lock events, the event hook, and the explanations that the client gives for lost locks.
 
 use std::sync::{Arc, OnceLock, mpsc};
 use std::task::{Context, Poll, Waker};
@@ -109,7 +109,8 @@ async fn a_hook_that_panics_gets_all_events_before_close_returns() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hook_can_close_its_client() {
-    // A `close` that waits for the hook always takes a second, and one that does not can still be delayed.
+    // If `close` waited for the hook, it would always take a second. Retry, because a slow machine can delay a correct `close`
+    // too.
     eventually("it does not wait for itself", async || (close_from_the_hook().await < s(1.0)).then_some(()))
         .await;
 }

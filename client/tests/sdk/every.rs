@@ -15,7 +15,7 @@ async fn succeed(_: &LockGuard) -> Result<(), Error> {
     Ok(())
 }
 
-/// Every 15 minutes, at least 14 apart, a job of 3. One minute is 100 ms here.
+/// The example from ShedLock: a 3-minute job runs every 15 minutes, at least 14 minutes apart. A minute is scaled to 100 ms.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shedlocks_example_runs_once_in_each_of_eight_periods() {
     let cluster = Cluster::start(1).await;

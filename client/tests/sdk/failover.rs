@@ -1,4 +1,4 @@
-//! Outages: a lease that is longer than the outage survives it, and there is never a second holder.
+//! Tests failover: a lease survives any outage that is shorter than the lease, and there is never a second holder.
 //! This is one file because each test is a variation of the same outage.
 
 use std::time::Duration;
@@ -12,7 +12,7 @@ use raftlock_proto::v1::ticket_outcome::Outcome;
 use tokio::time::Instant;
 use tonic_types::{ErrorDetails, StatusExt};
 
-/// Two nodes, and a client whose first stream is on node `a`.
+/// Two servers, and a client whose first stream is on server `a`.
 async fn two() -> (Net, Node, Node, raftlock::Client, Script) {
     let net = Net::default();
     let (mut a, b) = (net.node("a:1"), net.node("b:1"));
@@ -38,7 +38,7 @@ async fn another_server_takes_over_guard_and_place_in_the_queue() {
     let resume = next.resumed(1, &[(1, 5)], &[(2, 2)]).await;
     assert!(failed.elapsed() < s(0.01), "at once while a lock is held, not after {:?}", failed.elapsed());
     assert_eq!(resume.session, 1);
-    // The client sends nothing again: the cluster knows everything.
+    // The cluster already knows both requests, so the client resends nothing.
     assert!(next.is_quiet_for(s(1.0)).await);
     assert!(guard.is_held());
     next.granted(1, 2, 6).await;
@@ -90,7 +90,7 @@ async fn a_grant_whose_answer_was_lost_is_found_by_the_resume() {
     drop(stream);
     let mut next = b.stream().await;
     next.resumed(1, &[(1, 5)], &[]).await;
-    // The resume does not say when the lock was granted, so the client repeats the acquire to learn it.
+    // The resume response does not say when the lock was granted, so the client retries the acquire to confirm the grant.
     assert_eq!(next.acquire().await.ticket, 1);
     next.granted(1, 1, 5).await;
     assert_eq!(waiting.await.unwrap().unwrap().token().get(), 5);
@@ -132,7 +132,7 @@ async fn a_release_is_repeated_until_it_is_answered() {
     let second = next.release().await;
     assert_eq!((first.ticket, first.token), (second.ticket, second.token));
     assert!(!releasing.is_finished());
-    // The second answer is lost too, but this time the cluster applied the release.
+    // The second response is lost too, but this time the cluster applied the release.
     b.set(State::Down);
     a.set(State::Up);
     drop(next);
@@ -154,7 +154,7 @@ async fn a_held_lock_that_nobody_claims_is_released() {
     let release = next.release().await;
     assert_eq!((release.ticket, release.token), (7, 77));
     assert_eq!(next.cancel().await.ticket, 8);
-    // The client repeats the cancel until it is answered.
+    // Neither operation gets a response, so the client retries on the next stream.
     b.set(State::Down);
     a.set(State::Up);
     drop(next);
@@ -248,8 +248,8 @@ async fn a_wait_that_ended_during_the_outage_goes_on_while_there_is_time() {
         ..Default::default()
     };
     next.send(Event::Resumed(answer)).await;
-    // Ticket 1 was granted and is over, but the client was not connected: it asks again, and the queue position is that of the
-    // new request.
+    // Ticket 1 was granted and freed again while the client was disconnected. The client sends a new request, and reports the new
+    // request's queue position.
     assert_eq!(next.acquire().await.ticket, 2);
     next.queued(1, 2, 7).await;
     match waiting.await.unwrap().unwrap_err() {
@@ -270,7 +270,7 @@ async fn an_unanswered_renewal_moves_the_session_to_the_next_server() {
     assert!(queued.elapsed() >= s(1.0) && queued.elapsed() < s(1.05), "TTL/9, not {:?}", queued.elapsed());
     assert_eq!(guard.state(), GuardState::AtRisk);
     next.resumed(1, &[(1, 5)], &[]).await;
-    // The cluster had not applied the renewal: the client renews at once, with a new number.
+    // The cluster had not applied the renewal, so the client immediately renews again, with a new number.
     let again = next.renew().await;
     assert!(again.number > renew.number);
     next.renewed(again.number, &[1]).await;
@@ -333,7 +333,7 @@ async fn streams_that_are_accepted_and_dropped_do_not_spin_either() {
 #[tokio::test(start_paused = true)]
 async fn a_draining_server_is_left_before_it_stops() {
     let (_net, _a, mut b, client, mut stream) = two().await;
-    // The client has no connection to node `b`, and a new one takes long.
+    // The client has no connection to server `b`, and connection attempts hang.
     b.set(State::Dark);
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     let waiting = tokio::spawn(client.lock("l").ttl(s(9.0)).into_future());
@@ -367,7 +367,7 @@ async fn what_a_stream_that_was_left_says_about_its_way_is_no_news() {
     stream.send(Event::Draining(v1::Draining {})).await;
     let mut next = b.stream().await;
     let resume = next.resume().await;
-    // The client still handles events of the old stream.
+    // The client still reads the old stream, but must ignore these two events.
     stream.send(Event::Moved(v1::Moved {})).await;
     stream.send(Event::Draining(v1::Draining {})).await;
     settle().await;
@@ -469,7 +469,7 @@ async fn a_server_of_another_cluster_is_skipped() {
     next.resumed(1, &[(1, 5)], &[]).await;
     settle().await;
     assert!(guard.is_held());
-    // The client has connected to this node, but never sent it a secret.
+    // The client connected to the other cluster's server, but never sent it a session secret.
     let mut stranger = stranger;
     stranger.stream().await.ends().await;
 }
@@ -508,7 +508,7 @@ async fn the_leader_that_a_server_names_is_asked_next() {
         node.refuse(Some(status.clone()));
     }
     drop(stream);
-    // This leader is not among the configured endpoints, but its answer names the pinned cluster.
+    // This leader is not a configured endpoint, but the client accepts it because it reports the expected cluster ID.
     leader.stream().await.resumed(1, &[(1, 5)], &[]).await;
 }
 
@@ -520,7 +520,7 @@ async fn a_second_connection_is_kept_and_used() {
     let dials = net.dials("b:1");
     assert!(dials >= 1 && !b.has_stream());
     a.set(State::Down);
-    // No new connection is possible. The existing one carries the stream.
+    // Server `b` accepts no new connections, so the new stream must use the standby connection.
     b.set(State::Down);
     drop(stream);
     b.stream().await.resumed(1, &[(1, 5)], &[]).await;
@@ -535,7 +535,7 @@ async fn a_node_that_leads_nowhere_is_left_while_a_lock_is_held() {
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     a.set(State::Down);
     drop(stream);
-    // This node answers every resume, but says that it is not the leader.
+    // This server rejects every resume with `NOT_LEADER`.
     let mut lost = b.stream().await;
     let met = Instant::now();
     let refusing = tokio::spawn(async move {
@@ -588,7 +588,7 @@ async fn a_long_ttl_makes_nobody_wait_for_a_silent_server() {
     next.acquire().await;
     next.granted(1, 1, 5).await;
     let _guard = waiting.await.unwrap().unwrap();
-    // The same for a resume while a lock is held, and for a close.
+    // The same timeout applies to a resume while a lock is held, and to a close.
     drop(next);
     let mut silent = a.stream().await;
     silent.resume().await;
@@ -614,24 +614,24 @@ async fn a_swallowed_request_is_found_by_a_resume_and_sent_again_once() {
     let waiting = tokio::spawn(client.lock("l").ttl(s(9.0)).into_future());
     let first = stream.acquire().await;
     let swallowed = Instant::now();
-    // The node answers all renewals, but not this acquire.
+    // The server responds to all renewals, but not to this acquire.
     stream.resumed(1, &[(1, 5)], &[]).await;
     assert!(swallowed.elapsed() >= s(2.0) && swallowed.elapsed() < s(2.1), "{:?}", swallowed.elapsed());
     assert_eq!(stream.acquire().await, first, "the same request in every word");
-    // This time the cluster executes the acquire, but its answer is lost.
+    // This time the cluster executes the acquire, but the response is lost.
     stream.resumed(1, &[(1, 5), (2, 6)], &[]).await;
     assert_eq!(stream.acquire().await, first);
     stream.granted(1, 2, 6).await;
     let second = waiting.await.unwrap().unwrap();
     assert_eq!(second.token().get(), 6);
-    // The same for a lost release.
+    // A lost release is retried in the same way.
     let releasing = tokio::spawn(second.release());
     stream.release().await;
     stream.resumed(1, &[(1, 5), (2, 6)], &[]).await;
     assert_eq!(stream.release().await.token, 6);
     stream.finished(1, 2).await;
     releasing.await.unwrap().unwrap();
-    // The same for a lost cancel.
+    // A lost cancellation is retried too.
     let waiting = tokio::spawn(client.lock("m").ttl(s(9.0)).into_future());
     assert_eq!(stream.acquire().await.ticket, 3);
     stream.queued(1, 3, 1).await;
@@ -661,7 +661,7 @@ async fn a_way_that_swallows_requests_and_resumes_is_left() {
     assert!(waiting.await.unwrap().unwrap().is_held());
 }
 
-/// Counts the streams and dials within `time` seconds. `meet` ends each stream.
+/// Returns the number of streams or dials within `time` seconds, whichever is higher. Passes each new stream to `meet`.
 async fn attempts(net: &Net, nodes: &mut [&mut Node], time: f64, mut meet: impl AsyncFnMut(Script)) -> usize {
     let dials = |nodes: &[&mut Node]| nodes.iter().map(|node| net.dials(&node.address)).sum::<usize>();
     let (before, until, mut streams) = (dials(nodes), Instant::now() + s(time), 0);
@@ -687,7 +687,7 @@ async fn while_a_server_drains_and_no_other_serves_nobody_spins() {
     let mut stream = node_stream(&mut a, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     tokio::time::sleep(s(2.0)).await;
-    // `c` refuses connections. `b` refuses streams, and names the draining node `a` as the leader.
+    // `c` is down. `b` rejects streams, and reports the draining server `a` as the leader.
     b.set(State::Up);
     let metadata = [("leader_endpoint".to_owned(), "a:1".to_owned())];
     let details = ErrorDetails::with_error_info("NOT_LEADER", "raftlock", metadata);
@@ -700,7 +700,7 @@ async fn while_a_server_drains_and_no_other_serves_nobody_spins() {
     let dials = net.dials("b:1") + net.dials("c:1") - before;
     assert!((4..60).contains(&dials), "{dials} dials in 10 s");
     assert!(guard.is_held());
-    // The client moves as soon as another node accepts it.
+    // The client moves as soon as another server accepts it.
     b.refuse(None);
     let mut next = b.stream().await;
     next.resumed(20, &[(1, 5)], &[]).await;
@@ -769,7 +769,7 @@ async fn a_stream_that_served_for_a_while_is_replaced_at_once_while_a_lock_is_he
 async fn the_first_stream_moves_to_the_leader_and_later_ones_stay() {
     let net = Net::default();
     let (mut a, mut b) = (net.node("a:1"), net.node("b:1"));
-    // Each node names the other as the leader.
+    // Each server reports the other as the leader.
     a.follow("b:1");
     b.follow("a:1");
     let client = net.client("a:1,b:1");
@@ -784,7 +784,7 @@ async fn the_first_stream_moves_to_the_leader_and_later_ones_stay() {
         }
     };
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
-    // The stream is lost, and the other node names the lost one as the leader again: the client stays where it is.
+    // After a failover, the new server still reports the failed server as the leader, but the client does not move back.
     used.set(State::Down);
     drop(stream);
     let mut back = first.stream().await;
@@ -812,8 +812,7 @@ async fn a_leader_that_cannot_be_reached_or_is_no_endpoint_changes_nothing() {
     }
 }
 
-/// A waiting client may be gone when its turn comes. So the cluster first grants the lock for ten seconds only, until it hears
-/// from the client.
+/// A waiter may be gone by the time it is granted the lock, so the grant lasts only ten seconds unless a renewal confirms it.
 #[tokio::test(start_paused = true)]
 async fn a_lock_after_a_wait_lasts_only_if_the_cluster_hears_of_its_client() {
     for is_heard in [true, false] {

@@ -1,4 +1,4 @@
-//! What a holder can rely on: how long it holds a lock, when it loses it, and that the lock is released.
+//! Tests the guarantees of a lock guard: how long the lock is held, when its loss is signaled, and that it is released.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -55,7 +55,7 @@ async fn a_late_answer_gives_no_more_time_than_a_quick_one() {
     stream.renews = false;
     let renew = stream.renew().await;
     let queued = Instant::now();
-    // TTL/9 is one second. This answer comes just before the client would try another node.
+    // The response timeout is TTL/9, or one second, so this response arrives just before the client would fail over.
     tokio::time::sleep(s(0.9)).await;
     stream.renewed(renew.number, &[1]).await;
     settle().await;
@@ -71,7 +71,7 @@ async fn lost_fires_in_time_when_the_server_falls_silent() {
     let mut stream = node_stream(&mut node, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     stream.renews = false;
-    // One renewal is answered. After that no node answers, not even a new connection.
+    // One renewal succeeds. After that, the server stops responding, even to new connections.
     let renew = stream.renew().await;
     let queued = Instant::now();
     stream.renewed(renew.number, &[1]).await;
@@ -85,7 +85,7 @@ async fn lost_fires_in_time_when_the_server_falls_silent() {
     assert!(token.is_cancelled() && !guard.is_held());
     assert_eq!(guard.state(), GuardState::Lost(LostReason::Expired));
     assert_eq!(guard.lost().await, LostReason::Expired);
-    // After the deadline, an answer to a renewal that was sent in time has no effect.
+    // A response that arrives after the deadline has no effect, even if the renewal was sent in time.
     stream.renewed(renew.number + 1, &[1]).await;
     stream.renewed(renew.number + 2, &[1]).await;
     settle().await;
@@ -107,7 +107,7 @@ async fn a_lock_at_risk_is_held_and_recovers() {
     net.set("a:1", State::Up);
     let mut next = node.stream().await;
     next.renews = false;
-    // The cluster applied the renewal, but the answer was lost. The resume reports it.
+    // The cluster applied the renewal, but the response was lost. The resume response acknowledges the renewal instead.
     next.resumed(unanswered.number, &[(1, 5)], &[]).await;
     settle().await;
     assert_eq!(guard.state(), GuardState::Held);
@@ -160,7 +160,7 @@ async fn with_lock_can_be_spawned_and_releases() {
     assert_eq!(running.await.unwrap().unwrap(), 5);
 }
 
-/// Stands for a function of the application.
+/// A stand-in for an application function that borrows the guard across an await.
 async fn work_under(guard: &raftlock::LockGuard, what: &str) -> String {
     tokio::task::yield_now().await;
     format!("{what} under {}", guard.token())
@@ -242,7 +242,7 @@ async fn a_lock_without_renewal_is_renewed_until_it_is_granted_and_once_more() {
     settle().await;
     assert!(guard.remaining() > s(8.9), "the whole TTL from the grant on: {:?}", guard.remaining());
 
-    // Only the caller changes the TTL, here to a shorter one.
+    // From here on, only `extend` renews the lease. This call shortens the TTL.
     let extending = { guard.extend(s(5.0)) };
     let answering = async {
         let renew = stream.renew().await;
@@ -402,8 +402,8 @@ async fn a_guard_can_be_dropped_on_a_plain_thread_and_in_a_panic() {
     assert_eq!(stream.release().await.token, 6);
 }
 
-/// A node, and a client on a machine that can be suspended. The returned counter is the suspended time in seconds: the
-/// boot-time clock counts it, and timers do not.
+/// A server, and a client on a machine that can be suspended. The returned counter sets the time spent suspended, in seconds,
+/// which advances the lease clock but not the timers.
 fn suspendable() -> (Node, Client, Arc<AtomicU64>) {
     let net = Net::default();
     let node = net.node("a:1");
@@ -424,12 +424,12 @@ async fn no_guard_is_handed_out_after_its_lease() {
     stream.open(1).await;
     stream.acquire().await;
     stream.granted(1, 1, 5).await;
-    // The grant arrived in time, but the caller takes it only after the machine was suspended.
+    // The grant arrives in time, but the machine is suspended before the caller polls the future.
     settle().await;
     slept.store(10, Ordering::Relaxed);
     assert!((&mut waiting).now_or_never().is_none(), "it asks again");
     stream.open(2).await;
-    // The lost session is resumed, to be closed.
+    // The client resumes the lost session in order to close it.
     stream.resumed(0, &[(1, 5)], &[]).await;
     stream.acquire().await;
     stream.granted(2, 1, 6).await;

@@ -1,4 +1,4 @@
-//! The maximum hold time: the holder gets its loss signal and renewals stop, but only a release or the lease's end frees the lock.
+//! Tests the maximum hold time. The guard signals a loss and renewals stop, but only a release or lease expiry frees the lock.
 
 use raftlock::{Error, GuardState, LockBuilder, LockGuard, LostReason};
 use raftlock_proto::v1::session_op::Op;

@@ -1,4 +1,4 @@
-//! Names with several addresses: the client reaches every node that is up, whatever the other addresses do.
+//! Tests DNS names with several addresses: the client must reach a healthy server, however the other addresses fail.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 /// The addresses that the name server returns for every name. An empty list is an error.
 type Addresses = Arc<Mutex<Vec<&'static str>>>;
 
-/// A client of `service:1`.
+/// Returns a client whose only endpoint is the DNS name `service:1`.
 fn client(net: &Net, addresses: &Addresses, seed: u64) -> Client {
     let (mut environment, _) = net.environment();
     let addresses = addresses.clone();
@@ -60,7 +60,7 @@ async fn a_name_is_looked_up_anew_when_its_addresses_fail() {
     drop(stream);
     let mut stream = new.stream().await;
     stream.resumed(1, &[(1, 5)], &[]).await;
-    // Without a name server the client uses the addresses that it knows.
+    // When DNS lookups fail, the client uses the last known addresses.
     addresses.lock().unwrap().clear();
     drop(stream);
     new.stream().await.resumed(1, &[(1, 5)], &[]).await;

@@ -1,4 +1,4 @@
-//! Real networks: slow DNS, slow handshakes, silent servers, and several servers behind one address.
+//! Tests realistic network problems: slow DNS, slow handshakes, unresponsive servers, and several servers behind one address.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,7 +13,7 @@ use tonic::Status;
 use crate::support::health::Readiness;
 use crate::support::*;
 
-/// A client of a name with the address `a:1`. The first lookup takes `seconds`, and later ones never complete.
+/// Configures a client whose endpoint resolves to `a:1`. The first lookup takes `seconds`, and later lookups never complete.
 fn with_slow_dns(net: &Net, seconds: f64) -> ClientBuilder {
     let (mut environment, lookups) = (net.environment().0, AtomicUsize::new(0));
     environment.resolve = Some(Arc::new(move |_| {
@@ -203,7 +203,7 @@ async fn after_a_full_outage_the_old_stream_is_used_if_no_new_one_opens() {
     assert!(stream.is_quiet_for(s(60.0)).await && guard.is_held());
 }
 
-/// The figure in the READMEs. The worst moment for an outage is just before a renewal.
+/// Verifies the claim in the READMEs for the worst case: an outage that starts just before a renewal.
 #[tokio::test(start_paused = true)]
 async fn a_ttl_of_30_seconds_survives_an_outage_of_18_seconds_at_any_moment() {
     let (_net, mut node, client) = pair().await;

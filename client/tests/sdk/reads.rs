@@ -1,4 +1,4 @@
-//! Reads of locks.
+//! Tests `get` and `list`, including pagination and retries.
 
 use crate::support::*;
 use raftlock::{ErrorKind, Mode};

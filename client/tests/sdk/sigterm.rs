@@ -1,4 +1,4 @@
-//! What a process can still find out and finish after SIGTERM.
+//! Tests graceful shutdown: after SIGTERM, a process still sets its done mark, and `try_acquire_or_stop` reports the shutdown.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -17,11 +17,11 @@ async fn a_done_mark_outlasts_an_outage_and_a_try_says_why_it_failed() {
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
     assert!(lines.any(|line| line.ends_with("working")));
     cluster.kill(0).await;
-    // SAFETY: a signal to a child that was not waited for yet.
+    // SAFETY: the child has not been reaped yet, so its PID is still valid.
     assert_eq!(unsafe { libc::kill(child.id() as i32, libc::SIGTERM) }, 0);
     assert_eq!(lines.next().unwrap(), "Err(Stopped)");
 
-    // An outage that is longer than the process waits for plain releases.
+    // The outage lasts longer than an exiting process waits for ordinary releases.
     tokio::time::sleep(s(2.0)).await;
     cluster.restart(0).await;
     wait::eventually("the process exits", async || child.try_wait().unwrap()).await;

@@ -1,4 +1,5 @@
-//! In a large fleet, a client that only holds locks takes its time to reconnect, and any other client does not.
+//! Tests how a large fleet spreads out its reconnects. A client that only holds locks delays reconnecting, but other clients do
+//! not.
 
 use raftlock::{Client, GuardState, LockGuard};
 use raftlock_proto::v1;
@@ -16,7 +17,7 @@ struct Holder {
     guard: LockGuard,
 }
 
-/// Holds a lock on the first of two servers, which has advised a spread of 10 s.
+/// Acquires a lock through the first of two servers, which has asked clients to spread their reconnects over 10 s.
 async fn holder(ttl: f64) -> Holder {
     holder_with(ttl, State::Up).await
 }

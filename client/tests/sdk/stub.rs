@@ -1,4 +1,4 @@
-//! The stub for the tests of applications.
+//! Tests the stub client that applications use in their unit tests.
 
 use std::sync::mpsc;
 

@@ -112,13 +112,13 @@ fn block_on<F: std::future::Future>(future: F) -> F::Output {
 fn a_forked_child_holds_nothing_and_may_ask_nothing() {
     let (_net, table, client) = cluster();
     let guard = app().block_on(client.lock("k").into_future()).unwrap();
-    // SAFETY: the child runs only what follows, and leaves by `_exit` without unwinding or destructors.
+    // SAFETY: the child runs only the block below, and calls `_exit` without unwinding or running destructors.
     let child = unsafe { libc::fork() };
     if child == 0 {
         let asked = block_on(client.lock("l").into_future());
         let is_right =
             !guard.is_held() && asked.is_err_and(|error| error.kind() == raftlock::ErrorKind::Forked);
-        // SAFETY: ends the child at once.
+        // SAFETY: `_exit` terminates the child immediately.
         unsafe { libc::_exit(if is_right { 0 } else { 1 }) }
     }
     let mut status = 0;

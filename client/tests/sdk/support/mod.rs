@@ -1,7 +1,7 @@
 //! An in-memory network and scripted servers for the tests of the SDK.
 //!
-//! A [`Net`] has nodes by address. A test takes each stream that a client opens on a node, reads its operations, and answers
-//! them or not. Time is tokio's paused time, and the lease clock follows it.
+//! A [`Net`] maps addresses to servers. A test accepts each stream that a client opens, reads its operations, and decides how to
+//! respond. Tests run in tokio's paused time, which also drives the lease clock.
 
 pub mod health;
 pub mod table;
@@ -33,10 +33,10 @@ use health::Health;
 
 pub const CLUSTER: &str = "cluster-1";
 
-/// A test that waits longer has failed. This is paused time, and far above what any test needs.
+/// The timeout for every wait, in paused time. It is far longer than any test needs.
 const PATIENCE: Duration = Duration::from_secs(600);
 
-/// Seconds, for short tests.
+/// Shorthand for a duration in seconds.
 pub fn s(seconds: f64) -> Duration {
     Duration::from_secs_f64(seconds)
 }
@@ -55,11 +55,11 @@ struct Port {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum State {
     Up,
-    /// Connections are refused.
+    /// Connection attempts fail with "connection refused".
     Down,
-    /// New connections get no answer at all.
+    /// Connection attempts hang, as if packets were dropped.
     Dark,
-    /// New connections are accepted, but nothing is answered.
+    /// New connections are accepted, but the server never responds.
     Frozen,
     /// New connections take this long.
     Slow(Duration),
@@ -116,7 +116,7 @@ impl Net {
         accepted
     }
 
-    /// Adds a node whose streams the test handles.
+    /// Adds a server whose streams the test handles.
     pub fn node(&self, address: &str) -> Node {
         self.node_of(address, CLUSTER)
     }
@@ -138,7 +138,7 @@ impl Net {
         Node { net: self.clone(), address: address.into(), opened, watched, refusal, leader, answers, health }
     }
 
-    /// The environment of a client in this network, on the caller's runtime. The second value becomes the handle of the keeper task.
+    /// A client environment for this network, on the caller's runtime. The second value receives the keeper's task handle.
     pub fn environment(&self) -> (ClientEnvironment, Arc<Mutex<Option<JoinHandle<()>>>>) {
         let keeper = Arc::new(Mutex::new(None));
         let started = Instant::now();
@@ -155,7 +155,7 @@ impl Net {
         (environment, keeper)
     }
 
-    /// The environment of production, with its clock and thread, but with this network.
+    /// The production environment, with its real clock and keeper thread, but connected to this network.
     pub fn threaded_environment(&self) -> ClientEnvironment {
         let net = self.clone();
         ClientEnvironment {
@@ -185,7 +185,7 @@ fn serve(
     health
 }
 
-/// A node that the test controls.
+/// A server that the test controls.
 pub struct Node {
     net: Net,
     pub address: String,
@@ -197,10 +197,10 @@ pub struct Node {
     pub health: Health,
 }
 
-/// What a client wants to watch, and where its states go.
+/// A client's watch request, and the sender for its responses.
 pub type ServedWatch = (v1::WatchRequest, mpsc::Sender<Result<v1::WatchResponse, Status>>);
 
-/// The answers to unary calls, in order.
+/// The scripted responses to unary calls, in order.
 #[derive(Default)]
 pub struct Answers {
     /// How long `GetLock` takes.
@@ -210,18 +210,18 @@ pub struct Answers {
     pub locks: VecDeque<Result<v1::GetLockResponse, Status>>,
     pub pages: VecDeque<Result<v1::ListLocksResponse, Status>>,
     pub revoked: VecDeque<Result<v1::RevokeResponse, Status>>,
-    /// What the client has asked to revoke.
+    /// The revoke requests received so far.
     pub revocations: Vec<v1::RevokeRequest>,
 }
 
 impl Node {
-    /// The next stream that a client opens here.
+    /// Waits for the next stream that a client opens to this server.
     pub async fn stream(&mut self) -> Script {
         let opened = tokio::time::timeout(PATIENCE, self.opened.recv()).await.expect("a stream comes");
         opened.expect("the node is served")
     }
 
-    /// The next watch that a client begins here.
+    /// Waits for the next watch that a client starts on this server.
     pub async fn watch(&mut self) -> ServedWatch {
         let begun = tokio::time::timeout(PATIENCE, self.watched.recv()).await.expect("a watch begins");
         begun.expect("the node is served")
@@ -232,12 +232,12 @@ impl Node {
         !self.opened.is_empty()
     }
 
-    /// Refuses all new streams with this status from now on.
+    /// Rejects all new streams with this status, or accepts them again if it is `None`.
     pub fn refuse(&self, status: Option<Status>) {
         *self.refusal.lock().unwrap() = status;
     }
 
-    /// Makes the node report that it follows this leader.
+    /// Makes the server report that it is a follower of `leader`.
     pub fn follow(&self, leader: &str) {
         *self.leader.lock().unwrap() = Some(leader.to_owned());
     }
@@ -350,19 +350,19 @@ impl RaftLock for Service {
     }
 }
 
-/// One stream, from the server's side. Dropping it ends the stream.
+/// The server's side of one stream. Dropping it closes the stream.
 pub struct Script {
     requests: Streaming<v1::SessionRequest>,
     responses: mpsc::Sender<Result<v1::SessionResponse, Status>>,
     ops: VecDeque<Op>,
-    /// Whether renewals are answered automatically.
+    /// Whether renewals are acknowledged automatically.
     pub renews: bool,
     /// The number of messages received.
     pub messages: usize,
 }
 
 impl Script {
-    /// The next operation, or the end of the stream.
+    /// Returns the next operation, or `None` if the stream has closed.
     pub async fn op(&mut self) -> Option<Op> {
         tokio::time::timeout(PATIENCE, self.next_op()).await.expect("an operation comes")
     }
@@ -401,7 +401,7 @@ impl Script {
 
     pub async fn send(&mut self, event: Event) {
         let event = v1::SessionEvent { event: Some(event) };
-        // A client that has left no longer reads: ignore the error.
+        // Ignore the error, which only means that the client has closed the stream.
         let _ = self.responses.send(Ok(v1::SessionResponse { events: vec![event] })).await;
     }
 
@@ -423,7 +423,7 @@ impl Script {
         }
     }
 
-    /// Expects a resume and answers it.
+    /// Expects a resume and responds to it.
     pub async fn resumed(
         &mut self,
         number: u64,
@@ -517,7 +517,7 @@ impl Script {
     }
 }
 
-/// A node, and a client that knows it.
+/// Creates a network with one server and a client for that server.
 pub async fn pair() -> (Net, Node, Client) {
     let net = Net::default();
     let node = net.node("a:1");
@@ -525,7 +525,7 @@ pub async fn pair() -> (Net, Node, Client) {
     (net, node, client)
 }
 
-/// The client's stream, opened by a read, which needs no session.
+/// Makes the client open a stream, and returns it. Uses a read, so that no session is created.
 pub async fn node_stream(node: &mut Node, client: &Client) -> Script {
     let asking = {
         let client = client.clone();
@@ -542,7 +542,8 @@ pub struct Warnings(Arc<Mutex<Vec<String>>>);
 
 impl Warnings {
     pub fn collect() -> (Warnings, tracing::subscriber::DefaultGuard) {
-        // With only one subscriber, tracing asks the first thread that reaches a log line whether to disable it for all threads.
+        // Register a second subscriber. With only one, tracing disables a log line for all threads if the first thread to reach
+        // that line has no subscriber.
         static SECOND: std::sync::OnceLock<tracing::Dispatch> = std::sync::OnceLock::new();
         SECOND.get_or_init(|| tracing::Dispatch::new(Warnings::default()));
         let warnings = Warnings::default();

@@ -1,5 +1,5 @@
-//! A small lock table behind a node that answers by itself: exclusive locks, first come, first served. Sessions end only by
-//! `Close`. It serves tests of threads, which do not check the messages.
+//! A fake server with a minimal lock table, which responds without a script. Locks are exclusive and granted in FIFO order, and
+//! sessions never expire. It is used by the threading tests, which do not inspect messages.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -12,7 +12,7 @@ pub struct Table(Arc<Mutex<Inner>>);
 #[derive(Default)]
 struct Inner {
     last: u64,
-    /// The holder first, then the waiters.
+    /// Each lock's requests as (session, ticket): first the holder, then the waiters.
     locks: BTreeMap<String, VecDeque<(u64, u64)>>,
     tokens: BTreeMap<(u64, u64), u64>,
     /// The highest renewal number of each session.
@@ -116,7 +116,7 @@ impl Inner {
                 }));
             }
             Op::Annotate(_) => unreachable!("the tests with this table change no metadata"),
-            // On a busy machine an answer may take so long that the client tries another stream.
+            // On a busy machine, a response may be so slow that the client opens another stream.
             Op::Resume(v1::ResumeSession { key, session, .. }) => {
                 self.pushes.insert(session, push.clone());
                 send(Event::Resumed(self.resumed(key, session)));
