@@ -142,13 +142,13 @@ pub const MEMBERS_MAX: usize = 64;
 /// The maximum number of voters. Every commit waits for a majority of them.
 pub const VOTERS_MAX: u32 = 9;
 
-/// The shortest election timeout when none is given.
+/// The default minimum election timeout.
 const ELECTION_MIN: Duration = Duration::from_millis(300);
 
-/// A member that was only restarted must not lose its place.
+/// The lower bound of `remove_dead_after`, so that a member is not removed while it merely restarts.
 const REMOVE_DEAD_AFTER_MIN: Duration = Duration::from_secs(10);
 
-/// The file of a history has tables of a sixteenth of it.
+/// The minimum size of the history file, which is divided into tables of one sixteenth of its size.
 const HISTORY_BYTES_MIN: u64 = 1 << 20;
 
 /// An invalid configuration value.
@@ -282,7 +282,7 @@ impl Config {
             return wrong("heartbeat", format!("must be at least 5ms, got {:?}", self.heartbeat));
         }
         if self.election_min < self.heartbeat * 5 {
-            // Blame the one that was changed.
+            // Report the setting that differs from its default.
             let field = if self.election_min == ELECTION_MIN { "heartbeat" } else { "election-min" };
             let (heartbeat, election_min) = (self.heartbeat, self.election_min);
             let times = format!("heartbeat {heartbeat:?} and election-min {election_min:?}");
@@ -300,7 +300,7 @@ impl Config {
         Ok(())
     }
 
-    /// The seeds with their ports, each once.
+    /// The seed addresses, with default ports added and duplicates removed.
     pub(crate) fn seed_addresses(&self) -> BTreeSet<String> {
         self.seeds.iter().map(|seed| with_peer_port(seed)).collect()
     }
@@ -319,14 +319,14 @@ pub fn client_certificate_name(cluster_name: &str, client: &str) -> String {
 /// The port of `HOST:PORT`.
 pub(crate) fn port_of(address: &str) -> Option<u16> {
     let (host, port) = address.rsplit_once(':')?;
-    // A colon in a host is one of an IPv6 address, in brackets.
+    // A host may contain colons only if it is an IPv6 address in brackets.
     let is_bracketed = host.starts_with('[') && host.ends_with(']');
     if host.is_empty() || (host.contains(':') && !is_bracketed) { None } else { port.parse().ok() }
 }
 
-/// `seed` with the peer port, if it names none.
+/// Appends the default peer port to `seed`, unless it already has a port.
 fn with_peer_port(seed: &str) -> String {
-    // An IPv6 address in brackets may hold colons and no port.
+    // A colon alone does not imply a port, because IPv6 addresses contain colons.
     let has_port = seed.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
     if has_port { seed.to_owned() } else { format!("{seed}:{PEER_PORT}") }
 }
@@ -421,7 +421,7 @@ mod tests {
             })
         };
         let five = ["n1", "n2", "n3", "n4", "n5"];
-        // Five nodes with two lists that overlap: each list alone is what counts.
+        // Five servers with overlapping seed lists: each list is validated on its own.
         assert_eq!(with(&five, 3), None);
         assert_eq!(with(&five[..3], 3), None);
         assert_eq!(with(&five[2..], 2), None);

@@ -45,7 +45,7 @@ pub use raft::{last_state::LastState, seed_thread_rng};
 #[doc(hidden)]
 pub use api::admin::{LAG_MAX, lacks_voters};
 
-/// What the command line prints of an answer.
+/// Converts protobuf responses to JSON, for the CLI's output.
 #[doc(hidden)]
 pub mod protocol_json {
     pub use prost::Message;
@@ -53,13 +53,13 @@ pub mod protocol_json {
     pub use crate::api::json::fields;
 }
 
-/// For suites that try what a node makes of bytes that nobody wrote.
+/// Entry points for fuzz tests, which feed arbitrary bytes to the server's decoders.
 #[doc(hidden)]
 pub mod fuzz_entry_points {
     pub use crate::raft::codec::{Reread, reread};
 }
 
-/// What stands behind a client's session stream on a leader, for a suite that tries the SDK against a leader without a log.
+/// The leader's handling of session streams, exposed so that tests can run the SDK against a leader without a Raft log.
 #[doc(hidden)]
 pub mod session_streams {
     pub use crate::leader::{Leader, respond_to_resume, respond_to_resume as answer_resume, take_op};

@@ -1,5 +1,5 @@
-//! The operator's calls: the status of one node, which needs no quorum and so works in an outage; and membership
-//! changes, which any node accepts and the leader makes.
+//! The `Admin` service, for operators. Each server reports its own status, which needs no quorum and therefore works during an
+//! outage. Any server accepts membership changes, and the leader executes them.
 
 use std::sync::{Arc, OnceLock};
 
@@ -33,7 +33,7 @@ use crate::proposer::Proposer;
 use crate::raft::RaftHandle;
 use crate::raft::rank::Ranks;
 
-/// The admin service of a node. It has all parts of the node whose state `status` shows.
+/// The `Admin` service. It holds every component of the server whose state `raftlock status` shows.
 #[derive(Clone)]
 pub struct AdminService {
     pub founding: Arc<Bootstrap>,
@@ -44,21 +44,21 @@ pub struct AdminService {
     pub pace: Arc<PaceReport>,
     pub timing: Arc<TimingReport>,
     pub rules: Arc<RulesCount>,
-    /// Set once the node is a member.
+    /// Set once this server is a member of a cluster.
     pub raft: Arc<OnceLock<RaftHandle>>,
-    /// `None`: everybody may do everything.
+    /// `None` if authorization is disabled.
     pub rights: Option<Arc<Acl>>,
     pub tls: Option<Arc<NodeTls>>,
     pub log_level: Arc<LogLevel>,
 }
 
 impl AdminService {
-    /// The public service of the same node.
+    /// Returns this server's `RaftLock` service.
     pub fn lock_service(&self) -> LockService {
         LockService { edge: self.edge.clone(), raft: self.raft.clone(), batch_room: Arc::default() }
     }
 
-    /// The status as this node sees it.
+    /// Returns the cluster status as this server sees it.
     pub fn status_now(&self) -> StatusResponse {
         let (id, member) = self.founding.me();
         let mut status = StatusResponse {
@@ -151,7 +151,7 @@ impl AdminService {
         status
     }
 
-    /// Whether this node can execute calls: a leader is known and reachable, and if it is this node, it commits.
+    /// Whether this server can execute calls: a leader is known and reachable and, if this server is the leader, commits succeed.
     pub fn is_ready(&self) -> bool {
         self.edge.is_ready() && !*self.proposer.stuck().borrow()
     }
@@ -194,13 +194,13 @@ impl Admin for AdminService {
         let there = async |leader, request| AdminClient::new(leader).change_members(request).await;
         let change = request.get_ref().change.as_ref().map(in_words).unwrap_or_default();
         let audited = requester(&request)?.audit(change);
-        // It may wait until a learner has caught up. But operators make few such calls, and clients that wait for locks must not
-        // delay them.
+        // The call may wait for a learner to catch up. It is still not a `CallKind::Wait`, because clients that wait for locks
+        // could use up the permits for those, and operators make few such calls.
         let answer = execute(&self.edge, CallKind::Write, request, LocalLeader::change_members, there).await;
         if let Some(mut line) = audited {
             line.answer = match &answer {
                 Ok(_) => Some("done".to_owned()),
-                // The refusal is in the log already. Or nothing was done, and the caller asks again and again.
+                // A denial has already been logged. After `Unavailable`, nothing was executed, and the caller keeps retrying.
                 Err(status) if matches!(status.code(), Code::PermissionDenied | Code::Unavailable) => None,
                 Err(status) => Some(status.message().to_owned()),
             };
@@ -209,7 +209,7 @@ impl Admin for AdminService {
     }
 }
 
-/// Why nobody gets a new lock now, for people. Empty if that is not so.
+/// Explains to an operator why new locks are being rejected. Returns an empty string if they are not.
 fn no_new_locks(table: MidBatchView<'_>, disk_is_low: bool) -> String {
     if disk_is_low {
         return "the leader is low on disk space".to_owned();
@@ -222,10 +222,10 @@ fn no_new_locks(table: MidBatchView<'_>, disk_is_low: bool) -> String {
     format!("{full}{}", largest.unwrap_or_default())
 }
 
-/// How many log entries a ready server may lack. Under load, a follower always lacks a few.
+/// The maximum number of log entries by which a ready server may lag. Under load, a follower always lags by a few.
 pub const LAG_MAX: u64 = 100;
 
-/// If too few voters are alive for a leader: which are dead, and what to do.
+/// If too few voters are alive to elect a leader, returns a message that names the dead voters and says what to do.
 pub fn lacks_voters(status: &StatusResponse) -> Option<String> {
     let voters: Vec<&MemberStatus> = status.members.iter().filter(|member| member.role == "voter").collect();
     if voters.is_empty() {
@@ -245,7 +245,7 @@ pub fn lacks_voters(status: &StatusResponse) -> Option<String> {
     })
 }
 
-/// The change as people ask for it on the command line.
+/// Formats a membership change as the CLI command that requests it.
 fn in_words(change: &Change) -> String {
     match change {
         Change::Remove(member) => format!("members remove {}", brief(member)),
@@ -256,7 +256,7 @@ fn in_words(change: &Change) -> String {
     }
 }
 
-/// A name that somebody sent, without the rest of one that is too long for any: it must not fill the log.
+/// Truncates a name from a request to the maximum valid length, so that it cannot flood the log.
 fn brief(name: &str) -> &str {
     &name[..name.floor_char_boundary(NAME_BYTES_MAX)]
 }

@@ -17,19 +17,19 @@ use crate::raft::{Machine, RaftHandle};
 use crate::responses::event_queue::{Ending, EventQueue, UnreadBytes};
 use crate::system::mutex::lock;
 
-/// How long there may be no route to a leader before this node tells its clients to look for one elsewhere. Longer than an
-/// election with default timeouts, or each election would make all clients of all nodes reconnect.
+/// How long this server may lack a route to the leader before it asks its clients to switch servers. Longer than an election with
+/// default timeouts; otherwise every election would make all clients reconnect.
 const LEADERLESS_LIMIT: Duration = Duration::from_secs(1);
 
-/// How long this node may take to apply what the leader has acknowledged.
+/// How long a read waits for this server to apply the entries that the leader has acknowledged.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(2);
 
-/// Where calls and streams go at the moment.
+/// The current destination of calls and streams.
 #[derive(Clone)]
 pub enum Route {
-    /// This node leads.
+    /// This server is the leader.
     Here(Arc<LocalLeader>),
-    /// Another node leads, and this node is connected to it.
+    /// Another server is the leader, and this server is connected to it.
     There(Arc<RelayLink>),
     /// There is no leader, or it cannot be reached.
     Nowhere(NoRouteReason),
@@ -38,11 +38,11 @@ pub enum Route {
 /// Why there is no route to a leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NoRouteReason {
-    /// The node has just started, and belongs to no cluster yet.
+    /// The server has just started, and does not belong to a cluster yet.
     Starting,
     /// No leader is known, or it cannot be reached.
     NoLeader,
-    /// The node is about to stop.
+    /// The server is shutting down.
     Stopping,
 }
 
@@ -60,28 +60,28 @@ fn is_lost(route: &Route) -> bool {
     matches!(route, Route::Nowhere(NoRouteReason::NoLeader))
 }
 
-/// Most session streams on one node, with those that followers pass on to it. An idle one costs ten kilobytes on the leader and
-/// twenty on a follower, so all of them cost at most 1.3 GB. One stream serves a whole client process.
+/// The maximum number of session streams on one server, including those that followers forward to it. An idle stream uses 10 KB
+/// on the leader and 20 KB on a follower, so the total is at most 1.3 GB. One stream serves a whole client process.
 pub const STREAMS_MAX: usize = 65_536;
 
-/// All clients' connections to this node.
+/// The client-facing state of this server: its cluster ID, its route to the leader and its open session streams.
 pub struct Edge {
     cluster: OnceLock<AsciiMetadataValue>,
     route: watch::Sender<Route>,
     streams: Mutex<OpenStreams>,
-    /// Of all streams.
+    /// The total size of the unsent events of all streams.
     unread: UnreadBytes,
 }
 
 #[derive(Default)]
 struct OpenStreams {
-    /// Counts the streams, to number them.
+    /// The counter from which stream numbers are assigned.
     next: u64,
     queues: BTreeMap<u64, Arc<EventQueue>>,
 }
 
 impl OpenStreams {
-    /// Adds a stream and returns its number, or `None` if there are `most` already.
+    /// Adds a stream and returns its number, or `None` if `max` streams are already open.
     fn admit(&mut self, queue: &Arc<EventQueue>, most: usize) -> Option<u64> {
         if self.queues.len() >= most {
             return None;
@@ -93,7 +93,7 @@ impl OpenStreams {
 }
 
 impl Edge {
-    /// Has no route yet.
+    /// Creates an edge that has no route yet.
     pub fn new() -> Arc<Edge> {
         let (route, _) = watch::channel(Route::Nowhere(NoRouteReason::Starting));
         Arc::new(Edge {
@@ -104,12 +104,12 @@ impl Edge {
         })
     }
 
-    /// The id of this node's cluster, for the metadata of each answer. `None` before the node belongs to one.
+    /// The cluster ID to include in the metadata of each response. `None` until this server belongs to a cluster.
     pub fn cluster(&self) -> Option<&AsciiMetadataValue> {
         self.cluster.get()
     }
 
-    /// From now on this node belongs to `cluster`.
+    /// Records that this server now belongs to `cluster`.
     pub fn joined(&self, cluster: ClusterId) {
         let _ = self.cluster.set(cluster.to_string().parse().expect("hexadecimal digits are a valid header"));
     }
@@ -118,7 +118,7 @@ impl Edge {
         self.route.borrow().clone()
     }
 
-    /// The route as soon as it leads to a leader, or this node stops. Cancel safe.
+    /// Waits until a leader is reachable or this server is stopping, and returns the route. Cancel safe.
     pub async fn found_leader(&self) -> Route {
         let mut route = self.watch_route();
         // The sender lives as long as `self`.
@@ -126,7 +126,7 @@ impl Edge {
         route.borrow().clone()
     }
 
-    /// This node's lock table, once it has everything that was acknowledged before this call. Cancel safe.
+    /// Returns this server's lock table, once it has applied every write that was acknowledged before this call. Cancel safe.
     pub async fn caught_up(&self, raft: Option<&RaftHandle>) -> Result<Machine, Status> {
         let machine = raft.ok_or_else(|| NoRouteReason::Starting.status())?.machine().clone();
         let index = match self.route() {
@@ -142,7 +142,7 @@ impl Edge {
         Ok(machine)
     }
 
-    /// Changes the route of all streams, unless the node is stopping.
+    /// Changes the route of all streams, unless the server is stopping.
     pub fn set_route(&self, route: Route) {
         self.route.send_if_modified(|now| {
             let changes = match (&*now, &route) {
@@ -166,7 +166,7 @@ impl Edge {
         self.route.subscribe()
     }
 
-    /// Asks all clients to move to another node. Their streams stay open meanwhile.
+    /// Asks all clients to switch to another server. Their streams stay open in the meantime.
     pub fn drain(&self) {
         for queue in lock(&self.streams).queues.values() {
             queue.push(Event::Draining(Draining {}));
@@ -186,14 +186,15 @@ impl Edge {
         }
     }
 
-    /// Waits until the node stops. Cancel safe.
+    /// Waits until the server starts to shut down. Cancel safe.
     pub async fn stopping(&self) {
         let is_stopping = |route: &Route| matches!(route, Route::Nowhere(NoRouteReason::Stopping));
         let _ = self.watch_route().wait_for(is_stopping).await;
     }
 
-    /// Asks all clients to move to another node when this one is [leaderless](Self::leaderless): another node may have a
-    /// leader. A client that finds none keeps its stream, and receives `Moved` on it when there is a route again. Never returns.
+    /// Asks all clients to switch servers whenever this server is [leaderless](Self::leaderless), because another server may
+    /// still reach a leader. A client that finds no better server keeps its stream, and receives `Moved` once there is a route
+    /// again. Never returns.
     pub async fn drain_when_leaderless(&self) {
         loop {
             self.leaderless().await;
@@ -210,7 +211,7 @@ impl Edge {
         lock(&self.streams).queues.len()
     }
 
-    /// Ends all streams, and refuses new calls.
+    /// Closes all streams, and rejects new calls.
     pub fn stop(&self) {
         self.set_route(Route::Nowhere(NoRouteReason::Stopping));
         for queue in lock(&self.streams).queues.values() {

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use http::HeaderMap;
 
-/// As the gRPC protocol over HTTP/2 defines it.
+/// The limit that the gRPC over HTTP/2 specification sets.
 const GRPC_TIMEOUT_DIGITS_MAX: usize = 8;
 
-/// The rest of the caller's gRPC deadline: digits and a unit, as the gRPC protocol over HTTP/2 defines
-/// `grpc-timeout`. An invalid value means no deadline. Longer values would make tonic panic when a follower passes the call on.
+/// Returns the time left until the caller's deadline. The header consists of digits and a unit. An invalid value means no
+/// deadline. That includes a value with too many digits, which would make tonic panic when a follower forwards the call.
 pub fn deadline(headers: &HeaderMap) -> Option<Duration> {
     let value = headers.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = value.split_at_checked(value.len().checked_sub(1)?)?;

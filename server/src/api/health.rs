@@ -1,7 +1,8 @@
-//! The gRPC health service, with which clients probe a silent server.
+//! The gRPC health service, which clients use to probe a server that has stopped responding.
 //!
-//! A partitioned leader stays ready for three election timeouts, so that a short pause does not make every client resume its sessions. The
-//! majority may have a new leader after one. `Check` therefore reports NOT_SERVING after one, and a probing client tries another server.
+//! A partitioned leader stays ready for three election timeouts, so that a short pause does not make every client resume its
+//! sessions. But the majority may elect a new leader after a single timeout. `Check` therefore reports NOT_SERVING after the
+//! first timeout, so that a probing client tries another server.
 
 use std::sync::{Arc, OnceLock};
 
@@ -39,7 +40,8 @@ impl Health for QuorumHealth {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        // If Raft's thread has stalled, the statuses are stale, and the client should try another server.
+        // Wait for Raft's thread. If it has stalled, the statuses are stale, so the probe should time out and the client switch
+        // servers.
         if is_connection_thread() {
             let _ = self.raft_runtime.spawn(async {}).await;
         }

@@ -1,4 +1,4 @@
-//! Who had a lock before, as this node has seen it.
+//! The `History` call: lists the past holders of locks, as recorded by this server.
 
 use raftlock_proto::v1::{HistoryRequest, HistoryResponse, PastHold, TimeSpan};
 use tonic::Status;
@@ -13,7 +13,7 @@ use crate::store::{self, HoldFilter};
 const MOST_DEFAULT: u32 = 100;
 const MOST_MAX: u32 = 1_000;
 
-/// Answers from this node's memory or file.
+/// Serves the request from this server's memory or history file.
 pub async fn answer(raft: Option<&RaftHandle>, request: HistoryRequest) -> Result<HistoryResponse, Status> {
     let most = match request.most {
         0 => MOST_DEFAULT,

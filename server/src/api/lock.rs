@@ -1,7 +1,7 @@
-//! The public service: unary calls for scripts and other languages, and session streams.
+//! The `RaftLock` gRPC service: unary calls for scripts and other languages, watches, and session streams for the SDK.
 //!
-//! The leader executes each call: this node, or another one to which this node forwards it. The caller can forbid that with the
-//! metadata `raftlock-no-forward`, as a follower does: so a forwarded call is never forwarded again.
+//! The leader executes the calls, so a follower forwards them. A caller can forbid forwarding with the `raftlock-no-forward`
+//! metadata key. Followers set that key, so a call is never forwarded twice.
 
 use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
@@ -27,11 +27,11 @@ use crate::auth::{Guarded, Requester};
 use crate::leader::{LocalLeader, status};
 use crate::raft::RaftHandle;
 
-/// The public service on any node.
+/// The `RaftLock` service, which runs on every server.
 #[derive(Clone)]
 pub struct LockService {
     pub edge: Arc<Edge>,
-    /// Set once the node is a member.
+    /// Set once this server is a member of a cluster.
     pub raft: Arc<OnceLock<RaftHandle>>,
     pub batch_room: Arc<BatchRoom>,
 }
@@ -48,7 +48,8 @@ impl LockService {
 
 type Responses<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// Checks the rights, then has the leader execute a call: with `here` if this node leads, else with `there`, which gets a connection to the leader.
+/// Authorizes a call, and executes it on the leader. Calls `local` if this server is the leader, and otherwise `remote`, which
+/// receives a connection to the leader.
 pub(super) async fn execute<Q: Guarded, A>(
     edge: &Edge,
     kind: CallKind,
@@ -61,7 +62,7 @@ pub(super) async fn execute<Q: Guarded, A>(
     admitted(edge, request, async |request| route(edge, options, request, here, there).await).await
 }
 
-/// Checks the rights, then has `answer` answer the call.
+/// Authorizes a call, and passes its request to `handler`.
 async fn admitted<Q: Guarded, A>(
     edge: &Edge,
     request: Request<Q>,
@@ -76,7 +77,7 @@ async fn admitted<Q: Guarded, A>(
     with_cluster_id(edge, while_known(&requester, pin!(answer)).await.map(Response::new))
 }
 
-/// Who makes the request. Each port says so for all of its requests.
+/// Returns the caller's identity, which each port attaches to all of its requests.
 pub(super) fn requester<Q>(request: &Request<Q>) -> Result<Requester, Status> {
     let requester = request.extensions().get().cloned();
     requester.ok_or_else(|| Status::internal("the request has no caller identity"))
@@ -106,7 +107,8 @@ impl RaftLock for LockService {
         &self,
         request: Request<v1::AnnotateRequest>,
     ) -> Result<Response<v1::AnnotateResponse>, Status> {
-        // An older leader would reject the method itself, which looks like a broken link.
+        // Check the state machine version before forwarding. An older leader does not implement this method, and its error would
+        // be mistaken for a broken connection.
         let check = |table: MidBatchView<'_>| table.settings().map(|_| table.check_unary_annotations());
         if let Some(Err(unsupported)) =
             self.raft.get().and_then(|raft| raft.machine().read_unsynchronized(check))
@@ -207,7 +209,7 @@ fn open_session(
     Ok(opened)
 }
 
-/// Adds the cluster id to the metadata of an answer or an error.
+/// Adds the cluster ID to the metadata of a response or an error.
 fn with_cluster_id<T>(edge: &Edge, mut answer: Result<Response<T>, Status>) -> Result<Response<T>, Status> {
     if let Some(id) = edge.cluster() {
         let metadata = match &mut answer {

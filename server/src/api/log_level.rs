@@ -13,7 +13,7 @@ use tracing::Level;
 use crate::leader::status;
 use crate::system::mutex::lock;
 
-/// The longest change. Debug logging slows a server down and fills its disk, so a forgotten change must expire.
+/// The maximum duration of a change. Debug logging slows a server down and fills its disk, so a forgotten change must expire.
 const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
 
 const LEVELS: [Level; 4] = [Level::ERROR, Level::WARN, Level::INFO, Level::DEBUG];

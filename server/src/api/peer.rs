@@ -1,7 +1,8 @@
-//! The receiving end of the peer protocol. Every message passes the guard before anybody acts on it.
+//! The server side of the peer protocol. Before a message is processed, the identity guard (`peers/identity.rs`) checks its
+//! envelope, which names the cluster, the sender and the recipient.
 //!
-//! Before this node belongs to a cluster it answers only `Hello`. The first Raft message of the cluster that it promised to join
-//! makes it a member.
+//! Until this server belongs to a cluster, it responds only to `Hello`. It becomes a member when it receives the first Raft
+//! message from the cluster that it promised to join.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -30,26 +31,25 @@ use crate::raft::codec::Malformed;
 use crate::raft::incoming::MessageRejected;
 use crate::raft::{ChangeRejected, Leadership, RaftHandle, snapshot};
 
-/// Replies that may wait for one peer: it sends no more appends than that without an answer.
+/// The maximum number of replies queued for one peer, which never has more unacknowledged appends than this.
 const REPLIES_QUEUED_MAX: usize = 64;
 
-/// How long a follower waits for a node that was elected but does not serve yet, because its first entry is not committed.
-/// Shorter than the follower's own limit of 2 seconds.
+/// How long a follower's `Lead` call waits for a server that was elected but is not serving yet, because its first entry is not
+/// committed. Shorter than the follower's own timeout of 2 seconds.
 const SERVES_WITHIN: Duration = Duration::from_secs(1);
 
-/// What this node is once it belongs to a cluster.
+/// The components that exist once this server belongs to a cluster.
 pub struct MemberContext {
-    /// Its Raft.
     pub raft: RaftHandle,
-    /// Its identity and guard.
+    /// This server's identity, its identity guard and its connections to peers.
     pub links: ClusterLinks,
-    /// Changes the membership, while this node leads.
+    /// Executes membership changes while this server is the leader.
     pub members: Controller,
-    /// The route of this node's clients.
+    /// Routes the requests of this server's clients to the leader.
     pub edge: Arc<Edge>,
 }
 
-/// The peer port of a node.
+/// The `Peer` gRPC service.
 #[derive(Clone)]
 pub struct PeerService(Arc<Context>);
 
@@ -60,24 +60,24 @@ struct Context {
 }
 
 impl PeerService {
-    /// Answers discovery only, until [`PeerService::joined`].
+    /// Creates a service that handles only discovery, until [`PeerService::joined`] is called.
     pub fn new(founding: Arc<Bootstrap>, rights: Option<Arc<Acl>>) -> Self {
         PeerService(Arc::new(Context { founding, rights, membership: OnceLock::new() }))
     }
 
-    /// From now on this node is a member.
+    /// Records that this server is now a member of a cluster.
     pub fn joined(&self, membership: MemberContext) {
         let _ = self.0.membership.set(membership);
     }
 
-    /// Admits a client's call that a follower passes on.
+    /// Checks the envelope of a client call that a follower has forwarded.
     pub fn admit(&self, mut request: Request<()>) -> Result<Request<()>, Status> {
         let member = self.0.membership()?;
         let bytes = request.metadata().get_bin(ENVELOPE_METADATA).and_then(|value| value.to_bytes().ok());
         let envelope = bytes.and_then(|bytes| Envelope::decode(bytes).ok());
         let checked = member.links.guard.check_passed_on(envelope.as_ref());
         checked.map_err(|refusal| member.refused(&refusal))?;
-        // The follower has checked the client's rights.
+        // The follower has already authorized the client.
         request.extensions_mut().insert(Requester::Trusted);
         Ok(request)
     }
@@ -88,7 +88,7 @@ impl Context {
         self.membership.get().ok_or_else(|| status::not_serving("not a member of a cluster yet"))
     }
 
-    /// The membership that `envelope` is meant for.
+    /// Checks that `envelope` is valid for this server and cluster, and returns the member context.
     async fn member(&self, envelope: Option<&Envelope>) -> Result<&MemberContext, Status> {
         if self.membership.get().is_none()
             && let Some(envelope) = envelope
@@ -100,10 +100,12 @@ impl Context {
         checked.map(|()| member).map_err(|refusal| member.refused(&refusal))
     }
 
-    /// A Raft message before this node has a cluster: it may be the first one of the cluster that it promised to join.
+    /// Handles a Raft message that arrives before this server has a cluster. It may be the first message from the cluster that
+    /// this server promised to join.
     async fn contacted(&self, envelope: &Envelope) -> Result<(), Status> {
         let me = self.founding.me().0;
-        // Its old self: the data directory was emptied, and this node never answers for the one it was.
+        // The message is for this server's former ID, from before its data directory was wiped. A server never acts under an old
+        // ID.
         if envelope.target != me {
             return Err(refused(&Refusal::WrongNode { meant: envelope.target, me }, None));
         }
@@ -114,7 +116,7 @@ impl Context {
     }
 }
 
-/// `stale_proof` goes to a sender whose data directory is stale, and makes it stop.
+/// Converts a failed identity check to a status. `stale_proof` tells a sender that its data directory is stale, which stops it.
 fn refused(refusal: &Refusal, stale_proof: Option<peer::StaleStorage>) -> Status {
     let (code, reason) = match refusal {
         Refusal::NoEnvelope => (Code::InvalidArgument, reason::NO_ENVELOPE),
@@ -187,7 +189,7 @@ impl Peer for PeerService {
         let (replies, outgoing) = mpsc::channel(REPLIES_QUEUED_MAX);
         tokio::spawn(async move {
             let (good, checked) = mpsc::channel(1);
-            // An end without an answer would look as if all had been answered.
+            // Report errors explicitly: closing the stream silently would look as if every request had received its reply.
             let first = match incoming.next().await {
                 Some(Ok(first)) => first,
                 Some(Err(status)) => return drop(replies.send(Err(unread(status))).await),
@@ -211,7 +213,7 @@ impl Peer for PeerService {
                     next = incoming.next().await;
                 }
                 drop(good);
-                // The peer sends no more requests. Its last ones are still to be answered.
+                // The peer has sent its last request. Do not complete the `select!` below while replies are still outstanding.
                 std::future::pending::<Result<std::convert::Infallible, Status>>().await
             };
             let answer = async {
@@ -251,7 +253,8 @@ impl Peer for PeerService {
         let envelope = member.envelope(request.envelope.as_ref());
         let reply = member.raft.take_vote(request).await?;
         if is_pre_vote && !reply.granted {
-            // Somebody misses the leader, and this node does not. At most one such task does anything.
+            // A peer has lost contact with the leader, but this server has not, so check on the leader. Only one such check runs
+            // at a time.
             let (raft, links) = (member.raft.clone(), member.links.links.clone());
             tokio::spawn(async move { raft.on_leader_suspected(&links).await });
         }
@@ -339,7 +342,7 @@ impl Peer for PeerService {
         if let Some(member) = self.0.membership.get() {
             let listed = member.raft.positions().members.into_iter();
             members = listed.map(|at| peer::Member { id: at.id, node: Some(at.node) }).collect();
-            // The only member of a cluster elects itself in a moment: nothing stands in its way.
+            // The sole member of a cluster counts as serving, because it is certain to elect itself shortly.
             let is_alone = matches!(&members[..], [only] if only.id == member.raft.me());
             serves = is_alone || member.edge.is_ready();
         }
@@ -379,7 +382,7 @@ impl Peer for PeerService {
         let member = self.0.member(request.envelope.as_ref()).await?;
         let sender = request.envelope.as_ref().map_or(0, |envelope| envelope.sender);
         member.members.ask_at(members::introduced(request.envelope.as_ref(), request.me.as_ref()));
-        // `removed` is final for the sender. So only a leader says it, after a ReadIndex, and not while a membership that
+        // `removed` is final for the sender. So only a leader reports it, only after a ReadIndex, and not while a membership that
         // lists the sender is still being committed.
         let listed =
             || member.raft.machine().lists(sender) || member.raft.membership().members.contains_key(&sender);

@@ -1,4 +1,4 @@
-//! What each team has in the lock table, and what it has asked this node for.
+//! Reports each principal's usage for `raftlock teams`: its share of the lock table, and its requests to this server.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -13,10 +13,11 @@ use crate::leader::quota;
 use crate::net::tls::NodeTls;
 use crate::raft::RaftHandle;
 
-/// Most teams in an answer that the rights file does not name. Without a file, each client may be a team of its own.
+/// The maximum number of principals in a response that are not defined in the ACL file. Without an ACL file, each client may
+/// count as a separate principal.
 const OTHERS_MAX: usize = 1_000;
 
-/// Those that take the most memory come first.
+/// Returns the usage of all principals, in descending order of memory use.
 pub fn all(raft: &RaftHandle, rights: Option<&Acl>, tls: Option<&NodeTls>) -> Vec<TeamUsage> {
     let file = rights.map(Acl::current);
     let seen = tls.map(|tls| tls.seen.ends()).unwrap_or_default();

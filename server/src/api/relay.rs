@@ -1,7 +1,8 @@
-//! A follower's connection to the leader, on which it passes its clients' calls and session streams on.
+//! A follower's connection to the leader, over which it forwards its clients' calls and session streams.
 //!
-//! The leader serves them on its peer port, with the same services as its own clients. `node/route.rs` connects when another
-//! node leads. When the connection breaks, nothing is sent again: clients repeat their calls and resume their sessions.
+//! The leader serves forwarded requests on its peer port, with the same services that its own clients use. `node/route.rs`
+//! connects whenever another server becomes the leader. If the connection breaks, this module resends nothing: clients retry
+//! their calls and resume their sessions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,33 +30,33 @@ use crate::raft::Member;
 use crate::responses::event_queue::{Ending, EventQueue};
 use crate::system::log_throttle::LogThrottle;
 
-/// The metadata with the envelope of a follower that passes a client's call on.
+/// The metadata key of the peer envelope, which identifies the follower that forwards a call.
 pub const ENVELOPE_METADATA: &str = "raftlock-envelope-bin";
 
-/// How long the leader may take to answer that it leads, or up to where the log is committed.
+/// How long the leader may take to confirm its leadership, or to return a read index.
 const ACCEPT_LIMIT: Duration = Duration::from_secs(2);
 
-/// Most calls of one follower that wait for a lock at the leader, each up to ten minutes. The rest of the streams that the leader
-/// allows on the connection is for calls that are answered at once.
+/// The maximum number of forwarded calls per follower that wait for a lock, each for up to ten minutes. The connection's
+/// remaining HTTP/2 streams are reserved for calls that complete immediately.
 const WAITING_CALLS_MAX: usize = STREAMS_PER_CONNECTION_MAX as usize / 4 * 3;
 
-/// What a follower must know of a call that it passes on.
+/// The kind of a forwarded call, which determines its concurrency limit and the error that is reported if the response is lost.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum CallKind {
-    /// Changes something, and is answered at once.
+    /// Changes state, and completes without waiting for a lock.
     Write,
     /// Waits at the leader until its lock is granted.
     Wait,
-    /// Changes nothing, so that the client can always repeat it.
+    /// Changes nothing, so the client can always retry it.
     Read,
 }
 
-/// What this node's connections to leaders share.
+/// The state that this server's connections to successive leaders share.
 pub struct Relays {
     links: ClusterLinks,
-    /// Permits for calls that wait.
+    /// One permit for each call that may wait for a lock.
     waits: Semaphore,
-    /// Whether this node has a rights file.
+    /// Whether this server has an ACL file.
     checks_rights: bool,
     refusals: LogThrottle,
 }
@@ -66,7 +67,7 @@ impl Relays {
         Arc::new(Relays { links, waits, checks_rights, refusals: LogThrottle::default() })
     }
 
-    /// The leader refuses to lead this node's clients.
+    /// Handles the failure of the `Lead` call, with which this server asks the leader to serve its clients.
     async fn refused(&self, leader: u64, error: &PeerCallError) {
         self.links.stop_if_storage_is_stale(leader, error).await;
         if let PeerCallError::Status { status, .. } = error
@@ -82,26 +83,27 @@ impl Relays {
 pub struct RelayLink {
     pub leader: (u64, Member),
     shared: Arc<Relays>,
-    /// Cancelled when a session stream to the leader breaks.
+    /// Canceled when a session stream to the leader breaks.
     broken: CancellationToken,
-    /// Cancelled when the leader has stopped responding.
+    /// Canceled when the leader has stopped responding.
     abandoned: CancellationToken,
-    /// Cleared when the leader turns out to be a released server. An upgraded leader gets a new link.
+    /// Cleared when the leader turns out to run an older release without `Batch`. An upgraded leader gets a new link.
     takes_batches: AtomicBool,
 }
 
-/// The leader's answer that it leads. Ends when it no longer does.
+/// The stream on which the leader confirms its leadership. It closes when that server stops leading.
 pub type Leading = Streaming<peer::LeadReply>;
 
 impl RelayLink {
-    /// Connects to a node that should lead. Returns `None` if it cannot be reached or does not lead.
+    /// Connects to the presumed leader. Returns `None` if that server is unreachable or is not the leader.
     pub async fn connect(leader: (u64, Member), shared: Arc<Relays>) -> Option<(Arc<RelayLink>, Leading)> {
         let (target, address) = (leader.0, &leader.1.peer_address);
         let links = &shared.links;
         let (envelope, checks_rights) = (links.identity().envelope(target), shared.checks_rights);
         let request = peer::LeadRequest { envelope, checks_rights };
         let lead = async |mut peer: crate::peers::links::Peer| peer.client.lead(request).await;
-        // Otherwise the first forwarded call would wait for a dial, three round trips with TLS.
+        // Connect ahead of time. Otherwise the first forwarded call would wait for the dial, which takes three round trips with
+        // TLS.
         links.links.dial_ahead(Lane::Forward, address);
         let mut leading = match links.links.call(Lane::Relay, address, ACCEPT_LIMIT, lead).await {
             Ok(leading) => leading,
@@ -116,7 +118,7 @@ impl RelayLink {
         Some((Arc::new(RelayLink { leader, shared, broken, abandoned, takes_batches: true.into() }), leading))
     }
 
-    /// Waits until the leader no longer leads, or the connection breaks.
+    /// Waits until the leader steps down or the connection breaks.
     pub async fn ended(&self, mut leading: Leading) {
         let leads = async { while let Ok(Some(_)) = leading.message().await {} };
         let _ = self.broken.run_until_cancelled(leads).await;
@@ -128,7 +130,7 @@ impl RelayLink {
         self.abandoned.cancel();
     }
 
-    /// Whether the leader may have `Batch`.
+    /// Whether the leader may support `Batch`: true until it has rejected the method.
     pub fn takes_batches(&self) -> bool {
         self.takes_batches.load(Ordering::Relaxed)
     }
@@ -137,7 +139,7 @@ impl RelayLink {
         self.takes_batches.store(false, Ordering::Relaxed);
     }
 
-    /// Has the leader execute a unary call: `call` sends it. `limit` is the rest of the caller's deadline.
+    /// Forwards a unary call to the leader, using `call` to send it. `limit` is the time left until the caller's deadline.
     pub async fn call<Q, A>(
         &self,
         kind: CallKind,
@@ -154,7 +156,7 @@ impl RelayLink {
         let dialled = self.abandoned.run_until_cancelled(links.peer(Lane::Forward, address)).await;
         let peer = dialled.and_then(Result::ok).ok_or_else(status::no_leader)?;
         let mut request = self.request(message);
-        // Without one, the leader applies the limits that its own clients have.
+        // Without a deadline, the leader applies the same default timeouts as for its own clients.
         if let Some(limit) = limit {
             request.set_timeout(limit);
         }
@@ -162,7 +164,7 @@ impl RelayLink {
         match response.ok_or_else(no_answer)? {
             Ok(answer) => Ok(answer.into_inner()),
             Err(status) if is_from_leader(&status) => Err(bare(&status)),
-            // The caller's deadline is over. That says nothing about the connection, which other calls use.
+            // The caller's deadline has expired. That does not mean that the connection, which other calls share, is broken.
             Err(status) if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) => {
                 Err(no_answer())
             }
@@ -174,7 +176,7 @@ impl RelayLink {
         }
     }
 
-    /// Up to where this node must apply the log, to read nothing older than what was acknowledged before this call.
+    /// Returns the log index that this server must apply so that a read sees every write acknowledged before this call.
     pub async fn read_index(&self) -> Result<u64, Status> {
         let links = &self.shared.links;
         let request = peer::ReadPointRequest { envelope: links.identity().envelope(self.leader.0) };
@@ -184,13 +186,13 @@ impl RelayLink {
         checked.map(|()| reply.index).map_err(|_| status::no_leader())
     }
 
-    /// Passes a client's session stream on, until the client or the leader ends it. `requests` ends with the client's
-    /// requests; `events` gets the leader's events.
+    /// Forwards a client's session stream until the client or the leader closes it. `requests` yields the client's requests, and
+    /// `events` receives the leader's events.
     pub async fn session(&self, requests: mpsc::Receiver<SessionRequest>, events: &EventQueue) {
         let Err(status) = self.pass_on(requests, events).await else { return };
         match status.code() {
-            // The leader ends only this stream: the client does not read, or there are too many streams. An error of HTTP/2 may
-            // have the same code, but no details: it breaks the connection.
+            // The leader closed only this stream, because the client is not reading or there are too many streams. An HTTP/2
+            // error can have the same code but has no details, and means that the connection is broken.
             Code::Aborted | Code::ResourceExhausted if !status.details().is_empty() => {
                 events.end(Ending::Failed(bare(&status)));
             }
@@ -203,7 +205,8 @@ impl RelayLink {
         mut requests: mpsc::Receiver<SessionRequest>,
         events: &EventQueue,
     ) -> Result<(), Status> {
-        // Otherwise a new leader would get all streams of all followers in the same instant.
+        // Open the stream only at its first request. Otherwise a new leader would receive all streams of all followers
+        // simultaneously.
         let Some(first) = requests.recv().await else { return Ok(()) };
         let dialled = self.shared.links.links.peer(Lane::Relay, &self.leader.1.peer_address).await;
         let channel = dialled.map_err(|_| status::no_leader())?.channel;
@@ -211,18 +214,18 @@ impl RelayLink {
         let mut responses = RaftLockClient::new(channel).session(request).await?.into_inner();
         while let Some(response) = responses.message().await? {
             for event in response.events.into_iter().filter_map(|event| event.event) {
-                // When the leader drains, this node's clients stay: it finds them the next leader.
+                // When the leader drains, this server's clients need not move: this server will route them to the next leader.
                 if !matches!(event, Event::Draining(_)) {
                     events.push(event);
                 }
             }
-            // So the client's own pace reaches the leader, by HTTP/2 flow control.
+            // Wait for the client to read, so that its backpressure reaches the leader through HTTP/2 flow control.
             events.emptied().await;
         }
         Ok(())
     }
 
-    /// A request that the receiver answers only as the leader of our cluster.
+    /// Builds a request that the recipient executes only if it is the leader of this cluster.
     fn request<M>(&self, message: M) -> Request<M> {
         let mut request = Request::new(message);
         let envelope =
@@ -240,7 +243,7 @@ fn is_from_leader(status: &Status) -> bool {
     status.metadata().contains_key(CLUSTER_ID_KEY) && std::error::Error::source(status).is_none()
 }
 
-/// The status without the metadata of the answer that brought it.
+/// Returns a copy of `status` without the metadata of the leader's response.
 fn bare(status: &Status) -> Status {
     Status::with_details(status.code(), status.message(), status.details().to_vec().into())
 }

@@ -1,7 +1,7 @@
-//! Streams of lock states, for clients that watch locks.
+//! The `Watch` call: streams the current state of the watched locks, and then their changes.
 //!
-//! This node answers from its own lock table, whether it leads or not. When a client does not read, tonic does not ask for the next message,
-//! so nothing is read from the table for it.
+//! Every server, leader or follower, serves watches from its own lock table. If a client stops reading, tonic stops polling for
+//! messages, so its watch does not read the table either.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,34 +21,34 @@ use crate::leader::status;
 use crate::raft::{ChangesMissed, Machine, RaftHandle, WatchedLocks, Watcher};
 use crate::responses::convert::{self, RESPONSE_BYTES_MAX};
 
-/// Most locks in one message, so that the table is locked for less than a millisecond.
+/// The maximum number of locks per message, so that the table is locked for less than a millisecond.
 const LOCKS_MAX: usize = 256;
 
-/// Most holders of one lock in a message. Those that came last.
+/// The maximum number of holders per lock in a message. The most recent holders are included.
 const HOLDERS_MAX: usize = 16;
 
-/// How often a message is sent if nothing changes: so a client notices a server that is frozen.
+/// How often an empty message is sent while nothing changes, so that a client can detect a frozen server.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// One client's watch. Removes itself when it is dropped.
+/// One client's watch. Unregisters itself on drop.
 struct LockWatch {
     machine: Machine,
     locks: WatchedLocks,
     watcher: Watcher,
     listing: Listing,
-    /// Resolves when this node may not, or cannot, serve the watch any more.
+    /// Resolves when the watch is no longer authorized, or this server can no longer serve it.
     ended: BoxFuture<'static, Status>,
     _place: Option<QuotaSlot>,
 }
 
-/// How far the client has been told the locks that there were at the beginning.
+/// The progress of the initial listing of existing locks.
 enum Listing {
-    /// From the first name after this one on.
+    /// The listing continues after this lock name, or starts from the beginning if it is `None`.
     After(Option<Name>),
     Complete,
 }
 
-/// Begins a watch.
+/// Starts a watch.
 ///
 /// # Errors
 /// The request is invalid or not allowed, there are too many watches, or no leader can be reached.
@@ -86,7 +86,7 @@ fn watched_locks(request: &WatchRequest) -> Result<WatchedLocks, Status> {
     }
 }
 
-/// Waits until the client loses its right or its token expires, this node loses its leader, or the node stops.
+/// Waits until the client loses its permission, its auth token expires, or this server loses the leader or shuts down.
 async fn ended(edge: Arc<Edge>, requester: Requester, request: WatchRequest) -> Status {
     tokio::select! {
         refused = requester.refused(&request) => match refused {
@@ -114,7 +114,7 @@ impl LockWatch {
             };
             tokio::time::sleep_until(machine.turn_to_watch(listed.max(changed.len()))).await;
             let answer = match listing {
-                // With many changes, those are told first: the watcher must not fall behind while a long list is told.
+                // A large backlog of changes takes priority, so that the watcher does not fall behind during a long listing.
                 Listing::After(after) if changed.len() < LOCKS_MAX => {
                     let (answer, last) =
                         machine.read_at(|table, revision| list(table, revision, locks, after)).await;
@@ -137,7 +137,7 @@ impl LockWatch {
     }
 }
 
-/// How many locks the next part of the list has. A short list must not wait, or make others wait, as long as a long one.
+/// Counts the locks in the next page of the listing. Watches are throttled by this count, so a short listing causes little delay.
 fn to_list(table: MidBatchView<'_>, locks: &WatchedLocks, after: &Option<Name>) -> usize {
     match locks {
         WatchedLocks::Name(_) => 1,
@@ -147,7 +147,7 @@ fn to_list(table: MidBatchView<'_>, locks: &WatchedLocks, after: &Option<Name>) 
     }
 }
 
-/// The next locks that there are, and the last one of them.
+/// Returns the next page of the listing, and the last lock name in it.
 fn list(
     table: &LockTable,
     revision: u64,
@@ -157,7 +157,7 @@ fn list(
     let names: Vec<Name> = match locks {
         WatchedLocks::Name(name) => vec![name.clone()],
         WatchedLocks::Prefix(prefix) => {
-            // One more than fits, to see whether it was the last.
+            // Take one extra name to detect whether this is the last page.
             table.names(prefix, after.as_ref().map(Name::as_str)).take(LOCKS_MAX + 1).cloned().collect()
         }
     };
@@ -166,7 +166,7 @@ fn list(
     (WatchResponse { revision, locks: states, complete }, last)
 }
 
-/// The locks that have changed, as many as fit.
+/// Builds a message with as many of the changed locks as fit.
 fn changes(
     table: &LockTable,
     revision: u64,

@@ -1,7 +1,8 @@
-//! Enforces the permission, `rate` and `streams` of `policy.rs` on the server that has the client's connection.
+//! Enforces permissions and the `rate` and `streams` quotas, as defined in `policy.rs`, on the server that the client is
+//! connected to.
 //!
-//! This server looks up a holder's exemption in its own lock table. It cannot leave that to the leader: version 0.1.0 ignores
-//! `unless_repeated`, and would grant the lock.
+//! A holder needs no permission for a lock that it already holds. This server checks that exemption in its own lock table. It
+//! cannot leave the check to the leader, because a 0.1.0 leader ignores the `unless_repeated` field and would grant the lock.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use super::stream_quota::QuotaSlot;
 use super::{AUDIT, AccessDenied, Acl};
 use crate::responses::convert::{session_error, ticket_error};
 
-/// What a requester may do under one version of the ACL file. `None`: everything.
+/// A requester's permissions under one version of the ACL file. `None` means unrestricted access.
 pub struct Access(Option<KnownClient>);
 
 struct KnownClient {
@@ -28,11 +29,11 @@ struct KnownClient {
     address: Option<IpAddr>,
 }
 
-/// Why a request is served.
+/// The reason why a request was admitted.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Admitted {
     Permitted,
-    /// It concerns what the principal was already granted. Otherwise it would have got this denial.
+    /// The request concerns something that the principal was already granted. Contains the denial that would otherwise apply.
     AsHolder(AccessDenied),
 }
 
@@ -43,18 +44,18 @@ impl Access {
         Access(Some(KnownClient { rights, principal, address }))
     }
 
-    /// Whether only the lock table can admit the request: the permission is missing, but a holder does not need it.
+    /// Whether authorizing the request requires the lock table: the permission is missing, but a holder would be exempt.
     pub fn needs_table(&self, request: &impl Guarded) -> bool {
         request.operation().policy().exempts_holder && self.check(request).is_err()
     }
 
-    /// Checks only the permission, and counts nothing.
+    /// Checks only the permission, without updating any counter or quota.
     pub fn check(&self, request: &impl Guarded) -> Result<(), AccessDenied> {
         self.0.as_ref().map_or(Ok(()), |client| check_permission(&client.principal, request))
     }
 
-    /// Checks the permission and `rate`, and makes the owners and secrets in the request the principal's own. Without `table`, nobody
-    /// counts as a holder.
+    /// Checks the permission and the rate limit, and binds the request's owner names and session secrets to the principal.
+    /// Without `table`, the exemption for holders does not apply.
     pub fn admit(
         &self,
         request: &mut impl Guarded,
@@ -81,8 +82,8 @@ impl Access {
         Ok(Admitted::Permitted)
     }
 
-    /// Removes the operations that the requester may not do, and returns the responses to them. `place` is that of the stream, which has
-    /// one from its first session on.
+    /// Removes the operations that the requester is not permitted to perform, and returns their error responses. `slot` is the
+    /// stream's slot in the `streams` quota, which it takes with its first session.
     pub fn admit_all(
         &self,
         message: &mut SessionRequest,
@@ -109,10 +110,11 @@ impl Access {
         self.0.as_ref().is_some_and(|client| client.principal.table().streams.is_some())
     }
 
-    /// A place for a watch, or for a call that waits. Calls with the same `request` share one. `None` if nothing is counted.
+    /// Takes a slot in the `streams` quota for a watch or a waiting call. Calls with the same `request` hash share a slot.
+    /// Returns `None` if the operation or the requester is not counted.
     ///
     /// # Errors
-    /// The principal has reached its `streams` quota. The caller [notes](Self::note) that if it rejects the request.
+    /// The principal has reached its `streams` quota. If the caller then rejects the request, it must call [`note`](Self::note).
     pub fn place(
         &self,
         operation: Operation,
@@ -122,7 +124,7 @@ impl Access {
         client.map(|client| client.rights.place(&client.principal, request)).transpose()
     }
 
-    /// Whether the principal may see who holds the lock, or with `None` every lock.
+    /// Whether the principal may see the holders of the named lock, or of all locks if `name` is `None`.
     pub fn may_read(&self, name: Option<&str>) -> bool {
         self.0.as_ref().is_none_or(|KnownClient { principal, .. }| match name {
             Some(name) => principal.check_name(LockPermission::Read, "read", name).is_ok(),
@@ -136,15 +138,15 @@ impl Access {
         principal.refused.fetch_add(1, Ordering::Relaxed);
         if let Some(left_out) = principal.refusals.pass() {
             let address = address.map(tracing::field::display);
-            // Frozen: log pipelines match the released wording of a denial.
+            // Do not reword: log pipelines match the wording that released versions use for a denial.
             let problem =
                 refused.to_string().replacen(" does not have permission to ", " has no right to ", 1);
             tracing::warn!(target: AUDIT, address, left_out, %problem, "refused");
         }
     }
 
-    /// Gives a stream its place when it gets a session. A client that has lost its stream must find its locks again, so a resume may
-    /// exceed the quota. Such a stream gets no new session until there is room for it.
+    /// Gives a stream its quota slot when it gets a session. A client that has lost its stream must be able to recover its locks,
+    /// so a resume may exceed the quota. Such a stream cannot open new sessions until it fits within the quota.
     fn count_stream(&self, client: &KnownClient, op: &mut Op, place: &mut Option<QuotaSlot>) {
         if !op.operation().policy().counts_toward(Quota::Streams) {
             return;
@@ -203,7 +205,7 @@ fn answer(op: &Op, refused: &AccessDenied) -> Option<Event> {
         Op::Resume(resume) => Some(session_error(resume.key, resume.session, refused.op_error())),
         Op::Acquire(acquire) => Some(ticket_error(acquire.session, acquire.ticket, refused.op_error())),
         Op::Annotate(annotate) => Some(ticket_error(annotate.session, annotate.ticket, refused.op_error())),
-        // They need no permission.
+        // These operations need no permission, so they are never denied.
         Op::Renew(_) | Op::Cancel(_) | Op::Release(_) | Op::Close(_) => None,
     }
 }

@@ -1,4 +1,4 @@
-//! The file of `--auth`: one TOML table for each principal, with its name.
+//! Parses the ACL file (`--auth`), which has one TOML table per principal, and looks up principals by their credentials.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -13,14 +13,14 @@ use super::principal::{LockPermission, Principal};
 use super::table::{ANONYMOUS, NamePattern, PrincipalTable, Sha256, TokenHash, jwt_identity, sha256};
 use crate::config::{client_certificate_name, peer_certificate_name};
 
-/// Longest name of a principal, in bytes. It becomes a part of each owner, which has at most 256.
+/// The maximum length of a principal name, in bytes. The name is prepended to owner names, which are limited to 256 bytes.
 const NAME_BYTES_MAX: usize = 64;
 
-/// How many principals the metrics show. The rest is one sum: each costs every Prometheus server memory.
+/// How many principals get their own metrics. The rest are summed, because each time series costs memory in Prometheus.
 const SHOWN_MAX: usize = 100;
 const OTHERS: &str = "(others)";
 
-/// The tokens that [`new_token`] makes begin with these letters, so that programs that look for secrets in repositories find them.
+/// The prefix of the auth tokens that [`new_token`] generates, which lets secret scanners find them in repositories.
 pub const TOKEN_PREFIX: &str = "rlk_";
 
 pub(super) const NO_PRINCIPAL: &str = "the auth token matches no principal in the ACL file";
@@ -29,27 +29,27 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A new token, and its entry for the file.
+/// Generates an auth token, and returns it together with its hashed entry for the ACL file.
 pub fn new_token() -> (String, String) {
     let token = format!("{TOKEN_PREFIX}{}", hex(&rand::random::<[u8; 32]>()));
     let entry = format!("sha256:{}", hex(&sha256(token.as_bytes())));
     (token, entry)
 }
 
-/// All principals, by their credentials.
+/// A parsed ACL file: all principals, indexed by their credentials.
 pub struct AclFile {
-    /// Of its text.
+    /// The hash of the file's contents.
     pub hash: Sha256,
-    /// Certificates with this name are those of servers. They may do everything.
+    /// The name that identifies a certificate as a server's. Servers have unrestricted access.
     peer_name: String,
     by_certificate: HashMap<String, Arc<Principal>>,
     by_token: HashMap<Sha256, Arc<Principal>>,
-    /// By [`jwt_identity`].
+    /// Keyed by [`jwt_identity`].
     by_jwt: HashMap<Sha256, Arc<Principal>>,
     by_name: BTreeMap<String, Arc<Principal>>,
     /// Whether any principal has a quota or a rate limit.
     pub has_limits: bool,
-    /// Clients that the file does not name.
+    /// The principal for clients that match no other principal.
     anonymous: Option<Arc<Principal>>,
 }
 
@@ -71,7 +71,8 @@ impl TryFrom<String> for PrincipalName {
 }
 
 impl AclFile {
-    /// Without a file: a client can use all locks, and see the state of the cluster. Only servers can change the cluster.
+    /// The ACL that applies when there is no file: clients can use all locks and view the cluster status, but only servers can
+    /// change the cluster.
     pub fn none(cluster_name: &str) -> AclFile {
         let names = || vec![NamePattern::all()];
         let all = PrincipalTable { lock: names(), force: names(), observe: true, ..Default::default() };
@@ -152,8 +153,8 @@ impl AclFile {
         Ok(file)
     }
 
-    /// What the metrics show. `seen`: the names in each certificate of a client, and its end. `has` tells what a principal has in the lock
-    /// table.
+    /// Collects the per-principal metrics. `seen` lists the names and expiry time of each client certificate. `counts_of` returns
+    /// a principal's usage of the lock table.
     pub fn usage(&self, seen: Vec<(Vec<String>, u64)>, has: impl Fn(&Principal) -> TeamCounts) -> AclUsage {
         let ends = self.certificate_ends(seen);
         let mut principals: Vec<PrincipalUsage> = Vec::new();
@@ -175,7 +176,8 @@ impl AclFile {
         AclUsage { hash: hex(&self.hash[..4]), principals }
     }
 
-    /// When the first certificate of each principal ends that has one. `seen`: the names in each certificate, and its end.
+    /// Returns the earliest certificate expiry time of each principal. `seen` lists the names and expiry time of each
+    /// certificate.
     pub fn certificate_ends(&self, seen: Vec<(Vec<String>, u64)>) -> HashMap<String, u64> {
         let mut ends = HashMap::new();
         for (names, end) in seen {
@@ -201,15 +203,16 @@ impl AclFile {
         })
     }
 
-    /// All principals, and last the clients that it does not name.
+    /// All named principals, followed by the anonymous principal, if any.
     pub fn principals(&self) -> impl Iterator<Item = &Arc<Principal>> {
         self.by_name.values().chain(&self.anonymous)
     }
 
-    /// Whether a client has a right, by the name of the right in this file. `lock` is the name of a lock, for those rights that are for locks.
+    /// Checks whether the principal `client` has `permission`, which is spelled as in the ACL file. `lock` is the lock name, for
+    /// permissions that apply to locks.
     ///
     /// # Errors
-    /// There is no such client, or no such right.
+    /// The principal or the permission does not exist, or a required lock name is missing.
     pub fn check(&self, client: &str, right: &str, lock: &str) -> Result<Result<(), AccessDenied>, String> {
         let known = self.principals().find(|principal| principal.name() == client);
         let principal = known.ok_or_else(|| format!("the ACL file has no principal [{client}]"))?;
@@ -229,28 +232,28 @@ impl AclFile {
         }
     }
 
-    /// Whether clients that it does not name have rights.
+    /// Whether the file defines the anonymous principal.
     pub fn has_anonymous(&self) -> bool {
         self.anonymous.is_some()
     }
 
-    /// The names of all principals.
+    /// The names of all principals except the anonymous one.
     pub fn named(&self) -> impl Iterator<Item = &str> {
         self.by_name.keys().map(String::as_str)
     }
 
-    /// To whom this owner belongs in the lock table.
+    /// Returns the principal that an owner name in the lock table belongs to.
     pub fn principal_of(&self, owner: &str) -> Option<&Arc<Principal>> {
         let named = owner.split_once('/').and_then(|(team, _)| self.by_name.get(team));
         named.or(self.anonymous.as_ref())
     }
 
-    /// Whether clients that it does not name may use all locks, and also change the cluster if `operate`.
+    /// Whether anonymous clients may use all locks and, if `operate` is set, also change the cluster.
     pub fn allows_strangers_all(&self, operate: bool) -> bool {
         self.anonymous.as_ref().is_some_and(|anonymous| anonymous.may_use_all(operate))
     }
 
-    /// Whose certificate has these names.
+    /// Identifies a client or server by the names in its certificate.
     pub fn by_certificate(&self, names: &[String]) -> Option<Identified> {
         if names.contains(&self.peer_name) {
             return Some(Identified::Server);
@@ -259,7 +262,7 @@ impl AclFile {
         known.map(|principal| Identified::Principal(principal.clone()))
     }
 
-    /// Whose token this is.
+    /// Identifies a client by the hash of its auth token.
     pub fn by_token(&self, hash: &Sha256) -> Option<Identified> {
         self.by_token.get(hash).map(|principal| Identified::Principal(principal.clone()))
     }
@@ -267,7 +270,7 @@ impl AclFile {
     /// The principal that accepts a JWT with these identities, one for each of its audiences.
     ///
     /// # Errors
-    /// There is none, or more than one.
+    /// No principal matches, or more than one does.
     pub(super) fn by_jwt(&self, identities: &[Sha256]) -> Result<&Arc<Principal>, String> {
         let mut matching = identities.iter().filter_map(|identity| self.by_jwt.get(identity));
         let principal = matching.next().ok_or(NO_PRINCIPAL)?;
@@ -277,20 +280,20 @@ impl AclFile {
         }
     }
 
-    /// The rights of clients that the file does not name, if they have any.
+    /// The anonymous principal, if the file defines it.
     pub fn anonymous(&self) -> Option<Identified> {
         self.anonymous.clone().map(Identified::Principal)
     }
 }
 
-/// The rights file as the metrics show it.
+/// The metrics of the ACL file and its principals.
 pub struct AclUsage {
-    /// The first digits of its hash.
+    /// The first eight hex digits of the file's hash.
     pub hash: String,
     pub principals: Vec<PrincipalUsage>,
 }
 
-/// How often one principal has asked for something, since this server has this rights file, and what it has in the lock table.
+/// One principal's request counts since this server loaded the current ACL file, and its usage of the lock table.
 #[derive(Default)]
 pub struct PrincipalUsage {
     pub name: String,
@@ -299,18 +302,18 @@ pub struct PrincipalUsage {
     pub locks: u64,
     pub waiters: u64,
     pub bytes: u64,
-    /// In Unix time.
+    /// The earliest expiry of the principal's certificates, in Unix time.
     pub certificate_end: Option<u64>,
 }
 
-/// Whom credentials belong to.
+/// The identity that a set of credentials belongs to.
 pub enum Identified {
-    /// A server of this cluster. It may do everything.
+    /// A server of this cluster, which has unrestricted access.
     Server,
     Principal(Arc<Principal>),
 }
 
-/// The error with its line and column, but without quoted text of the file, which may be a token.
+/// Formats a parse error with its line and column. Omits any text quoted from the file, which might be an auth token.
 fn in_words(text: &str, error: &toml::de::Error) -> String {
     let message: Vec<&str> = error.message().split('"').step_by(2).collect();
     let message = message.join("…").replace("a sequence", "a list, such as [\"a\"]");

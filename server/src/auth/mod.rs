@@ -1,20 +1,20 @@
 //! Authentication and authorization: principals, their permissions and their quotas.
 //!
 //! ```text
-//! file          reads the file of `--auth`: the principals, their credentials and their rights
-//! table         one principal as the file describes it
+//! file          parses the ACL file (`--auth`), and looks up principals by their credentials
+//! table         the schema of one principal's table in the ACL file
 //! jwt           verifies JWTs with the keys of `--jwks`
-//! principal     what one principal may do, and the owners and sessions that belong to it
-//! stream_quota  the streams, watches and waiting calls that each principal has on this server
-//! policy        the table of what each operation needs and counts toward
-//! requests      the operation, lock names and owners of each request
-//! access        enforces that table
+//! principal     a principal's permission checks, and the owner names and sessions that belong to it
+//! stream_quota  counts each principal's streams, watches and waiting calls on this server
+//! policy        the required permission and the quotas of each operation
+//! requests      extracts the operation, lock names and owners from each request
+//! access        enforces the policy
 //! redact        hides other holders from a principal without `read`
-//! requester     who makes a request
+//! requester     identifies the caller of a request
 //! ```
 //!
-//! The server to which a client connects checks its rights. The leader trusts the other servers, whose certificates control the cluster
-//! anyway. So the lock table knows nothing of rights.
+//! The server that a client connects to checks its permissions. The leader trusts the other servers, whose certificates give full
+//! control of the cluster anyway. The lock table therefore knows nothing about permissions.
 
 mod access;
 mod file;
@@ -59,44 +59,44 @@ pub use crate::system::log_throttle::AUDIT;
 use crate::system::log_throttle::LogThrottle;
 use stream_quota::QuotaSlots;
 
-/// How often the file is read again.
+/// How often the ACL file and the JWKS files are reread.
 const READ_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a client should wait for a key that is not in the JWKS file yet. Each of its attempts causes a read of the file.
 const NEW_KEY_RETRY: Duration = Duration::from_millis(500);
 
-/// How long a new file must stay the same before it counts.
+/// How long a changed ACL file must stay unchanged before it takes effect.
 const WRITE_TIME: Duration = Duration::from_secs(1);
 
-/// Why a request is refused.
+/// Why a request was denied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AccessDenied {
-    /// The requester shows no credentials, or ones that are not in the file.
+    /// The requester presented no credentials, or credentials that are not in the ACL file.
     #[error("{0}")]
     Unknown(String),
-    /// The requester's JWT has just expired or lost its key. A retry with a current token can succeed.
+    /// The requester's JWT has just expired, or its signing key was just removed. A retry with a current token can succeed.
     #[error("{0}")]
     Expiring(String),
-    /// The same, but so long ago that the requester has no current token.
+    /// The requester's JWT became invalid so long ago that the requester evidently has no current token.
     #[error("{0}")]
     Expired(String),
-    /// The requester's JWT is signed with a key that this server does not have. `may_be_new` if its key ID is absent from the JWKS file,
-    /// and was first seen recently.
+    /// The requester's JWT is signed with a key that this server does not have. `may_be_new` is set if the key ID is absent from
+    /// the JWKS file and was first seen recently.
     #[error("{problem}")]
     UnknownKey { issuer: String, problem: String, may_be_new: bool },
-    /// The same, but the issuer's JWKS file is invalid on this server. Another server may have the key.
+    /// The JWT's key is unknown, and the issuer's JWKS file is invalid on this server. Another server may have the key.
     #[error("{0}")]
     KeysUnavailable(String),
-    /// The same, but the file may list the key soon.
+    /// The JWT's key is unknown, but may be added to the JWKS file soon.
     #[error("{0}; if the key is new, retry")]
     NewKey(String),
-    /// The requester has no right to do this.
+    /// The requester lacks the required permission.
     #[error("{0}")]
     Denied(String),
-    /// The requester asks for new locks faster than its `rate`. Waiting this long helps.
+    /// The requester exceeded its `rate` limit, and may retry after the given delay.
     #[error("{0}")]
     TooFast(String, Duration),
-    /// The requester has as many streams, watches and waiting calls on this server as it may.
+    /// The requester has reached its quota of streams, watches and waiting calls on this server.
     #[error("{0}")]
     TooMany(String),
 }
@@ -117,7 +117,7 @@ impl AccessDenied {
         }
     }
 
-    /// How long to wait before the next try, if that helps.
+    /// How long the client should wait before it retries, if waiting helps.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             AccessDenied::TooFast(_, after) => Some(*after),
@@ -126,30 +126,30 @@ impl AccessDenied {
         }
     }
 
-    /// The answer to one operation of a session stream.
+    /// Converts the denial to the error response for one operation on a session stream.
     pub fn op_error(&self) -> v1::OpError {
         let retry_after_ms = self.retry_after().map_or(0, |after| after.as_millis() as u64 + 1);
         v1::OpError { reason: self.reason().to_owned(), message: self.to_string(), retry_after_ms }
     }
 }
 
-/// The rights of all clients. They come from the file of `--auth`, which may change while the server runs.
+/// The permissions of all clients. They come from the ACL file (`--auth`), which may change while the server runs.
 pub struct Acl {
     path: Option<PathBuf>,
     cluster_name: String,
-    /// All clients have a certificate or a token.
+    /// Whether TLS is mandatory, so that every client presents a certificate or an auth token.
     needs_certificate: bool,
     current: watch::Sender<Arc<AclFile>>,
-    /// The file that is there now is wrong, so the one from before is in use.
+    /// Whether the file on disk is invalid, so that the last valid version is still in use.
     is_file_wrong: AtomicBool,
-    /// For requests without credentials that the file knows.
+    /// Throttles the log lines about requests with missing or unknown credentials.
     strangers: LogThrottle,
     places: QuotaSlots,
     jwts: JwtVerifier,
 }
 
 impl Acl {
-    /// `None` if everybody who can connect may do everything: there is no file, and no TLS or an optional one.
+    /// Loads the ACL. Returns `None` if all clients have unrestricted access: there is no ACL file, and TLS is off or optional.
     pub fn open(config: &Config) -> Result<Option<Arc<Acl>>, ConfigError> {
         Acl::open_with(config, &[], SystemClock::shared())
     }
@@ -184,28 +184,29 @@ impl Acl {
         &self.jwts
     }
 
-    /// The file that is in use.
+    /// The ACL in effect, which is the built-in default if no file is configured.
     pub fn current(&self) -> Arc<AclFile> {
         self.current.borrow().clone()
     }
 
-    /// The same, if any principal has a quota or a rate limit.
+    /// The ACL in effect, if any principal has a quota or a rate limit.
     pub fn with_limits(&self) -> Option<Arc<AclFile>> {
         let file = self.current.borrow();
         file.has_limits.then(|| file.clone())
     }
 
-    /// The file that is in use, if there is one.
+    /// The ACL in effect, if it comes from a file.
     pub fn file(&self) -> Option<Arc<AclFile>> {
         self.path.as_ref().map(|_| self.current())
     }
 
-    /// Whether the file that is there now is wrong, so that the one from before is in use.
+    /// Whether the file on disk is invalid, so that the last valid version is still in use.
     pub fn is_file_wrong(&self) -> bool {
         self.is_file_wrong.load(Ordering::Relaxed)
     }
 
-    /// Whether a server without a rights file allows more than this one does. Then it must not pass requests on.
+    /// Whether this ACL is more restrictive than having no ACL file. If so, followers without an ACL file must not forward
+    /// requests to this server.
     pub fn is_strict(&self) -> bool {
         self.path.is_some() && !self.current().allows_strangers_all(!self.needs_certificate)
     }
@@ -233,7 +234,7 @@ impl Acl {
             let error = match self.read(path, inline).await {
                 Ok(new) => {
                     if new.hash != self.current().hash {
-                        // Half a file may look right. It counts only if nobody is writing it just now.
+                        // A partly written file can be valid TOML, so accept the file only once it has stopped changing.
                         tokio::time::sleep(WRITE_TIME).await;
                         if self.read(path, inline).await.map(|again| again.hash) != Ok(new.hash) {
                             continue;
@@ -263,7 +264,7 @@ fn log_warnings(file: &AclFile) {
 
 #[cfg(test)]
 impl Acl {
-    /// As if a server without TLS had read this ACL file.
+    /// Returns the ACL of a server without TLS whose ACL file contains `text`.
     pub fn of(text: &str) -> Arc<Acl> {
         Arc::new(Acl {
             path: Some(PathBuf::new()),
@@ -277,7 +278,7 @@ impl Acl {
         })
     }
 
-    /// As if the ACL file had changed.
+    /// Simulates a change of the ACL file.
     pub fn replace(&self, text: &str) {
         self.current.send_replace(Acl::of(text).current());
     }

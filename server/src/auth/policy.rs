@@ -1,14 +1,15 @@
-//! The one table of what each operation needs and counts toward, for unary calls and session streams alike.
+//! Defines the required permission and the applicable quotas of every operation, for both unary calls and session streams.
 //!
-//! The client's own server enforces the permission, `rate` and `streams` (`access.rs`). The leader enforces `locks` and `memory`
-//! (`leader/ledger.rs`). Both do so before anything is proposed. A test keeps `docs/operations/authorization.md` in step.
+//! The server that the client is connected to enforces the permission and the `rate` and `streams` quotas (`access.rs`). The
+//! leader enforces the `locks` and `memory` quotas (`leader/ledger.rs`). Both do so before anything is proposed. A test keeps
+//! `docs/operations/authorization.md` in sync.
 //!
-//! Health checks need no credentials, and gRPC reflection needs no permission. Neither shows any lock.
+//! Health checks need no credentials, and gRPC reflection needs no permission. Neither reveals anything about locks.
 
-/// What an operation needs for each lock name that it concerns.
+/// The permission that an operation requires for each of its lock names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permission {
-    /// Nothing: the operation needs the secret of a session, which only reaches the principal's own sessions.
+    /// No permission. The operation requires a session secret, which gives access only to the principal's own sessions.
     Nothing,
     /// `lock`, or `share` in shared mode.
     Acquire,
@@ -30,11 +31,11 @@ pub enum Quota {
     Memory,
 }
 
-/// One row of the table.
+/// The policy for one operation: a row of the table below.
 #[derive(Clone, Copy, Debug)]
 pub struct Policy {
     pub permission: Permission,
-    /// The permission is not needed for what the principal was already granted.
+    /// Whether the permission is waived for locks and sessions that the principal was already granted.
     pub exempts_holder: bool,
     quotas: &'static [Quota],
 }

@@ -1,4 +1,4 @@
-//! What one principal may do, and which owners and sessions belong to it.
+//! A principal of the ACL file: its permission checks and rate limit, and the binding of owner names and sessions to it.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -15,13 +15,13 @@ use super::table::{ANONYMOUS, NamePattern, PrincipalTable, sha256};
 use crate::system::log_throttle::LogThrottle;
 use crate::system::mutex::lock;
 
-/// The secrets of sessions that belong to a principal begin so in the lock table.
+/// The prefix of a session secret in the lock table, if the session belongs to a named principal.
 const BOUND_SECRET: &[u8] = b"RLK1";
 
-/// Bytes of a session's secret.
+/// The length of a session secret.
 const SECRET_BYTES: usize = 16;
 
-/// How a principal may use a lock. Each right includes those after it. Who may end the holds of others may also read.
+/// How a principal may use a lock. Each permission implies those listed after it. The `force` permission also implies `Read`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LockPermission {
     Lock,
@@ -29,14 +29,14 @@ pub enum LockPermission {
     Read,
 }
 
-/// A client, or several with the same rights.
+/// An identity in the ACL file, used by one client or by several with the same permissions.
 pub struct Principal {
     name: String,
-    /// For clients that the file does not name: the names of all other principals.
+    /// Set only for the anonymous principal: the names of all other principals.
     others: Option<Vec<String>>,
     table: PrincipalTable,
     bucket: Mutex<TokenBucket>,
-    /// Requests, and how many of them were refused.
+    /// The number of requests. `refused` counts those that were rejected.
     pub calls: AtomicU64,
     pub refused: AtomicU64,
     pub refusals: LogThrottle,
@@ -47,7 +47,7 @@ impl Principal {
         Principal::new(name, None, table)
     }
 
-    /// Clients that the file does not name. `others` are the names of all other principals.
+    /// Creates the principal for clients that match no other principal. `others` lists the names of the other principals.
     pub fn anonymous(table: PrincipalTable, others: Vec<String>) -> Principal {
         Principal::new(ANONYMOUS.to_owned(), Some(others), table)
     }
@@ -62,12 +62,12 @@ impl Principal {
         &self.name
     }
 
-    /// Whether it stands for all clients that the file does not name.
+    /// Whether this is the principal for clients that match no other principal.
     pub fn is_anonymous(&self) -> bool {
         self.others.is_some()
     }
 
-    /// Its table in the file.
+    /// The principal's section of the ACL file.
     pub fn table(&self) -> &PrincipalTable {
         &self.table
     }
@@ -82,7 +82,8 @@ impl Principal {
         all.into_iter().filter(move |(has, _)| *has <= right).flat_map(|(_, patterns)| patterns).chain(force)
     }
 
-    /// Refuses `what`, unless this principal has the right to it. `what` may contain texts of the client: [`bounded`] shortens them.
+    /// Returns a denial of `action` unless `is_permitted`. Any client-supplied text in `action` must be truncated with
+    /// [`bounded`].
     fn check(&self, has_right: bool, what: impl fmt::Display) -> Result<(), AccessDenied> {
         match has_right {
             true => Ok(()),
@@ -90,19 +91,19 @@ impl Principal {
         }
     }
 
-    /// Checks the right to do `what` with a lock.
+    /// Checks a permission for one lock name. `action` is the verb for the error message.
     pub fn check_name(&self, right: LockPermission, what: &str, name: &str) -> Result<(), AccessDenied> {
         let has_right = self.patterns(right).any(|pattern| pattern.has(name));
         self.check(has_right, format_args!("{what} {:?}", bounded(name)))
     }
 
-    /// Checks the right to end somebody else's hold of a lock.
+    /// Checks the permission to revoke a lock from its holder.
     pub fn check_force(&self, name: &str) -> Result<(), AccessDenied> {
         let has_right = self.table.force.iter().any(|pattern| pattern.has(name));
         self.check(has_right, format_args!("revoke {:?} (force)", bounded(name)))
     }
 
-    /// Checks the right to read all locks whose names begin with `prefix`.
+    /// Checks the permission to read all locks whose names begin with `prefix`.
     pub fn check_prefix(&self, prefix: &str) -> Result<(), AccessDenied> {
         let has_right = self.patterns(LockPermission::Read).any(|pattern| pattern.has_all(prefix));
         match prefix {
@@ -111,7 +112,7 @@ impl Principal {
         }
     }
 
-    /// Checks the right to open sessions: those who can use no lock need none.
+    /// Checks the permission to open sessions. A principal that cannot acquire any lock has no use for a session.
     pub fn check_session(&self) -> Result<(), AccessDenied> {
         self.check(self.patterns(LockPermission::Share).next().is_some(), "use any lock")
     }
@@ -124,7 +125,7 @@ impl Principal {
         self.check(self.table.operate, "change the cluster (operate)")
     }
 
-    /// Whether it may use all locks, and also change the cluster if `operate`.
+    /// Whether the principal may use all locks without restriction and, if `operate` is set, also change the cluster.
     pub fn may_use_all(&self, operate: bool) -> bool {
         self.table.operate >= operate
             && self.table.rate.is_none()
@@ -132,7 +133,7 @@ impl Principal {
             && self.table.force.contains(&NamePattern::all())
     }
 
-    /// Counts a request for a new lock or session.
+    /// Counts a request for a new lock or session against the rate limit.
     pub fn check_rate(&self) -> Result<(), AccessDenied> {
         let Some(rate) = self.table.rate else { return Ok(()) };
         lock(&self.bucket).take(rate, Instant::now()).map_err(|after| {
@@ -142,7 +143,8 @@ impl Principal {
         })
     }
 
-    /// Makes `owner` one that only this principal can name. An empty one stays empty, which the leader refuses.
+    /// Prefixes `owner` with the principal's name, so that no other principal can use it. An empty owner stays empty, and the
+    /// leader rejects it. Anonymous clients get no prefix, and may not use another principal's.
     pub fn bind_owner(&self, owner: &mut String) -> Result<(), AccessDenied> {
         match &self.others {
             Some(others) => match owner.split_once('/') {
@@ -160,15 +162,15 @@ impl Principal {
         }
     }
 
-    /// The secret of a session as the lock table gets it. For a named principal it is a hash, so that nobody else can use the session, and
-    /// what is on disk opens none.
+    /// Converts a client's session secret to the form that the lock table stores. For a named principal, the secret is hashed
+    /// with the name, so that no other principal can use the session, and the value on disk cannot be used to resume it.
     pub fn bind_secret(&self, secret: &Bytes) -> Result<Bytes, AccessDenied> {
         match &self.others {
             None if secret.len() == SECRET_BYTES => {
                 let hash = sha256(&[self.name.as_bytes(), &[0], secret].concat());
                 Ok([BOUND_SECRET, &hash[..SECRET_BYTES - BOUND_SECRET.len()]].concat().into())
             }
-            // The leader refuses a secret of the wrong length.
+            // The leader rejects a secret of the wrong length.
             None => Ok(secret.clone()),
             Some(_) => {
                 self.check(!is_bound(secret), "use another principal's session")?;
@@ -178,12 +180,12 @@ impl Principal {
     }
 }
 
-/// Longer names are not valid, and must not fill the log.
+/// Truncates a name to the maximum valid length, so that it cannot flood the log.
 fn bounded(name: &str) -> &str {
     &name[..name.floor_char_boundary(NAME_BYTES_MAX)]
 }
 
-/// Whether a named principal's session has this secret in the lock table.
+/// Whether a secret has the stored form that marks the session of a named principal.
 pub fn is_bound(secret: &[u8]) -> bool {
     secret.starts_with(BOUND_SECRET)
 }
@@ -194,7 +196,7 @@ impl fmt::Display for Principal {
     }
 }
 
-/// Allows `rate` requests per second, and as many at once after a pause.
+/// Allows `rate` requests per second, with bursts of up to `rate` requests.
 struct TokenBucket {
     left: f64,
     at: Option<Instant>,
@@ -205,7 +207,7 @@ impl TokenBucket {
         TokenBucket { left: rate.map_or(0.0, |rate| rate.get().into()), at: None }
     }
 
-    /// The error says when the next request is allowed.
+    /// Admits one request, or returns the time until the next request is allowed.
     fn take(&mut self, rate: NonZeroU32, now: Instant) -> Result<(), Duration> {
         let rate = f64::from(rate.get());
         let passed = self.at.map_or(Duration::ZERO, |at| now.duration_since(at));

@@ -1,5 +1,5 @@
-//! Removes other holders from the responses to a principal without `read`. Such a principal may have been admitted as a holder, or may
-//! have lost the permission while it waited.
+//! Removes information about other holders from responses to a principal that lacks the `read` permission. Such a principal may
+//! have been admitted because it already held the lock, or may have lost the permission while it was waiting.
 
 use raftlock_proto::v1::session_event::Event;
 use raftlock_proto::v1::ticket_outcome::Outcome;
@@ -11,7 +11,7 @@ pub trait Redact {
     fn redact(&mut self, may_read: impl FnOnce() -> bool);
 }
 
-/// The details follow the first colon.
+/// Truncates a message at its first colon, after which the holder is described.
 fn without_details(message: &mut String) {
     message.truncate(message.find(':').unwrap_or(message.len()));
 }
@@ -42,7 +42,7 @@ impl Redact for v1::RenewResponse {
     }
 }
 
-/// The same for the events of a session stream. `may_read` gets `None` if an event does not say which lock it is about.
+/// Redacts the events of a session stream. `may_read` receives `None` if an event does not name its lock.
 pub fn events(response: &mut SessionResponse, may_read: impl Fn(Option<&str>) -> bool) {
     for event in &mut response.events {
         let Some(Event::Outcome(TicketOutcome { outcome: Some(outcome), .. })) = &mut event.event else {

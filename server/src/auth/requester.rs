@@ -1,4 +1,4 @@
-//! Who makes a request, by its certificate or token.
+//! Identifies the caller of a request by its certificate or auth token.
 
 use std::future::pending;
 use std::net::IpAddr;
@@ -15,36 +15,38 @@ use super::table::{Sha256, sha256};
 use super::{AUDIT, AccessDenied, Acl, Guarded};
 use crate::net::RemoteEnd;
 
-/// Who makes a request.
+/// The caller of a request.
 #[derive(Clone)]
 pub enum Requester {
-    /// May do everything: another server that passes a request on, the application around this node, or anybody if there are no rights.
+    /// A caller with unrestricted access: a server that forwards a request, the application that embeds this server, or any
+    /// client if authorization is disabled.
     Trusted,
     Client(Arc<ClientCredentials>),
 }
 
-/// What a client shows. Whom it belongs to is looked up for each request, because the rights file may change.
+/// The credentials that a client presented. Their principal is looked up for each request, because the ACL file may change.
 pub struct ClientCredentials {
     rights: Arc<Acl>,
     remote: RemoteEnd,
-    /// The hash of its token.
+    /// The hash of the client's auth token.
     token: Option<Sha256>,
     /// Set if the token is a JWT.
     jwt: Option<Arc<VerifiedJwt>>,
 }
 
 impl Requester {
-    /// A client at `remote`, with the header `authorization` if it sent one.
+    /// Authenticates the client at `remote`. `authorization` is the value of that header, if the client sent it.
     ///
     /// # Errors
-    /// Nobody has these credentials, or they have expired. After [`AccessDenied::UnknownKey`], call
+    /// The credentials match no principal, or have expired. After [`AccessDenied::UnknownKey`], call
     /// [`identify_after_reload`](Self::identify_after_reload).
     pub fn identify(
         rights: &Arc<Acl>,
         remote: RemoteEnd,
         authorization: Option<&[u8]>,
     ) -> Result<Requester, AccessDenied> {
-        // Without a file there are no tokens. A client may have its own already, before the servers get their file.
+        // Without an ACL file, auth tokens are ignored, so that they can be rolled out to clients before the servers get the
+        // file.
         let authorization = authorization.filter(|_| rights.path.is_some());
         let token = authorization.map(|header| {
             // The name of the scheme is case-insensitive (RFC 9110, 11.1).
@@ -62,7 +64,7 @@ impl Requester {
             let (token, hash) = jwt.ok_or_else(|| client.unknown())?;
             let accepted = rights.jwts.accept(token, hash, &rights.current());
             client.jwt = Some(accepted.inspect_err(|refused| {
-                // The other causes are routine, or not final yet.
+                // Other errors are not logged, because they are routine or not yet final.
                 if let AccessDenied::Unknown(_) | AccessDenied::Expired(_) = refused {
                     note_stranger(rights, client.remote.address, refused);
                 }
@@ -74,7 +76,7 @@ impl Requester {
     /// Rereads the JWKS file of `issuer`, which may have just published the token's key, and identifies the client again. Cancel safe.
     ///
     /// # Errors
-    /// As for [`identify`](Self::identify), but all are the response.
+    /// The same errors as [`identify`](Self::identify). All of them are meant for the client, without another reload.
     pub async fn identify_after_reload(
         rights: &Arc<Acl>,
         remote: RemoteEnd,
@@ -100,16 +102,16 @@ impl Requester {
         client.jwt.as_ref()
     }
 
-    /// What the requester may do under the current ACL file.
+    /// The requester's permissions under the current ACL file.
     ///
     /// # Errors
-    /// Nobody has the requester's credentials any more, or they have expired.
+    /// The requester's credentials have been removed from the ACL file, or have expired.
     pub fn access(&self) -> Result<Access, AccessDenied> {
         self.jwt().map_or(Ok(()), |jwt| jwt.check_open())?;
         self.access_as_admitted()
     }
 
-    /// The same, regardless of expiry: a call that was admitted in time gets its full response.
+    /// Like [`access`](Self::access), but ignores expiry, so that a call that was admitted in time gets its full response.
     fn access_as_admitted(&self) -> Result<Access, AccessDenied> {
         let Requester::Client(client) = self else { return Ok(Access::UNRESTRICTED) };
         Ok(match client.owner()? {
@@ -120,7 +122,7 @@ impl Requester {
         })
     }
 
-    /// [`Access::admit`], for a request that concerns no holder.
+    /// Calls [`Access::admit`] for a request that has no exemption for holders.
     pub fn admit(&self, request: &mut impl Guarded) -> Result<(), AccessDenied> {
         self.access()?.admit(request, None).map(drop)
     }
@@ -130,7 +132,7 @@ impl Requester {
         response.redact(|| self.may_read(Some(name)));
     }
 
-    /// The same for the events of a session stream.
+    /// Like [`redact`](Self::redact), for the events of a session stream.
     pub fn redact_events(&self, response: &mut SessionResponse) {
         if let Requester::Client(_) = self {
             redact::events(response, |name| self.may_read(name));
@@ -141,7 +143,7 @@ impl Requester {
         self.access_as_admitted().is_ok_and(|access| access.may_read(name))
     }
 
-    /// Begins the line of the audit log for a change of the cluster. `None` if nobody is checked here.
+    /// Starts the audit log line for a change to the cluster. Returns `None` if the requester is trusted or no longer known.
     pub fn audit(&self, request: String) -> Option<AuditLine> {
         let Requester::Client(client) = self else { return None };
         let principal = match client.owner().ok()? {
@@ -171,21 +173,21 @@ impl Requester {
             if let Err(refused) = self.recheck(request) {
                 return refused;
             }
-            // `self` has the sender.
+            // Cannot fail, because `self` keeps the sender alive.
             let _ = changes.changed().await;
         }
     }
 
-    /// Waits until the requester's JWT expires or loses its key. Cancel safe.
+    /// Waits until the requester's JWT expires or its signing key is removed. Cancel safe.
     pub async fn expired(&self) -> AccessDenied {
         match self.jwt() {
-            // Boxed, so that the streams of other clients do not carry its timer.
+            // Boxed, so that the streams of clients without a JWT do not reserve memory for the timer.
             Some(jwt) => Box::pin(jwt.expired()).await,
             None => pending().await,
         }
     }
 
-    /// Waits until nobody has the requester's credentials any more, because they were taken out of the rights file. Cancel safe.
+    /// Waits until the requester's credentials are removed from the ACL file. Cancel safe.
     pub async fn expelled(&self) -> AccessDenied {
         let Requester::Client(client) = self else { return pending().await };
         let mut file = client.rights.current.subscribe();
@@ -193,18 +195,18 @@ impl Requester {
             if let Err(refused) = client.owner() {
                 return refused;
             }
-            // `client` has the sender.
+            // Cannot fail, because `client` keeps the sender alive.
             let _ = file.changed().await;
         }
     }
 }
 
-/// A change of the cluster, for the audit log. The line is written when this is dropped: a change goes on when its caller has left.
+/// The audit log line for a change to the cluster. It is written on drop, because the change continues if its caller disconnects.
 pub struct AuditLine {
     address: Option<IpAddr>,
     principal: String,
     request: String,
-    /// `None`: nothing was done, so there is no line.
+    /// The result to log. `None` means that nothing was executed, and suppresses the line.
     pub answer: Option<String>,
 }
 
@@ -218,7 +220,7 @@ impl Drop for AuditLine {
 }
 
 impl ClientCredentials {
-    /// Whom the credentials belong to, by the current file.
+    /// Looks up the credentials in the current ACL file.
     fn owner(&self) -> Result<Identified, AccessDenied> {
         self.find().ok_or_else(|| self.unknown())
     }
@@ -231,7 +233,7 @@ impl ClientCredentials {
         match (&self.token, self.remote.certificate.get()) {
             (Some(token), _) => file.by_token(token),
             (None, Some(Some(names))) => file.by_certificate(names).or_else(|| file.anonymous()),
-            // With TLS, anonymous clients need a certificate too, as they do without a rights file.
+            // With TLS, even anonymous clients need a certificate, just as they do without an ACL file.
             (None, Some(None)) => None,
             (None, None) => file.anonymous(),
         }

@@ -1,5 +1,5 @@
-//! Describes each request to the checks: its row in `policy.rs`, its lock names, and its owners and secrets. A request without a
-//! description cannot be served.
+//! Implements [`Guarded`] for each request type, which tells authorization the request's operation (see `policy.rs`), lock names,
+//! owner names and session secrets. A request type without this trait cannot be served.
 
 use std::slice::from_ref;
 
@@ -30,7 +30,7 @@ impl LockScope<'_> {
     }
 }
 
-/// A request of a client.
+/// A client request that is subject to authorization.
 pub trait Guarded {
     fn operation(&self) -> Operation;
 
@@ -41,18 +41,19 @@ pub trait Guarded {
         Ok(())
     }
 
-    /// The request as a command, to look it up in the lock table. Needed if its row exempts holders.
+    /// Converts the request to a command, to look it up in the lock table. Required if the operation's policy exempts holders.
     fn command(&self) -> Option<Command> {
         None
     }
 
-    /// Where to write a rejection by `rate` or `streams`, if the request may be a retry. Only the leader can tell, and a retry must find
-    /// its first attempt: its client may have the lock already, and forgets it with a rejection.
+    /// The field that carries a `rate` or `streams` rejection to the leader, which applies it unless the request is a retry. Only
+    /// the leader can tell. A retry must not be rejected, because the first attempt may have acquired the lock, and the client
+    /// would never learn that.
     fn unless_repeated(&mut self) -> Option<&mut Option<OpError>> {
         None
     }
 
-    /// Whether this is a later poll of a long poll, which has counted toward `rate` already.
+    /// Whether the request continues a long poll whose first call already counted toward `rate`.
     fn is_continuation(&self) -> bool {
         false
     }
@@ -80,7 +81,7 @@ impl Guarded for v1::LockRequest {
     }
 }
 
-/// Unary calls with an owner and one lock name.
+/// Implements [`Guarded`] for unary calls with an owner and one lock name.
 macro_rules! with_owner {
     ($($request:ident: $operation:ident, $command:expr;)+) => {$(
         impl Guarded for v1::$request {
@@ -110,7 +111,7 @@ with_owner! {
     RevokeRequest: Revoke, convert::revoke_command;
 }
 
-/// Calls without an owner.
+/// Implements [`Guarded`] for calls without an owner.
 macro_rules! without_owner {
     ($($request:ident: $operation:ident, |$it:pat_param| $scope:expr;)+) => {$(
         impl Guarded for v1::$request {
@@ -144,7 +145,7 @@ without_owner! {
     SetLogLevelRequest: SetLogLevel, |_| LockScope::NONE;
 }
 
-/// An operation of a session stream. The session itself must be attached to the stream, which needs its secret.
+/// An operation on a session stream. Its session must also be attached to the stream, which requires the session's secret.
 impl Guarded for Op {
     fn operation(&self) -> Operation {
         match self {

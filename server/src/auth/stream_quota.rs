@@ -1,7 +1,7 @@
 //! The `streams` quota: counts the session streams, watches and waiting calls of each principal on this server.
 //!
-//! They are counted by name, so that reloading the ACL file does not change the count. The retries and polls of one waiting request share
-//! a place, which stays reserved between two polls.
+//! Each of them occupies one slot. Slots are counted by principal name, so that reloading the ACL file does not reset the count.
+//! The retries and long polls of one waiting request share a slot, which stays reserved between polls.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -13,22 +13,23 @@ use super::principal::Principal;
 use super::{AccessDenied, Acl};
 use crate::system::mutex::lock;
 
-/// Most open calls that share a place. A client leaves an attempt open while it retries; each further call needs a place of its own.
+/// The maximum number of open calls that share a slot, since a client may leave an attempt open while it retries. Any further
+/// call needs its own slot.
 const SHARERS_MAX: u32 = 4;
 
-/// How long a place stays reserved for the next poll, which a client sends immediately.
+/// How long a slot stays reserved for the next poll, which a client sends immediately.
 const BETWEEN_POLLS: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub struct QuotaSlots(Mutex<HashMap<String, TakenPlaces>>);
 
-/// The places of one principal.
+/// The slots that one principal occupies.
 #[derive(Default)]
 struct TakenPlaces {
     unshared: u32,
-    /// By the hash of the waiting request.
+    /// Keyed by the hash of the waiting request.
     shared: HashMap<u64, SharedSlot>,
-    /// When reservations end, in that order.
+    /// The expiry time and request hash of each reservation, in order of expiry.
     reservations: VecDeque<(Instant, u64)>,
 }
 
@@ -56,23 +57,23 @@ impl TakenPlaces {
     }
 }
 
-/// One of them. Dropped when the stream, watch or call ends.
+/// One slot of a principal's `streams` quota. Dropped when its stream, watch or call ends.
 pub struct QuotaSlot {
     rights: Arc<Acl>,
     name: String,
     request: Option<u64>,
-    /// It may have exceeded the quota.
+    /// Set if the slot was taken in excess of the quota, and has not fit within it since.
     is_unchecked: bool,
     is_reserved: bool,
 }
 
 impl QuotaSlot {
-    /// Ends a poll whose request still waits.
+    /// Ends a long poll whose request is still waiting, and keeps the slot reserved for the next poll.
     pub fn reserve_for_next_poll(mut self) {
         self.is_reserved = true;
     }
 
-    /// Fails while the place exceeds the quota. Once it has fit, it is as good as any other.
+    /// Fails while this slot exceeds the quota. After the first success, the slot is not checked again.
     pub(super) fn check(&mut self, principal: &Principal) -> Result<(), AccessDenied> {
         if self.is_unchecked {
             check_room(principal, self.rights.places_of(&self.name).saturating_sub(1))?;
@@ -105,12 +106,12 @@ impl Drop for QuotaSlot {
 }
 
 impl Acl {
-    /// How many the principal has.
+    /// The number of slots that the principal occupies.
     pub fn places_of(&self, principal: &str) -> u32 {
         lock(&self.places.0).get_mut(principal).map_or(0, TakenPlaces::count)
     }
 
-    /// Counts one more, whatever the quota.
+    /// Takes a slot even if that exceeds the quota.
     pub(super) fn place_regardless(self: &Arc<Self>, principal: &Principal) -> QuotaSlot {
         let name = principal.name().to_owned();
         let mut places = lock(&self.places.0);
@@ -120,7 +121,7 @@ impl Acl {
         QuotaSlot { rights: self.clone(), name, request: None, is_unchecked, is_reserved: false }
     }
 
-    /// Joins the place of `request`, or takes a new one if the quota allows.
+    /// Shares the existing slot of `request`, or takes a new slot if the quota allows.
     pub(super) fn place(
         self: &Arc<Self>,
         principal: &Principal,
@@ -146,7 +147,7 @@ impl Acl {
     }
 }
 
-/// Checks that there is room for one more beside `count`.
+/// Checks that a principal that occupies `count` slots may take another.
 fn check_room(principal: &Principal, count: u32) -> Result<(), AccessDenied> {
     match principal.table().streams {
         Some(most) if count >= most.get() => Err(AccessDenied::TooMany(format!(

@@ -1,4 +1,4 @@
-//! One table of the rights file: which credentials a principal has, and what it may do.
+//! The schema of one TOML table in the ACL file: a principal's credentials, permissions and quotas.
 
 use std::num::{NonZeroU32, NonZeroU64};
 use std::str::FromStr;
@@ -9,10 +9,10 @@ use serde::{Deserialize, Deserializer};
 
 use crate::system::size::bytes;
 
-/// The table with the rights of clients that no other table names.
+/// The name of the table that applies to clients that match no other principal.
 pub const ANONYMOUS: &str = "anonymous";
 
-/// The SHA-256 hash of a token or of a file. Tokens are random, so their hashes need no salt.
+/// The SHA-256 hash of an auth token or a file. Auth tokens are random, so their hashes need no salt.
 pub type Sha256 = [u8; 32];
 
 pub fn sha256(bytes: &[u8]) -> Sha256 {
@@ -29,12 +29,12 @@ pub fn sha256_of_parts(parts: &[&str]) -> Sha256 {
     context.finish().as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
-/// The key under which a principal is found by the claims of a JWT.
+/// The key for looking up a principal by the claims of a JWT.
 pub fn jwt_identity(issuer: &str, audience: &str, subject: &str) -> Sha256 {
     sha256_of_parts(&[issuer, audience, subject])
 }
 
-/// One table of the file. The configuration reference is generated from the comments of its fields.
+/// One principal's table in the ACL file. The configuration reference is generated from the comments of its fields.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct PrincipalTable {
@@ -71,12 +71,12 @@ pub struct PrincipalTable {
 }
 
 impl PrincipalTable {
-    /// Whether servers before these limits refuse it.
+    /// Whether the table sets a quota, which servers that predate quotas reject as an unknown key.
     pub fn has_newer_keys(&self) -> bool {
         self.locks.is_some() || self.memory.is_some() || self.streams.is_some()
     }
 
-    /// Whether it has a quota or a rate limit.
+    /// Whether the table sets a quota or a rate limit.
     pub fn has_limits(&self) -> bool {
         self.has_newer_keys() || self.rate.is_some()
     }
@@ -92,7 +92,7 @@ fn positive<'de, T: FromStr, D: Deserializer<'de>>(from: D) -> Result<Option<T>,
     number.map(Some).ok_or_else(|| D::Error::custom("expected a positive integer"))
 }
 
-/// A number of bytes, with a unit or without.
+/// A size in bytes, written with or without a unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "toml::Value")]
 pub struct MemoryLimit(pub u64);
@@ -116,7 +116,7 @@ pub struct TokenHash(pub Sha256);
 impl TryFrom<String> for TokenHash {
     type Error = &'static str;
 
-    /// The error does not repeat the text: it may be the token itself.
+    /// The error does not quote the text, which might be the auth token itself.
     fn try_from(text: String) -> Result<TokenHash, &'static str> {
         let digits = text.strip_prefix("sha256:").filter(|digits| digits.len() == 64 && digits.is_ascii());
         let byte = |at: usize| u8::from_str_radix(digits?.get(2 * at..2 * at + 2)?, 16).ok();
@@ -146,12 +146,12 @@ fn not_empty<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
     text.ok_or_else(|| D::Error::custom("issuer, audience and subject must not be empty"))
 }
 
-/// The name of a lock, or the beginning of names.
+/// A lock name, or a prefix of lock names.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub enum NamePattern {
     Name(String),
-    /// Written with `*` at its end.
+    /// Written with a trailing `*`.
     Prefix(String),
 }
 
@@ -167,7 +167,7 @@ impl NamePattern {
         }
     }
 
-    /// Whether it has all names that begin with `beginning`.
+    /// Whether the pattern matches every name that starts with `beginning`.
     pub fn has_all(&self, beginning: &str) -> bool {
         matches!(self, NamePattern::Prefix(prefix) if beginning.starts_with(prefix))
     }

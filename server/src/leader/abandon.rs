@@ -1,8 +1,10 @@
-//! Releases the lock, or the place in the queue, of a `Lock` call that ends without a response.
+//! Abandons a `Lock` call that ends without a response: proposes a `UnaryAbandon` command, which releases the call's lock or
+//! queue position.
 //!
-//! The lock table executes an abandon only for the call that it applied last. That is not always the call that the client sent last: a
-//! frozen follower can wake up and forward an old long poll. So a long poll is abandoned only if no other call for its request is open,
-//! and only after [`AWAY_MAX`], in which the client's next poll cancels the abandon. Nothing here is replicated.
+//! The lock table honors that command only for the request's most recently applied call. That is not always the call that the
+//! client sent last, because a frozen follower can wake up and forward an old long poll. So a long poll is abandoned only if no
+//! other call for its request is open, and only after [`ABANDON_GRACE`], during which the client's next poll can supersede it.
+//! None of the state here is replicated.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -13,9 +15,9 @@ use lock_table::{CallId, Command, Name, Owner, RequestId};
 use crate::proposer::Proposer;
 use crate::system::mutex::lock;
 
-/// How long a request keeps its place after a long poll or a forwarded call was cancelled. A follower that stops, fails or loses its
-/// connection cancels the calls of clients that are still there, and those clients retry through another server. If the client itself
-/// has cancelled the call, later waiters wait this much longer.
+/// How long a request keeps its queue position after a long poll or a forwarded call is canceled. A follower that stops, fails or
+/// loses its connection cancels the calls of clients that are still alive, and those clients retry through another server. If the
+/// client itself canceled the call, the waiters behind it are delayed by this long.
 pub const AWAY_MAX: Duration = Duration::from_secs(2);
 
 type RequestKey = (Owner, Name, RequestId);
@@ -29,8 +31,8 @@ struct Calls {
     open: usize,
     /// Numbers the calls in the order of their arrival.
     arrivals: u64,
-    /// The latest arrival among the long polls that were cancelled while another call was open. The lock table may know the request
-    /// by this call, and then ignores the abandon of every other call.
+    /// The newest long poll that was canceled while another call was open. If the lock table applied this call last, it ignores a
+    /// `UnaryAbandon` for any other call.
     deferred: Option<(u64, CallId)>,
 }
 
@@ -44,9 +46,10 @@ impl OpenWaits {
         calls.arrivals
     }
 
-    /// Closes a call, and returns the calls to abandon. `unanswered` is the call's id if it ends without a response.
+    /// Closes a call, and returns the calls to abandon. `interrupted` is the call's ID if it ends without a response.
     ///
-    /// Only unanswered calls are returned: the abandon of a call that has reported a grant would release a lock that is in use.
+    /// Only interrupted calls are returned, because abandoning a call that has reported a grant would release a lock that is in
+    /// use.
     fn close(
         &self,
         key: &RequestKey,
@@ -67,7 +70,7 @@ impl OpenWaits {
                 calls.deferred = calls.deferred.max(unanswered.map(|call| (arrival, call)));
                 [None, None]
             }
-            // The other call may be stale, and stay open for ten minutes. It must not keep the place of a client that has left.
+            // The other call may be stale, and stay open for ten minutes. It must not keep a departed client in the queue.
             WaitKind::Whole => [unanswered, None],
         }
     }
@@ -76,9 +79,9 @@ impl OpenWaits {
 /// How a call waits for its lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WaitKind {
-    /// With `answer_ms`.
+    /// The call returns after `answer_ms`, and the client polls again.
     LongPoll,
-    /// Until the lock is granted or `wait_ms` is over.
+    /// The call stays open until the lock is granted or `wait_ms` has elapsed.
     Whole,
 }
 
@@ -88,7 +91,7 @@ pub(super) struct Abandon<'a> {
     waits: &'a OpenWaits,
     /// `None` if the call does not wait.
     kind: Option<WaitKind>,
-    /// The delay of the abandon. If the client retries meanwhile, the abandon has no effect.
+    /// The delay before the call is abandoned. A retry within that time keeps the lock or queue position.
     away: Duration,
     call: Option<ProposedCall>,
     is_armed: bool,
@@ -118,7 +121,7 @@ impl<'a> Abandon<'a> {
         self.call.is_some()
     }
 
-    /// Arms the guard: the call's first command is queued.
+    /// Arms the guard, once the call's first command is queued.
     pub(super) fn proposed(&mut self, owner: Owner, name: Name, request_id: Option<RequestId>, id: CallId) {
         let open = request_id.clone().zip(self.kind).map(|(request_id, kind)| {
             let key = (owner.clone(), name.clone(), request_id);
@@ -129,12 +132,13 @@ impl<'a> Abandon<'a> {
         self.is_armed = true;
     }
 
-    /// The call has a response, or has had no effect.
+    /// Disarms the guard, because the call has a response or had no effect.
     pub(super) fn disarm(&mut self) {
         self.is_armed = false;
     }
 
-    /// The call ends with an error, which its client receives. Only the client of a long poll is still expected to retry.
+    /// Removes the grace period, because the client is still connected and will receive any error. A long poll keeps its grace
+    /// period, since its client is expected to retry.
     pub(super) fn skip_delay(&mut self) {
         self.away = Duration::ZERO;
     }

@@ -6,12 +6,14 @@ use super::LocalLeader;
 use crate::proposer::{CommandClass, CommandRejected};
 use crate::raft::Shortage;
 
-/// A lease is fresh for a tenth of its TTL, but at most this long: clients include their lock delay in the TTL that they request.
+/// A lease counts as fresh for the first tenth of its TTL, up to this limit. The limit is needed because clients add their lock
+/// delay to the TTL that they request, but do not renew any later.
 const FRESH_MS_MAX: u64 = 500;
 
 impl LocalLeader {
-    /// Whether the disk has room for this command. Renewals and releases, for example, are served on a low disk too. So is a repeat: its
-    /// client may have the lock already, and forgets it when it is refused.
+    /// Whether there is enough disk space to accept this command. Commands that do not grow the table, such as renewals and
+    /// releases, are always accepted. So are retries: the first attempt may have acquired the lock, and a rejected client would
+    /// never learn that.
     pub(super) fn has_room_for(&self, command: &Command) -> bool {
         let has_room = !grows_table(command) || !self.raft.disk_is_low() || self.is_repeat(command);
         if !has_room {
@@ -51,7 +53,8 @@ fn grows_table(command: &Command) -> bool {
     )
 }
 
-/// Whether the command renews a lease that is no longer fresh. A flood of renewals keeps its leases fresh, or has none.
+/// Whether the command renews a lease that is no longer fresh. This excludes a flood of renewals, whose leases are either fresh
+/// or nonexistent.
 fn is_due_renewal(table: MidBatchView<'_>, command: &Command) -> bool {
     let Command::UnaryRenew { owner, name, .. } = command else { return false };
     table.unary_lease(owner, name).is_some_and(|(ttl, remaining_ms)| is_due(ttl, remaining_ms))

@@ -18,7 +18,7 @@ use crate::system::wakeups;
 /// How long a call without a deadline waits for its outcome, in addition to the time that it asked to wait for the lock.
 pub const OUTCOME_WAIT: Duration = Duration::from_secs(10);
 
-/// Most holders, and most waiters, in one GetLock response.
+/// The maximum number of holders, and of waiters, in one GetLock response.
 const VIEW_MAX: usize = 1_000;
 
 /// Default page size of ListLocks.
@@ -27,10 +27,10 @@ const PAGE_DEFAULT: u32 = 100;
 /// Largest page size of ListLocks.
 const PAGE_MAX: u32 = 1_000;
 
-/// Most locks that are looked at for one page of the locks of a holder, so that the table is locked for less than two milliseconds.
+/// The maximum number of locks scanned per page when listing by holder, so that the table is locked for less than 2 ms.
 const LOOKED_AT_MAX: usize = 4_000;
 
-/// Most holders, and most waiters, that ListLocks shows of a lock that is waited for.
+/// The maximum number of holders, and of waiters, per lock in a ListLocks response with `waited_for`.
 const PEOPLE_SHOWN: usize = 16;
 
 impl LocalLeader {
@@ -89,7 +89,7 @@ impl LocalLeader {
         limit: Option<Duration>,
     ) -> Result<v1::AnnotateResponse, Status> {
         let command = convert::unary_annotate_command(request).map_err(status::rejected)?;
-        // An older follower could not decode the command.
+        // Check the state machine version before proposing, because an older follower could not decode the command.
         self.raft
             .machine()
             .read_unsynchronized(|table| table.check_unary_annotations())
@@ -216,7 +216,7 @@ impl LocalLeader {
         })
     }
 
-    /// Up to where a node must apply the log, to read nothing older than what was acknowledged before this call.
+    /// Returns the log index that a server must apply so that a read sees every write acknowledged before this call.
     pub async fn read_index(&self) -> Result<u64, Status> {
         self.read_point().await?;
         Ok(self.raft.machine().read_at(|_, index| index).await)
@@ -241,9 +241,9 @@ impl LocalLeader {
 
     /// Queues a command, so that it shares a commit with others where that is safe.
     ///
-    /// A grant after a wait needs a second command from the waiting call. So a release tells the first waiter's call to send that command
-    /// now, and lingers until it has. The handover then takes one commit instead of two. If the waiter is not granted the lock after all,
-    /// its command is an ordinary retry.
+    /// A lock that is granted after a wait must be confirmed by a second command from the waiting call. So a release tells the
+    /// first waiter's call to send that command now, and waits briefly in the queue for it. The handover then takes one commit
+    /// instead of two. If the waiter is not granted the lock after all, its command is an ordinary retry.
     pub(super) fn submit_call(
         &self,
         command: Command,
@@ -281,7 +281,7 @@ impl LocalLeader {
 }
 
 pub(super) fn revoked(hold: &RevokedHold) -> String {
-    // Frozen, like every `message` of a unary response. Released Go, JavaScript and Java clients parse this one.
+    // Do not reword this or any other `message` of a unary response. Released Go, JavaScript and Java clients parse this one.
     format!("revoked by {}; your hold ends in {} ms", convert::by_whom(&hold.revocation), hold.ends_in_ms)
 }
 

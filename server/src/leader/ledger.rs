@@ -1,10 +1,14 @@
-//! Enforces the `locks` and `memory` quotas of `auth/policy.rs`, from the lock table and from what that does not attribute to a principal:
-//! commands in flight, unacknowledged tickets, and request ids that an `Unlock` finishes without a lock.
+//! Enforces the `locks` and `memory` quotas of `auth/policy.rs`.
+//!
+//! A principal's usage is its count in the lock table, plus what the table does not attribute to it, which a ledger tracks here:
+//! commands in flight, and receipts. A receipt is the record that the table keeps of a finished request in order to recognize
+//! retries. There is one for each unacknowledged ticket, and for each request ID that an `Unlock` finishes without releasing a
+//! lock.
 //!
 //! - A command in flight reserves the whole record that it could create, even if it is a retry or its lock is busy: the table may have
 //!   changed by the time the command is applied.
 //! - A command that adds nothing to a stored or reserved record is never rejected.
-//! - Nothing here is replicated. A new leader counts tickets and request ids from zero.
+//! - Nothing here is replicated. A new leader counts receipts from zero.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
@@ -22,23 +26,23 @@ use crate::responses::streams::Origin;
 use crate::system::mutex::lock;
 use crate::system::size::brief_bytes;
 
-/// The lock table's estimate for a finished ticket or request id.
+/// The lock table's memory estimate for a finished ticket or request ID.
 const RECEIPT_BYTES: u64 = 64;
 
-/// How long the lock table keeps a finished request id.
+/// How long the lock table keeps a finished request ID.
 const ID_KEPT: Duration = Duration::from_secs(60);
 
-/// Most request ids that one principal may finish without a lock in that time: 1% of what the table keeps for everybody.
+/// The maximum number of request IDs that one principal may finish without a lock within [`ID_KEPT`]: 1% of the table's total.
 const STRAY_IDS_MAX: usize = 10_000;
 
-/// Most commands in flight, and most sessions, that are looked at before a rejection, while the table is locked. Beyond that, a retry
-/// in flight counts twice.
+/// Before a command is rejected, the principal's usage is recounted exactly. That locks the table, so it is done only up to this
+/// many requests in flight, and this many sessions. Beyond that, a retry in flight counts twice.
 const RECOUNTED_MAX: usize = 256;
 
 /// How often the tickets of sessions that have ended are forgotten.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What belongs to a principal in the lock table.
+/// Returns a principal's usage of the lock table.
 pub fn usage(table: MidBatchView<'_>, file: &AclFile, principal: &Principal) -> TeamCounts {
     match principal.is_anonymous() {
         true => table.all_but(file.named()),
@@ -46,13 +50,14 @@ pub fn usage(table: MidBatchView<'_>, file: &AclFile, principal: &Principal) -> 
     }
 }
 
-/// A rejection.
+/// The rejection of a command that would exceed a quota.
 pub struct OverQuota {
     pub principal: Arc<Principal>,
     pub problem: String,
 }
 
-/// By principal name, so that a new ACL file loses no count. Locked after the table.
+/// The ledgers, keyed by principal name so that they survive a reload of the ACL file. Lock order: the lock table, then this
+/// mutex.
 #[derive(Default)]
 pub struct Ledgers(Mutex<BTreeMap<String, Ledger>>);
 
@@ -85,7 +90,7 @@ impl Ledgers {
         Ok(ledger.reserve(table, command, origin))
     }
 
-    /// Whether the command repeats a request that the table knows, or that is in flight.
+    /// Whether the command is a retry of a request that is in the lock table or in flight.
     pub fn is_repeat(&self, table: MidBatchView<'_>, file: Option<&AclFile>, command: &Command) -> bool {
         let is_in_flight = |principal: &Arc<Principal>| {
             lock(&self.0).get(principal.name()).is_some_and(|ledger| ledger.in_flight(command).is_some())
@@ -95,7 +100,7 @@ impl Ledgers {
     }
 }
 
-/// The row of a command that concerns a ledger.
+/// The operation whose policy applies to a command, or `None` if the command does not affect any ledger.
 pub fn operation(command: &Command) -> Option<Operation> {
     match command {
         Command::Open { .. } => Some(Operation::OpenSession),
@@ -159,13 +164,13 @@ impl RecordKey {
     }
 }
 
-/// The attempts of one request that are proposed and not applied.
+/// The attempts of one request that have been proposed but not yet applied.
 struct Attempts {
-    /// The latest one.
+    /// The latest attempt.
     command: Command,
-    /// Of the largest one.
+    /// The size of the largest attempt.
     size: Growth,
-    /// Lives as long as one of them is in flight.
+    /// Stays alive for as long as any attempt is in flight.
     reserved: Weak<UnderWay>,
 }
 
@@ -175,7 +180,7 @@ impl Attempts {
     }
 }
 
-/// A principal, and where to look up what it has.
+/// A principal, with the lock table and ACL file in which to look up its usage.
 struct Account<'a> {
     table: MidBatchView<'a>,
     file: &'a AclFile,
@@ -187,13 +192,13 @@ struct Ledger {
     /// The sum of all attempts in flight.
     reserved: Arc<UnderWay>,
     requests: BTreeMap<RecordKey, Attempts>,
-    /// Commands until `requests` is swept: so many that sweeping takes constant time on average.
+    /// The number of commands until the next sweep of `requests`, chosen so that sweeping takes amortized constant time.
     sweep_in: usize,
-    /// Tickets that their clients have not acknowledged. The table keeps a record of each when it ends.
+    /// Tickets that their clients have not acknowledged. The table keeps a receipt for each one after it finishes.
     tickets: BTreeMap<SessionId, BTreeSet<Ticket>>,
     ticket_count: usize,
     tickets_swept: Option<Instant>,
-    /// When each request id was finished without a lock.
+    /// When each request ID was finished without a lock.
     stray_ids: VecDeque<Instant>,
 }
 
@@ -212,7 +217,7 @@ impl Ledger {
         table.adds_receipt(command) && self.in_flight(command).is_none()
     }
 
-    /// Why the command is rejected, if it is.
+    /// Returns the error message if the command would exceed a quota.
     fn check(&mut self, account: &Account<'_>, command: &Command) -> Option<String> {
         let Account { table, file, principal } = *account;
         let earlier = self.in_flight(command).map(|earlier| earlier.size).unwrap_or_default();
@@ -251,7 +256,7 @@ impl Ledger {
         }
     }
 
-    /// What the command and those in flight can add, without the records that they would only replace.
+    /// The net growth that this command and those in flight can cause, excluding records that they would only replace.
     fn recount(&self, account: &Account<'_>, command: &Command) -> Growth {
         let Account { table, file, principal } = *account;
         let own = RecordKey::of(command);
@@ -261,7 +266,7 @@ impl Ledger {
         let mut replaced = BTreeSet::new();
         let mut sum = Growth::default();
         for (command, size) in others.map(|(_, it)| (&it.command, it.size)).chain([this]) {
-            // The next run of a periodic job gets its lock only in place of the last run's done mark.
+            // The next run of a periodic job can acquire its lock only by replacing the previous run's done mark.
             let mark = table.mark_to_succeed(command).filter(|(name, owner, _)| {
                 file.principal_of(owner.as_str()).is_some_and(|of| of.name() == principal.name())
                     && replaced.insert(*name)
@@ -271,7 +276,8 @@ impl Ledger {
         sum
     }
 
-    /// Without the tickets that the command acknowledges: otherwise a principal at its quota could never acknowledge them.
+    /// The memory used by receipts. Excludes the tickets that this command acknowledges, because a principal at its quota could
+    /// otherwise never acknowledge them.
     fn receipt_bytes(&self, command: &Command) -> u64 {
         let acknowledged = tickets_of(command)
             .and_then(|(session, _, acked)| Some(self.tickets.get(&session)?.range(..acked).count()));
@@ -306,7 +312,7 @@ impl Ledger {
         Origin::Limited(Box::new(origin), self.reserved.reserve(size).1)
     }
 
-    /// Forgets what is over.
+    /// Removes expired request IDs, completed requests and the tickets of ended sessions.
     fn tidy(&mut self, table: MidBatchView<'_>) {
         while self.stray_ids.pop_front_if(|finished| finished.elapsed() >= ID_KEPT).is_some() {}
         if self.sweep_in == 0 {
@@ -330,7 +336,8 @@ fn stored(table: MidBatchView<'_>, command: &Command) -> Growth {
     table.stored(command).map(|(size, _)| size).unwrap_or_default()
 }
 
-/// Why a principal gets no more. `more` is what all its commands in flight may add, including the `growth` of this one.
+/// Returns the error message if `used` plus `pending` exceeds a quota. `pending` is what all of the principal's commands in
+/// flight may add, including the `growth` of the current command.
 fn over(principal: &Principal, has: Growth, more: Growth, growth: Growth) -> Option<String> {
     let table = principal.table();
     if let Some(most) = table.locks.map(NonZeroU64::get)

@@ -1,23 +1,27 @@
-//! Decides which unary commands may wait a few milliseconds to share a commit: routine renewals, and acquires that join a long queue.
+//! Decides which unary commands may linger, that is, wait a few milliseconds to share a commit: routine renewals, and acquires
+//! that join a long queue.
 //!
 //! A client that renews many locks in one sequential loop would manage only 25 renewals a second if each of them waited. So only a
 //! renewal that is on schedule waits. Once a loop is half a second behind, it runs at full speed again, whatever TTLs its locks have.
 
 use lock_table::{Command, LockMode, MidBatchView, Ttl};
 
-/// A shorter lease has no time to spare.
+/// Renewals of leases shorter than this never linger, because they have no time to spare.
 const TTL_MS_MIN: u64 = 5_000;
 
-/// How far from a third of the TTL a renewal is still on schedule. Cluster time advances in steps of up to 200 ms.
+/// A renewal is on schedule if a third of the TTL has elapsed, within this tolerance. Cluster time advances in steps of up to 200
+/// ms.
 const TOLERANCE_MS: u64 = 500;
 
-/// A shorter wait would be noticeably longer than its caller asked for.
+/// Acquires with a shorter timeout never linger, because they would noticeably overrun it.
 const WAIT_MS_MIN: u64 = 1_000;
 
-/// An exclusive lock serves at most two waiters with the batches in flight, because each must learn of its grant first. So a new waiter's command can share the batch of a later release.
+/// An acquire lingers only behind this many waiters. The batches in flight can serve at most two waiters of an exclusive lock,
+/// because each must learn of its grant before it releases. So the new waiter loses nothing by sharing the batch of a later
+/// release.
 const QUEUE_LENGTH_MIN: usize = 4;
 
-/// Whether nobody is waiting for the outcome of this command yet.
+/// Whether the command may linger, because its outcome is not needed immediately.
 pub fn may_linger(table: MidBatchView<'_>, command: &Command) -> bool {
     match command {
         // A renewal that changes the TTL has an application waiting for it.

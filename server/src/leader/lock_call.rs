@@ -28,7 +28,8 @@ enum LockStep {
 }
 
 impl LocalLeader {
-    /// Dropped, it gives the lock or the place back when the caller has not repeated the call for `away`. For long polls, see `abandon.rs`.
+    /// Executes a `Lock` call. If the future is dropped, the lock or queue position is released, unless the caller retries within
+    /// `grace`. For long polls, see `abandon.rs`.
     pub async fn lock(
         &self,
         request: &v1::LockRequest,
@@ -46,7 +47,7 @@ impl LocalLeader {
         Ok(answer)
     }
 
-    /// Proposes the command, and repeats it with the remaining wait time in two cases:
+    /// Proposes the command, and proposes it again with the remaining wait time in two cases:
     ///
     /// - The lock was granted after a wait. Such a grant has a short lease, because its caller may be gone, and the second command sets
     ///   the full TTL. [`submit_call`](Self::submit_call) lets that command share the commit of the grant.
@@ -142,9 +143,9 @@ impl LocalLeader {
         Ok(None)
     }
 
-    /// Ends a part of a wait. The place gets a whole lease, in which the caller asks again.
+    /// Ends one long poll. Renews the lease of the queue position, so that the caller has time to poll again.
     fn keep_queue_position(&self, session: SessionId) -> v1::LockResponse {
-        // Only the renewals of streams are told apart by their numbers.
+        // The renewal number is arbitrary, because only session streams use it.
         self.proposer.renew(vec![session], RenewalNumber::new(1), None);
         let message = "Lock not acquired yet: repeat the call to keep your place".to_owned();
         v1::LockResponse { queued: true, message, ..Default::default() }
@@ -187,7 +188,8 @@ fn next_step(result: CallResult, is_long_poll: bool) -> Result<LockStep, Status>
     }))
 }
 
-/// Waits until a request is queued, and `end` has come. `None` if it is never queued, or there is no such end.
+/// Waits until the request is queued and `end` has passed, and returns the request's session. Returns `None` if the request is
+/// never queued or `end` is `None`.
 async fn queued_at(end: Option<Instant>, place: Option<oneshot::Receiver<SessionId>>) -> Option<SessionId> {
     let (end, session) = (end?, place?.await.ok()?);
     tokio::time::sleep_until(end).await;

@@ -1,10 +1,21 @@
-//! What the leader does for clients, whether a request came to its own port or through a follower. Session streams are here,
-//! unary calls in `calls.rs` and `lock_call.rs`, their cancellation in `abandon.rs`, overload in `admission.rs`, quotas in `quota.rs` and `ledger.rs`,
-//! errors as gRPC statuses in `status.rs`.
+//! Executes client requests on the leader, whether they arrived directly or through a follower. This file handles session
+//! streams.
 //!
-//! The operations of a stream are handled in order: each one is checked, and submitted to the proposer. A resume is a read: it
-//! waits for a ReadIndex, and attaches the session under the table's lock, so that the client misses no event between the answer
-//! and later events.
+//! ```text
+//! calls       unary calls, except for `Lock`
+//! lock_call   the unary `Lock` call, which can wait
+//! abandon     releases the lock or queue position of a canceled `Lock` call
+//! linger      decides which commands may wait briefly to share a commit
+//! admission   rejects commands under overload or when disk space is low
+//! quota       applies the `locks` and `memory` quotas
+//! ledger      tracks each principal's usage for those quotas
+//! status      converts errors to gRPC statuses
+//! properties  property tests of permissions and quotas
+//! ```
+//!
+//! The operations of a stream are handled in order: each one is validated and submitted to the proposer. A resume, which
+//! reattaches an existing session to a stream, is a read. It waits for a ReadIndex, and then attaches the session while the table
+//! is locked, so that the client misses no event after the response.
 
 mod abandon;
 mod admission;
@@ -41,15 +52,15 @@ pub use calls::OUTCOME_WAIT;
 pub use ledger::Ledgers;
 use ledger::OverQuota;
 
-/// Handles client requests while this node leads.
+/// Handles client requests while this server is the leader.
 pub struct LocalLeader {
     pub streams: Arc<Streams>,
     pub proposer: Proposer,
     pub raft: RaftHandle,
-    /// The TTL of a unary lock that names none.
+    /// The TTL for unary lock requests that do not specify one.
     pub default_ttl: Ttl,
     pub members: Controller,
-    /// `None`: everybody may do everything.
+    /// `None` if authorization is disabled.
     pub rights: Option<Arc<Acl>>,
     pub waits: OpenWaits,
     pub ledgers: Ledgers,
@@ -69,8 +80,8 @@ impl LocalLeader {
 
     /// Handles one message of a session stream. Not cancel safe: the rest of its operations would be lost.
     pub async fn take(&self, stream: StreamId, message: v1::SessionRequest) {
-        // Of several resumes of a session, only the last one is answered: its answer replaces the others, and reading all tickets
-        // of a session can take tens of milliseconds.
+        // If the message resumes a session several times, only the last resume gets a response. That response would supersede the
+        // others anyway, and reading all tickets of a session can take tens of milliseconds.
         let mut last_resumes = FxHashMap::default();
         for (at, op) in message.ops.iter().enumerate() {
             if let Some(Op::Resume(resume)) = &op.op
@@ -95,7 +106,8 @@ impl LocalLeader {
         }
     }
 
-    /// Waits for a ReadIndex, which the resumes of a large fleet share. Returns whether a quorum has confirmed this leader.
+    /// Waits for a ReadIndex, which resumes share when there are many clients. Returns whether a quorum has confirmed this
+    /// leader.
     async fn may_resume(&self) -> bool {
         if let Some(at) = self.streams.join_resume_group(Instant::now()) {
             sleep_until(at).await;
@@ -132,26 +144,28 @@ impl LocalLeader {
     }
 }
 
-/// What executes the operations of streams: the log on a real leader, the lock table itself in tests of the client.
+/// Executes the operations of session streams. A real leader proposes them to the Raft log; the SDK's tests apply them directly
+/// to a lock table.
 pub trait Leader {
-    /// Which sessions are attached.
+    /// The open streams, and the sessions that are attached to them.
     fn streams(&self) -> &Streams;
 
     /// Submits a command, whose outcome goes to `origin`. An error says why it was not accepted.
     fn submit(&mut self, command: Command, origin: Origin) -> Result<(), OpError>;
 
-    /// Whether the lock table knows what this command asks for.
+    /// Whether the command is a retry of a known request.
     fn is_repeat(&self, command: &Command) -> bool;
 
     /// Submits renewals of attached sessions.
     fn renew(&mut self, sessions: Vec<SessionId>, number: RenewalNumber, ttl: Option<Ttl>);
 }
 
-/// The real leader, while it handles one message.
+/// The production implementation of [`Leader`], which exists for the duration of one message.
 struct Intake<'a> {
     leader: &'a LocalLeader,
     stream: StreamId,
-    /// Acquires that get their response after the rest of the message, because that may take a ReadIndex.
+    /// Acquires that exceed a quota. Their responses may need a ReadIndex, so they are sent after the rest of the message is
+    /// handled.
     over_quota: Vec<(Command, OverQuota)>,
 }
 
@@ -194,7 +208,8 @@ impl Leader for Intake<'_> {
     }
 }
 
-/// Handles one operation of a stream. Returns a resume with its secret: it is a read, and the caller may have to wait.
+/// Handles one operation of a stream. A resume is instead returned with its secret, because the caller must first wait for a
+/// ReadIndex.
 pub fn take_op(leader: &mut impl Leader, stream: StreamId, op: Op) -> Option<(v1::ResumeSession, Secret)> {
     match op {
         Op::Open(open) => take_open(leader, stream, open),
@@ -233,7 +248,7 @@ pub fn take_op(leader: &mut impl Leader, stream: StreamId, op: Op) -> Option<(v1
     None
 }
 
-/// The command of a request, or why it is refused: with `refusal` if there is one, unless it is a repeat.
+/// Returns the command, or the error for the client. `deferred` is a rate limit or quota error, which does not apply to a retry.
 fn unless_rejected(
     leader: &impl Leader,
     command: Checked<Command>,
@@ -274,7 +289,7 @@ fn take_renewal(leader: &mut impl Leader, stream: StreamId, renew: &v1::RenewSes
     }
 }
 
-/// Returns whether the command was taken.
+/// Submits a session's command, or sends the client an error. Returns whether the command was accepted.
 fn submit(
     leader: &mut impl Leader,
     stream: StreamId,
@@ -292,7 +307,8 @@ fn submit(
         .is_ok()
 }
 
-/// Answers a resume from the table. The caller holds the table's lock, so no event of the session comes in between.
+/// Responds to a resume with the session's state. The caller must keep the table locked, so that no event of the session
+/// intervenes.
 pub fn respond_to_resume(
     table: &LockTable,
     streams: &Streams,
@@ -307,12 +323,12 @@ pub fn respond_to_resume(
     if !table.is_session(session, secret) && !is_older() {
         return streams.push(stream, convert::lost(resume.key, session, Reason::Expired));
     }
-    // A view is as large as its session. So a client that does not read its answers gets no second one.
+    // A view can be as large as its session, so no second view is built while the client has not read the first.
     if streams.resume(stream, session, resume.attachment, resume.key)
         && let Some(view) = table.resume(session)
     {
-        // Events of their own, before the answer: the client must know of them before any later renewal counts, and it ignores this
-        // answer if it has moved on to another stream.
+        // Send revocations as separate events before the response. The client must learn of them before it relies on any later
+        // renewal, and it ignores this response if it has already moved to another stream.
         view.revoked.iter().for_each(|hold| streams.push(stream, convert::ticket_revoked(hold)));
         streams.push_resumed(stream, ResumedSession::new(resume.key, session, view));
     }
@@ -322,7 +338,7 @@ fn refuse_resume(streams: &Streams, stream: StreamId, resume: &v1::ResumeSession
     streams.push(stream, session_error(resume.key, resume.session, error));
 }
 
-/// The session is attached to another stream, or to none.
+/// The error for a session that is attached to another stream, or to none.
 fn not_attached() -> OpError {
     let message = "the session is not attached to this stream: resume it first; nothing was executed";
     convert::error(reason::NOT_ATTACHED, message.to_owned())

@@ -24,10 +24,10 @@ const LOCKS: u64 = 4;
 const MEMORY: u64 = 8_000;
 const TTL_MS: u64 = 600_000;
 
-/// What marking a session's lock done adds. A release is never rejected, so this may exceed `memory`.
+/// The memory added by marking a session's lock done. A release is never rejected, so this may exceed the `memory` quota.
 const DONE_MARK_BYTES: u64 = 250;
 
-/// One server that leads, the principal `a` with quotas, and an anonymous `rival` without.
+/// A single leader with two clients: the principal `a`, which has quotas, and an anonymous `rival`, which has none.
 struct PolicyWorld {
     table: LockTable,
     ledgers: Ledgers,
@@ -94,7 +94,7 @@ impl PolicyWorld {
         outputs.into_iter().filter_map(outcome).collect()
     }
 
-    /// The leader's checks.
+    /// Runs the leader's checks, and queues the command if they pass.
     fn submit(&mut self, mut command: Command, deferred: Option<OpError>) -> Result<(), String> {
         let file = self.rights.current();
         if let Some(error) =
@@ -110,7 +110,7 @@ impl PolicyWorld {
         Ok(())
     }
 
-    /// The checks of the client's own server.
+    /// Runs the checks of the server that the client is connected to.
     fn admit(&self, request: &mut impl Guarded) -> Result<Option<OpError>, String> {
         let access = self.a.access().expect("it can authenticate");
         let table = access.needs_table(request).then_some(&self.table);
@@ -139,7 +139,7 @@ impl PolicyWorld {
         self.submit(command, deferred)
     }
 
-    /// The token under which `owner` holds a lock that is not marked done.
+    /// The fencing token with which `owner` holds the lock, unless the lock is marked done.
     fn token(&self, name: &str, owner: &str) -> Option<u64> {
         let holder = self.table.get(name, 1).holders.pop()?;
         (holder.owner.as_str() == owner && !holder.is_done).then_some(holder.token.get())
@@ -178,7 +178,7 @@ fn metadata(random: &mut StdRng) -> BTreeMap<String, String> {
     (bytes > 0).then(|| ("k".to_owned(), "x".repeat(bytes))).into_iter().collect()
 }
 
-/// Returns how many calls were rejected, and how many were admitted without the permission.
+/// Makes 400 random steps. Returns how many calls were rejected, and how many were admitted only because the caller was a holder.
 async fn run(seed: u64) -> (usize, usize) {
     let (mut random, mut world) = (StdRng::seed_from_u64(seed), PolicyWorld::new(&quotas()));
     let (mut acquires, mut acked, mut counts) = (Vec::<v1::Acquire>::new(), 0, (0, 0));
@@ -190,7 +190,7 @@ async fn run(seed: u64) -> (usize, usize) {
         let held =
             held.get(random.random_range(0..held.len().max(1))).map(|(it, token)| (it.get(), token.get()));
         let keep_ms = if random.random_ratio(1, 8) { TTL_MS } else { 0 };
-        // The response, and whether the call concerns what the principal was granted.
+        // `is_granted` says whether the call concerns a lock or session that the principal already has.
         let (answer, is_granted) = match (random.random_range(0..16), held) {
             (0..=2, _) => {
                 let (wait_ms, metadata) = (random.random_range(0..2) * 60_000, metadata(&mut random));

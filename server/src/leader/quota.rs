@@ -1,7 +1,7 @@
 //! Applies the `locks` and `memory` quotas to the commands of clients. `ledger.rs` does the counting.
 //!
-//! The leader rejects a request by its own ACL file, before it is proposed. So the lock table knows nothing of quotas, and servers may
-//! have different ones for a while.
+//! The leader checks each request against its own ACL file before proposing it. The lock table therefore knows nothing about
+//! quotas, and servers may temporarily have different ones.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,7 +23,7 @@ impl LocalLeader {
         self.rights.as_ref()?.with_limits()
     }
 
-    /// Whether this command repeats a request that the table knows, or that is in flight.
+    /// Whether the command is a retry of a request that is in the lock table or in flight.
     pub(super) fn is_repeat(&self, command: &Command) -> bool {
         let file = self.file_with_limits();
         self.raft
@@ -31,7 +31,8 @@ impl LocalLeader {
             .read_unsynchronized(|table| self.ledgers.is_repeat(table, file.as_deref(), command))
     }
 
-    /// Rejects a command whose principal would have more than it may. Otherwise counts it as in flight, until `origin` has its outcome.
+    /// Rejects a command that would exceed its principal's quota. Otherwise counts it as in flight until `origin` has its
+    /// outcome.
     pub(super) fn within_quota(&self, command: &mut Command, origin: Origin) -> Result<Origin, OverQuota> {
         match ledger::operation(command).and_then(|_| self.file_with_limits()) {
             None => Ok(origin),
@@ -42,8 +43,9 @@ impl LocalLeader {
         }
     }
 
-    /// For each command that is over quota: what blocks it, if it would get neither the lock nor a place in the queue. Its client is
-    /// told that instead of the quota. This is a linearizable read; if the command were proposed, it could find the lock free.
+    /// For each over-quota command that would be neither granted nor queued anyway, returns the contention that blocks it. The
+    /// client receives that instead of a quota error. This uses a linearizable read, because a proposed command could find the
+    /// lock free and exceed the quota.
     pub(super) async fn blocked_anyway(&self, commands: &[&Command]) -> Vec<Option<Contention>> {
         let read =
             |table: &LockTable| commands.iter().map(|command| table.refusal(command)).collect::<Vec<_>>();

@@ -1,7 +1,8 @@
-//! Converts errors to gRPC statuses, with a machine-readable reason each.
+//! Converts errors to gRPC statuses, each with a machine-readable reason.
 //!
-//! UNAVAILABLE: nothing was proposed, try again, here or elsewhere. DEADLINE_EXCEEDED with `OUTCOME_UNKNOWN`: it may
-//! have happened; repeat it with the same request id. INVALID_ARGUMENT names the field and the bound.
+//! - UNAVAILABLE: nothing was proposed. Retry on this server or another.
+//! - DEADLINE_EXCEEDED with `OUTCOME_UNKNOWN`: the request may have been executed. Retry with the same request ID.
+//! - INVALID_ARGUMENT: the message names the field and its valid range.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -23,10 +24,10 @@ const DOMAIN: &str = "raftlock";
 /// failed, the election takes longer, and the caller retries a few times.
 const ELECTION_WAIT: Duration = Duration::from_millis(50);
 
-/// How long to wait when the proposal queue is full: it drains thousands a tick.
+/// Retry delay when the proposal queue is full. The queue drains thousands of commands per tick.
 const BUSY_WAIT: Duration = Duration::from_millis(100);
 
-/// A status with a reason, and a delay after which trying again may help.
+/// Builds a status with a reason and an optional retry delay.
 pub fn with_reason(code: Code, reason: &str, message: impl Into<String>, retry: Option<Duration>) -> Status {
     let mut details = ErrorDetails::with_error_info(reason, DOMAIN, HashMap::new());
     if let Some(delay) = retry {
@@ -40,7 +41,7 @@ pub fn no_leader() -> Status {
     with_reason(Code::Unavailable, reason::NO_LEADER, message, Some(ELECTION_WAIT))
 }
 
-/// Another node leads, and the caller asked not to be forwarded, or the leader changed just now.
+/// Another server is the leader, and either the caller disabled forwarding or the leader has just changed.
 pub fn not_leader(leader: Option<&(u64, Member)>) -> Status {
     let Some((id, node)) = leader else { return no_leader() };
     let hint = HashMap::from([
@@ -63,12 +64,12 @@ pub fn busy() -> Status {
 pub const DISK_LOW: &str = "the leader is low on disk space and rejects new locks and sessions; nothing was executed. Renewals \
      and releases still work";
 
-/// The leader's disk is low. No retry delay: an operator has to free space.
+/// The leader is low on disk space. There is no retry delay, because an operator has to free space.
 pub fn disk_low() -> Status {
     with_reason(Code::ResourceExhausted, reason::DISK_LOW, DISK_LOW, None)
 }
 
-/// The node starts, drains, or has stopped.
+/// The server is starting, draining or stopped.
 pub fn not_serving(what: &str) -> Status {
     with_reason(
         Code::Unavailable,
@@ -84,12 +85,12 @@ pub fn outcome_unknown() -> Status {
     with_reason(Code::DeadlineExceeded, reason::OUTCOME_UNKNOWN, message, Some(ELECTION_WAIT))
 }
 
-/// The status for the client whose stream of requests failed. tonic calls a malformed message INTERNAL; it is the client's error.
+/// Converts an error from reading a request stream. tonic reports a malformed message as INTERNAL, but it is the sender's fault.
 pub fn unread(status: Status) -> Status {
     if status.code() == Code::Internal { invalid(status.message()) } else { status }
 }
 
-/// The requester has no right to do this.
+/// Converts an authentication, authorization or quota error.
 pub fn access_denied(refused: &AccessDenied) -> Status {
     let code = match refused {
         AccessDenied::Unknown(_) | AccessDenied::Expired(_) | AccessDenied::UnknownKey { .. } => {
@@ -111,18 +112,18 @@ pub fn credentials_removed() -> Status {
     not_serving("the credentials of this watch were removed from the ACL file; reconnect with current ones")
 }
 
-/// A new lock is refused because of a limit of the rights file.
+/// The request exceeds a quota or rate limit in the ACL file.
 pub fn limited(refusal: OpError) -> Status {
     let retry = (refusal.retry_after_ms > 0).then(|| Duration::from_millis(refusal.retry_after_ms));
     with_reason(Code::ResourceExhausted, &refusal.reason, refusal.message, retry)
 }
 
-/// Input that can never be right.
+/// The request is invalid, so a retry cannot succeed.
 pub fn invalid(message: impl Into<String>) -> Status {
     with_reason(Code::InvalidArgument, reason::INVALID_ARGUMENT, message, None)
 }
 
-/// The answer of the HTTP port to gRPC calls.
+/// The response to a gRPC call on the port for probes and metrics.
 pub fn no_client_port() -> Status {
     Status::unimplemented(
         "this port serves health probes and metrics; connect to the client port instead (--listen, 50051 by default)",
@@ -149,7 +150,7 @@ pub fn too_many_streams(most: usize) -> Status {
     with_reason(Code::ResourceExhausted, reason::TOO_MANY_STREAMS, message, Some(BUSY_WAIT))
 }
 
-/// The same for one client. It looks for another server, which may have a place.
+/// A watch exceeds its principal's `streams` quota. UNAVAILABLE makes the client try another server, which may have a free slot.
 pub fn too_many_watches_of(refused: &AccessDenied) -> Status {
     with_reason(Code::Unavailable, refused.reason(), refused.to_string(), Some(BUSY_WAIT))
 }
@@ -159,7 +160,7 @@ pub fn too_many_watches() -> Status {
     with_reason(Code::Unavailable, reason::TOO_MANY_WATCHES, message, Some(BUSY_WAIT))
 }
 
-/// A watch that has to begin anew.
+/// A watch has fallen behind, and must be restarted.
 pub fn changes_missed() -> Status {
     let message = "the watch fell behind and missed changes; start a new watch";
     with_reason(Code::Aborted, reason::CHANGES_MISSED, message, Some(Duration::ZERO))
@@ -210,7 +211,7 @@ mod tests {
 
     #[test]
     fn nobody_is_sent_away_for_longer_than_an_election_takes() {
-        // After a leader's process has died; its followers notice within a heartbeat.
+        // When the leader's process dies, its followers notice within a heartbeat.
         let config = Config::new("n", "data");
         let delay = no_leader().get_details_retry_info().and_then(|info| info.retry_delay);
         assert!(delay.is_some_and(|delay| delay <= config.heartbeat), "{delay:?}");

@@ -1,4 +1,4 @@
-//! The certificates that clients show: what is in one that is refused, and when the accepted ones end.
+//! Inspects client certificates: captures the names in rejected certificates for the log, and tracks when accepted ones expire.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -14,21 +14,22 @@ use tokio_rustls::rustls::{
 
 use crate::system::mutex::lock;
 
-/// Most certificates that are remembered. Each takes some hundred bytes.
+/// The maximum number of tracked certificates. Each takes a few hundred bytes.
 const SEEN_MAX: usize = 10_000;
 
-/// For how long a certificate counts as in use after a client has shown it.
+/// How long a certificate counts as in use after a client last presented it.
 const IN_USE: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The year 9999 in Unix time: no certificate is valid for longer.
 const FAR_FUTURE: Duration = Duration::from_secs(253_402_300_800);
 
 tokio::task_local! {
-    /// The names in the certificate of the handshake that this task makes.
+    /// The names in the certificate that was presented during this task's handshake.
     static SHOWN: OnceLock<Vec<String>>;
 }
 
-/// Makes a handshake. Also returns the names in the other side's certificate, if it has shown one: rustls forgets those that it refuses.
+/// Runs a handshake, and also returns the names in the remote certificate, if one was presented. rustls itself does not expose a
+/// certificate that it rejects.
 pub async fn with_shown_names<T>(handshake: impl Future<Output = T>) -> (T, Option<Vec<String>>) {
     let done = async {
         let done = handshake.await;
@@ -43,10 +44,10 @@ pub fn names(certificate: &CertificateDer<'_>) -> Vec<String> {
     certificate.valid_dns_names().chain(certificate.valid_uri_names()).map(str::to_owned).collect()
 }
 
-/// When a chain of certificates ends, in Unix time. `verify` checks it for a time.
+/// Returns when a certificate chain expires, in Unix time. `verify` validates the chain as of a given time.
 pub fn end<T>(verify: impl Fn(UnixTime) -> Result<T, Error>) -> Option<u64> {
-    // rustls tells the end of a certificate only in the error for one that has ended. One of the intermediate certificates may end
-    // before the first that it tells.
+    // rustls reveals an expiry time only in the error for an expired certificate. So verify far in the future, and then again at
+    // each reported time, because an intermediate certificate may expire even earlier.
     let (mut end, mut at) = (None, FAR_FUTURE);
     while let Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) =
         verify(UnixTime::since_unix_epoch(at))
@@ -58,7 +59,7 @@ pub fn end<T>(verify: impl Fn(UnixTime) -> Result<T, Error>) -> Option<u64> {
     end
 }
 
-/// Notes the names in each certificate before another verifier checks it.
+/// Records the names in each certificate, and then delegates to the wrapped verifier.
 #[derive(Debug)]
 pub struct NotesNames(pub Arc<dyn ClientCertVerifier>);
 
@@ -108,7 +109,8 @@ impl ClientCertVerifier for NotesNames {
     }
 }
 
-/// When the certificates end that clients have shown. Of several with the same names, the one counts that ends first and is in use.
+/// The expiry times of the certificates that clients have presented. Among certificates in use with the same names, only the one
+/// that expires first is tracked.
 #[derive(Debug, Default)]
 pub struct SeenCertificates(Mutex<HashMap<Vec<String>, SeenCertificate>>);
 
@@ -120,7 +122,7 @@ struct SeenCertificate {
 }
 
 impl SeenCertificates {
-    /// A client has shown this certificate. `end` is asked only if it is another one than before.
+    /// Records that a client presented this certificate. `expiry` is called only if the certificate is not already tracked.
     pub fn note(&self, certificate: &CertificateDer<'_>, end: impl FnOnce() -> Option<u64>) {
         let (names, checksum, at) = (names(certificate), crc32c::crc32c(certificate), Instant::now());
         if let Some(seen) = lock(&self.0).get_mut(&names).filter(|seen| seen.checksum == checksum) {
@@ -139,7 +141,7 @@ impl SeenCertificates {
         }
     }
 
-    /// The names in each certificate, and when it ends, in Unix time.
+    /// The names in each certificate, and its expiry in Unix time.
     pub fn ends(&self) -> Vec<(Vec<String>, u64)> {
         lock(&self.0).iter().map(|(names, seen)| (names.clone(), seen.end)).collect()
     }
@@ -151,7 +153,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_old_certificate_counts_as_long_as_somebody_shows_it() {
-        // Without names, so both have the same.
+        // Neither certificate contains any names, so they share one entry.
         let [old, new] = [b"old", b"new"].map(|text| CertificateDer::from(text.to_vec()));
         let seen = SeenCertificates::default();
         let ends = || seen.ends().into_iter().map(|(_, end)| end).collect::<Vec<_>>();

@@ -36,10 +36,10 @@ const LOG_EVERY: Duration = Duration::from_secs(60);
 /// may have healed long before TCP retransmits its SYN.
 const REDIAL_EVERY: Duration = Duration::from_millis(500);
 
-/// The most names that are remembered, far more than the seeds and members of a cluster. The least recently used name is evicted.
+/// The maximum number of cached names, far more than the seeds and members of a cluster. The least recently used name is evicted.
 const NAMES_MAX: usize = 1_024;
 
-/// The most addresses of one name that are used: as many as a cluster has members.
+/// The maximum number of addresses used per name, which equals the maximum cluster size.
 const ADDRESSES_MAX: usize = 64;
 
 /// Wraps a [`Net`], and passes only resolved addresses to its `dial`.
@@ -55,7 +55,7 @@ impl DnsCache {
         DnsCache { net, names: CachedNames::default(), slow_lookups: Arc::new(LogThrottle::new(LOG_EVERY)) }
     }
 
-    /// Cancel safe.
+    /// Resolves `name` through the cache, unless it is already an IP address. Cancel safe.
     async fn addresses(&self, name: &str) -> io::Result<Vec<String>> {
         if name.parse::<SocketAddr>().is_ok() {
             return Ok(vec![name.to_owned()]);
@@ -79,7 +79,7 @@ impl DnsCache {
                 tracing::warn!(
                     name,
                     ?took,
-                    // Frozen: the documentation tells operators to search for "slow DNS lookup".
+                    // Do not reword: the documentation tells operators to search for "slow DNS lookup".
                     "slow DNS lookup: check that each DNS server of this host responds"
                 );
             }
@@ -175,7 +175,7 @@ struct CachedName {
     /// The newest lookup. If it fails, it yields the addresses of the last one that succeeded.
     lookup: Shared<BoxFuture<'static, Addresses>>,
     started: Instant,
-    /// What the lookup before it yielded.
+    /// The result of the previous lookup.
     previous: Option<Addresses>,
 }
 

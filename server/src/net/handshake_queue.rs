@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A handshake passes through the queue twice, and must complete within 5 s.
+/// The longest that a handshake may wait to start. It passes through the queue twice, and must complete within 5 s.
 const WAIT_MAX: Duration = Duration::from_millis(1_500);
 
-/// If a shorter queue is slow, the machine is busy with other work, and shedding would not help.
+/// Shorter queues are never shed. If they are slow, the machine is busy with other work, and shedding would not help.
 const LENGTH_MIN: usize = 128;
 
 /// Counts the handshakes that have not started.

@@ -67,7 +67,7 @@ pub struct TcpNet;
 impl Net for TcpNet {
     fn dial<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Connection>> {
         Box::pin(async move {
-            // All at once, so that an address that does not answer does not delay the others.
+            // Dial all addresses concurrently, so that an unresponsive address does not delay the others.
             let found = look_up(address).await?;
             if found.is_empty() {
                 return Err(io::Error::new(
@@ -109,7 +109,7 @@ impl Listen for TcpPort {
         Box::pin(async move {
             let (stream, peer) = self.listener.accept().await?;
             stream.set_nodelay(true)?;
-            // Windows before version 1709 has not all of these settings.
+            // Windows versions before 1709 lack some of these socket options.
             close_when_dead(&stream).or_else(|error| if cfg!(windows) { Ok(()) } else { Err(error) })?;
             let remote = RemoteEnd { address: Some(peer.ip().to_canonical()), ..RemoteEnd::default() };
             Ok((Box::new(stream) as Connection, remote))
@@ -117,14 +117,15 @@ impl Listen for TcpPort {
     }
 }
 
-/// Lets the system close a connection whose other end does not answer for 20 s, as the pings of HTTP/2 do: HTTP/1 has none. Otherwise a machine that
-/// died while it waited for a lock would get it.
+/// Enables TCP keepalive, so that the OS closes a connection whose remote end is unresponsive for 20 s. HTTP/2 has pings for
+/// this, but HTTP/1 does not. Without keepalive, a client whose host died while it was waiting for a lock would be granted the
+/// lock.
 fn close_when_dead(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, Duration::from_secs(10))?;
     sockopt::set_tcp_keepintvl(stream, Duration::from_secs(5))?;
     sockopt::set_tcp_keepcnt(stream, 2)?;
-    // Also if it takes no data.
+    // Also close the connection if the remote end stops accepting data.
     #[cfg(target_os = "linux")]
     sockopt::set_tcp_user_timeout(stream, 20_000)?;
     Ok(())
@@ -136,7 +137,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_name_with_several_addresses_is_reached_at_the_one_that_answers() {
-        // `localhost` has an IPv6 address too, on most machines; nobody listens there.
+        // On most machines `localhost` also has an IPv6 address, on which nothing is listening.
         let mut port = TcpNet.listen("127.0.0.1:0").await.expect("a free port");
         let name = port.address().replace("127.0.0.1", "localhost");
         let (dialled, accepted) = tokio::join!(TcpNet.dial(&name), port.accept());

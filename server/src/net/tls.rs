@@ -1,8 +1,8 @@
-//! TLS of a node: on its ports, and on its connections to other nodes.
+//! TLS for a server's ports, and for its connections to other servers.
 //!
-//! Every node has a certificate with the name `peer.CLUSTER.raftlock`. The peer port closes connections without it, because the same
-//! CA may sign the certificates of clients, and who reaches that port controls the cluster. A node that connects to another one
-//! expects this name too, whatever the address is.
+//! Every server has a certificate with the name `peer.CLUSTER.raftlock`. The peer port closes connections that lack this name,
+//! because the same CA may sign client certificates, and access to that port gives full control of the cluster. A server that
+//! dials a peer expects the same name, regardless of the address.
 
 use std::fmt;
 use std::io;
@@ -35,55 +35,57 @@ const HTTP1: &[u8] = b"http/1.1";
 /// The first byte of a TLS connection: the content type of a handshake record (RFC 8446, 5.1). HTTP/2 begins with `P`.
 const TLS_HANDSHAKE: u8 = 22;
 
-/// TLS of one node.
+/// The TLS state of one server.
 pub struct NodeTls {
     folder: Arc<TlsDirectory<NodeTlsConfigs>>,
-    /// The name in the certificates of all nodes of this cluster.
+    /// The name that every server certificate in this cluster contains.
     peer_name: ServerName<'static>,
-    /// Connections without TLS work too.
+    /// Whether plaintext connections are also allowed.
     is_optional: bool,
-    /// Handshakes of clients. Those of other nodes run where the node runs: they are few, and must not wait for clients.
+    /// Runs client handshakes. Peer handshakes run on the server's own runtime, because they are rare and must not wait for
+    /// clients.
     for_clients: DedicatedRuntime,
-    /// Handshakes at the HTTP port. If probes waited for thousands of clients, somebody would restart a healthy node.
+    /// Runs handshakes on the HTTP port. If health probes queued behind thousands of clients, a healthy server would get
+    /// restarted.
     for_probes: DedicatedRuntime,
-    /// The certificates of clients.
+    /// The certificates that clients have presented.
     pub seen: SeenCertificates,
     refusals: LogThrottle,
-    /// How many handshakes had each of the [`RESULTS`], by [`Callers`].
+    /// Handshake counts, indexed by [`Callers`] and then by [`RESULTS`].
     handshakes: [[AtomicU64; RESULTS.len()]; 3],
 }
 
-/// The results of handshakes that the metrics name. An operator does something else about each.
+/// The result labels of the handshake metrics. Each calls for a different action by the operator.
 const RESULTS: [&str; 5] = ["ok", "no_tls", "certificate", "refused", "broken"];
 
 struct NodeTlsConfigs {
     accept: Arc<ServerConfig>,
-    /// For clients.
+    /// For the client port. `accept` is for the peer port.
     accept_clients: Arc<ServerConfig>,
     /// For the HTTP port.
     accept_anybody: Arc<ServerConfig>,
     dial: Arc<ClientConfig>,
-    /// Checks the certificates of clients.
+    /// Verifies client certificates.
     clients: Arc<dyn ClientCertVerifier>,
-    /// This node's certificate.
+    /// This server's certificate.
     own: CertificateDer<'static>,
-    /// When this node's certificate ends, in Unix time.
+    /// When this server's certificate expires, in Unix time.
     certificate_end: Option<u64>,
 }
 
-/// Who may connect to a port.
+/// The callers that a port accepts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Callers {
-    /// Everybody with a certificate of an accepted CA. If there is a rights file, also clients without one: they may have a token.
+    /// Clients with a certificate from a trusted CA. With an ACL file, also clients without one, which may have an auth token.
     Clients,
-    /// Only nodes of this cluster.
+    /// Only servers of this cluster.
     Peers,
-    /// Everybody, also without a certificate: programs that read metrics and make probes.
+    /// Any caller, even without a certificate, such as metrics scrapers and health probes.
     Anybody,
 }
 
 impl NodeTls {
-    /// `None` if the configuration names no certificate directory. The handshakes of clients get `client_threads` threads.
+    /// Loads the certificates, or returns `None` if TLS is not configured. Client handshakes run on `client_threads` threads.
     pub fn open(config: &Config, client_threads: usize) -> Result<Option<Arc<NodeTls>>, ConfigError> {
         let Some(folder) = &config.tls else { return Ok(None) };
         let peer_name = ServerName::try_from(peer_certificate_name(&config.cluster_name));
@@ -115,17 +117,17 @@ impl NodeTls {
         })))
     }
 
-    /// A port whose connections use TLS.
+    /// Wraps a listener, so that its connections use TLS.
     pub fn listen(self: &Arc<Self>, port: Box<dyn Listen>, callers: Callers) -> Box<dyn Listen> {
         Box::new(TlsPort { port, tls: self.clone(), callers, queue: HandshakeQueue::default() })
     }
 
-    /// A network on which this node reaches the others with TLS.
+    /// Wraps a network, so that connections to other servers use TLS.
     pub fn net(self: &Arc<Self>, net: Arc<dyn Net>) -> Arc<dyn Net> {
         Arc::new(TlsNet { net, tls: self.clone() })
     }
 
-    /// Logs a warning if this node's certificate does not fit the address that clients are told: they would refuse it.
+    /// Logs a warning if this server's certificate is not valid for its advertised address, because clients would reject it.
     pub async fn check_address(&self, address: &str) {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
         let current = self.folder.current().await;
@@ -140,17 +142,17 @@ impl NodeTls {
         }
     }
 
-    /// When this node's certificate ends, in Unix time.
+    /// When this server's certificate expires, in Unix time.
     pub async fn certificate_end(&self) -> Option<u64> {
         self.folder.current().await.certificate_end
     }
 
-    /// Whether the files that are there now are wrong, so that the ones from before are in use.
+    /// Whether the files on disk are invalid, so that the last valid ones are still in use.
     pub fn are_files_wrong(&self) -> bool {
         self.folder.is_wrong()
     }
 
-    /// How many connections to each port had each result of a handshake.
+    /// The number of handshakes, by port and result.
     pub fn handshakes(&self) -> impl Iterator<Item = (&'static str, &'static str, u64)> {
         let ports = ["public", "peer", "http"].into_iter().zip(&self.handshakes);
         ports.flat_map(|(port, counts)| {
@@ -165,8 +167,8 @@ impl NodeTls {
         let greeted = async {
             let mut connection =
                 BufReader::new(tls::connect(connection, config, self.peer_name.clone()).await?);
-            // In TLS 1.3, the other node checks this node's certificate only after this handshake. If it accepts it, it sends its
-            // HTTP/2 settings at once.
+            // In TLS 1.3, the peer verifies this server's certificate only after the handshake has completed on this side. So
+            // wait for the peer's HTTP/2 settings, which it sends as soon as it accepts the certificate.
             match connection.fill_buf().await {
                 Ok([]) => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the peer closed the connection")),
                 Ok(_) => Ok(Box::new(connection) as Connection),
@@ -175,7 +177,7 @@ impl NodeTls {
         };
         match greeted.await {
             Err(error) if self.is_optional => {
-                // Frozen: the documentation tells operators to search for this text.
+                // Do not reword: the documentation tells operators to search for this text.
                 tracing::warn!(address, %error, "a peer is reached without TLS");
                 net.dial(address).await
             }
@@ -206,8 +208,8 @@ impl NodeTls {
         let stream = match TlsAcceptor::from(config).accept(stream).into_fallible().await {
             Ok(stream) => stream,
             Err((error, mut stream)) => {
-                // The other side must get the TLS alert that says why. If this side closed the connection with unread data, TCP
-                // would reset it, and the alert could be lost.
+                // Drain the connection, so that the remote end receives the TLS alert with the cause. Closing a connection with
+                // unread data makes TCP reset it, which could discard the alert.
                 let _ = stream.shutdown().await;
                 let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
                 return Err(error);
@@ -219,19 +221,20 @@ impl NodeTls {
             self.seen.note(own, || client_certificates::end(verify));
         }
         let names = shown.map(|(own, _)| names(own));
-        // Names of DNS have no case. A wildcard is not enough: a client may have one for all names of its domain.
+        // DNS names are case-insensitive. Wildcards do not match, because a client may have a wildcard certificate for its
+        // domain.
         let is_peers = |name: &String| name.eq_ignore_ascii_case(&self.peer_name.to_str());
         if callers == Callers::Peers && !names.iter().flatten().any(is_peers) {
             let error = format!("the peer's certificate is not valid for {}", self.peer_name.to_str());
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, error));
         }
-        // A connection is made once, so nobody has set them before.
+        // Cannot fail, because each connection has only one handshake.
         let _ = remote.certificate.set(names);
         Ok(Box::new(stream))
     }
 }
 
-/// Counts a handshake when it is dropped: at its end, or when the other side took too long.
+/// Counts a handshake on drop, whether it completed or timed out.
 struct CountedHandshake {
     tls: Arc<NodeTls>,
     callers: Callers,
@@ -247,7 +250,7 @@ impl Drop for CountedHandshake {
     }
 }
 
-/// Which of the [`RESULTS`] a handshake had.
+/// Classifies a handshake as one of the [`RESULTS`].
 fn result(accepted: &io::Result<Connection>, remote: &RemoteEnd) -> &'static str {
     let Err(error) = accepted else {
         return if remote.certificate.get().is_some() { "ok" } else { "no_tls" };
@@ -268,7 +271,8 @@ impl fmt::Debug for NodeTls {
 }
 
 impl NodeTlsConfigs {
-    /// Refuses a certificate that other nodes would refuse. `has_tokens`: clients may have a token in place of a certificate.
+    /// Fails if other servers would reject this server's certificate. If `has_tokens` is set, clients may present an auth token
+    /// instead of a certificate.
     fn new(
         files: &TlsFiles,
         peer_name: &ServerName<'_>,
@@ -301,7 +305,8 @@ impl NodeTlsConfigs {
         Ok(Arc::new(NodeTlsConfigs {
             accept: accept(clients.clone(), &[HTTP2])?,
             accept_clients: accept(files.client_verifier(!has_tokens)?, &[HTTP2, HTTP1])?,
-            // Each connection to the HTTP port ends after a while. With HTTP/2, a scrape of Prometheus that begins just then fails.
+            // Prefer HTTP/1. The HTTP port closes connections after a while, and with HTTP/2, a Prometheus scrape that starts at
+            // that moment fails.
             accept_anybody: accept(WebPkiClientVerifier::no_client_auth(), &[HTTP1, HTTP2])?,
             dial: files.client_config()?,
             clients,
@@ -372,7 +377,7 @@ impl Listen for TlsPort {
                 accepted.map_err(|error| {
                     let error = tls::in_words(error);
                     let address = from.address.map(tracing::field::display);
-                    // The rest are port checks, and connections that broke.
+                    // Warn only about certificate problems. The other failures are TCP health checks and broken connections.
                     if ["certificate", "refused"].contains(&counted.result)
                         && let Some(left_out) = tls.refusals.pass()
                     {
@@ -390,8 +395,8 @@ impl Listen for TlsPort {
     }
 }
 
-/// A connection whose first read or write makes the TLS handshake. So the task that serves the connection makes it, and a slow client
-/// delays nobody else.
+/// A connection that performs the TLS handshake on its first read or write. The connection's own task therefore drives the
+/// handshake, and a slow client does not block the accept loop.
 enum HandshakingConnection {
     Handshake(BoxFuture<'static, io::Result<Connection>>),
     Open(Connection),
@@ -401,7 +406,7 @@ impl HandshakingConnection {
     fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Pin<&mut Connection>>> {
         if let HandshakingConnection::Handshake(handshake) = self {
             let done = ready!(handshake.poll_unpin(cx));
-            // After a failure, the connection is at its end.
+            // After a failed handshake, further reads return EOF.
             let (open, failed) = match done {
                 Ok(connection) => (connection, None),
                 Err(error) => (Box::new(tokio::io::empty()) as Connection, Some(error)),
@@ -437,7 +442,7 @@ impl AsyncWrite for HandshakingConnection {
         ready!(self.poll_open(cx))?.poll_flush(cx)
     }
 
-    /// A handshake that is not done is given up.
+    /// Does not wait for an incomplete handshake.
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut *self {
             HandshakingConnection::Handshake(_) => Poll::Ready(Ok(())),
@@ -453,7 +458,7 @@ impl AsyncWrite for HandshakingConnection {
         ready!(self.poll_open(cx))?.poll_write_vectored(cx, bufs)
     }
 
-    /// Asked before the handshake. A TLS stream takes several pieces at once.
+    /// Called before the handshake, so this cannot delegate to the TLS stream, which does support vectored writes.
     fn is_write_vectored(&self) -> bool {
         true
     }

@@ -1,19 +1,19 @@
-//! Puts many commands into few log entries: all that are queued become one batch, which also moves cluster time.
+//! Batches commands into Raft log entries. All queued commands become one batch, which also advances cluster time.
 //!
-//! A node proposes only while it leads and may serve (see [`ServingTerm`]). A batch belongs to one serving term, and is never
-//! proposed in another one, nor twice. If openraft refuses a batch before it appends it, the commands go back into the queue, and
-//! into a new batch with a new time. While one batch is replicated, the next one fills. No timer delays a batch, except that
-//! renewals and lingering commands wait a little for others.
+//! A server proposes only while it is a serving leader (see [`ServingTerm`]). A batch belongs to one serving term, and is never
+//! proposed twice or in another term. If openraft rejects a batch before appending it, the commands return to the queue, and go
+//! into a new batch with a new time. While one batch is being replicated, the next one fills. No timer delays a batch, except
+//! that renewals and other non-urgent commands linger briefly, to share a batch with others.
 //!
 //! Invariants:
-//! - A batch contains all renewals that had arrived when it was closed, or says that it does not. `dt` is read after that,
-//!   by the task that takes renewals off the queue. So cluster time never moves while a renewal is still in the queue.
+//! - A batch contains all renewals that had arrived when it was closed, or is flagged as incomplete. The task that dequeues the
+//!   renewals reads the elapsed time (`dt`) afterwards. So cluster time never advances while a renewal is still in the queue.
 //! - A caller is registered before its batch is proposed, and gets exactly one of: the outcome, *not proposed*, *unknown*.
 //! - *Not proposed* means that the command was never appended to the log.
-//! - Commands of one caller stay in their order, also when batches were refused.
+//! - The commands of one caller stay in order, even if batches are rejected.
 //!
-//! No caller waits for a quorum without end: a leader that has none stops serving (see `raft/quorum`), and then all
-//! callers are answered.
+//! No caller waits for a quorum indefinitely: a leader without a quorum stops serving (see `raft/quorum.rs`), and all callers
+//! then get a response.
 
 mod pipeline;
 mod queue;
@@ -42,12 +42,12 @@ pub use queue::CommandClass;
 use queue::{ProposalQueue, QUEUED_COMMANDS_MAX, Taken};
 use term::Term;
 
-/// Why a command was not taken. It was not proposed and never will be.
+/// Why a command was rejected. It was not proposed and never will be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommandRejected {
-    /// This node does not lead.
+    /// This server is not the leader.
     NotLeader,
-    /// Too much is queued.
+    /// The proposal queue is full.
     Full,
 }
 
@@ -59,35 +59,35 @@ pub struct Proposer(Arc<ProposerShared>);
 struct ProposerShared {
     state: PriorityMutex<ProposerState>,
     wake: Arc<Notify>,
-    /// Batches closed and not settled. Increased only under the lock of `state`, so that none is closed after
-    /// [`Proposer::pause`].
+    /// The number of batches that are closed but have no result yet. Incremented only while `state` is locked, so that no batch
+    /// is closed after [`Proposer::pause`].
     in_flight: watch::Sender<usize>,
-    /// Whether this node leads and has committed nothing for `COMMIT_LIMIT`, though something waits.
+    /// Whether this server is the leader and has committed nothing for `COMMIT_LIMIT`, although commands are pending.
     stuck: watch::Sender<bool>,
-    /// Whether commands are taken.
+    /// Whether commands are accepted.
     is_open: watch::Sender<bool>,
     stalls: AtomicU64,
-    /// The rules of the lock table that this leader has raised them to. Only rises in a term.
+    /// The state machine version that this leader has upgraded to. It never decreases within a term.
     rules: AtomicU32,
-    /// What was proposed since the node's start.
+    /// Statistics of the proposals since the server started.
     counters: Mutex<Counters>,
-    /// From closing a batch to its answers.
+    /// The time from closing a batch to sending its responses.
     batch_times: Arc<Histogram>,
 }
 
 #[derive(Debug, Default)]
 struct ProposerState {
     open: bool,
-    /// Counted up whenever this node begins to lead.
+    /// Incremented whenever this server becomes the leader.
     term: u64,
-    /// How many [`Pause`]s of this term there are.
+    /// The number of active [`Pause`] guards in this term.
     pauses: usize,
     queue: ProposalQueue,
-    /// To be queued at these times. All have the same delay, so they are in order.
+    /// Delayed commands, with the times at which to queue them. All have the same delay, so they are sorted by time.
     later: VecDeque<(Instant, Command)>,
 }
 
-/// While one exists, nothing is proposed, and the queue waits. The end of the leader's term ends its pauses too.
+/// A guard that suspends proposing, while commands continue to queue. It has no effect after the leader's term ends.
 #[must_use = "dropped, the node proposes again"]
 struct Pause<'a> {
     shared: &'a ProposerShared,
@@ -95,7 +95,7 @@ struct Pause<'a> {
 }
 
 impl Pause<'_> {
-    /// Waits until no batch is in flight. Without a quorum that lasts until this node stops leading.
+    /// Waits until no batch is in flight. Without a quorum, that takes until this server steps down.
     async fn settled(&self) {
         let _ = self.shared.in_flight.subscribe().wait_for(|count| *count == 0).await;
     }
@@ -113,7 +113,7 @@ impl Drop for Pause<'_> {
 }
 
 impl Default for Proposer {
-    /// A proposer that accepts commands while its node serves as the leader.
+    /// Creates a proposer, which rejects commands until its server is a serving leader.
     fn default() -> Self {
         let batch_times = Arc::new(Histogram::new(Duration::from_micros(500)));
         Proposer(Arc::new(ProposerShared { batch_times, ..ProposerShared::default() }))
@@ -165,14 +165,15 @@ impl Proposer {
         Ok(())
     }
 
-    /// Queues a command that follows from an earlier one, even if the queue is full. There are at most two for each.
+    /// Queues a follow-up to an admitted command, even if the queue is full. Each command has at most two follow-ups.
     pub fn follow_up(&self, command: Command, origin: Origin) -> Result<(), CommandRejected> {
         self.0.lock_open()?.queue.push(&command, origin, CommandClass::Upkeep);
         notify_when_idle(&self.0.wake);
         Ok(())
     }
 
-    /// The same, for a command whose outcome nobody waits for: queues it after a delay, if this node still leads by then.
+    /// Like [`follow_up`](Self::follow_up), but queues the command after `delay`, if this server is still the leader by then. The
+    /// outcome is discarded.
     pub fn follow_up_after(&self, delay: Duration, command: Command) -> Result<(), CommandRejected> {
         let mut state = self.0.lock_open()?;
         if !delay.is_zero() && state.later.len() < QUEUED_COMMANDS_MAX {
@@ -183,8 +184,8 @@ impl Proposer {
         self.follow_up(command, Origin::Node)
     }
 
-    /// Queues renewals, if this node leads. They need no bound of their own: there is at most one a session, and sessions are
-    /// bounded by the cluster's limits.
+    /// Queues renewals, if this server is the leader. They need no limit of their own: there is at most one per session, and the
+    /// cluster's limits bound the number of sessions.
     pub fn renew(&self, sessions: Vec<SessionId>, number: RenewalNumber, ttl: Option<Ttl>) {
         let Ok(mut state) = self.0.lock_open() else { return };
         for session in sessions {
@@ -200,29 +201,29 @@ impl Proposer {
         Pause { shared: &self.0, term: state.term }
     }
 
-    /// Transfers the leadership to another voter, to `to` if it is given. Batches in flight are settled first. If the
-    /// transfer fails, the node proposes again. Each step takes at most `limit`.
+    /// Transfers leadership to the voter `to`, or to any other voter if `to` is `None`. First waits for the batches in flight. If
+    /// the transfer fails, this server resumes proposing. Each step takes at most `limit`.
     ///
-    /// Cancel safe: dropped, the node proposes again, unless another leads by then.
+    /// Cancel safe: if the future is dropped, this server resumes proposing, provided that it is still the leader.
     pub async fn hand_over(&self, raft: &RaftHandle, to: Option<u64>, limit: Duration) {
         let pause = self.pause();
-        // Without a quorum it is not settled, and the serving term ends anyway.
+        // Without a quorum this times out, but then the serving term ends anyway.
         let _ = tokio::time::timeout(limit, pause.settled()).await;
         raft.hand_over(to, limit).await;
     }
 
-    /// Waits until commands are taken: this node leads. Cancel safe.
+    /// Waits until this server is the leader and accepts commands. Cancel safe.
     pub async fn opened(&self) {
         // The sender lives as long as `self`.
         let _ = self.0.is_open.subscribe().wait_for(|open| *open).await;
     }
 
-    /// Whether this node leads, and has committed nothing for 5 seconds although something waits.
+    /// Whether this server is the leader and has committed nothing for 5 seconds, although commands are pending.
     pub fn stuck(&self) -> watch::Receiver<bool> {
         self.0.stuck.subscribe()
     }
 
-    /// What was proposed since the node's start.
+    /// Statistics of the proposals since the server started.
     pub fn counters(&self) -> Counters {
         Counters {
             batches_in_flight: *self.0.in_flight.borrow() as u64,
@@ -232,29 +233,29 @@ impl Proposer {
         }
     }
 
-    /// How long batches took, from closing them to their answers.
+    /// The histogram of the time from closing a batch to sending its responses.
     pub fn batch_times(&self) -> Arc<Histogram> {
         self.0.batch_times.clone()
     }
 
-    /// Uses these rules of the lock table from the next batch on: every member knows them. A new term begins with
-    /// those that the table has.
+    /// Upgrades to this state machine version, starting with the next batch. Every member must support the version. A new term
+    /// starts again from the lock table's version.
     pub fn raise_rules(&self, rules: u32) {
         self.0.rules.fetch_max(rules, Ordering::Relaxed);
     }
 
-    /// The rules of the next batch, if this node raised them.
+    /// The state machine version that this leader has upgraded to in this term, or 0.
     pub fn rules(&self) -> u32 {
         self.0.rules.load(Ordering::Relaxed)
     }
 
-    /// How often the gap between two batches of this node was more than three ticks although ticks were due.
+    /// How many times the gap between two of this server's batches exceeded three ticks while ticks were due.
     pub fn stalls(&self) -> u64 {
         self.0.stalls.load(Ordering::Relaxed)
     }
 
-    /// Proposes while this node serves as the leader, until Raft stops. The first leader of a cluster proposes the settings in
-    /// `config`.
+    /// Proposes batches whenever this server is a serving leader, until Raft stops. A cluster's first leader also proposes the
+    /// settings in `config`.
     pub async fn run(&self, raft: &RaftHandle, streams: &Streams, clock: &Arc<dyn Clock>, config: &Config) {
         let mut leadership = raft.leadership();
         while let Some(serving) = next_serving_term(&mut leadership).await {
@@ -275,7 +276,7 @@ impl Proposer {
                 self.0.close(streams);
             }
             tracing::info!(term = serving.term(), "this server is no longer the leader");
-            // openraft may refuse a proposal a moment before it reports that this node does not lead.
+            // openraft may reject a proposal shortly before it reports the loss of leadership. Wait for that report.
             let left = leadership.wait_for(|now| now.serving != Some(serving));
             let _ = tokio::time::timeout(TICK, left).await;
         }
@@ -289,14 +290,14 @@ impl Proposer {
         let token_start = token_floor::above_earlier_clusters(config.token_floor, clock);
         let command = Command::Configure { settings, token_start };
         let batch = Batch { commands: vec![command], ..Batch::new(0) };
-        // Before any other, so that no command finds a table without limits.
+        // Put this command first, so that no command is applied to a table without limits.
         self.0.state.lock().queue.put_back(batch, vec![Origin::Node]);
-        // A new cluster has no older version to go back to.
+        // A new cluster has no older release to downgrade to, so it upgrades its state machine version immediately.
         raft.machine().rules_known().into_iter().for_each(|rules| self.raise_rules(rules));
     }
 }
 
-/// `None` once Raft has stopped.
+/// Waits until this server is a serving leader. Returns `None` once Raft has stopped.
 pub async fn next_serving_term(leadership: &mut watch::Receiver<Leadership>) -> Option<ServingTerm> {
     leadership.wait_for(|now| now.serving.is_some()).await.ok()?.serving
 }
@@ -315,7 +316,7 @@ impl ProposerShared {
         self.is_open.send_replace(true);
     }
 
-    /// Refuses all queued commands, and those that come later.
+    /// Rejects all queued and future commands.
     fn close(&self, streams: &Streams) {
         let queue = {
             let mut state = self.state.lock();
@@ -329,7 +330,7 @@ impl ProposerShared {
         streams.stop_leading();
     }
 
-    /// Takes the content of the next batch off the queue, if `is_due` finds that it is time. `None` also during a pause.
+    /// Dequeues the contents of the next batch. Returns `None` if `is_due` returns false or the proposer is paused.
     fn take(&self, is_due: impl FnOnce(&ProposalQueue) -> bool) -> Option<Taken> {
         let mut state = self.state.lock();
         while let Some((_, command)) = state.later.pop_front_if(|(at, _)| *at <= Instant::now()) {
@@ -350,8 +351,8 @@ impl ProposerShared {
     }
 }
 
-/// Answers a command that was only queued when the serving term ended. Session streams need no answer: they get
-/// `Moved`, and their clients resume and repeat.
+/// Responds to a command that was still queued when the serving term ended. Session streams need no response: they get `Moved`,
+/// and their clients resume and retry.
 fn not_proposed(origin: Origin) {
     if let Some(caller) = origin.into_call() {
         let _ = caller.answer.send(CallResult::NotProposed);
@@ -362,7 +363,7 @@ fn not_proposed(origin: Origin) {
 mod tests {
     use super::*;
 
-    /// A proposer of a node that serves as the leader.
+    /// Returns the proposer of a serving leader.
     fn serving_proposer() -> Proposer {
         let proposer = Proposer::default();
         proposer.0.open();

@@ -1,8 +1,8 @@
 //! Decides how many batches may be in flight.
 //!
-//! Two are always allowed: one on the disks, and one on its way there. Under moderate load on a real network, a command would then wait for a
-//! third of a commit before it is proposed. So the pipeline is deeper while its batches are small and recent. Under heavy load it stays
-//! shallow, because large batches cost less CPU time.
+//! Two batches are always allowed: one being written to disk, and one being sent. With only two, under moderate load on a real
+//! network, a command would wait for a third of the commit latency before it is proposed. So the pipeline is deeper while its
+//! batches are small and recent. Under heavy load it stays shallow, because larger batches cost less CPU time per command.
 
 use std::time::Duration;
 
@@ -15,15 +15,16 @@ const DEPTH_MIN: usize = 2;
 /// Enough for a commit of 3 ms at 4,000 commands per second.
 const DEPTH_MAX: usize = 16;
 
-/// With this much in flight, the load is heavy.
+/// With this many commands or bytes in flight, the load counts as heavy.
 const COMMANDS_MAX: usize = 32;
 const BYTES_MAX: usize = 64 * 1024;
 
-/// The most cluster time in a deep pipeline. Reads lag by this much, and released Redis gateways allow for 400 ms.
+/// The maximum cluster time that a deep pipeline may span. The time that reads see lags by this much, and released Redis gateways
+/// allow for 400 ms.
 const SPAN_MAX: Duration = TICK;
 
-/// A deep pipeline makes more log entries per second, so a distant member lags by more entries. Readiness and the promotion of a learner
-/// require a lag of at most 100.
+/// The pipeline stays shallow while any member lags by more entries than this. A deep pipeline produces more entries per second,
+/// which increases a distant member's lag, and both readiness and learner promotion require a lag of at most 100.
 const MEMBER_LAG_MAX: u64 = 32;
 
 /// The batches in flight.
@@ -48,7 +49,7 @@ impl Pipeline {
         self.0.retain(|batch| batch.stamp != stamp);
     }
 
-    /// `largest_lag` returns how many log entries the slowest member lacks.
+    /// Whether another batch may be proposed. `largest_lag` returns how many log entries the slowest member is behind.
     pub fn has_room(&self, largest_lag: impl FnOnce() -> u64) -> bool {
         let batches = &self.0;
         batches.len() < DEPTH_MIN
@@ -64,7 +65,7 @@ impl Pipeline {
 mod tests {
     use super::*;
 
-    /// How many such batches fit, if one is closed every `dt`.
+    /// Returns how many batches of this size fit into the pipeline, if one is closed every `dt`.
     async fn depth(commands: usize, bytes: usize, dt: Duration, lag: u64) -> u64 {
         let (mut pipeline, mut stamp) = (Pipeline::default(), 0);
         while pipeline.has_room(|| lag) {

@@ -1,4 +1,4 @@
-//! The commands and renewals that wait to be proposed, and admission control.
+//! The queue of commands and renewals that are waiting to be proposed, and its admission control.
 //!
 //! Commands form one FIFO queue, and an admitted command is never dropped while its caller waits. Cluster time advances while a unary
 //! renewal waits here, so the queue must stay short: under overload, new acquires are rejected early. Each [`CommandClass`] has its own
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::responses::streams::Origin;
 
-/// The most queued commands of one class: a few seconds of full load.
+/// The maximum number of queued commands per class: a few seconds' worth at full load.
 pub(super) const QUEUED_COMMANDS_MAX: usize = 65_536;
 
 /// The queue is delayed once its oldest command has waited this long. A lock with a 5 s TTL has about 3 s for each renewal, which
@@ -54,41 +54,41 @@ struct Backlog {
     bytes: usize,
 }
 
-/// What waits to be proposed: commands in their order, and the newest renewal of each session.
+/// The pending proposals: commands in arrival order, and the newest renewal of each session.
 #[derive(Debug, Default)]
 pub(super) struct ProposalQueue {
     commands: VecDeque<QueuedCommand>,
     /// The encoded commands, in the same order. The first `taken_bytes` bytes are in batches already.
     encoded: Vec<u8>,
     taken_bytes: usize,
-    /// How many of the commands may wait for others. They stop waiting once a batch has been taken.
+    /// How many of the queued commands may wait to share a batch. Reset whenever a batch is taken.
     pub lingering: usize,
-    /// The commands of each [`CommandClass`].
+    /// The number and size of the queued commands in each [`CommandClass`].
     backlogs: [Backlog; 4],
-    /// At most one a session: the newest covers the older ones.
+    /// At most one renewal per session, because the newest supersedes the others.
     renewals: BTreeMap<SessionId, (RenewalNumber, Option<Ttl>)>,
 }
 
 #[derive(Debug)]
 struct QueuedCommand {
-    /// Bytes of its encoded command.
+    /// The length of the encoded command.
     len: usize,
     class: CommandClass,
     origin: Origin,
     since: Instant,
 }
 
-/// What a batch is made of.
+/// The contents of one batch, as taken from the queue.
 #[derive(Debug, Default)]
 pub(super) struct Taken {
-    /// Renewals, then commands, as [`Batch::seal`] takes them.
+    /// The encoded renewals followed by the encoded commands, as [`Batch::seal`] expects them.
     pub content: Vec<u8>,
     pub renewals: u64,
-    /// Whether all renewals are in it.
+    /// Whether all queued renewals fit into the batch.
     pub complete: bool,
-    /// Of the commands, in their order.
+    /// The recipient of each command's outcome, in command order.
     pub origins: Vec<Origin>,
-    /// How long all commands together lay in the queue.
+    /// The total time that the commands spent in the queue.
     pub waited: Duration,
 }
 
@@ -126,7 +126,7 @@ impl ProposalQueue {
         self.commands.push_back(QueuedCommand { len, class, origin, since: Instant::now() });
     }
 
-    /// Adds a renewal. One that arrives after a newer one changes nothing: its TTL is out of date.
+    /// Adds a renewal. A renewal that arrives after a newer one is ignored, because its TTL is out of date.
     pub fn renew(&mut self, session: SessionId, number: RenewalNumber, ttl: Option<Ttl>) {
         let newest = self.renewals.entry(session).or_insert((number, ttl));
         if number >= newest.0 {
@@ -160,13 +160,13 @@ impl ProposalQueue {
             backlog.commands -= 1;
             backlog.bytes -= queued.len;
             if queued.origin.call().is_some_and(|caller| caller.answer.is_closed()) {
-                continue; // its deadline passed, or its client left: not proposed
+                continue; // The call timed out or its client disconnected, so its command is not proposed.
             }
             taken.content.extend_from_slice(&self.encoded[command]);
             taken.waited += now - queued.since;
             taken.origins.push(queued.origin);
         }
-        // Not each time: moving a long queue for every batch would be slow.
+        // Compact the buffer only once half of it is consumed, because moving a long queue for every batch would be slow.
         if self.taken_bytes >= self.encoded.len() / 2 {
             self.encoded.drain(..self.taken_bytes);
             self.taken_bytes = 0;
@@ -174,11 +174,11 @@ impl ProposalQueue {
         taken
     }
 
-    /// Puts a refused batch back at the front of the queue, or a command that must be the first. Of several batches, put back
-    /// the newest first.
+    /// Puts a batch at the front of the queue, because openraft rejected it or because it must be proposed first. To put back
+    /// several batches, start with the newest.
     pub fn put_back(&mut self, batch: Batch, origins: Vec<Origin>) {
         for Renewal { session, number, ttl } in batch.renewals {
-            // Queued renewals are newer than those that go back.
+            // A renewal that is already queued is newer than the one being put back.
             let newest = self.renewals.entry(session).or_insert((number, ttl));
             newest.1 = newest.1.or(ttl);
         }

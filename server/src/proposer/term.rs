@@ -1,4 +1,5 @@
-//! Proposes batches during one serving term: from the node's own first entry to the loss of leadership.
+//! Proposes batches during one serving term, which lasts from when a new leader applies its first entry until it loses
+//! leadership.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -18,15 +19,15 @@ use crate::raft::{ProposeError, RaftHandle, ServingTerm, random_u64};
 use crate::responses::streams::{Origin, Streams};
 use crate::system::clock::{Clock, LeaderClock, TICK, ticker};
 
-/// How long renewals wait for more of them: under half of the 100 ms after which a client with the shortest lease
-/// suspects the server, and long enough to put thousands of sessions into one entry.
+/// How long renewals wait to share a batch. Long enough to put thousands of sessions into one entry, but less than half of the
+/// 100 ms after which a client with the shortest lease suspects its server.
 const RENEWAL_LINGER: Duration = Duration::from_millis(40);
 
-/// A leader that commits nothing for so long, though commands wait, reports that it is not ready. Longer than a slow
-/// disk takes, and short enough for an operator.
+/// A leader that commits nothing for this long while commands are pending reports that it is not ready. Long enough to tolerate a
+/// slow disk, and short enough to alert an operator promptly.
 const COMMIT_LIMIT: Duration = Duration::from_secs(5);
 
-/// How often the node renews the unary calls that wait here for a lock: a third of their lease of 10 s.
+/// How often the leader renews the leases of parked calls (unary calls that are waiting for a lock): a third of their 10 s TTL.
 const PARKED_RENEWAL: Duration = Duration::from_secs(3);
 
 pub(super) struct Term<'a> {
@@ -35,19 +36,20 @@ pub(super) struct Term<'a> {
     streams: &'a Streams,
     serving: ServingTerm,
     clock: LeaderClock,
-    /// Whether any session lived when the last batch was closed, so that ticks were due since.
+    /// Whether any session existed when the last batch was closed, which means that ticks have been due since then.
     ticking: bool,
-    /// Names the last batch. The first one is random, so that no batch of another term has the same.
+    /// The ID of the last batch. It starts at a random value, so that it does not collide with batches of other terms.
     stamp: u64,
     pipeline: Pipeline,
-    /// Until when queued renewals wait for more of them.
+    /// The time until which queued renewals wait to share a batch.
     linger: Option<Instant>,
-    /// Batches that openraft refused, because it had no quorum or hands over the leadership, with their stamps and who waits. They
-    /// go back into the queue together, once no batch is in flight. Until then no batch is closed, so none overtakes them.
+    /// Batches that openraft rejected because it had no quorum or was transferring leadership, with their stamps and callers.
+    /// They return to the queue together once no batch is in flight. Until then no new batch is closed, so none can overtake
+    /// them.
     refused: Vec<(u64, Batch, Vec<Origin>)>,
-    /// The last result was a refusal: propose again only at a tick.
+    /// Whether the last proposal was rejected, in which case the next one waits for a tick.
     refused_lately: bool,
-    /// When a batch was last committed, or nothing waited.
+    /// The last time that a batch was committed or nothing was pending.
     committed_at: Instant,
 }
 
@@ -91,13 +93,13 @@ impl<'a> Term<'a> {
             _ = leadership.wait_for(|now| now.serving != Some(serving)) => {}
             () = self.propose_all() => {}
         }
-        // So that they are answered: not proposed.
+        // Requeue rejected batches, so that their callers receive `NotProposed` when the queue is closed.
         self.put_back_refused();
     }
 
     /// Returns when openraft reports that the term is over.
     async fn propose_all(&mut self) {
-        // Not in order: a refusal must not wait behind a batch that a leader without a quorum cannot commit.
+        // Results are handled out of order, so that a rejection does not wait behind a batch that cannot commit without a quorum.
         let mut in_flight = FuturesUnordered::new();
         let (mut tick, mut parked) = (ticker(TICK), ticker(PARKED_RENEWAL));
         let mut parked_number = 0;
@@ -158,13 +160,13 @@ impl<'a> Term<'a> {
         }
     }
 
-    /// Closes a batch if one is due, reads the clock, and registers who waits.
+    /// Closes a batch if one is due, reads the clock, and registers the batch's callers.
     fn close_batch(&mut self, tick_due: bool, nothing_in_flight: bool) -> Option<Bytes> {
         let (time_matters, more_due, rules) = self
             .raft
             .machine()
             .read_unsynchronized(|table| (table.needs_time(), table.more_due(), table.rules()));
-        // Stays `None` during a pause, or an elapsed linger would wake this task again and again.
+        // `self.linger` stays `None` during a pause. Otherwise an expired timer would wake this task in a busy loop.
         let linger = self.linger.take();
         let taken = self.shared.take(|queue| {
             let now = Instant::now();
@@ -187,7 +189,7 @@ impl<'a> Term<'a> {
         self.pipeline.add(BatchInFlight { stamp: self.stamp, commands, bytes, closed, dt });
         self.streams.expect(self.stamp, taken.origins);
         let dt_ms = if taken.complete { dt_ms } else { 0 };
-        // Batches in flight have at most the rules of this one.
+        // The state machine version must not be lower than that of any batch in flight.
         let rules = rules.max(self.shared.rules.load(Ordering::Relaxed));
         let (stamp, wall_ms) = (self.stamp, self.clock.wall_ms());
         let head = Batch { rules, stamp, wall_ms, renewals_complete: taken.complete, ..Batch::new(dt_ms) };
@@ -203,7 +205,7 @@ impl<'a> Term<'a> {
         }
     }
 
-    /// Breaks if the serving term is over.
+    /// Handles the result of a proposal. Returns `Break` if the serving term is over.
     fn settle(&mut self, proposed: Proposed) -> ControlFlow<()> {
         self.pipeline.remove(proposed.stamp);
         match proposed.result {
@@ -223,13 +225,13 @@ impl<'a> Term<'a> {
                 self.streams.take_back(proposed.stamp).into_iter().for_each(not_proposed);
                 ControlFlow::Break(())
             }
-            // The entry may still be applied here: that delivers its outcomes. If not, callers get `Unknown` when the
+            // This server may still apply the entry, which delivers its outcomes. Otherwise its callers get `Unknown` when the
             // serving term ends.
             Err(ProposeError::Unknown | ProposeError::Stopped(_)) => ControlFlow::Break(()),
         }
     }
 
-    /// Puts the newest one back first, so that all are in their order again.
+    /// Returns the rejected batches to the front of the queue, newest first, which restores their original order.
     fn put_back_refused(&mut self) {
         self.refused.sort_by_key(|(stamp, ..)| self.stamp.wrapping_sub(*stamp));
         for (_, batch, origins) in self.refused.drain(..) {

@@ -1,7 +1,7 @@
 //! Raises the fencing tokens of an existing cluster to `--token-floor`.
 //!
-//! The floor is committed in a batch of its own before the leader accepts requests, so that no grant precedes it. Those batches bypass the
-//! proposer's queue, and may only be committed while the proposer is closed.
+//! The floor is committed in a batch of its own before the leader accepts requests, so that no grant precedes it. Such a batch
+//! bypasses the proposer's queue, and may only be committed while the proposer is not accepting commands.
 
 use lock_table::{Batch, Command, MidBatchView, RULES_OF_TOKEN_FLOOR, Token};
 
@@ -10,7 +10,8 @@ use crate::raft::{ProposeError, RaftHandle, ServingTerm};
 use crate::responses::streams::Origin;
 use crate::system::clock::{Clock, TICK};
 
-/// A floor above the tokens of every cluster that was bootstrapped earlier by this clock, at up to 2^20 grants per second.
+/// Derives a floor from the wall clock. It exceeds the fencing tokens of any cluster that was bootstrapped earlier, provided that
+/// the cluster averaged at most 2^20 grants per second.
 pub fn above_earlier_clusters(token_floor: u64, clock: &dyn Clock) -> Token {
     Token::new(token_floor.max(clock.unix_seconds() << 20))
 }
@@ -20,10 +21,11 @@ pub fn is_pending(table: MidBatchView<'_>, floor: Token) -> bool {
     table.settings().is_some() && table.last_token() < floor
 }
 
-/// Commits `floor`, and upgrades the cluster to [`RULES_OF_TOKEN_FLOOR`] if it has older rules. Returns `false` if the term ended first.
+/// Commits `floor`, and upgrades the state machine version to at least [`RULES_OF_TOKEN_FLOOR`]. Returns `false` if the term
+/// ended first.
 pub async fn commit(raft: &RaftHandle, serving: ServingTerm, floor: Token) -> bool {
     let rules = raft.machine().read_unsynchronized(|table| table.rules()).max(RULES_OF_TOKEN_FLOOR);
-    // An incomplete batch expires no lease, so no waiter is granted a lock before the command.
+    // A batch without `renewals_complete` expires no lease, so no waiter is granted a lock before the floor is raised.
     let commands = vec![Command::RaiseTokenFloor { floor }];
     let batch = Batch { rules, renewals_complete: false, commands, ..Batch::new(0) };
     let is_committed = commit_directly(raft, serving, &batch).await;
@@ -51,13 +53,15 @@ pub async fn commit_directly(raft: &RaftHandle, serving: ServingTerm, batch: &Ba
     }
 }
 
-/// At the start of a serving term: commits a pending floor, if the cluster's rules allow that. Returns `false` if the term ended first.
+/// Commits a pending floor at the start of a serving term, if the state machine version supports that. Returns `false` if the
+/// term ended first.
 pub(super) async fn before_serving(raft: &RaftHandle, serving: ServingTerm, floor: Token) -> bool {
     let is_due = |table: MidBatchView<'_>| is_pending(table, floor) && table.rules() >= RULES_OF_TOKEN_FLOOR;
     !raft.machine().read_unsynchronized(is_due) || commit(raft, serving, floor).await
 }
 
-/// During a serving term: if the floor is still pending, submits it once the cluster has switched to rules that allow it.
+/// If the floor is still pending during a serving term, submits it once the cluster has upgraded to a state machine version that
+/// supports it.
 pub(super) async fn after_upgrade(proposer: &Proposer, raft: &RaftHandle, floor: Token) {
     let machine = raft.machine();
     let mut applied = machine.applied();

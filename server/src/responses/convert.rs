@@ -1,8 +1,8 @@
-//! Converts protobuf messages to the lock table's types and back. Only here do the unary calls' `resource_id` and
-//! `client_id` become name and owner.
+//! Converts between protobuf messages and the lock table's types. This is the only module that maps the `resource_id` and
+//! `client_id` of unary calls to a lock name and an owner.
 //!
-//! Requests are checked here for errors that do not depend on the cluster: text, fixed bounds, contradictions. The
-//! cluster's own limits are checked when the command is applied, because only there are they the same on all nodes.
+//! Requests are checked here for errors that do not depend on the cluster: invalid text, fixed bounds and conflicting fields. The
+//! cluster's own limits are checked when the command is applied, because only then are they the same on all servers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,23 +23,23 @@ use raftlock_proto::v1::{self, acquire, contention, finished, session_lost};
 use super::schedule;
 use super::stream_event::{StreamEvent, entries};
 
-/// The longest unary wait.
+/// The maximum `wait_ms` of a unary call.
 pub const WAIT_MS_CEILING: i64 = 600_000;
 
-/// Most bytes of one answer to a read: by default a gRPC client accepts 4 MiB, and our SDK half a MiB.
+/// The maximum size of the response to a read. gRPC clients accept 4 MiB by default, and the SDK accepts 512 KiB.
 pub const RESPONSE_BYTES_MAX: usize = 256 * 1024;
 
-/// Bytes of a message's tag and length inside another message.
+/// The overhead of embedding one message in another: its tag and length.
 pub const FRAME_BYTES: usize = 4;
 
-/// A checked field. Its error does not depend on the state of the cluster.
+/// The result of validating a request or field. The error does not depend on the state of the cluster.
 pub type Checked<T> = Result<T, Rejection>;
 
 fn invalid(field: &'static str, problem: impl Into<String>) -> Rejection {
     Rejection::InvalidArgument { field, problem: problem.into() }
 }
 
-/// Puts the field's name in the unary calls into the error.
+/// Replaces the field name in a validation error with the name that unary calls use.
 fn renamed<T>(checked: Checked<T>, field: &'static str) -> Checked<T> {
     checked.map_err(|rejection| match rejection {
         Rejection::InvalidArgument { problem, .. } => Rejection::InvalidArgument { field, problem },
@@ -95,7 +95,7 @@ pub fn unlock_command(request: v1::UnlockRequest) -> Checked<Command> {
     })
 }
 
-/// For how long a lock stays closed after finished work. A negative number became one that is far too large.
+/// Validates the retention period of a done mark. The caller's cast turns a negative value into a huge one, which is rejected.
 fn keep(ms: u64) -> Checked<Option<Ttl>> {
     if ms == 0 || (KEEP_MIN..=KEEP_MAX).contains(&Duration::from_millis(ms)) {
         return Ok((ms > 0).then(|| Ttl::new(ms)));
@@ -131,7 +131,7 @@ pub fn revoke_command(request: v1::RevokeRequest) -> Checked<Command> {
     })
 }
 
-/// Omits the fields that the cluster's `rules` do not have, as an older leader does.
+/// Omits fields that the cluster's state machine version (`rules`) does not support, as an older leader would.
 pub fn renew_command(request: v1::RenewRequest, rules: u32) -> Checked<Command> {
     let (owner, name) = (owner(&request.client_id)?, name(&request.resource_id)?);
     let ttl = ttl(request.ttl_seconds, request.ttl_ms)?;
@@ -158,7 +158,7 @@ fn token(token: u64) -> Option<Token> {
     (token != 0).then(|| Token::new(token))
 }
 
-/// `None` if neither is set.
+/// Validates a TTL that is given in either seconds or milliseconds. Returns `None` if neither is set.
 fn ttl(seconds: i64, ms: i64) -> Checked<Option<Ttl>> {
     match (seconds, ms) {
         (0, 0) => Ok(None),
@@ -168,7 +168,7 @@ fn ttl(seconds: i64, ms: i64) -> Checked<Option<Ttl>> {
     }
 }
 
-/// The cluster's own limits may be narrower. A negative number became one that is far too large.
+/// Checks the fixed TTL bounds; the cluster's limits may be narrower. A negative value arrives as a huge one, and is rejected.
 fn ttl_within_bounds(field: &'static str, ms: u64) -> Checked<Ttl> {
     if !(TTL_MIN..=TTL_MAX).contains(&Duration::from_millis(ms)) {
         return Err(invalid(
@@ -205,12 +205,11 @@ fn metadata(entries: BTreeMap<String, String>) -> Checked<Metadata> {
     Ok(Metadata::new(entries))
 }
 
-/// The answer to the call that took the lock.
-/// Frozen, like every `message` of a unary response.
+/// The message for the call that acquired the lock. Do not reword this or any other `message` of a unary response.
 pub const ACQUIRED: &str = "Lock acquired";
 
-/// The answer to a later call of the same holder. It shows two threads that their common client_id does not exclude them.
-/// Frozen: servers of different versions compare this text.
+/// The message for a later call by the same holder. It warns threads that share a `client_id` that they do not exclude each
+/// other. Do not reword: servers of different versions compare this text.
 pub const ALREADY_HELD: &str = "Lock acquired (already held by this client_id; its lease was renewed)";
 
 pub fn acquired(message: &str, token: Token, remaining_ms: u64, version: LeaseVersion) -> v1::LockResponse {
@@ -224,7 +223,7 @@ pub fn acquired(message: &str, token: Token, remaining_ms: u64, version: LeaseVe
     }
 }
 
-/// The answer to a call that did not get the lock. `what` says why.
+/// Builds the response to a call that did not get the lock. `what` is the start of its message.
 pub fn not_acquired(what: &str, contention: Option<&Contention>) -> v1::LockResponse {
     let Some(contention) = contention else {
         return v1::LockResponse { message: what.to_owned(), ..Default::default() };
@@ -245,7 +244,7 @@ pub fn not_acquired(what: &str, contention: Option<&Contention>) -> v1::LockResp
     }
 }
 
-/// Who ends a hold, and why.
+/// Formats who revoked a lock, and why.
 pub fn by_whom(revocation: &RevocationCause) -> String {
     match &revocation.reason {
         Some(reason) => format!("{}: {reason}", revocation.by),
@@ -266,7 +265,7 @@ pub fn in_words(contention: &Contention) -> String {
     }
 }
 
-/// The first messages that fit into `bytes`, and at least one.
+/// Collects as many messages as fit into `bytes`, but always at least one.
 pub fn that_fit<M: Message>(messages: impl Iterator<Item = M>, mut bytes: usize) -> Vec<M> {
     let mut fit = Vec::new();
     for message in messages {
@@ -297,7 +296,7 @@ pub fn lock_view(name: &Name, view: LockView) -> v1::GetLockResponse {
     }
 }
 
-/// A lock in the list of those that are waited for.
+/// Builds one entry in the listing of locks that have waiters.
 pub fn waited_for(name: &Name, view: LockView) -> v1::LockSummary {
     let waiting_ms = view.waiters.first().map_or(0, |first| clamp(first.waiting_ms));
     let mode = view.waiters.first().map_or(LockMode::Exclusive, |first| first.mode);
@@ -314,7 +313,7 @@ pub fn waited_for(name: &Name, view: LockView) -> v1::LockSummary {
     v1::LockSummary { waiting_ms, holders: all.holders, waiters: all.waiters, ..lock_summary(line) }
 }
 
-/// Where the next page of that list begins.
+/// Encodes the page token for the listing of locks that have waiters.
 pub fn waited_for_token(place: &WaitedForPlace) -> String {
     format!("{}/{}", place.digits, place.name)
 }
@@ -459,12 +458,13 @@ pub fn open_refused(key: u64, outcome: &Outcome) -> Event {
     session_error(key, 0, error)
 }
 
-/// The error of an open or a resume, which the client named `key`, or with `key` 0 of a renewal. An open has no session yet.
+/// The error event for an open or resume with the client's request `key`, or for a renewal (`key` 0). For an open, `session` is
+/// 0.
 pub fn session_error(key: u64, session: u64, error: v1::OpError) -> Event {
     Event::Error(v1::SessionError { key, session, error: Some(error) })
 }
 
-/// `key` is that of the resume to which this is the answer, or 0.
+/// The event for a lost session. `key` identifies the resume that it responds to, or is 0 if it is unsolicited.
 pub fn lost(key: u64, session: SessionId, reason: session_lost::Reason) -> Event {
     Event::Lost(v1::SessionLost { session: session.get(), key, reason: reason.into() })
 }
@@ -526,7 +526,7 @@ pub fn ticket_outcome(session: SessionId, ticket: u64, outcome: Outcome) -> Stre
     ticket_event_of(session.get(), ticket, wire).into()
 }
 
-/// The hold of a ticket is revoked.
+/// The event that tells a holder that its lock has been revoked.
 pub fn ticket_revoked(hold: &RevokedHold) -> Event {
     let RevokedHold { session, ticket, ends_in_ms, revocation, .. } = hold;
     let reason = revocation.reason.as_ref().map(|reason| reason.to_string()).unwrap_or_default();
@@ -534,7 +534,7 @@ pub fn ticket_revoked(hold: &RevokedHold) -> Event {
     ticket_event_of(session.get(), ticket.get(), WireOutcome::Revoked(revoked))
 }
 
-/// An event of a ticket: granted after a wait, its hold revoked or ended, or the wait ended.
+/// Converts an asynchronous event of a ticket: a grant after a wait, a revocation, the loss of a hold, or the end of a wait.
 pub fn ticket_event(event: &TableEvent) -> StreamEvent {
     match event {
         TableEvent::WaitEnded { session, ticket, place, contention } => {
@@ -561,7 +561,7 @@ pub fn ticket_event(event: &TableEvent) -> StreamEvent {
     }
 }
 
-/// Without the metadata, which [`StreamEvent`] adds.
+/// Converts a contention, except for its metadata, which [`StreamEvent`] adds later.
 fn wire_contention(what: &Contention, place: u32) -> v1::Contention {
     let kind = match what.kind {
         ContentionKind::Held => contention::Kind::Held,

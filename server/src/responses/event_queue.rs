@@ -1,10 +1,10 @@
-//! The events that wait to be sent to one client stream.
+//! The queue of outgoing events for one session stream.
 //!
-//! Applying log entries pushes events and never waits. The connection's task takes as many events at a time as fit into one
-//! message. If a client does not read, its stream ends when the queue is full, so it does not delay the lock table.
+//! The task that applies log entries pushes events, and never blocks. The connection's task takes as many events at a time as fit
+//! into one message. If a client stops reading, its stream is closed once the queue is full, so it cannot delay the lock table.
 //!
-//! The answer to a resume may be larger than the queue's bound. It waits as a view of the session's tickets, and each part is
-//! made only when the client has taken the one before.
+//! The response to a session resume may exceed the queue's size limit. It is therefore queued as a view of the session's tickets,
+//! and each part is built only after the client has read the previous one.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -24,21 +24,21 @@ use crate::responses::stream_event::StreamEvent;
 use crate::system::mutex::lock;
 use crate::system::wakeups;
 
-/// Bytes that may wait for one client: many times the answers to one full message of requests. A client that is this far
-/// behind has stopped reading.
+/// The maximum number of bytes queued for one client: many times the responses to one full message of requests. A client that is
+/// this far behind has stopped reading.
 pub const QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Bytes that may wait for all clients together. Beyond that, the stream of each client that has [`UNREAD_BYTES_FREE`] unread ends at its
-/// next event.
+/// The maximum number of bytes queued for all clients together. Beyond that, any stream with more than [`UNREAD_BYTES_FREE`]
+/// unread is closed at its next event.
 const ALL_QUEUES_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// What a client that reads rarely has waiting. For all streams of a node, it makes a gigabyte.
+/// The backlog that every stream is always allowed, and that a healthy client rarely exceeds. Totals 1 GiB at the stream limit.
 const UNREAD_BYTES_FREE: usize = 16 * 1024;
 
-/// Bytes that wait in all queues of a node.
+/// The total number of bytes in all of a server's event queues.
 pub type UnreadBytes = Arc<AtomicUsize>;
 
-/// Bytes that wait in one queue. Counts them for all queues too.
+/// The number of bytes in one queue. Changes are also applied to the server's total.
 #[derive(Debug, Default)]
 struct WaitingBytes {
     own: usize,
@@ -46,7 +46,7 @@ struct WaitingBytes {
 }
 
 impl WaitingBytes {
-    /// Whether the queue may take so many more.
+    /// Whether the queue has room for `more` additional bytes.
     fn has_room(&self, more: usize) -> bool {
         let after = self.own + more;
         let all = self.all.load(Ordering::Relaxed) + more;
@@ -70,34 +70,34 @@ impl Drop for WaitingBytes {
     }
 }
 
-/// Events for which a message reserves memory before it is known how many fit: as many as a large batch answers.
+/// The maximum number of events for which a message preallocates memory: about as many as a large batch produces.
 const EVENTS_RESERVED_MAX: usize = 4_096;
 
-/// How the server ends a client's stream.
+/// The reason why the server closes a client's stream.
 #[derive(Clone, Debug)]
 pub enum Ending {
-    /// Without an error: the client has ended its side.
+    /// The client has closed its side of the stream. This is not an error.
     Done,
-    /// The client does not read: its queue is full.
+    /// The queue is full, because the client is not reading.
     SlowConsumer,
-    /// With this error.
+    /// The stream fails with this error.
     Failed(Status),
 }
 
-/// The events that wait for one stream.
+/// The outgoing events of one stream.
 #[derive(Debug, Default)]
 pub struct EventQueue {
     state: Mutex<EventQueueState>,
-    /// Something was pushed, or the stream ends.
+    /// Notified when an event is pushed or the stream ends.
     pushed: Notify,
-    /// The last event was taken, or the stream ends.
+    /// Notified when the queue becomes empty or the stream ends.
     emptied: Notify,
 }
 
 #[derive(Debug, Default)]
 struct EventQueueState {
     waiting: VecDeque<QueuedEvent>,
-    /// Bytes of the waiting events, without answers to resumes.
+    /// The size of the queued events, excluding resume responses.
     bytes: WaitingBytes,
     ending: Option<Ending>,
 }
@@ -115,12 +115,12 @@ fn sized(event: impl Into<StreamEvent>) -> (StreamEvent, usize) {
 }
 
 impl EventQueue {
-    /// An empty queue, alone on its node.
+    /// Creates an empty queue that shares no size limit with other queues.
     pub fn new() -> Arc<EventQueue> {
         Arc::default()
     }
 
-    /// An empty queue. `all` counts the bytes of all queues of its node.
+    /// Creates an empty queue. `all` counts the bytes in all of the server's queues.
     pub fn within(all: &UnreadBytes) -> Arc<EventQueue> {
         let bytes = WaitingBytes { own: 0, all: all.clone() };
         let state = Mutex::new(EventQueueState { bytes, ..EventQueueState::default() });
@@ -147,7 +147,7 @@ impl EventQueue {
         self.pushed.notify_one();
     }
 
-    /// Adds the answer to a resume.
+    /// Adds the response to a resume.
     pub fn push_resumed(&self, resumed: ResumedSession) {
         let mut state = lock(&self.state);
         if state.ending.is_none() {
@@ -157,8 +157,8 @@ impl EventQueue {
         self.pushed.notify_one();
     }
 
-    /// If the answer to an earlier resume of the session still waits, makes it the answer to this resume too, from its
-    /// beginning. Later events of the session wait behind it. Returns false if no such answer waits.
+    /// If the response to an earlier resume of the session is still queued, restarts it as the response to the resume `key`. That
+    /// is correct because all later events of the session are queued behind it. Returns false if there is no such response.
     pub fn resumed_again(&self, session: SessionId, key: u64) -> bool {
         let mut state = lock(&self.state);
         let waiting = state.waiting.iter_mut().find_map(|waiting| match waiting {
@@ -168,18 +168,19 @@ impl EventQueue {
         waiting.map(|resumed| resumed.begin_again(key)).is_some()
     }
 
-    /// Drops the rest of the answer to a resume: the session has ended, or is attached to another stream.
+    /// Drops the unsent parts of a resume response, because the session has ended or moved to another stream.
     pub fn forget_resumed(&self, session: SessionId) {
         lock(&self.state).forget_resumed(|other| other == session);
     }
 
-    /// Tells the client that the route to the leader has changed. Drops unsent answers to resumes: the client resumes again.
+    /// Tells the client that the route to the leader has changed. Drops unsent resume responses, because the client will resume
+    /// again.
     pub fn moved(&self) {
         lock(&self.state).forget_resumed(|_| true);
         self.push(Event::Moved(Moved {}));
     }
 
-    /// Ends the stream after the events that already wait. Only the first call counts.
+    /// Ends the stream once the queued events have been sent. Only the first call has any effect.
     pub fn end(&self, ending: Ending) {
         lock(&self.state).ending.get_or_insert(ending);
         self.pushed.notify_one();
@@ -236,7 +237,7 @@ impl EventQueue {
 }
 
 impl EventQueueState {
-    /// The size of the first event. Makes the next part of an answer to a resume, if that comes first.
+    /// Returns the size of the first event. If a resume response is at the front, builds its next part first.
     fn front_len(&mut self) -> Option<usize> {
         loop {
             let part = match self.waiting.front_mut()? {
@@ -381,7 +382,7 @@ mod tests {
             told
         };
         assert_eq!(tokio::join!(relay, client).1, 100 * PART);
-        // A client that has left takes nothing any more.
+        // `emptied` must also return if the client has disconnected without reading.
         let gone = EventQueue::new();
         gone.push(Event::Draining(Draining {}));
         gone.end(Ending::Done);
@@ -404,7 +405,7 @@ mod tests {
         assert!(!queue.resumed_again(SessionId::new(2), 2), "another session's");
         assert!(queue.resumed_again(SessionId::new(1), 2));
         let rest: Vec<_> = std::iter::from_fn(next).flatten().collect();
-        // The part that was made already comes first.
+        // A part that was already built for the first resume may still come first.
         assert_eq!(rest.iter().find(|(key, _)| *key == 2), Some(&(2, 0)), "from its beginning");
         assert!(!queue.resumed_again(SessionId::new(1), 3), "it has left");
     }

@@ -1,18 +1,19 @@
-//! In-flight accounting: what proposed but unapplied requests may add to the lock table. The leader counts them against limits.
+//! Tracks how much the proposed but unapplied requests may add to the lock table, so that the leader can count them against
+//! quotas.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use lock_table::Growth;
 
-/// The requests of one principal that are under way.
+/// The total growth that a set of requests in flight has reserved, such as all requests of one principal.
 #[derive(Debug, Default)]
 pub struct UnderWay {
     locks: AtomicU64,
     bytes: AtomicU64,
 }
 
-/// One of them. Dropped when it is answered.
+/// One request's reservation. Dropped when the request has its outcome.
 #[derive(Debug)]
 pub struct Reserved {
     all: Arc<UnderWay>,
@@ -20,7 +21,7 @@ pub struct Reserved {
 }
 
 impl UnderWay {
-    /// Adds a request, and returns what all together may add.
+    /// Reserves `growth` for a request. Returns the new total, and the reservation.
     pub fn reserve(self: &Arc<Self>, growth: Growth) -> (Growth, Reserved) {
         let locks = self.locks.fetch_add(growth.locks, Ordering::Relaxed) + growth.locks;
         let bytes = self.bytes.fetch_add(growth.bytes, Ordering::Relaxed) + growth.bytes;

@@ -1,11 +1,13 @@
 //! Response routing: delivers the lock table's outputs to the calls and streams that wait for them.
 //!
 //! ```text
-//! streams          who waits for what on the leader
-//! event_queue      the events that wait to be sent to one client stream
-//! resumed_session  the answer to a client that resumes a session
-//! in_flight        what requests may add to the table that it does not count yet
-//! convert          messages of the wire <-> types of the lock table
+//! streams          the leader's registry of waiting calls and streams
+//! event_queue      the queue of outgoing events for one session stream
+//! stream_event     an outgoing event, whose metadata is copied only when it is sent
+//! resumed_session  the response to a client that resumes a session
+//! in_flight        quota reservations for requests that are proposed but not yet applied
+//! convert          conversions between protobuf messages and the lock table's types
+//! schedule         validates and converts the schedule of a periodic job
 //! ```
 
 pub mod convert;

@@ -1,36 +1,37 @@
-//! The answer to a client that resumes a session: all its tickets, in parts.
+//! The response to a client that resumes a session. It lists all of the session's tickets (requests), split across several
+//! events.
 
 use lock_table::{SessionId, SessionView};
 use raftlock_proto::v1;
 use raftlock_proto::v1::session_event::Event;
 
-/// Tickets in one part of a resume's answer: at most 25 KB, a tenth of the bound of a message.
+/// The number of tickets per part: at most 25 KB, which is a tenth of the message size limit.
 const RESUMED_PART: usize = 1_024;
 
-/// The tickets of a resumed session, in parts. Each part is made when it is sent: all parts of a session with a
-/// million locks together would be much larger than the queue for a client may be.
+/// An iterator over the parts of a resume response. Each part is built only when it is sent, because the whole response for a
+/// session with a million locks would far exceed the limit of the client's event queue.
 #[derive(Debug)]
 pub struct ResumedSession {
     key: u64,
     session: SessionId,
     view: SessionView,
-    /// How many tickets are in the parts so far: first the held ones, then the queued, then the finished.
+    /// The number of tickets sent so far. Held tickets are sent first, then queued ones, then finished ones.
     sent: usize,
     over: bool,
 }
 
 impl ResumedSession {
-    /// The answer to the resume that the client named `key`.
+    /// Creates the response to the resume request with the client-chosen `key`.
     pub fn new(key: u64, session: SessionId, view: SessionView) -> Self {
         ResumedSession { key, session, view, sent: 0, over: false }
     }
 
-    /// The session.
+    /// The ID of the resumed session.
     pub fn session(&self) -> SessionId {
         self.session
     }
 
-    /// Starts again from the first part, as the answer to a later resume.
+    /// Restarts from the first part, as the response to a later resume.
     pub fn begin_again(&mut self, key: u64) {
         (self.key, self.sent, self.over) = (key, 0, false);
     }
@@ -39,7 +40,7 @@ impl ResumedSession {
 impl Iterator for ResumedSession {
     type Item = Event;
 
-    /// At least one part, even of a session that has nothing.
+    /// Yields at least one part, even for a session without tickets.
     fn next(&mut self) -> Option<Event> {
         if self.over {
             return None;

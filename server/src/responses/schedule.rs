@@ -6,7 +6,7 @@ use lock_table::{JobSchedule, Rejection};
 use raftlock_proto::limits::{KEEP_MAX, KEEP_MIN};
 use raftlock_proto::v1;
 
-/// Converts the schedule of a request for `names` locks in the wire's `mode`.
+/// Validates and converts a request's schedule. `names` is the number of requested locks, and `mode` is the protobuf lock mode.
 pub fn convert(
     schedule: Option<v1::Schedule>,
     names: usize,
@@ -28,7 +28,7 @@ pub fn convert(
     Ok(Some(Box::new(JobSchedule { period_ms, min_gap_ms, elapsed_ms })))
 }
 
-/// The schedule for resending a request after `waited`. The run still counts from when it started on its host.
+/// Adjusts a schedule for a request that is resent after `waited`, so that the run is still dated from its start on the client.
 pub fn after(schedule: Option<v1::Schedule>, waited: Duration) -> Option<v1::Schedule> {
     schedule.map(|schedule| v1::Schedule {
         elapsed_ms: schedule.elapsed_ms.saturating_add(waited.as_millis() as u64),

@@ -24,14 +24,15 @@ impl From<Event> for StreamEvent {
 }
 
 impl StreamEvent {
-    /// `metadata` belongs in the `Contention` of `event`.
+    /// Creates an event whose `Contention` receives `metadata` when the event is sent.
     pub fn with_metadata(event: Event, metadata: Metadata) -> StreamEvent {
         StreamEvent { event: SessionEvent { event: Some(event) }, metadata }
     }
 
     /// An upper bound on the encoded length. Takes constant time.
     pub fn encoded_len_max(&self) -> usize {
-        // An entry has three tags and three lengths. A length of 128 or more takes a second byte, as do those of the enclosing messages.
+        // Each protobuf map entry has three tags and three lengths. A length of 128 or more takes a second byte, and the lengths
+        // of the enclosing messages can grow too.
         let (entries, bytes) = (self.metadata.len(), self.metadata.byte_count() as usize);
         let metadata = if entries == 0 { 0 } else { bytes + 6 * entries + bytes / 32 + 8 };
         self.event.encoded_len() + metadata

@@ -1,15 +1,15 @@
 //! Sends the lock table's outputs to the session streams and unary calls that wait for them, on the leader.
 //!
-//! The lock table makes all decisions. Nothing here is replicated: when the leader changes, clients resume their
-//! sessions at the new one, which also makes up for lost events.
+//! The lock table makes all decisions. Nothing here is replicated: when the leader changes, clients resume their sessions on the
+//! new leader, which also recovers any lost events.
 //!
 //! Invariants:
-//! - The receivers of a batch's outcomes are registered under its stamp before the batch is proposed.
-//! - [`Streams::deliver`] is called with the outputs of every batch, in log order, under the table's lock. So all
-//!   outputs up to the state that a reader of the table sees have been sent.
-//! - A session is attached to one stream at most: the one with the highest attachment number.
-//! - A resume does not overtake another stream's `Cancel`. That `Cancel` may be a server's (`api/stream/wait_gate.rs`), and would release a
-//!   lock that the new stream reports as granted.
+//! - The recipients of a batch's outcomes are registered under the batch's ID (its stamp) before the batch is proposed.
+//! - [`Streams::deliver`] is called with the outputs of every batch, in log order, while the table is locked. So by the time a
+//!   reader sees a state of the table, all outputs that led to that state have been sent.
+//! - A session is attached to at most one stream: the one for which the client sent the highest attachment number.
+//! - A resume does not overtake another stream's `Cancel`. That `Cancel` may come from a server (`api/stream/wait_gate.rs`), and
+//!   would release a lock that the new stream reports as granted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,48 +31,50 @@ use crate::responses::resumed_session::ResumedSession;
 use crate::responses::stream_event::StreamEvent;
 use crate::system::priority_mutex::PriorityMutex;
 
-/// Fewer clients can all reconnect immediately: the last one is served before it suspects its server.
+/// The number of streams from which clients are told to stagger their reconnects. Fewer clients can all reconnect immediately,
+/// and the last one is still served before it suspects its server.
 const SPREAD_STREAMS_MIN: usize = 256;
 
-/// About the CPU time that the servers need for a client that reconnects with TLS.
+/// The approximate server CPU time for one client that reconnects with TLS.
 const SPREAD_MS_PER_STREAM: u64 = 1;
 
-/// How long a resume waits for others in a large fleet. Each would otherwise cost all servers a round of heartbeats, a thousand times a second.
+/// When there are many clients, how long a resume waits to share a ReadIndex with others. Each resume would otherwise cost a
+/// round of heartbeats, up to a thousand times per second.
 const RESUME_LINGER: Duration = Duration::from_millis(20);
 
-/// A client stream on this node, whether its connection ends here or at a follower that relays it.
+/// Identifies a session stream on the leader, whether the client is connected directly or through a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(u64);
 
-/// Who gets the outcome of a command.
+/// The source of a command, which receives its outcome.
 #[derive(Debug)]
 pub enum Origin {
-    /// None: the node's own commands.
+    /// The server itself. The outcome is discarded.
     Node,
     /// A unary call.
     Call(Caller),
-    /// An open on a stream, named by the client's key. The session it makes is attached to that stream.
+    /// A request to open a session. The new session is attached to the requesting stream.
     Open {
-        /// The stream.
+        /// The stream that sent the request.
         stream: StreamId,
-        /// The client's key for the answer.
+        /// The key with which the client matches the response to its request.
         key: u64,
         /// The client's attachment number.
         attachment: u64,
     },
     /// An operation of a session. Its outcome goes to the stream that the session is attached to.
     Session {
-        /// The session.
+        /// The session that sent the operation.
         session: SessionId,
-        /// The ticket, for an answer that does not name it.
+        /// The operation's ticket, because not every outcome includes it.
         ticket: u64,
     },
-    /// Any of these whose principal has a quota.
+    /// Wraps another origin whose principal has a quota, and holds the command's quota reservation.
     Limited(Box<Origin>, Reserved),
 }
 
 impl Origin {
-    /// The unary call, if it is one.
+    /// Returns the caller, if the origin is a unary call.
     pub fn call(&self) -> Option<&Caller> {
         match self {
             Origin::Call(caller) => Some(caller),
@@ -81,7 +83,7 @@ impl Origin {
         }
     }
 
-    /// The same, for its last answer.
+    /// Like [`call`](Self::call), but consumes the origin, so that the result can be sent.
     pub fn into_call(self) -> Option<Caller> {
         match self {
             Origin::Call(caller) => Some(caller),
@@ -94,28 +96,30 @@ impl Origin {
 /// A unary call that waits for its outcome.
 #[derive(Debug)]
 pub struct Caller {
-    /// Where the outcome goes.
+    /// The channel for the call's result.
     pub answer: oneshot::Sender<CallResult>,
-    /// Of a call that waits on while its lock request is queued: gets the session of the request then.
+    /// Set if the call waits for its lock. If the request is queued, this channel receives its session ID, and the call is
+    /// parked: it stays registered until the wait ends.
     pub queued: Option<oneshot::Sender<SessionId>>,
 }
 
-/// The answer to a unary call.
+/// The result that a unary call receives.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CallResult {
-    /// The table answered at once.
+    /// The direct outcome of applying the command.
     Outcome(Outcome),
-    /// The wait of a parked call is over.
+    /// The event that ended the wait of a parked call.
     Parked(TableEvent),
-    /// The parked call is first in the queue, and a release is about to be proposed. The call is no longer parked, and must be repeated.
+    /// The parked call is first in the queue, and a release is about to be proposed. The call is no longer parked, and must
+    /// propose its command again.
     UpNext,
-    /// Not proposed. It may be tried again, here or elsewhere.
+    /// The command was not proposed, and can be retried on any server.
     NotProposed,
-    /// Proposed, but the outcome is unknown.
+    /// The command was proposed, but its outcome is unknown.
     Unknown,
 }
 
-/// The session streams and unary calls that wait on this node.
+/// The session streams and unary calls that are waiting for outputs on this server.
 #[derive(Debug, Default)]
 pub struct Streams(PriorityMutex<StreamsState>);
 
@@ -154,7 +158,8 @@ impl Streams {
         id
     }
 
-    /// When a resume should start its ReadIndex, so that many resumes share one round of heartbeats. `None` in a small fleet: immediately.
+    /// Returns when a resume should start its ReadIndex, so that many resumes share one round of heartbeats. With few clients,
+    /// returns `None`, which means immediately.
     pub fn join_resume_group(&self, now: Instant) -> Option<Instant> {
         let mut state = self.0.lock();
         state.resume_group_at.take_if(|at| *at <= now);
@@ -172,12 +177,12 @@ impl Streams {
         }
     }
 
-    /// Attaches a session to a stream that resumes it, unless a stream with a higher attachment number has it. The stream that
-    /// had it before gets an event. Called under the table's lock, so that no event of the session comes in between. `key`
-    /// names the request, for the answer.
+    /// Attaches a session to the stream that resumes it, unless it is attached to a stream with a higher attachment number. The
+    /// previous stream receives a `Lost` event. Must be called while the table is locked, so that no event of the session
+    /// intervenes. `key` identifies the request in the response.
     ///
-    /// Returns whether the tickets are still to be sent. If the answer to an earlier resume of the session is queued, that one
-    /// becomes the answer to this one too.
+    /// Returns whether the caller must send the session's tickets. If the response to an earlier resume of the session is still
+    /// queued, that response is reused instead.
     pub fn resume(&self, stream: StreamId, session: SessionId, attachment: u64, key: u64) -> bool {
         let mut state = self.0.lock();
         if state
@@ -196,7 +201,8 @@ impl Streams {
             && state.streams.get(&stream).is_some_and(|stream| !stream.queue.resumed_again(session, key))
     }
 
-    /// Called before a `Cancel` is submitted. Returns whether this call noted it, and so must be undone if the submission fails.
+    /// Records a `Cancel` before it is submitted. Returns whether the record is new, in which case the caller must remove it if
+    /// the submission fails.
     pub(crate) fn note_cancel(&self, stream: StreamId, session: SessionId, ticket: u64) -> bool {
         let mut state = self.0.lock();
         state.attached.get(&session).is_some_and(|attached| attached.stream == stream)
@@ -208,7 +214,7 @@ impl Streams {
         self.0.lock().cancelling.remove(&(session, ticket));
     }
 
-    /// Whether the session is attached to this very stream.
+    /// Whether the session is attached to `stream`.
     pub fn is_attached(&self, stream: StreamId, session: SessionId) -> bool {
         self.while_attached(stream, |is_attached| is_attached(session))
     }
@@ -236,7 +242,7 @@ impl Streams {
         }
     }
 
-    /// The unary sessions whose calls still wait on this node. Removes calls that were dropped.
+    /// Returns the sessions of the unary calls that are still parked on this server. Removes calls that were dropped.
     pub fn parked_sessions(&self) -> Vec<SessionId> {
         let mut state = self.0.lock();
         state.parked.retain(|_, callers| {
@@ -246,32 +252,32 @@ impl Streams {
         state.parked.keys().copied().collect()
     }
 
-    /// Removes and returns the call that waits for a unary session, unless there are several copies of it or it was dropped.
+    /// Removes and returns the parked call of a unary session, if exactly one such call is still open.
     pub fn unpark_only_call(&self, session: SessionId) -> Option<Caller> {
         let mut state = self.0.lock();
         let callers = state.parked.get_mut(&session)?;
-        // Each long poll leaves its caller behind.
+        // Each completed long poll leaves a closed entry behind.
         callers.retain(|caller| !caller.answer.is_closed());
         if callers.len() == 1 { state.parked.remove(&session)?.pop() } else { None }
     }
 
-    /// Registers who waits for the commands of a batch, in their order.
+    /// Registers the origins of a batch's commands, in command order.
     pub fn expect(&self, stamp: u64, origins: Vec<Origin>) {
         self.0.lock().batches.insert(stamp, origins);
     }
 
-    /// Whether this node proposed a batch and still waits for its outcome.
+    /// Whether this server proposed the batch and is still waiting for its outcomes.
     pub fn expects(&self, stamp: u64) -> bool {
         self.0.lock().batches.contains_key(&stamp)
     }
 
-    /// Removes and returns what was registered for a batch that was not proposed.
+    /// Removes and returns the origins of a batch that was not proposed.
     pub fn take_back(&self, stamp: u64) -> Vec<Origin> {
         self.0.lock().batches.remove(&stamp).unwrap_or_default()
     }
 
-    /// This node does not lead any more, and gets no outcomes for batches in flight. Unary calls get `Unknown`; the
-    /// edge informs session streams.
+    /// Cleans up after the loss of leadership, when the batches in flight will deliver no outcomes. Unary calls get `Unknown`.
+    /// Session streams are notified by `api/stream`, when the route changes.
     pub fn stop_leading(&self) {
         let mut state = self.0.lock();
         let callers =
@@ -319,7 +325,7 @@ impl Streams {
 impl StreamsState {
     fn attach(&mut self, stream: StreamId, session: SessionId, attachment: u64, key: u64) -> bool {
         if !self.streams.contains_key(&stream) {
-            return false; // the client left while its request was under way
+            return false; // The client disconnected while its request was in flight.
         }
         match self.attached.get(&session).copied() {
             Some(old) if old.stream == stream => {}
@@ -348,8 +354,8 @@ impl StreamsState {
         }
     }
 
-    /// Detaches a session from its old stream, and drops the unsent answer to a resume there. So there is at most one
-    /// such answer for each session of the table.
+    /// Detaches a session from its old stream, and drops any resume response that is still queued there. This ensures that each
+    /// session has at most one such response.
     fn leave(&mut self, session: SessionId, stream: StreamId) {
         if let Some(stream) = self.streams.get_mut(&stream) {
             stream.sessions.remove(&session);
@@ -363,7 +369,7 @@ impl StreamsState {
         }
     }
 
-    /// Tells a client of a large fleet to take its time after a failover: see [`ReconnectSpread`].
+    /// If there are many clients, tells this one to stagger its reconnect after a failover: see [`ReconnectSpread`].
     fn advise_spread(&self, stream: StreamId) {
         if self.streams.len() >= SPREAD_STREAMS_MIN {
             let spread_ms = self.streams.len() as u64 * SPREAD_MS_PER_STREAM;
@@ -371,7 +377,8 @@ impl StreamsState {
         }
     }
 
-    /// Sends an event to the stream that the session is attached to. Followers have no such stream, and do not make the event.
+    /// Sends an event to the stream that the session is attached to. The event is built lazily, because followers have no such
+    /// stream.
     fn push_to_session<E: Into<StreamEvent>>(&self, session: SessionId, event: impl FnOnce() -> E) {
         if let Some(attached) = self.attached.get(&session) {
             self.push(attached.stream, event());
@@ -386,7 +393,7 @@ impl StreamsState {
         }
         match origin {
             Origin::Node => {}
-            // The table counts it from now on.
+            // The lock table now accounts for the command, so its reservation is released.
             Origin::Limited(origin, reserved) => {
                 drop(reserved);
                 self.outcome(*origin, outcome);
@@ -439,7 +446,7 @@ impl StreamsState {
                 let error = || convert::session_error(0, session.get(), convert::op_error(rejection));
                 self.push_to_session(session, error);
             }
-            TableEvent::Renewed { .. } => {} // gathered by `deliver`
+            TableEvent::Renewed { .. } => {} // `deliver` groups these by stream.
         }
     }
 

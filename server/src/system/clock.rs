@@ -1,9 +1,9 @@
 //! The only module in the server that reads a clock.
 //!
-//! [`LeaderClock`] computes each batch's `dt` from the leader's monotonic clock. Invariant: over any interval, the sum of
-//! the `dt`s is at most the elapsed time. Cluster time therefore never runs faster than real time, and no lease expires
-//! early. Later batches never make up for time lost in a stall (etcd issue 15247 shows what happens otherwise). Leases do
-//! not depend on the wall clock; fencing tokens use it only for their starting value.
+//! Leases are measured in cluster time, which each batch advances by its `dt`. [`LeaderClock`] computes `dt` from the leader's
+//! monotonic clock. Invariant: over any interval, the sum of the `dt`s is at most the elapsed time. Cluster time therefore never
+//! runs faster than real time, and no lease expires early. Later batches never make up for time lost in a stall (etcd issue 15247
+//! shows what happens otherwise). Leases do not depend on the wall clock; fencing tokens use it only for their starting value.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub const TICK: Duration = Duration::from_millis(200);
 /// The maximum time that one batch can add. A longer gap means that the leader stalled, which must not shorten leases.
 pub const DT_MAX: Duration = Duration::from_millis(2 * TICK.as_millis() as u64);
 
-/// A gap between two batches above this counts as a stall in `status`.
+/// A longer gap between two batches counts as a stall in `raftlock status`.
 const STALL: Duration = Duration::from_millis(3 * TICK.as_millis() as u64);
 
 /// A source of time, which a simulation can replace.
@@ -61,8 +61,8 @@ impl Clock for SystemClock {
     }
 }
 
-/// Yields the processor to other threads, and returns whether that took at most `limit`. Uses tokio's clock, which
-/// does not move meanwhile in a simulation: so all runs of a seed are the same.
+/// Yields the CPU to other threads, and returns whether that took at most `limit`. Uses tokio's clock, which does not advance
+/// during the yield in a simulation, so that simulations stay deterministic.
 pub(crate) fn yield_thread(limit: Duration) -> bool {
     let offered = tokio::time::Instant::now();
     std::thread::yield_now();
@@ -73,9 +73,9 @@ pub(crate) fn yield_thread(limit: Duration) -> bool {
 #[derive(Debug)]
 pub struct LeaderClock {
     clock: Arc<dyn Clock>,
-    /// When the previous batch of this leader was closed. The first batch has none, and adds no time.
+    /// When this leader closed its previous batch. `None` before the first batch, which adds no time.
     closed: Option<Duration>,
-    /// What rounding down to milliseconds left over.
+    /// The remainder from rounding down to milliseconds, which is carried over to the next batch.
     rest: Duration,
     stalls: u64,
 }

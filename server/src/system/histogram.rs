@@ -1,21 +1,21 @@
-//! Counts durations in classes, for metrics. Recording one costs two atomic additions.
+//! A histogram of durations, for metrics. Recording a duration costs two atomic additions.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// How many bounds there are. Each is a series of each histogram.
+/// The number of finite bucket bounds. Each bound adds one time series to every histogram.
 const BOUNDS: usize = 14;
 
-/// How many durations were at most as long as each bound. Each bound is twice the one before.
+/// A histogram with exponential buckets: each upper bound is twice the previous one.
 #[derive(Debug)]
 pub struct Histogram {
     first_bound: Duration,
-    /// How many were above the bound before, and not above this one. The last class has no bound.
+    /// The count in each bucket, not cumulative. The last bucket has no upper bound.
     classes: [AtomicU64; BOUNDS + 1],
     sum_us: AtomicU64,
 }
 
-/// From a millisecond to 8 seconds.
+/// The default buckets range from 1 ms to about 8 s.
 impl Default for Histogram {
     fn default() -> Self {
         Histogram::new(Duration::from_millis(1))
@@ -23,7 +23,7 @@ impl Default for Histogram {
 }
 
 impl Histogram {
-    /// `first_bound` is at least a microsecond.
+    /// `first_bound` must be at least one microsecond.
     pub fn new(first_bound: Duration) -> Histogram {
         Histogram { first_bound, classes: Default::default(), sum_us: AtomicU64::default() }
     }
@@ -35,7 +35,7 @@ impl Histogram {
         self.sum_us.fetch_add(us, Ordering::Relaxed);
     }
 
-    /// Each bound in seconds, and how many durations were not longer. The last bound is infinite.
+    /// Returns each bucket's upper bound in seconds and its cumulative count. The last bound is infinite.
     pub fn buckets(&self) -> [(f64, u64); BOUNDS + 1] {
         let (mut bound, mut count) = (self.first_bound.as_secs_f64(), 0);
         let mut buckets = self.classes.each_ref().map(|class| {
@@ -48,12 +48,12 @@ impl Histogram {
         buckets
     }
 
-    /// How many durations there were.
+    /// The number of recorded durations.
     pub fn count(&self) -> u64 {
         self.classes.iter().map(|class| class.load(Ordering::Relaxed)).sum()
     }
 
-    /// Zero if there were no durations.
+    /// The mean duration, or zero if none was recorded.
     pub fn mean(&self) -> Duration {
         Duration::from_micros(self.sum_us.load(Ordering::Relaxed) / self.count().max(1))
     }

@@ -1,4 +1,4 @@
-//! The host's name, and the limits of this process.
+//! The host name, and the resource limits and usage of this process.
 
 use std::fmt::Display;
 use std::fs;
@@ -13,7 +13,7 @@ pub fn host_name() -> String {
     raftlock::host_name().filter(|name| !name.is_empty()).unwrap_or_else(|| "localhost".to_owned())
 }
 
-/// How many files and connections this process may have open at once.
+/// The maximum number of file descriptors that this process may have open.
 #[cfg(unix)]
 pub fn descriptors_max() -> usize {
     let limit = getrlimit(Resource::Nofile).current;
@@ -34,8 +34,8 @@ pub fn raise_descriptors_max() -> std::io::Result<()> {
     Ok(setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?)
 }
 
-/// How many bytes of memory this process may take: what the machine has, or less if a control group says so. `None` where
-/// the system does not tell, as outside of Linux.
+/// The memory available to this process, in bytes: the machine's total, or the cgroup limit if that is lower. `None` if unknown,
+/// such as on systems other than Linux.
 pub fn memory_bytes() -> Option<u64> {
     let read = |path: &Path| fs::read_to_string(path).ok();
     let machine = read(Path::new("/proc/meminfo")).and_then(|text| {
@@ -46,25 +46,24 @@ pub fn memory_bytes() -> Option<u64> {
     machine.into_iter().chain(group_limits(&groups, read)).min()
 }
 
-/// What this process uses.
+/// The resource usage of a process.
 pub struct ProcessUsage {
-    /// Processor time since its start.
+    /// The CPU time used since the process started.
     pub cpu_seconds: f64,
     pub memory_bytes: u64,
-    /// When it started, in Unix time.
+    /// When the process started, in Unix time.
     pub started: f64,
 }
 
-/// `None` where the system does not tell, as outside of Linux.
+/// Returns this process's resource usage. `None` if unknown, such as on systems other than Linux.
 pub fn process_usage() -> Option<ProcessUsage> {
     usage_of("self")
 }
 
-/// That of the process with this id.
+/// Returns the resource usage of the process with this PID.
 pub fn usage_of(process: impl Display) -> Option<ProcessUsage> {
     let own = fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
-    // The name of the program comes before, in brackets, and may contain spaces. proc(5) counts the fields from 1; the first here
-    // is number 3.
+    // Skip past the command name, which is in parentheses and may contain spaces. The next field is number 3 in proc(5).
     let fields: Vec<&str> = own.rsplit_once(") ")?.1.split(' ').collect();
     let field = |number: usize| fields.get(number - 3)?.trim().parse::<u64>().ok();
     #[cfg(unix)]
@@ -80,14 +79,14 @@ pub fn usage_of(process: impl Display) -> Option<ProcessUsage> {
     })
 }
 
-/// When this machine started, in Unix time. Read once, because the kernel takes milliseconds for this file on large machines.
+/// When this machine booted, in Unix time. Cached, because reading `/proc/stat` takes milliseconds on large machines.
 static BOOT_TIME: LazyLock<Option<f64>> = LazyLock::new(|| {
     let machine = fs::read_to_string("/proc/stat").ok()?;
     machine.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()
 });
 
-/// The memory limits of this process's control groups and of all groups above them. `groups` is `/proc/self/cgroup`.
-/// In a container its paths may be those of the host; then only the root folder exists, and it is the container's.
+/// Returns the memory limits of this process's cgroups and all their ancestors. `groups` is the content of `/proc/self/cgroup`.
+/// In a container, its paths may be the host's. Then only the root directory exists, and it describes the container's cgroup.
 fn group_limits(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Vec<u64> {
     let mut limits = Vec::new();
     for line in groups.lines() {
@@ -100,7 +99,7 @@ fn group_limits(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Vec<u64
         };
         let group = Path::new(root).join(path.trim_start_matches('/'));
         let folders = group.ancestors().take_while(|folder| folder.starts_with(root));
-        // Without a limit the file says "max", or a number above any memory.
+        // Without a limit, the file contains "max" or a number larger than any real memory size.
         limits.extend(folders.filter_map(|folder| read(&folder.join(file))?.trim().parse::<u64>().ok()));
     }
     limits

@@ -1,4 +1,4 @@
-//! Keeps one cause from filling the log.
+//! Rate-limits log messages, so that one recurring problem cannot flood the log.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -7,15 +7,15 @@ use tokio::time::Instant;
 
 use crate::system::mutex::lock;
 
-/// The log target of refusals, revocations, changes of the cluster, and changes of the rights file.
-/// The messages and field names of audit lines are frozen: operators search for them.
+/// The log target for denials, revocations, cluster changes and ACL file changes. Do not change the messages or field names of
+/// audit lines: operators search for them.
 pub const AUDIT: &str = "audit";
 
-/// Lets one of many similar log lines pass each second, or in another time.
+/// Allows one log line per interval, which is one second by default.
 #[derive(Debug)]
 pub struct LogThrottle {
     pause: Duration,
-    /// When the last line passed, and how many were left out since.
+    /// When the last line was logged, and how many lines have been suppressed since.
     state: Mutex<(Option<Instant>, u64)>,
 }
 
@@ -30,7 +30,7 @@ impl LogThrottle {
         LogThrottle { pause, state: Mutex::default() }
     }
 
-    /// How many were left out since the last line, or `None` if this one is left out too.
+    /// If a line may be logged now, returns the number of lines suppressed since the last one. Otherwise returns `None`.
     pub fn pass(&self) -> Option<u64> {
         let mut state = lock(&self.state);
         let (last, left_out) = &mut *state;

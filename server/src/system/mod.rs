@@ -1,4 +1,4 @@
-//! What the machine gives to a node: clocks, threads, the limits of the process. Nothing here knows of locks or clusters.
+//! Low-level utilities: clocks, threads, mutexes and process limits. Nothing here depends on the lock table or the cluster.
 
 pub mod clock;
 pub mod connection_threads;

@@ -1,9 +1,9 @@
-//! How this crate locks a standard mutex.
+//! Locks a standard mutex, ignoring poisoning.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Locks `mutex`, even if a thread panicked while it held it: the steps under these locks are short and leave no half-changed
-/// state, and a panic in one task must not end all others.
+/// Locks `mutex`, even if a thread panicked while holding it. This crate's critical sections are short and leave no partial
+/// updates, and a panic in one task must not spread to all others.
 pub fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,6 +1,6 @@
-//! Numbers of bytes as people write and read them.
+//! Parses and formats human-readable byte sizes.
 
-/// A number of bytes for people: `16.0 KiB`, `61.2 MiB`.
+/// Formats a size with a binary unit, such as `16.0 KiB` or `61.2 MiB`.
 pub fn brief_bytes(bytes: u64) -> String {
     let (unit, name) = match bytes {
         0..0x400 => return format!("{bytes} bytes"),
@@ -11,10 +11,10 @@ pub fn brief_bytes(bytes: u64) -> String {
     format!("{:.1} {name}", bytes as f64 / f64::from(unit))
 }
 
-/// Reads a number of bytes: `67108864`, `64KiB`, `64MiB`, `1GiB`, or `1Gi` as in Kubernetes.
+/// Parses a size in bytes: `67108864`, `64KiB`, `64MiB`, `1GiB`, or `1Gi` as in Kubernetes.
 ///
 /// # Errors
-/// The text says what to write instead.
+/// The text is not a valid size, or the size is too large. The message says what was expected.
 pub fn bytes(text: &str) -> Result<u64, String> {
     let text = text.trim();
     let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());

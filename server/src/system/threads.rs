@@ -5,13 +5,13 @@ use std::io;
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::task::AbortOnDropHandle;
 
-/// Enough for a node: one thread may be in the middle of an apply while the other answers the leader.
+/// The thread count of an embedded server. One thread can apply log entries while the other responds to the leader.
 const THREADS: usize = 2;
 
-/// How much less CPU time than the other threads the thread for handshakes gets when the CPU is busy, as for nice(1).
+/// The nice(1) value of the TLS handshake threads.
 const HANDSHAKES_NICE: i32 = 10;
 
-/// From now on, this thread gets less CPU time than others when the CPU is busy. `nice` is as for nice(1): 19 leaves it to all others.
+/// Lowers the scheduling priority of the current thread. As in nice(1), 19 is the lowest priority.
 fn give_way(nice: i32) {
     // On Linux each thread has a priority of its own. Elsewhere this would slow down the whole process.
     #[cfg(target_os = "linux")]
@@ -20,7 +20,7 @@ fn give_way(nice: i32) {
     let _ = nice;
 }
 
-/// The runtime. Dropping it ends the tasks that run on it.
+/// A runtime with its own threads. Dropping it cancels its tasks.
 pub struct DedicatedRuntime(Option<Runtime>);
 
 impl DedicatedRuntime {
@@ -28,21 +28,21 @@ impl DedicatedRuntime {
         Ok(DedicatedRuntime(Some(builder.enable_all().build()?)))
     }
 
-    /// For a node inside an application.
+    /// Creates the runtime for a server that is embedded in an application.
     pub fn for_node() -> io::Result<DedicatedRuntime> {
         let mut builder = Builder::new_multi_thread();
         DedicatedRuntime::new(builder.worker_threads(THREADS).thread_name("raftlock-node"))
     }
 
-    /// Threads of low priority. A handshake takes up to a few milliseconds of CPU time. If 2,000 clients connect at once, Raft's
-    /// heartbeats must not wait for them.
+    /// Creates a low-priority runtime for TLS handshakes, each of which takes up to a few milliseconds of CPU time. If 2,000
+    /// clients connect simultaneously, Raft's heartbeats must not wait for them.
     pub fn for_handshakes(threads: usize) -> io::Result<DedicatedRuntime> {
         let mut builder = Builder::new_multi_thread();
         builder.on_thread_start(|| give_way(HANDSHAKES_NICE));
         DedicatedRuntime::new(builder.worker_threads(threads).thread_name("raftlock-tls"))
     }
 
-    /// Starts a task. It ends when the handle is dropped.
+    /// Spawns a task, which is canceled when the returned handle is dropped.
     pub fn spawn<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -55,7 +55,7 @@ impl DedicatedRuntime {
 impl Drop for DedicatedRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
-            // A drop may happen on any runtime's thread, and must not wait.
+            // This may run on a thread of another runtime, so it must not block.
             runtime.shutdown_background();
         }
     }

@@ -1,7 +1,8 @@
-//! A fast path for the JSON of the usual `Batch` requests and responses. Reflection takes about a quarter of the leader's time under load.
+//! A fast path for converting common `Batch` requests and responses between JSON and protobuf. The general conversion
+//! (`codec.rs`) uses reflection, which takes about a quarter of the leader's CPU time under load.
 //!
-//! Both functions return `None` for anything unusual, including errors. Reflection then handles the message, so a field that is missing
-//! here costs only time.
+//! [`decode`] and [`encode`] return `None` for anything unusual, including errors. Reflection then handles the message, so
+//! omitting a field from this file only costs speed.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -182,7 +183,7 @@ mod tests {
 
     use super::*;
 
-    /// The protobuf that reflection makes of this JSON.
+    /// Converts JSON to protobuf by reflection.
     fn reflected(kind: &str, json: &Value) -> Vec<u8> {
         let pool = DescriptorPool::decode(raftlock_proto::DESCRIPTOR).expect("a descriptor");
         let kind = pool.get_message_by_name(&format!("raftlock.v1.{kind}")).expect("a message");

@@ -1,4 +1,5 @@
-//! Messages as JSON, and as gRPC frames them. They come from the descriptor of the `.proto` files, so nothing here knows a field.
+//! Converts messages between JSON and protobuf, and adds or removes gRPC framing. The conversion uses reflection on the
+//! descriptor of the `.proto` files, so no field is hard-coded here.
 
 use std::sync::LazyLock;
 
@@ -18,13 +19,13 @@ use tonic::Code;
 use super::batch;
 use super::error::CallError;
 
-/// The bytes before a message in gRPC: whether it is compressed, and its length.
+/// The size of the header that precedes each gRPC message: a compression flag and the length.
 pub const FRAME_HEAD: usize = 5;
 
 static METHODS: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(DESCRIPTOR).expect("the descriptor is checked in with the code"));
 
-/// The fields of a message, under the names that the `.proto` files give them. `kind` is the name of the message.
+/// Converts a message to JSON, using the field names from the `.proto` files. `kind` is the name of the message type.
 pub fn fields(kind: &str, message: &impl Message) -> Value {
     let kind = METHODS.get_message_by_name(&format!("raftlock.v1.{kind}")).expect("the descriptor has it");
     let mut fields = DynamicMessage::new(kind);
@@ -35,7 +36,7 @@ pub fn fields(kind: &str, message: &impl Message) -> Value {
     json.expect("its fields have JSON")
 }
 
-/// How the messages are written.
+/// The encoding of messages.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Codec {
     Json,
@@ -146,7 +147,8 @@ impl Codec {
         let message =
             DynamicMessage::decode(method.output(), message).expect("this server has made the message");
         let mut serializer = serde_json::Serializer::new(&mut json);
-        // For scripts, `success` must be there when it is false. Only libraries call `Batch`, and they would parse three times as much.
+        // Scripts need `success` to be present even when it is false. `Batch` omits default values, because only libraries call
+        // it, and the defaults would triple the size of its responses.
         let options = SerializeOptions::new().skip_default_fields(is_batch);
         message
             .serialize_with_options(&mut serializer, &options)
@@ -169,7 +171,7 @@ fn invalid_field(message: &MessageDescriptor, fields: &Map<String, Value>) -> Op
     })
 }
 
-/// What can be written into a field that takes one of a few names.
+/// For an enum field, returns a hint that lists the valid values.
 fn names_of_values(field: &FieldDescriptor) -> Option<String> {
     let Kind::Enum(names) = field.kind() else { return None };
     let names: Vec<String> = names.values().map(|value| value.name().to_owned()).collect();
@@ -184,7 +186,7 @@ pub fn framed(flags: u8, message: &[u8]) -> Bytes {
     frame.freeze()
 }
 
-/// Takes the first message, if all of it has arrived.
+/// Removes the first message from the buffer and returns it, if it has arrived completely.
 pub fn unframed(unread: &mut BytesMut) -> Option<BytesMut> {
     let end = FRAME_HEAD + unread.get(1..FRAME_HEAD)?.get_u32() as usize;
     (unread.len() >= end).then(|| unread.split_to(end).split_off(FRAME_HEAD))

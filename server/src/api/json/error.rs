@@ -1,4 +1,4 @@
-//! Errors, as the Connect protocol writes them.
+//! Formats errors as the Connect protocol specifies.
 
 use std::time::Duration;
 
@@ -72,7 +72,7 @@ pub fn as_json(status: &Status) -> Value {
         detail("google.rpc.ErrorInfo", &pb::ErrorInfo::from(info), debug)
     });
     let retry = status.get_details_retry_info().map(|info| {
-        // Rounded up: who asks again too early is refused again.
+        // Round up, because a client that retries too early is rejected again.
         let ms = info.retry_delay.unwrap_or_default().as_nanos().div_ceil(1_000_000);
         let debug = json!({ "retryDelay": format!("{}.{:03}s", ms / 1000, ms % 1000) });
         detail("google.rpc.RetryInfo", &pb::RetryInfo::from(info), debug)
@@ -103,7 +103,7 @@ pub fn of_batch_error(error: BatchError) -> Status {
     crate::leader::status::with_reason(code, &error.reason, error.message, retry)
 }
 
-/// Generated clients read `value`, all others `debug`.
+/// Builds one entry of an error's `details`. Generated clients read `value`, and all other clients read `debug`.
 fn detail(kind: &str, value: &impl Message, debug: Value) -> Value {
     json!({ "type": kind, "value": BASE64_STANDARD_NO_PAD.encode(value.encode_to_vec()), "debug": debug })
 }

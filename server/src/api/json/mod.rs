@@ -1,7 +1,8 @@
-//! The methods for programs without gRPC: `curl --json '{"resourceId":"job"}' localhost:50051/raftlock.v1.RaftLock/GetLock`.
+//! The JSON API, for clients without gRPC: `curl --json '{"resourceId":"job"}' localhost:50051/raftlock.v1.RaftLock/GetLock`.
 //!
-//! This is the [Connect protocol](https://connectrpc.com/docs/protocol) for unary and server-streaming methods, with JSON or protobuf in the body,
-//! over HTTP/1.1 and HTTP/2. Each request becomes the gRPC request that it stands for, and passes through all that gRPC requests pass through.
+//! This is the [Connect protocol](https://connectrpc.com/docs/protocol) for unary and server-streaming methods, with JSON or
+//! protobuf in the body, over HTTP/1.1 and HTTP/2. Each request is translated to the equivalent gRPC request, and then passes
+//! through the same middleware and services.
 
 mod batch;
 mod codec;
@@ -35,28 +36,28 @@ use crate::api::middleware::{Inner, Step, StepFuture};
 use crate::api::ports::serve::is_grpc;
 use crate::net::RemoteEnd;
 
-/// The ends of names that no stranger can have, because nobody sells them: of this machine, of its network, of Docker and of Kubernetes
+/// Domain suffixes that an attacker cannot register. They are used for the local host, the local network, Docker and Kubernetes
 /// (<https://www.iana.org/assignments/special-use-domain-names>; ICANN reserved `internal` in 2024).
 const PRIVATE_ENDS: [&str; 4] = [".localhost", ".local", ".internal", ".svc"];
 
-/// How long a client may take to send the body of its request: some kilobytes.
+/// How long a client may take to send a request body, which is only kilobytes in size.
 const BODY_LIMIT: Duration = Duration::from_secs(5);
 
-/// Answers requests that are not gRPC.
+/// The middleware that handles all non-gRPC requests.
 #[derive(Clone)]
 pub struct Json {
-    /// The host name that this server tells its clients.
+    /// The host name that this server advertises to clients.
     pub advertised: Arc<str>,
 }
 
 impl Step for Json {
     fn take<S: Inner>(&self, inner: &mut S, request: Request<Body>) -> StepFuture<S::Future> {
-        // Without TLS, web pages use HTTP/1 only. They must not reach gRPC, which does not know them.
+        // Without TLS, browsers use only HTTP/1. Requiring HTTP/2 keeps them off the gRPC path, which has no origin check.
         if is_grpc(request.headers()) && request.version() == Version::HTTP_2 {
             return Either::Right(inner.call(request));
         }
         let (advertised, inner) = (self.advertised.clone(), inner.clone());
-        // If the client hangs up, the HTTP server drops this future, and with it the call: it waits for no lock any more.
+        // If the client disconnects, the HTTP server drops this future, which cancels the call and any wait for a lock.
         let answered = async move {
             let (head, body) = request.into_parts();
             Ok(match ContentKind::of(&head) {
@@ -91,7 +92,7 @@ async fn answer(
     let message = kind.codec().decode(&method, message)?;
 
     head.headers.remove(CONTENT_LENGTH);
-    // The answer is read here, and must not be compressed.
+    // The gRPC response is decoded below, so it must not be compressed.
     head.headers.remove("grpc-accept-encoding");
     head.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     let call = inner.oneshot(Request::from_parts(head, Body::new(Full::new(framed(0, &message)))));
@@ -145,7 +146,7 @@ fn only_message(encoding: Option<HeaderValue>, body: Bytes) -> Result<Bytes, Cal
     }
 }
 
-/// Some Connect clients compress every request.
+/// Decompresses a request body. Some Connect clients compress every request.
 fn uncompressed(encoding: Option<HeaderValue>, body: Bytes) -> Result<Bytes, CallError> {
     let encoding = encoding.as_ref().map_or("identity", |encoding| encoding.to_str().unwrap_or("?"));
     match encoding.to_ascii_lowercase().as_str() {
@@ -153,7 +154,7 @@ fn uncompressed(encoding: Option<HeaderValue>, body: Bytes) -> Result<Bytes, Cal
         "gzip" if body.is_empty() => Ok(body),
         "gzip" => {
             let mut whole = Vec::new();
-            // One byte more than is allowed tells whether there is more.
+            // Read one byte past the limit to detect an oversized body.
             let most = SESSION_REQUEST_BYTES_MAX as u64 + 1;
             let read = GzDecoder::new(&*body).take(most).read_to_end(&mut whole);
             read.map_err(|error| CallError::invalid(format!("the request body is not valid gzip: {error}")))?;
@@ -166,9 +167,9 @@ fn uncompressed(encoding: Option<HeaderValue>, body: Bytes) -> Result<Bytes, Cal
     }
 }
 
-/// Refuses the requests of web pages. A page in a browser on this machine could unlock things on 127.0.0.1. With a DNS name of its own that
-/// points there (DNS rebinding), it could also read the answers. So a name must be one that no stranger can have. With TLS, the certificate has
-/// shown that.
+/// Rejects requests from browsers. Otherwise a web page that is open on this machine could release locks through 127.0.0.1. By
+/// pointing its own DNS name at that address (DNS rebinding), it could also read the responses. So the request's host name must
+/// be one that an attacker cannot control. With TLS, the server's certificate already guarantees that.
 fn check_origin(head: &Parts, advertised: &str) -> Result<(), CallError> {
     let forbidden = |text| Err(CallError::new(StatusCode::FORBIDDEN, Code::PermissionDenied, text));
     if head.headers.contains_key(ORIGIN) {
@@ -183,7 +184,7 @@ fn check_origin(head: &Parts, advertised: &str) -> Result<(), CallError> {
     let host = authority.parse::<http::uri::Authority>().map(|authority| authority.host().to_owned());
     let host = host.unwrap_or_default();
     let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
-    // Names without a dot are from this machine or its network.
+    // A name without a dot belongs to this machine or its local network.
     let is_local = !host.is_empty() && !host.contains('.')
         || PRIVATE_ENDS.iter().any(|end| host.to_ascii_lowercase().ends_with(end));
     if is_address || is_local || host.eq_ignore_ascii_case(advertised) {
@@ -195,10 +196,10 @@ fn check_origin(head: &Parts, advertised: &str) -> Result<(), CallError> {
     ))
 }
 
-/// The time that the client gives the call.
+/// Parses the client's timeout from the `connect-timeout-ms` header.
 fn time_limit(head: &Parts) -> Result<Duration, CallError> {
     let Some(text) = head.headers.get("connect-timeout-ms") else { return Ok(Duration::MAX) };
-    // Ten digits are the protocol's limit.
+    // The protocol allows at most ten digits.
     let ms = text.to_str().ok().filter(|text| text.len() <= 10).and_then(|text| text.parse().ok());
     ms.map(Duration::from_millis).ok_or_else(|| {
         CallError::invalid(

@@ -1,5 +1,5 @@
-//! A stream of responses: in Connect's envelopes for generated clients, and otherwise as lines of JSON, which every language reads without a
-//! library. If the stream fails, its last message has an `error`.
+//! Server-streaming responses of the JSON API. Generated clients get Connect envelopes. All others get newline-delimited JSON,
+//! which any language can read without a library. If the stream fails, its last message has an `error` field.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use super::error;
 /// The flag of the last envelope, which holds the outcome in JSON, whatever the codec.
 const END_STREAM: u8 = 2;
 
-/// Reads `grpc` only as fast as the client reads the response, and for at most `limit`.
+/// Translates a gRPC response stream. Reads `grpc` only as fast as the client reads the response, and for at most `limit`.
 pub fn of(kind: ContentKind, method: MethodDescriptor, grpc: Body, limit: Duration) -> Response<Body> {
     let began = Instant::now();
     let messages = stream::unfold(Some((method, grpc, BytesMut::new())), move |open| async move {

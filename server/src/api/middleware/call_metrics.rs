@@ -13,11 +13,11 @@ use tonic::body::Body;
 use crate::api::middleware::{Inner, Step, StepFuture};
 use crate::system::histogram::Histogram;
 
-/// The methods that the metrics name. All others, which clients may invent, are the last one.
+/// The method labels of the metrics. Clients can send arbitrary method names, so all remaining methods count as `other`.
 const METHODS: [&str; 9] =
     ["Lock", "Unlock", "Renew", "Annotate", "Revoke", "GetLock", "ListLocks", "History", "other"];
 
-/// The names of gRPC's codes, by their numbers.
+/// The names of the gRPC status codes, indexed by number.
 const CODES: [&str; 17] = [
     "OK",
     "CANCELLED",
@@ -38,7 +38,7 @@ const CODES: [&str; 17] = [
     "UNAUTHENTICATED",
 ];
 
-/// The unary calls since the node's start.
+/// Statistics of the unary calls since the server started.
 #[derive(Debug, Default)]
 pub struct CallCounts([MethodCounts; METHODS.len()]);
 
@@ -49,18 +49,18 @@ struct MethodCounts {
 }
 
 impl CallCounts {
-    /// Starts to time a call. It counts as cancelled unless its code is set.
+    /// Starts timing a call. The call counts as canceled unless its `code` is set.
     pub(crate) fn begin(self: &Arc<Self>, method: &str) -> RunningCall {
         let method = METHODS.iter().position(|known| *known == method).unwrap_or(METHODS.len() - 1);
         RunningCall { counts: self.clone(), method, began: Instant::now(), code: Code::Cancelled }
     }
 
-    /// For each method, how long its calls took.
+    /// The latency histogram of each method.
     pub fn times(&self) -> impl Iterator<Item = (&'static str, &Histogram)> {
         METHODS.into_iter().zip(&self.0).map(|(method, counts)| (method, &counts.times))
     }
 
-    /// The number of calls by method and code. Leaves out errors that no call had.
+    /// The number of calls by method and status code. Omits error codes that have not occurred.
     pub fn codes(&self) -> impl Iterator<Item = (&'static str, &'static str, u64)> {
         METHODS.into_iter().zip(&self.0).flat_map(|(method, counts)| {
             let codes = CODES.into_iter().zip(&counts.codes);
@@ -70,7 +70,7 @@ impl CallCounts {
     }
 }
 
-/// Counts the calls of a service.
+/// The middleware that counts and times unary calls.
 #[derive(Clone)]
 pub struct CountCalls(pub Arc<CallCounts>);
 
@@ -81,7 +81,7 @@ impl Step for CountCalls {
             return Either::Right(inner.call(request));
         }
         if name == Some("Batch") {
-            // Each of its operations counts as a call.
+            // The handler counts each operation of the batch as a separate call.
             request.extensions_mut().insert(self.0.clone());
             return Either::Right(inner.call(request));
         }
@@ -98,7 +98,7 @@ impl Step for CountCalls {
     }
 }
 
-/// A call that is counted when it is dropped: at its end, or when its client has left.
+/// A call in progress. It is recorded on drop, when the call completes or its client disconnects.
 pub(crate) struct RunningCall {
     counts: Arc<CallCounts>,
     method: usize,
@@ -110,7 +110,7 @@ impl RunningCall {
     fn answered(&mut self, response: &Response<Body>) {
         self.code = match response.headers().get("grpc-status") {
             Some(code) => Code::from_bytes(code.as_bytes()),
-            // A call that succeeds has its code after the body.
+            // A successful call sends its status in the trailers, not in the headers.
             None if response.status() == StatusCode::OK => Code::Ok,
             None => Code::Unknown,
         };

@@ -1,7 +1,8 @@
 //! Tracks the JWT that a connection has used last, so that the connection can be closed when that token expires.
 //!
-//! The Rust SDK and the command line read their token file only when they connect. A client or proxy that has already sent a newer token
-//! keeps its connection, and only the calls and streams with the old token end. So does a proxy that sets [`SHARED_CONNECTION_KEY`].
+//! The Rust SDK and the CLI read their token file only when they connect. A client or proxy that has already sent a newer token
+//! keeps its connection, and only the calls and streams with the old token fail. A proxy that sets [`SHARED_CONNECTION_KEY`]
+//! always keeps its connection.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use tonic::body::Body;
 
 use crate::auth::{AccessDenied, Requester, VerifiedJwt};
 
-/// Shared by a connection and those of its requests that may carry a JWT.
+/// The state of a connection's latest JWT. Shared between the connection and any of its requests that may carry a JWT.
 #[derive(Clone, Default)]
 pub(crate) struct ConnectionJwt(watch::Sender<LastJwt>);
 
@@ -27,7 +28,7 @@ enum LastJwt {
 }
 
 impl ConnectionJwt {
-    /// Links a request to its connection. Static tokens have no dot, so their requests are spared the allocation.
+    /// Links a request that may carry a JWT to its connection. Static auth tokens contain no dot, so they skip the allocation.
     pub fn attach(&self, request: &mut Request<Body>) {
         let has_jwt =
             request.headers().get(AUTHORIZATION).is_some_and(|header| header.as_bytes().contains(&b'.'));
@@ -36,7 +37,7 @@ impl ConnectionJwt {
         }
     }
 
-    /// Tells the request's connection how its JWT was received, if it has one.
+    /// Records on the request's connection whether the request's JWT, if any, was accepted or has expired.
     pub fn note(request: &Request<Body>, requester: &Result<Requester, AccessDenied>) {
         let new = match requester.as_ref().map(Requester::jwt) {
             Ok(Some(jwt)) => LastJwt::Accepted(jwt.clone()),
@@ -52,7 +53,7 @@ impl ConnectionJwt {
         });
     }
 
-    /// Waits until the last token has expired or lost its key. Cancel safe.
+    /// Waits until the latest JWT expires or its signing key is removed. Cancel safe.
     pub async fn expired(&self) {
         let mut changes = self.0.subscribe();
         loop {
@@ -66,7 +67,7 @@ impl ConnectionJwt {
             };
             tokio::select! {
                 biased;
-                // `self` has the sender.
+                // Cannot fail, because `self` owns the sender.
                 _ = changes.changed() => {}
                 () = expired => return,
             }

@@ -1,4 +1,4 @@
-//! Finds out who makes each request, before its body is read.
+//! Authentication middleware: identifies the caller of each request before its body is read.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,16 +19,16 @@ use crate::auth::{AccessDenied, Acl, Requester};
 use crate::leader::status;
 use crate::net::RemoteEnd;
 
-/// Health checks need no credentials.
+/// The path prefix of health checks, which need no credentials.
 const HEALTH: &str = "/grpc.health.v1.Health/";
 
-/// How long a health check may take to send its few bytes. Without a limit, anybody could keep any number of them open.
+/// How long a health check may take to send its request. Without a limit, unauthenticated clients could keep any number open.
 const HEALTH_LIMIT: Duration = Duration::from_secs(5);
 
-/// Adds the [`Requester`] to each request. Refuses those whose credentials nobody has.
+/// Adds the [`Requester`] to each request. Rejects requests whose credentials match no principal.
 #[derive(Clone)]
 pub struct Identify {
-    /// `None`: everybody who can connect may do everything.
+    /// `None` if authorization is disabled: any client that can connect may do everything.
     pub rights: Option<Arc<Acl>>,
     pub edge: Arc<Edge>,
 }
@@ -90,7 +90,8 @@ fn identified(
     requester: Result<Requester, AccessDenied>,
 ) -> Result<Request<Body>, AccessDenied> {
     ConnectionJwt::note(&request, &requester);
-    // A proxy would take `UNAVAILABLE` for a failure of this server, and drop the connection that its other clients use.
+    // A proxy would treat `UNAVAILABLE` as a failure of this server, and drop the connection that its other clients use. So on a
+    // shared connection, retryable authentication errors become final.
     let is_shared = || request.headers().contains_key(SHARED_CONNECTION_KEY);
     let requester = requester.map_err(|refused| match refused {
         AccessDenied::Expiring(why) if is_shared() => AccessDenied::Expired(why),

@@ -1,4 +1,11 @@
-//! Middleware for the services of a port. A step can modify the request and the response, or respond by itself.
+//! Middleware for the services of a port. Each [`Step`] can modify the request and the response, or respond by itself.
+//!
+//! ```text
+//! pacing          limits how long client requests occupy a thread, so that they cannot stall Raft
+//! identify        authenticates the caller of each request
+//! connection_jwt  tracks a connection's latest JWT, so that the connection closes when the JWT expires
+//! call_metrics    counts and times unary calls
+//! ```
 
 pub mod call_metrics;
 pub mod connection_jwt;
@@ -13,7 +20,7 @@ use http::{Request, Response};
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-/// The rest of the way: further steps, and the services.
+/// The service that a step wraps: any further steps, and then the gRPC services.
 pub trait Inner:
     Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send + 'static>
     + Clone
@@ -30,16 +37,16 @@ impl<S> Inner for S where
 {
 }
 
-/// The answer of a step, or of what comes after it.
+/// A future response, from either the step itself (`Left`) or the inner service (`Right`).
 pub type StepFuture<F> = Either<BoxFuture<'static, Result<Response<Body>, Infallible>>, F>;
 
-/// One step. [`Around`] makes it a layer.
+/// One piece of middleware. [`Around`] turns it into a tower [`Layer`].
 pub trait Step: Clone {
-    /// Takes one request.
+    /// Handles one request, usually by passing it to `inner`.
     fn take<S: Inner>(&self, inner: &mut S, request: Request<Body>) -> StepFuture<S::Future>;
 }
 
-/// Puts a step around a service.
+/// A layer that wraps a service in a step.
 #[derive(Clone)]
 pub struct Around<T>(pub T);
 
@@ -51,7 +58,7 @@ impl<S, T: Step> Layer<S> for Around<T> {
     }
 }
 
-/// A service with a step around it.
+/// A service that is wrapped in a step.
 #[derive(Clone)]
 pub struct Surrounded<S, T> {
     step: T,

@@ -1,12 +1,12 @@
-//! Limits how long the client requests of a port run without a break.
+//! Limits how long the client requests of a port may occupy a thread before they yield to other tasks.
 //!
 //! Without connection threads, Raft shares its thread with every client request, and tokio runs ready tasks in FIFO order. With a thousand expensive requests ready,
 //! each step of a heartbeat would wait for all of them, and the followers would elect a new leader. So every poll of a request is timed.
 //! After [`SLICE`], further polls wait here instead of in tokio's run queue, and are resumed in groups after all other tasks have run.
 //!
-//! Waiting polls form lanes, by the order of magnitude of their connection's recent requests and responses. The lanes take turns, and each is
-//! FIFO. A holder's renewals therefore do not wait behind other clients' large requests. Sizes predict cost better than past durations do,
-//! which include the time for which the thread was preempted.
+//! Waiting polls are sorted into FIFO queues called lanes, by the approximate size of their connection's recent requests and
+//! responses. The lanes are served round-robin, so a holder's renewals do not wait behind other clients' large requests. Sizes
+//! predict cost better than past durations, which include any time for which the thread was preempted.
 //!
 //! Nothing here rejects a request or delays its cancellation. The simulation's clock stops during a poll, so nothing ever waits there.
 
@@ -33,10 +33,11 @@ use crate::system::mutex::lock;
 /// How long client requests run before Raft does. A commit takes about ten steps of Raft's tasks, each of which can wait this long.
 const SLICE: Duration = Duration::from_millis(2);
 
-/// The most polls that are resumed per slice. Enough to fill a slice with ordinary requests, whose responses then share packets.
+/// The maximum number of polls resumed per slice. Enough to fill a slice with ordinary requests, whose responses then share
+/// packets.
 const GROUP_MAX: usize = 64;
 
-/// The paths of the peer protocol, which is never paced.
+/// The path prefix of the peer protocol, which is never paced.
 pub const PEER_PATHS: &str = "/raftlock.peer.";
 
 tokio::task_local! {
@@ -100,7 +101,7 @@ pub struct PacedConnection(Arc<ConnectionShare>);
 
 struct ConnectionShare {
     pacer: Pacer,
-    /// A moving average of the size of its data frames, in both directions. 0 before the first frame.
+    /// A moving average of the size of the connection's data frames, in both directions. 0 before the first frame.
     frame_bytes: AtomicU64,
 }
 
@@ -150,7 +151,7 @@ pub fn spawn(task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> 
     }
 }
 
-/// Ends the poll of a loop whose input is always ready. The pacer cannot interrupt a poll.
+/// Makes a loop yield periodically even if its input is always ready, because the pacer cannot interrupt a poll.
 pub struct Breaks {
     last: Instant,
 }
@@ -211,7 +212,7 @@ impl PacedRequest {
         polled
     }
 
-    /// If not, `waker` is woken when it is the request's turn.
+    /// Whether the request may be polled now. If not, `waker` is woken when it is the request's turn.
     fn may_run(&mut self, waker: &Waker) -> bool {
         let pacer = &self.connection.0.pacer;
         let mut state = lock(&pacer.0);

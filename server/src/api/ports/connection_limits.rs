@@ -1,7 +1,7 @@
 //! Connection limits of a port: in total, per address, and the time allowed for the HTTP/2 preface.
 //!
 //! Neither tonic nor hyper limits the number of connections, or how long one may stay open before it sends HTTP/2. Without
-//! limits, the idle connections of one client use up the process's file descriptors, which the disk and the other nodes need too.
+//! limits, one client's idle connections could use up the file descriptors that the store and the peer connections also need.
 
 use std::collections::HashMap;
 use std::io;
@@ -19,31 +19,31 @@ use crate::net::{Connection, RemoteEnd};
 use crate::system::host;
 use crate::system::mutex::lock;
 
-/// How long a new connection may take for its TLS handshake and the HTTP/2 preface, from when it was accepted. After that, the pings of
-/// [`super::serve::PING_INTERVAL`] find dead connections.
+/// How long a newly accepted connection has to complete its TLS handshake and send the HTTP/2 preface. After that, pings detect
+/// dead connections ([`super::serve::PING_INTERVAL`]).
 pub const PREFACE_LIMIT: Duration = Duration::from_secs(5);
 
-/// Most bytes of a request's headers.
+/// The maximum total size of a request's headers.
 pub const HEADER_BYTES_MAX: u32 = 16 * 1024;
 
-/// Bytes of that preface (RFC 9113, section 3.4). A request in HTTP/1 is longer than that too.
+/// The length of the HTTP/2 preface (RFC 9113, section 3.4). An HTTP/1 request is longer, so it also satisfies this check.
 const PREFACE_BYTES: usize = 24;
 
-/// Most bytes that HTTP/1 may send before it gets an answer: twice the largest request, because the server reads ahead. HTTP/2 has flow control
-/// for this.
+/// The maximum number of bytes that an HTTP/1 client may send before it receives a response: twice the largest request, because
+/// the server reads ahead. HTTP/2 relies on flow control instead.
 const UNANSWERED_MAX: usize = 2 * (HEADER_BYTES_MAX as usize + SESSION_REQUEST_BYTES_MAX);
 
-/// Most connections of one port, however many descriptors there are. One costs tens of kilobytes, so this many cost a
-/// few gigabytes.
+/// The maximum number of connections per port, regardless of the file descriptor limit. Each connection uses tens of kilobytes,
+/// so the total is a few gigabytes.
 const CONNECTIONS_MAX: usize = 100_000;
 
-/// Counts the connections of a port, and refuses those above its bounds.
+/// Counts the connections of a port, and rejects those that exceed its limits.
 #[derive(Debug)]
 pub struct Gate {
     port: &'static str,
-    /// Connections in all.
+    /// The limit on the total number of connections.
     most: usize,
-    /// Connections from one address: half of them all, so that no single address can use them all.
+    /// The limit per remote address. Usually half of the total, so that no single address can exhaust the port.
     most_of_one: usize,
     open: Mutex<Open>,
 }
@@ -51,7 +51,7 @@ pub struct Gate {
 #[derive(Debug, Default)]
 struct Open {
     all: Count,
-    /// Connections that were refused since the start.
+    /// The number of connections rejected since the server started.
     refused: u64,
     /// Addresses with at least one open connection.
     by_address: HashMap<IpAddr, Count>,
@@ -60,22 +60,24 @@ struct Open {
 #[derive(Debug, Default)]
 struct Count {
     connections: usize,
-    /// Connections are being refused, and a warning was logged. The next warning comes only after there was room again.
+    /// Whether connections are being rejected and a warning has been logged. Suppresses further warnings until there is room
+    /// again.
     refusing: bool,
 }
 
 impl Gate {
-    /// For clients: five eighths of the file descriptors of this process.
+    /// The gate of the client port, which gets five eighths of this process's file descriptors.
     pub fn public() -> Arc<Gate> {
         Gate::new("public", host::descriptors_max() / 8 * 5)
     }
 
-    /// For the other nodes: a quarter. The last eighth is for the disk and for connections that this node opens.
+    /// The gate of the peer port, which gets a quarter of the descriptors. The last eighth is for files and outgoing connections.
     pub fn peers() -> Arc<Gate> {
         Gate::new("peer", host::descriptors_max() / 4)
     }
 
-    /// For probes and metrics. A few programs ask once in several seconds. Others must not keep them out, so one address gets few places.
+    /// The gate of the port for probes and metrics, which a few monitors poll every few seconds. The per-address limit is low, so
+    /// that other clients cannot crowd them out.
     pub fn http() -> Arc<Gate> {
         Gate { most_of_one: 32, ..Gate::of("http", 256) }.into()
     }
@@ -89,7 +91,7 @@ impl Gate {
         Gate { port, most, most_of_one: most / 2, open: Mutex::default() }
     }
 
-    /// Which port it guards, how many connections are open, and how many were refused since the start.
+    /// Returns the port's name, the number of open connections, and the number rejected since the server started.
     pub fn counts(&self) -> (&'static str, usize, u64) {
         let open = lock(&self.open);
         (self.port, open.all.connections, open.refused)
@@ -100,7 +102,7 @@ impl Gate {
         let address = remote.address;
         let mut open = lock(&self.open);
         let open = &mut *open;
-        // Counted as refused until it is admitted.
+        // Count the connection as rejected for now, and undo that below if it is admitted.
         open.refused += 1;
         if !open.all.has_room(self.most) {
             if open.all.begins_to_refuse() {
@@ -142,14 +144,14 @@ impl Count {
         self.connections < most
     }
 
-    /// Whether this is the first refusal since there was room.
+    /// Records a rejection, and returns whether it is the first since there was last room.
     fn begins_to_refuse(&mut self) -> bool {
         !std::mem::replace(&mut self.refusing, true)
     }
 
     fn leave(&mut self, most: usize) {
         self.connections -= 1;
-        // Reset only an eighth below the bound, or connections that come and go at the bound would fill the log.
+        // Reset only when the count is an eighth below the limit. Otherwise churn at the limit would flood the log with warnings.
         self.refusing &= self.connections >= most - most / 8;
     }
 }
@@ -180,12 +182,12 @@ pub struct LimitedConnection {
     /// Present until the whole preface has arrived.
     preface: Option<PrefaceDeadline>,
     protocol: HttpVersion,
-    /// Bytes that have arrived since the last answer.
+    /// The number of bytes received since the server last wrote a response.
     unanswered: usize,
     _place: ConnectionSlot,
 }
 
-/// What the server speaks on a connection, as its first bytes show.
+/// The HTTP version of a connection, inferred from the first bytes that the server writes.
 #[derive(PartialEq)]
 enum HttpVersion {
     Unknown,
@@ -210,7 +212,7 @@ impl LimitedConnection {
         self.remote.clone()
     }
 
-    /// Fails if the preface is overdue. Wakes the task when it becomes so.
+    /// Fails if the preface is overdue. Otherwise arranges for the task to be woken at the deadline.
     fn check_deadline(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let is_overdue =
             self.preface.as_mut().is_some_and(|preface| preface.closes.as_mut().poll(cx).is_ready());
@@ -255,14 +257,15 @@ impl AsyncRead for LimitedConnection {
 }
 
 impl AsyncWrite for LimitedConnection {
-    /// Where the server writes first, the first write waits for the TLS handshake.
+    /// The deadline also applies to writes: if the server writes first, that write waits for the TLS handshake.
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         self.check_deadline(cx)?;
         self.note_answer(buf);
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }
 
-    /// Before it closes a connection, the server flushes it. That would wait for the TLS handshake of a client that says nothing.
+    /// The server flushes a connection before closing it. Without the deadline, that would wait forever for a silent client's
+    /// handshake.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.check_deadline(cx)?;
         Pin::new(&mut self.stream).poll_flush(cx)
@@ -302,7 +305,7 @@ mod tests {
         gate.admit(Box::new(ours), remote).map(|ours| (ours, theirs))
     }
 
-    /// Opens connections from one address until one is refused.
+    /// Opens up to `size` connections from one address, stopping at the first rejection.
     fn crowd(gate: &Arc<Gate>, address: [u8; 4], size: usize) -> Vec<(LimitedConnection, DuplexStream)> {
         (0..size).map_while(|_| connect(gate, address)).collect()
     }

@@ -1,4 +1,4 @@
-//! Serves the connections of other servers.
+//! Serves the peer port, to which the other servers connect.
 //!
 //! A connection starts on the thread that runs Raft, so that heartbeats and appends never wait for a connection thread. A follower forwards
 //! its clients' requests on separate connections (`Lane` in `peers/links.rs`). Such a connection moves to a connection thread at its first

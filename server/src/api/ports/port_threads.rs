@@ -10,12 +10,12 @@ use crate::api::middleware::pacing::Pacer;
 #[derive(Clone)]
 pub struct PortThreads(Vec<PortThread>);
 
-/// A connection keeps a clone for as long as it is open.
+/// A handle to one thread. Each connection keeps a clone for as long as it is open.
 #[derive(Clone)]
 pub struct PortThread {
     pub runtime: Handle,
     pub pacer: Pacer,
-    /// Has one reference for each clone.
+    /// The reference count tracks the number of open connections.
     connections: Arc<()>,
 }
 
@@ -37,8 +37,8 @@ impl PortThreads {
         if let [only] = &self.0[..] { Some(only.pacer.clone()) } else { None }
     }
 
-    /// The thread with the fewest open connections. Taking turns could put all long-lived connections on one thread, if health checks
-    /// connect in between.
+    /// Returns the thread with the fewest open connections. Round-robin could put all long-lived connections on one thread, if
+    /// health checks connect in between.
     pub fn least_loaded(&self) -> PortThread {
         let least = self.0.iter().min_by_key(|thread| Arc::strong_count(&thread.connections));
         least.expect("there is at least one thread").clone()

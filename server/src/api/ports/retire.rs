@@ -1,5 +1,5 @@
-//! Retires client connections while this server is unready, so that clients behind a load balancer reconnect to another server.
-//! Also retires a connection whose JWT has expired: see `connection_jwt.rs`.
+//! Serves the client port. Retires client connections while this server is unready, so that clients behind a load balancer
+//! reconnect to another server. Also retires a connection whose JWT has expired: see `api/middleware/connection_jwt.rs`.
 //!
 //! Retiring is a graceful shutdown of one connection: GOAWAY on HTTP/2, `connection: close` on HTTP/1.1. Open calls and streams
 //! continue, and new connections are still accepted: during a full outage, a client may have nowhere else to go.
@@ -33,11 +33,12 @@ const SESSION_PATH: &str = "/raftlock.v1.RaftLock/Session";
 /// What a connection has carried so far.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Usage {
-    /// Not retired yet: closing a connection before its first request would amount to refusing it.
+    /// No request yet. Such a connection is not retired, because closing it now would amount to rejecting it.
     Unused,
     Calls,
-    /// Not retired for an outage: the client gets `Draining` on its session stream instead. Released SDKs send their reads on the
-    /// connection of that stream, and after a GOAWAY those reads would fail for as long as the stream stays open.
+    /// A session stream. Such a connection is not retired during an outage: the client gets `Draining` on the stream instead.
+    /// Released SDKs send their reads on the same connection, and after a GOAWAY those reads would fail for as long as the stream
+    /// stays open.
     Session,
 }
 
@@ -59,7 +60,7 @@ pub async fn serve(
             let connection = serve::accept(&mut *port, &gate, &thread.runtime).await;
             while connections.try_join_next().is_some() {}
             let (server, service, runtime) = (server.clone(), service.clone(), thread.runtime.clone());
-            // A token of its own, because each poll of the connection locks the token.
+            // Each connection gets its own child cancellation token, because every poll of the connection locks that token.
             let served =
                 serve_client(server, service, connection, thread, is_retiring.clone(), stop.child_token());
             connections.spawn_on(served, &runtime);
@@ -128,7 +129,7 @@ async fn due(mut usage: watch::Receiver<Usage>, mut retiring: watch::Receiver<bo
     tokio::select! {
         biased;
         () = unready => {}
-        // An SDK uses one token per connection, so its session stream ends at the same time.
+        // The SDK uses one auth token per connection, so its session stream closes at the same time.
         () = jwt.expired() => {}
     }
 }

@@ -1,8 +1,8 @@
 //! Accepts connections, and serves HTTP/1 and HTTP/2 on them.
 //!
-//! Also corrects some of tonic's answers. A content type other than gRPC gets HTTP status 415, as the gRPC protocol
-//! over HTTP/2 requires. A message that is too large gets RESOURCE_EXHAUSTED, not OUT_OF_RANGE. Bytes that are no
-//! protobuf message, or text that is not UTF-8, get INVALID_ARGUMENT, not INTERNAL.
+//! Also corrects some of tonic's error responses. A content type other than gRPC gets HTTP status 415, as the gRPC over HTTP/2
+//! specification requires. An oversized message gets RESOURCE_EXHAUSTED, not OUT_OF_RANGE. Invalid protobuf or invalid UTF-8 gets
+//! INVALID_ARGUMENT, not INTERNAL.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -36,26 +36,27 @@ pub const PING_INTERVAL: Duration = Duration::from_secs(12);
 /// A connection that does not respond to a ping within this time is half-open, and is closed.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Most headers of a request. Our clients send fewer than ten, and proxies add some. Each costs a hundred bytes until the request has arrived.
+/// The maximum number of headers in a request. RaftLock's clients send fewer than ten, and proxies add a few. Each header takes
+/// about 100 bytes of memory until the whole request has arrived.
 const HEADERS_MAX: usize = 64;
 
 /// Pause after a connection could not be accepted, for example because the process has no file descriptors left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Most streams on one connection to the HTTP port. [`builder`] makes this number the protocol's initial flow-control window.
+/// The maximum number of streams per connection to the HTTP port. For this value, [`builder`] uses HTTP/2's initial window size.
 const HTTP_STREAMS: u32 = 128;
 
-/// How long a connection to the HTTP port may stay open: a program that opens more and more of them must not keep probes out.
+/// How long a connection to the HTTP port may stay open, so that a client that leaks connections cannot lock out health probes.
 const HTTP_CONNECTION_AGE: Duration = Duration::from_secs(10);
 
 /// The HTTP settings of a port.
 pub type HttpServer = auto::Builder<TokioExecutor>;
 
-/// A server with our limits, and with at most `streams` streams on one connection.
+/// Returns an HTTP server with RaftLock's limits, which allows at most `streams` streams per connection.
 ///
-/// The flow-control window of a connection depends on that number. Against floods, h2 closes a connection when its unread
-/// DATA frames below 256 bytes use up a budget of half this window; each costs 256 bytes less its payload. This window
-/// allows one such frame on each stream.
+/// The connection's flow-control window scales with `streams`. As flood protection, h2 closes a connection when its small unread
+/// DATA frames exhaust a budget of half the window. Each frame under 256 bytes is charged 256 bytes minus its payload. The window
+/// chosen here allows one such frame per stream.
 pub fn builder(streams: u32) -> HttpServer {
     let mut server = HttpServer::new(TokioExecutor::new());
     // Without a timer, hyper does not limit the time for the headers of a request.
@@ -66,7 +67,8 @@ pub fn builder(streams: u32) -> HttpServer {
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT)
         .max_concurrent_streams(streams)
-        // h2 counts these resets over the whole life of a connection, so a limit would eventually close that of a follower or a proxy.
+        // h2 counts stream resets over a connection's whole lifetime, so any limit would eventually disconnect a follower or a
+        // proxy.
         .max_local_error_reset_streams(None)
         .initial_connection_window_size(2 * 256 * streams)
         .max_header_list_size(HEADER_BYTES_MAX);
@@ -106,7 +108,7 @@ pub async fn serve_connection(
     }
 }
 
-/// Serves HTTP/1 and HTTP/2 without gRPC until it is dropped: `answer` makes the answer to each request.
+/// Serves plain HTTP/1 and HTTP/2, without gRPC, until the future is dropped. `handler` produces the response to each request.
 pub async fn run_http<A>(
     mut port: Box<dyn Listen>,
     gate: Arc<Gate>,
@@ -145,13 +147,14 @@ pub async fn accept(port: &mut dyn Listen, gate: &Arc<Gate>, runtime: &Handle) -
     }
 }
 
-/// Corrects some of tonic's answers: see the module.
+/// The middleware that corrects tonic's error responses, as described in the module documentation.
 #[derive(Clone, Copy)]
 pub struct Corrected;
 
 impl Step for Corrected {
     fn take<S: Inner>(&self, inner: &mut S, mut request: Request<Body>) -> StepFuture<S::Future> {
-        // Some clients take compressed answers to all their calls. It costs more than it saves, unless they compress too.
+        // Some clients accept compressed responses by default. Compression costs more than it saves, so use it only for clients
+        // that also compress their requests.
         if !request.headers().contains_key("grpc-encoding") {
             request.headers_mut().remove("grpc-accept-encoding");
         }
@@ -165,7 +168,7 @@ impl Step for Corrected {
     }
 }
 
-/// `application/grpc`, optionally followed by `+proto` or `;…`.
+/// Whether the content type is `application/grpc`, optionally followed by `+proto` or `;…`.
 pub fn is_grpc(headers: &HeaderMap) -> bool {
     let kind = headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
     let after = kind.strip_prefix("application/grpc");
@@ -178,7 +181,7 @@ fn no_grpc() -> Response<Body> {
     response
 }
 
-/// How tonic's messages begin when the client sent wrong bytes, percent-encoded as in the header.
+/// The prefixes of tonic's error messages for a malformed request, percent-encoded as in the `grpc-message` header.
 const NO_MESSAGE: [&str; 3] = [
     "failed%20to%20decode%20Protobuf",
     "Error%20decompressing",
@@ -197,7 +200,7 @@ fn corrected(mut response: Response<Body>) -> Response<Body> {
         ),
         _ => return response,
     };
-    // Fails only for text that no header can carry. Ours is percent-encoded.
+    // This fails only for text that is invalid in a header, which percent-encoding rules out.
     let _ = better.add_header(headers);
     response
 }

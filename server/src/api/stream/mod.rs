@@ -31,7 +31,7 @@ use crate::responses::streams::StreamId;
 const STREAM_CATCH_UP_LIMIT: Duration = Duration::from_millis(500);
 
 impl Edge {
-    /// Serves a session stream and returns the responses. If not `forwards`, the stream ends when the route changes.
+    /// Serves a session stream and returns its responses. If `forwards` is false, the stream closes when the route changes.
     ///
     /// # Errors
     /// There are [`STREAMS_MAX`](super::edge::STREAMS_MAX) streams already.
@@ -122,7 +122,7 @@ impl Edge {
         ending
     }
 
-    /// Removes the operations that the requester may not do, and returns the responses to them.
+    /// Removes the operations that the requester is not permitted to perform, and returns their error responses.
     async fn admit_all(
         &self,
         requester: &Requester,
@@ -135,24 +135,25 @@ impl Edge {
         let Some(raft) = raft.filter(|_| needs_table) else {
             return Ok(access.admit_all(message, place, None));
         };
-        // An outdated table is safe: a ticket is executed only once, and a denial never ends a grant that was sent.
+        // Continue even if catching up fails. A stale table is safe, because a ticket (a request's number within its session) is
+        // executed only once, and a denial never revokes a grant that was already sent.
         let _ = tokio::time::timeout(STREAM_CATCH_UP_LIMIT, Box::pin(self.caught_up(Some(raft)))).await;
         Ok(raft.machine().read(|table| access.admit_all(message, place, Some(table))).await)
     }
 }
 
-/// The ending for a client whose request could not be read: its message was wrong, or its connection broke.
+/// Decides how to close a stream whose next request could not be read, because it was invalid or the connection broke.
 fn ending_of(status: &Status) -> Ending {
     match status.code() {
-        // The second one is for a compressed message.
+        // tonic reports an oversized message as `OutOfRange`, or as `ResourceExhausted` if the message was compressed.
         tonic::Code::OutOfRange | tonic::Code::ResourceExhausted => Ending::Failed(status::too_large()),
         tonic::Code::Internal => Ending::Failed(status::invalid("the message is not a valid SessionRequest")),
         _ => Ending::Done,
     }
 }
 
-/// Requests of one stream that may wait for the leader. Then the client's next request is not read: HTTP/2 flow control
-/// makes the client wait.
+/// The maximum number of requests per stream that are queued for the leader. At the limit, the server stops reading, and HTTP/2
+/// flow control makes the client wait.
 const REQUESTS_QUEUED_MAX: usize = 4;
 
 /// Where one stream's requests go.
@@ -184,13 +185,13 @@ impl StreamRoute {
             StreamRoute::Here { leader, stream } => leader.take(*stream, request).await,
             // An error means that the connection to the leader broke. The client is told to resume.
             StreamRoute::There { requests, .. } => drop(requests.send(request).await),
-            // Needs no answer: the client receives `Moved` when there is a route again, resumes, and repeats the request. If
-            // there is none for long, the client is asked to move to another node ([`Edge::drain_when_leaderless`]).
+            // The request is dropped without a response. Once there is a route again, the client receives `Moved`, resumes and
+            // retries. If the outage lasts, the client is asked to switch servers ([`Edge::drain_when_leaderless`]).
             StreamRoute::Nowhere => {}
         }
     }
 
-    /// The route has changed: no more events come from there.
+    /// Detaches from this route after the route has changed, so that no more events arrive from it.
     fn leave(self) {
         match self {
             StreamRoute::Here { leader, stream } => leader.streams.close(stream),
@@ -199,7 +200,7 @@ impl StreamRoute {
         }
     }
 
-    /// The client has ended the stream. The leader still gets the requests that were sent.
+    /// Detaches after the client has closed the stream. Requests that were already sent still reach the leader.
     fn finish(self) {
         match self {
             StreamRoute::There { relay, .. } => drop(relay.detach()),

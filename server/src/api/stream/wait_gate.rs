@@ -1,11 +1,12 @@
-//! Ends the waits of a session stream whose principal has lost the permission for them. `wait.rs` does this for unary calls.
+//! Cancels the waiting acquires of a session stream when its principal loses the permission for them. `api/unary/wait.rs` does
+//! the same for unary calls. Each acquire is identified by its ticket, which is its number within the session.
 //!
-//! A `Cancel` also releases a granted lock, so cancelling a ticket whose `Granted` reaches the client would give two holders. The gate
-//! therefore sits where events leave for the client, and cancels only tickets that it last reported as queued:
+//! A `Cancel` also releases a granted lock, so canceling a ticket whose `Granted` event reaches the client would result in two
+//! holders. The gate therefore filters the stream's outgoing events, and cancels only tickets that it last reported as queued:
 //!
 //! 1. It marks the ticket as denied, and sends the client `PERMISSION_DENIED`.
-//! 2. From then on it withholds the ticket's grant, also from the response to a resume.
-//! 3. It sends `Cancel` to the leader, and repeats it until the ticket has finished.
+//! 2. From then on it withholds the ticket's grant, even in the response to a resume.
+//! 3. It sends `Cancel` to the leader, and retries until the ticket has finished.
 //!
 //! If the client moves to another stream meanwhile, the leader either rejects the `Cancel` or applies it before the resume
 //! (`responses/streams.rs`).
@@ -28,10 +29,12 @@ use crate::raft::Machine;
 use crate::responses::convert::ticket_error;
 use crate::responses::event_queue::{Ending, EventQueue};
 
-/// The delay before a new wait is checked, by which time this server's lock table usually has it, and before a `Cancel` is repeated.
+/// The delay before a new waiter is checked, which usually lets it reach this server's lock table. Also the retry delay of
+/// `Cancel`.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The most tickets that one round checks or cancels, so that it holds the table briefly and its errors fit into the event queue.
+/// The maximum number of tickets that one round checks or cancels, so that the round locks the table only briefly and its errors
+/// fit into the event queue.
 const ROUND_MAX: usize = 128;
 
 /// A session and one of its tickets.
@@ -48,7 +51,8 @@ pub struct WaitGate {
 }
 
 impl WaitGate {
-    /// Also returns the requests that the gate wants sent to the leader. `None` if no ACL file applies to the requester.
+    /// Returns the gate, and a receiver of the `Cancel` requests to send to the leader. `None` if no ACL file applies to the
+    /// requester.
     pub fn open(
         requester: &Requester,
         machine: &Machine,
@@ -102,7 +106,8 @@ impl WaitGate {
         let cancel = |&(session, ticket): &TicketKey| SessionOp {
             op: Some(Op::Cancel(v1::Cancel { session, ticket, acked: 0 })),
         };
-        // Waiting here could deadlock: a follower's requests wait for the leader, which waits for the events to be taken.
+        // Blocking here could deadlock: a follower's requests wait for the leader, which waits for this task to consume its
+        // events.
         if !denied.is_empty()
             && self.cancels.try_send(SessionRequest { ops: denied.iter().map(cancel).collect() }).is_ok()
         {
@@ -113,7 +118,8 @@ impl WaitGate {
         tokio::task::yield_now().await;
     }
 
-    /// Permits or denies the unchecked ones of these tickets. A ticket that this server's table lacks stays unchecked.
+    /// Permits or denies each of these tickets that is still unchecked. A ticket that is not in this server's table stays
+    /// unchecked.
     async fn check(&mut self, tickets: &[TicketKey], queue: &EventQueue) {
         for part in tickets.chunks(ROUND_MAX) {
             let read = |table: &LockTable| {
@@ -127,7 +133,8 @@ impl WaitGate {
                         self.waits.set((session, ticket), WaitStanding::Denied);
                         queue.push(ticket_error(session, ticket, refused.op_error()));
                     }
-                    // Removed credentials end the stream. The wait stays, because the client may return with a new auth token.
+                    // Other errors mean that the credentials were removed, which closes the stream. The waiter stays queued,
+                    // because the client may return with a new auth token.
                     Ok(()) | Err(_) => self.waits.set((session, ticket), WaitStanding::Permitted),
                 }
             }
@@ -151,7 +158,7 @@ enum WaitStanding {
     Denied,
 }
 
-/// The tickets that the client last saw queued. Each was in the lock table, whose limits therefore bound them.
+/// The tickets that the client last saw queued. Each one was in the lock table, so the table's limits bound their number.
 #[derive(Debug, Default)]
 struct QueuedTickets {
     all: BTreeMap<TicketKey, WaitStanding>,
@@ -214,7 +221,7 @@ impl QueuedTickets {
         granted
     }
 
-    /// Notes what the client is about to learn, and removes every sign that a denied ticket is alive.
+    /// Records the ticket states in an outgoing message, and removes any report that a denied ticket is queued or granted.
     fn filter(&mut self, message: &mut SessionResponse) {
         message.events.retain_mut(|event| {
             match &mut event.event {
@@ -222,7 +229,7 @@ impl QueuedTickets {
                     return self.passes((*session, *ticket), outcome);
                 }
                 Some(Event::Resumed(part)) => self.filter_resumed(part),
-                // With a key, this is the response to a failed resume, and says nothing about a session that is attached.
+                // A `Lost` event with a nonzero key only reports a failed resume, and does not affect a session that is attached.
                 Some(Event::Lost(lost)) if lost.key == 0 => {
                     let tickets = self.all.range((lost.session, 0)..=(lost.session, u64::MAX));
                     tickets
@@ -249,7 +256,7 @@ impl QueuedTickets {
                 return false;
             }
             Outcome::Queued(_) => self.set(key, WaitStanding::Unchecked),
-            // The leader did not take the `Cancel`.
+            // The leader rejected the `Cancel`. Send it again if the error is retryable.
             Outcome::Error(error) if self.is_denied(key) => {
                 self.due.extend((error.retry_after_ms > 0).then_some(key));
             }
@@ -317,7 +324,7 @@ mod tests {
         })
     }
 
-    /// What the client receives of these events.
+    /// Returns the events that pass the filter and reach the client.
     fn sent(waits: &mut QueuedTickets, events: &[Event]) -> Vec<Event> {
         let events = events.iter().map(|event| v1::SessionEvent { event: Some(event.clone()) }).collect();
         let mut message = SessionResponse { events };
@@ -325,7 +332,7 @@ mod tests {
         message.events.into_iter().filter_map(|event| event.event).collect()
     }
 
-    /// A denied ticket whose `Cancel` is on its way.
+    /// A denied ticket whose `Cancel` is in flight.
     fn cancelled() -> QueuedTickets {
         let mut waits = QueuedTickets::default();
         sent(&mut waits, &[queued(), denial()]);

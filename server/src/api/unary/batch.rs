@@ -28,21 +28,22 @@ use crate::api::unary::forward::{BatchRelay, metadata_bytes};
 use crate::auth::Requester;
 use crate::leader::status;
 
-/// The most operations that run at a time on one port, not counting the first of each call, which the connection's stream limit covers.
-/// As many as the leader's proposal queue holds. Each takes a few kilobytes.
+/// The maximum number of concurrent operations per port, which equals the capacity of the leader's proposal queue. Each takes a
+/// few kilobytes. The first operation of each call does not count, because the connection's stream limit already covers it.
 const RUNNING_MAX: usize = 65_536;
 
-/// A response ends with the result that brings its metadata to this size in memory. Encoding a response as JSON then takes about a
-/// millisecond.
+/// A response takes no further results once their metadata reaches this size in memory. Encoding a response as JSON then takes
+/// about a millisecond.
 const RESPONSE_BYTES_MAX: usize = 128 * 1024;
 
-/// The most metadata in the unread results of one call, in memory. Fits 256 results with a few entries each.
+/// The memory limit for the metadata in one call's unread results. Fits 256 results with a few entries each.
 const UNREAD_BYTES_MAX: usize = 256 * 1024;
 
-/// How long a client may leave that much unread. As long as a call without a deadline waits for its outcome.
+/// How long a client may stay at [`UNREAD_BYTES_MAX`] without reading. Equals the default timeout of a call without a deadline.
 const UNREAD_LIMIT: Duration = Duration::from_secs(10);
 
-/// Bounds the running operations of a port. Acquires can wait for minutes, so they must not take the room of renewals and releases.
+/// Limits the concurrent operations of a port. Acquires can wait for minutes, so they have a separate limit and cannot crowd out
+/// renewals and releases.
 #[derive(Debug)]
 pub struct BatchRoom {
     acquires: Semaphore,
@@ -55,7 +56,7 @@ impl Default for BatchRoom {
     }
 }
 
-/// What the operations of one call share.
+/// The state that the operations of one `Batch` call share.
 pub(crate) struct BatchCall {
     pub calls: UnaryCalls,
     pub room: Arc<BatchRoom>,
@@ -66,7 +67,7 @@ pub(crate) struct BatchCall {
 }
 
 impl BatchCall {
-    /// Returns when the first results are known, so that the response headers need no packet of their own.
+    /// Starts all operations. Returns once the first results are ready, so that the response headers need no packet of their own.
     pub async fn start(
         self,
         request: BatchRequest,
@@ -77,7 +78,7 @@ impl BatchCall {
                 format!("operations: must contain 1 to {BATCH_OPERATIONS_MAX} operations, got {count}");
             return Err(status::invalid(problem));
         }
-        // A single operation is forwarded as the unary call that it stands for.
+        // A single operation is forwarded as the equivalent unary call.
         let (call, relay) = (Arc::new(self), (count > 1).then(Arc::<BatchRelay>::default));
         let running = (0..).zip(request.operations).map(|(index, operation)| {
             let (call, relay) = (call.clone(), relay.clone());
@@ -131,15 +132,15 @@ impl BatchCall {
     }
 }
 
-/// Keeps the operations running although the client does not read its responses. They would otherwise keep their room forever.
+/// Keeps the operations running even if the client does not read its responses. They would otherwise hold their permits forever.
 ///
-/// If the unread results reach [`UNREAD_BYTES_MAX`], the operations pause. After [`UNREAD_LIMIT`] they are cancelled, and each one that
-/// `is_open` gets an unknown outcome, which clients retry.
+/// If the unread results reach [`UNREAD_BYTES_MAX`], the operations pause. After [`UNREAD_LIMIT`] they are canceled, and each one
+/// that has no result yet (`is_open`) reports an unknown outcome, which clients retry.
 fn in_background(
     mut responses: BoxStream<'static, BatchResponse>,
     mut is_open: Vec<bool>,
 ) -> impl Stream<Item = BatchResponse> {
-    // Each operation has one result.
+    // Sending never blocks, because each operation has only one result.
     let (sender, mut receiver) = mpsc::channel(BATCH_OPERATIONS_MAX);
     let task = AbortOnDropHandle::new(pacing::spawn(async move {
         let room = Arc::new(Semaphore::new(UNREAD_BYTES_MAX));
@@ -186,11 +187,11 @@ fn responses(
             bytes += metadata_bytes(&result);
             results.push(result);
             if bytes >= RESPONSE_BYTES_MAX {
-                // Further results stay with the leader meanwhile.
+                // Return without polling the forwarded calls, so that further results stay on the leader for now.
                 return Poll::Ready(Some(BatchResponse { results }));
             }
         }
-        // By now, each operation that needs the leader has said so.
+        // By now, every operation that must be forwarded has been queued in `relay`.
         while let Some(call) = relay.as_ref().and_then(|relay| relay.next_call()) {
             forwarded.push(call.send());
         }

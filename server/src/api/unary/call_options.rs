@@ -1,4 +1,4 @@
-//! What the metadata of a call asks for: its deadline, and whether it may be forwarded.
+//! The options in a call's gRPC metadata: its deadline, and whether it may be forwarded.
 
 use std::time::Duration;
 
@@ -13,18 +13,18 @@ use crate::leader::AWAY_MAX;
 /// How a call is executed.
 #[derive(Clone, Copy)]
 pub struct CallOptions<'a> {
-    /// The rest of the caller's deadline.
+    /// The time left until the caller's deadline.
     pub limit: Option<Duration>,
     pub forwarding: Forwarding,
     /// Set for an operation of a `Batch`, so that a follower forwards the operations together.
     pub batch: Option<&'a BatchRelay>,
 }
 
-/// Whether a call may go to another server.
+/// Whether a call may be forwarded to another server.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Forwarding {
     Allowed,
-    /// `away` is how long a waiting request keeps its place if the call is cancelled.
+    /// `grace` is how long a waiting request keeps its queue position after the call is canceled.
     Forbidden {
         away: Duration,
     },
@@ -34,7 +34,7 @@ impl CallOptions<'static> {
     pub fn of(metadata: &MetadataMap) -> Self {
         let forwarding = match metadata.contains_key(NO_FORWARD_KEY) {
             false => Forwarding::Allowed,
-            // From a follower: the client may return through another server.
+            // A follower forwarded this call. If that follower fails, the client needs time to retry through another server.
             true if metadata.contains_key(ENVELOPE_METADATA) => Forwarding::Forbidden { away: AWAY_MAX },
             true => Forwarding::Forbidden { away: Duration::ZERO },
         };

@@ -1,7 +1,7 @@
 //! Forwards `Lock`, `Unlock` and `Renew` to the leader: the operations of a `Batch` together, and all others one by one.
 //!
-//! An operation that is resent after a leader change joins whichever operations of its call are resent at that moment. A released leader
-//! has no `Batch`, so it gets unary calls.
+//! After a leader change, the operations of a call that are resent at the same time form a new batch. A leader that runs an older
+//! release without `Batch` receives unary calls instead.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -61,7 +61,8 @@ batchable! {
     Renew renew RenewRequest RenewResponse;
 }
 
-/// Has the leader execute a request, together with the other operations of `batch` if there is one. `limit` is the rest of the deadline.
+/// Forwards a request to the leader, together with the other operations of `batch`, if any. `limit` is the time until the
+/// deadline.
 pub async fn forward<Q: Batchable>(
     link: Arc<RelayLink>,
     batch: Option<&BatchRelay>,
@@ -86,11 +87,11 @@ pub async fn forward<Q: Batchable>(
 #[derive(Default)]
 pub struct BatchRelay {
     pending: Mutex<Vec<PendingOperation>>,
-    /// Ends the calls that have been forwarded so far.
+    /// Cancels the calls that have been forwarded so far.
     cancel: Mutex<CancellationToken>,
 }
 
-/// Receives `None` if the leader has no `Batch`, and so has executed nothing.
+/// Delivers an operation's result, or `None` if the leader does not support `Batch` and therefore executed nothing.
 type ResultSender = oneshot::Sender<Option<Result<Outcome, Status>>>;
 
 struct PendingOperation {
@@ -109,8 +110,8 @@ impl BatchRelay {
         Some(ForwardedBatch { link, operations, cancel: lock(&self.cancel).clone() })
     }
 
-    /// Cancels the forwarded calls, which is the only way to abandon one of their operations at the leader. The other operations get
-    /// an unknown outcome: those that wait are resent, and keep their places.
+    /// Cancels the forwarded calls, which is the only way to abandon one of their operations on the leader. The other operations
+    /// get an unknown outcome. Those that were waiting for a lock are resent, and keep their queue positions.
     pub fn cancel_calls(&self) {
         std::mem::take(&mut *lock(&self.cancel)).cancel();
     }
@@ -169,7 +170,8 @@ async fn deliver_results(
     while let Some(response) = responses.message().await? {
         missing = missing.saturating_sub(response.results.len());
         if missing == 0 {
-            // The last result ends the client's call, which would reset this stream if its trailers were still unread.
+            // Read the trailers first. The last result completes the client's call, which would reset this stream if they were
+            // unread.
             let _ = responses.message().await;
         }
         let has_metadata = response.results.iter().any(|result| metadata_bytes(result) > 0);
@@ -181,7 +183,7 @@ async fn deliver_results(
                 outcome => Ok(outcome),
             }));
         }
-        // Results can be large, so they are passed on before the next message is decoded.
+        // Results can be large, so let the operations consume them before the next message is decoded.
         if has_metadata {
             tokio::task::yield_now().await;
         }
@@ -189,7 +191,7 @@ async fn deliver_results(
     Ok(Response::new(BatchSupport::Present))
 }
 
-/// The estimated memory of the done mark's metadata in a result. Nothing else in a result can be large.
+/// Estimates the memory used by a result's metadata, which comes from a done mark. No other part of a result can be large.
 pub(crate) fn metadata_bytes(result: &BatchResult) -> usize {
     const ENTRY_BYTES: usize = 100;
     let Some(Outcome::Lock(response)) = &result.outcome else { return 0 };

@@ -1,5 +1,13 @@
-//! `Lock`, `Unlock` and `Renew` at the client's own server, whether they arrive as calls or in a `Batch`: authorizes each request, and
-//! routes it to the leader. A holder may make these requests without a permission.
+//! Handles `Lock`, `Unlock` and `Renew` on the server that the client is connected to, whether they arrive as separate calls or
+//! in a `Batch`. Authorizes each request, and routes it to the leader. A holder needs no permission for a lock that it already
+//! holds.
+//!
+//! ```text
+//! call_options  a call's deadline, and whether it may be forwarded
+//! batch         runs each operation of a `Batch` call through this module
+//! wait          keeps a waiting `Lock` in the queue across leader changes and long polls
+//! forward       sends requests from a follower to the leader, singly or as a batch
+//! ```
 
 pub mod batch;
 pub mod call_options;
@@ -25,7 +33,7 @@ use crate::responses::convert;
 
 pub(crate) struct UnaryCalls {
     pub edge: Arc<Edge>,
-    /// Set once the server is a member.
+    /// Set once this server is a member of a cluster.
     pub raft: Arc<OnceLock<RaftHandle>>,
 }
 
@@ -81,7 +89,7 @@ impl UnaryCalls {
         redacted(requester, &name, while_known(requester, pin!(answer)).await)
     }
 
-    /// Admits a call, if need be as a holder's.
+    /// Authorizes a call. If the permission is missing, checks the lock table to see whether the caller is exempt as a holder.
     async fn admit(
         &self,
         requester: &Requester,
@@ -120,8 +128,8 @@ impl UnaryCalls {
         self.write(request, options, here).await
     }
 
-    /// Serves the retry of a granted `Lock` whose principal has lost the permission. If the hold ends just before the retry is applied,
-    /// the table makes a new grant, which is given back.
+    /// Serves the retry of a granted `Lock` whose principal has since lost the permission. If the hold ends just before the retry
+    /// is applied, the table grants the lock again, so this function releases it.
     async fn retry_as_holder(
         &self,
         request: v1::LockRequest,
@@ -143,7 +151,7 @@ impl UnaryCalls {
     }
 }
 
-/// Has the leader execute an admitted request: with `here` if this server leads, else with `there`.
+/// Executes an authorized request on the leader: calls `local` if this server is the leader, and otherwise `remote`.
 pub(crate) async fn route<Q, A>(
     edge: &Edge,
     options: CallOptions<'_>,
@@ -156,15 +164,16 @@ pub(crate) async fn route<Q, A>(
         Route::There(relay) if options.forwarding != Forwarding::Allowed => {
             Err(status::not_leader(Some(&relay.leader)))
         }
-        // Boxed, because this future is large: each call at the leader would copy it several times.
+        // Boxed, because this future is large, and even calls that are not forwarded would copy it several times.
         Route::There(relay) => Box::pin(there(relay, request)).await,
         Route::Nowhere(why) => Err(why.status()),
     }
 }
 
-/// Returns `answer`, unless the requester's credentials are removed first. Takes it pinned, or this future would contain it twice.
+/// Awaits `response`, unless the requester's credentials are removed from the ACL file first. `response` is passed pinned,
+/// because this future would otherwise store it twice.
 ///
-/// The expiry of a JWT does not end the call, which may already be committed. Only waits end then: see `wait.rs`.
+/// The expiry of a JWT does not cancel the call, which may already be committed. It only interrupts waiting: see `wait.rs`.
 pub(crate) async fn while_known<A>(
     requester: &Requester,
     answer: Pin<&mut impl Future<Output = Result<A, Status>>>,
@@ -172,7 +181,7 @@ pub(crate) async fn while_known<A>(
     tokio::select! {
         biased;
         answer = answer => answer,
-        // The call may have waited for long. What it would get is given back.
+        // The call may have been waiting for a long time. Dropping it releases any lock that it is granted.
         refused = requester.expelled() => Err(denied(refused)),
     }
 }

@@ -1,12 +1,14 @@
-//! `Lock` calls that wait for their lock, while the leader changes or this server stops.
+//! Serves `Lock` calls that wait for their lock, including across leader changes and server shutdowns.
 //!
-//! The lock table keeps the place of a call for some seconds after its leader is gone. So the server that has the client's call sends it again,
-//! to the next leader, where it finds its place. A server that stops has its clients repeat their calls at another one.
+//! The lock table keeps a call's queue position for a few seconds after the leader fails. The server that the client is connected
+//! to resends the call to the next leader, where it reclaims that position. A server that shuts down tells its clients to retry
+//! on another server.
 //!
-//! A client that cannot tell a long wait from a frozen server waits in parts: each call has `answer_ms`, and the next one finds its place.
+//! A client that cannot tell a long wait from a frozen server uses long polling: each call returns after `answer_ms`, and the
+//! next call continues from the same queue position.
 //!
-//! When the client's JWT expires, its call ends with `UNAVAILABLE`, and the place is kept for a retry with a current token.
-//! When the client loses its permission, the call ends with `PERMISSION_DENIED`, and gives up its place.
+//! If the client's JWT expires, its call fails with `UNAVAILABLE`, and the queue position is kept for a retry with a current JWT.
+//! If the client loses its permission, the call fails with `PERMISSION_DENIED` and leaves the queue.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::pin::pin;
@@ -28,20 +30,21 @@ use crate::leader::{OUTCOME_WAIT, status};
 use crate::raft::Machine;
 use crate::responses::{convert, schedule};
 
-/// How long to look for the next leader. Longer than several elections. Then the client still has time to find its place through another
-/// server, which may reach the leader.
+/// How long to look for the next leader. Longer than several elections, but short enough that the client can still reclaim its
+/// queue position through another server, which may be able to reach the leader.
 const SEARCH_LIMIT: Duration = Duration::from_secs(3);
 
-/// An attempt that lasted so long was with a leader. If it ends, a new search begins.
+/// An attempt that lasted this long must have reached a leader. If it then fails, [`SEARCH_LIMIT`] starts over.
 const SERVED: Duration = Duration::from_secs(1);
 
 /// Pause before the next attempt: the route may still name the old leader.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// How long a call whose token has expired may take to secure its place. Shorter than the margin that clients give a long poll.
+/// How long a call whose JWT has expired may take to secure its queue position. Shorter than the margin that clients add to the
+/// timeout of a long poll.
 const KEEP_PLACE_LIMIT: Duration = Duration::from_secs(1);
 
-/// A `Lock` call that may wait, at the server that has its client.
+/// A `Lock` call that may wait, on the server that its client is connected to.
 pub struct WaitingCall {
     pub request: LockRequest,
     /// `None` until this server is a member.
@@ -49,7 +52,7 @@ pub struct WaitingCall {
 }
 
 impl WaitingCall {
-    /// Whether this is a part of a wait, and this server's own table is so.
+    /// Whether this call is a long poll and `predicate` holds for this server's lock table.
     fn is_part_and(&self, is_so: impl FnOnce(MidBatchView<'_>) -> bool) -> bool {
         self.request.answer_ms > 0
             && self.machine.as_ref().is_some_and(|machine| machine.read_unsynchronized(is_so))
@@ -82,12 +85,13 @@ impl Guarded for WaitingCall {
     }
 }
 
-/// Serves a call with a wait.
+/// Serves a `Lock` call with a positive `wait_ms`.
 ///
-/// Only a call that does wait counts toward `streams`. So under that quota, a call first tries without waiting if its lock seems
-/// available, or if there is no place for it. That also serves every retry of a granted request.
+/// Only a call that actually waits counts toward the `streams` quota. If the principal has that quota, the call first tries
+/// without waiting when the lock seems available or the quota is exhausted. That attempt also serves any retry of a granted
+/// request.
 ///
-/// Cancel safe: dropped, the call gives up its place.
+/// Cancel safe: dropping the future gives up the queue position.
 pub async fn lock(
     edge: &Edge,
     requester: &Requester,
@@ -95,12 +99,12 @@ pub async fn lock(
     call: WaitingCall,
     mut options: CallOptions<'_>,
 ) -> Result<LockResponse, Status> {
-    // Under older rules, the leader may not know the field, and nobody can give up a repeated wait. Clients look for its name in JSON.
+    // With an older state machine version, the leader may not know `answer_ms`, and a client could not cancel a long-polled wait.
     if options.forwarding == Forwarding::Allowed
         && call.is_part_and(|table| table.settings().is_some() && table.rules() < RULES_OF_WAITS)
     {
         return Err(status::invalid(
-            // Frozen: released Go, JavaScript and Java clients look for `answerMs` in this message.
+            // Do not reword: released Go, JavaScript and Java clients look for `answerMs` in this message.
             "answer_ms: long polling requires state machine version 2 (`rules` in `raftlock status`); retry without answerMs",
         ));
     }
@@ -167,11 +171,11 @@ async fn send_while_permitted(
     Err(status::access_denied(&refused))
 }
 
-/// Like [`send`], but stops waiting when `jwt` expires. Then it also returns the rejection for the client.
+/// Like [`send`], but stops waiting when `jwt` expires. In that case it also returns the error for the client.
 ///
-/// A call that is merely dropped gives up its place within two seconds, or at once, which is too soon for a client that must reconnect. So
-/// the request is first repeated as a long poll that ends immediately. That gives the place a full lease, and makes the lock table ignore
-/// the abandon of the first call. If the lock is granted meanwhile, the client gets it.
+/// A call that is simply dropped loses its queue position within two seconds, which is too soon for a client that must reconnect.
+/// So the request is first resent as a long poll that returns immediately. That gives the queue position a full lease, and makes
+/// the lock table ignore the cancellation of the first call. If the lock is granted in the meantime, the client gets it.
 async fn send_until_expiry(
     edge: &Edge,
     jwt: &VerifiedJwt,
@@ -179,14 +183,14 @@ async fn send_until_expiry(
     options: CallOptions<'_>,
 ) -> Result<(LockResponse, Option<AccessDenied>), Status> {
     let (mut last_poll, began) = (LockRequest { answer_ms: 1, ..request.clone() }, Instant::now());
-    // Stays open until this function returns.
+    // The first call stays open until this function returns.
     let mut waiting = pin!(send(edge, request, options));
     let refused = tokio::select! {
         biased;
         answer = &mut waiting => return Ok((answer?, None)),
         refused = jwt.expired() => refused,
     };
-    // Without an ID, a retry could not be told from another call of the same owner.
+    // Without a request ID, a retry would be indistinguishable from another call by the same owner.
     if last_poll.request_id.is_empty() {
         return Err(status::access_denied(&refused));
     }
@@ -203,7 +207,8 @@ async fn send_until_expiry(
     }
 }
 
-/// Borrows the request, because every async function that owns it adds two copies to a future that is allocated for each call.
+/// Sends the request to the leader. The request is borrowed, because every async function that owns it adds two copies to a
+/// future that is allocated for each call.
 async fn send(
     edge: &Edge,
     request: &mut LockRequest,
@@ -219,20 +224,20 @@ async fn send(
     }
 }
 
-/// Waits for a lock at the leader, and at those that follow it.
+/// Waits for a lock on the current leader, and resends the request to each new leader.
 async fn follow_leaders(
     edge: &Edge,
     request: &mut LockRequest,
     options: CallOptions<'_>,
 ) -> Result<LockResponse, Status> {
     let answer_ms = request.answer_ms;
-    // The leader refuses a longer wait. Here it would become a timeout that tonic panics over.
+    // The leader rejects longer waits. Clamp the value here too, because tonic panics on an excessive timeout.
     let wait = Duration::from_millis(request.wait_ms.clamp(0, convert::WAIT_MS_CEILING) as u64);
     let began = Instant::now();
     let end = began + options.limit.unwrap_or(wait + OUTCOME_WAIT);
     let mut route = edge.route();
     if let Route::Nowhere(why) = route {
-        return Err(why.status()); // the client has lost nothing, and may find a leader elsewhere at once
+        return Err(why.status()); // The client has no queue position to lose, and can try another server immediately.
     }
     let first_schedule = request.schedule;
     let mut find_by = None;
@@ -250,13 +255,13 @@ async fn follow_leaders(
                 let found = timeout_at(find_by.min(end), edge.found_leader()).await;
                 route = found.map_err(|_| status)?;
             }
-            // To the table, the repeat is another call of the same client.
+            // The table treats the resent request as a second call by the holder, but the client made only one call.
             Ok(answer) if find_by.is_some() && answer.message == convert::ALREADY_HELD => {
                 return Ok(LockResponse { message: convert::ACQUIRED.to_owned(), ..answer });
             }
             answer => return answer,
         }
-        // Never 0, which would ask whether the lock is free now, and leave the place to nobody.
+        // Never send 0, which would only try the lock and leave the queue position without a waiting call.
         if !wait.is_zero() {
             request.wait_ms = wait.saturating_sub(began.elapsed()).as_millis().max(1) as i64;
         }
@@ -275,7 +280,7 @@ async fn lock_at(
     batch: Option<&BatchRelay>,
 ) -> Result<LockResponse, Status> {
     match route {
-        // If this node stops, it stops leading first, which ends the call.
+        // No need to watch for shutdown: a stopping server steps down first, which fails the call.
         Route::Here(leader) => leader.lock(request, Some(limit), Duration::ZERO).await,
         Route::There(relay) => {
             tokio::select! {
@@ -288,7 +293,7 @@ async fn lock_at(
     }
 }
 
-/// Whether a call ended because the leader did, or could not be reached.
+/// Whether a call failed because the leader stepped down or was unreachable.
 fn is_without_leader(status: &Status) -> bool {
     let reason = status.get_details_error_info().map(|info| info.reason).unwrap_or_default();
     [reason::OUTCOME_UNKNOWN, reason::NOT_LEADER, reason::NO_LEADER].contains(&reason.as_str())

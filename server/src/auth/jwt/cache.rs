@@ -1,4 +1,4 @@
-//! Accepted JWTs by their hash, so that each signature is verified once.
+//! Caches accepted JWTs by their hash, so that each signature is verified only once.
 //!
 //! A full cache evicts from the principal that has the most tokens. So no principal can push out the tokens of one that has fewer.
 
@@ -10,7 +10,7 @@ use crate::auth::table::Sha256;
 
 pub struct JwtCache {
     capacity: usize,
-    /// With the principal that each token counts toward.
+    /// Each JWT, with the name of the principal that it counts toward.
     tokens: HashMap<Sha256, (Arc<VerifiedJwt>, String)>,
     /// Each principal's tokens, in the order of their expiry. No set is empty.
     by_principal: BTreeMap<String, BTreeSet<(i64, Sha256)>>,

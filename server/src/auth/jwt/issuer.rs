@@ -1,4 +1,4 @@
-//! The keys of one issuer, kept current from its JWKS file.
+//! Holds the public keys of one JWT issuer, and reloads them from its JWKS file.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,7 +21,7 @@ use crate::system::mutex::lock;
 /// The shortest time between two reads of a file. Anyone can cause a read, with a token that names an unknown key.
 const READ_PAUSE: Duration = Duration::from_millis(200);
 
-/// How long a request waits for such a read. The file system may hang.
+/// How long a request waits for the JWKS file to be reread. The file system may hang.
 const READ_LIMIT: Duration = Duration::from_secs(1);
 
 /// A public key. It stays the same object across reloads for as long as the file lists it.
@@ -61,7 +61,8 @@ pub(super) struct Issuer {
 
 #[derive(Default)]
 struct IssuerState {
-    /// With their IDs. The keys of the file come first, then those that were removed within about the last [`GRACE`].
+    /// Each key with its ID. The keys in the file come first, followed by those that were removed within about the last
+    /// [`GRACE`].
     keys: Vec<(Option<String>, Arc<IssuerKey>)>,
     /// Why the last read failed.
     error: Option<String>,
@@ -116,7 +117,8 @@ impl Issuer {
         timeout(READ_LIMIT, finished.wait_for(|finished| *finished > started)).await.is_ok()
     }
 
-    /// Reads the file periodically and on demand. Never returns. A partly written JSON file is invalid, so a change takes effect at once.
+    /// Reads the file periodically and on demand. Never returns. Changes can safely take effect immediately, because a partly
+    /// written file is not valid JSON.
     pub async fn keep_current(&self, inline: bool) {
         loop {
             let _ = timeout(READ_INTERVAL, self.read_wanted.notified()).await;

@@ -1,7 +1,8 @@
 //! Parses a JWKS file (RFC 7517): the public keys of one issuer.
 //!
-//! Issuers also publish encryption keys and key types that are not supported here, so such keys are skipped. So is a malformed key
-//! (RFC 7517, section 5): otherwise a retired key would stay trusted, and a new one would fail. But it is reported as an error.
+//! Issuers also publish encryption keys and key types that are not supported here, so such keys are skipped. A malformed key is
+//! reported as an error, but is skipped too (RFC 7517, section 5). Rejecting the whole file would leave retired keys trusted, and
+//! new keys unusable.
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -11,21 +12,21 @@ use serde_json::Value;
 
 use crate::auth::table::{Sha256, sha256_of_parts};
 
-/// The most signing keys of one issuer. A token without a key ID is checked against each.
+/// The maximum number of signing keys per issuer. A token without a key ID is checked against all of them.
 const KEYS_MAX: usize = 64;
 
-/// The sizes of an RSA modulus that the library accepts, in bytes.
+/// The RSA modulus sizes that `jsonwebtoken` accepts, in bytes.
 const RSA_BYTES: std::ops::RangeInclusive<usize> = 256..=1024;
 
 /// The contents of a JWKS file.
 pub struct KeySet {
-    /// Never empty.
+    /// The usable keys. Never empty.
     pub(super) keys: Vec<PublishedKey>,
     /// Describes each key that was skipped as unsupported.
     pub skipped: Vec<String>,
     /// Describes each key that was skipped as malformed.
     pub malformed: Vec<String>,
-    /// The IDs of those keys, where they are readable.
+    /// The IDs of the malformed keys, where readable.
     pub(super) malformed_ids: Vec<String>,
 }
 
@@ -66,7 +67,7 @@ enum UnusableKey {
 }
 
 impl KeySet {
-    /// The error never quotes the file, which may be a token or a private key by mistake.
+    /// Parses a JWKS document. Errors never quote the text, in case the file contains an auth token or a private key by mistake.
     pub fn parse(text: &str) -> Result<KeySet, String> {
         let json: JwksJson = serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| {
             let problem = if error.is_data() { "unexpected structure" } else { "invalid JSON" };
@@ -173,7 +174,7 @@ fn decoded(field: &str, text: &str) -> Result<Vec<u8>, UnusableKey> {
     bytes.ok_or_else(|| UnusableKey::Damaged(format!("`{field}` is missing or is not base64url")))
 }
 
-/// Some issuers prepend a zero byte (RFC 7518, 6.3.1.1).
+/// Decodes a big-endian integer, and strips the leading zero byte that some issuers add (RFC 7518, 6.3.1.1).
 fn integer(field: &str, text: &str) -> Result<Vec<u8>, UnusableKey> {
     Ok(decoded(field, text)?.into_iter().skip_while(|byte| *byte == 0).collect())
 }

@@ -3,7 +3,7 @@
 //! ```text
 //! jwks          parses a JWKS file
 //! issuer        keeps one issuer's keys current
-//! unknown_keys  how long a key that the file lacks may still be new
+//! unknown_keys  the grace period for key IDs that are not in the JWKS file yet
 //! signature     verifies a token's signature
 //! verified      a verified token, and how long it stays valid
 //! cache         accepted tokens, so that each is verified once
@@ -39,8 +39,8 @@ use crate::config::IssuerKeys;
 use crate::system::clock::Clock;
 use crate::system::mutex::lock;
 
-/// For this long after a token expires or loses its key, new requests get a retryable error instead of a final one. Neither is executed.
-/// Clients cache their token file for a second, so their first retries can still carry the old token.
+/// For this long after a token expires or its key is removed, new requests are rejected with a retryable error instead of a final
+/// one. Clients cache their token file for a second, so their first retries can still carry the old token.
 pub(super) const GRACE: Duration = Duration::from_secs(5);
 
 /// How far the issuer's clock may be ahead of this server's, for `nbf`.
@@ -49,7 +49,7 @@ pub(super) const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 /// Bounds the size of a cache entry, and the lookups for each request.
 const AUDIENCES_MAX: usize = 32;
 
-/// One token for each of the most session streams that a server accepts. An entry takes a few hundred bytes.
+/// The cache capacity: one token per session stream at the server's stream limit. An entry takes a few hundred bytes.
 const CACHED_MAX: usize = 65_536;
 
 /// Verifies the JWTs of the issuers in `--jwks`.
@@ -62,7 +62,8 @@ pub struct JwtVerifier {
 
 impl JwtVerifier {
     pub(super) fn open(issuers: &[IssuerKeys], clock: Arc<dyn Clock>) -> JwtVerifier {
-        // The library panics without a provider, and picks none if an embedding application enables a second one.
+        // `jsonwebtoken` panics without a crypto provider, and selects none by itself if an embedding application enables a
+        // second one.
         if !issuers.is_empty() && CryptoProvider::try_get_default().is_none() {
             let _ = aws_lc::DEFAULT_PROVIDER.install_default();
         }
@@ -96,7 +97,7 @@ impl JwtVerifier {
             if cached.is_valid() && file.by_jwt(cached.identities()).is_ok() {
                 return Ok(cached);
             }
-            // Its key may have been added again. Otherwise, the checks below name the cause.
+            // Verify the token from scratch. Its key may have been added again; if not, the checks below report the cause.
             lock(&self.cache).remove(&hash);
         }
         if token.len() > TOKEN_BYTES_MAX {
@@ -106,7 +107,7 @@ impl JwtVerifier {
         let unverified = UnverifiedJwt::parse(token).map_err(AccessDenied::Unknown)?;
         let keys = self.keys_for(&unverified)?;
         self.verifications.fetch_add(1, Ordering::Relaxed);
-        // The key may still be new: key IDs are optional, and some issuers reuse them.
+        // A bad signature may come from a key that is not loaded yet, because key IDs are optional and some issuers reuse them.
         let (claims, key) = unverified.verify(keys).map_err(|problem| AccessDenied::UnknownKey {
             issuer: unverified.issuer.clone(),
             problem,

@@ -1,7 +1,8 @@
 //! Verifies the signature of a JWT, and extracts its claims.
 //!
-//! Before that, only `iss` and `kid` are used, to select keys from the JWKS files. The key determines the algorithm. Keys and URLs in the
-//! token (`jwk`, `jku`, `x5c`, `x5u`) are never used. No error contains the token or an error text of the library, which can quote it.
+//! Before verification, only `iss` and `kid` are used, to select keys from the JWKS files. The key determines the algorithm. Keys
+//! and URLs in the token (`jwk`, `jku`, `x5c`, `x5u`) are never used. Errors never include the token, or messages from
+//! `jsonwebtoken`, which can quote it.
 
 use std::sync::Arc;
 
@@ -14,12 +15,12 @@ use serde::de::DeserializeOwned;
 
 use super::issuer::IssuerKey;
 
-/// The most bytes of a claim that an error repeats.
+/// The maximum number of bytes of a claim that an error message quotes.
 const QUOTED_BYTES_MAX: usize = 200;
 
 const MALFORMED: &str = "the auth token is not in the ACL file and is not a valid JWT";
 
-/// A JWT that anyone could have written.
+/// A parsed JWT whose signature has not been checked, so its contents are untrusted.
 pub(super) struct UnverifiedJwt<'a> {
     text: &'a [u8],
     algorithm: Algorithm,
@@ -38,7 +39,7 @@ struct UnverifiedClaims {
     iss: Option<String>,
 }
 
-/// The times are Unix seconds, possibly with a fraction.
+/// The claims of a JWT with a valid signature. Times are Unix seconds, possibly with a fraction.
 #[derive(Deserialize)]
 pub(super) struct SignedClaims {
     pub sub: Option<String>,

@@ -1,4 +1,4 @@
-//! Key IDs that tokens have named, and that the JWKS file lacks.
+//! Tracks key IDs that appear in JWTs but are missing from the JWKS file.
 //!
 //! Some issuers sign with a key as soon as they publish it, so its first tokens arrive before the file is updated.
 
@@ -12,7 +12,7 @@ use crate::auth::table::{Sha256, sha256};
 /// How long the tokens of an unknown key get a retryable error. Covers a job that updates the file every minute.
 pub(in crate::auth) const NEW_KEY_GRACE: Duration = Duration::from_secs(120);
 
-/// Anyone can invent key IDs, so a full map is cleared. That only makes errors retryable for longer.
+/// The maximum number of tracked IDs. Anyone can invent key IDs, so a full map is cleared, which only prolongs grace periods.
 const IDS_MAX: usize = 1_024;
 
 /// When the grace period of each key ID ends.
@@ -26,7 +26,7 @@ impl UnknownKeys {
         now < *self.grace_end(id, now + NEW_KEY_GRACE)
     }
 
-    /// A key that was removed from the file gets no grace period.
+    /// Records that a key was removed from the file, so that it gets no grace period.
     pub fn retire(&mut self, id: &str) {
         let now = Instant::now();
         *self.grace_end(id, now) = now;

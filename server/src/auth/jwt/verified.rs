@@ -31,7 +31,7 @@ impl VerifiedJwt {
         self.clock.unix_ms() < self.expires_ms && self.key.removed_for().is_none()
     }
 
-    /// If the token is no longer valid: for how long, and why.
+    /// If the token is no longer valid, returns how long ago it became invalid, and why.
     fn lapse(&self) -> Option<(Duration, String)> {
         let now_ms = self.clock.unix_ms();
         let expired = (now_ms >= self.expires_ms).then(|| {
