@@ -1,4 +1,4 @@
-//! A value in memory that only the newest holder of a lock can use.
+//! An in-memory value that only the newest holder of a lock can access.
 
 use std::error::Error;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! The fencing token, and how it gets into a header, a text and a database.
+//! The fencing token type, and its conversions for headers, strings and database columns.
 
 use std::error::Error;
 use std::fmt;
@@ -82,7 +82,7 @@ impl FromStr for FencingToken {
 pub struct InvalidToken;
 
 impl fmt::Display for InvalidToken {
-    // Without the text: it may be long, and comes from outside.
+    // The message omits the rejected input, which is untrusted and may be long.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "a fencing token must be an integer from 1 to {}", i64::MAX)
     }

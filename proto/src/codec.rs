@@ -1,5 +1,5 @@
-//! Protobuf for tonic, with buffers to send from that are as large as what they hold. Messages are written and read in plain
-//! memory: through tonic's buffers each field would check and move them.
+//! A protobuf codec for tonic whose send buffers start small and grow on demand. Messages are encoded and decoded in contiguous
+//! memory, because going through tonic's buffer types would add a bounds check and a cursor update for every field.
 
 use std::marker::PhantomData;
 
@@ -8,15 +8,14 @@ use prost::Message;
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-/// The first size of a buffer that messages are sent from. An acquire or a release fits; for larger messages the buffer grows.
-/// With tonic's 8 KiB, a node needs more memory for each connection whose client seldom asks. The buffers for reading keep
-/// tonic's size: smaller ones would cost processor time under load.
+/// The initial size of a send buffer, which fits an acquire or a release. tonic's default of 8 KiB would waste server memory on
+/// mostly idle connections. Receive buffers keep the default size, because smaller ones would cost CPU time under load.
 const BUFFER_BYTES: usize = 512;
 
-/// Encoded messages are handed on when they are so many bytes together, which is what tonic does by default.
+/// Encoded messages are passed to the transport once this many bytes are buffered. This is tonic's default.
 const HANDED_ON_BYTES: usize = 32 * 1024;
 
-/// What the generated clients and services use.
+/// The codec used by the generated clients and services.
 #[derive(Debug)]
 pub struct WireCodec<T, U>(PhantomData<(T, U)>);
 
@@ -45,7 +44,7 @@ where
     }
 }
 
-/// Makes room for a message once; field by field, a large one would make its buffer grow many times.
+/// An encoder that reserves space for the whole message up front, so that a large message grows the buffer only once.
 #[derive(Debug)]
 pub struct WireEncoder<T>(PhantomData<T>);
 
@@ -56,12 +55,12 @@ impl<T: Message> Encoder for WireEncoder<T> {
     fn encode(&mut self, message: T, to: &mut EncodeBuf<'_>) -> Result<(), Status> {
         let len = message.encoded_len();
         to.reserve(len);
-        // SAFETY: only bytes are written there.
+        // SAFETY: the slice is never read, and only initialized bytes are written to it.
         let room = unsafe { to.chunk_mut().as_uninit_slice_mut() };
         let mut left = &mut room[..len];
         message.encode_raw(&mut left);
-        assert!(left.is_empty(), "a message is as long as it says");
-        // SAFETY: there was room for so many bytes, and all of them were written.
+        assert!(left.is_empty(), "the encoded size must match `encoded_len`");
+        // SAFETY: `len` bytes were reserved, and the assertion above shows that all of them were written.
         unsafe { to.advance_mut(len) };
         Ok(())
     }
@@ -71,7 +70,7 @@ impl<T: Message> Encoder for WireEncoder<T> {
     }
 }
 
-/// Reads a message that lies in memory whole, as tonic has it by then.
+/// A decoder that relies on tonic having already buffered the whole message.
 #[derive(Debug)]
 pub struct WireDecoder<U>(PhantomData<U>);
 

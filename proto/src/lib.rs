@@ -24,11 +24,11 @@ pub mod peer {
     include!("gen/raftlock.peer.v1.rs");
 }
 
-/// Holders, and waiters, that people are shown of one lock at most.
+/// The maximum number of holders, and of waiters, to fetch when displaying a lock.
 const SHOWN_MAX: usize = 1_000;
 
 impl v1::GetLockResponse {
-    /// How many holders and waiters are missing here, of those that are to be shown.
+    /// How many more holders and waiters must be fetched, up to a total of [`SHOWN_MAX`] of each.
     fn missing(&self) -> [usize; 2] {
         [(self.holder_count, self.holders.len()), (self.queue_length, self.waiters.len())]
             .map(|(count, have)| SHOWN_MAX.min(count as usize).saturating_sub(have))

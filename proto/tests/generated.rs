@@ -1,6 +1,6 @@
-//! The wire code in `src/gen` is generated from `raftlock/v1/*.proto` and checked in, so that nobody who builds
-//! RaftLock or its SDK needs protoc. This test generates it anew and fails when the two differ.
-//! `UPDATE_GENERATED=1 cargo test -p raftlock-proto --features generate` writes what it made.
+//! The code in `src/gen` is generated from `raftlock/v1/*.proto` and checked in, so that building RaftLock or its SDK does not
+//! require protoc. This test regenerates the code and fails if the checked-in copy differs.
+//! `UPDATE_GENERATED=1 cargo test -p raftlock-proto --features generate` updates the checked-in copy.
 #![cfg(feature = "generate")]
 
 use std::fs;
@@ -12,7 +12,7 @@ use protox::prost_reflect::{DescriptorPool, EnumValueDescriptor, FieldDescriptor
 #[test]
 fn generated_code_is_what_the_proto_files_say() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let scratch = tempfile::tempdir().expect("a temporary folder");
+    let scratch = tempfile::tempdir().expect("a temporary directory");
     generate(root, scratch.path());
 
     let checked_in = root.join("src/gen");
@@ -41,15 +41,15 @@ fn generate(root: &Path, out: &Path) {
         .expect("the .proto files compile");
     let pool =
         DescriptorPool::from_file_descriptor_set(descriptors.clone()).expect("they refer to each other");
-    fs::write(out.join("wire"), lines(&pool)).expect("a temporary folder can be written");
-    // Reflection serves only the public file, and needs no comments. The descriptor is written by hand because
-    // tonic-prost-build writes none when it is given compiled files.
+    fs::write(out.join("wire"), lines(&pool)).expect("a writable directory");
+    // Reflection serves only the public file, and needs no comments. The descriptor is written here because tonic-prost-build
+    // does not write one when it is given compiled files.
     let mut public = descriptors.clone();
     public.file.retain(|file| !file.name().ends_with("peer.proto"));
     for file in &mut public.file {
         file.source_code_info = None;
     }
-    fs::write(out.join("descriptor.bin"), public.encode_to_vec()).expect("a temporary folder can be written");
+    fs::write(out.join("descriptor.bin"), public.encode_to_vec()).expect("a writable directory");
     tonic_prost_build::configure()
         .out_dir(out)
         .bytes(".")
@@ -64,10 +64,11 @@ fn generate(root: &Path, out: &Path) {
         .expect("it can be written");
 }
 
-/// Methods that the first release did not have. Programs that implement its services, such as fakes in tests, must compile without them.
+/// Methods added after the first release. They get default bodies, so that existing service implementations, such as test fakes,
+/// still compile.
 const LATER_METHODS: [&str; 5] = ["history", "teams", "batch", "annotate", "set_log_level"];
 
-/// Replaces the associated type of `Batch`, which cannot have a default, by a boxed stream.
+/// Replaces the associated stream type of `Batch` with a boxed stream, because associated types cannot have defaults.
 fn with_boxed_batch_stream(mut code: String) -> String {
     const BOXED: &str = "tonic::codegen::BoxStream<super::BatchResponse>";
     let begin = code
@@ -78,7 +79,7 @@ fn with_boxed_batch_stream(mut code: String) -> String {
     code.replace("Self::BatchStream", BOXED).replace("T::BatchStream", BOXED)
 }
 
-/// Gives a method of a service's trait a body. tonic's own option for that would change the types of all streams.
+/// Adds a default body to a service trait's method. tonic's own option for default stubs would change the types of all streams.
 fn with_default(mut code: String, method: &str) -> String {
     let begin = code.find(&format!("  async fn {method}(")).expect("a trait has it");
     let end = begin + code[begin..].find(';').expect("it has no body");
@@ -89,8 +90,8 @@ fn with_default(mut code: String, method: &str) -> String {
     code
 }
 
-/// A line for each field, enum value and method, with all that the other side must know of it. A test in `tests/harness/src/released.rs`
-/// compares them with those of the released version.
+/// Describes the wire format, with one line per field, enum value and method. A test in `tests/harness/src/released.rs` compares
+/// these lines with those of the released version.
 fn lines(pool: &DescriptorPool) -> String {
     let fields = pool.all_messages().flat_map(|message| {
         let line = |field: FieldDescriptor| {

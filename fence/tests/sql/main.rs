@@ -1,7 +1,7 @@
-//! Runs the statements of `raftlock_fence::sql` on real databases. `payments` has the holders that come too late, and the table
-//! that notices a stale write.
+//! Runs the statements in `raftlock_fence::sql` against real databases. `payments` contains the shared workload, in which delayed
+//! lock holders attempt stale writes.
 //!
-//! SQLite is always there. `tests/external/run sql` starts the other databases, and runs the tests that are ignored here.
+//! The SQLite tests always run. The others are ignored by default: `tests/external/run sql` starts their databases and runs them.
 
 mod payments;
 mod servers;

@@ -1,5 +1,5 @@
-//! Payments in a database, and holders of a lock that charge them too late. A trigger of the database notices each stale write: one
-//! that follows a write with a higher token.
+//! The workload for all databases: lock holders charge payments, sometimes after the lock has passed to another holder. A
+//! database trigger records every stale write, meaning one that follows a write with a higher fencing token.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
@@ -11,23 +11,23 @@ const HOLDERS: u64 = 8;
 const PAYMENTS: u64 = 3;
 const CHARGES_PER_HOLDER: u64 = 30;
 
-/// How long a holder may take from its grant to its write.
+/// The maximum delay between a holder's grant and its write.
 const SLOW_MS_MAX: u64 = 8;
 
 const TOKEN: &str = "SELECT token FROM payments WHERE id = 1";
 
-/// One connection. Statements have no parameters: [`with`] writes them into the text.
+/// A database connection. Statements have no bound parameters: [`interpolate`] substitutes the values into the SQL.
 pub trait Session {
     /// Returns the number of changed rows.
     fn execute(&mut self, statement: &str) -> Result<u64, Failure>;
 
-    /// Returns the number that a query finds.
+    /// Runs a query that returns a single number.
     fn number(&mut self, query: &str) -> Result<u64, Failure>;
 }
 
 #[derive(Debug, PartialEq)]
 pub enum Failure {
-    /// Another transaction was in the way. The database wants this one again, from its beginning.
+    /// The transaction conflicted with another one, and must be retried from the start.
     Conflict,
     Other(String),
 }
@@ -35,7 +35,7 @@ pub enum Failure {
 /// Charges a payment, or returns false because the token is stale.
 pub type Charge = fn(&mut dyn Session, payment: u64, token: u64) -> Result<bool, Failure>;
 
-/// Charges without a look at the token.
+/// Charges a payment without checking the fencing token.
 pub fn unchecked(session: &mut dyn Session, payment: u64, token: u64) -> Result<bool, Failure> {
     let charge = format!("UPDATE payments SET state = 'charged', token = {token} WHERE id = {payment}");
     Ok(session.execute(&charge)? > 0)
@@ -68,16 +68,16 @@ fn with(statement: &str, parameters: &[&str]) -> String {
     })
 }
 
-/// A database with the tables `payments`, `fences` and `stale_writes`. Its trigger fills the last one.
+/// A database with the tables `payments` and `fences`, and a trigger that fills the table `stale_writes`.
 pub struct Database<'a> {
     pub connect: &'a (dyn Fn() -> Box<dyn Session> + Sync),
-    /// Begins a transaction that writes.
+    /// The statement that begins a write transaction.
     pub begin: &'a str,
 }
 
 impl Database<'_> {
-    /// Slow holders charge the same payments. Each has the token of its own grant, and some come after a later holder. Panics if a
-    /// stale write gets through.
+    /// Runs slow holders that concurrently charge the same payments. Each uses the fencing token of its own grant, and some write
+    /// after a later holder. Panics if a stale write succeeds.
     pub fn refuses_slow_holders(&self, charge: Charge) {
         self.reset();
         let tokens = &AtomicU64::new(1);
@@ -88,11 +88,11 @@ impl Database<'_> {
             holders.into_iter().map(|holder| holder.join().expect("a holder panicked")).sum()
         });
         assert_eq!(self.stale_writes(), 0);
-        // Otherwise nobody was late, or nobody could write, and this has shown nothing.
-        assert!((1..HOLDERS * CHARGES_PER_HOLDER).contains(&refused), "{refused} were refused");
+        // The test proves nothing unless some charges were rejected and some succeeded.
+        assert!((1..HOLDERS * CHARGES_PER_HOLDER).contains(&refused), "{refused} were rejected");
     }
 
-    /// Returns how many charges were refused.
+    /// Runs one holder, and returns how many of its charges were rejected.
     fn charge_slowly(&self, seed: u64, tokens: &AtomicU64, charge: Charge) -> u64 {
         let mut random = fastrand::Rng::with_seed(seed);
         let mut session = (self.connect)();
@@ -104,7 +104,7 @@ impl Database<'_> {
             let charged = loop {
                 match self.transaction(&mut *session, payment, token, charge) {
                     Err(Failure::Conflict) => session.execute("ROLLBACK").expect("it can always roll back"),
-                    charged => break charged.expect("the statements are right"),
+                    charged => break charged.expect("valid statements"),
                 };
             };
             refused += u64::from(!charged);
@@ -125,8 +125,8 @@ impl Database<'_> {
         Ok(charged)
     }
 
-    /// The first holder begins a transaction and reads. Then the next holder charges the payment, and then the first one tries to.
-    /// Returns whether this stale write got through.
+    /// The first holder begins a transaction and reads. The next holder then charges the payment, after which the first holder
+    /// tries to charge it too. Returns whether that stale write succeeded.
     pub fn lets_through_after_a_read(&self, charge: Charge) -> Result<bool, Failure> {
         self.reset();
         let (mut frozen, mut next) = ((self.connect)(), (self.connect)());
@@ -139,7 +139,7 @@ impl Database<'_> {
         Ok(charged)
     }
 
-    /// The same without a transaction: the program reads the token, compares it and writes. Nothing refuses it.
+    /// Shows that a stale write succeeds if the application reads and compares the fencing token itself, outside a transaction.
     pub fn lets_through_what_is_compared_in_the_program(&self) {
         self.reset();
         let (mut frozen, mut next) = ((self.connect)(), (self.connect)());

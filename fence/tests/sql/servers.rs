@@ -1,5 +1,5 @@
-//! The statements in PostgreSQL, MariaDB and MySQL. `tests/external/run sql` starts these servers, and runs these tests. A connection is
-//! a process of the server's command line client, so no driver is needed.
+//! Tests the fencing statements on PostgreSQL, MariaDB and MySQL. `tests/external/run sql` starts the servers and runs these
+//! tests. Each connection is a child process running the database's command-line client, so no driver is needed.
 
 use std::io::{BufRead, BufReader, PipeReader, Write, pipe};
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -12,14 +12,14 @@ use crate::payments::{Database, Failure, Session, on_the_row, unchecked, with_a_
 struct Client {
     process: Child,
     statements: ChildStdin,
-    /// Output and errors, in their order.
+    /// The client's stdout and stderr, interleaved.
     answers: BufReader<PipeReader>,
-    /// Makes the client print `end`, and how many rows the last statement changed.
+    /// A command that prints the marker `end`, followed by the number of rows that the last statement changed.
     end: &'static str,
 }
 
 impl Client {
-    /// `variable` has the command that connects to the server.
+    /// Starts the client command that the environment variable `variable` specifies.
     fn start(variable: &str, options: &[&str], end: &'static str) -> Client {
         let command =
             std::env::var(variable).unwrap_or_else(|_| panic!("no {variable}: run tests/external/run sql"));
@@ -37,7 +37,7 @@ impl Client {
         Client { process, statements, answers: BufReader::new(answers), end }
     }
 
-    /// Returns what the client printed, and the number of changed rows.
+    /// Runs a statement, and returns the client's output and the number of changed rows.
     fn ask(&mut self, statement: &str) -> Result<(String, u64), Failure> {
         writeln!(self.statements, "{statement};\n{}", self.end).expect("the client reads");
         let mut printed = String::new();
@@ -46,12 +46,12 @@ impl Client {
             let length = self.answers.read_line(&mut line).expect("text");
             assert!(length > 0, "the client ended: {printed}");
             match line.strip_prefix("end ") {
-                // MySQL has -1 after a query.
+                // MySQL reports -1 rows after a query.
                 Some(changed) => break changed.trim().parse().unwrap_or(0),
                 None => printed += &line,
             }
         };
-        // The SQL states of a transaction that has to be repeated: a conflict, and PostgreSQL's deadlock.
+        // These SQLSTATEs require retrying the transaction: a serialization failure, and PostgreSQL's deadlock error.
         match printed.contains("ERROR") {
             true if printed.contains("40001") || printed.contains("40P01") => Err(Failure::Conflict),
             true => Err(Failure::Other(format!("{statement}: {printed}"))),
@@ -78,10 +78,10 @@ impl Drop for Client {
     }
 }
 
-/// A connection after the given statements.
+/// Runs the setup statements, and returns the connection.
 fn connected(mut client: Client, statements: &[&str]) -> Box<dyn Session> {
     for statement in statements {
-        client.execute(statement).expect("the statements are right");
+        client.execute(statement).expect("valid statements");
     }
     Box::new(client)
 }
@@ -104,7 +104,7 @@ fn postgresql() {
          EXECUTE FUNCTION notice()",
     ];
     psql(&[PAYMENTS, STALE_WRITES, sql::TABLE, TRIGGER[0], TRIGGER[1]]);
-    // Under repeatable read, PostgreSQL refuses whatever meets a newer row, and wants the transaction again.
+    // Under repeatable read, PostgreSQL rejects a write to a concurrently updated row with a serialization failure.
     let levels = [("READ COMMITTED", Ok(false)), ("REPEATABLE READ", Err(Failure::Conflict))];
     for (level, late) in levels {
         let begin = format!("BEGIN ISOLATION LEVEL {level}");
@@ -118,7 +118,7 @@ fn postgresql() {
 }
 
 fn mysql_client(variable: &str, statements: &[&str]) -> Box<dyn Session> {
-    // Goes on after an error, prints each answer at once, and only values.
+    // Continue after errors, print each result immediately, and omit column headers.
     let options = ["--force", "--unbuffered", "--batch", "--skip-column-names"];
     connected(Client::start(variable, &options, "SELECT CONCAT('end ', ROW_COUNT());"), statements)
 }

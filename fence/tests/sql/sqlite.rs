@@ -1,4 +1,4 @@
-//! The statements in SQLite, which is always there.
+//! Tests the fencing statements on SQLite, which needs no external server.
 
 use std::path::Path;
 use std::time::Duration;
@@ -36,13 +36,13 @@ impl From<rusqlite::Error> for Failure {
 fn open(path: &Path) -> Connection {
     let connection = Connection::open(path).expect("a database");
     connection.busy_timeout(Duration::from_secs(10)).expect("a time");
-    // No machine stops in this test.
+    // These tests do not need durability, so skip fsync.
     connection.pragma_update(None, "synchronous", "off").expect("a pragma");
     connection
 }
 
 fn with_payments(test: impl FnOnce(&Database)) {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let folder = tempfile::tempdir().expect("a temporary directory");
     let path = folder.path().join("payments.db");
     let connection = open(&path);
     connection.pragma_update(None, "journal_mode", "wal").expect("a pragma");

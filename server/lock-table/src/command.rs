@@ -1,8 +1,8 @@
-//! The content of a log entry: a batch of renewals and commands, the time that passed before it, and the encoded form.
+//! The content of a log entry, and its encoding: a batch of renewals and commands, plus the time elapsed since the previous
+//! batch.
 //!
-//! A batch names the version of the rules under which it is applied, so that all nodes apply it in the same
-//! way or not at all. Bytes that no proposer writes are a [`DecodeError`]. Limits that the cluster may change are checked later,
-//! when the batch is applied.
+//! Each batch specifies its state machine version (`rules` in the code), so every server applies it identically or not at all.
+//! Decoding rejects malformed input with a [`DecodeError`]. Configurable limits are checked later, when the batch is applied.
 
 use crate::envelope::{self, BATCH_FORMAT, DecodeError, invalid};
 use crate::fields::{Field, Fields, message, messages, oneof};
@@ -12,25 +12,26 @@ use crate::types::{
     ScheduledRun, Secret, SessionId, Ticket, Token, Ttl, Wait,
 };
 
-/// The oldest version of the rules that this code can apply. The rules define what a batch does to a table;
-/// every change of that is a new version. Each batch names its version. So a newer server can read the log of
-/// an older one, and a cluster can be upgraded node by node.
+/// The oldest state machine version that this code can apply. A version defines what a batch does to a table, so every behavior
+/// change needs a new version. Because each batch specifies its version, a newer server can replay the log of an older one, which
+/// allows rolling upgrades.
 pub const RULES_OLDEST: u32 = 1;
 
-/// The newest version of the rules.
+/// The newest state machine version.
 ///
-/// - 2: a unary call that waits can be given up after it was repeated, see `unary.rs`.
-/// - 3: unary leases have versions, unary locks can be annotated, the token floor of an existing cluster can be raised, and jobs can be periodic.
+/// - 2: a waiting unary call can still be canceled after it was retried; see `unary.rs`.
+/// - 3: unary leases have versions, unary locks can be annotated, the token floor of an existing cluster can be raised, and jobs
+///   can be periodic.
 ///
-/// Versions 1 to 3 are released and frozen: under them, outputs, snapshots and fingerprints never change. An older server skips
-/// the fields that it does not know, so under the older rules this code ignores those fields too.
+/// Versions 1 to 3 are released and frozen: their outputs, snapshots and fingerprints must never change. An older server skips
+/// unknown fields, so this code also ignores those fields when it applies a batch of an older version.
 pub const RULES_NEWEST: u32 = 3;
 
-/// From this version on, a unary lock with a request id that waits belongs to the newest call that asked for it, and an `Unlock` with
-/// this id ends the wait.
+/// From this version on, a queued unary request with a request ID belongs to its most recent `Lock` call, and an `Unlock` with
+/// that ID cancels the wait.
 pub const RULES_OF_WAITS: u32 = 2;
 
-/// From this version on, unary leases have a [`LeaseVersion`], and [`Command::UnaryRenew`] honours `at_least` and `version`.
+/// From this version on, unary leases have a [`LeaseVersion`], and [`Command::UnaryRenew`] honors `at_least` and `version`.
 pub const RULES_OF_LEASE_VERSIONS: u32 = 3;
 
 /// From this version on, [`Command::RaiseTokenFloor`] may be proposed. An older server cannot decode that command.
@@ -46,32 +47,32 @@ pub const RULES_OF_UNARY_ANNOTATIONS: u32 = 3;
 /// a heartbeat interval.
 pub const BATCH_BYTES_MAX: usize = 1024 * 1024;
 
-/// Most bytes that [`Batch::seal`] adds: format, checksum, and five numbers of at most ten bytes with their tags.
+/// The most bytes that [`Batch::seal`] adds: the format, the checksum, and five tagged varints of up to ten bytes each.
 pub const SEAL_BYTES_MAX: usize = 64;
 
 /// One entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch {
-    /// The rules that it is applied under; see [`RULES_OLDEST`].
+    /// The state machine version under which the batch is applied; see [`RULES_OLDEST`].
     pub rules: u32,
-    /// The proposer's id for this batch. The lock table ignores it.
+    /// The proposer's ID for this batch. The lock table ignores it.
     pub stamp: u64,
-    /// Cluster time that passed since the batch before, as its proposer measured and bounded it.
+    /// The cluster time elapsed since the previous batch, as measured and capped by the proposer.
     pub dt_ms: u64,
     /// The proposer's wall clock, as Unix time; 0 if unknown, as in the batches of released servers. It dates the history and the runs
     /// of periodic jobs. No lease depends on it.
     pub wall_ms: u64,
-    /// Whether the batch has every renewal that the proposer had received. If not, cluster time does not
-    /// advance, and no lease or wait ends in this batch.
+    /// Whether the batch contains every renewal that the proposer had received. If not, cluster time does not advance, and no
+    /// lease or wait expires in this batch.
     pub renewals_complete: bool,
     /// The leases to renew.
     pub renewals: Vec<Renewal>,
-    /// In the order in which they are executed.
+    /// The commands, in execution order.
     pub commands: Vec<Command>,
 }
 
 impl Batch {
-    /// A batch without content, under the oldest rules.
+    /// Creates an empty batch with the oldest state machine version.
     pub fn new(dt_ms: u64) -> Self {
         Self {
             rules: RULES_OLDEST,
@@ -85,15 +86,15 @@ impl Batch {
     }
 }
 
-/// Renews the lease of a session, from this batch on. Has no effect on a unary lock that is held: only its caller renews that.
+/// Restarts a session's lease as of this batch. Has no effect on a held unary lock, which only its caller can renew.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Renewal {
     /// The session to renew.
     pub session: SessionId,
-    /// The client's number of this renewal. Any number renews the lease; the session stores the highest.
+    /// The client's sequence number for this renewal. Any number renews the lease; the session stores the highest.
     pub number: RenewalNumber,
-    /// A new TTL for this and all later renewals. The lease then ends one new TTL from now, even if that is
-    /// earlier than before, because the client asked for it.
+    /// A new TTL for this and all later renewals. It takes effect immediately, even if that shortens the lease, because the
+    /// client asked for it.
     pub ttl: Option<Ttl>,
 }
 
@@ -112,19 +113,19 @@ pub struct JobSchedule {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "fields named after their types")]
 pub enum Command {
-    /// The first command of a cluster. The lock table refuses all other commands before it.
+    /// Initializes the cluster. The lock table rejects all other commands until this one is applied.
     Configure {
         settings: Settings,
-        /// The first grant gets the token after this one.
+        /// The first grant gets the fencing token `token_start + 1`.
         token_start: Token,
     },
     /// Replaces the settings.
     SetSettings { settings: Settings },
-    /// Creates a session, or finds and renews the one that this secret created.
+    /// Creates a session, or renews the existing session with this secret.
     Open { secret: Secret, owner: Owner, ttl: Ttl, number: RenewalNumber },
     /// Ends a session.
     Close { session: SessionId },
-    /// Asks for locks, all or nothing, under one token.
+    /// Acquires one or more locks atomically, with a single fencing token.
     Acquire {
         session: SessionId,
         ticket: Ticket,
@@ -132,12 +133,12 @@ pub enum Command {
         mode: LockMode,
         wait: Wait,
         metadata: Metadata,
-        /// The client has received the answer to every ticket below this one, except those that are still
-        /// queued. A lower number than before has no effect.
+        /// The client has received the response for every ticket below this one, except those that are still queued. A lower
+        /// value than before is ignored.
         acked: Ticket,
         schedule: Option<Box<JobSchedule>>,
     },
-    /// Ends a ticket in whatever state it is: queued, held, or not seen yet.
+    /// Cancels a ticket, whether it is queued, held or not yet seen.
     Cancel { session: SessionId, ticket: Ticket, acked: Ticket },
     /// Releases the locks of a ticket, if the token is current.
     Release {
@@ -145,12 +146,12 @@ pub enum Command {
         ticket: Ticket,
         token: Token,
         acked: Ticket,
-        /// The work is finished: the lock stays closed for so long. Nobody gets it, and all who ask for it are told why.
+        /// Marks the lock done for this retention period. Until it ends, requests for the lock fail and report the done mark.
         keep: Option<Ttl>,
     },
     /// Replaces the metadata of the ticket's hold, if the token is current.
     Annotate { session: SessionId, ticket: Ticket, token: Token, metadata: Metadata, acked: Ticket },
-    /// Asks for a lock by a unary call. The table creates a session with this one request.
+    /// Acquires a lock for a unary call. The table creates a session for this single request.
     UnaryLock {
         owner: Owner,
         name: Name,
@@ -163,25 +164,26 @@ pub enum Command {
         call: CallId,
         schedule: Option<Box<JobSchedule>>,
     },
-    /// The caller of a unary lock closed the call, or the call timed out, before an answer: releases its lock or ends its wait.
-    /// Has no effect if another call asked for the same lock with the same request id, because that call may have been answered.
+    /// Releases the lock or queue position of a `Lock` call that was canceled or timed out before its response. Has no effect if
+    /// another call requested the same lock with the same request ID, because that call may have received the grant.
     UnaryAbandon { owner: Owner, name: Name, request_id: Option<RequestId>, call: CallId },
-    /// Releases a unary lock and ends its request id: a copy of its [`Command::UnaryLock`] that arrives later is refused.
+    /// Releases a unary lock and marks its request ID finished, so that a delayed duplicate of its [`Command::UnaryLock`] is
+    /// rejected.
     UnaryUnlock {
         owner: Owner,
         name: Name,
-        /// If given, only the lock of this request id is released.
+        /// If set, only the lock acquired with this request ID is released.
         request_id: Option<RequestId>,
-        /// Must be current, if given.
+        /// If set, must match the holder's fencing token.
         token: Option<Token>,
-        /// As in [`Command::Release`].
+        /// Marks the lock done, as in [`Command::Release`].
         keep: Option<Ttl>,
     },
     /// Renews the lease of a unary lock.
     UnaryRenew {
         owner: Owner,
         name: Name,
-        /// Must be current, if given.
+        /// If set, must match the holder's fencing token.
         token: Option<Token>,
         /// A new TTL, which may be shorter; `None` keeps the old one.
         ttl: Option<Ttl>,
@@ -190,13 +192,13 @@ pub enum Command {
         /// The newest version that the caller has received. If the lease has another version by now, `ttl` acts like `at_least`.
         version: LeaseVersion,
     },
-    /// From now on, the lease of this hold is not renewed. It ends when the present one is over, or earlier if its holder releases
-    /// it. Of finished work: opens the lock.
+    /// Revokes a hold: renewals no longer extend it, so it ends when the current lease expires, or earlier if the holder releases
+    /// it. If the lock is marked done, clears the mark.
     Revoke {
         name: Name,
-        /// Must be current.
+        /// Must match the holder's fencing token.
         token: Token,
-        /// Ends the hold now. Its holder may still run: only the fencing token protects the resource then.
+        /// Ends the hold immediately. The holder may still be running, so only the fencing token protects the resource.
         at_once: bool,
         by: Owner,
         reason: Option<RevokeReason>,
@@ -244,12 +246,12 @@ const RENEWAL: u32 = 5;
 const COMMAND: u32 = 6;
 const WALL_MS: u32 = 7;
 
-/// The decoder reserves memory for at most so many commands before it has read them. Large batches have about as many, and the
-/// bytes may be invalid.
+/// The decoder preallocates space for at most this many commands. That covers a typical large batch, and bounds what invalid
+/// input can allocate.
 const RESERVED_MAX: usize = 4_096;
 
 impl Batch {
-    /// The batch as bytes with a format and a checksum.
+    /// Encodes the batch, with a format byte and a checksum.
     pub fn encode(&self) -> Vec<u8> {
         let mut content = Vec::new();
         self.renewals.iter().for_each(|renewal| renewal.encode_into(&mut content));
@@ -257,8 +259,8 @@ impl Batch {
         self.seal(&content)
     }
 
-    /// Encodes this batch with `content` in place of its own: first the renewals, by [`Renewal::encode_into`], then the commands, by
-    /// [`Command::encode_into`]. The result is at most [`SEAL_BYTES_MAX`] longer than the content.
+    /// Encodes this batch using `content` instead of its own renewals and commands. `content` holds the output of
+    /// [`Renewal::encode_into`], then that of [`Command::encode_into`]. The result is at most [`SEAL_BYTES_MAX`] bytes longer.
     pub fn seal(&self, content: &[u8]) -> Vec<u8> {
         envelope::seal(BATCH_FORMAT, SEAL_BYTES_MAX + content.len(), |out| {
             self.rules.put(out, RULES);
@@ -302,7 +304,7 @@ fn read_batch(body: &[u8]) -> Result<Batch, DecodeError> {
             DT_MS => batch.dt_ms = value.number()?,
             WALL_MS => batch.wall_ms = value.number()?,
             RENEWALS_COMPLETE => batch.renewals_complete = value.number()? != 0,
-            // The rules are the first field. A batch of unknown rules may have unknown commands.
+            // The state machine version is the first field. A batch of an unknown version may contain unknown commands.
             _ if !(RULES_OLDEST..=RULES_NEWEST).contains(&batch.rules) => break,
             RENEWAL => batch.renewals.push(Renewal::read(value, None)?),
             COMMAND => {
@@ -340,11 +342,11 @@ mod tests {
     use crate::limits::Limits;
 
     fn name(text: &str) -> Name {
-        Name::new(text).expect("a good name")
+        Name::new(text).expect("a valid name")
     }
 
     fn owner() -> Owner {
-        Owner::new("ann").expect("a good owner")
+        Owner::new("ann").expect("a valid owner")
     }
 
     fn unlock(request_id: Option<RequestId>, token: Option<Token>, keep: Option<Ttl>) -> Command {
@@ -360,7 +362,7 @@ mod tests {
         Command::UnaryRenew { owner: owner(), name: name("a"), token, ttl, at_least, version }
     }
 
-    /// Every command and every field, but for those of [`later`].
+    /// A batch with the basic commands and their fields. [`extended_batch`] and [`version_3_batch`] cover later additions.
     fn batch() -> Batch {
         let (session, ticket, acked) = (SessionId::new(300), Ticket::new(7), Ticket::new(6));
         let metadata = |pairs: &[(&str, &str)]| {
@@ -444,7 +446,7 @@ mod tests {
         }
     }
 
-    /// A log that was written by an earlier version must be read by all later ones: these bytes never change.
+    /// Every release must be able to read the logs of all earlier releases, so these bytes must never change.
     #[test]
     fn bytes_are_for_ever() {
         let bytes = batch().encode();
@@ -458,7 +460,7 @@ mod tests {
         assert_eq!(Batch::decode(&bytes), Ok(rules_3()));
     }
 
-    /// The commands and fields that rules 3 added.
+    /// Commands and fields added in state machine version 3.
     fn rules_3() -> Batch {
         let commands = vec![
             renew(None, Some(Ttl::new(1_000)), None, LeaseVersion::new(300)),
@@ -468,7 +470,7 @@ mod tests {
         Batch { rules: 3, commands, ..Batch::new(1) }
     }
 
-    /// Revocations, and what leaves a lock closed.
+    /// A batch with revocations, done marks and a metadata update.
     fn later() -> Batch {
         let (session, ticket, token) = (SessionId::new(3), Ticket::new(4), Token::new(5));
         let (acked, keep) = (Ticket::new(2), Some(Ttl::new(1_000)));
@@ -492,7 +494,7 @@ mod tests {
             let mut content = Vec::new();
             message(&mut content, COMMAND, |out| write(out));
             let bytes = Batch::new(0).seal(&content);
-            Batch::decode(&bytes).expect_err("refused").to_string()
+            Batch::decode(&bytes).expect_err("rejected").to_string()
         };
         let bytes = |out: &mut Vec<u8>, tag, bytes: &[u8]| {
             prost::encoding::bytes::encode(tag, &bytes.to_vec(), out);

@@ -1,9 +1,9 @@
-//! A copy-on-write ordered map: its state at one moment can be read step by step while the map changes.
+//! A copy-on-write ordered map, whose point-in-time snapshot can be read incrementally while the map keeps changing.
 //!
-//! [`read_begin`](CowMap::read_begin) starts a reading. [`read_on`](CowMap::read_on) returns the entries of
-//! that moment in key order, a few at a time. A change of an entry that is not read yet first saves its old
-//! value. Other changes save nothing, and without a reading in progress they cost as much as in a plain map.
-//! So if new keys are always the highest, entries that are added and removed during a reading need no copies.
+//! [`scan_begin`](CowMap::scan_begin) starts a scan. [`scan_next`](CowMap::scan_next) then yields the entries as they were at
+//! that moment, in key order, a few at a time. Modifying an entry that the scan has yet to reach first saves its old value. Other
+//! changes save nothing, and with no scan in progress they cost the same as in a plain map. If new keys are always the highest,
+//! entries that are added during a scan are never copied.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow, RangeBounds};
@@ -18,10 +18,10 @@ pub(crate) struct CowMap<K, V> {
 struct Reading<K, V> {
     /// The last key that was read.
     passed: Option<K>,
-    /// The highest key when the reading began.
+    /// The highest key when the scan began.
     last: K,
-    /// Old values of the entries above `passed` and up to `last` that changed since the reading began.
-    /// `None`: there was no entry.
+    /// Original values of the modified entries with keys above `passed` and up to `last`. `None` means that the key did not exist
+    /// when the scan began.
     before: BTreeMap<K, Option<V>>,
 }
 
@@ -75,17 +75,17 @@ impl<K: Ord + Copy, V: Clone> CowMap<K, V> {
         Some(before)
     }
 
-    /// Starts a reading of the map as it is now. Aborts a reading in progress.
+    /// Starts a scan of the map's current state. Aborts any scan in progress.
     pub(crate) fn read_begin(&mut self) {
         self.reading = self.last_key().map(|last| Reading { passed: None, last, before: BTreeMap::new() });
     }
 
-    /// Passes the next entries, as they were at [`read_begin`](Self::read_begin), to `take` until it returns `Break`. All entries
-    /// that it got count as read. Returns whether entries may be left; after the last entry the reading ends.
+    /// Passes the next entries, as they were at [`scan_begin`](Self::scan_begin), to `take` until it returns `Break`. Every entry
+    /// passed to `take` is consumed. Returns `true` if entries may remain, or `false` once the scan is complete.
     pub(crate) fn read_on(&mut self, mut take: impl FnMut(K, &V) -> ControlFlow<()>) -> bool {
         let Some(reading) = &mut self.reading else { return false };
         let above = reading.passed.map_or(Bound::Unbounded, Bound::Excluded);
-        // One range for all entries: a lookup for each would cost several cache misses in a large map.
+        // Iterate over a single range: in a large map, each separate lookup would cost several cache misses.
         let mut map = self.map.range((above, Bound::Included(reading.last))).peekable();
         loop {
             let aside = reading.before.first_key_value().map(|(key, _)| *key);
@@ -99,7 +99,7 @@ impl<K: Ord + Copy, V: Clone> CowMap<K, V> {
                 }
                 (_, _) => {
                     let (key, before) =
-                        reading.before.pop_first().expect("the arm above took the case without one");
+                        reading.before.pop_first().expect("the arms above handle the case without saved entries");
                     reading.passed = Some(key);
                     map.next_if(|(now, _)| **now == key);
                     before.map_or(ControlFlow::Continue(()), |value| take(key, &value))
@@ -113,7 +113,7 @@ impl<K: Ord + Copy, V: Clone> CowMap<K, V> {
         false
     }
 
-    /// Ends a reading before its last entry.
+    /// Aborts the scan in progress.
     pub(crate) fn read_abort(&mut self) {
         self.reading = None;
     }

@@ -1,19 +1,19 @@
 //! The envelope of every batch and snapshot chunk that this crate encodes: a format byte and a checksum.
 //!
-//! The checksum (CRC32C) covers the format byte too. It detects damage by a disk or a bug, not by an attacker.
+//! The checksum (CRC32C) also covers the format byte. It detects corruption caused by a disk or a bug, but not tampering.
 
 /// Format byte of a batch, first version.
 pub(crate) const BATCH_FORMAT: u8 = 0x11;
-/// Format byte of a snapshot chunk, second version. The first had no fingerprint, so a correct table restored
-/// from it could not be told from a corrupt one.
+/// Format byte of a snapshot chunk, second version. The first version is unsupported: it had no fingerprint (state hash), so a
+/// correctly restored table was indistinguishable from a corrupt one.
 pub(crate) const SNAPSHOT_FORMAT: u8 = 0x22;
 
 /// Size of the format byte and the checksum.
 pub(crate) const ENVELOPE_BYTES: usize = 5;
 
-/// Why bytes are not a batch or not a snapshot.
+/// Why a batch or a snapshot could not be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs, reason = "the messages say it")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum DecodeError {
     #[error("truncated data: only {len} bytes")]
     CutOff { len: usize },
@@ -39,7 +39,7 @@ pub(crate) fn invalid(field: &'static str) -> DecodeError {
     DecodeError::Field { field }
 }
 
-/// Puts the bytes that `write` appends, about `len`, into an envelope.
+/// Wraps the bytes that `write` appends in an envelope. `len` is a capacity hint.
 pub(crate) fn seal(format: u8, len: usize, write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(ENVELOPE_BYTES + len);
     bytes.extend([format, 0, 0, 0, 0]);
@@ -49,7 +49,7 @@ pub(crate) fn seal(format: u8, len: usize, write: impl FnOnce(&mut Vec<u8>)) -> 
     bytes
 }
 
-/// Returns the content, if format and checksum are right.
+/// Verifies the format byte and the checksum, and returns the content.
 pub(crate) fn open(format: u8, bytes: &[u8]) -> Result<&[u8], DecodeError> {
     let Some(([found, sum @ ..], body)) = bytes.split_first_chunk::<ENVELOPE_BYTES>() else {
         return Err(DecodeError::CutOff { len: bytes.len() });

@@ -1,10 +1,11 @@
-//! Protobuf, one field at a time, between bytes and the types of this crate.
+//! Encodes and decodes this crate's types directly as protobuf, one field at a time.
 //!
-//! A message is a table of numbers and names: [`messages!`] and [`oneof!`] make the encoder and the decoder from it. There are
-//! no generated message types in between: a batch is decoded on every node, and they would copy each of its texts twice.
+//! A message is declared as a list of field numbers and names, from which [`messages!`] and [`oneof!`] generate the encoder and
+//! decoder. There are no intermediate prost types, because every server decodes every batch and they would copy each string
+//! twice.
 //!
-//! Rules of proto3: a field whose value is 0 or empty is not written, unknown fields are skipped, and the last value of a field
-//! counts. Field numbers never change their meaning: the number of a removed field stays unused.
+//! The encoding follows proto3: zero and empty values are omitted, unknown fields are skipped, and the last value of a field
+//! wins. Field numbers never change meaning, and the number of a removed field is never reused.
 
 use std::num::NonZeroU64;
 
@@ -17,12 +18,12 @@ use crate::types::{
     RevokeReason, Secret, Sequence, SessionId, Ticket, Token, Ttl, Wait,
 };
 
-/// A type that is stored in one field of a message, or in several.
+/// A type that is stored in one or more fields of a message.
 pub(crate) trait Field: Sized {
     /// Appends the field, even if its value is 0 or empty.
     fn write(&self, out: &mut Vec<u8>, tag: u32);
 
-    /// Whether the field is left out of its message.
+    /// Whether this value is omitted from the encoding.
     fn is_left_out(&self) -> bool {
         false
     }
@@ -32,10 +33,10 @@ pub(crate) trait Field: Sized {
         None
     }
 
-    /// Reads the field. `before` is the value that earlier fields of the message gave: a repeated field adds to it.
+    /// Decodes the field. `before` is the value accumulated from earlier occurrences, to which a `repeated` field appends.
     fn read(value: Value<'_>, before: Option<Self>) -> Result<Self, DecodeError>;
 
-    /// Appends the field unless proto3 leaves it out.
+    /// Appends the field unless proto3 omits its value.
     fn put(&self, out: &mut Vec<u8>, tag: u32) {
         if !self.is_left_out() {
             self.write(out, tag);
@@ -43,8 +44,8 @@ pub(crate) trait Field: Sized {
     }
 }
 
-/// Reads the fields of a message into variables: `read_fields!(bytes; 1 session, 2 ticket)`. A field with several numbers is
-/// written `5..=6 wait`.
+/// Decodes the fields of a message into variables: `read_fields!(bytes; 1 session, 2 ticket)`. A value that spans several field
+/// numbers is written `5..=6 wait`.
 macro_rules! read_fields {
     ($bytes:expr; $($tag:literal $(..= $last:literal)? $name:ident),*) => {
         $(let mut $name = None;)*
@@ -62,7 +63,7 @@ macro_rules! read_fields {
     };
 }
 
-/// Makes structs into messages, each from the table of its fields.
+/// Implements `Field` for each struct, encoding it as a message with the listed fields.
 macro_rules! messages {
     ($($message:ident { $($tag:literal $(..= $last:literal)? $name:ident),* })*) => {$(
         impl $crate::fields::Field for $message {
@@ -80,8 +81,8 @@ macro_rules! messages {
     )*};
 }
 
-/// Makes an enum into a `oneof`: one field of the enclosing message for each variant. A variant with braces is a message of its
-/// own; one with a dot is that member alone, without a message.
+/// Encodes an enum as a `oneof`, with one field of the enclosing message per variant. `Variant { … }` is encoded as a nested
+/// message, and `Variant.member` as just that member.
 macro_rules! oneof {
     ($oneof:ident {
         $($number:literal $variant:ident { $($tag:literal $(..= $last:literal)? $name:ident),* })*
@@ -121,7 +122,7 @@ pub(crate) use {messages, oneof, read_fields};
 /// Appends a message, even if it is empty.
 pub(crate) fn message(out: &mut Vec<u8>, tag: u32, content: impl FnOnce(&mut Vec<u8>)) {
     encoding::encode_key(tag, WireType::LengthDelimited, out);
-    // Nearly all messages are shorter than 128 bytes. Then the length takes one byte.
+    // Reserve one byte for the length, which is enough below 128 bytes and so for nearly all messages.
     out.push(0);
     let start = out.len();
     content(out);
@@ -145,22 +146,22 @@ fn write_bytes(out: &mut Vec<u8>, tag: u32, value: &[u8]) {
     out.extend_from_slice(value);
 }
 
-/// Appends a number that always takes eight bytes.
+/// Appends a `fixed64` field.
 pub(crate) fn write_fixed(out: &mut Vec<u8>, tag: u32, value: u64) {
     encoding::encode_key(tag, WireType::SixtyFourBit, out);
     out.extend_from_slice(&value.to_le_bytes());
 }
 
-/// What is left of a message.
+/// The unread remainder of a message.
 pub(crate) struct Fields<'a>(pub(crate) &'a [u8]);
 
 /// One field of a message.
 pub(crate) struct Value<'a> {
-    /// Its number in the message.
+    /// The field number.
     pub(crate) tag: u32,
-    /// Of the numbers that belong to the same field of ours, which one it is.
+    /// For a value that spans several field numbers, the offset of `tag` from the first of them.
     nth: u32,
-    /// For errors.
+    /// The field name to use in errors.
     name: &'static str,
     content: Content<'a>,
 }
@@ -204,7 +205,7 @@ impl<'a> Fields<'a> {
 }
 
 impl<'a> Value<'a> {
-    /// The same field under the name that errors give it. Its numbers begin with `first`.
+    /// Sets the name to use in errors. `first` is the lowest field number of the value being decoded.
     pub(crate) fn named(self, name: &'static str, first: u32) -> Self {
         Value { nth: self.tag - first, name, ..self }
     }
@@ -213,7 +214,7 @@ impl<'a> Value<'a> {
         if let Content::Number(number) = self.content { Ok(number) } else { Err(self.invalid()) }
     }
 
-    /// A number that always takes eight bytes.
+    /// Returns the value of a `fixed64` field.
     pub(crate) fn fixed(&self) -> Result<u64, DecodeError> {
         if let Content::Fixed(number) = self.content { Ok(number) } else { Err(self.invalid()) }
     }
@@ -233,8 +234,8 @@ impl<'a> Value<'a> {
 
 // ------------------------------------------------------------------------------------------------ types
 
-/// Numbers, made from a `u64` and into one. As a varint (`write_number`, `number`) a small one is short. Most hashes and random
-/// numbers are shorter in eight bytes (`write_fixed`, `fixed`).
+/// Implements `Field` for types that convert to and from `u64`. Small numbers are shortest as a varint (`write_number`,
+/// `number`), while hashes and random numbers are usually shorter as a `fixed64` (`write_fixed`, `fixed`).
 macro_rules! numbers {
     ($write:ident, $read:ident; $($number:ty: $get:expr, $new:expr;)*) => {$(
         impl $crate::fields::Field for $number {
@@ -280,7 +281,7 @@ numbers! { write_fixed, fixed;
     crate::session::ArgumentsHash: Self::get, Self::from_number;
 }
 
-/// Texts are checked when they are read. None of them is ever empty.
+/// Implements `Field` for the string types, which are validated when decoded and are never empty.
 macro_rules! texts {
     ($($text:ident)*) => {$(
         impl Field for $text {
@@ -378,7 +379,7 @@ impl Field for Metadata {
     }
 }
 
-/// 1 shared, 2 permits, 3 capacity. An exclusive mode is left out.
+/// A message with the fields 1 `shared`, 2 `permits` and 3 `capacity`. The exclusive mode is omitted.
 impl Field for LockMode {
     fn write(&self, out: &mut Vec<u8>, tag: u32) {
         message(out, tag, |out| match self {
@@ -409,7 +410,7 @@ impl Field for LockMode {
     }
 }
 
-/// Two fields: the milliseconds, and `true` for a wait without end.
+/// Spans two fields: the timeout in milliseconds, and a flag for waiting indefinitely.
 impl Field for Wait {
     fn write(&self, out: &mut Vec<u8>, tag: u32) {
         match self {
@@ -432,7 +433,7 @@ impl Field for Wait {
     }
 }
 
-/// 1 voters, and from 2 on the limits in the order of [`Limits::by_name`].
+/// Field 1 is `voters`. The limits follow from field 2, in the order of [`Limits::by_name`].
 impl Field for Settings {
     fn write(&self, out: &mut Vec<u8>, tag: u32) {
         message(out, tag, |out| {
@@ -458,7 +459,7 @@ impl Field for Settings {
     }
 }
 
-/// The numbers of records of each kind: four fields.
+/// The record counts in a snapshot header, as four consecutive fields.
 impl Field for [u64; 4] {
     fn write(&self, out: &mut Vec<u8>, tag: u32) {
         (tag..).zip(self).for_each(|(tag, count)| count.put(out, tag));
@@ -511,7 +512,7 @@ mod tests {
     }
 
     proptest! {
-        /// With lengths of one, two and three bytes.
+        /// The generated messages have length prefixes of one, two and three bytes.
         #[test]
         fn fields_are_written_as_prost_writes_them_and_read_back(
             plain: u64, number: Option<u64>, hash: u64, inner in proptest::option::of(inner()),

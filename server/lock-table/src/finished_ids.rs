@@ -1,9 +1,9 @@
-//! Request ids that an `Unlock` has ended: a copy of the `Lock` that arrives later must not take the lock again.
+//! Request IDs that an `Unlock` has finished, so that a delayed duplicate of the `Lock` call cannot acquire the lock again.
 //!
-//! Only `Unlock` ends an id. When a lease or a wait has ended or a call was cut off, the caller may not know whether it
-//! had the lock, and may ask again with the same id.
+//! Only `Unlock` finishes an ID. After an expired lease, a timed-out wait or an interrupted call, the caller may not know whether
+//! it held the lock, and may retry with the same ID.
 //!
-//! An id is kept as a hash, because a million of them are in memory, on every node.
+//! IDs are stored as hashes, because every server keeps up to a million of them in memory.
 
 use std::collections::BTreeSet;
 
@@ -11,16 +11,16 @@ use crate::cow::CowMap;
 use crate::session::Fnv;
 use crate::types::{ClusterTime, Name, Owner, RequestId};
 
-/// How long an id is kept. A copy is late by at most 30 s: a server closes a connection that answers no ping for 20 s, and
-/// gives up a call after 10 s. The other 30 s are for callers and proxies that repeat calls by themselves.
+/// How long an ID is retained. A duplicate is delayed by at most 30 s: a server closes a connection after 20 s without a ping
+/// response, and times out a call after 10 s. The other 30 s allow for automatic retries by callers and proxies.
 const KEPT_MS: u64 = 60_000;
 
-/// Maximum number of ids. Beyond it, the table forgets the oldest ids early. At 30,000 locks a second that happens
-/// after 33 s, and the ids take 50 MB.
+/// Maximum number of IDs. Beyond it, the oldest IDs are evicted early. At 30,000 locks per second that happens after 33 s, and
+/// the IDs use 50 MB.
 pub(crate) const FINISHED_IDS_MAX: usize = 1_000_000;
 
-/// Hash of an owner, a lock name and a request id. A collision causes one `Lock` to be refused wrongly: at full load,
-/// with [`FINISHED_IDS_MAX`] ids, about once in 20 years.
+/// Hash of an owner, a lock name and a request ID. A collision wrongly rejects one `Lock`. At full load, with
+/// [`FINISHED_IDS_MAX`] IDs, that happens about once in 20 years.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct IdHash(pub(crate) u64);
 
@@ -30,10 +30,10 @@ impl IdHash {
     }
 }
 
-/// See the top of the file.
+/// The set of finished request IDs, each with an expiry time.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct FinishedIds {
-    /// In the order in which the ids are forgotten. This is the state.
+    /// The IDs in order of expiry. This map is the replicated state.
     pub(crate) by_time: CowMap<(ClusterTime, IdHash), ()>,
     /// Derived from `by_time`.
     ids: BTreeSet<IdHash>,
@@ -48,14 +48,14 @@ impl FinishedIds {
         self.ids.len()
     }
 
-    /// Adds an id. An id that is there already keeps its old time.
+    /// Adds an ID. An existing ID keeps its original expiry time.
     pub(crate) fn finish(&mut self, id: IdHash, now: ClusterTime) {
         if self.insert(id, now.after(KEPT_MS)) && self.len() > FINISHED_IDS_MAX {
             self.forget_first();
         }
     }
 
-    /// Returns whether the id was new.
+    /// Returns whether the ID was new.
     pub(crate) fn insert(&mut self, id: IdHash, until: ClusterTime) -> bool {
         let is_new = self.ids.insert(id);
         if is_new {
@@ -64,7 +64,7 @@ impl FinishedIds {
         is_new
     }
 
-    /// Forgets one id whose time is over. Returns `false` if there is none.
+    /// Removes one expired ID. Returns `false` if there is none.
     pub(crate) fn forget_due(&mut self, now: ClusterTime) -> bool {
         let is_due = self.by_time.first_in(..).is_some_and(|(until, _)| until <= now);
         if is_due {
@@ -93,7 +93,7 @@ mod tests {
         }
         assert_eq!(finished.len(), FINISHED_IDS_MAX);
         assert!(!finished.contains(IdHash(0)) && finished.contains(IdHash(1)));
-        // A second end does not make an id last longer.
+        // Finishing an ID again does not extend its retention.
         finished.finish(IdHash(1), ClusterTime::new(50_000));
         finished.finish(IdHash(u64::MAX), ClusterTime::new(50_000));
         assert!(!finished.contains(IdHash(1)));

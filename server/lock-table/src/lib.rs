@@ -1,40 +1,40 @@
-//! The lock table: the replicated state machine of RaftLock. It stores who holds each lock, who waits for it,
-//! and when each lease ends.
+//! The lock table: RaftLock's replicated state machine. It stores each lock's holders and waiters, and the deadline of each
+//! lease.
 //!
-//! The lock table makes all decisions about locks. Its input is batches of commands with the time that
-//! passed. Its output is outcomes and events. Nodes that apply the same batches have the same table.
+//! The lock table makes every locking decision. Its input is batches of commands, each with the elapsed time. Its output is
+//! outcomes and events. Servers that apply the same batches have identical tables.
 //!
-//! **Deterministic**: this crate reads no clock, disk, socket or random number, starts no task and writes no
-//! log line. No order depends on a hash. Applying a command returns no error: "held by another" is an
-//! outcome, and a command that cannot be executed gets a [`Rejection`]. No input causes a panic.
+//! **Deterministic**: this crate uses no clock, disk, socket or randomness, spawns no tasks and does not log. No ordering depends
+//! on a hash. Applying a command never fails: a lock that is already held is an ordinary outcome, and a command that cannot be
+//! executed gets a [`Rejection`]. No input causes a panic.
 //!
-//! # What always holds
+//! # Invariants
 //!
-//! [`LockTable::check`] looks at each of these, and more; tests run it after every batch.
+//! [`LockTable::check`] verifies the table's invariants. Tests run it after every batch.
 //!
-//! - An exclusive lock has at most one holder. Shared holders share a lock with other shared holders only.
-//!   The held permits of a lock never exceed the capacity that its newest holder names.
-//! - Each grant gets a token that is higher than all tokens before it, of all locks.
-//! - Waiters are served in the order in which they came. The oldest waiter of the table is blocked by holders
-//!   only, so requests for several locks cannot deadlock, and no waiter starves.
-//! - No request stays queued when it could be granted. A session whose lease has ended gets no lock.
-//! - Cluster time advances only by the time in the batches. A lease ends when cluster time has advanced by
-//!   its length since the last renewal, never before. No command takes a lock from its holder before the end of the lease that it
-//!   has, except a revocation that says `at_once`.
+//! - An exclusive lock has at most one holder. Shared holders coexist only with other shared holders. The permits held on a
+//!   semaphore never exceed the capacity that its newest holder specified.
+//! - Each grant gets a higher fencing token than every earlier grant, across all locks.
+//! - Waiters are served in FIFO order. The oldest waiter in the table is blocked only by holders, so requests for multiple locks
+//!   cannot deadlock, and no waiter starves.
+//! - No request stays queued when it could be granted. A session whose lease has expired is never granted a lock.
+//! - Cluster time advances only by the elapsed time in the batches. A lease expires when cluster time has advanced by its TTL
+//!   since the last renewal, never earlier. No command takes a lock from its holder before the current lease expires, except a
+//!   revocation with `at_once`.
 //! - A unary renewal with an outdated [`LeaseVersion`] never shortens a lease.
-//! - A ticket is executed at most once, even if its command arrives several times. A unary lock call with a
-//!   request id gets no lock if it arrives after its unlock.
+//! - A ticket (a session's numbered request) is executed at most once, even if its command arrives several times. A unary `Lock`
+//!   call with a request ID is not granted if it arrives after its own `Unlock`.
 //!
-//! # A batch
+//! # Applying a batch
 //!
-//! [`LockTable::begin`] advances cluster time. Each call of [`LockTable::step`] does a bounded part of the rest:
-//! first renewals, then expired leases and waits, then commands. When one of these releases locks, the waiters
-//! get them before the next one starts. So the end of a session with a million locks takes many short steps.
+//! [`LockTable::begin`] advances cluster time. Each call to [`LockTable::step`] does a bounded part of the remaining work: first
+//! renewals, then expired leases and waits, then commands. Locks released by one of these are granted to waiters before the next
+//! one is processed. Even ending a session with a million locks is split into short steps.
 //!
 //! ```
 //! use lock_table::*;
 //!
-//! // One batch, all its steps at once.
+//! // Applies one batch to completion.
 //! fn apply(table: &mut LockTable, dt_ms: u64, command: Option<Command>) -> Vec<Output> {
 //!     let batch = Batch { commands: command.into_iter().collect(), ..Batch::new(dt_ms) };
 //!     table.begin(batch).expect("made under the rules of this code");
@@ -53,7 +53,7 @@
 //!     schedule: None,
 //! };
 //!
-//! // A cluster begins with its settings, a client with a session. Its lease is 10 s.
+//! // Configure the cluster, then open a session with a 10 s lease for each client.
 //! let mut table = LockTable::new();
 //! let settings = Settings { limits: Limits::standard(), voters: 3 };
 //! apply(&mut table, 0, Some(Command::Configure { settings, token_start: Token::new(100) }));
@@ -75,7 +75,7 @@
 //! assert_eq!(lock.holders[0].owner.as_str(), "ann");
 //! assert_eq!(lock.waiters[0].owner.as_str(), "bob");
 //!
-//! // Bob renews, Ann does not. When her lease has ended, the lock is his, under a higher token.
+//! // Bob renews, but Ann does not. When her lease expires, he gets the lock with a higher fencing token.
 //! let renewal = Renewal { session: bob, number: RenewalNumber::new(2), ttl: None };
 //! table.begin(Batch { renewals: vec![renewal], ..Batch::new(9_000) }).unwrap();
 //! while !table.step(1000, &mut Vec::new()) {}
@@ -95,7 +95,7 @@
 //!     ]
 //! );
 //!
-//! // He gives it back, and nothing is left of it.
+//! // Bob releases the lock, which removes it from the table.
 //! let release = Command::Release {
 //!     session: bob,
 //!     ticket: Ticket::new(1),
@@ -108,23 +108,23 @@
 //! table.check().unwrap();
 //! ```
 //!
-//! # Where things are
+//! # Code map
 //!
-//! | what | where |
+//! | Topic | Where |
 //! |---|---|
 //! | commands and outcomes | `command.rs`, `outcome.rs`, `types.rs`, `limits.rs` |
-//! | the table: the order inside a batch | `table/mod.rs` |
+//! | the table, and the order in which a batch is applied | `table/mod.rs` |
 //! | what each command does | `table/`: `session_life.rs`, `tickets.rs` (streams), `unary.rs`, `unary_lease.rs`, `revoke.rs` |
-//! | locks that stay closed after finished work | `table/done.rs` |
+//! | done marks | `table/done.rs` |
 //! | whether a periodic job is due | `table/schedule.rs` |
 //! | when a request is granted, and the work after a lock is released | `table/grant.rs` |
-//! | reading | `table/`: `view.rs`, `waited_for.rs`, `teams.rs`, `changes.rs`, `ended.rs`, `check.rs` |
-//! | reading in the middle of a batch | `table/mid_batch.rs` |
-//! | how much memory it takes | `table/memory.rs` |
-//! | a hash that is equal on all nodes | `table/fingerprint.rs` |
+//! | reads | `table/`: `view.rs`, `waited_for.rs`, `principals.rs`, `changes.rs`, `ended.rs`, `check.rs` |
+//! | reads in the middle of a batch | `table/mid_batch.rs` |
+//! | memory estimates | `table/memory.rs` |
+//! | the state hash that servers compare | `table/fingerprint.rs` |
 //! | snapshots | `table/`: `snapshot.rs`, `records.rs`, `restore.rs`; `cow.rs` |
 //! | records and their indexes | `session.rs`, `finished_ids.rs`, `lock.rs`, `table/requests.rs` |
-//! | encoding | `envelope.rs`, `fields.rs`, and the tables of fields in `command.rs` and `table/records.rs` |
+//! | encoding | `envelope.rs`, `fields.rs`, and the field lists in `command.rs` and `table/records.rs` |
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]

@@ -57,7 +57,7 @@ pub struct Limits {
     pub table_bytes_max: u64,
 }
 
-/// Each field of a struct with its name. Does not compile when one is missing.
+/// Pairs each field of `Limits` with its name. Fails to compile if a field is missing from the list.
 macro_rules! by_name {
     ($limits:expr, $($field:ident)+) => {{
         let Limits { $($field),+ } = $limits;
@@ -82,7 +82,7 @@ impl Limits {
             names_per_request_max: 64,
             ticket_window: 65_536,
             wait_ms_max: 600_000,
-            // About four million locks without metadata. A node needs twice this memory, which a small machine has.
+            // About four million locks without metadata. A server needs twice this much memory, which even a small machine has.
             table_bytes_max: 1 << 30,
         }
     }
@@ -100,14 +100,14 @@ impl Limits {
 /// The replicated settings of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Bounds of every command.
+    /// The limits that every command is checked against.
     pub limits: Limits,
-    /// How many voters the membership controller aims for; odd.
+    /// The target number of voters for the membership controller. Must be odd.
     pub voters: u32,
 }
 
 impl Settings {
-    /// Refuses invalid settings. The error names the field and its bounds.
+    /// Validates the settings. The error names the invalid field and its bounds.
     pub(crate) fn check(&self) -> Result<(), Rejection> {
         let limits = &self.limits;
         let bounds = [

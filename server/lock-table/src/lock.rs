@@ -9,14 +9,13 @@ use crate::types::{LockMode, Sequence};
 pub(crate) enum Lock {
     /// One holder, no waiter.
     Single(Sequence),
-    /// Anything else.
+    /// Several holders, or at least one waiter.
     Crowd(Box<HoldersAndWaiters>),
 }
 
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct HoldersAndWaiters {
-    /// In the order of sequence numbers. That is also the order of tokens: of two requests for one lock, the
-    /// earlier is granted first.
+    /// Ordered by sequence number. That is also fencing token order, because requests for a lock are granted in arrival order.
     holders: SequenceSet,
     queue: SequenceSet,
     /// Sum of the holders' permits.
@@ -24,7 +23,7 @@ pub(crate) struct HoldersAndWaiters {
 }
 
 impl Lock {
-    /// A lock without a holder: its first request waits for another lock that it also names.
+    /// Creates a lock with one waiter and no holder. This happens when a request for multiple locks is blocked on another lock.
     pub(crate) fn of_waiter(sequence: Sequence) -> Self {
         let mut crowd = Box::<HoldersAndWaiters>::default();
         crowd.enqueue(sequence);
@@ -45,7 +44,7 @@ impl Lock {
         }
     }
 
-    /// In the order in which they were granted.
+    /// The holders, in grant order.
     pub(crate) fn holders(&self) -> impl DoubleEndedIterator<Item = Sequence> {
         let (single, crowd) = match self {
             Self::Single(only) => (Some(*only), None),
@@ -54,8 +53,8 @@ impl Lock {
         single.into_iter().chain(crowd.into_iter().flatten())
     }
 
-    /// The first holder for which `holds` is false (binary search). `holds` must be true for all holders
-    /// before it and false for all after it.
+    /// Binary-searches for the first holder for which `predicate` is false. It must be true for all earlier holders and false for
+    /// all later ones.
     pub(crate) fn first_holder_not(&self, mut holds: impl FnMut(Sequence) -> bool) -> Option<Sequence> {
         match self {
             Self::Single(only) => Some(*only).filter(|only| !holds(*only)),
@@ -78,8 +77,8 @@ impl Lock {
         }
     }
 
-    /// Turns the lock into a [`Lock::Crowd`], which has room for more requests. `single_mode` returns the
-    /// mode of the holder of a [`Lock::Single`].
+    /// Converts the lock to [`Lock::Expanded`], which can store more requests. `single_mode` looks up the mode of the existing
+    /// holder of a [`Lock::Single`].
     pub(crate) fn grow(&mut self, single_mode: impl FnOnce(Sequence) -> LockMode) -> &mut HoldersAndWaiters {
         if let Self::Single(only) = *self {
             let mut crowd = Box::<HoldersAndWaiters>::default();
@@ -88,11 +87,11 @@ impl Lock {
         }
         match self {
             Self::Crowd(crowd) => crowd,
-            Self::Single(_) => unreachable!("the lines above turned it into a crowd"),
+            Self::Single(_) => unreachable!("the lock was just expanded"),
         }
     }
 
-    /// Brings the lock to its smallest form; `false` if no holder and no waiter is left.
+    /// Converts the lock to its most compact form. Returns `false` if it has no holders or waiters left.
     pub(crate) fn shrink(&mut self) -> bool {
         if let Self::Crowd(crowd) = self {
             match (&crowd.holders, &crowd.queue) {
@@ -106,7 +105,7 @@ impl Lock {
 }
 
 impl HoldersAndWaiters {
-    /// Adds a holder. Its sequence number must be higher than all in this lock.
+    /// Adds a holder. Its sequence number must be higher than that of every other holder.
     pub(crate) fn hold(&mut self, sequence: Sequence, mode: LockMode) {
         self.holders.push(sequence);
         if let LockMode::Permits { permits, .. } = mode {
@@ -114,7 +113,7 @@ impl HoldersAndWaiters {
         }
     }
 
-    /// Adds a waiter. Its sequence number must be higher than all in this lock.
+    /// Adds a waiter. Its sequence number must be higher than that of every other request for this lock.
     pub(crate) fn enqueue(&mut self, sequence: Sequence) {
         self.queue.push(sequence);
     }
@@ -142,16 +141,16 @@ impl HoldersAndWaiters {
     }
 }
 
-/// Maximum numbers in a chunk: two kilobytes. Moving them takes less time than one lookup in a map.
+/// Maximum length of a chunk (2 KB). Shifting that many entries is faster than one map lookup.
 const CHUNK_LEN: usize = 256;
-/// A chunk with fewer numbers is merged with its neighbour if both together fill at most half a chunk.
+/// A shorter chunk is merged with its neighbor if together they fill at most half a chunk.
 const CHUNK_LEN_LOW: usize = 64;
 
 /// A set of sequence numbers: the holders of one lock, or its queue.
 ///
-/// A new number is always the highest, so it is added at the end. Any number can be removed. Most locks have no number or one,
-/// which needs no allocation. More numbers are stored in sorted chunks. So a removal moves at most one chunk, and a place in the
-/// queue is found by adding up the lengths of the chunks before it: for 100,000 waiters, at most about 1,600 additions.
+/// A new number is always the highest, so it is appended. Any number can be removed. Most sets have at most one number, which
+/// needs no allocation. Larger sets are stored in sorted chunks, so a removal shifts at most one chunk. A queue position is
+/// computed by summing the lengths of the preceding chunks: at most about 1,600 additions for 100,000 waiters.
 #[derive(Debug, Default)]
 pub(crate) enum SequenceSet {
     #[default]
@@ -160,7 +159,7 @@ pub(crate) enum SequenceSet {
     Many(Box<Chunks>),
 }
 
-/// At least two numbers, in rising order over all chunks. No chunk is empty.
+/// At least two numbers, in ascending order across all chunks. No chunk is empty.
 #[derive(Debug)]
 pub(crate) struct Chunks {
     len: usize,
@@ -168,7 +167,7 @@ pub(crate) struct Chunks {
 }
 
 impl SequenceSet {
-    /// Adds a number. It must be higher than all in the set.
+    /// Adds a number, which must be higher than every number in the set.
     pub(crate) fn push(&mut self, sequence: Sequence) {
         debug_assert!(self.last() < Some(sequence));
         match self {
@@ -222,7 +221,7 @@ impl SequenceSet {
         self.iter().next_back()
     }
 
-    /// How many numbers lie below this one.
+    /// Counts the numbers below `sequence`.
     pub(crate) fn rank(&self, sequence: Sequence) -> usize {
         self.partition(|other| other < sequence).0
     }
@@ -238,7 +237,7 @@ impl SequenceSet {
         }
     }
 
-    /// In rising order.
+    /// Iterates in ascending order.
     pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = Sequence> {
         let (one, many) = match self {
             Self::None => (None, &[][..]),

@@ -1,7 +1,7 @@
-//! The outputs of a batch: one outcome for each command, and events for other sessions that it changed.
+//! The outputs of a batch: one outcome per command, and events for the sessions that the batch affected.
 //!
-//! "Held by another" is an outcome; applying a command returns no errors. A [`Rejection`] says that a command
-//! was not executed at all, and why.
+//! Applying a command never fails: a lock that is already held is an ordinary outcome. A [`Rejection`] means that a command was
+//! not executed at all, and says why.
 
 use crate::types::{
     LeaseVersion, Metadata, Name, Owner, Rejection, RenewalNumber, RevocationCause, SessionId, Ticket, Token,
@@ -10,14 +10,14 @@ use crate::types::{
 /// One output of [`LockTable::step`](crate::LockTable::step).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// The answer to a command of the batch; each command gets exactly one.
+    /// The result of a command in the batch. Each command has exactly one.
     Outcome {
         /// Index in [`Batch::commands`](crate::Batch::commands).
         command: usize,
-        /// The answer.
+        /// The command's result.
         outcome: Outcome,
     },
-    /// An event for the client of a session, whichever node serves it.
+    /// An event for a session's client, whichever server it is connected to.
     Event(Event),
 }
 
@@ -27,7 +27,7 @@ pub enum Output {
 pub enum Outcome {
     /// The new settings are in force.
     Configured,
-    /// The cluster was configured before. Nothing changed.
+    /// The cluster was already configured. Nothing changed.
     AlreadyConfigured,
     /// Every later grant gets a fencing token above `floor`, which is at least the requested floor.
     TokenFloorRaised { floor: Token },
@@ -39,16 +39,16 @@ pub enum Outcome {
     },
     /// The session has ended and its locks are released.
     Closed { session: SessionId },
-    /// The ticket holds its locks. A repeat gets the same token. Only a unary lock has a `version`.
+    /// The ticket holds its locks. A retry gets the same fencing token. Only a unary lock has a `version`.
     Granted { session: SessionId, ticket: Ticket, token: Token, remaining_ms: u64, version: LeaseVersion },
     /// The ticket waits in the queue.
     Queued {
         session: SessionId,
         ticket: Ticket,
-        /// Place in the queue; 1 is the next. With several lock names, the highest of their places.
+        /// The queue position, where 1 is next. For a request with multiple locks, the highest of its positions.
         place: u32,
     },
-    /// The locks are not free, and the request did not want to wait.
+    /// The locks are unavailable, and the request was not queued.
     Refused { session: SessionId, ticket: Ticket, contention: Contention },
     /// The ticket has ended.
     Finished { session: SessionId, ticket: Ticket, how: ReleaseCause },
@@ -56,12 +56,12 @@ pub enum Outcome {
     NotHolder {
         session: SessionId,
         ticket: Ticket,
-        /// Who holds the first of the ticket's lock names now. Also `None` if the ticket is unknown.
+        /// The current holder of the ticket's first lock. `None` if that lock has no holder, or the ticket is unknown.
         holder: Option<(Owner, Token)>,
     },
-    /// The owner held this unary lock before this call. The grant is the same, and its lease is renewed.
+    /// The owner already held this unary lock. The grant is unchanged, and its lease is renewed.
     AlreadyHeld { token: Token, remaining_ms: u64, version: LeaseVersion },
-    /// The lock is not free, and the unary call did not want to wait. The table stores nothing about the call.
+    /// The lock is unavailable, and the unary call was not queued. The table stores nothing about the call.
     UnaryRefused { contention: Contention },
     /// The unary lock is released.
     Unlocked { token: Token },
@@ -69,50 +69,50 @@ pub enum Outcome {
     Renewed { token: Token, remaining_ms: u64, version: LeaseVersion },
     /// The unary lock has the metadata of this update or of a later one.
     Annotated { token: Token },
-    /// The unary caller does not hold this lock (under that token); no effect.
+    /// The unary caller does not hold this lock, or holds it with a different fencing token. Nothing changed.
     UnaryNotHolder {
         /// The current holder, if there is one.
         holder: Option<Contention>,
     },
-    /// The hold is revoked, by this command or an earlier one. Also the answer to a renewal of a revoked unary lock.
+    /// The hold was revoked, by this command or an earlier one. Also the outcome of renewing a revoked unary lock.
     Revoked(Box<RevokedHold>),
     /// The command was not executed, for this reason.
     Rejected(Rejection),
-    /// No such session, or its lease has ended.
+    /// The session does not exist, or its lease has expired.
     SessionUnknown { session: SessionId },
 }
 
-/// Why a request was not granted at once.
+/// Why a request was not granted immediately.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Contention {
     /// What blocks the request.
     pub kind: ContentionKind,
     /// The first lock name on which the request is blocked.
     pub name: Name,
-    /// The holder whose lease ends last among the newest 64, or the oldest waiter.
+    /// The owner of the blocking request: the holder whose lease expires last (among the newest 64), or the oldest waiter.
     pub owner: Owner,
-    /// The holder's token; a waiter has none.
+    /// The holder's fencing token; `None` for a waiter.
     pub token: Option<Token>,
-    /// What is left of that owner's lease. For display only, never for a deadline.
+    /// The time left on that owner's lease. For display only; never use it as a deadline.
     pub remaining_ms: u64,
-    /// How many hold the lock.
+    /// The number of holders.
     pub holder_count: u32,
-    /// How many wait for it.
+    /// The number of waiters.
     pub queue_length: u32,
-    /// Of finished work, what its worker left. Otherwise empty.
+    /// The metadata of the done mark, if the lock is marked done. Otherwise empty.
     pub metadata: Metadata,
-    /// For a request with a schedule that met a done mark: how long before this run the last run started. Otherwise 0.
+    /// For a periodic job that is blocked by a done mark, the time between the starts of the last run and this one. Otherwise 0.
     pub last_run_ms: u64,
 }
 
 /// What blocks a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ContentionKind {
-    /// Holders.
+    /// One or more conflicting holders.
     Held,
     /// An older waiter, which is served first. The holders, if there are any, would not block the request.
     QueuedBehind,
-    /// The work is finished, and the lock stays closed for `remaining_ms`. Nobody can wait for it.
+    /// A done mark, which lasts another `remaining_ms`. Requests cannot wait for a lock that is marked done.
     Done,
 }
 
@@ -120,7 +120,7 @@ pub enum ContentionKind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "fields named after their types")]
 pub struct RevokedHold {
-    /// The lock that was named. The hold may have more.
+    /// The lock named in the command. The hold may cover other locks too.
     pub name: Name,
     pub owner: Owner,
     pub session: SessionId,
@@ -134,23 +134,23 @@ pub struct RevokedHold {
 /// How a ticket ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReleaseCause {
-    /// It was held, and the client released or cancelled it.
+    /// The client released or canceled the ticket while it held its locks.
     Released,
-    /// It was cancelled before it was granted. If its acquire arrives later, it is not executed.
+    /// The ticket was canceled before it was granted. If its acquire command arrives later, that command is not executed.
     Cancelled,
-    /// Its wait ended without a grant.
+    /// The wait ended without a grant.
     WaitEnded,
-    /// The locks were not free, and it did not want to wait.
+    /// The locks were unavailable, and the request was not queued.
     Refused,
-    /// It was granted after a wait, and its client did not confirm the grant in time, by a renewal or a repeat.
+    /// The ticket was granted after a wait, but the client did not confirm the grant in time with a renewal or a retry.
     Unconfirmed,
-    /// It was held and revoked.
+    /// The hold was revoked.
     Revoked,
-    /// The client has acknowledged it, and it is neither queued nor held.
+    /// The ticket has ended and the client has acknowledged it, so the table no longer knows the cause.
     Forgotten,
 }
 
-/// A change of a session that is not the outcome of a command.
+/// A change to a session that is not the outcome of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "fields named after their types")]
 pub enum Event {
@@ -162,22 +162,22 @@ pub enum Event {
     },
     /// A renewal arrived for a session that does not exist.
     RenewalUnknown { session: SessionId },
-    /// A renewal asked for a lease outside the limits. The lease was not renewed.
+    /// A renewal requested a TTL outside the limits. The lease was not renewed.
     RenewalRejected { session: SessionId, rejection: Rejection },
     /// A queued request was granted.
     Granted {
         session: SessionId,
         ticket: Ticket,
         token: Token,
-        /// What is left of its lease, or less if the client must confirm the grant (see `renewal`).
+        /// The time left on the lease, or the shorter time in which the client must confirm the grant (see `renewal`).
         remaining_ms: u64,
-        /// `Some` if the client must confirm the grant, by another renewal or by a repeat of the request: otherwise
-        /// the locks are released after `remaining_ms`. The value is the session's highest renewal number.
+        /// `Some` if the client must confirm the grant with another renewal or a retry of the request. If it does not, the locks
+        /// are released after `remaining_ms`. The value is the session's highest renewal number.
         renewal: Option<RenewalNumber>,
-        /// How long it waited, in cluster time.
+        /// How long the request waited, in cluster time.
         waited_ms: u64,
     },
-    /// A hold was revoked. It goes on for `ends_in_ms`; then comes [`Event::TakenBack`].
+    /// A hold was revoked. It continues for `ends_in_ms`, after which [`Event::TakenBack`] follows.
     Revoked(Box<RevokedHold>),
     /// A hold has ended without a release: it was revoked, or its client did not confirm the grant in time (see
     /// [`Event::Granted`]).
@@ -186,24 +186,24 @@ pub enum Event {
     WaitEnded {
         session: SessionId,
         ticket: Ticket,
-        /// Its last place in the queue.
+        /// The request's last queue position.
         place: u32,
-        /// What blocked the request; `None` if only the end of its own lease did.
+        /// What blocked the request; `None` if the only obstacle was its own expired lease.
         contention: Option<Contention>,
     },
-    /// The session is over: its locks are free, its waits removed.
+    /// The session has ended: its locks are released and its queued requests are removed.
     SessionEnded { session: SessionId, cause: EndCause },
 }
 
 /// Why a session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EndCause {
-    /// Its lease ran out.
+    /// The lease expired.
     Expired,
-    /// Its client closed it.
+    /// The client closed the session.
     Closed,
-    /// It was a unary lock, and was revoked at once.
+    /// The session was a unary lock that was revoked with immediate effect.
     Revoked,
-    /// It was finished work, and the lock is open again: its time is over, or it was revoked.
+    /// The session was a done mark whose retention period ended, or that was cleared early.
     Reopened,
 }

@@ -4,14 +4,15 @@
 //! session                                       its requests
 //! 1 stream  owner web-1, lease until 31,000     ticket 1: holds a, token 7        ticket 2: queued for b
 //! 2 stream  owner web-2, lease until 34,500     ticket 1: holds b and c, token 5
-//! 3 unary   owner cron, lease until 90,000      holds backup, token 6: a `Lock` call took it
-//! 4 done    owner web-1, lease until 86,400,000 holds report, token 4: finished work keeps it closed
+//! 3 unary   owner cron, lease until 90,000      holds backup, token 6: acquired by a `Lock` call
+//! 4 done    owner web-1, lease until 86,400,000 holds report, token 4: a done mark
 //! ```
 //!
-//! The times are cluster time in milliseconds. At 31,000 session 1 ends, unless its client renews it before: `a` is free then, and
-//! nobody waits for `b` any more. A released request leaves a finished ticket, until its client has the answer.
+//! Times are cluster time in milliseconds. Session 1 expires at 31,000 unless its client renews it first. That frees `a` and
+//! empties the queue of `b`. A ticket is the number of a request within its session. A released request leaves a finished ticket
+//! behind until the client acknowledges the response.
 //!
-//! The decisions are in `tickets.rs`, `unary.rs` and `grant.rs`.
+//! The logic that operates on these records is in `tickets.rs`, `unary.rs` and `grant.rs`.
 
 use std::num::NonZeroU64;
 
@@ -22,7 +23,8 @@ use crate::types::{
     RequestId, ScheduledRun, Secret, SessionId, Ticket, Token, Ttl, Wait,
 };
 
-/// Where the counts of a session's team are. Derived, so all are equal.
+/// The index of a principal's usage counters. Indexes can differ between servers and are not replicated state, so all values
+/// compare equal.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PrincipalId(u32);
 
@@ -48,17 +50,18 @@ pub(crate) struct Session {
     pub(crate) kind: SessionKind,
     pub(crate) owner: Owner,
     pub(crate) ttl: Ttl,
-    /// The lease has ended when cluster time has reached this.
+    /// The cluster time at which the lease expires.
     pub(crate) deadline: ClusterTime,
-    /// How many lock names its requests hold and wait for. Derived. There is no memory for more than a `u32` counts.
+    /// The number of locks that the session holds or waits for, derived from its requests. Memory runs out long before this
+    /// overflows.
     pub(crate) lock_count: u32,
     pub(crate) highest: HighestTicket,
-    /// Set when it is added to the table.
+    /// Set when the session is inserted into the table.
     pub(crate) team: PrincipalId,
 }
 
 impl Session {
-    /// Without locks. The table counts them, and finds the team.
+    /// Creates a session without locks. The table maintains `lock_count` and sets `principal`.
     pub(crate) fn new(kind: SessionKind, owner: Owner, ttl: Ttl, deadline: ClusterTime) -> Self {
         Session {
             kind,
@@ -82,8 +85,8 @@ impl Session {
     }
 }
 
-/// No ticket above this one is live or finished, so a new ticket above it needs no lookup. This is an optimisation and
-/// not part of the state: after a restore from a snapshot it may be lower.
+/// An upper bound on a session's queued, held and finished tickets, so that a higher ticket is known to be new without a lookup.
+/// This is an optimization rather than replicated state: it may be lower after restoring a snapshot.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct HighestTicket(Ticket);
 
@@ -106,31 +109,31 @@ impl PartialEq for HighestTicket {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum SessionKind {
     Stream(StreamSession),
-    /// One lock of a unary call. It is found by its key and has one request, under [`ONLY_TICKET`].
+    /// A single lock acquired by a unary call. It is looked up by its `UnaryKey` and has one request, under [`ONLY_TICKET`].
     Unary {
         name: Name,
         request_id: Option<RequestId>,
-        /// The call that may abandon this lock; [`CallId::NONE`] after another call asked for the same lock.
+        /// The call whose cancellation releases this lock; [`CallId::NONE`] once another call relies on the lock.
         call: CallId,
         /// Changes whenever the lease is confirmed to a caller.
         version: LeaseVersion,
         /// The number of the last metadata update, or 0.
         annotation: u64,
     },
-    /// Finished work. It has no client. Its only request, under [`ONLY_TICKET`], keeps a lock closed until the lease is over.
+    /// A done mark, which has no client. Its only request, under [`ONLY_TICKET`], holds the lock for the retention period.
     Done,
 }
 
-/// The ticket of a session that has only one request: of a unary one, and of finished work.
+/// The ticket used by single-request sessions: unary locks and done marks.
 pub(crate) const ONLY_TICKET: Ticket = Ticket::new(1);
 
 /// The fields that only stream sessions have.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct StreamSession {
     pub(crate) secret: Secret,
-    /// The highest number of a renewal.
+    /// The highest renewal number received.
     pub(crate) number: RenewalNumber,
-    /// The client has received the answer to every ticket below this one, except those that are still queued.
+    /// The client has received the response for every ticket below this one, except those that are still queued.
     pub(crate) acked: Ticket,
 }
 
@@ -144,21 +147,21 @@ pub(crate) struct Request {
     pub(crate) metadata: Metadata,
     pub(crate) arguments: ArgumentsHash,
     pub(crate) state: RequestState,
-    /// Of a periodic job. Its done mark keeps it.
+    /// Set if the request is a run of a periodic job. Carried over to the done mark.
     pub(crate) run: Option<Box<ScheduledRun>>,
 }
 
-/// The numbers that are never 0 save memory: three words are enough for a state.
+/// Whether a request is held or queued. The `NonZeroU64` fields let this enum fit in three machine words.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum RequestState {
     Held {
         token: NonZeroU64,
-        /// When it was granted, or when the work was finished.
+        /// When the request was granted, or when the lock was marked done.
         since: ClusterTime,
-        /// Cluster time at which the hold ends even if its session lives.
+        /// The cluster time at which the hold ends even if its session is still alive.
         ///
-        /// Set if the request was granted after a wait, because its client may be gone: until the client confirms the grant, by
-        /// a renewal or a repeat of the request. Also set if the hold was revoked.
+        /// Set for a grant after a wait, because the client may have died meanwhile, and cleared once the client confirms the
+        /// grant with a renewal or a retry. Also set if the hold was revoked.
         ends: Option<NonZeroU64>,
     },
     Queued {
@@ -167,22 +170,21 @@ pub(crate) enum RequestState {
     },
 }
 
-/// How long a session keeps a lock that was granted after a wait, if its client then sends neither a renewal nor a
-/// repeat of the request. Longer than an election, and longer than three renewal intervals of a waiting SDK client.
+/// How long a session keeps a lock that was granted after a wait, if its client then neither renews nor retries the request.
+/// Longer than an election, and longer than three renewal intervals of a waiting SDK client.
 pub(crate) const UNCONFIRMED_MS: u64 = 10_000;
 
-/// The same for a session whose client sent nothing for longer than [`UNCONFIRMED_MS`] before the grant. That client is
-/// most likely gone. This time is short because the next waiter waits this long for each such session, and there may be
-/// many. A client that is alive answers sooner.
+/// Replaces [`UNCONFIRMED_MS`] if the client had already been silent for longer than that before the grant, and is therefore
+/// probably dead. It is short because each such session delays the next waiter by this long, and there may be many. A live client
+/// responds sooner.
 pub(crate) const ABSENT_MS: u64 = 1_000;
 
 impl RequestState {
-    /// Held since this time. `ends` is for a hold that ends even if its session lives.
+    /// `ends` is set for a hold that ends even if its session is still alive.
     pub(crate) fn held(token: Token, since: ClusterTime, ends: Option<ClusterTime>) -> Self {
         Self::Held { token: above_0(token.get()), since, ends: ends.map(|at| above_0(at.get())) }
     }
 
-    /// Queued since this time.
     pub(crate) fn queued(since: ClusterTime, wait_end: Option<ClusterTime>) -> Self {
         Self::Queued { since, wait_end: wait_end.map(|at| above_0(at.get())) }
     }
@@ -210,7 +212,7 @@ impl RequestState {
     }
 }
 
-/// Tokens begin at 1, and no time at which something ends is 0.
+/// Converts a fencing token or a deadline, neither of which is ever 0.
 fn above_0(number: u64) -> NonZeroU64 {
     NonZeroU64::new(number).unwrap_or(NonZeroU64::MIN)
 }
@@ -229,7 +231,7 @@ impl Request {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Finished {
     pub(crate) how: ReleaseCause,
-    /// The arguments of the acquire; `None` if the ticket was cancelled before its acquire arrived.
+    /// The arguments of the acquire; `None` if the ticket was canceled before its acquire arrived.
     pub(crate) arguments: Option<ArgumentsHash>,
 }
 
@@ -242,8 +244,7 @@ pub(crate) enum Names {
 }
 
 impl Names {
-    /// Checks the names that a client listed. Fails if there is none, if there are more than any cluster allows, or if
-    /// one occurs twice.
+    /// Validates a client's list of names. Fails if it is empty, exceeds the hard limit, or contains a duplicate.
     pub(crate) fn new(mut names: NameList) -> Result<Self, Rejection> {
         if names.is_empty() {
             return Err(Rejection::invalid("names", "must not be empty"));
@@ -279,13 +280,13 @@ impl Names {
     }
 }
 
-/// A hash (FNV-1a, 64 bits) of the arguments of a request. It tells a repeat from a different request under the same
-/// ticket. A client that creates a collision harms only itself.
+/// A 64-bit FNV-1a hash of a request's arguments, which distinguishes a retry from a different request with the same ticket. A
+/// client that crafts a collision harms only itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ArgumentsHash(NonZeroU64);
 
 impl ArgumentsHash {
-    /// For an acquire of a stream: all arguments except `acked`.
+    /// Hashes the lock names, mode, metadata and wait of an acquire on a stream.
     pub(crate) fn of_ticket(names: &Names, mode: LockMode, metadata: &Metadata, wait: Wait) -> Self {
         let mut hash = Fnv::of(names, mode, metadata);
         match wait {
@@ -299,7 +300,7 @@ impl ArgumentsHash {
         hash.finish()
     }
 
-    /// For a unary call: without TTL and wait, which a repeat may change.
+    /// Hashes the arguments of a unary call, except the TTL and wait, which a retry may change.
     pub(crate) fn of_unary(names: &Names, mode: LockMode, metadata: &Metadata) -> Self {
         Fnv::of(names, mode, metadata).finish()
     }
@@ -308,7 +309,7 @@ impl ArgumentsHash {
         self.0.get()
     }
 
-    /// From a snapshot; `None` for a number that is never written.
+    /// Restores a hash from a snapshot. Returns `None` for 0, which is not a valid hash.
     pub(crate) fn from_number(number: u64) -> Option<Self> {
         NonZeroU64::new(number).map(Self)
     }
@@ -367,7 +368,8 @@ impl Fnv {
         }
     }
 
-    /// Hashes eight bytes, lowest first. Most numbers are small, and all their zero bytes need only one multiplication.
+    /// Hashes a number as eight little-endian bytes. Most numbers are small, and one multiplication covers all their high zero
+    /// bytes.
     fn number(&mut self, number: u64) {
         let len = (u64::BITS - number.leading_zeros()).div_ceil(8) as usize;
         self.bytes(&number.to_le_bytes()[..len]);

@@ -1,7 +1,7 @@
-//! The values that commands and outcomes are made of: numbers, texts, and the reason why a command was refused.
+//! The value types used in commands and outcomes: numbers, validated strings, and rejection reasons.
 //!
-//! Each number is a type of its own, so that a ticket is never taken for a token. Bounds that a cluster may change are in
-//! `limits.rs`. Nothing here reads a clock: a [`ClusterTime`] is a number that only batches raise.
+//! Each kind of number is a newtype, so that a ticket cannot be mistaken for a fencing token. Configurable limits are in
+//! `limits.rs`. Nothing here reads a clock: [`ClusterTime`] is a counter that only batches advance.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -38,15 +38,15 @@ macro_rules! number_types {
 }
 
 number_types! {
-    /// The id of a session. The lock table counts it up from 1 and never reuses one.
+    /// The ID of a session. The lock table assigns IDs sequentially from 1 and never reuses them.
     pub SessionId;
-    /// The id of a request within its session. The client counts it up.
+    /// The number of a request within its session. The client assigns tickets in increasing order.
     pub Ticket;
-    /// A fencing token. Each grant gets a higher one than all grants before it, of all locks.
+    /// A fencing token. Each grant gets a higher token than every earlier grant, across all locks.
     pub Token;
-    /// The number of a renewal, counted up by the client over the opens and renewals of a session.
+    /// The sequence number of a renewal. The client increments it each time it opens or renews the session.
     pub RenewalNumber;
-    /// The id of one unary call, among the calls of the same owner for the same lock. The node that executes the call chooses it.
+    /// Distinguishes unary calls by the same owner for the same lock. Chosen by the server that executes the call.
     pub CallId;
     /// The version of a unary lease. Every response that confirms the lease has a new one, and no two holds share one.
     pub LeaseVersion;
@@ -54,15 +54,15 @@ number_types! {
     pub ClusterTime;
     /// The length of a lease in milliseconds. Its bounds are in [`Limits`](crate::Limits).
     pub Ttl;
-    /// The number of a request, counted up for each request that is granted or queued. All queues are in this order.
+    /// The table-wide sequence number of a request, assigned when it is first granted or queued. It determines queue order.
     pub(crate) Sequence;
 }
 
-/// Numbers that are counted up.
+/// Implements `next` for the number types that serve as counters.
 macro_rules! counters {
     ($($name:ident)*) => {$(
         impl $name {
-            /// The next number; `None` when the counter is used up.
+            /// The next number, or `None` on overflow.
             pub(crate) fn next(self) -> Option<Self> {
                 self.0.checked_add(1).map(Self)
             }
@@ -78,25 +78,25 @@ impl ClusterTime {
         Self(self.0.saturating_add(ms))
     }
 
-    /// The milliseconds from `earlier` to here, 0 if `earlier` is not earlier.
+    /// The milliseconds elapsed since `earlier`, or 0 if `earlier` is later than `self`.
     pub const fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 }
 
 impl CallId {
-    /// Stands for no call.
+    /// A sentinel that matches no call.
     pub const NONE: Self = Self(0);
 }
 
 impl LeaseVersion {
-    /// No version: the caller sent none, or the lease was last confirmed under rules 1 or 2.
+    /// No version: the caller sent none, or the lease was last confirmed under state machine version 1 or 2.
     pub const NONE: Self = Self(0);
 }
 
 /// 16 random bytes that the client chooses. A client that knows them may use the session.
 ///
-/// `Debug` prints no byte of it.
+/// The `Debug` output is redacted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Secret([u8; 16]);
 
@@ -124,8 +124,8 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Key-value pairs that a holder shows to others beside its owner name. The table does not interpret them.
-/// Code that prints them must escape them.
+/// Key-value pairs that other clients see alongside the holder's owner name. The table does not interpret them. Code that prints
+/// them must escape them.
 ///
 /// Empty metadata takes one machine word. Cloning and measuring take constant time, because one batch can report the same metadata, with
 /// thousands of entries, to thousands of callers.
@@ -146,7 +146,7 @@ impl fmt::Debug for Metadata {
 }
 
 impl Metadata {
-    /// Takes the entries; their size is checked against the limits when the command is applied.
+    /// Wraps the entries. Their size is checked against the limits when the command is applied.
     pub fn new(entries: BTreeMap<String, String>) -> Self {
         let bytes = entries.iter().map(|(key, value)| key.len() + value.len()).sum();
         Self((!entries.is_empty()).then(|| Arc::new(MetadataEntries { by_key: entries, bytes })))
@@ -159,12 +159,12 @@ impl Metadata {
         entries.bytes -= entries.by_key.insert(key, value).map_or(0, |replaced| key_len + replaced.len());
     }
 
-    /// The entries by key.
+    /// Iterates over the entries in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().flat_map(|entries| &entries.by_key).map(|(k, v)| (k.as_str(), v.as_str()))
     }
 
-    /// Bytes of all keys and values together.
+    /// The total size of all keys and values, in bytes.
     pub fn byte_count(&self) -> u64 {
         self.0.as_ref().map_or(0, |entries| entries.bytes as u64)
     }
@@ -185,14 +185,14 @@ impl Metadata {
 pub enum LockMode {
     /// No other holder at the same time.
     Exclusive,
-    /// Together with other shared holders.
+    /// Compatible with other shared holders.
     Shared,
-    /// Together with other permits, if the sum with all that are held fits into the capacity that this request names. So a
-    /// service can change the capacity while its old instances still run.
+    /// A semaphore: granted if the requested and held permits together fit within this request's `capacity`. Because each request
+    /// specifies the capacity, a service can change it while its old instances are still running.
     Permits {
         /// How many permits the request takes: 1 to `capacity`.
         permits: u32,
-        /// How many the lock has in all, as this request sees it.
+        /// The total number of permits, according to this request.
         capacity: u32,
     },
 }
@@ -200,16 +200,16 @@ pub enum LockMode {
 /// How long a request may stay queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Wait {
-    /// Not at all: granted at once or refused.
+    /// Never queued: the request is granted or denied immediately.
     None,
     /// At most this many milliseconds of cluster time; 0 is [`Wait::None`].
     Ms(u64),
-    /// Until it is granted, cancelled, or its session ends.
+    /// Until it is granted, canceled, or its session ends.
     Forever,
 }
 
 impl Wait {
-    /// Whether the request is not queued.
+    /// Whether the request must fail instead of waiting.
     pub(crate) fn is_none(self) -> bool {
         matches!(self, Wait::None | Wait::Ms(0))
     }
@@ -218,7 +218,7 @@ impl Wait {
 /// Who revoked a hold, and why.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RevocationCause {
-    /// The client that asked for it.
+    /// The client that requested the revocation.
     pub by: Owner,
     /// Its reason, if it gave one.
     pub reason: Option<RevokeReason>,
@@ -226,7 +226,7 @@ pub struct RevocationCause {
 
 /// Why a command was not executed. The message names the field and the bound.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs, reason = "the messages say it")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum Rejection {
     #[error("{field}: {problem}")]
     InvalidArgument { field: &'static str, problem: String },
@@ -259,17 +259,17 @@ impl Rejection {
 
 // ------------------------------------------------------------------------------------------------ texts
 //
-// They are checked once, when they are created, and are cheap to clone. They are compared byte by byte, without case folding or
-// Unicode normalisation: two nodes that did it differently would have two locks for one name. Characters that could break a log
-// line or a terminal are refused.
+// These strings are validated once, on creation, and are cheap to clone. They are compared bytewise, without case folding or
+// Unicode normalization: servers that normalized differently would disagree on whether two names are the same lock. Characters
+// that could corrupt a log line or a terminal are rejected.
 
-/// Longest name in bytes, whatever the limits of a cluster say: it bounds a record of a snapshot.
+/// Hard upper bound on the length of a lock name, in bytes. Bounds the size of a snapshot record.
 pub const NAME_BYTES_CEILING: usize = 512;
-/// Longest owner in bytes, whatever the limits of a cluster say.
+/// Hard upper bound on the length of an owner name, in bytes.
 pub const OWNER_BYTES_CEILING: usize = 256;
-/// Longest request id in bytes, whatever the limits of a cluster say.
+/// Hard upper bound on the length of a request ID, in bytes.
 pub const REQUEST_ID_BYTES_CEILING: usize = 256;
-/// Longest reason of a revocation in bytes.
+/// Maximum length of a revocation reason, in bytes.
 pub const REASON_BYTES_CEILING: usize = 256;
 
 macro_rules! texts {
@@ -279,9 +279,9 @@ macro_rules! texts {
         pub struct $name(Text);
 
         impl $name {
-            /// Checks the text and takes it.
+            /// Validates and copies the string.
             ///
-            /// Fails with [`Rejection::InvalidArgument`] if it is empty, too long, or holds a forbidden character.
+            /// Fails with [`Rejection::InvalidArgument`] if it is empty, is too long, or contains a forbidden character.
             pub fn new(text: &str) -> Result<Self, Rejection> {
                 check($field, text, $ceiling)?;
                 Ok(Self(Text::new(text)))
@@ -292,7 +292,7 @@ macro_rules! texts {
                 self.0.as_str()
             }
 
-            /// The bytes of the text. Cheaper than [`as_str`](Self::as_str), which checks a short text for UTF-8 again.
+            /// The string's bytes. Cheaper than [`as_str`](Self::as_str), which revalidates an inline string as UTF-8.
             pub(crate) fn as_bytes(&self) -> &[u8] {
                 self.0.as_bytes()
             }
@@ -324,23 +324,23 @@ texts! {
     Name, "name", NAME_BYTES_CEILING;
     /// The name of a client that holds a lock or waits for it, as others see it.
     Owner, "owner", OWNER_BYTES_CEILING;
-    /// Tells apart the unary calls of one owner for one lock name.
+    /// Distinguishes an owner's unary requests for the same lock.
     RequestId, "request_id", REQUEST_ID_BYTES_CEILING;
-    /// Why a hold was revoked, for people.
+    /// A human-readable reason for a revocation.
     RevokeReason, "reason", REASON_BYTES_CEILING;
 }
 
 /// The lock names of one request. There is nearly always just one.
 pub type NameList = SmallVec<[Name; 1]>;
 
-/// Longest text that is stored inline: three machine words, less the enum tag and the length.
+/// The longest string that is stored inline: three machine words, minus the enum tag and the length.
 pub(crate) const INLINE_BYTES: usize = 22;
 
-/// A text in three machine words. A short text is stored inline, so that a map compares keys without following a
-/// pointer. A longer text is allocated once and shared by all its clones.
+/// A string that occupies three machine words. Short strings are stored inline, so that a map compares keys without following a
+/// pointer. Longer strings are allocated once and shared by all clones.
 #[derive(Clone)]
 enum Text {
-    /// The bytes after the text are 0.
+    /// `bytes` is padded with zeros.
     Short {
         len: u8,
         bytes: [u8; INLINE_BYTES],
@@ -367,15 +367,15 @@ impl Text {
 
     fn as_str(&self) -> &str {
         match self {
-            Self::Short { .. } => std::str::from_utf8(self.as_bytes()).expect("it was a text when it came"),
+            Self::Short { .. } => std::str::from_utf8(self.as_bytes()).expect("the bytes were copied from a str"),
             Self::Long(text) => text,
         }
     }
 }
 
 impl Ord for Text {
-    /// Orders by bytes. The zeros after a short text do not change the order: if one text is the beginning of the
-    /// other, zeros are not above the other's bytes, and if those are equal, the lengths decide.
+    /// Orders bytewise. Zero padding preserves that order: if one string is a prefix of the other, its padding never exceeds the
+    /// other's remaining bytes, and the lengths break a tie.
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
         match (self, other) {
@@ -388,7 +388,8 @@ impl Ord for Text {
     }
 }
 
-/// The last word of a short text overlaps the word before it. That does no harm: it is compared only if the word before is equal.
+/// The offset of an inline string's last word. It overlaps the previous word, which is harmless because it is compared only if
+/// the previous words are equal.
 const LAST_WORD: usize = INLINE_BYTES - 8;
 
 /// Eight bytes as a big-endian number, which has the same order as the bytes. Comparing numbers is faster than
@@ -421,7 +422,7 @@ fn check(field: &'static str, text: &str, bytes_max: usize) -> Result<(), Reject
         return Err(Rejection::invalid(field, problem));
     }
     if text.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
-        return Ok(()); // printable ASCII, as nearly all texts are
+        return Ok(()); // Fast path for printable ASCII, the common case.
     }
     match text.chars().find(|c| is_forbidden(*c)) {
         Some(c) => {
@@ -439,7 +440,7 @@ fn is_forbidden(c: char) -> bool {
         // Characters that change the text direction.
         '\u{061C}' | '\u{200E}' | '\u{200F}' => true,
         '\u{202A}'..='\u{202E}' | '\u{2066}'..='\u{2069}' => true,
-        // Non-characters: these, and the last two of every plane.
+        // Unicode noncharacters: this range, and the last two code points of every plane.
         '\u{FDD0}'..='\u{FDEF}' => true,
         _ if c as u32 & 0xFFFE == 0xFFFE => true,
         // C0, DEL and C1.
@@ -501,7 +502,7 @@ mod tests {
         let separators_and_direction = "\u{2028}\u{2029}\u{61c}\u{200e}\u{202e}\u{2066}";
         let no_characters = "\u{fdd0}\u{fffe}\u{10ffff}";
         for c in [control, separators_and_direction, no_characters].concat().chars() {
-            let message = Owner::new(&format!("a{c}b")).expect_err("refused").to_string();
+            let message = Owner::new(&format!("a{c}b")).expect_err("rejected").to_string();
             assert!(message.starts_with("owner: must not contain the character U+"), "{message}");
         }
     }
@@ -510,10 +511,10 @@ mod tests {
     fn length_is_counted_in_bytes() {
         assert!(Name::new(&"a".repeat(512)).is_ok());
         assert_eq!(
-            Name::new(&"é".repeat(257)).expect_err("refused").to_string(),
+            Name::new(&"é".repeat(257)).expect_err("rejected").to_string(),
             "name: must be at most 512 bytes, got 514"
         );
         assert!(Owner::new(&"a".repeat(257)).is_err());
-        assert_eq!(RequestId::new("").expect_err("refused").to_string(), "request_id: must not be empty");
+        assert_eq!(RequestId::new("").expect_err("rejected").to_string(), "request_id: must not be empty");
     }
 }

@@ -1,14 +1,14 @@
-//! Compares the memory that lock tables take with their own estimate of it.
+//! Compares the actual memory usage of lock tables with their own estimate.
 //!
-//! A node must not take much more memory than its operator allowed, nor refuse locks for which there is room. So the
-//! estimate of `src/table/memory.rs` must be near what the allocator gives, whatever the table holds.
+//! A server must neither use much more memory than its operator allowed, nor reject locks that would fit. So the estimate in
+//! `src/table/memory.rs` must be close to the allocated size for every kind of record.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use lock_table::*;
 
-/// Counts allocated bytes in blocks as malloc makes them: with a header of 8 bytes, rounded up to 16.
+/// An allocator that counts bytes like malloc: each block has an 8-byte header and is rounded up to a multiple of 16.
 struct Counting;
 
 static TAKEN: AtomicUsize = AtomicUsize::new(0);
@@ -21,7 +21,7 @@ fn block(size: usize) -> usize {
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         TAKEN.fetch_add(block(layout.size()), Ordering::Relaxed);
-        // SAFETY: the caller keeps the contract of this function.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc`.
         unsafe { System.alloc(layout) }
     }
 
@@ -39,24 +39,24 @@ static ALLOCATOR: Counting = Counting;
 const MANY: u64 = 20_000;
 
 fn apply(table: &mut LockTable, commands: Vec<Command>) {
-    table.begin(Batch { commands, ..Batch::new(0) }).expect("the batch before is done");
+    table.begin(Batch { commands, ..Batch::new(0) }).expect("the previous batch is done");
     while !table.step(usize::MAX, &mut Vec::new()) {}
 }
 
 fn name(text: &str) -> Name {
-    Name::new(text).expect("a good name")
+    Name::new(text).expect("a valid name")
 }
 
 fn open(number: u64) -> Command {
     Command::Open {
         secret: Secret::new(u128::from(number).to_be_bytes()),
-        owner: Owner::new("a-service").expect("a good owner"),
+        owner: Owner::new("a-service").expect("a valid owner"),
         ttl: Ttl::new(60_000),
         number: RenewalNumber::new(1),
     }
 }
 
-/// An acquire by one of the first hundred sessions, in turn.
+/// An acquire, assigned round-robin to one of the first hundred sessions.
 fn acquire(number: u64, names: &[String], entries: u64, entry_bytes: usize) -> Command {
     let entry = |at| (format!("key{at}"), "v".repeat(entry_bytes));
     Command::Acquire {
@@ -73,7 +73,7 @@ fn acquire(number: u64, names: &[String], entries: u64, entry_bytes: usize) -> C
 
 fn lock(number: u64) -> Command {
     Command::UnaryLock {
-        owner: Owner::new(&format!("worker-{number}")).expect("a good owner"),
+        owner: Owner::new(&format!("worker-{number}")).expect("a valid owner"),
         name: name(&format!("job-{number}")),
         request_id: RequestId::new(&format!("0a1b2c3d-0000-4000-8000-{number:012}")).ok(),
         ttl: Ttl::new(60_000),
@@ -86,13 +86,13 @@ fn lock(number: u64) -> Command {
 }
 
 fn unlock(number: u64) -> Command {
-    let Command::UnaryLock { owner, name, request_id, .. } = lock(number) else { unreachable!("made so") };
+    let Command::UnaryLock { owner, name, request_id, .. } = lock(number) else { unreachable!("built as this variant") };
     Command::UnaryUnlock { owner, name, request_id, token: None, keep: None }
 }
 
-/// Releases a lock and leaves it closed.
+/// Releases a lock and marks it done.
 fn finish(number: u64) -> Command {
-    let Command::Acquire { session, ticket, acked, .. } = held(number) else { unreachable!("made so") };
+    let Command::Acquire { session, ticket, acked, .. } = held(number) else { unreachable!("built as this variant") };
     Command::Release { session, ticket, token: Token::new(number + 1), acked, keep: Some(Ttl::new(60_000)) }
 }
 
@@ -101,7 +101,7 @@ fn revoke(number: u64) -> Command {
         name: name(&format!("held:{number}")),
         token: Token::new(number + 1),
         at_once: false,
-        by: Owner::new("an-operator").expect("a good owner"),
+        by: Owner::new("an-operator").expect("a valid owner"),
         reason: RevokeReason::new("stuck since ten past three, nobody answers").ok(),
     }
 }
@@ -121,7 +121,7 @@ fn the_estimate_is_near_what_a_table_takes() {
         ("locks with long names", MANY, &|number| {
             acquire(number, &names(&format!("{long}{number}"), 1), 0, 0)
         }),
-        ("several locks at once", MANY / 8, &|number| {
+        ("multi-lock requests", MANY / 8, &|number| {
             acquire(number, &names(&format!("k{number}"), 8), 0, 0)
         }),
         ("waiters", MANY, &|number| acquire(number, &["k".to_owned()], 0, 0)),
@@ -132,7 +132,7 @@ fn the_estimate_is_near_what_a_table_takes() {
         }),
         ("unary locks", MANY, &lock),
         ("finished request ids", MANY, &unlock),
-        ("finished work", MANY, &finish),
+        ("done marks", MANY, &finish),
         ("revocations", 4_000, &revoke),
     ];
     let mut wrong = Vec::new();
@@ -142,8 +142,8 @@ fn the_estimate_is_near_what_a_table_takes() {
         let configure = Command::Configure { settings, token_start: Token::new(0) };
         let commands = std::iter::once(configure).chain((0..100).map(open)).collect();
         apply(&mut table, commands);
-        // These change locks that are held before, and take what is more.
-        if ["finished work", "revocations"].contains(&what) {
+        // These commands need held locks. Acquire those first, so that only the additional memory is measured.
+        if ["done marks", "revocations"].contains(&what) {
             apply(&mut table, (0..count).map(held).collect());
         }
         let (taken, estimated) = (TAKEN.load(Ordering::Relaxed), table.memory_bytes());
@@ -157,5 +157,5 @@ fn the_estimate_is_near_what_a_table_takes() {
             wrong.push(what);
         }
     }
-    assert!(wrong.is_empty(), "estimates below 0.9 or above 1.5 times what was taken: {wrong:?}");
+    assert!(wrong.is_empty(), "estimates outside 0.9 to 1.5 times the allocated size: {wrong:?}");
 }

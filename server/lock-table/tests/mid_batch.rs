@@ -1,4 +1,4 @@
-//! No read of [`MidBatchView`] panics, after any single step of random histories.
+//! Checks that no [`MidBatchView`] method panics after any step of randomly generated batches.
 
 #[allow(dead_code, reason = "shared with `properties.rs`")]
 mod history;
@@ -33,7 +33,7 @@ fn read_all(view: MidBatchView<'_>, commands: &[Command]) {
     }
 }
 
-/// Unary calls with the fencing token of each current hold, including the holds of sessions.
+/// Builds unary calls with the fencing token of each current hold, including the holds of stream sessions.
 fn calls_for_holds(table: &LockTable) -> Vec<Command> {
     let mut calls = Vec::new();
     for name in (0..3).map(name) {
@@ -71,12 +71,12 @@ proptest! {
             model.apply(&batch);
             batches.push(batch);
         }
-        // Past commands stand for retries, and future ones for new requests.
+        // Commands that were already applied act as retries, and later ones as new requests.
         let all: Vec<Command> = batches.iter().flat_map(|batch| batch.commands.clone()).collect();
         let mut table = LockTable::new();
         for batch in batches {
             let calls = calls_for_holds(&table);
-            table.begin(batch).expect("known rules");
+            table.begin(batch).expect("a supported version");
             loop {
                 read_all(table.mid_batch(), &all);
                 read_all(table.mid_batch(), &calls);

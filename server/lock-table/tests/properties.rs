@@ -1,8 +1,7 @@
-//! Random histories: the lock table gives the same outputs as the simple model in `model/mod.rs`, whatever
-//! the steps, also after a restore from a snapshot. Decoding arbitrary bytes does not panic.
+//! Property tests over random command histories. The lock table must produce the same outputs as the reference model in
+//! `model/mod.rs`, for any step size and after restoring a snapshot. Decoding arbitrary bytes must not panic.
 //!
-//! A failure prints the history it shrank to and leaves a seed in
-//! `properties.proptest-regressions`, which runs first from then on.
+//! A failure prints the minimized history and saves its seed in `properties.proptest-regressions`, which later runs try first.
 
 mod history;
 mod model;
@@ -14,7 +13,7 @@ use model::Model;
 use proptest::prelude::*;
 use support::{apply, through_snapshot};
 
-/// Enough cases for a few seconds. `PROPTEST_CASES` sets another number.
+/// Runs enough cases to take a few seconds, unless `PROPTEST_CASES` overrides the number.
 fn config() -> ProptestConfig {
     match std::env::var_os("PROPTEST_CASES") {
         Some(_) => ProptestConfig::default(),
@@ -22,7 +21,7 @@ fn config() -> ProptestConfig {
     }
 }
 
-/// Invariants that the outputs alone can show: tokens rise, and no session gets a lock after its end.
+/// Invariants that can be checked from the outputs alone: fencing tokens increase, and an ended session is never granted a lock.
 #[derive(Default)]
 struct Promises {
     token: Option<Token>,
@@ -58,7 +57,7 @@ impl Promises {
 proptest! {
     #![proptest_config(config())]
 
-    /// Outputs and views are equal to those of the model. Small steps, and encoding and decoding the batch, change nothing.
+    /// Outputs and views must match the model's, even with small steps and after an encoding round trip of each batch.
     #[test]
     fn the_table_does_what_the_model_does(rounds in history(1..40), budget in 1usize..20) {
         let mut model = Model::default();
@@ -88,7 +87,8 @@ proptest! {
         prop_assert!(table == twin);
     }
 
-    /// An older server skips the fields of rules 3. Under its rules, its table must equal the table of a server that reads them.
+    /// An older server skips the fields added in state machine version 3. Under versions 1 and 2, a server that decodes those
+    /// fields must end up with the same table.
     #[test]
     fn frozen_rules_ignore_newer_fields(rounds in history(1..40), rules in RULES_OLDEST..=2) {
         let mut model = Model::default();
@@ -116,7 +116,7 @@ proptest! {
     fn a_delayed_renewal_keeps_every_later_promise(
         steps in prop::collection::vec((0u8..4, 1u64..60, any::<prop::sample::Index>(), 0u64..20), 1..40),
     ) {
-        let (owner, name) = (Owner::new("ann").expect("a good owner"), name(0));
+        let (owner, name) = (Owner::new("ann").expect("a valid owner"), name(0));
         let lock = |ttl| Command::UnaryLock {
             owner: owner.clone(),
             name: name.clone(),
@@ -152,7 +152,7 @@ proptest! {
             let ttl = Ttl::new(seconds * 1_000);
             in_flight.push(match kind {
                 0 => (renew(Some(ttl), None, version), promises.len()),
-                // These must keep all promises, back to the last one.
+                // These commands must never shorten the last confirmed lease.
                 1 => (renew(None, Some(ttl), LeaseVersion::NONE), usize::MAX),
                 2 => (renew(None, None, LeaseVersion::NONE), usize::MAX),
                 _ => (lock(ttl), usize::MAX),
@@ -167,10 +167,10 @@ proptest! {
         }
     }
 
-    /// A watcher that looks again at the locks that are named as changed knows all locks.
+    /// A watcher that rereads only the locks reported as changed stays up to date on all locks.
     #[test]
     fn every_change_is_named(rounds in history(1..40), budget in 1usize..20) {
-        // What a renewal or the passing of time does not change.
+        // The parts of a lock's state that renewals and elapsed time do not affect.
         let seen = |table: &LockTable, number| {
             let LockView { holders, waiters, .. } = table.get(name(number).as_str(), 100);
             let holders = holders.into_iter().map(|its| (its.token, its.metadata, its.is_done, its.revocation));
@@ -196,8 +196,8 @@ proptest! {
         }
     }
 
-    /// A snapshot that is taken in steps, between and inside later batches, is equal to one that is taken at
-    /// once. The table restored from it gives the same outputs as the first table.
+    /// A snapshot that is interleaved with later batches equals an uninterrupted one. The restored table produces the same
+    /// outputs as the original.
     #[test]
     fn a_snapshot_is_the_table_as_it_was(
         before in history(1..25),
@@ -229,7 +229,7 @@ proptest! {
             let batch = batch(round, &model);
             model.apply(&batch);
             let expected = apply(&mut restored, batch.clone(), 100);
-            table.begin(batch).expect("the batch before is done");
+            table.begin(batch).expect("the previous batch is done");
             prop_assert!(table.snapshot_begin().is_err());
             let mut outputs = Vec::new();
             let mut steps = 0;
@@ -246,7 +246,6 @@ proptest! {
         prop_assert!(table == restored);
     }
 
-    /// Decoding arbitrary bytes returns an error and does not panic.
     #[test]
     fn any_bytes_are_refused(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         prop_assert!(Batch::decode(&bytes).is_err());
@@ -254,7 +253,6 @@ proptest! {
         prop_assert!(Restore::new().finish().is_err());
     }
 
-    /// Decoding detects every flipped bit.
     #[test]
     fn a_flipped_bit_is_found(
         round in round(),

@@ -1,8 +1,8 @@
-//! Every later server reads what an older one wrote, with the same effect. `tests/rules` has a log and a snapshot for
-//! each version of the rules, and the fingerprint of the table that they give.
+//! Checks that current code reads the logs and snapshots of older servers with identical results. For each state machine version,
+//! `tests/rules` has a log, a snapshot, and the fingerprint (state hash) of the resulting table.
 //!
-//! `UPDATE_RULES=1 cargo test -p lock-table --test rules` writes the files of an unreleased version. It refuses to rewrite
-//! those of a released one, which would hide the incompatibilities that this test must find.
+//! `UPDATE_RULES=1 cargo test -p lock-table --test rules` writes the files of an unreleased version. It never overwrites those of
+//! a released version, because that would hide the incompatibilities that this test must detect.
 
 mod story;
 mod support;
@@ -17,8 +17,8 @@ use support::apply;
 /// The newest version that has been released. `tests/compat/make` raises it.
 const RULES_FROZEN: u32 = 3;
 
-/// Every command, every lock mode, and every way in which a request ends. At the end, the table has held, waiting and
-/// finished requests.
+/// Covers every command, every lock mode, and every way in which a request can end. The final table has held, queued and finished
+/// requests.
 const STORY: &str = "
 acquire a name=k ttl=60 meta=x
 acquire b name=k,l wait ttl=30
@@ -88,7 +88,7 @@ fn path(rules: u32, what: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(file)
 }
 
-/// The pieces of bytes in a file. The length of each piece precedes it.
+/// Splits a file into its length-prefixed frames.
 fn pieces(mut bytes: &[u8]) -> Vec<&[u8]> {
     let mut pieces = Vec::new();
     while let Some((len, rest)) = bytes.split_first_chunk::<4>() {
@@ -122,28 +122,28 @@ fn write(rules: u32) {
     let mut story = Story::new();
     story.tell(&[&format!("rules {rules}")]);
     story.tell(&STORY.lines().collect::<Vec<_>>());
-    fs::write(path(rules, "log"), joined(story.log())).expect("a writable folder");
+    fs::write(path(rules, "log"), joined(story.log())).expect("a writable directory");
     let mut table = story.table();
-    fs::write(path(rules, "snapshot"), snapshot(&mut table)).expect("a writable folder");
+    fs::write(path(rules, "snapshot"), snapshot(&mut table)).expect("a writable directory");
     fs::write(path(rules, "fingerprint"), format!("{:016x}\n", table.fingerprint()))
-        .expect("a writable folder");
+        .expect("a writable directory");
 }
 
 fn read(rules: u32) {
-    let there = |what| fs::read(path(rules, what)).expect("there");
+    let there = |what| fs::read(path(rules, what)).expect("a golden file");
     let fingerprint = String::from_utf8(there("fingerprint")).expect("digits");
     let mut table = LockTable::new();
     for batch in pieces(&there("log")) {
         apply(&mut table, Batch::decode(batch).expect("it was written by a server"), 3);
     }
-    assert_eq!(format!("{:016x}", table.fingerprint()), fingerprint.trim(), "rules {rules}");
+    assert_eq!(format!("{:016x}", table.fingerprint()), fingerprint.trim(), "version {rules}");
     let mut restore = Restore::new();
     for chunk in pieces(&there("snapshot")) {
         restore.push(chunk).expect("it was written by a server");
     }
-    assert!(restore.finish().expect("a sound table") == table, "rules {rules}");
-    // Servers of the version that wrote the file must be able to load today's snapshots under its rules.
-    assert_eq!(snapshot(&mut table), there("snapshot"), "rules {rules}");
+    assert!(restore.finish().expect("a valid table") == table, "version {rules}");
+    // Older servers must be able to load the snapshots that current code writes under their state machine version.
+    assert_eq!(snapshot(&mut table), there("snapshot"), "version {rules}");
 }
 
 fn snapshot(table: &mut LockTable) -> Vec<u8> {

@@ -1,9 +1,8 @@
-//! Runs the scripts in `tests/scripts`: commands to a lock table, and the outputs that they must give.
+//! Runs the golden scripts in `tests/scripts`, which list lock table commands and their expected outputs.
 //!
-//! A file has blocks: comments and commands, a line `---`, and the outputs, up to an empty line. The commands
-//! are explained in `story/mod.rs`. After each batch the test checks every invariant. At the end it encodes
-//! and decodes all batches and applies them to a second table in the smallest steps. That table must give the
-//! same outputs and be equal to the first.
+//! A script consists of blocks separated by blank lines. Each block has comments and commands, a `---` line, and the expected
+//! outputs. `interpreter/mod.rs` documents the commands. All invariants are checked after each batch. Finally, all batches are
+//! encoded, decoded and replayed on a second table in the smallest steps, which must produce the same outputs and state.
 //!
 //! `UPDATE_SCRIPTS=1 cargo test -p lock-table --test scripts` writes the outputs into the files. Review the diff.
 
@@ -20,7 +19,7 @@ use story::Story;
 fn every_story_ends_as_written() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
     let mut paths: Vec<_> =
-        fs::read_dir(&folder).expect("the folder is there").map(|entry| entry.unwrap().path()).collect();
+        fs::read_dir(&folder).expect("the directory exists").map(|entry| entry.unwrap().path()).collect();
     paths.sort();
     assert!(!paths.is_empty(), "no script in {}", folder.display());
     let mut failed = Vec::new();
@@ -42,7 +41,7 @@ fn every_story_ends_as_written() {
     assert!(failed.is_empty(), "{} scripts differ: {failed:#?}", failed.len());
 }
 
-/// Runs a script and returns it with its real outputs.
+/// Runs a script and returns its text with the actual outputs filled in.
 fn run(script: &str) -> String {
     let mut story = Story::new();
     let blocks = script.trim_end().split("\n\n").map(|block| {
@@ -62,5 +61,5 @@ fn difference(written: &str, told: &str) -> String {
     let from = |lines: &[&str]| {
         lines.iter().skip(same).take(12).map(|line| format!("  {line}\n")).collect::<String>()
     };
-    format!("from line {}, written:\n{}but came:\n{}", same + 1, from(&written), from(&told))
+    format!("from line {}, expected:\n{}but got:\n{}", same + 1, from(&written), from(&told))
 }

@@ -1,4 +1,4 @@
-//! Locks by name on an embedded node: what each call does, and its errors.
+//! Tests `Coordinator`, the API for managing locks by name on an embedded server: the behavior and errors of each call.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ fn config(dir: &std::path::Path) -> NodeBuilder {
     crate::embedded::embedded(dir).name("me")
 }
 
-/// A coordinator whose node is a cluster of one node.
+/// Starts a coordinator on a single-server cluster.
 async fn alone(dir: &std::path::Path) -> Arc<Coordinator> {
     let coordinator = Coordinator::new("127.0.0.1:0", Vec::<String>::new(), config(dir));
     in_time(coordinator.connect()).await.expect("it starts");
@@ -24,7 +24,7 @@ async fn alone(dir: &std::path::Path) -> Arc<Coordinator> {
 }
 
 pub async fn in_time<T>(what: impl Future<Output = T>) -> T {
-    soon("an answer of the node", what).await
+    soon("a response from the server", what).await
 }
 
 fn is_not_held(result: Result<(), CoordinatorError>) -> bool {
@@ -33,14 +33,14 @@ fn is_not_held(result: Result<(), CoordinatorError>) -> bool {
 
 #[tokio::test]
 async fn a_lock_is_taken_seen_and_released() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let coordinator = alone(dir.path()).await;
     let token = coordinator.lock("k", LONG).await.expect("granted");
     assert_eq!(coordinator.token("k"), Some(token));
     let locks = coordinator.locks();
     assert_eq!((locks.len(), locks[0].name.as_str(), locks[0].token), (1, "k", token));
     assert!(locks[0].remaining > LONG / 2, "{locks:?}");
-    let info = coordinator.client().expect("connected").get("k").await.expect("an answer");
+    let info = coordinator.client().expect("connected").get("k").await.expect("a response");
     assert_eq!((info.holders[0].owner.as_str(), info.holders[0].token), ("me", token));
 
     let lost = coordinator.lost("k").expect("held");
@@ -56,20 +56,20 @@ async fn a_lock_is_taken_seen_and_released() {
 
 #[tokio::test]
 async fn a_lock_ends_at_its_ttl_however_alive_its_holder_is() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let coordinator = alone(dir.path()).await;
     let token = coordinator.lock("k", SHORT).await.expect("granted");
     assert_eq!(in_time(coordinator.lost("k").expect("held")).await, LostReason::Expired);
     assert_eq!(coordinator.token("k"), None);
     assert!(is_not_held(coordinator.renew("k", LONG).await));
-    // The name can be locked again at once. The lock is granted when the cluster sees the end of the lease too.
+    // The lock can be requested again immediately, and is granted once the lease has also expired in the cluster.
     assert!(in_time(coordinator.lock("k", LONG)).await.expect("granted") > token);
     coordinator.shutdown().await;
 }
 
 #[tokio::test]
 async fn a_renewal_counts_from_now_be_it_longer_or_shorter() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let coordinator = alone(dir.path()).await;
     let remaining = || coordinator.locks()[0].remaining;
     coordinator.lock("k", LONG).await.expect("granted");
@@ -83,10 +83,10 @@ async fn a_renewal_counts_from_now_be_it_longer_or_shorter() {
 
 #[tokio::test]
 async fn a_lock_of_another_is_waited_for_and_not_taken_by_a_try() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let coordinator = alone(dir.path()).await;
     let other = coordinator.client().expect("connected").lock("k").await.expect("granted");
-    assert_eq!(coordinator.try_lock("k", LONG).await.expect("an answer"), None);
+    assert_eq!(coordinator.try_lock("k", LONG).await.expect("a response"), None);
     let waiting = tokio::spawn({
         let coordinator = coordinator.clone();
         async move { coordinator.lock("k", LONG).await }
@@ -94,32 +94,32 @@ async fn a_lock_of_another_is_waited_for_and_not_taken_by_a_try() {
     let client = coordinator.client().expect("connected");
     eventually("it waits", async || (client.get("k").await.ok()?.queue_length == 1).then_some(())).await;
     assert!(matches!(coordinator.lock("k", LONG).await, Err(CoordinatorError::InUse { .. })));
-    assert!(is_not_held(coordinator.release("k").await), "it only waits");
+    assert!(is_not_held(coordinator.release("k").await), "the lock is not granted yet");
     let token = other.token();
     other.release().await.expect("released");
     assert!(in_time(waiting).await.expect("no panic").expect("granted") > token);
     assert!(matches!(coordinator.try_lock("k", LONG).await, Err(CoordinatorError::InUse { .. })));
-    assert!(coordinator.try_lock("free", LONG).await.expect("an answer").is_some());
+    assert!(coordinator.try_lock("free", LONG).await.expect("a response").is_some());
     coordinator.shutdown().await;
 }
 
 #[tokio::test]
 async fn a_wait_that_is_dropped_leaves_the_name_and_the_queue() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let coordinator = alone(dir.path()).await;
     let client = coordinator.client().expect("connected");
     let other = client.lock("k").await.expect("granted");
     let waited = tokio::time::timeout(Duration::from_millis(100), coordinator.lock("k", LONG)).await;
     assert!(waited.is_err(), "it is held by another");
-    eventually("nobody waits", async || (client.get("k").await.ok()?.queue_length == 0).then_some(())).await;
+    eventually("the queue empties", async || (client.get("k").await.ok()?.queue_length == 0).then_some(())).await;
     other.release().await.expect("released");
-    in_time(coordinator.lock("k", LONG)).await.expect("the name is free to be asked for");
+    in_time(coordinator.lock("k", LONG)).await.expect("the lock can be requested again");
     coordinator.shutdown().await;
 }
 
 #[tokio::test]
 async fn renewals_and_a_release_at_once_end_in_order() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let coordinator = alone(dir.path()).await;
     for _ in 0..20 {
         coordinator.lock("k", LONG).await.expect("granted");
@@ -141,11 +141,11 @@ async fn renewals_and_a_release_at_once_end_in_order() {
 
 #[tokio::test]
 async fn without_a_node_every_call_says_so_and_it_can_be_connected_again() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let coordinator = Arc::new(Coordinator::new("127.0.0.1:0", Vec::<String>::new(), config(dir.path())));
     let is_not_connected = |error| matches!(error, CoordinatorError::NotConnected);
-    assert!(is_not_connected(coordinator.lock("k", LONG).await.expect_err("no node")));
-    assert!(is_not_connected(coordinator.client().expect_err("no node")));
+    assert!(is_not_connected(coordinator.lock("k", LONG).await.expect_err("no server")));
+    assert!(is_not_connected(coordinator.client().expect_err("no server")));
     assert!(coordinator.members().is_empty());
     in_time(coordinator.connect()).await.expect("it starts");
     let token = coordinator.lock("k", LONG).await.expect("granted");
@@ -162,7 +162,7 @@ async fn without_a_node_every_call_says_so_and_it_can_be_connected_again() {
     assert!(is_not_connected(coordinator.renew("k", LONG).await.expect_err("shut down")));
     assert_eq!(coordinator.token("k"), None);
     in_time(coordinator.connect()).await.expect("it starts again");
-    assert!(in_time(coordinator.lock("k", LONG)).await.expect("it was freed at the end") > token);
+    assert!(in_time(coordinator.lock("k", LONG)).await.expect("shutdown released it") > token);
     coordinator.shutdown().await;
 }
 
@@ -175,10 +175,10 @@ async fn a_failed_node_is_the_reason_that_calls_give() {
     in_time(coordinator.connect()).await.expect("it starts");
     coordinator.lock("k", LONG).await.expect("granted");
     let lost = coordinator.lost("k").expect("held");
-    disk.lock().expect("nobody panicked").kill();
+    disk.lock().expect("not poisoned").kill();
     assert!(matches!(in_time(coordinator.failed()).await, NodeError::Store(_)));
     assert_eq!(in_time(lost).await, LostReason::ClientClosed);
-    let error = in_time(coordinator.lock("other", LONG)).await.expect_err("the node has failed");
+    let error = in_time(coordinator.lock("other", LONG)).await.expect_err("the server has failed");
     assert!(matches!(error, CoordinatorError::Node(NodeError::Store(_))), "{error}");
     assert!(is_not_held(coordinator.renew("k", LONG).await));
     in_time(coordinator.shutdown()).await;
@@ -187,15 +187,15 @@ async fn a_failed_node_is_the_reason_that_calls_give() {
 
 #[tokio::test]
 async fn a_coordinator_that_looks_for_its_cluster_can_be_shut_down() {
-    let dir = tempfile::tempdir().expect("a folder");
-    // No node listens at the seeds.
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    // No server listens at the seed address.
     let seeds = raftlock_testing::wires::FreePorts::take(1);
     let coordinator = Arc::new(Coordinator::new("127.0.0.1:0", &seeds.addresses, config(dir.path())));
     let connecting = tokio::spawn({
         let coordinator = coordinator.clone();
         async move { coordinator.connect().await }
     });
-    eventually("the node runs", async || coordinator.client().ok()).await;
+    eventually("the server starts", async || coordinator.client().ok()).await;
     in_time(coordinator.shutdown()).await;
     let ended = in_time(connecting).await.expect("no panic");
     assert!(matches!(ended, Err(CoordinatorError::NotConnected)), "{ended:?}");
@@ -204,6 +204,6 @@ async fn a_coordinator_that_looks_for_its_cluster_can_be_shut_down() {
 #[tokio::test]
 async fn what_is_wrong_with_the_node_is_said_at_connect() {
     let coordinator = Coordinator::new("nowhere", ["127.0.0.1:7946"], Node::builder().data_dir("x"));
-    let error = coordinator.connect().await.expect_err("it is no address");
+    let error = coordinator.connect().await.expect_err("an invalid address");
     assert!(error.to_string().contains("bind"), "{error}");
 }

@@ -1,4 +1,4 @@
-//! The disk of a stopped node, and how a node reacts when its data was changed.
+//! Tests what a stopped server leaves on disk, and how it reacts to corrupted or altered data when it restarts.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use raftlock_proto::v1::LockRequest;
 use raftlock_server::node::{Environment, Node, NodeError};
 use rusqlite::Connection;
 
-/// Runs a node until it has a log, a vote and a snapshot, then stops it.
+/// Runs a server until it has a log, a vote and a snapshot, then stops it.
 async fn lived() -> TestCluster {
     let mut cluster = TestCluster::start_with(1, |config| config.snapshot_log_bytes = 5_000).await;
     let mut client = cluster.client(0).await;
@@ -60,7 +60,7 @@ async fn one_flipped_byte_in_a_log_row_keeps_the_node_from_starting() {
         data[middle] ^= 1;
         connection.execute("UPDATE log SET data = ?1 WHERE idx = ?2", (data, row)).expect("changed");
     }
-    let error = Node::start(config.clone(), Environment::default()).await.err().expect("it refuses");
+    let error = Node::start(config.clone(), Environment::default()).await.err().expect("startup fails");
     assert!(matches!(error, NodeError::Store(_)), "{error}");
     let said = error.to_string();
     assert!(said.contains("raft.db") && said.contains(&row.to_string()), "{said}");
@@ -80,8 +80,8 @@ async fn a_restarted_node_has_its_locks_and_its_identity() {
     cluster.end().await;
 }
 
-/// Changes the newest batch in a stopped node's log for which `change` returns a new one, and corrects the row's checksum.
-/// Returns its index.
+/// In a stopped server's log, rewrites the newest batch for which `change` returns a replacement, and fixes the row's checksum.
+/// Returns the log index of that batch.
 fn tamper(data: &Path, change: impl Fn(Batch) -> Option<Batch>) -> u64 {
     let connection = Connection::open(data.join("raft.db")).expect("a SQLite file");
     let mut rows = connection.prepare("SELECT idx, data FROM log ORDER BY idx DESC").expect("a log");
@@ -109,7 +109,7 @@ fn with_another_owner(batch: Batch) -> Option<Batch> {
     let mut changed = batch.clone();
     for command in &mut changed.commands {
         if let Command::UnaryLock { owner, .. } = command {
-            *owner = Owner::new("mallory").expect("a good owner");
+            *owner = Owner::new("mallory").expect("a valid owner");
         }
     }
     (changed != batch).then_some(changed)
@@ -131,16 +131,16 @@ async fn a_node_whose_table_is_not_the_leaders_is_found_and_stops() {
     }
     let odd = cluster.follower().await;
     let applied = cluster.status(leader).applied_index;
-    eventually("it has them too", async || (cluster.status(odd).applied_index >= applied).then_some(()))
+    eventually("the follower catches up", async || (cluster.status(odd).applied_index >= applied).then_some(()))
         .await;
     cluster.stop(odd).await;
     tamper(&cluster.configs[odd].data_dir, with_another_owner);
     cluster.restart(odd).await;
 
-    // No client uses the lock that now has two owners. The marks in the log reveal the difference all the same.
+    // No client touches the lock whose owner now differs, but comparing state hashes still reveals the divergence.
     let failed = async {
         let node = cluster.nodes[odd].as_ref().expect("it is up");
-        soon("it is found", node.failed()).await
+        soon("the divergence is detected", node.failed()).await
     };
     let busy = async {
         for n in 0.. {

@@ -1,4 +1,4 @@
-//! Nodes inside an application: the client on each, what happens to its guards, and how a node ends.
+//! Tests servers embedded in an application: their built-in clients, what happens to lock guards on failures, and shutdown.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ pub fn embedded(dir: &std::path::Path) -> NodeBuilder {
     Node::builder().data_dir(dir).allow_volatile_data(true).ballast_bytes(0)
 }
 
-/// A cluster of one.
+/// Starts a single-server cluster.
 async fn alone(dir: &std::path::Path) -> Node {
     let node = embedded(dir).bind("127.0.0.1:0").start().await.expect("it starts");
     in_time(node.ready()).await;
@@ -47,7 +47,7 @@ async fn guards_outlive_the_leaders_node_and_those_of_its_own_client_are_lost_in
         in_time(guard.extend(LONG)).await.expect("the new leader renews it");
         assert!(guard.is_held());
     }
-    let held = clients[survivor].list("of-").await.expect("an answer");
+    let held = clients[survivor].list("of-").await.expect("a response");
     assert_eq!(held.len(), 3, "{held:?}");
     drop(guards);
     trio.end().await;
@@ -62,7 +62,7 @@ async fn a_node_that_shuts_down_hands_its_locks_on() {
     let waiter = trio.node(staying).client();
     let waiting = tokio::spawn(async move { waiter.lock("k").ttl(LONG).await });
     let watcher = trio.node(staying).client();
-    eventually("somebody waits", async || (watcher.get("k").await.ok()?.queue_length == 1).then_some(()))
+    eventually("a waiter is queued", async || (watcher.get("k").await.ok()?.queue_length == 1).then_some(()))
         .await;
 
     let node = trio.nodes[leaving].take().expect("it is up");
@@ -107,7 +107,7 @@ async fn a_failed_node_says_why_and_its_guards_are_lost() {
     );
 
     // The next clock tick writes to the disk and finds the failure.
-    disk.lock().expect("nobody panicked").kill();
+    disk.lock().expect("not poisoned").kill();
     let why = in_time(node.failed()).await;
     assert!(matches!(why, NodeError::Store(_)), "{why}");
     assert_eq!(in_time(guard.lost()).await, LostReason::ClientClosed);
@@ -117,10 +117,10 @@ async fn a_failed_node_says_why_and_its_guards_are_lost() {
     simdisk::unmount("embedded-fails");
 }
 
-/// The application has a single thread. If the node ran on it too, nothing would renew the lease while the thread is blocked.
+/// The application has a single thread. If the server ran on it too, nothing would renew the lease while the thread is blocked.
 #[tokio::test(flavor = "current_thread")]
 async fn an_application_that_blocks_its_thread_keeps_its_lock() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let node = alone(dir.path()).await;
     let guard = node.client().lock("k").ttl(Duration::from_secs(5)).await.expect("granted");
     std::thread::sleep(Duration::from_secs(6));
@@ -131,16 +131,16 @@ async fn an_application_that_blocks_its_thread_keeps_its_lock() {
 
 #[tokio::test]
 async fn there_is_a_port_for_other_processes_only_if_one_is_asked_for() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let node = alone(&dir.path().join("closed")).await;
     assert_eq!(node.client_address(), "");
     node.shutdown().await;
 
     let node = embedded(&dir.path().join("open")).bind("127.0.0.1:0").listen("127.0.0.1:0").name("open");
     let node = node.start().await.expect("it starts");
-    let outside = in_time(Client::connect(node.client_address())).await.expect("it answers");
+    let outside = in_time(Client::connect(node.client_address())).await.expect("connected");
     let guard = in_time(node.client().lock("k").into_future()).await.expect("granted");
-    let info = outside.get("k").await.expect("an answer");
+    let info = outside.get("k").await.expect("a response");
     assert_eq!((info.holders[0].owner.as_str(), info.holders[0].token), ("open", guard.token()));
     outside.close().await;
     node.shutdown().await;
@@ -154,14 +154,14 @@ async fn members_and_their_changes_are_told() {
     let mut events = trio.node(other).member_events();
     let mut joined = Vec::new();
     while joined.len() < 3 {
-        if let MemberEvent::Joined(member) = in_time(events.next()).await.expect("the node is up") {
+        if let MemberEvent::Joined(member) = in_time(events.next()).await.expect("the server is up") {
             joined.push(member.name);
         }
     }
     joined.sort();
     let names = ["n1", "n2", "n3"];
     assert_eq!(joined, names);
-    eventually("one leads, and all vote", async || {
+    eventually("there are three voters and one leader", async || {
         let members = trio.node(other).members();
         let leaders: Vec<&str> =
             members.iter().filter(|member| member.leader).map(|m| m.name.as_str()).collect();
@@ -172,7 +172,7 @@ async fn members_and_their_changes_are_told() {
     trio.kill(leader).await;
     let successor = async {
         loop {
-            match events.next().await.expect("the node is up") {
+            match events.next().await.expect("the server is up") {
                 MemberEvent::LeaderChanged(Some(member)) if member.name != names[leader] => {
                     return member.name;
                 }
@@ -189,18 +189,18 @@ async fn members_and_their_changes_are_told() {
 
 #[tokio::test]
 async fn a_dropped_node_leaves_nothing_running() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let node = alone(dir.path()).await;
     let guard = node.client().lock("k").ttl(LONG).await.expect("granted");
     let token = guard.token();
     drop(node);
-    // The node has released its data directory, so another node can use it.
-    let again = eventually("the folder is free", async || {
+    // The dropped server releases its data directory, so that another server can use it.
+    let again = eventually("the data directory is released", async || {
         embedded(dir.path()).bind("127.0.0.1:0").start().await.ok()
     });
     let again = again.await;
     in_time(again.ready()).await;
-    let info = in_time(again.client().get("k")).await.expect("an answer");
-    assert_eq!(info.holders[0].token, token, "what was granted is still there");
+    let info = in_time(again.client().get("k")).await.expect("a response");
+    assert_eq!(info.holders[0].token, token, "the lock survived the restart");
     again.shutdown().await;
 }

@@ -1,4 +1,4 @@
-//! The port for probes and metrics, while parts of the cluster or of the node itself fail.
+//! Tests the health probes and metrics on the HTTP port during quorum loss and disk failures.
 
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -52,7 +52,7 @@ async fn a_failed_node_is_alive_and_says_why_it_is_not_ready() {
 
     // While there is a lock, each clock tick writes to the disk.
     let _guard = node.client().lock("k").await.expect("granted");
-    disk.lock().expect("nobody panicked").kill();
+    disk.lock().expect("not poisoned").kill();
     let error = node.failed().await;
     node.stop_serving().await;
     assert_eq!(get(&port, "/livez").await.0, 200);
@@ -66,7 +66,7 @@ async fn a_failed_node_is_alive_and_says_why_it_is_not_ready() {
     simdisk::unmount("http-fails");
 }
 
-/// The simulated disks have room. Otherwise no node would stand for election.
+/// Reports ample free space on the simulated disks. A server that is low on space would not stand for election.
 #[derive(Debug)]
 struct Plenty;
 
@@ -76,7 +76,7 @@ impl FreeSpace for Plenty {
     }
 }
 
-/// Raft's main loop stores votes. So it hangs when the disk hangs during an election.
+/// Raft's main loop waits for each vote to be stored, so it hangs if the disk hangs during an election.
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
 async fn a_node_whose_raft_hangs_is_not_alive() {
     let disk_of = |name: &str| format!("http-hangs-{name}");
@@ -95,7 +95,7 @@ async fn a_node_whose_raft_hangs_is_not_alive() {
     let port = port(cluster.node(follower));
     assert_eq!(get(&port, "/livez").await.0, 200);
 
-    // A write that is under way would delay the vote, and the main loop would not wait for the disk.
+    // Wait until the disk is idle. A write in progress would postpone the vote, so the main loop would never block on the disk.
     eventually("nothing is written", async || {
         let before = cluster.status(follower).counters?.flushes;
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -105,7 +105,7 @@ async fn a_node_whose_raft_hangs_is_not_alive() {
     let (release, released) = mpsc::channel::<()>();
     let disk = disks[follower].clone();
     let hanging = std::thread::spawn(move || {
-        let _disk = disk.lock().expect("nobody panicked");
+        let _disk = disk.lock().expect("not poisoned");
         let _ = released.recv();
     });
     cluster.kill(leader).await;

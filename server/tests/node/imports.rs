@@ -1,11 +1,11 @@
-//! Finds out which file of a crate uses which other one, from the paths in its code.
+//! Builds a crate's module dependency graph from the paths in its source code, for the checks in `tidy.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The names on the way from the crate's root to a module or an item.
+/// The segments of a Rust path to a module or an item.
 type Path = Vec<String>;
 
-/// For each folder, which of its files and folders use which others of them. The crate's own folder has an empty name.
+/// For each directory, maps each of its files and subdirectories to the siblings that it uses. The crate root has an empty name.
 pub type Uses = BTreeMap<String, BTreeMap<String, BTreeSet<String>>>;
 
 /// A crate's modules.
@@ -15,8 +15,8 @@ struct Modules<'a> {
     imports: BTreeMap<Path, Vec<Path>>,
 }
 
-/// `files` have their names below the crate's source folder. A folder's `mod.rs` opens the folder: it may use what is in it, and is used
-/// by it. So is the file of the crate's root.
+/// Builds the graph from `(path, code)` pairs, with paths relative to the crate's source directory. Dependencies between a
+/// `mod.rs` (or the crate root) and its own submodules are allowed in both directions, and so are left out.
 pub fn uses<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> Uses {
     let code: BTreeMap<Path, &str> = files.into_iter().map(|(name, code)| (module(name), code)).collect();
     let imports = code.iter().map(|(module, code)| (module.clone(), paths_after("use ", code))).collect();
@@ -35,14 +35,14 @@ pub fn uses<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> Uses {
     uses
 }
 
-/// `raft/machine/mod.rs` is `raft::machine`.
+/// Converts a file path to a module path: `raft/machine/mod.rs` becomes `raft::machine`.
 fn module(file: &str) -> Path {
     let path = file.trim_end_matches(".rs").split('/').map(str::to_owned);
     path.filter(|name| !["mod", "lib", "main"].contains(&name.as_str())).collect()
 }
 
 impl Modules<'_> {
-    /// The module with the item that `user` calls `path`. `None`: it is in another crate.
+    /// Resolves `path`, as written in the module `user`, to the module that defines the item. `None` if it is in another crate.
     fn module_of(&self, user: &[String], path: &[String]) -> Option<Path> {
         let is_module = |path: &Path| self.code.contains_key(path);
         let mut found = if path[0] == "crate" { Path::new() } else { user.to_vec() };
@@ -55,7 +55,7 @@ impl Modules<'_> {
                 "super" => drop(found.pop()),
                 _ if is_module(&below(&found, name)) => found.push(name.clone()),
                 _ => {
-                    // A folder's `mod.rs` may have the item from one of its files.
+                    // A `mod.rs` may re-export the item from one of its submodules.
                     let mut imports = self.imports[&found].iter();
                     let from =
                         imports.find(|from| from.last() == Some(name) && is_module(&below(&found, &from[0])));
@@ -71,11 +71,11 @@ fn below(module: &[String], name: &str) -> Path {
     module.iter().cloned().chain([name.to_owned()]).collect()
 }
 
-/// All paths that begin with `start`, or after it if it is `use`.
+/// Finds all paths that begin with `start`. If `start` is the keyword `use`, finds the paths that follow it.
 fn paths_after(start: &str, code: &str) -> Vec<Path> {
     let mut found = Vec::new();
     for (at, _) in code.match_indices(start) {
-        // Not the second word of `super::super::`, or the end of a longer one.
+        // Skip matches in the middle of a path, such as the second `super::` of `super::super::`, or of an identifier.
         if !code[..at].ends_with(|before| is_word(before) || before == ':') {
             read_paths(code[at..].trim_start_matches("use "), &[], &mut found);
         }
@@ -83,14 +83,14 @@ fn paths_after(start: &str, code: &str) -> Vec<Path> {
     found
 }
 
-/// Reads `a::{b, c::d}` as `a::b` and `a::c::d`, and returns the text after it.
+/// Parses one path or use tree, expanding `a::{b, c::d}` to `a::b` and `a::c::d`. Returns the remaining text.
 fn read_paths<'a>(mut text: &'a str, beginning: &[String], found: &mut Vec<Path>) -> &'a str {
     let mut path = beginning.to_vec();
     loop {
         if let Some(mut group) = text.strip_prefix('{') {
             while !group.trim_start().is_empty() && !group.trim_start().starts_with('}') {
                 group = read_paths(group.trim_start(), &path, found);
-                // Over `as name`.
+                // Skip any `as name`.
                 group = &group[group.find([',', '}']).unwrap_or(group.len())..];
                 group = group.trim_start_matches(',');
             }

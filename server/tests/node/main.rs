@@ -1,4 +1,5 @@
-//! A node as a library: its store, its coordinator, and the node itself inside this process.
+//! In-process tests of the server library (the store, the coordinator and embedded servers), plus checks of the source layout and
+//! the manual.
 
 mod coordinator;
 mod disk;

@@ -1,25 +1,25 @@
-//! The effects of a power cut and of a failing disk on a store, case by case. `raftlock_sim::crash_points` tests every crash
-//! point of random histories. This file uses its rig.
+//! Tests the store against specific power cuts and disk failures. Uses the simulated disk fixture from
+//! `raftlock_sim::crash_points`, which separately tests every crash point of random workloads.
 
 use raftlock_server::store::{Store, StoreError, StoreOptions, WriterMode};
 use raftlock_sim::crash_points::rig::*;
 use raftlock_sim::simdisk::{Disk, DiskEvent, Fault};
 
-/// Random histories are too small to exceed the size limit of the WAL, so this one does nothing else.
+/// The random workloads are too small to reach the WAL's size limit and trigger a checkpoint, so this test targets that case.
 #[test]
 fn a_power_cut_during_a_checkpoint_and_the_overwriting_of_the_wal_loses_nothing() {
     let mut rig = Rig::new();
     let store = rig.open().unwrap();
     let row = |i: u64| vec![(i, bytes::Bytes::from(vec![i as u8; 1 << 20]))];
     (0..7).for_each(|i| append(&store, row(i)));
-    // After a commit nothing is unsynced, so this is the disk as it is.
+    // Everything is synced after a commit, so this crash image is an exact copy of the disk.
     let mut media = rig.disk.lock().unwrap().crash(0, 0);
     rig.disk.lock().unwrap().record();
     for i in 7..10 {
         append(&store, row(i));
         rig.disk.lock().unwrap().mark(i + 1);
     }
-    assert_eq!(store.stats().log.checkpoints, 1, "the eighth passed the bound");
+    assert_eq!(store.stats().log.checkpoints, 1, "the eighth row exceeded the WAL limit");
     let trace = rig.disk.lock().unwrap().take_trace();
     store.abandon();
 
@@ -35,15 +35,15 @@ fn a_power_cut_during_a_checkpoint_and_the_overwriting_of_the_wal_loses_nothing(
             rig.boot(media.crash(at as u64, [0, 50, 100][at % 3]));
             let store = rig.open().unwrap_or_else(|e| panic!("event {at}: {e}"));
             let len = store.log_state().last.unwrap() + 1;
-            assert!(len == told || len == told + 1, "event {at}: {len} rows, {told} told");
+            assert!(len == told || len == told + 1, "event {at}: {len} rows, {told} acknowledged");
             images += 1;
         }
     }
     assert!(images > 50);
 }
 
-/// SQLite reads a WAL up to its first damaged frame. Frames that a checkpoint has copied must be gone by then. Otherwise SQLite
-/// would read older pages over newer ones of the main file, a state that never existed.
+/// SQLite replays a WAL up to its first corrupt frame, so checkpointed frames must not remain in the WAL. Otherwise a partial
+/// replay would overlay old pages on the newer main file, producing a state that never existed.
 #[test]
 fn a_damaged_wal_is_never_read_over_newer_pages() {
     let copied_at_a_start: fn(&Rig) = |rig| {
@@ -55,7 +55,7 @@ fn a_damaged_wal_is_never_read_over_newer_pages() {
     let copied_because_it_was_long: fn(&Rig) = |rig| {
         let store = rig.open().unwrap();
         (0..8).for_each(|i| append(&store, vec![(i, bytes::Bytes::from(vec![i as u8; 1 << 20]))]));
-        assert_eq!(store.stats().log.checkpoints, 1, "the eighth passed the bound");
+        assert_eq!(store.stats().log.checkpoints, 1, "the eighth row exceeded the WAL limit");
         store.abandon();
     };
     for (what, history) in [("start", copied_at_a_start), ("length", copied_because_it_was_long)] {
@@ -96,7 +96,7 @@ fn a_failed_checkpoint_ends_the_store_after_the_answers() {
     rig.disk.lock().unwrap().fail_at(last, Fault::Eio);
     calls(&rig, &store);
     assert_eq!(store.stats().log.checkpoints, 1);
-    assert!(store.poisoned().borrow().is_some(), "the answer was given, the store is at its end");
+    assert!(store.poisoned().borrow().is_some(), "the store is poisoned after acknowledging the write");
     rig.power_cut(1, 0);
     assert_eq!(rig.open().unwrap().log_state().last, Some(7));
 }
@@ -108,7 +108,7 @@ fn a_failed_sync_is_not_tried_again() {
     append(&store, rows(0..1, 10));
     let before = rig.ops();
     append(&store, rows(1..2, 10));
-    // The last call of a commit is the sync of the WAL.
+    // The last disk operation of a commit is the fsync of the WAL.
     let sync = rig.ops() + (rig.ops() - before);
     rig.disk.lock().unwrap().fail_at(sync, Fault::Eio);
     let said = Said::default();
@@ -116,7 +116,7 @@ fn a_failed_sync_is_not_tried_again() {
     assert_eq!(said.so_far(), [("a", false)]);
     assert_eq!(rig.ops(), sync, "nothing came after the failed sync");
     assert!(matches!(*store.poisoned().borrow(), Some(StoreError::Io { .. })));
-    // The WAL contains the frames, and another sync would now report success.
+    // Dropping the store must not fsync again: the frames are in the WAL, and a second fsync would falsely report success.
     drop(store);
     assert_eq!(rig.ops(), sync);
 }

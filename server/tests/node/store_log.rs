@@ -1,5 +1,5 @@
-//! The log, the vote and the values: when they are readable, what survives a crash, and in which order callers get their
-//! answers.
+//! Tests the store's Raft log, vote and key-value entries: when writes become readable, what survives a restart, and the order in
+//! which writes are acknowledged. The *floor* is the last purged log entry.
 
 use bytes::Bytes;
 use raftlock_server::store::{Store, StoreError, StoreOptions, WriterMode};
@@ -56,13 +56,13 @@ fn an_append_is_readable_when_it_returns_and_told_after_commit() {
     let first = Box::new(move |reply: Result<(), StoreError>| {
         reply.unwrap();
         let told = Arc::clone(&log);
-        now(inner.append(rows(1..2, 10), Box::new(move |_| told.lock().unwrap().push("second told"))))
+        now(inner.append(rows(1..2, 10), Box::new(move |_| told.lock().unwrap().push("second acknowledged"))))
             .unwrap();
         assert_eq!(now(inner.read_range(0..9, 1000)).unwrap(), rows(0..2, 10));
         log.lock().unwrap().push("second readable");
     });
     now(store.append(rows(0..1, 10), first)).unwrap();
-    assert_eq!(*seen.lock().unwrap(), ["second readable", "second told"]);
+    assert_eq!(*seen.lock().unwrap(), ["second readable", "second acknowledged"]);
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn the_floor_and_the_committed_index_cause_no_transaction() {
     store.purge(floor(2)).unwrap();
     store.set_committed(bytes("8")).unwrap();
     assert_eq!((store.stats().log.commits, rig.ops()), (commits, ops));
-    assert_eq!(store.log_state().floor, Some(floor(3)), "gone at once all the same");
+    assert_eq!(store.log_state().floor, Some(floor(3)), "the purge is visible immediately");
     assert_eq!(whole_log(&store), rows(4..9, 10));
     append(&store, rows(9..10, 10));
     assert_eq!(store.stats().log.commits, commits + 1);
@@ -225,7 +225,7 @@ async fn a_writer_thread_shares_commits_and_keeps_the_order() {
         assert_eq!(store.log_state().last, Some(i));
     }
     store.save_vote(bytes("after all")).await.unwrap();
-    // The vote was queued last, so all appends have been answered by now.
+    // The vote was queued last, so all appends have been acknowledged by now.
     assert_eq!(told.try_iter().collect::<Vec<_>>(), (0..500).collect::<Vec<_>>());
     let stats = store.stats().log;
     assert!(stats.commits < 400, "501 jobs in {} transactions", stats.commits);
@@ -240,8 +240,8 @@ async fn a_writer_thread_shares_commits_and_keeps_the_order() {
 async fn appends_wait_when_the_disk_is_far_behind() {
     let rig = Rig::new();
     let store = rig.open().unwrap();
-    // The callback queues 60 MiB. The writer waits for the callback, so nothing is written meanwhile. What exceeds 64 MiB has
-    // to wait.
+    // The callback blocks the writer, so the appends that it queues pile up. The first 15 (60 MiB) are accepted, and the next one
+    // must wait because it would exceed the 64 MiB limit.
     let inner = store.clone();
     let entry = Bytes::from(vec![1; 4 << 20]);
     let (tell, told) = mpsc::channel();
@@ -256,6 +256,6 @@ async fn appends_wait_when_the_disk_is_far_behind() {
     });
     now(store.append(rows(0..1, 10), first)).unwrap();
     assert_eq!(told.recv().unwrap(), Some(15));
-    assert_eq!(store.log_state().last, Some(15), "the one that waited was dropped and did nothing");
+    assert_eq!(store.log_state().last, Some(15), "the blocked append was dropped without effect");
     append(&store, rows(16..17, 10));
 }

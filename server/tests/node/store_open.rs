@@ -1,11 +1,11 @@
-//! Opening a store: what is refused, with which error message, and what a first start writes.
+//! Tests opening a store: which data directories are rejected and with what error, and what the first start writes.
 
 use raftlock_server::store::{Space, SpaceGauge, Store, StoreError, StoreOptions, Watermarks};
 use raftlock_sim::crash_points::rig::*;
 use raftlock_sim::simdisk::{Fault, Media};
 use std::path::Path;
 
-/// A folder on a disk of this machine, under the target folder.
+/// A temporary directory on a real disk, under Cargo's target directory.
 fn folder() -> tempfile::TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
@@ -18,7 +18,7 @@ fn inline(dir: &Path) -> StoreOptions {
     }
 }
 
-/// A closed store with a log, a vote, a value and a snapshot, as bytes that a test can damage.
+/// The disk image of a closed store with a log, a vote, a value and a snapshot, for tests to corrupt.
 fn closed() -> (Rig, Media) {
     let rig = Rig::new();
     let store = rig.open().unwrap();
@@ -90,7 +90,7 @@ fn a_flipped_byte_in_a_snapshot_is_refused_when_it_is_read_and_ends_the_store() 
 #[test]
 fn damage_that_no_row_shows_is_found_by_the_quick_check() {
     let (mut rig, mut media) = closed();
-    // The number of free pages, in the header.
+    // Corrupt the freelist page count in the SQLite header.
     media.file_mut("raft.db").unwrap()[39] = 5;
     let error = refused(&mut rig, media);
     assert!(error.to_string().contains("quick_check"), "{error}");
@@ -100,7 +100,7 @@ fn damage_that_no_row_shows_is_found_by_the_quick_check() {
 fn a_newer_format_is_refused_by_name_and_left_alone() {
     for file in ["raft.db", "snapshots.db"] {
         let (mut rig, mut media) = closed();
-        // user_version, in the header.
+        // Raise `user_version` in the SQLite header.
         media.file_mut(file).unwrap()[63] = 2;
         let error = refused(&mut rig, media.clone());
         assert!(matches!(error, StoreError::Newer { found: 2, known: 1, .. }), "{error:?}");
@@ -112,7 +112,7 @@ fn a_newer_format_is_refused_by_name_and_left_alone() {
 #[test]
 fn a_file_of_somebody_else_is_refused() {
     let (mut rig, mut media) = closed();
-    // application_id, in the header.
+    // Change `application_id` in the SQLite header.
     media.file_mut("raft.db").unwrap()[68] ^= 1;
     assert!(matches!(refused(&mut rig, media), StoreError::Foreign { file: "raft.db" }));
 
@@ -169,7 +169,7 @@ fn an_error_while_switching_to_wal_refuses_the_open() {
         rig.power_cut(call, 0);
         assert_eq!(whole_log(&rig.open().unwrap()), rows(0..1, 10), "call {call}");
     }
-    assert!(refused > 20, "{refused} of {calls}: the faults have not bitten");
+    assert!(refused > 20, "only {refused} of {calls} injected faults had an effect");
 }
 
 #[test]
@@ -210,7 +210,7 @@ fn a_first_start_is_at_rest_before_anything_is_promised() {
     rig.open().unwrap();
     let mut left = rig.disk.lock().unwrap().crash(0, 0);
     for file in ["raft.db", "snapshots.db"] {
-        assert_eq!(&left.file_mut(file).expect("its name is there")[68..72], b"RLCK", "{file}");
+        assert_eq!(&left.file_mut(file).expect("the file exists")[68..72], b"RLCK", "{file}");
     }
     rig.boot(left);
     rig.open().unwrap();
@@ -222,7 +222,7 @@ fn a_folder_that_forgets_needs_permission() {
     let options = StoreOptions { allow_volatile: false, ..inline(dir.path()) };
     let error = Store::open(options).unwrap_err();
     assert!(matches!(&error, StoreError::Volatile { kind: "tmpfs", .. }), "{error:?}");
-    assert!(std::fs::read_dir(dir.path()).unwrap().next().is_none(), "nothing was made");
+    assert!(std::fs::read_dir(dir.path()).unwrap().next().is_none(), "no files were created");
     Store::open(inline(dir.path())).unwrap();
 }
 
@@ -284,8 +284,8 @@ fn a_file_that_this_user_may_not_write_is_named() {
         rights(&path, 0o444);
         let opened = std::thread::scope(|scope| {
             let opened = scope.spawn(|| {
-                // SAFETY: a plain system call, which changes only this thread. It is only needed for root, which file
-                // permissions do not restrict.
+                // SAFETY: the raw system call takes no pointers, and changes only this thread's effective user ID. That is needed
+                // only when running as root, which ignores file permissions.
                 let _ = unsafe { libc::syscall(libc::SYS_setresuid, -1, 65_534, -1) };
                 Store::open(inline(dir.path())).map(drop)
             });

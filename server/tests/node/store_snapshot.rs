@@ -1,4 +1,4 @@
-//! Snapshots are complete or absent, and do not delay the log.
+//! Tests snapshot storage: after a crash a snapshot is either complete or absent, and writing one does not block the log.
 
 use bytes::Bytes;
 use raftlock_server::store::{CHUNK_BYTES_MAX, Store, StoreError, StoreOptions};
@@ -105,7 +105,7 @@ fn a_repeated_chunk_is_fine_and_a_wrong_one_is_refused() {
     assert!(matches!(missing, Err(StoreError::Missing { .. })), "{missing:?}");
     now(store.finish_snapshot("s")).unwrap();
     misuse(now(store.append_chunk("s", 2, chunk(2, 100))));
-    assert!(store.poisoned().borrow().is_none(), "a wrong call is no disk error");
+    assert!(store.poisoned().borrow().is_none(), "misuse is not a disk error");
     assert_eq!(now(store.snapshot("s")).unwrap().unwrap().chunks, 2);
 }
 
@@ -147,7 +147,7 @@ fn an_install_switches_the_snapshot_and_drops_the_log_in_one_step() {
             assert_eq!((store.log_state().floor, store.log_state().last), (None, Some(4)));
         }
         if switched.is_ok() {
-            assert!(call > 2, "the faults have not bitten");
+            assert!(call > 2, "the injected faults had no effect");
             return;
         }
     }
@@ -186,7 +186,7 @@ fn forgotten_snapshots_are_gone_at_once_and_their_space_is_used_again() {
 fn a_snapshot_is_written_while_the_log_commits() {
     let rig = Rig::new();
     let store = rig.open().unwrap();
-    // During a callback the writer of the log is blocked. The writer of the snapshots is not.
+    // The callback blocks the log writer, but the snapshot writer must still make progress.
     let inner = store.clone();
     let done = Box::new(move |reply: Result<(), StoreError>| {
         reply.unwrap();

@@ -1,5 +1,5 @@
-//! Checks which code may use what. These rules are architecture: each external crate is used in one folder only, the lock table
-//! uses nothing from outside, clocks are read in two files, and files and folders use each other in one direction only.
+//! Enforces the architecture: key external crates are confined to specific directories, the lock table has no I/O or
+//! nondeterminism, only two files read clocks, and modules have no dependency cycles.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -7,21 +7,21 @@ use std::path::{Path, PathBuf};
 
 use super::imports::{self, is_word};
 
-/// Files of product code, by their path from the workspace's root.
+/// The path (relative to the workspace root) and text of each product source file.
 fn sources() -> Vec<(String, String)> {
     let root =
-        Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("server/ lies in the workspace").to_owned();
+        Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("server/ is in the workspace").to_owned();
     let mut found = Vec::new();
     for folder in ["server/src", "server/cli/src", "server/lock-table/src", "client/src", "fence/src"] {
         collect(&root, &root.join(folder), &mut found);
     }
-    assert!(found.len() > 50, "the sources moved: tell this test where");
+    assert!(found.len() > 50, "the sources moved: update the list of directories");
     found
 }
 
 fn collect(root: &Path, folder: &Path, found: &mut Vec<(String, String)>) {
     let mut entries: Vec<PathBuf> =
-        fs::read_dir(folder).expect("a source folder").map(|entry| entry.expect("an entry").path()).collect();
+        fs::read_dir(folder).expect("a source directory").map(|entry| entry.expect("an entry").path()).collect();
     entries.sort();
     for path in entries {
         if path.is_dir() {
@@ -134,10 +134,10 @@ fn clocks_are_read_in_the_clock_files_only() {
             }
         }
     }
-    assert!(wrong.is_empty(), "hand the time in instead:\n{}", wrong.join("\n"));
+    assert!(wrong.is_empty(), "pass the time as an argument instead:\n{}", wrong.join("\n"));
 }
 
-/// Which files and folders of a crate use one another.
+/// The dependency graph of a crate's files and directories.
 fn uses(crate_folder: &str, sources: &[(String, String)]) -> imports::Uses {
     let of_crate = |(name, text): &(String, String)| {
         let name = name.strip_prefix(crate_folder)?.strip_prefix('/')?;
@@ -161,7 +161,7 @@ fn dependency_cycle(mut uses: BTreeMap<String, BTreeSet<String>>) -> BTreeSet<St
 
 #[test]
 fn the_folders_of_the_server_are_in_the_order_of_a_request() {
-    // From top to bottom. Each uses only those below it.
+    // The layers from top to bottom. Each may use only those below it.
     const ORDER: [&str; 13] = [
         "node",
         "api",
@@ -181,9 +181,9 @@ fn the_folders_of_the_server_are_in_the_order_of_a_request() {
     let entries = sources.iter().filter_map(|(name, _)| name.strip_prefix("server/src/")?.split('/').next());
     let (files, folders): (BTreeSet<&str>, BTreeSet<&str>) =
         entries.partition(|entry| entry.ends_with(".rs"));
-    assert_eq!(files, BTreeSet::from(["config.rs", "lib.rs"]), "each file belongs into a folder");
-    assert!(folders.len() <= 12, "nobody can remember more folders than these: {folders:?}");
-    let place = |name: &str| ORDER.iter().position(|other| *other == name).expect("ORDER has all folders");
+    assert_eq!(files, BTreeSet::from(["config.rs", "lib.rs"]), "other files belong in a directory");
+    assert!(folders.len() <= 12, "too many top-level directories: {folders:?}");
+    let place = |name: &str| ORDER.iter().position(|other| *other == name).expect("ORDER lists all layers");
     let mut up = Vec::new();
     for (user, others) in &uses("server/src", &sources)[""] {
         up.extend(
@@ -193,7 +193,7 @@ fn the_folders_of_the_server_are_in_the_order_of_a_request() {
                 .map(|other| format!("{user} uses {other}")),
         );
     }
-    assert!(up.is_empty(), "a folder uses only those below it: {up:?}");
+    assert!(up.is_empty(), "a layer may use only those below it: {up:?}");
 }
 
 #[test]
@@ -204,14 +204,15 @@ fn files_use_one_another_in_one_direction() {
         assert!(uses[""].len() > 5, "{crate_folder}: {uses:?}");
         for (folder, uses) in uses {
             let circle = dependency_cycle(uses);
-            assert!(circle.is_empty(), "{crate_folder}/{folder}: some of these are in a circle: {circle:?}");
+            assert!(circle.is_empty(), "{crate_folder}/{folder}: dependency cycle among {circle:?}");
         }
     }
 }
 
 #[test]
 fn a_circle_is_seen() {
-    // What `a` has, then what `b` has. The folder `f` has both files, `mod.rs`, and a folder `g` with a file `c`.
+    // Builds a small crate with the given contents for `f/a.rs` and `f/b.rs`, and counts the modules of `f` that are in a cycle
+    // or depend on one.
     let circle = |a: &str, b: &str| {
         let files = [
             ("lib.rs", "pub use f::a::A;"),
@@ -238,7 +239,7 @@ fn a_circle_is_seen() {
         assert_eq!(circle(way, "use super::a::A;"), 3, "{way}");
         assert_eq!(circle(way, "// super::a\n#[cfg(test)]\nmod tests { use super::super::a; }"), 0, "{way}");
     }
-    assert_eq!(circle("use super::g::c::C;", ""), 2, "a folder and a file beside it");
+    assert_eq!(circle("use super::g::c::C;", ""), 2, "a directory and a sibling file");
     assert_eq!(
         circle("use super::F; use other::b::B;", "use super::a::A;"),
         0,
@@ -279,7 +280,7 @@ fn each_type_has_a_name_of_its_own() {
 #[test]
 fn a_long_file_says_why_it_is_one_file() {
     const LINES_MAX: usize = 600;
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("server/ lies in the workspace");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("server/ is in the workspace");
     let mut files = Vec::new();
     for folder in ["server", "client", "fence", "gateway", "tests", "benches", "examples"] {
         collect(root, &root.join(folder), &mut files);
@@ -288,5 +289,5 @@ fn a_long_file_says_why_it_is_one_file() {
     let says_why = |text: &str| text.lines().take(5).any(|line| line.contains("one file"));
     let wrong: Vec<&String> =
         files.iter().filter(|(_, text)| is_long(text) && !says_why(text)).map(|(file, _)| file).collect();
-    assert!(wrong.is_empty(), "more than {LINES_MAX} lines, and no reason in the first ones: {wrong:?}");
+    assert!(wrong.is_empty(), "more than {LINES_MAX} lines, and no reason in the header: {wrong:?}");
 }

@@ -1,11 +1,12 @@
-//! The cluster: a leader that closes batches, and the log, which determines the state.
+//! The cluster side of the lease model: a leader that collects renewals into batches, and the state that committing them
+//! produces.
 
 use crate::{Answer, CLAMP, Lease, Rule, TTL};
 
 /// A batch that a leader has proposed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Batch {
-    /// When it was closed.
+    /// The real time at which the leader closed the batch to further renewals.
     closed: u8,
     /// How much it advances cluster time.
     dt: u8,
@@ -15,7 +16,7 @@ pub struct Batch {
     revokes: bool,
 }
 
-/// The most batches that are proposed and not committed.
+/// The maximum number of uncommitted batches.
 const PROPOSED_MAX: usize = 2;
 
 /// The leader, and the replicated state.
@@ -31,15 +32,15 @@ pub struct Cluster {
     pub proposed: Vec<Batch>,
     /// Cluster time.
     time: u8,
-    /// When the lease of the holder's session ends, in cluster time, and since when it counts, in real time. `None` after its end.
+    /// The holder's lease as (deadline in cluster time, start in real time). `None` once it has expired.
     lease: Option<(u8, u8)>,
-    /// The lease that the session had when the holder's lock was revoked. The lock ends with it; the session is renewed further.
+    /// The value of `lease` when the lock was revoked. The lock ends with that lease, while the session can still be renewed.
     revoked: Option<(u8, u8)>,
-    /// The highest renewal that the lease counts from.
+    /// The highest renewal number that has been applied.
     covered: u8,
-    /// Whether the lock was granted to the client that waits for it.
+    /// Whether the lock has been granted to the waiter.
     pub passed_on: bool,
-    /// Whether the lock passed on before the TTL of its lease had passed in real time.
+    /// Whether the waiter got the lock before the holder's TTL had elapsed in real time.
     pub ended_early: bool,
 }
 
@@ -68,7 +69,8 @@ impl Cluster {
         self.revoked.is_some()
     }
 
-    /// Reads the time after the batch is closed, so that the batch contains everything that arrived before.
+    /// Closes and proposes a batch. The clock is read after closing, so the batch contains every renewal that arrived before
+    /// `now`.
     pub(crate) fn close(&mut self, rules: Lease, now: u8, revokes: bool) {
         let renewals = std::mem::take(&mut self.arrived);
         let dt = match self.closed {
@@ -83,8 +85,8 @@ impl Cluster {
         self.proposed.push(Batch { closed: now, dt, renewals, revokes });
     }
 
-    /// Applies the oldest batch: first time, then renewals, then expired leases, then the revocation, then waiters. Returns the
-    /// answer to the renewals.
+    /// Applies the oldest batch: first the elapsed time, then renewals, lease expiry, the revocation, and the grant to the
+    /// waiter. Returns the response to the batch's renewals.
     pub(crate) fn commit(&mut self, rules: Lease, now: u8) -> Option<Answer> {
         let Batch { closed, dt, renewals, revokes } = self.proposed.remove(0);
         self.time += dt;
@@ -107,7 +109,7 @@ impl Cluster {
         (!renewals.is_empty()).then_some(Answer { number: self.covered, after_revocation })
     }
 
-    /// A new leader begins: it has no renewals yet, and its first batch does not advance cluster time.
+    /// Elects a new leader, which has no pending renewals and whose first batch does not advance cluster time.
     pub(crate) fn elect(&mut self, rules: Lease, now: u8, survives: bool) {
         self.elections -= 1;
         self.arrived.clear();

@@ -1,22 +1,23 @@
-//! The holder: it numbers its renewals, and decides by its own clock whether it holds the lock.
+//! The client side of the lease model: a holder that numbers its renewals, and decides by its own clock whether it holds the
+//! lock.
 
 use crate::{Answer, Lease, RENEWALS, Rule, TTL};
 
 /// The client that holds the lock at the beginning.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Holder {
-    /// When each renewal was sent, by number. The first one was sent at the beginning.
+    /// The send time of each renewal, indexed by its number. Renewal 0 was sent at time 0.
     sent: Vec<u8>,
-    /// The highest renewal number that was answered.
+    /// The highest renewal number that the cluster has confirmed.
     covered: u8,
-    /// When its lease ends, as the client computes it.
+    /// When the lease expires, as computed by the client.
     deadline: u8,
-    /// When the lock ends, once the client knows that it is revoked. The session may go on after that.
+    /// When the lock ends, once the client knows of its revocation. The session may outlive the lock.
     revoked: Option<u8>,
 }
 
 impl Holder {
-    /// Its first renewal was sent and answered at the beginning.
+    /// Creates a holder whose first renewal was sent and confirmed at time 0.
     pub(crate) fn new() -> Holder {
         Holder { sent: vec![0], covered: 0, deadline: TTL, revoked: None }
     }
@@ -26,8 +27,8 @@ impl Holder {
         self.has_lease(now) && self.revoked.is_none_or(|end| now < end)
     }
 
-    /// Whether its session goes on, as far as it knows. A client that lost its lease opens a new session, which the model does not
-    /// contain.
+    /// Whether the client believes that its session is alive. A real client opens a new session after losing its lease, but the
+    /// model omits that.
     pub fn has_lease(&self, now: u8) -> bool {
         now < self.deadline
     }
@@ -41,12 +42,12 @@ impl Holder {
         self.sent.len() as u8 - 1
     }
 
-    /// Whether the notice of a revocation would change something.
+    /// Whether a revocation notice would change the holder's state.
     pub(crate) fn needs_notice(&self, now: u8) -> bool {
         self.has_lease(now) && self.revoked.is_none()
     }
 
-    /// Learns that its lock is revoked. The lock ends with the lease that the client counts on now, whatever is renewed later.
+    /// Handles a revocation notice. The lock ends at the client's current deadline, regardless of later renewals.
     pub(crate) fn notice(&mut self) {
         self.revoked.get_or_insert(self.deadline);
     }

@@ -1,27 +1,28 @@
 //! A model of the lease protocol, small enough to check every reachable state.
 //!
-//! The model has one lock, two clients, and a cluster that changes its leader. It assumes that Raft works: there is one
-//! committed log, and what a leader proposed is committed later, or lost with its leadership. It models what the lease protocol
-//! adds: cluster time that advances by the `dt` of each batch, leases in cluster time, numbered renewals that arrive late or
-//! never, and clients that decide by their own clock when they no longer hold the lock. Time is real time in units. A tick is
-//! one unit, and a batch adds at most [`CLAMP`].
+//! The model has one lock, two clients, and a cluster whose leader can change. It assumes that Raft is correct: there is one
+//! committed log, and a proposal is either committed or lost in a leader change. It models what the lease protocol adds: cluster
+//! time that advances by each batch's elapsed time (`dt`), leases measured in cluster time, numbered renewals that can be delayed
+//! or lost, and clients that decide by their own clock when they no longer hold the lock. Real time advances in discrete ticks,
+//! and a batch adds at most [`CLAMP`] ticks to cluster time.
 //!
-//! The first client holds the lock and renews its lease. Its lock may be revoked: then the lock ends with the lease that it has at
-//! that moment, while the renewals go on for the rest of the session. The second client waits, with a lease that does not end. It
-//! counts as a holder from the moment of the grant, because only the belief of the first one is tested. Checked in every state:
+//! The first client (the holder) holds the lock and renews its lease. If the lock is revoked, it ends with the current lease,
+//! while renewals continue for the session. The second client (the waiter) has a lease that never expires. It counts as holding
+//! the lock from the moment of the grant, because only the first client's view is under test. These properties must hold in every
+//! state:
 //!
-//! - **no two believers**: the first client does not believe to hold the lock when the second one has it.
-//! - **no lease ends early**: the lock does not pass on before its TTL has passed in real time since the close of the batch that
-//!   its lease counts from.
+//! - **mutual exclusion**: the holder never believes that it holds the lock once the waiter has been granted it.
+//! - **no lease ends early**: the waiter is not granted the lock until a full TTL of real time has elapsed since the leader
+//!   proposed the batch that last renewed the holder's lease.
 //!
-//! To show that the model is not trivial, it must also reach states in which the lock has passed to the second client, in which
-//! a lease survived a change of leader, in which an answer arrives too late to count, and in which a revoked lock has passed on
-//! while the session of its first holder goes on.
+//! To show that these checks are not vacuous, the model must also reach states in which the waiter has the lock, a lease has
+//! survived a leader change, a response arrives after the lease has expired, and a revoked lock has passed to the waiter while
+//! the holder's session is still alive.
 //!
-//! The model has no step that freezes a client. A frozen client does nothing while its clock continues, and the model contains
-//! all runs in which a client does nothing for a while.
+//! Process pauses need no step of their own. A paused client does nothing while its clock advances, and the model already
+//! includes every run in which a client is idle for a while.
 //!
-//! [`Rule`] names the rules that can be removed from the protocol. Without any one of them, there is a run with two believers.
+//! Each [`Rule`] of the protocol can be disabled. Disabling any one of them allows a run that violates mutual exclusion.
 
 mod cluster;
 mod holder;
@@ -31,44 +32,43 @@ use stateright::{Model, Property};
 pub use cluster::{Batch, Cluster};
 pub use holder::Holder;
 
-/// Units of real time that a lease lasts.
+/// The length of a lease, in ticks.
 pub const TTL: u8 = 3;
 
 /// The most that one batch adds to cluster time.
 pub const CLAMP: u8 = 1;
 
-/// Length of a run: long enough for a lease, a stall of the leader that is longer than it, and another lease.
+/// The length of a run, in ticks: enough for a lease, a leader stall that outlasts it, and a renewed lease.
 pub const END: u8 = 5;
 
 /// How many renewals the holder sends after its first one.
 pub const RENEWALS: u8 = 2;
 
-/// A rule of the protocol, which can be removed.
+/// A safety rule of the protocol, which a test can disable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Rule {
-    /// After a stall the leader's clock starts anew: the time above the clamp is lost. Without this rule the next batches add
-    /// it.
+    /// After a leader stall, elapsed time beyond [`CLAMP`] is discarded. Without this rule, later batches make up for it.
     Reanchor,
-    /// The first batch of a leader adds no time, and time counts from its close. Without this rule the first batch adds the
-    /// time since the leader was elected.
+    /// A leader's first batch adds no time, and the leader measures time from that batch. Without this rule, the first batch adds
+    /// the time since the election.
     TimeFromBatches,
-    /// An answer names the renewal that it covers. Without this rule the client assumes that it is the last one that it sent.
+    /// A response names the renewal that it confirms. Without this rule, the client assumes that it confirms the latest one sent.
     RenewalNumber,
-    /// A lease counts from before its renewal was sent. Without this rule it counts from the answer.
+    /// The client measures its lease from before it sent the renewal. Without this rule, it measures from the response's arrival.
     BeforeSend,
     /// Only one leader proposes a batch. Without this rule a new leader proposes batches again that may already be committed.
     OneLeaderPerBatch,
-    /// Who is told that a renewal counts has been told before of every revocation that was applied earlier. Without this rule
-    /// the renewal also counts for a lock that is revoked.
+    /// The client learns of a revocation before any later renewal is confirmed. Without this rule, the client believes that the
+    /// renewal also extends the revoked lock.
     RevocationFirst,
-    /// A revoked lock lasts as long as the lease that it had. Without this rule it ends at once.
+    /// A revoked lock lasts until its current lease expires. Without this rule, it ends immediately.
     RevokedKeepsLease,
 }
 
-/// The protocol, complete or without one rule.
+/// The lease protocol, optionally with one rule disabled.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Lease {
-    /// The rule that is removed.
+    /// The disabled rule.
     pub without: Option<Rule>,
 }
 
@@ -89,19 +89,19 @@ pub struct State {
     pub holder: Holder,
     /// The holder's renewals in transit, by number. They may arrive in any order, late, or never.
     pub renewals: Vec<u8>,
-    /// Answers to renewals in transit. They may arrive in any order, late, or never.
+    /// Renewal responses in transit. They may arrive in any order, late, or never.
     pub answers: Vec<Answer>,
-    /// Whether the holder's lock may still be revoked; this happens once.
+    /// Whether the holder's lock can still be revoked, which happens at most once.
     pub may_revoke: bool,
 }
 
-/// Tells the holder that its lease counts from a renewal.
+/// The response that confirms a renewal to the holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Answer {
-    /// The renewal.
+    /// The number of the confirmed renewal.
     pub number: u8,
-    /// Whether the holder's lock was revoked before this renewal was applied. Then the notice of the revocation comes before this
-    /// answer, or with it.
+    /// Whether the lock was revoked before this renewal was applied. If so, the revocation notice precedes or accompanies this
+    /// response.
     pub after_revocation: bool,
 }
 
@@ -114,7 +114,7 @@ pub enum Step {
     Send,
     /// A renewal reaches the leader.
     Arrive(u8),
-    /// The leader closes a batch of what has arrived, and proposes it.
+    /// The leader puts the renewals that have arrived into a batch, and proposes it.
     Close {
         /// Whether a command to revoke the holder's lock has arrived too.
         revokes: bool,
@@ -123,12 +123,12 @@ pub enum Step {
     Commit,
     /// The leader changes. The batches of the old leader are committed, or lost.
     Elect {
-        /// Whether they are committed.
+        /// Whether the old leader's uncommitted batches survive.
         survives: bool,
     },
-    /// An answer reaches the holder.
+    /// A response reaches the holder.
     Answer(Answer),
-    /// The notice that its lock is revoked reaches the holder, without an answer: at any time after the revocation, or never.
+    /// A revocation notice reaches the holder on its own. This can happen at any time after the revocation, or never.
     Notice,
 }
 
@@ -155,7 +155,7 @@ impl Model for Lease {
             steps.push(Step::Send);
         }
         steps.extend(state.renewals.iter().map(|&number| Step::Arrive(number)));
-        // An answer after the end of the lease has no effect.
+        // A response that arrives after the lease has expired has no effect.
         if state.holder.has_lease(state.now) {
             steps.extend(state.answers.iter().map(|&answer| Step::Answer(answer)));
         }
@@ -207,25 +207,25 @@ impl Model for Lease {
 
     fn properties(&self) -> Vec<Property<Lease>> {
         vec![
-            Property::always("no two believers", |_, state: &State| {
+            Property::always("mutual exclusion", |_, state: &State| {
                 !(state.cluster.passed_on && state.holder.believes(state.now))
             }),
             Property::always("no lease ends early", |_, state: &State| !state.cluster.ended_early),
-            Property::sometimes("the lock passes on", |_, state: &State| state.cluster.passed_on),
-            Property::sometimes("a fail-over leaves a lease alone", |_, state: &State| {
+            Property::sometimes("the waiter gets the lock", |_, state: &State| state.cluster.passed_on),
+            Property::sometimes("a lease survives a failover", |_, state: &State| {
                 state.cluster.elections == 0 && state.now > TTL && state.holder.believes(state.now)
             }),
-            Property::sometimes("an answer comes too late", |_, state: &State| {
+            Property::sometimes("a response arrives too late", |_, state: &State| {
                 !state.answers.is_empty() && !state.holder.has_lease(state.now)
             }),
-            Property::sometimes("a revoked lock passes on, and its session goes on", |_, state: &State| {
+            Property::sometimes("a session outlives its revoked lock", |_, state: &State| {
                 state.cluster.passed_on && state.holder.has_lease(state.now)
             }),
         ]
     }
 }
 
-/// Messages have no order. They are kept as a sorted set, so that equal states compare as equal.
+/// Inserts into a sorted set. Messages in transit are unordered, so sorting them makes equivalent states compare equal.
 pub(crate) fn insert<T: Ord>(set: &mut Vec<T>, item: T) {
     if let Err(at) = set.binary_search(&item) {
         set.insert(at, item);

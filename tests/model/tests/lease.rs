@@ -1,9 +1,9 @@
-//! The protocol is correct in every state of the model, and fails without any one of its rules.
+//! Checks that the lease protocol is safe in every state of the model, and unsafe if any one `Rule` is disabled.
 
 use raftlock_model::{Lease, Rule};
 use stateright::{Checker, HasDiscoveries, Model};
 
-const BELIEVERS: &str = "no two believers";
+const BELIEVERS: &str = "mutual exclusion";
 
 #[test]
 fn no_two_believers_in_any_state() {
@@ -16,10 +16,10 @@ fn no_two_believers_in_any_state() {
 
 fn fails_without(rule: Rule) {
     let until = HasDiscoveries::AnyOf([BELIEVERS].into());
-    // Depth first finds a run with two believers long before all states are visited.
+    // Depth-first search finds a violation long before it has visited all states.
     let checker = Lease { without: Some(rule) }.checker().finish_when(until).spawn_dfs().join();
     let path = checker.discovery(BELIEVERS);
-    let path = path.unwrap_or_else(|| panic!("without {rule:?} all is well: the model is too small"));
+    let path = path.unwrap_or_else(|| panic!("no violation without {rule:?}: the model is too small"));
     println!("without {rule:?}: {:?}", path.into_actions());
 }
 

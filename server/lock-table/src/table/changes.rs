@@ -1,12 +1,12 @@
-//! The names of changed locks, for those who watch locks. No part of the replicated state.
+//! Records the names of changed locks, for watches. Not part of the replicated state.
 //!
-//! A lock changes when its holders, its waiters, their metadata or a revocation change. A renewal changes no lock.
+//! A lock changes when its holders, waiters or metadata change, or when it is revoked. A renewal is not a change.
 
 use super::LockTable;
 use crate::types::Name;
 
 impl LockTable {
-    /// From now on, notes the names of changed locks, or no longer.
+    /// Enables or disables recording the names of changed locks.
     pub fn note_changes(&mut self, wanted: bool) {
         match wanted {
             true => drop(self.changes.get_or_insert_default()),
@@ -14,7 +14,7 @@ impl LockTable {
         }
     }
 
-    /// The names of the locks that have changed since the last call. A name may be there several times.
+    /// Returns the names of the locks that have changed since the last call, possibly with duplicates.
     pub fn take_changes(&mut self) -> Vec<Name> {
         self.changes.as_mut().map(std::mem::take).unwrap_or_default()
     }

@@ -1,7 +1,6 @@
-//! Checks every invariant of a table. Tests run all checks after each batch. A restore runs only those of the
-//! records, at its end.
+//! Verifies the table's invariants. Tests run all checks after each batch. Restoring a snapshot ends with the record checks only.
 //!
-//! The checks assume nothing: the table may come from a forged snapshot. They take time in proportion to the whole table.
+//! The checks assume nothing, because the table may come from a forged snapshot. Their cost is proportional to the table's size.
 
 use std::collections::BTreeSet;
 
@@ -201,7 +200,7 @@ impl LockTable {
     fn check_lock(&self, name: &Name, lock: &Lock) -> Result<(), String> {
         let mut others: Option<LockMode> = None;
         let mut token = None;
-        // The permits of all holders must fit into what the newest of them named.
+        // The permits of all holders must fit within the capacity that the newest holder specified.
         let (mut permits_held, mut capacity) = (0, u64::MAX);
         let mut last = None;
         let holders = lock.holders().map(|sequence| (sequence, true));
@@ -247,7 +246,7 @@ impl LockTable {
         self.check_head(lock)
     }
 
-    /// The head of a queue must be blocked, unless its lease has ended.
+    /// The head of a queue must be blocked, unless its lease has expired.
     fn check_head(&self, lock: &Lock) -> Result<(), String> {
         let Some(head) = lock.queue().first() else {
             return Ok(());
@@ -280,7 +279,7 @@ impl LockTable {
         Ok(())
     }
 
-    /// No token is above the newest one, and no two requests have the same token.
+    /// Checks that fencing tokens are unique, and that none exceeds the last one issued.
     fn check_tokens(&self) -> Result<(), String> {
         let mut tokens: Vec<_> = self.requests.iter().filter_map(|(_, request)| request.token()).collect();
         if let Some(token) = tokens.iter().find(|token| **token > self.header.token_last) {

@@ -1,8 +1,9 @@
-//! Locks that stay closed after finished work, so that it is not done again.
+//! Done marks, which keep a lock unavailable after its work is finished so that the work does not run twice.
 //!
-//! A release with a `keep` time does not end the hold. The hold passes to a session without a client ([`SessionKind::Done`]), with
-//! the same token, owner and metadata, and `keep` is its lease. All who wait for the lock are told at once, and all who ask later.
-//! When the lease is over, the lock is free again. The next run of a periodic job can end a mark earlier: see `schedule.rs`.
+//! A release with a retention period (`keep`) transfers the hold to a session without a client ([`SessionKind::Done`]). The
+//! fencing token, owner and metadata are preserved, and `keep` becomes the lease. Current waiters and later requests are told
+//! immediately that the work is done. When the lease expires, the lock is free again. The next run of a periodic job can remove a
+//! mark earlier: see `schedule.rs`.
 
 use super::grant::Closing;
 use super::unary::UnaryKey;
@@ -14,7 +15,7 @@ use crate::session::{Names, ONLY_TICKET, SessionKind};
 use crate::types::{LockMode, Rejection, Sequence, SessionId, Token, Ttl};
 
 impl LockTable {
-    /// Closes the lock of a request for `keep`. The caller then ends the ticket, or the session, that had the request.
+    /// Marks a request's lock done for `keep`. The caller must then finish the request's original ticket or unary session.
     pub(crate) fn finish_work(&mut self, sequence: Sequence, keep: Ttl) -> Result<(), Rejection> {
         if !(KEEP_MS_MIN..=KEEP_MS_MAX).contains(&keep.get()) {
             let problem = format!("must be between {KEEP_MS_MIN} and {KEEP_MS_MAX} ms, got {keep} ms");
@@ -31,7 +32,7 @@ impl LockTable {
         if self.done >= max {
             return Err(Rejection::LimitReached { what: "done marks", max });
         }
-        // It stays for long, so it leaves half of the memory to others.
+        // Done marks are long-lived, so they may use only half of the table's memory.
         let bytes_max = self.limits().table_bytes_max / 2;
         if self.done_bytes >= bytes_max {
             return Err(Rejection::LimitReached { what: "bytes used by done marks", max: bytes_max });
@@ -48,11 +49,11 @@ impl LockTable {
         Ok(())
     }
 
-    /// Ends the wait of one more request for a lock that was just marked done, unless that request is a later run of the job. If any
-    /// such request is left at the end, removes the mark.
+    /// Processes the next waiter of a lock that was just marked done: ends its wait, unless it is a run of a periodic job that is
+    /// already due. After the last waiter, removes the mark if any such run is still queued.
     ///
-    /// A run also covers all runs that were waiting when it got the lock. Otherwise a job that takes longer than its period would
-    /// build an ever longer queue.
+    /// A completed run also stands in for all runs that were already waiting when it acquired the lock. Otherwise a job that
+    /// takes longer than its period would build an ever-growing queue.
     pub(crate) fn refuse_next(&mut self, mut closing: Closing, out: &mut Vec<Output>) {
         let Some(lock) = self.locks.get(&closing.name) else { return };
         let Some(waiter) = lock.queue().partition(|waiter| Some(waiter) <= closing.last_due).1 else {
@@ -75,7 +76,7 @@ impl LockTable {
         self.work.closing = Some(closing);
     }
 
-    /// Whether a lock is closed because its work is finished.
+    /// Whether a lock is marked done.
     pub(crate) fn is_done(&self, lock: &Lock) -> bool {
         let is_done = |holder| {
             let session = self.sessions.get(self.request(holder).session);
@@ -84,14 +85,14 @@ impl LockTable {
         self.done > 0 && lock.first_holder().is_some_and(is_done)
     }
 
-    /// Whether the owner of `key` has finished the work of its lock under this token.
+    /// Whether the owner in `key` marked the lock done while holding this fencing token.
     pub(crate) fn is_done_by(&self, key: &UnaryKey, token: Token) -> bool {
         let done =
             self.holder_under(&key.name, token).map(|holder| self.session(self.request(holder).session));
         done.is_some_and(|done| matches!(done.kind, SessionKind::Done) && done.owner == key.owner)
     }
 
-    /// Makes a held request the only one of another session.
+    /// Transfers a held request to a new done mark session, as its only request.
     fn pass_hold(&mut self, sequence: Sequence, session: SessionId) {
         let token = self.request(sequence).token().expect("it is held");
         self.set_state(sequence, self.held_from_now(token));

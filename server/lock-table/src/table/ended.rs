@@ -1,6 +1,7 @@
-//! The holds that have ended, for those who ask later who had a lock. No part of the replicated state.
+//! Records the holds that have ended, for the lock history. Not part of the replicated state.
 //!
-//! Noted are always those that were lost or revoked, which are few, and all if somebody wants them.
+//! Lost and revoked holds are rare and always recorded. Normal releases are recorded only if [`LockTable::note_ended`] enables
+//! that.
 
 use std::collections::BTreeMap;
 
@@ -8,66 +9,66 @@ use super::LockTable;
 use crate::session::Request;
 use crate::types::{Name, Owner, RevocationCause, Sequence, Token};
 
-/// A hold that is over.
+/// A hold that has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "fields named after their types")]
 pub struct EndedHold {
-    /// One after the other, because nearly all holds have only one.
+    /// The lock name. A hold on multiple locks, which is rare, produces one record per lock.
     pub name: Name,
     pub owner: Owner,
     pub token: Token,
-    /// In cluster time.
+    /// How long the lock was held, in cluster time.
     pub held_ms: u64,
-    /// How long its owner had waited for it, if that is known.
+    /// How long the owner waited for the lock, or 0 if unknown.
     pub waited_ms: u64,
     pub how: HoldEnd,
 }
 
 impl EndedHold {
-    /// Most holds that are noted between two calls of [`LockTable::take_ended`]: as many as a batch may have commands. The end of a
-    /// session may be the end of a million holds.
+    /// The maximum number of holds recorded between two calls to [`LockTable::take_ended`], equal to the maximum number of
+    /// commands in a batch. A limit is needed because ending one session can end a million holds.
     pub const NOTED_MAX: usize = 65_536;
 }
 
 /// How a hold ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HoldEnd {
-    /// Its owner gave it back.
+    /// The owner released the lock.
     Released,
-    /// The work is finished, and the lock stays closed for a while.
+    /// The owner marked the lock done.
     Done,
-    /// Its lease ended.
+    /// The lease expired.
     Expired,
-    /// Its owner did not confirm the grant in time: see [`Event::Granted`](crate::Event::Granted).
+    /// The owner did not confirm the grant in time: see [`Event::Granted`](crate::Event::Granted).
     Unconfirmed,
-    /// It was revoked.
+    /// The hold was revoked.
     Revoked(RevocationCause),
-    /// The time for which the lock was closed after finished work is over.
+    /// The hold was a done mark that expired or was replaced by the job's next run.
     Reopened,
 }
 
-/// What was noted since the last call of [`LockTable::take_ended`].
+/// The holds recorded since the last call to [`LockTable::take_ended`].
 #[derive(Debug, Default)]
 pub(crate) struct Ended {
-    /// Also those that were released or done.
+    /// Whether to also record holds that were released or marked done.
     all: bool,
     holds: Vec<EndedHold>,
-    /// How long holders had waited. Only if all are noted.
+    /// How long each current holder waited for its lock. Tracked only if `all` is set.
     waited_ms: BTreeMap<Sequence, u64>,
 }
 
 impl LockTable {
-    /// Whether to note all holds that end from now on, and not only those that are lost or revoked.
+    /// Sets whether to record all holds that end from now on, or only lost and revoked ones.
     pub fn note_ended(&mut self, all: bool) {
         self.ended.all = all;
     }
 
-    /// The holds that have ended since the last call. If one session had more than 65,536, some of them.
+    /// Returns the holds that have ended since the last call, up to [`EndedHold::NOTED_MAX`].
     pub fn take_ended(&mut self) -> Vec<EndedHold> {
         std::mem::take(&mut self.ended.holds)
     }
 
-    /// A waiter gets its lock.
+    /// Records the wait time of a request that was just granted.
     pub(crate) fn note_wait(&mut self, sequence: Sequence, waited_ms: u64) {
         if self.ended.all && waited_ms > 0 {
             self.ended.waited_ms.insert(sequence, waited_ms);

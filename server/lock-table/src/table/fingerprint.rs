@@ -1,14 +1,14 @@
-//! The fingerprint: a running hash of everything that a table did.
+//! The fingerprint: a running hash of a table's history, which servers compare to detect divergence.
 //!
-//! Each batch adds its outputs (outcomes and events) and the state that it left (time, counters, sizes) to the hash.
-//! Tables that applied the same batches have the same fingerprint, on every machine and whatever the steps. Each hash
-//! step maps the fingerprint before it one-to-one, so two fingerprints that differ once still differ after equal
-//! outputs. So nodes compare one number instead of their tables. A snapshot contains the fingerprint.
+//! Each batch adds its outputs (outcomes and events) and a summary of the resulting state (time, counters, sizes) to the hash.
+//! Tables that applied the same batches have the same fingerprint, regardless of platform or step size. Each hash update is a
+//! bijection of the previous fingerprint, so fingerprints that have diverged stay different after identical outputs. Servers can
+//! therefore compare one number instead of whole tables. Snapshots include the fingerprint.
 //!
-//! It costs a few multiplications for each output, and never reads the whole table. It detects damage by bugs or faulty
-//! memory as soon as an output or a size shows it. It does not protect against an attacker.
+//! Hashing costs a few multiplications per output and never scans the table. It detects corruption caused by bugs or faulty
+//! memory as soon as that affects an output or a size. It does not protect against an attacker.
 //!
-//! What is hashed, and as which number, is part of the rules of a batch: every change needs a new version of the rules.
+//! Any change to what is hashed, or to the numeric codes below, requires a new state machine version.
 
 use super::{LockTable, TableCounts, TableHeader};
 use crate::outcome::{
@@ -19,7 +19,7 @@ use crate::types::{LeaseVersion, Rejection, RenewalNumber};
 /// An odd number, so that multiplying by it is one-to-one. Its bits have no pattern.
 const FACTOR: u64 = 0x9E37_79B9_7F4A_7C15;
 
-/// See the top of the file.
+/// The current value of the running hash.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Fingerprint(pub(crate) u64);
 
@@ -118,7 +118,7 @@ impl Fingerprint {
         }
     }
 
-    /// Adds nothing for a lease without a version, so the fingerprints under rules 1 and 2 stay as released.
+    /// Adds nothing for a lease without a version, which preserves the fingerprints of state machine versions 1 and 2.
     fn lease_version(&mut self, version: LeaseVersion) {
         if version != LeaseVersion::NONE {
             self.number(version.get());
@@ -175,7 +175,7 @@ impl Fingerprint {
         self.text(owner.as_str());
         self.numbers([kind, token.map_or(0, |token| token.get()), *remaining_ms]);
         self.numbers([u64::from(*holder_count), u64::from(*queue_length)]);
-        // Always 0 under rules 1 and 2, whose fingerprints are frozen.
+        // Always 0 in state machine versions 1 and 2, whose fingerprints are frozen.
         if contention.last_run_ms > 0 {
             self.number(contention.last_run_ms);
         }
@@ -198,17 +198,17 @@ fn kind_of(rejection: &Rejection) -> u64 {
 }
 
 impl LockTable {
-    /// A running hash of everything that this table did. Equal on all nodes that applied the same batches.
+    /// A running hash of this table's history. Identical on all servers that applied the same batches.
     pub fn fingerprint(&self) -> u64 {
         self.header.fingerprint.0
     }
 
-    /// Adds to the hash what the caller knows of the last batch: its log index and a checksum of its bytes.
+    /// Adds caller-supplied values for the last batch to the hash: its log index and a checksum of its bytes.
     pub fn hash_entry(&mut self, numbers: &[u64]) {
         numbers.iter().for_each(|number| self.header.fingerprint.number(*number));
     }
 
-    /// Adds the outputs of a step to the hash, and at the end of the batch the state that it left.
+    /// Adds a step's outputs to the hash. After a batch's last step (`is_done`), also adds a summary of the resulting state.
     pub(crate) fn hash_outputs(&mut self, said: &[Output], is_done: bool) {
         said.iter().for_each(|output| self.header.fingerprint.output(output));
         if !is_done {
@@ -231,8 +231,8 @@ mod tests {
 
     fn lock(name: &str, owner: &str) -> Command {
         Command::UnaryLock {
-            owner: Owner::new(owner).expect("a good owner"),
-            name: Name::new(name).expect("a good name"),
+            owner: Owner::new(owner).expect("a valid owner"),
+            name: Name::new(name).expect("a valid name"),
             request_id: None,
             ttl: Ttl::new(5_000),
             wait_ms: 0,
@@ -251,7 +251,7 @@ mod tests {
     }
 
     fn run(table: &mut LockTable, commands: Vec<Command>, budget: usize) {
-        table.begin(Batch { commands, ..Batch::new(100) }).expect("known rules");
+        table.begin(Batch { commands, ..Batch::new(100) }).expect("a supported version");
         while !table.step(budget, &mut Vec::new()) {}
     }
 
@@ -267,9 +267,9 @@ mod tests {
         whole.snapshot_begin().expect("between batches");
         let mut restore = crate::Restore::new();
         while let Some(chunk) = whole.snapshot_step(1) {
-            restore.push(&chunk).expect("a good chunk");
+            restore.push(&chunk).expect("a valid chunk");
         }
-        let mut restored = restore.finish().expect("all of it");
+        let mut restored = restore.finish().expect("a complete snapshot");
         assert_eq!(restored.fingerprint(), whole.fingerprint());
         run(&mut restored, commands(), 2);
         run(&mut whole, commands(), 3);
@@ -296,11 +296,11 @@ mod tests {
         assert_eq!(
             one.fingerprint(),
             other.fingerprint(),
-            "the same answer, so that the caller marks what was asked"
+            "the outputs are equal, so only `hash_entry` covers the commands"
         );
         run(&mut one, vec![lock("a", "bob")], usize::MAX);
         run(&mut other, vec![lock("a", "bob")], usize::MAX);
-        assert_ne!(one.fingerprint(), other.fingerprint(), "held by another, under another name");
+        assert_ne!(one.fingerprint(), other.fingerprint(), "the outputs name different holders");
 
         let (mut one, mut other) = (table(), table());
         one.hash_entry(&[1, 2]);

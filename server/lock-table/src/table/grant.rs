@@ -1,13 +1,13 @@
-//! Decides whether a request can be granted, and grants those that waited when a lock is released. `tickets.rs` and `unary.rs` grant at
-//! once what is free.
+//! Decides whether a request can be granted, and grants released locks to waiters. Immediate grants of free locks are in
+//! `tickets.rs` and `unary.rs`.
 //!
 //! A request is granted when, on every lock it names, it is compatible with the holders and no earlier
 //! request waits. So the oldest waiter of the table is blocked by holders only: requests for several locks
 //! cannot deadlock, and writers do not starve.
 //!
-//! The table does not search for requests to grant. When a holder or the head of the queue leaves a lock, the new head of the
-//! queue becomes a *candidate*. Candidates are checked in the order of requests. The work is split into units, so that the end of
-//! a session with a million locks takes many short steps. The order of the units does not depend on the steps.
+//! The table never scans for grantable requests. When a holder or the first waiter leaves a lock, the head of the queue becomes a
+//! *candidate*. Candidates are checked in arrival order. The work is split into small units, so that even ending a session with a
+//! million locks proceeds in short steps. The order of the units does not depend on the step size.
 
 use std::collections::BTreeSet;
 
@@ -20,8 +20,8 @@ use crate::types::{
     ClusterTime, LockMode, Metadata, Name, Owner, Rejection, ScheduledRun, Sequence, SessionId, Ticket, Token,
 };
 
-/// How many of the newest holders are compared to find the one whose lease ends last. Without this bound,
-/// refusing one request would take time in proportion to all holders of a shared lock.
+/// How many of the newest holders are compared to find the one whose lease expires last. Without this bound, denying one request
+/// would take time proportional to the number of holders of a shared lock.
 pub(super) const HOLDERS_COMPARED: usize = 64;
 
 /// What blocks a request.
@@ -31,7 +31,7 @@ pub(crate) struct Obstacle<'a> {
     lock: &'a Lock,
 }
 
-/// A session that is removed, and still has requests.
+/// A session that has been removed, but whose requests are still being cleaned up.
 #[derive(Clone, Debug)]
 pub(crate) struct EndingSession {
     pub(crate) id: SessionId,
@@ -40,26 +40,26 @@ pub(crate) struct EndingSession {
     pub(crate) cause: EndCause,
 }
 
-/// A lock that was just marked done, while its waiters are being told.
+/// A lock that was just marked done, and whose waiters are still being notified.
 #[derive(Debug)]
 pub(crate) struct Closing {
     pub(crate) name: Name,
     /// When the holder that did the work was granted the lock.
     pub(crate) granted: ClusterTime,
-    /// The last waiter that stays in the queue, because its run is due.
+    /// The last waiter so far that stays queued because it is a periodic job's run that is due.
     pub(crate) last_due: Option<Sequence>,
 }
 
-/// The work that follows from the last renewal, deadline or command and is not done yet. Empty before the next of them.
+/// Pending work caused by the last renewal, deadline or command. It is completed before the next one is processed.
 #[derive(Debug, Default)]
 pub(crate) struct FollowUpWork {
     /// A removed session whose requests are being removed.
     pub(crate) ending: Option<EndingSession>,
-    /// A lock whose work is finished, and whose waiters are being told.
+    /// A new done mark whose waiters are being notified.
     pub(crate) closing: Option<Closing>,
-    /// A session that was overdue and was renewed. Its requests from this ticket on must be checked again.
+    /// A session that was renewed after its deadline had passed. Its requests from this ticket on must be checked again.
     pub(crate) rechecking: Option<(SessionId, Ticket)>,
-    /// A session whose finished tickets are being removed, as far as the client has acknowledged them.
+    /// A session whose finished and acknowledged tickets are being removed.
     pub(crate) forgetting: Option<SessionId>,
     /// Requests that may be grantable.
     pub(crate) candidates: BTreeSet<Sequence>,
@@ -76,8 +76,8 @@ impl FollowUpWork {
 }
 
 impl LockTable {
-    /// The first of the names on which a request is blocked, or the first that is closed because its work is finished. `queued` is
-    /// the request itself if it is queued already.
+    /// Finds the lock that blocks a request: the first that is marked done, or else the first that is unavailable. `queued` is
+    /// the request's sequence number if it is already queued.
     pub(crate) fn obstacle<'a>(
         &'a self,
         names: &'a [Name],
@@ -97,12 +97,12 @@ impl LockTable {
             Some(Obstacle { kind, name, lock })
         });
         let first = obstacles.next()?;
-        // It would be of no use to wait for the others.
+        // A done mark takes precedence, because it makes waiting for the other locks pointless.
         let done = obstacles.find(|obstacle| obstacle.kind == ContentionKind::Done);
         Some(done.filter(|_| first.kind != ContentionKind::Done).unwrap_or(first))
     }
 
-    /// Whether the holders leave room for a request of this mode.
+    /// Whether a request with this mode is compatible with the current holders.
     pub(crate) fn is_compatible(&self, lock: &Lock, mode: LockMode) -> bool {
         let Some(holder) = lock.first_holder() else {
             return true;
@@ -117,14 +117,14 @@ impl LockTable {
         }
     }
 
-    /// Describes an obstacle for the client. `run` is that of the blocked request.
+    /// Describes an obstacle for the client. `run` is set if the blocked request is a run of a periodic job.
     pub(crate) fn contention(&self, obstacle: &Obstacle<'_>, run: Option<&ScheduledRun>) -> Contention {
         let Obstacle { kind, name, lock } = obstacle;
         let by = match kind {
             ContentionKind::Held | ContentionKind::Done => {
-                self.holder_latest(lock).expect("somebody holds what is held")
+                self.holder_latest(lock).expect("a held lock has a holder")
             }
-            ContentionKind::QueuedBehind => lock.queue().first().expect("somebody waits ahead"),
+            ContentionKind::QueuedBehind => lock.queue().first().expect("an earlier waiter exists"),
         };
         Contention { last_run_ms: self.last_run_ms(name, run), ..self.contention_by(*kind, name, lock, by) }
     }
@@ -137,7 +137,7 @@ impl LockTable {
         Some(self.contention_by(kind, name, lock, holder))
     }
 
-    /// The holder whose lease ends last among the newest [`HOLDERS_COMPARED`].
+    /// The holder whose lease expires last, among the newest [`HOLDERS_COMPARED`].
     pub(crate) fn holder_latest(&self, lock: &Lock) -> Option<Sequence> {
         let newest = lock.holders().rev().take(HOLDERS_COMPARED);
         newest.max_by_key(|holder| {
@@ -165,20 +165,20 @@ impl LockTable {
         }
     }
 
-    /// The place of a waiter in the queue: 1 is the next. With several lock names, the highest of its places.
+    /// A waiter's queue position, where 1 is next. For a request with multiple locks, the highest of its positions.
     pub(crate) fn place(&self, sequence: Sequence) -> u32 {
         let names = self.request(sequence).names.as_slice().iter();
         let ranks = names.filter_map(|name| Some(self.locks.get(name)?.queue().rank(sequence)));
         saturated(ranks.max().unwrap_or(0)).saturating_add(1)
     }
 
-    /// The token that a grant now would get.
+    /// The fencing token for the next grant.
     pub(crate) fn next_token(&self) -> Result<Token, Rejection> {
         let used_up = Rejection::LimitReached { what: "tokens", max: u64::MAX };
         self.header.token_last.next().ok_or(used_up)
     }
 
-    /// Checks what a new request may ask for.
+    /// Validates the arguments of a new request against the limits.
     pub(crate) fn check_arguments(
         &self,
         names: &[Name],
@@ -212,7 +212,7 @@ impl LockTable {
         check_len("metadata", metadata.byte_count(), self.limits().metadata_bytes_max)
     }
 
-    /// Checks that there is room for one more request of a session that has `lock_count` names.
+    /// Checks that the limits allow one more request from a session that already holds or waits for `lock_count` locks.
     pub(crate) fn check_room(&self, lock_count: u64, names: &[Name]) -> Result<(), Rejection> {
         self.check_memory()?;
         let limits = self.limits();
@@ -222,7 +222,7 @@ impl LockTable {
         }
         let max = limits.locks_max;
         if (self.locks.len() + names.len()) as u64 <= max {
-            return Ok(()); // even if all of them are new
+            return Ok(()); // Within the limit even if all the locks are new.
         }
         let new = names.iter().filter(|name| !self.locks.contains_key(*name)).count();
         if new > 0 && (self.locks.len() + new) as u64 > max {
@@ -249,7 +249,7 @@ impl LockTable {
 
     /// Does the next unit of work and returns its cost; `None` when there is none.
     ///
-    /// Releases all locks before it grants any, so that grants are in the order of requests.
+    /// Completes all pending releases before granting anything, so that requests are granted in arrival order.
     pub(crate) fn work_unit(&mut self, out: &mut Vec<Output>) -> Option<usize> {
         if let Some(session) = self.work.ending.take() {
             return Some(self.free_next(session, out));
@@ -295,7 +295,7 @@ impl LockTable {
         1
     }
 
-    /// Makes one more request of a session that was overdue a candidate.
+    /// Adds the next request of a session that was renewed after its deadline to the candidates.
     fn recheck_next(&mut self, session: SessionId, from: Ticket) {
         let next = self.live.from(session, from).next();
         self.work.rechecking = next.and_then(|(ticket, _)| Some((session, ticket.next()?)));
@@ -321,7 +321,7 @@ impl LockTable {
         if request.is_queued()
             && !self.is_overdue(request.session)
             && self.obstacle(names, request.mode, Some(sequence)).is_none()
-            // When all tokens are used up, nothing is granted. That takes a forged `token_start`.
+            // Nothing is granted once the fencing tokens are exhausted, which only a forged `token_start` can cause.
             && let Ok(token) = self.next_token()
         {
             self.grant(sequence, token, out);
@@ -343,7 +343,7 @@ impl LockTable {
         let renewal = match &its.kind {
             SessionKind::Stream(stream) if confirm_by < its.deadline => Some(stream.number),
             SessionKind::Stream(_) | SessionKind::Unary { .. } => None,
-            SessionKind::Done => unreachable!("it does not wait"),
+            SessionKind::Done => unreachable!("a done mark never waits"),
         };
         let team = its.team;
         self.set_state(sequence, RequestState::held(token, now, renewal.map(|_| confirm_by)));
@@ -353,7 +353,7 @@ impl LockTable {
             self.note_change(name);
             let lock = self.locks.get_mut(name).expect("a waiter is in the queue of every lock it names");
             let waiting = lock.queue().len();
-            lock.grow(|_| unreachable!("a lock with a waiter is a crowd")).grant(sequence, mode);
+            lock.grow(|_| unreachable!("a lock with a waiter is already expanded")).grant(sequence, mode);
             self.waited_for.changed(name, waiting, waiting - 1);
             self.work.candidates.extend(lock.queue().first());
             lock.shrink();
@@ -369,7 +369,7 @@ impl LockTable {
     }
 }
 
-/// For counts that are only displayed.
+/// Converts to `u32`, saturating. Only for counts that are displayed.
 pub(crate) fn saturated(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }

@@ -1,13 +1,13 @@
-//! An estimate of the memory that the table takes.
+//! Estimates the table's memory usage, to enforce `table_bytes_max`.
 //!
-//! All nodes must refuse the same commands, so they need the same estimate. It is therefore computed from the records,
-//! and does not depend on the allocator. `tests/memory.rs` compares it with the real memory of tables.
+//! All servers must reject the same commands, so they need the same estimate. It is therefore computed from the records and does
+//! not depend on the allocator. `tests/memory.rs` compares it with actual memory usage.
 
 use super::LockTable;
 use crate::session::{Request, Session, SessionKind};
 use crate::types::{INLINE_BYTES, Metadata, Name, Owner, Rejection};
 
-// Bytes of each kind of record, with its entries in all maps. The nodes of the maps are about half full.
+// The size of each kind of record, including its index entries. Assumes that the B-trees are about half full.
 const STREAM_BYTES: u64 = 270;
 const UNARY_BYTES: u64 = 400;
 const DONE_BYTES: u64 = 250;
@@ -15,7 +15,7 @@ const REQUEST_BYTES: u64 = 250;
 const FURTHER_NAME_BYTES: u64 = 115;
 const FINISHED_TICKET_BYTES: u64 = 64;
 const FINISHED_ID_BYTES: u64 = 64;
-/// With texts of some length. Revocations are rare, and at most as many as held locks.
+/// Assumes an owner and reason of moderate length. A rough value suffices: revocations are rare, with at most one per held lock.
 const REVOCATION_BYTES: u64 = 300;
 const METADATA_BYTES: u64 = 550;
 const METADATA_ENTRY_BYTES: u64 = 100;
@@ -56,12 +56,12 @@ pub(super) fn request_bytes(names: &[Name], metadata: &Metadata) -> u64 {
     REQUEST_BYTES + texts + further + metadata.memory_bytes()
 }
 
-/// Of a new session of a stream.
+/// The estimated size of a new stream session.
 pub(super) fn stream_bytes(owner: &Owner) -> u64 {
     STREAM_BYTES + text(owner.as_bytes())
 }
 
-/// About what a new unary lock takes, without its request id.
+/// The estimated size of a new unary lock, excluding its request ID.
 pub(super) fn unary_bytes(owner: &Owner, name: &Name, metadata: &Metadata) -> u64 {
     UNARY_BYTES
         + text(owner.as_bytes())
@@ -79,14 +79,15 @@ impl Metadata {
 }
 
 impl LockTable {
-    /// Estimated memory of the table in bytes. The same on all nodes.
+    /// The table's estimated memory usage, in bytes. Identical on all servers.
     pub fn memory_bytes(&self) -> u64 {
         let tickets = self.finished.len() as u64 * FINISHED_TICKET_BYTES;
         let revocations = self.revocations.len() as u64 * REVOCATION_BYTES;
         self.records_bytes + tickets + self.finished_ids.len() as u64 * FINISHED_ID_BYTES + revocations
     }
 
-    /// Why nobody gets a new lock now, although locks are free: a limit of the whole table is reached.
+    /// Returns the rejection for a table-wide limit that has been reached, if any. Such a limit prevents acquiring even free
+    /// locks.
     pub fn no_room(&self) -> Option<Rejection> {
         let limits = &self.settings()?.limits;
         let reached = |what, is, max| (is >= max).then_some(Rejection::LimitReached { what, max });
@@ -95,8 +96,8 @@ impl LockTable {
             .or_else(|| reached("locks", self.locks.len() as u64, limits.locks_max))
     }
 
-    /// Refuses new records when the table has reached its limit. The table may exceed the limit by one request, about
-    /// 100 KB at most, and by the records of finished requests.
+    /// Rejects new records once the table has reached its memory limit. The table can exceed the limit by one request (about 100
+    /// KB at most), and by the records of finished requests.
     pub(crate) fn check_memory(&self) -> Result<(), Rejection> {
         let max = self.limits().table_bytes_max;
         if self.memory_bytes() < max { Ok(()) } else { Err(Rejection::TableFull { max }) }

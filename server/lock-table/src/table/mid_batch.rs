@@ -1,21 +1,21 @@
 //! The reads that are safe between two steps of a batch.
 //!
-//! In the middle of a batch, a session may be gone while its requests remain, and a free lock may still have waiters. Most reads of
-//! [`LockTable`] would panic there. Every method here is called after each step of random histories by `tests/mid_batch.rs`, so add a new
-//! method to that test too.
+//! In the middle of a batch, a session may be gone while its requests remain, and a free lock may still have waiters. Most reads
+//! of [`LockTable`] would panic in that state. `tests/mid_batch.rs` calls every method here after each step of randomly generated
+//! batches, so add any new method to that test too.
 
 use super::{Growth, LockTable, TableCounts, TeamCounts};
 use crate::command::Command;
 use crate::limits::Settings;
 use crate::types::{ClusterTime, Metadata, Name, Owner, Rejection, SessionId, Token, Ttl};
 
-/// A lock table that may be in the middle of a batch. Its results serve for admission, scheduling and status. They can reflect a partly
-/// applied batch, so they must never decide who holds a lock.
+/// A lock table that may be in the middle of a batch. Used for admission control, scheduling and status. Results can reflect a
+/// partly applied batch, so they must never decide who holds a lock.
 #[derive(Clone, Copy, Debug)]
 pub struct MidBatchView<'a>(&'a LockTable);
 
 impl LockTable {
-    /// Returns the reads that are safe at any time.
+    /// Returns a view with only the reads that are safe at any time.
     pub fn mid_batch(&self) -> MidBatchView<'_> {
         MidBatchView(self)
     }

@@ -1,7 +1,8 @@
 //! The lock table: the replicated state, and the order in which a batch is applied.
 //!
-//! [`LockTable::begin`] starts a batch, and each call of [`LockTable::step`] applies a bounded part of it. What each
-//! command does is in `session_life.rs`, `tickets.rs`, `unary.rs`, `unary_lease.rs`, `done.rs` and `revoke.rs`. When a request is granted is in `grant.rs`.
+//! [`LockTable::begin`] starts a batch, and each call to [`LockTable::step`] applies a bounded part of it. The commands are
+//! implemented in `session_life.rs`, `tickets.rs`, `unary.rs`, `unary_lease.rs`, `done.rs` and `revoke.rs`. `grant.rs` decides
+//! when a request is granted.
 
 mod changes;
 mod check;
@@ -59,17 +60,17 @@ pub use view::{HolderView, LockLine, LockView, SessionView, WaiterView};
 use waited_for::WaitedFor;
 pub use waited_for::WaitedForPlace;
 
-/// Maximum number of sessions, waits and unconfirmed grants that end in one batch. The rest end in the next
-/// batches, so that renewals that arrive in between can still save their sessions.
+/// Maximum number of sessions, waits and unconfirmed grants that expire in one batch. The rest expire in later batches, so
+/// renewals that arrive in between can still keep their sessions alive.
 const DUE_PER_BATCH: usize = 4096;
 
 /// All locks of a cluster, their holders and their waiters.
 ///
-/// - Call [`begin`](Self::begin), then [`step`](Self::step) until the batch is done. Half of a batch is not a valid
-///   state: between the steps, read the table only through [`MidBatchView`], or continue a snapshot.
-/// - The same batches give equal tables and equal outputs on every machine, whatever the steps.
-/// - The header, the sessions, the requests, the finished tickets and request ids are the state. Everything else
-///   is derived from them and rebuilt when a snapshot is loaded.
+/// - Call [`begin`](Self::begin), then [`step`](Self::step) until the batch is done. A partly applied batch is not a valid state:
+///   between steps, only read through [`MidBatchView`] or continue a snapshot.
+/// - The same batches produce identical tables and outputs, regardless of platform or step size.
+/// - The replicated state consists of the header, sessions, requests, finished tickets, finished request IDs and revocations.
+///   Everything else is derived from them and rebuilt when a snapshot is loaded.
 #[derive(Debug, Default)]
 pub struct LockTable {
     pub(crate) header: TableHeader,
@@ -77,10 +78,10 @@ pub struct LockTable {
     pub(crate) requests: CowMap<Sequence, Box<Request>>,
     pub(crate) finished: CowMap<(SessionId, Ticket), Finished>,
     pub(crate) finished_ids: FinishedIds,
-    /// Of holds that were revoked and have not ended. Nearly always empty.
+    /// Revoked holds that have not ended yet. Nearly always empty.
     pub(crate) revocations: CowMap<Sequence, EndingHold>,
 
-    // Derived.
+    // Indexes and counters derived from the records above.
     pub(crate) locks: BTreeMap<Name, Lock>,
     pub(crate) live: Live,
     pub(crate) secrets: BTreeMap<Secret, SessionId>,
@@ -89,20 +90,19 @@ pub struct LockTable {
     pub(crate) waiters: u64,
     pub(crate) waited_for: WaitedFor,
     pub(crate) teams: Teams,
-    /// Sessions that are finished work.
+    /// The number of done marks.
     pub(crate) done: u64,
-    /// Estimated memory of their requests.
+    /// Estimated memory of the done marks' requests, in bytes.
     pub(crate) done_bytes: u64,
     /// Estimated memory of the sessions and requests, in bytes.
     pub(crate) records_bytes: u64,
 
-    // Of the batch in progress.
+    // The state of the batch in progress.
     running: Option<Running>,
     pub(crate) wall_ms: u64,
     pub(crate) work: FollowUpWork,
 
-    // No part of the state: the snapshot in progress, the names of changed locks, if anybody watches locks, the holds that have ended,
-    // and the early runs.
+    // Local to this server: the snapshot in progress, and what is collected for watches, the lock history and the audit log.
     pub(crate) snapshot: Option<Snapshot>,
     pub(crate) changes: Option<Vec<Name>>,
     pub(crate) ended: Ended,
@@ -112,62 +112,62 @@ pub struct LockTable {
 /// The settings and counters of a table.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct TableHeader {
-    /// 0 before the first batch.
+    /// The state machine version, or 0 before the first batch.
     pub(crate) rules: u32,
     pub(crate) now: ClusterTime,
-    /// `None` until the first command of the cluster.
+    /// `None` until [`Command::Configure`] is applied.
     pub(crate) settings: Option<Settings>,
     pub(crate) token_last: Token,
     pub(crate) session_last: SessionId,
     pub(crate) sequence_last: Sequence,
-    /// 0 under rules 1 and 2, so their snapshots omit the field.
+    /// 0 in state machine versions 1 and 2, so their snapshots omit the field.
     pub(crate) lease_version_last: LeaseVersion,
     pub(crate) fingerprint: Fingerprint,
-    /// Only in a snapshot, otherwise 0: how many sessions, requests, finished tickets and finished request ids follow.
+    /// In a snapshot, the number of sessions, requests, finished tickets and finished request IDs that follow. Otherwise 0.
     pub(crate) record_counts: [u64; 4],
-    /// Only in a snapshot, otherwise 0: how many revocations come after those.
+    /// In a snapshot, the number of revocations that follow. Otherwise 0.
     pub(crate) revocation_count: u64,
 }
 
-/// The sizes of a table.
+/// The number of locks, requests and sessions in a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TableCounts {
-    /// Names that are held or waited for.
+    /// Locks that are held or waited for.
     pub locks: u64,
     /// Requests that hold locks.
     pub held: u64,
-    /// Sessions, unary ones and finished work included.
+    /// Sessions, including unary locks and done marks.
     pub sessions: u64,
-    /// Requests that wait.
+    /// Queued requests.
     pub waiters: u64,
-    /// Locks that are closed because their work is finished.
+    /// Locks that are marked done.
     pub done: u64,
 }
 
-/// Why a batch was not begun.
+/// Why a batch could not be started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the error messages document the fields")]
 pub enum BeginError {
-    /// Stop the node and install the newer version.
+    /// The batch has an unsupported state machine version. The server must stop and be upgraded.
     #[error(
         "state machine version {found} is required, but this server supports {RULES_OLDEST} to \
          {RULES_NEWEST}: upgrade this server"
     )]
     UnknownRules { found: u32 },
-    /// The proposer has a bug: the rules must never decrease.
+    /// The state machine version decreased, which indicates a bug in the proposer.
     #[error("the state machine version decreased from {seen} to {found}")]
     RulesFell { found: u32, seen: u32 },
-    /// The batch before is not finished.
+    /// The previous batch is not finished.
     #[error(transparent)]
     InProgress(#[from] BatchInProgress),
 }
 
-/// The last batch was begun and not stepped to its end.
+/// The previous batch has not been applied to completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a batch is still in progress: step it to completion first")]
 pub struct BatchInProgress;
 
-/// What is left of a batch.
+/// The remaining work of the batch in progress.
 #[derive(Debug)]
 struct Running {
     renewals: vec::IntoIter<Renewal>,
@@ -176,15 +176,15 @@ struct Running {
 }
 
 impl LockTable {
-    /// A table without settings: it refuses every command but [`Command::Configure`].
+    /// Creates an unconfigured table, which rejects every command except [`Command::Configure`].
     pub fn new() -> Self {
         Self::default()
     }
 
     /// Starts a batch and advances cluster time. [`step`](Self::step) does the rest.
     ///
-    /// Fails, without effect, if this code does not know the rules of the batch, if an earlier one had
-    /// newer rules, or if the batch before is not finished.
+    /// Fails without effect if the batch's state machine version is unsupported or lower than that of an earlier batch, or if the
+    /// previous batch is not finished.
     pub fn begin(&mut self, batch: Batch) -> Result<(), BeginError> {
         let (found, seen) = (batch.rules, self.rules());
         if !(RULES_OLDEST..=RULES_NEWEST).contains(&found) {
@@ -210,10 +210,10 @@ impl LockTable {
         Ok(())
     }
 
-    /// Applies a part of the batch: at least one unit of work, and none after `budget` units. A unit is about
-    /// one access to one lock. Returns `true` when the batch is done.
+    /// Applies part of the batch: does at least one unit of work, and stops once `budget` units are spent. A unit is roughly one
+    /// access to one lock. Returns `true` when the batch is done.
     ///
-    /// The outputs are in the order in which things happened, which is the same on all nodes.
+    /// Outputs are appended in execution order, which is the same on all servers.
     pub fn step(&mut self, budget: usize, out: &mut Vec<Output>) -> bool {
         let (ran, before) = (self.in_batch(), out.len());
         let mut spent = 0;
@@ -228,12 +228,13 @@ impl LockTable {
         is_done
     }
 
-    /// Whether a batch is begun and not done.
+    /// Whether a batch is in progress.
     pub fn in_batch(&self) -> bool {
         self.running.is_some()
     }
 
-    /// Whether more sessions and waits are due than one batch may end: another batch should follow at once.
+    /// Whether expired sessions or waits remain that did not fit into the last batch. If so, another batch should follow
+    /// immediately.
     pub fn more_due(&self) -> bool {
         self.deadlines.first_due(self.header.now).is_some()
     }
@@ -243,27 +244,27 @@ impl LockTable {
         self.header.now
     }
 
-    /// The newest rules of all batches so far. They never decrease.
+    /// The current state machine version, which never decreases.
     pub fn rules(&self) -> u32 {
         self.header.rules.max(RULES_OLDEST)
     }
 
-    /// The settings of the cluster; `None` before its first command.
+    /// The cluster's settings, or `None` until it is configured.
     pub fn settings(&self) -> Option<&Settings> {
         self.header.settings.as_ref()
     }
 
-    /// Whether cluster time must advance: there is a session or a finished request id, and both expire.
+    /// Whether cluster time must keep advancing, because there is a session or a finished request ID that has to expire.
     pub fn needs_time(&self) -> bool {
         self.sessions.len() > 0 || self.finished_ids.len() > 0
     }
 
-    /// The token of the newest grant, or the token floor if that is higher.
+    /// The fencing token of the newest grant, or the token floor if that is higher.
     pub fn last_token(&self) -> Token {
         self.header.token_last
     }
 
-    /// The sizes of the table.
+    /// Returns the number of locks, requests and sessions.
     pub fn counts(&self) -> TableCounts {
         TableCounts {
             locks: self.locks.len() as u64,
@@ -274,8 +275,8 @@ impl LockTable {
         }
     }
 
-    /// Does the next unit of work and returns its cost; `None` when the batch is done. The work that follows
-    /// from a renewal, a deadline or a command is done before the next of them.
+    /// Does the next unit of work and returns its cost, or `None` when the batch is done. The follow-up work of each renewal,
+    /// deadline or command is completed before the next one is processed.
     fn unit(&mut self, out: &mut Vec<Output>) -> Option<usize> {
         if let Some(cost) = self.work_unit(out) {
             return Some(cost);
@@ -319,7 +320,7 @@ impl LockTable {
                 let names = Names::new(names)?;
                 let run = self.scheduled_run(schedule, names.as_slice(), mode);
                 let arguments = ArgumentsHash::of_ticket(&names, mode, &metadata, wait);
-                // It is queued, unless `acquire` grants or refuses it.
+                // The request starts in the queued state; `acquire` may grant or deny it instead.
                 let since = self.header.now;
                 let wait_end = if let Wait::Ms(ms) = wait { Some(since.after(ms)) } else { None };
                 let state = RequestState::queued(since, wait_end);
@@ -366,7 +367,7 @@ fn cost(command: &Command) -> usize {
     }
 }
 
-/// Two tables are equal if they give the same answers. A snapshot in progress and noted changes are ignored.
+/// Compares the replicated state and its indexes. Ignores local state, such as a snapshot in progress or recorded changes.
 impl PartialEq for LockTable {
     fn eq(&self, other: &Self) -> bool {
         self.header == other.header
@@ -404,7 +405,7 @@ mod tests {
     }
 
     fn run(table: &mut LockTable, commands: Vec<Command>) {
-        table.begin(Batch { commands, ..Batch::new(0) }).expect("known rules");
+        table.begin(Batch { commands, ..Batch::new(0) }).expect("a supported version");
         while !table.step(usize::MAX, &mut Vec::new()) {}
     }
 
@@ -422,18 +423,18 @@ mod tests {
         let mut table = configured();
         assert_eq!(table.rules(), RULES_OLDEST);
         let newest = Batch { rules: RULES_NEWEST, ..Batch::new(5) };
-        table.begin(newest.clone()).expect("known rules");
+        table.begin(newest.clone()).expect("a supported version");
         while !table.step(usize::MAX, &mut Vec::new()) {}
         let fell = BeginError::RulesFell { found: RULES_OLDEST, seen: RULES_NEWEST };
         assert_eq!(table.begin(Batch::new(5)), Err(fell));
         assert_eq!(table.now(), ClusterTime::new(5), "without effect");
-        table.begin(newest).expect("known rules");
+        table.begin(newest).expect("a supported version");
     }
 
     #[test]
     fn a_batch_waits_for_the_one_before() {
         let mut table = configured();
-        table.begin(Batch::new(5)).expect("known rules");
+        table.begin(Batch::new(5)).expect("a supported version");
         assert_eq!(table.begin(Batch::new(5)), Err(BatchInProgress.into()));
         assert!(table.step(1, &mut Vec::new()));
         assert_eq!(table.now(), ClusterTime::new(5));
@@ -445,14 +446,14 @@ mod tests {
         let mut table = configured();
         let mut commands = vec![Command::Open {
             secret: Secret::new([1; 16]),
-            owner: Owner::new("ann").expect("a good owner"),
+            owner: Owner::new("ann").expect("a valid owner"),
             ttl: Ttl::new(1000),
             number: RenewalNumber::new(1),
         }];
         commands.extend((1..=LOCKS).map(|number| Command::Acquire {
             session: SessionId::new(1),
             ticket: Ticket::new(number),
-            names: [Name::new(&format!("k{number}")).expect("a good name")].into(),
+            names: [Name::new(&format!("k{number}")).expect("a valid name")].into(),
             mode: LockMode::Exclusive,
             wait: Wait::None,
             metadata: Metadata::default(),
@@ -461,7 +462,7 @@ mod tests {
         }));
         run(&mut table, commands);
         assert_eq!(table.counts().held, LOCKS);
-        table.begin(Batch::new(1000)).expect("known rules");
+        table.begin(Batch::new(1000)).expect("a supported version");
         let (mut out, mut steps) = (Vec::new(), 0);
         while !table.step(100, &mut out) {
             steps += 1;

@@ -1,4 +1,4 @@
-//! The encoded form of a snapshot: the table's own records, in chunks.
+//! The protobuf encoding of the records in a snapshot chunk.
 
 use crate::envelope::{DecodeError, invalid};
 use crate::fields::{Field, Value, message, messages, numbers, oneof, read_fields};
@@ -8,10 +8,10 @@ use crate::session::{Finished, Names, Request, RequestState, Session, SessionKin
 use crate::table::{EndingHold, Fingerprint, TableHeader};
 use crate::types::{ClusterTime, RevocationCause, Sequence, SessionId, Ticket};
 
-/// The fields of a chunk. The records are repeated.
+/// The field numbers of a chunk. Each kind of record is a `repeated` field.
 pub(crate) mod chunk {
     pub(crate) const INDEX: u32 = 1;
-    /// Of the first chunk.
+    /// Present only in the first chunk.
     pub(crate) const HEADER: u32 = 2;
     pub(crate) const SESSION: u32 = 3;
     pub(crate) const REQUEST: u32 = 4;
@@ -33,7 +33,7 @@ messages! {
     StreamSession { 1 secret, 2 number, 3 acked }
 }
 
-// Three fields of the session's message.
+// Encoded as one of the fields 5 to 7 of the session message.
 oneof! {
     SessionKind {
         6 Unary { 1 name, 2 request_id, 3 call, 4 version, 5 annotation }
@@ -57,7 +57,7 @@ pub(crate) fn read_session(body: &[u8]) -> Result<(SessionId, Session), DecodeEr
     Ok((id, Session::new(kind, owner, ttl, deadline)))
 }
 
-/// A request that is held has fields 8 and 11, one that is queued has 10.
+/// Fields 8 and 11 occur only in a held request, and field 10 only in a queued one.
 pub(crate) fn write_request(out: &mut Vec<u8>, sequence: Sequence, request: &Request) {
     message(out, chunk::REQUEST, |out| {
         sequence.put(out, 1);
@@ -133,7 +133,7 @@ pub(crate) fn read_revocation(body: &[u8]) -> Result<(Sequence, EndingHold), Dec
     Ok((sequence, EndingHold { ends, revocation: RevocationCause { by, reason } }))
 }
 
-/// Counted from 1. A forgotten ticket has no record.
+/// A cause is encoded as its 1-based index in this array. `Forgotten` is absent because such a ticket has no record.
 const CAUSES: [ReleaseCause; 6] = [
     ReleaseCause::Released,
     ReleaseCause::Cancelled,

@@ -1,6 +1,6 @@
 //! Adding, changing and removing requests, together with the indexes that are derived from them.
 //!
-//! Only these functions change both. If a request and an index disagree, look for the bug here.
+//! Only these functions update requests and their indexes. If the two disagree, look for the bug here.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -11,7 +11,7 @@ use crate::lock::Lock;
 use crate::session::{Names, Request, RequestState, SessionKind};
 use crate::types::{LockMode, Metadata, Name, Rejection, Sequence, SessionId, Ticket};
 
-/// Whether a new request is in its lock already.
+/// Whether a new request has already been added to its entry in `LockTable::locks`.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Entered {
     /// [`LockTable::take_free`] added it.
@@ -20,7 +20,8 @@ pub(crate) enum Entered {
 }
 
 impl LockTable {
-    /// Adds a new request, under the [next number](Self::next_sequence). The caller has checked its arguments and all limits.
+    /// Adds a new request with the [next sequence number](Self::next_sequence). The caller has checked its arguments and all
+    /// limits.
     pub(crate) fn add_request(&mut self, sequence: Sequence, request: Request, entered: Entered) {
         self.header.sequence_last = sequence;
         if let Some(token) = request.token() {
@@ -29,14 +30,14 @@ impl LockTable {
         self.insert_request(sequence, request, entered);
     }
 
-    /// The number of the next new request.
+    /// The sequence number for the next request.
     pub(crate) fn next_sequence(&self) -> Result<Sequence, Rejection> {
         let used_up = Rejection::LimitReached { what: "requests", max: u64::MAX };
         self.header.sequence_last.next().ok_or(used_up)
     }
 
-    /// If the request names only one lock, and no request holds it or waits for it, makes the request its
-    /// holder. The caller then adds the request.
+    /// Fast path: if the request is for a single lock with no holders or waiters, makes the request its holder. The caller must
+    /// then add the request.
     pub(crate) fn take_free(&mut self, sequence: Sequence, names: &Names) -> Entered {
         if let Names::One(name) = names
             && let Entry::Vacant(entry) = self.locks.entry(name.clone())
@@ -70,8 +71,9 @@ impl LockTable {
         self.requests.insert(sequence, Box::new(request));
     }
 
-    /// Removes a request and updates the indexes. The waiters that it blocked become candidates. `how` says how its hold ends, unless it
-    /// was revoked. When a session ends, it is removed before its requests: then `ended` is that session.
+    /// Removes a request and updates the indexes. The waiters that it blocked become candidates for a grant. `how` is recorded in
+    /// the history, unless the hold was revoked. `ended` is the request's session if that has already been removed from the
+    /// table.
     pub(crate) fn remove_request(
         &mut self,
         sequence: Sequence,
@@ -126,7 +128,7 @@ impl LockTable {
         Ok(())
     }
 
-    /// Replaces the metadata of a request. The caller has checked it.
+    /// Replaces the metadata of a request. The caller has validated the metadata.
     pub(crate) fn set_metadata(&mut self, sequence: Sequence, metadata: Metadata) {
         let request = self.requests.get_mut(sequence).expect("the caller found it");
         let now = metadata.memory_bytes();
@@ -217,15 +219,15 @@ pub(crate) struct Live(BTreeMap<SessionId, SessionTickets>);
 #[derive(Debug, PartialEq)]
 enum SessionTickets {
     One(Ticket, Sequence),
-    /// At least two.
+    /// At least two tickets.
     Many(Box<TicketRow>),
 }
 
-/// Tickets in rising order. Nearly every new ticket is the highest. Appending it here costs one or two cache misses. A
-/// tree would cost one or two per level, and twice the memory.
+/// Tickets in ascending order. Nearly every new ticket is the highest, and appending it costs one or two cache misses. A tree
+/// would cost one or two per level, and twice the memory.
 ///
-/// A removed ticket leaves a [`HOLE`] in place of its sequence number. The first and the last entry are never holes,
-/// and there are never more holes than tickets.
+/// Removing a ticket replaces its sequence number with a tombstone, [`HOLE`]. The first and last entries are never holes, and
+/// there are never more holes than tickets.
 #[derive(Debug)]
 struct TicketRow {
     entries: VecDeque<(Ticket, Sequence)>,
@@ -258,7 +260,7 @@ impl Live {
         }
     }
 
-    /// A session's tickets from this one on, in rising order.
+    /// A session's tickets starting at `ticket`, in ascending order.
     pub(crate) fn from(
         &self,
         session: SessionId,
@@ -273,12 +275,12 @@ impl Live {
         one.chain(many.into_iter().flatten())
     }
 
-    /// All of a session's tickets, in rising order.
+    /// All of a session's tickets, in ascending order.
     pub(crate) fn of(&self, session: SessionId) -> impl Iterator<Item = (Ticket, Sequence)> + use<'_> {
         self.from(session, Ticket::default())
     }
 
-    /// The number of all tickets. Visits every session.
+    /// The total number of tickets. Visits every session.
     pub(crate) fn count(&self) -> usize {
         let counts = self.0.values().map(|tickets| match tickets {
             SessionTickets::One(..) => 1,
@@ -310,7 +312,7 @@ impl SessionTickets {
         }
     }
 
-    /// Returns `true` if this was the only ticket. It is not removed then: the caller removes the whole entry of the session.
+    /// Removes a ticket. If it is the only one, returns `true` instead, and the caller removes the session's whole entry.
     fn remove(&mut self, ticket: Ticket) -> bool {
         match self {
             Self::One(only, _) => *only == ticket,
@@ -343,7 +345,7 @@ impl TicketRow {
     /// Inserting a ticket that is not the highest moves all entries above it: at most one ticket window (1 MB).
     fn insert(&mut self, ticket: Ticket, sequence: Sequence) {
         if self.entries.len() == self.entries.capacity() {
-            // Doubling the capacity, as is usual, would leave a quarter of it unused.
+            // Grow by 25%: the usual doubling would leave a quarter of the capacity unused on average.
             self.entries.reserve_exact((self.entries.len() / 4).max(4));
         }
         if self.entries.back().is_none_or(|(highest, _)| *highest < ticket) {
@@ -351,7 +353,7 @@ impl TicketRow {
         }
         match self.find(ticket) {
             Ok(at) => {
-                debug_assert_eq!(self.entries[at].1, HOLE, "a ticket that is in is not entered again");
+                debug_assert_eq!(self.entries[at].1, HOLE, "a ticket is never inserted twice");
                 self.entries[at].1 = sequence;
                 self.holes -= 1;
             }

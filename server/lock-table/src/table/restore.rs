@@ -1,7 +1,7 @@
 //! Builds a table from the chunks of a snapshot.
 //!
-//! The bytes may be anything. If they are not a snapshot of a valid table, the error says why. Each record is added together with
-//! its entries in the indexes. The counts in the header reserve no memory, because they may be wrong.
+//! The input is untrusted: anything other than a snapshot of a valid table produces a descriptive error. The indexes are rebuilt
+//! as each record is added. The counts in the header may be wrong, so they are not used to preallocate memory.
 
 use super::records::{self, chunk};
 use super::requests::Entered;
@@ -30,7 +30,7 @@ impl Restore {
     pub fn push(&mut self, chunk: &[u8]) -> Result<(), DecodeError> {
         let mut fields = Fields(open(SNAPSHOT_FORMAT, chunk)?);
         let mut field = fields.next()?;
-        // The index and the header are the first fields. An index of 0 is left out.
+        // The index and the header are the first fields. An index of 0 is omitted.
         let (mut index, mut header) = (0, None);
         while let Some(value) = field.take_if(|value| value.tag <= chunk::HEADER) {
             match value.tag {
@@ -143,7 +143,7 @@ impl Restore {
         }
         let session = table.sessions.get(request.session).ok_or("belongs to no session")?;
         let (is_unary, highest) = (matches!(session.kind, SessionKind::Unary { .. }), session.highest);
-        // Tickets mostly rise too, and then no lookup is needed.
+        // Tickets usually appear in ascending order too, which avoids the lookup.
         if !highest.is_below(request.ticket) && table.live.get(request.session, request.ticket).is_some() {
             return Err("has a duplicate ticket");
         }
@@ -193,14 +193,14 @@ mod tests {
 
     /// A small table with records of every kind.
     fn full_table() -> LockTable {
-        let name = |text| Name::new(text).expect("a good name");
-        let by = || Owner::new("ops").expect("a good owner");
+        let name = |text| Name::new(text).expect("a valid name");
+        let by = || Owner::new("ops").expect("a valid owner");
         let revoke = |text, token| {
             let reason = crate::RevokeReason::new("stuck").ok();
             Command::Revoke { name: name(text), token: Token::new(token), at_once: false, by: by(), reason }
         };
         let finish = Command::UnaryUnlock {
-            owner: Owner::new("eve").expect("a good owner"),
+            owner: Owner::new("eve").expect("a valid owner"),
             name: name("u"),
             request_id: None,
             token: None,
@@ -212,8 +212,8 @@ mod tests {
     fn table_after(more: Vec<Command>) -> LockTable {
         let settings = Settings { limits: Limits::standard(), voters: 3 };
         let mut commands = vec![Command::Configure { settings, token_start: Token::new(0) }];
-        let name = |text| Name::new(text).expect("a good name");
-        let owner = |text| Owner::new(text).expect("a good owner");
+        let name = |text| Name::new(text).expect("a valid name");
+        let owner = |text| Owner::new(text).expect("a valid owner");
         for (secret, text) in [(1, "ann"), (2, "bob")] {
             commands.push(Command::Open {
                 secret: Secret::new([secret; 16]),
@@ -271,7 +271,7 @@ mod tests {
         });
         commands.extend(more);
         let mut table = LockTable::new();
-        table.begin(Batch { commands, ..Batch::new(0) }).expect("known rules");
+        table.begin(Batch { commands, ..Batch::new(0) }).expect("a supported version");
         while !table.step(100, &mut Vec::new()) {}
         table
     }
@@ -282,7 +282,7 @@ mod tests {
         open(SNAPSHOT_FORMAT, &chunk).expect("just written").to_vec()
     }
 
-    /// A chunk with the right checksum.
+    /// Wraps `body` in a chunk with a valid checksum.
     fn sealed(body: &[u8]) -> Vec<u8> {
         seal(SNAPSHOT_FORMAT, body.len(), |out| out.extend(body))
     }
@@ -290,7 +290,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(3000))]
 
-        /// A forged snapshot with the right checksum is refused, or gives a valid table that continues to work.
+        /// A forged snapshot with a valid checksum is either rejected or produces a valid, working table.
         #[test]
         fn a_forged_snapshot_does_no_harm(
             forgeries in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..4),
@@ -305,18 +305,18 @@ mod tests {
                 return Ok(());
             }
             let Ok(mut table) = restore.finish() else { return Ok(()) };
-            prop_assert_eq!(table.check(), Ok(()), "what is derived is right too");
+            prop_assert_eq!(table.check(), Ok(()), "the indexes are valid too");
             prop_assert!(!forgeries.is_empty() || table == full_table());
             for dt_ms in [0, 2500, 2500, u64::MAX] {
                 let rules = table.rules();
-                table.begin(Batch { rules, ..Batch::new(dt_ms) }).expect("known rules");
+                table.begin(Batch { rules, ..Batch::new(dt_ms) }).expect("a supported version");
                 while !table.step(1, &mut Vec::new()) {}
                 prop_assert_eq!(table.check(), Ok(()));
             }
         }
     }
 
-    /// A snapshot that was written by an earlier version must be read by all later ones: these bytes never change.
+    /// Every release must be able to read the snapshots of all earlier releases, so these bytes must never change.
     #[test]
     fn bytes_are_for_ever() {
         let body = body(table());
@@ -326,22 +326,22 @@ mod tests {
     #[test]
     fn a_finished_ticket_comes_after_its_session() {
         let table = table();
-        let (key, finished) = table.finished.iter().next().expect("one is over, and not acknowledged");
+        let (key, finished) = table.finished.iter().next().expect("an unacknowledged finished ticket");
         let mut early = Vec::new();
         let header = TableHeader { record_counts: [0, 0, 1, 0], ..table.header.clone() };
         header.put(&mut early, chunk::HEADER);
         records::write_finished(&mut early, key, finished);
-        let refused = Restore::new().push(&sealed(&early)).expect_err("refused");
+        let refused = Restore::new().push(&sealed(&early)).expect_err("rejected");
         assert!(refused.to_string().contains("belongs to no session"), "{refused}");
     }
 
     #[test]
     fn arguments_that_nobody_has_are_refused() {
-        let refused = |finished: &[u8]| records::read_finished(finished).expect_err("refused").to_string();
+        let refused = |finished: &[u8]| records::read_finished(finished).expect_err("rejected").to_string();
         let mut finished = Vec::new();
         1_u64.put(&mut finished, 3);
-        assert!(records::read_finished(&finished).is_ok(), "it was cancelled before its acquire came");
-        // Field 4, there and 0.
+        assert!(records::read_finished(&finished).is_ok(), "valid for a ticket canceled before its acquire");
+        // Append field 4 (`arguments`) with an explicit value of 0.
         finished.extend([0x21, 0, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(refused(&finished), "invalid value for arguments");
     }
@@ -357,7 +357,7 @@ mod tests {
             restore.finish()
         };
         let all: Vec<_> = chunks.iter().collect();
-        assert!(read(&all).expect("all of it") == table);
+        assert!(read(&all).expect("a complete snapshot") == table);
         for missing in 0..all.len() {
             let mut some = all.clone();
             some.remove(missing);

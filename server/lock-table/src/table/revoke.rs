@@ -1,8 +1,8 @@
-//! Revoking a hold: its lease is not renewed any more.
+//! Revocation: renewals stop extending a revoked hold.
 //!
-//! The hold ends when the lease ends that its session had at the revocation, or earlier if the holder releases it. Renewals go on, for
-//! the other locks of the session. So no message needs to reach the holder: it counts on no more than the lease that it had. If a
-//! push reaches it, it can finish its work in time.
+//! The hold ends at the deadline that its session had when it was revoked, or earlier if the holder releases it. Renewals still
+//! extend the session's other locks. Safety therefore does not depend on reaching the holder, which keeps the lease that it was
+//! already promised. A holder that does receive the notification can finish its work in time.
 
 use std::collections::BTreeMap;
 
@@ -11,19 +11,20 @@ use crate::outcome::{EndCause, Event, Outcome, Output, ReleaseCause, RevokedHold
 use crate::session::{RequestState, SessionKind};
 use crate::types::{ClusterTime, Name, Rejection, RevocationCause, Sequence, Token};
 
-/// Most revoked holds that have not ended. When a client resumes its session, it gets a message for each of its own, and all of them must
-/// fit into what may wait for one client: 4 MiB.
+/// Maximum number of revoked holds that have not ended. A client that resumes its session gets a message for each of its revoked
+/// holds, and they must all fit into its 4 MiB send queue.
 const REVOCATIONS_MAX: u64 = 4_096;
 
-/// From this version on, [`REVOCATIONS_MAX`] applies to each holder. Before, it applies to the whole table.
+/// From this state machine version on, [`REVOCATIONS_MAX`] applies per holder. In earlier versions, it applies to the whole
+/// table.
 const RULES_OF_REVOCATIONS_BY_HOLDER: u32 = 3;
 
-/// The revoked holds of each holder, and some that have ended since. Only a cache, which is empty after a restore: the decision is
-/// always the one that counting all revocations would give.
+/// Each holder's revoked holds, possibly including some that have since ended. This is only a cache, and is empty after a
+/// restore. It always yields the same decision as counting all revocations would.
 #[derive(Debug, Default)]
 pub(crate) struct RevokedIndex {
     by_holder: BTreeMap<Box<str>, Vec<Sequence>>,
-    /// Of all lists together.
+    /// The total length of all lists in `by_holder`.
     len: usize,
 }
 
@@ -49,7 +50,7 @@ impl LockTable {
         let session = self.session(self.request(sequence).session);
         let ends_now = at_once || matches!(session.kind, SessionKind::Done);
         let ends = if ends_now { self.header.now } else { session.deadline };
-        // The first revocation counts, unless a later one ends the hold now.
+        // The first revocation wins, unless a later one ends the hold immediately.
         if ends_now || self.revocations.get(sequence).is_none() {
             if !ends_now {
                 self.count_revocation(sequence)?;
@@ -65,7 +66,7 @@ impl LockTable {
         Ok(Outcome::Revoked(Box::new(hold)))
     }
 
-    /// Makes room for one more revocation, which the caller then adds.
+    /// Counts one more revocation against [`REVOCATIONS_MAX`], or fails at the limit. The caller then inserts the revocation.
     fn count_revocation(&mut self, sequence: Sequence) -> Result<(), Rejection> {
         let (pending, max) = (self.revocations.len(), REVOCATIONS_MAX);
         if self.rules() < RULES_OF_REVOCATIONS_BY_HOLDER {
@@ -73,7 +74,7 @@ impl LockTable {
             return if pending as u64 >= max { Err(full) } else { Ok(()) };
         }
         let mut index = std::mem::take(&mut self.teams.revoked);
-        // It is missing, or mostly out of date.
+        // Rebuild the index if it is incomplete or mostly stale.
         if index.len < pending || index.len > 2 * pending {
             index = RevokedIndex { by_holder: BTreeMap::new(), len: pending };
             for (revoked, _) in self.revocations.iter() {
@@ -92,17 +93,18 @@ impl LockTable {
         has_room.then_some(()).ok_or(Rejection::LimitReached { what: "revoked locks of one holder", max })
     }
 
-    /// The principal that holds a request, or its owner if that names no principal.
+    /// The principal in a request's owner name (`principal/…`), or the whole owner name if it has no such prefix.
     fn holder_name(&self, sequence: Sequence) -> &str {
         let owner = self.session(self.request(sequence).session).owner.as_str();
         owner.split_once('/').map_or(owner, |(principal, _)| principal)
     }
 
-    /// Makes a hold end at this time, unless it ends earlier.
+    /// Makes a hold end no later than `ends`.
     fn end_hold_by(&mut self, sequence: Sequence, ends: ClusterTime) {
         let request = self.request(sequence);
         let names = request.names.clone();
-        // The lease of a unary lock ends at this time already, and of one that is revoked it is not renewed.
+        // Only a hold on a stream needs its own deadline. A unary lock's lease already expires at `ends` and can no longer be
+        // renewed.
         if let Some(token) = request.token().filter(|_| self.stream(request.session).is_some()) {
             let ends = request.state.due().map_or(ends, |before| before.min(ends));
             self.set_state(sequence, RequestState::held(token, request.state.since(), Some(ends)));
@@ -110,7 +112,7 @@ impl LockTable {
         names.as_slice().iter().for_each(|name| self.note_change(name));
     }
 
-    /// What there is to say of a hold that was revoked, or is just being revoked.
+    /// Describes a revoked hold for an outcome or event.
     pub(crate) fn revoked_hold(&self, name: &Name, sequence: Sequence) -> RevokedHold {
         let (request, revoked) = (self.request(sequence), self.revocations.get(sequence));
         let EndingHold { ends, revocation } = revoked.expect("the caller found it");
@@ -119,13 +121,13 @@ impl LockTable {
             owner: self.session(request.session).owner.clone(),
             session: request.session,
             ticket: request.ticket,
-            token: request.token().expect("only what is held is revoked"),
+            token: request.token().expect("only held requests are revoked"),
             ends_in_ms: ends.since(self.header.now),
             revocation: revocation.clone(),
         }
     }
 
-    /// Whether a hold was revoked and its lease is over.
+    /// Whether a revoked hold has reached its deadline.
     pub(crate) fn is_revocation_due(&self, sequence: Sequence) -> bool {
         self.revocations.get(sequence).is_some_and(|revoked| revoked.ends <= self.header.now)
     }
@@ -151,7 +153,7 @@ mod tests {
         let mut out = Vec::new();
         table
             .begin(Batch { rules, commands: commands.into_iter().collect(), ..Batch::new(0) })
-            .expect("known rules");
+            .expect("a supported version");
         while !table.step(usize::MAX, &mut out) {}
         out.iter().filter(|it| matches!(it, Output::Outcome { outcome: Outcome::Rejected(_), .. })).count()
     }
@@ -165,7 +167,7 @@ mod tests {
         Command::Revoke { name: name(token), token: Token::new(token), at_once, by, reason: None }
     }
 
-    /// The principal `a` has two more locks than the limit, and all but those are revoked. The last lock is `b`'s.
+    /// A table in which principal `a` has reached the revocation limit and holds two more locks. The last lock belongs to `b`.
     fn full(rules: u32) -> LockTable {
         let lock = |token: u64| Command::UnaryLock {
             owner: Owner::new(&if token <= REVOCATIONS_MAX + 2 {
@@ -195,7 +197,7 @@ mod tests {
     #[test]
     fn pending_revocations_block_only_their_own_holder() {
         let (mut live, mut upgraded) = (full(3), full(2));
-        assert_eq!(rejected(&mut upgraded, 2, [revoke(REVOCATIONS_MAX + 3, false)]), 1, "rules 2 are frozen");
+        assert_eq!(rejected(&mut upgraded, 2, [revoke(REVOCATIONS_MAX + 3, false)]), 1, "version 2 is frozen");
         let mut restore = Restore::new();
         live.snapshot_begin().expect("between batches");
         while let Some(chunk) = live.snapshot_step(1 << 20) {

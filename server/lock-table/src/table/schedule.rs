@@ -25,11 +25,13 @@ pub struct EarlyRun {
     pub run: ScheduledRun,
 }
 
-/// The most early runs that are noted between two calls of [`LockTable::take_early_runs`], so that logging them cannot stall a server.
+/// The maximum number of early runs recorded between calls to [`LockTable::take_early_runs`], so that logging cannot stall a
+/// server.
 const EARLY_RUNS_MAX: usize = 256;
 
 impl LockTable {
-    /// The run that a new request starts. Ignores the schedule under older rules, and for anything but one exclusive lock.
+    /// The run that a new request starts. Ignores the schedule in older state machine versions, and unless the request is for a
+    /// single exclusive lock.
     pub(crate) fn scheduled_run(
         &self,
         schedule: Option<Box<JobSchedule>>,
@@ -57,7 +59,7 @@ impl LockTable {
         std::mem::take(&mut self.early_runs)
     }
 
-    /// Notes that `owner`'s `run` is about to replace `mark`, if the mark's own minimum gap has not passed.
+    /// Records an [`EarlyRun`] if `owner`'s `run` is about to replace `mark` before the mark's own minimum gap has passed.
     pub(crate) fn note_if_early(&mut self, mark: Sequence, owner: Option<Owner>, run: Option<ScheduledRun>) {
         let marked = self.request(mark);
         if let (Some(owner), Some(run)) = (owner, run)
@@ -78,14 +80,15 @@ impl LockTable {
         self.remove_request(mark, HoldEnd::Reopened, ended.as_ref());
     }
 
-    /// How long before `run` the run behind this lock's done mark started; 0 if there is no mark or no `run`.
+    /// The time from the start of the run that set this lock's done mark to the start of `run`; 0 if there is no mark or no
+    /// `run`.
     pub(crate) fn last_run_ms(&self, name: &Name, run: Option<&ScheduledRun>) -> u64 {
         let Some((run, mark)) = run.and_then(|run| Some((run, self.request(self.done_mark(name)?)))) else {
             return 0;
         };
         let started_ms = match &mark.run {
             Some(last) => last.started_ms,
-            // Only the end of that run is known, in cluster time. So the result is a lower bound.
+            // The mark has no schedule, so only the time when it was set is known, in cluster time. The result is a lower bound.
             None => self.wall_ms.saturating_sub(self.header.now.since(mark.state.since())),
         };
         run.started_ms.saturating_sub(started_ms)

@@ -1,7 +1,7 @@
-//! Opening, renewing and ending sessions, and the settings of the cluster.
+//! The session lifecycle (open, renew, close, expire), and the commands that change the cluster's settings.
 //!
-//! A session whose deadline has passed is *overdue* until a batch removes it. Until then a renewal still
-//! saves it, but the session gets no lock.
+//! A session whose deadline has passed is *overdue* until a batch removes it. An overdue session can still be renewed, but is not
+//! granted any locks until then.
 
 use std::collections::BTreeSet;
 
@@ -18,12 +18,12 @@ use crate::types::{
 
 /// The deadlines of leases, of waits, and of holds that end before their session, in order of time.
 ///
-/// Derived from the sessions and requests. At the same time, leases come before requests, so that a lock which becomes free
-/// at that moment still reaches a waiter whose wait ends. Apart from that the order is by session id or sequence number.
+/// Derived from the sessions and requests. On a tie, leases expire before requests, so a lock freed at that instant still goes to
+/// a waiter that is about to time out. Remaining ties are broken by session ID or sequence number.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Deadlines {
     pub(crate) sessions: BTreeSet<(ClusterTime, SessionId)>,
-    /// The time of each request is `RequestState::due`.
+    /// Each request's deadline comes from `RequestState::due`.
     pub(crate) requests: BTreeSet<(ClusterTime, Sequence)>,
 }
 
@@ -39,7 +39,7 @@ impl Deadlines {
     pub(crate) fn first_due(&self, now: ClusterTime) -> Option<Due> {
         let session = self.sessions.first().map(|(at, session)| (*at, Due::Session(*session)));
         let request = self.requests.first().map(|(at, request)| (*at, Due::Request(*request)));
-        // Of two that are due at the same time, `min_by_key` returns the first: the session.
+        // On a tie, `min_by_key` returns the first element, which is the session.
         let (at, first) = session.into_iter().chain(request).min_by_key(|(at, _)| *at)?;
         (at <= now).then_some(first)
     }
@@ -114,8 +114,7 @@ impl LockTable {
                 Ok(()) => Event::Renewed { session, number: self.renew_stream(session, number, ttl) },
                 Err(rejection) => Event::RenewalRejected { session, rejection },
             },
-            // A unary call that waits. The node that executes it renews it until the grant. After the grant
-            // only the caller renews the lease.
+            // While a unary call waits, the server that executes it renews its lease. After the grant, only the caller can.
             Some(SessionKind::Unary { .. }) if self.unary_request(session).1.is_queued() => {
                 self.extend(session, self.header.now.after(UNARY_WAIT_LEASE_MS));
                 Event::Renewed { session, number }
@@ -138,7 +137,7 @@ impl LockTable {
         }
     }
 
-    /// Adds a session; the caller has checked its owner and its lease.
+    /// Creates a session. The caller has validated the owner and the TTL.
     pub(crate) fn create_session(
         &mut self,
         kind: SessionKind,
@@ -171,7 +170,7 @@ impl LockTable {
         self.sessions.insert(id, Box::new(session));
     }
 
-    /// Removes the session at once. Its requests are removed later, a bounded number at a time.
+    /// Removes the session immediately. Its requests are removed later, a bounded number at a time.
     pub(crate) fn end_session(&mut self, session: SessionId, cause: EndCause) {
         let Session { owner, team, .. } = self.session(session);
         self.work.ending = Some(EndingSession { id: session, owner: owner.clone(), team: *team, cause });
@@ -192,7 +191,7 @@ impl LockTable {
                 self.unary.remove(&UnaryKey { name, owner: session.owner, request_id });
             }
             SessionKind::Done => {
-                let request = self.live.get(id, ONLY_TICKET).expect("it is removed later");
+                let request = self.live.get(id, ONLY_TICKET).expect("requests are removed after their session");
                 self.done_bytes -= self.request(request).memory_bytes();
                 self.done -= 1;
             }
@@ -218,7 +217,7 @@ impl LockTable {
     fn renew_stream(&mut self, id: SessionId, number: RenewalNumber, ttl: Option<Ttl>) -> RenewalNumber {
         let now = self.header.now;
         let session = self.session_mut(id);
-        let SessionKind::Stream(stream) = &mut session.kind else { unreachable!("the caller looked") };
+        let SessionKind::Stream(stream) = &mut session.kind else { unreachable!("the caller checked the kind") };
         let is_newest = number >= stream.number;
         stream.number = stream.number.max(number);
         let number = stream.number;
@@ -239,7 +238,7 @@ impl LockTable {
         self.sessions.get_mut(id).expect("the caller has the id of an existing session")
     }
 
-    /// The session, if it is a stream session. So commands of a stream never change a unary lock.
+    /// Returns the session only if it is a stream session, so that stream commands can never change a unary lock.
     pub(crate) fn stream(&self, id: SessionId) -> Option<&StreamSession> {
         match &self.sessions.get(id)?.kind {
             SessionKind::Stream(stream) => Some(stream),
@@ -247,17 +246,17 @@ impl LockTable {
         }
     }
 
-    /// Whether the session's lease has ended.
+    /// Whether the session's lease has expired.
     pub(crate) fn is_overdue(&self, id: SessionId) -> bool {
         self.sessions.get(id).is_none_or(|session| session.deadline <= self.header.now)
     }
 
-    /// What is left of a session's lease.
+    /// The time left on a session's lease.
     pub(crate) fn remaining_ms(&self, id: SessionId) -> u64 {
         self.sessions.get(id).map_or(0, |session| session.deadline.since(self.header.now))
     }
 
-    /// How long a request keeps its locks, or its place in the queue, if its client sends nothing more.
+    /// How long a request keeps its locks or its queue position if its client sends nothing more.
     pub(crate) fn held_for_ms(&self, request: &Request) -> u64 {
         let left = self.remaining_ms(request.session);
         let ends = request.state.due().filter(|_| !request.is_queued());

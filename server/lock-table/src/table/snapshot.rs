@@ -1,7 +1,7 @@
 //! Writes a table as a snapshot, chunk by chunk, while batches are applied.
 //!
 //! Each chunk has a format byte, a checksum and its index. The chunks contain the header, then the sessions, requests, finished
-//! tickets, finished request ids and revocations in the order of their keys, then an end mark. The indexes of the table are not written.
+//! tickets, finished request IDs and revocations in the order of their keys, then an end mark. The indexes of the table are not written.
 //! `restore.rs` reads a snapshot.
 
 use std::ops::ControlFlow;
@@ -11,14 +11,14 @@ use super::{BatchInProgress, LockTable, TableHeader};
 use crate::envelope::{SNAPSHOT_FORMAT, seal};
 use crate::fields::Field;
 
-/// A chunk ends with the record that reaches this size. A record has at most some 100 KB (64 long names, much metadata), so a
-/// chunk stays below 1 MiB.
+/// A chunk ends once it reaches this size. A record is at most about 100 KB (64 long names and maximal metadata), so a chunk
+/// stays below 1 MiB.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// A snapshot in progress. The maps store how far they have been read.
+/// A snapshot in progress. Each `CowMap` tracks its own scan position.
 #[derive(Debug)]
 pub(crate) struct Snapshot {
-    /// For the first chunk.
+    /// `None` once it has been written to the first chunk.
     header: Option<TableHeader>,
     index: u64,
 }
@@ -40,8 +40,8 @@ impl LockTable {
         Ok(())
     }
 
-    /// The next chunk, with at most `budget` records and less than 1 MiB; `None` after the last. All chunks together are the
-    /// table as it was at the beginning, whatever batches were applied since.
+    /// Returns the next chunk, which has at most `budget` records and is under 1 MiB, or `None` after the last chunk. The chunks
+    /// represent the table as it was when the snapshot began, regardless of batches applied since.
     pub fn snapshot_step(&mut self, budget: usize) -> Option<Vec<u8>> {
         let mut snapshot = self.snapshot.take()?;
         let bytes = seal(SNAPSHOT_FORMAT, CHUNK_BYTES, |out| {
@@ -57,7 +57,7 @@ impl LockTable {
         Some(bytes)
     }
 
-    /// Writes records until the chunk is full. Returns whether any may be left.
+    /// Writes records until the chunk is full. Returns whether more records may remain.
     fn write_records(&mut self, out: &mut Vec<u8>, budget: usize) -> bool {
         let mut written = 0;
         let mut is_enough = |len: usize| {
@@ -92,7 +92,7 @@ impl LockTable {
         (counts.map(|count| count as u64), revocations.len() as u64)
     }
 
-    /// Ends a snapshot before its last chunk.
+    /// Aborts the snapshot in progress.
     pub fn snapshot_abort(&mut self) {
         self.snapshot = None;
         self.sessions.read_abort();

@@ -1,8 +1,8 @@
-//! What each team has in the table. The team of an owner is its part before the first `/`, or nothing: servers with a rights file put the
-//! name of the principal there.
+//! Usage per principal (called a `team` in the public API). An owner's principal is the part of its name before the first `/`, or
+//! the empty string if there is no `/`. Servers with an ACL file add that prefix.
 //!
-//! Derived from the sessions and requests. No decision of the table depends on the counts. The reads here let a server enforce quotas and
-//! permissions before it proposes a command.
+//! The counts are derived from the sessions and requests, and never affect the table's decisions. The reads in this file let a
+//! server enforce quotas and permissions before it proposes a command.
 
 use std::collections::BTreeMap;
 use std::ops::{Add, Sub};
@@ -19,16 +19,16 @@ use crate::outcome::{Contention, ContentionKind};
 use crate::session::{PrincipalId, Request, Session};
 use crate::types::{INLINE_BYTES, LockMode, Metadata, Name, Owner, SessionId};
 
-/// What a team has in the table.
+/// A principal's usage of the table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TeamCounts {
-    /// Sessions, unary ones and finished work included.
+    /// Sessions, including unary locks and done marks.
     pub sessions: u64,
-    /// Lock names that its requests hold, wait for, or keep closed after finished work.
+    /// Locks that the principal holds, waits for or has marked done.
     pub locks: u64,
-    /// Requests that wait.
+    /// Queued requests.
     pub waiters: u64,
-    /// Estimated memory of all that.
+    /// Estimated memory of the principal's sessions and requests.
     pub bytes: u64,
 }
 
@@ -56,7 +56,7 @@ impl Add for Growth {
     }
 }
 
-/// Saturates: what shrinks does not grow.
+/// Saturates at zero, so shrinking counts as no growth.
 impl Sub for Growth {
     type Output = Growth;
 
@@ -68,14 +68,14 @@ impl Sub for Growth {
     }
 }
 
-/// A team is there as long as it has a session or a request.
+/// The usage of every principal that has at least one session or request.
 #[derive(Debug, Default)]
 pub(crate) struct Teams {
     ids: BTreeMap<Box<str>, PrincipalId>,
     counts: Slab<TeamCounts>,
-    /// Lock names of all teams together.
+    /// The total lock count of all principals.
     locks: u64,
-    /// See `revoke.rs`.
+    /// The pending revocations of each holder; see `revoke.rs`.
     pub(super) revoked: RevokedIndex,
 }
 
@@ -84,7 +84,7 @@ fn team_name(owner: &Owner) -> &str {
 }
 
 impl Teams {
-    /// Counts a new session, and returns its team.
+    /// Counts a new session, and returns its principal.
     pub(crate) fn add_session(&mut self, session: &Session) -> PrincipalId {
         let name = team_name(&session.owner);
         let id = match self.ids.get(name) {
@@ -101,7 +101,7 @@ impl Teams {
         id
     }
 
-    /// Its requests are still counted.
+    /// Stops counting a session. Its requests remain counted until they are removed.
     pub(crate) fn remove_session(&mut self, session: &Session) {
         let counts = &mut self.counts[session.team.at()];
         counts.sessions -= 1;
@@ -125,12 +125,12 @@ impl Teams {
         counts.bytes -= request.memory_bytes();
     }
 
-    /// A waiter has its lock.
+    /// Accounts for a waiter becoming a holder.
     pub(crate) fn granted(&mut self, team: PrincipalId) {
         self.counts[team.at()].waiters -= 1;
     }
 
-    /// The metadata of a request is replaced.
+    /// Accounts for a request's metadata changing from `before` to `now` bytes.
     pub(crate) fn resized(&mut self, team: PrincipalId, before: u64, now: u64) {
         let counts = &mut self.counts[team.at()];
         counts.bytes = counts.bytes + now - before;
@@ -156,17 +156,17 @@ impl PartialEq for Teams {
 }
 
 impl LockTable {
-    /// All teams, by name.
+    /// The usage of every principal, in name order.
     pub fn teams(&self) -> impl Iterator<Item = (&str, TeamCounts)> {
         self.teams.iter()
     }
 
-    /// What one team has.
+    /// The usage of one principal.
     pub fn team(&self, name: &str) -> TeamCounts {
         self.teams.ids.get(name).map(|id| self.teams.counts[id.at()]).unwrap_or_default()
     }
 
-    /// What all have together that are not in one of these teams.
+    /// The combined usage of all principals except the given ones.
     pub fn all_but<'a>(&self, teams: impl Iterator<Item = &'a str>) -> TeamCounts {
         let all = TeamCounts {
             sessions: self.sessions.len() as u64,
@@ -202,8 +202,8 @@ impl LockTable {
         }
     }
 
-    /// An upper bound on the record that a command can create or replace, whatever is applied before it. `None` if there is no such
-    /// record, as for a ticket that was executed already.
+    /// An upper bound on the size of the record that a command can create or replace, regardless of what is applied before it.
+    /// `None` if there is no such record, as for a ticket that was already executed.
     pub fn requested(&self, command: &Command) -> Option<Growth> {
         match command {
             Command::Acquire { session, ticket, .. } if !self.is_new(*session, *ticket) => None,
@@ -215,7 +215,7 @@ impl LockTable {
         }
     }
 
-    /// The record that a command would replace now, by the same measure, and its metadata.
+    /// The size and metadata of the existing record that a command would replace. Sized like [`requested`](Self::requested).
     pub fn stored(&self, command: &Command) -> Option<(Growth, Metadata)> {
         let metadata = match command {
             Command::Open { secret, .. } if self.secrets.contains_key(secret) => Metadata::default(),
@@ -241,8 +241,8 @@ impl LockTable {
         Some((name, &session.owner, Growth { locks: 1, bytes: session.memory_bytes() + mark.memory_bytes() }))
     }
 
-    /// Whether a command has a ticket that the table has not seen, or finishes a request id that the table does not know. The table
-    /// remembers both for a while, even if no lock is involved.
+    /// Whether a command can add a deduplication record (a receipt): it has a new ticket, or finishes an unknown request ID. The
+    /// table retains such records for a while, even if no lock is involved.
     pub fn adds_receipt(&self, command: &Command) -> bool {
         match command {
             Command::Acquire { session, ticket, .. } | Command::Cancel { session, ticket, .. } => {
@@ -255,9 +255,9 @@ impl LockTable {
         }
     }
 
-    /// Whether a command only concerns what its owner was granted already: it renews or releases that, or retries the request.
+    /// Whether a command only renews, releases or retries something that its owner has already been granted.
     pub fn is_granted(&self, command: &Command) -> bool {
-        // Several holds of one owner are an error, which the owner should see.
+        // `unary_held` fails if the owner has several holds. Count that as granted, so that the owner gets to see the error.
         let holds = |key: &UnaryKey, token| !matches!(self.unary_held(key, token), Ok(None));
         match (command, unary_key(command)) {
             (Command::Open { secret, .. }, _) => self.secrets.contains_key(secret),
@@ -287,19 +287,19 @@ impl LockTable {
         !self.unary.held.contains_key(&key) && obstacle.is_some_and(|it| it.kind != ContentionKind::Done)
     }
 
-    /// What blocks a new request that would get neither its locks nor a place in their queues. Only between batches.
+    /// Returns what blocks a new request, if it would be neither granted nor queued. Must be called between batches.
     pub fn refusal(&self, command: &Command) -> Option<Contention> {
         let wish = LockWish::of(command).filter(|_| !self.is_repeat(command))?;
         let obstacle = self.obstacle(wish.names, wish.mode, None)?;
         let is_refused = match obstacle.kind {
-            // Only a batch has the clock that decides whether a job is due.
+            // Whether a periodic job is due depends on the batch's wall clock time, so it cannot be decided here.
             ContentionKind::Done => !wish.is_periodic,
             ContentionKind::Held | ContentionKind::QueuedBehind => !wish.waits,
         };
         is_refused.then(|| self.contention(&obstacle, None))
     }
 
-    /// Whether a unary request holds its lock, waits for it, or has a finished id.
+    /// Whether a unary request holds its lock, waits for it, or has a finished ID.
     fn knows_request(&self, key: &UnaryKey) -> bool {
         let is_finished = |id| self.finished_ids.contains(IdHash::of(&key.owner, &key.name, id));
         self.unary.get(key).is_some() || key.request_id.as_ref().is_some_and(is_finished)
@@ -327,7 +327,7 @@ impl LockTable {
     }
 }
 
-/// What a command that acquires locks asks for.
+/// The arguments that `Acquire` and `UnaryLock` have in common.
 struct LockWish<'a> {
     names: &'a [Name],
     mode: LockMode,
@@ -362,9 +362,9 @@ fn unary_key(command: &Command) -> Option<UnaryKey> {
     Some(UnaryKey { name: name.clone(), owner: owner.clone(), request_id })
 }
 
-/// The size of a command's record, if that had this metadata.
+/// The size that a command's record would have with this metadata.
 fn record_size(command: &Command, metadata: &Metadata) -> Option<Growth> {
-    /// What `memory.rs` adds to the length of a text that is not stored inline.
+    /// The overhead that `memory.rs` adds for a string that is not stored inline.
     const TEXT_OVERHEAD_BYTES: u64 = 32;
     match command {
         Command::Open { owner, .. } => Some(Growth { locks: 0, bytes: stream_bytes(owner) }),
@@ -389,12 +389,12 @@ mod tests {
     use crate::{Batch, CallId, Limits, RequestId, Settings, Token, Ttl, WaitedForPlace};
 
     fn name(text: &str) -> Name {
-        Name::new(text).expect("a good name")
+        Name::new(text).expect("a valid name")
     }
 
     fn lock(owner: &str, on: &str, wait_ms: u64) -> Command {
         Command::UnaryLock {
-            owner: Owner::new(owner).expect("a good owner"),
+            owner: Owner::new(owner).expect("a valid owner"),
             name: name(on),
             request_id: RequestId::new(owner).ok(),
             ttl: Ttl::new(10_000),
@@ -411,9 +411,9 @@ mod tests {
         let configure = Command::Configure { settings, token_start: Token::new(0) };
         let commands = std::iter::once(configure).chain(commands).collect();
         let mut table = LockTable::new();
-        table.begin(Batch { commands, ..Batch::new(0) }).expect("known rules");
+        table.begin(Batch { commands, ..Batch::new(0) }).expect("a supported version");
         while !table.step(100, &mut Vec::new()) {}
-        table.check().expect("sound");
+        table.check().expect("a valid table");
         table
     }
 
@@ -425,7 +425,7 @@ mod tests {
             (lock("a/2", "new", 0), 1),
             (lock("a/2", "k", 1_000), 1),
             (lock("a/a request id that is too long to be inline", "new", 0), 1),
-            (lock("a/1", "k", 0), 0), // a repeat
+            (lock("a/1", "k", 0), 0), // a retry
         ] {
             let after = table(has.iter().chain([&command]).cloned());
             let stored = before.stored(&command).map(|(size, _)| size).unwrap_or_default();
@@ -455,6 +455,6 @@ mod tests {
         }
         assert_eq!(all, ["c 9", "d 3", "p:f 2", "a 1", "e 1"]);
         let (found, more) = table.waited_for("p:", None, 1, 1);
-        assert!(found.len() == 1 && more.is_none(), "other names are not even looked at");
+        assert!(found.len() == 1 && more.is_none(), "names outside the prefix are not scanned");
     }
 }

@@ -1,7 +1,8 @@
 //! The commands of stream sessions: acquire, cancel, release, annotate.
 //!
-//! A command may arrive twice or late. A ticket is executed at most once: a repeat gets the current state of the ticket, or the
-//! answer that it has ended. A rejected command changes nothing, except that its acknowledgement counts.
+//! A command may be duplicated or delayed, so each request has a ticket: its number within the session. A ticket is executed at
+//! most once, and a retry gets the ticket's current state or the way it ended. A rejected command changes nothing, except that
+//! its acknowledgment (`acked`) still applies.
 
 use super::requests::Entered;
 use super::{HoldEnd, LockTable};
@@ -13,7 +14,7 @@ use crate::types::{
     ClusterTime, LeaseVersion, Metadata, Rejection, Sequence, SessionId, Ticket, Token, Ttl, Wait,
 };
 
-/// The data of its session that a command needs, looked up once.
+/// The session fields that a command needs, copied to avoid further lookups.
 #[derive(Clone, Copy)]
 struct SessionInfo {
     session: SessionId,
@@ -23,7 +24,7 @@ struct SessionInfo {
     acked: Ticket,
 }
 
-/// What the table knows of a ticket.
+/// What the table knows about a ticket.
 enum TicketState {
     /// Queued or held.
     Open(Sequence),
@@ -50,7 +51,7 @@ impl LockTable {
         };
         let info = self.acknowledge(info, acked);
         match self.find(info, ticket) {
-            // The client does not know its grant yet, and must not take the rest of a revoked one for a whole lease.
+            // A retry means that the client never saw the grant. If told now, it would mistake a revoked hold for a full lease.
             TicketState::Open(sequence) if self.revocations.get(sequence).is_some() => {
                 Ok(Outcome::Finished { session, ticket, how: ReleaseCause::Revoked })
             }
@@ -87,7 +88,7 @@ impl LockTable {
             self.note_if_early(mark, self.owner(&request), request.run.as_deref().copied());
             self.remove_mark(mark);
         }
-        // Most locks are free, and then one access to the lock is enough.
+        // Fast path: most locks are free, and granting one takes a single map access.
         if let (Ok(token), Ok(())) = (self.next_token(), &room)
             && self.take_free(sequence, &request.names) == Entered::Already
         {
@@ -105,7 +106,7 @@ impl LockTable {
         match (self.obstacle(names, mode, None), wait) {
             (None, _) => request.state = self.held_from_now(self.next_token()?),
             (Some(obstacle), wait) if wait.is_none() || obstacle.kind == ContentionKind::Done => {
-                // The table keeps a record of the refused ticket, which takes memory.
+                // The table keeps a record of the denied ticket, which takes memory.
                 self.check_memory()?;
                 let contention = self.contention(&obstacle, request.run.as_deref());
                 self.finish(session, ticket, ReleaseCause::Refused, Some(arguments));
@@ -171,7 +172,7 @@ impl LockTable {
         Ok(Outcome::Finished { session, ticket, how })
     }
 
-    /// Replaces what others see of a hold. The answer is the grant once more.
+    /// Replaces the metadata of a hold. On success, the outcome is `Granted` again.
     pub(crate) fn annotate(
         &mut self,
         session: SessionId,
@@ -189,7 +190,8 @@ impl LockTable {
         }
     }
 
-    /// The request that holds its locks under this ticket and token. The error is the answer to the client if there is none.
+    /// Finds the held request with this ticket and fencing token. If there is none, the error is the outcome to send to the
+    /// client.
     fn held_under(
         &mut self,
         session: SessionId,
@@ -220,7 +222,7 @@ impl LockTable {
         Err(Outcome::Finished { session, ticket, how })
     }
 
-    /// Ends a wait that has reached its end. A unary session ends with its wait.
+    /// Ends a wait without a grant. A unary session ends together with its wait.
     pub(crate) fn end_wait(&mut self, sequence: Sequence, out: &mut Vec<Output>) {
         let request = self.request(sequence);
         let (session, ticket) = (request.session, request.ticket);
@@ -234,16 +236,16 @@ impl LockTable {
         match self.session(session).kind {
             SessionKind::Stream(_) => self.finish_request(sequence, ReleaseCause::WaitEnded),
             SessionKind::Unary { .. } => self.remove_unary(session),
-            SessionKind::Done => unreachable!("it does not wait"),
+            SessionKind::Done => unreachable!("a done mark never waits"),
         }
         let event = Event::WaitEnded { session, ticket, place, contention };
         out.push(Output::Event(event));
     }
 
-    /// Called when the time to confirm a grant is over. Releases the locks unless a renewal has confirmed the grant.
+    /// Called at the deadline for confirming a grant. Releases the locks unless a renewal has confirmed the grant.
     pub(crate) fn end_unconfirmed(&mut self, sequence: Sequence, out: &mut Vec<Output>) {
         let request = self.request(sequence);
-        let confirm_by = request.state.due().expect("the caller found it among what is due");
+        let confirm_by = request.state.due().expect("a due request has a deadline");
         let silence = confirm_by.since(self.session(request.session).heard_at());
         if silence <= UNCONFIRMED_MS {
             return self.confirm_grant(sequence);
@@ -251,15 +253,15 @@ impl LockTable {
         self.take_back(sequence, ReleaseCause::Unconfirmed, out);
     }
 
-    /// Ends the hold of a stream's request without a release, and tells the client.
+    /// Forcibly ends a hold of a stream session, and notifies the client.
     pub(crate) fn take_back(&mut self, sequence: Sequence, how: ReleaseCause, out: &mut Vec<Output>) {
         let Request { session, ticket, .. } = *self.request(sequence);
         out.push(Output::Event(Event::TakenBack { session, ticket, how }));
         self.finish_request(sequence, how);
     }
 
-    /// The client of a request is alive. If the request waits for a confirmation of its grant, it now keeps
-    /// its locks as long as the session lives.
+    /// Called when a request's client is known to be alive. Clears any confirmation deadline, so that the request keeps its locks
+    /// for as long as the session lives, unless it was revoked.
     fn confirm_grant(&mut self, sequence: Sequence) {
         let state = self.request(sequence).state;
         if let (Some(token), Some(_)) = (state.token(), state.due()) {
@@ -294,21 +296,21 @@ impl LockTable {
         Some(SessionInfo { session, deadline, lock_count, highest: record.highest, acked: stream.acked })
     }
 
-    /// Raises the session's acknowledged ticket. The records of finished tickets below it are removed step by
-    /// step; [`find`](Self::find) ignores them at once.
+    /// Advances the session's acknowledged ticket. The records of finished tickets below it are removed incrementally, but
+    /// [`find`](Self::find) ignores them immediately.
     fn acknowledge(&mut self, info: SessionInfo, acked: Ticket) -> SessionInfo {
         if acked <= info.acked {
             return info;
         }
         let SessionKind::Stream(stream) = &mut self.session_mut(info.session).kind else {
-            unreachable!("who asks has a stream")
+            unreachable!("`SessionInfo` exists only for stream sessions")
         };
         stream.acked = acked;
         self.work.forgetting = Some(info.session);
         SessionInfo { acked, ..info }
     }
 
-    /// Whether an acquire with this ticket would be a new request. In a session that is gone, nothing is new.
+    /// Whether an acquire with this ticket would be a new request. Always `false` if the session no longer exists.
     pub(crate) fn is_new(&self, session: SessionId, ticket: Ticket) -> bool {
         self.session_info(session).is_some_and(|info| matches!(self.find(info, ticket), TicketState::New))
     }
@@ -334,7 +336,7 @@ impl LockTable {
         }
     }
 
-    /// Ends a request of a stream.
+    /// Removes a stream session's request, and records its ticket as finished.
     fn finish_request(&mut self, sequence: Sequence, how: ReleaseCause) {
         let end = match how {
             ReleaseCause::Unconfirmed => HoldEnd::Unconfirmed,

@@ -1,8 +1,8 @@
-//! Locks by unary calls, without a stream: for scripts and other languages.
+//! Locks acquired with unary calls instead of a stream, as used by scripts and by clients in other languages.
 //!
-//! Each such lock is a session with one request. Its key is owner, lock name and request id. It competes with all
-//! other requests, but only unary calls of its owner can change it. While a call waits, the node that executes it
-//! renews its lease. After the grant the caller must renew the lease itself.
+//! Each unary lock is a session with one request, keyed by owner, lock name and request ID. It competes with all other requests,
+//! but only its owner's unary calls can change it. While a call waits, the server that executes it renews its lease. After the
+//! grant, the caller must renew the lease itself.
 
 use std::collections::BTreeMap;
 
@@ -18,14 +18,14 @@ use crate::types::{
     SessionId, Token, Ttl,
 };
 
-/// The lease of a unary call that waits. The node that executes the call renews it. If that node fails, the call
-/// leaves the queue within this time. Longer than an election, so that a change of leader does not end the call.
+/// The lease of a waiting unary call, renewed by the server that executes the call. If that server fails, the call leaves the
+/// queue within this time. Longer than an election, so that the call survives a leader change.
 ///
-/// Also the longest lease of a lock that is granted after such a wait, whatever TTL the call asked for: its caller
-/// may be gone. When the node learns of the grant, it sends the call once more, and then the lease gets the full TTL.
+/// Also caps the initial lease of a lock granted after such a wait, regardless of the requested TTL, because the caller may be
+/// gone. When the server learns of the grant, it proposes the call again, which extends the lease to the full TTL.
 pub(crate) const UNARY_WAIT_LEASE_MS: u64 = 10_000;
 
-/// The key of a unary lock. Ordered by name and owner first, so that all locks of one owner on one name are in one range.
+/// The key of a unary lock. Ordered by name and owner first, so that an owner's requests for one lock are contiguous.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct UnaryKey {
     pub(crate) name: Name,
@@ -33,8 +33,8 @@ pub(crate) struct UnaryKey {
     pub(crate) request_id: Option<RequestId>,
 }
 
-/// All unary sessions by key. Waiting ones are in a map of their own, so that the lookup of what an owner holds
-/// does not depend on how many of its calls wait.
+/// All unary sessions by key. Waiters are in a separate map, so that the cost of finding an owner's holds does not depend on how
+/// many of its calls are waiting.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct UnaryIndex {
     pub(crate) held: BTreeMap<UnaryKey, SessionId>,
@@ -83,7 +83,7 @@ impl LockTable {
             return self.unary_lock_new(key, asked);
         };
         let (sequence, request) = self.unary_request(session);
-        // A delayed copy of this call must not undo an update.
+        // A delayed duplicate of this call must not undo a metadata update.
         let metadata = if self.annotation(session) > 0 { request.metadata.clone() } else { asked.metadata };
         if request.mode != mode {
             return Err(Rejection::RequestIdReused);
@@ -101,19 +101,19 @@ impl LockTable {
                 self.extend(session, self.header.now.after(ttl.get()).max(promised));
             }
             RequestState::Queued { .. } if wait_ms > 0 => self.unary_wait_on(session, ttl, wait_ms),
-            // This call does not want to wait, but an earlier call with the same key waits. Only this call is
-            // refused; the other one goes on waiting.
+            // This call does not wait, but an earlier call with the same key is queued. Deny only this call, and leave the
+            // earlier one waiting.
             RequestState::Queued { .. } => {
                 let obstacle = self.obstacle(request.names.as_slice(), mode, None);
                 let obstacle = obstacle.expect("a lock with a waiter is not free");
                 return Ok(Outcome::UnaryRefused { contention: self.contention(&obstacle, None) });
             }
         }
-        // Nobody was told of a grant yet, so who waits is the caller that asked last: the others have lost their connection. Without
-        // a request id, they may be two callers.
+        // No call has been told of a grant yet, so a retry can take over the wait: the earlier calls have lost their connections.
+        // This needs a request ID, because without one the calls could come from different callers.
         let is_repeat =
             self.request(sequence).is_queued() && key.request_id.is_some() && self.rules() >= RULES_OF_WAITS;
-        // After a grant that followed a wait, the node sends the same call again. That is not another call.
+        // After a waiter is granted the lock, its server proposes the call again with the same call ID. That is not another call.
         let is_another = match &mut self.session_mut(session).kind {
             SessionKind::Unary { call: known, .. } if *known != call => {
                 *known = if is_repeat { call } else { CallId::NONE };
@@ -148,7 +148,7 @@ impl LockTable {
         self.check_arguments(names, mode, &metadata)?;
         let sequence = self.next_sequence()?;
         if let Some(mark) = self.mark_to_replace(&key.name, run.as_deref()) {
-            // The new session takes the place of the mark's, so only these checks could still reject the call.
+            // The new session replaces the done mark's session, so only these checks could still reject the call.
             self.next_token()?;
             self.check_room(0, names)?;
             self.note_if_early(mark, Some(key.owner.clone()), run.as_deref().copied());
@@ -206,12 +206,12 @@ impl LockTable {
         keep: Option<Ttl>,
     ) -> Result<Outcome, Rejection> {
         let Some((session, token)) = self.unary_held(&key, token)? else {
-            // The answer to an earlier copy of this call may have been lost.
+            // This may be a retry of an `Unlock` that marked the lock done, but whose response was lost.
             if let Some(token) = token.filter(|token| keep.is_some() && self.is_done_by(&key, *token)) {
                 return Ok(Outcome::Unlocked { token });
             }
-            // Who waits has no token yet: an `Unlock` with one belongs to an earlier hold. Without a request id, nobody can tell which
-            // of the owner's calls is meant.
+            // A waiter has no fencing token yet, so an `Unlock` with a token refers to an earlier hold. Without a request ID, it
+            // is unclear which of the owner's calls to cancel.
             let names_a_wait = key.request_id.is_some() && token.is_none() && self.rules() >= RULES_OF_WAITS;
             if let Some(session) = self.unary.queued.get(&key).copied().filter(|_| names_a_wait) {
                 self.end_session(session, EndCause::Closed);
@@ -234,15 +234,15 @@ impl LockTable {
         Ok(Outcome::Unlocked { token })
     }
 
-    /// Ends a request id: a copy of the `Lock` that arrives later is refused.
+    /// Marks a request ID finished, so that a delayed duplicate of the `Lock` is rejected.
     fn finish_id(&mut self, key: &UnaryKey) {
         if let Some(id) = &key.request_id {
             self.finished_ids.finish(IdHash::of(&key.owner, &key.name, id), self.header.now);
         }
     }
 
-    /// The unary lock that an owner holds on a name: under this token, if one is given, and with the request id of the key, if it
-    /// has one. Fails if neither is given and the owner holds several.
+    /// Finds the owner's hold on a unary lock, matching `token` and the key's request ID if they are set. Fails if neither is set
+    /// and the owner holds the lock more than once.
     pub(super) fn unary_held(
         &self,
         key: &UnaryKey,
@@ -255,7 +255,7 @@ impl LockTable {
         if key.request_id.is_some() {
             return Ok(self.unary.held.get(key).copied().and_then(with_token));
         }
-        // `None` sorts before all request ids.
+        // `None` sorts before all request IDs.
         let all = self.unary.held.range(key..);
         let all = all.take_while(|(other, _)| other.name == key.name && other.owner == key.owner);
         let mut two = all.map(|(_, session)| *session).take(2);
@@ -265,8 +265,8 @@ impl LockTable {
         }
     }
 
-    /// The unary session that holds the name of a key under a token, if it has the owner and the request id of the key. A key
-    /// without a request id fits all.
+    /// Finds the unary session that holds `key.name` with this fencing token, if its owner and request ID match the key. A key
+    /// without a request ID matches any request ID.
     pub(super) fn unary_holder(&self, key: &UnaryKey, token: Token) -> Option<SessionId> {
         let request = self.request(self.holder_under(&key.name, token)?);
         // In the middle of a batch, a request can outlive its session.
@@ -279,7 +279,7 @@ impl LockTable {
         is_meant.then_some(request.session)
     }
 
-    /// The request that holds a lock under this token.
+    /// The request that holds a lock with this fencing token.
     pub(crate) fn holder_under(&self, name: &Name, token: Token) -> Option<Sequence> {
         // Holders are in the order of their tokens.
         let holder = self.locks.get(name)?;
@@ -287,13 +287,13 @@ impl LockTable {
         (self.request(holder).token() == Some(token)).then_some(holder)
     }
 
-    /// A repeat may raise the TTL, but never lowers it: a call that was sent earlier may arrive later.
+    /// A retry may raise the TTL but never lowers it, because calls can arrive out of order.
     fn unary_ttl_at_least(&mut self, session: SessionId, ttl: Ttl) {
         let session = self.session_mut(session);
         session.ttl = session.ttl.max(ttl);
     }
 
-    /// A repeat of a call that waits. The wait ends when the longest wait of these calls ends.
+    /// Handles a retry of a waiting call. The wait lasts until the latest deadline of any attempt.
     fn unary_wait_on(&mut self, session: SessionId, ttl: Ttl, wait_ms: u64) {
         let now = self.header.now;
         self.unary_ttl_at_least(session, ttl);
@@ -306,7 +306,7 @@ impl LockTable {
         }
     }
 
-    /// Called when a waiting call is granted. From now on the node does not renew the lease.
+    /// Called when a waiting call is granted. From now on, the server no longer renews the lease.
     pub(crate) fn unary_granted(&mut self, session: SessionId) {
         let key = self.unary_key(session);
         self.unary.queued.remove(&key);

@@ -47,7 +47,7 @@ impl LockTable {
         if may_shorten {
             lease.ttl = requested;
         } else {
-            // The TTL too: renewals without a TTL rely on it.
+            // Never lower the stored TTL either, because later renewals that omit the TTL use it.
             lease.ttl = lease.ttl.max(requested);
             deadline = deadline.max(lease.deadline);
         }

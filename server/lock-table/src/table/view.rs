@@ -1,6 +1,6 @@
 //! Reads of the lock table, for display and for clients that resume a session. Nothing here changes the table.
 //!
-//! Each read takes time in proportion to the size of its answer, unless its comment says otherwise.
+//! Each read takes time proportional to the size of its result, unless documented otherwise.
 
 use std::ops::Bound;
 
@@ -16,16 +16,16 @@ use crate::types::{
     SessionId, Ticket, Token, Ttl,
 };
 
-/// Who holds a lock and who waits for it.
+/// A lock's holders and waiters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LockView {
-    /// In the order of their tokens.
+    /// The holders, in fencing token order.
     pub holders: Vec<HolderView>,
-    /// How many there are in all.
+    /// The total number of holders, including any omitted from `holders`.
     pub holder_count: u32,
-    /// In the order in which they will be served.
+    /// The waiters, in queue order.
     pub waiters: Vec<WaiterView>,
-    /// How many there are in all.
+    /// The total number of waiters, including any omitted from `waiters`.
     pub queue_length: u32,
 }
 
@@ -35,19 +35,19 @@ pub struct LockView {
 pub struct HolderView {
     pub owner: Owner,
     pub token: Token,
-    /// What is left of the lease. For display only, never for a deadline.
+    /// The time left on the lease. For display only; never use it as a deadline.
     pub remaining_ms: u64,
-    /// Which each renewal starts anew.
+    /// The length of the lease after each renewal.
     pub ttl: Ttl,
-    /// Since the grant, or since the work was finished. In cluster time.
+    /// The cluster time elapsed since the grant, or since the lock was marked done.
     pub held_ms: u64,
     pub mode: LockMode,
     pub metadata: Metadata,
-    /// The work is finished, and the lock stays closed for `remaining_ms`.
+    /// Whether this is a done mark, which lasts another `remaining_ms`.
     pub is_done: bool,
-    /// If the hold is revoked: it ends after `remaining_ms`.
+    /// Set if the hold was revoked. It then ends after `remaining_ms`.
     pub revocation: Option<RevocationCause>,
-    /// If the holder runs a periodic job, or did.
+    /// Set if the hold or done mark belongs to a run of a periodic job.
     pub run: Option<ScheduledRun>,
 }
 
@@ -56,9 +56,9 @@ pub struct HolderView {
 #[allow(missing_docs, reason = "fields named after their types")]
 pub struct WaiterView {
     pub owner: Owner,
-    /// 1 is the next to be served.
+    /// The queue position, where 1 is next.
     pub place: u32,
-    /// In cluster time.
+    /// How long the request has waited, in cluster time.
     pub waiting_ms: u64,
     pub mode: LockMode,
 }
@@ -68,13 +68,13 @@ pub struct WaiterView {
 #[allow(missing_docs, reason = "fields named after their types")]
 pub struct LockLine {
     pub name: Name,
-    /// The holder whose lease ends last among the newest 64; `None` if the lock is only waited for.
+    /// The holder whose lease expires last (among the newest 64); `None` if the lock has only waiters.
     pub holder: Option<HolderView>,
-    /// The mode of the holders; if there are none, of the oldest waiter.
+    /// The holders' mode, or the oldest waiter's mode if there are no holders.
     pub mode: LockMode,
     pub holder_count: u32,
     pub queue_length: u32,
-    /// How long the oldest waiter has waited. 0 without one.
+    /// How long the oldest waiter has waited, or 0 if there are no waiters.
     pub waiting_ms: u64,
 }
 
@@ -83,13 +83,13 @@ pub struct LockLine {
 pub struct SessionView {
     /// The tickets that hold locks, with their tokens.
     pub held: Vec<(Ticket, Token)>,
-    /// Those of them that are revoked.
+    /// The holds in `held` that have been revoked.
     pub revoked: Vec<RevokedHold>,
-    /// The tickets that wait, with their places in the queue.
+    /// The queued tickets, with their queue positions.
     pub queued: Vec<(Ticket, u32)>,
     /// The finished tickets at or above `acked`.
     pub finished: Vec<Ticket>,
-    /// The client has received the answer to every ticket below this one, except those that are still queued.
+    /// The client has received the response for every ticket below this one, except those that are still queued.
     pub acked: Ticket,
     /// The highest renewal number that the session has received.
     pub number: RenewalNumber,
@@ -101,8 +101,8 @@ impl LockTable {
         self.get_after(name, Token::default(), 0, max)
     }
 
-    /// Like [`get`](Self::get), but only holders whose token is above `token`, and waiters after `place`.
-    /// Takes time in proportion to all holders and waiters.
+    /// Like [`get`](Self::get), but returns only holders with a fencing token above `token`, and waiters behind `position`. Takes
+    /// time proportional to the total number of holders and waiters.
     pub fn get_after(&self, name: &str, token: Token, place: u32, max: usize) -> LockView {
         let Some(lock) = self.locks.get(name) else {
             return LockView::default();
@@ -119,7 +119,7 @@ impl LockTable {
         }
     }
 
-    /// A lock with the newest of its holders, at most `max`, and without its waiters. The counts are whole.
+    /// A lock with at most `max` of its newest holders, and no waiters. The counts still include all holders and waiters.
     pub fn get_newest(&self, name: &str, max: usize) -> LockView {
         let Some(lock) = self.locks.get(name) else {
             return LockView::default();
@@ -145,15 +145,16 @@ impl LockTable {
         }
     }
 
-    /// At most `max` locks whose names begin with `prefix`, in the order of their names, from the first after `after`.
+    /// Lists at most `max` locks whose names begin with `prefix`, in name order, starting after the name `after`.
     pub fn list(&self, prefix: &str, after: Option<&str>, max: usize) -> Vec<LockLine> {
         let found = self.with_prefix(prefix, after).take(max);
         found.filter_map(|(name, lock)| self.summary(name, lock)).collect()
     }
 
-    /// The same, but only locks that somebody holds whose name begins with `holder`. Of a lock with very many holders, only the newest are
-    /// compared: it is listed with another one. Looks at no more than `max` locks. Also returns the last one that it has looked at, if there
-    /// are more.
+    /// Like [`list`](Self::list), but returns only locks held by an owner whose name begins with `holder`. Only the newest 64
+    /// holders of a lock are compared. If it has more and none of those matches, it is listed anyway, showing a different holder.
+    ///
+    /// Scans at most `max` locks. If more remain, also returns the last name scanned, for pagination.
     pub fn list_held_by(
         &self,
         holder: &str,
@@ -178,7 +179,7 @@ impl LockTable {
         (held.collect(), last)
     }
 
-    /// The names of locks that begin with `prefix`, in order, from the first after `after`.
+    /// The lock names that begin with `prefix`, in order, starting after the name `after`.
     pub fn names<'a>(&'a self, prefix: &'a str, after: Option<&str>) -> impl Iterator<Item = &'a Name> {
         self.with_prefix(prefix, after).map(|(name, _)| name)
     }
@@ -196,7 +197,7 @@ impl LockTable {
         locks.take_while(move |(name, _)| name.as_str().starts_with(prefix))
     }
 
-    /// The longest TTL of all sessions that have a client. Looks at each session.
+    /// The longest TTL of any session, excluding done marks. Scans all sessions.
     pub fn longest_ttl(&self) -> Ttl {
         let sessions = self.sessions.iter().map(|(_, session)| session);
         let with_client = sessions.filter(|session| !matches!(session.kind, SessionKind::Done));
@@ -208,7 +209,7 @@ impl LockTable {
         self.stream(session).is_some_and(|stream| stream.secret.matches(secret))
     }
 
-    /// Whether this command repeats a request for a lock or a session that the table knows.
+    /// Whether this command is a retry of a lock or session request that the table has already seen.
     pub fn is_repeat(&self, command: &Command) -> bool {
         match command {
             Command::Open { secret, .. } => self.secrets.contains_key(secret),
@@ -249,8 +250,7 @@ impl LockTable {
         releases.then(|| self.request(waiter).session)
     }
 
-    /// The state of a session. Takes time in proportion to its tickets. For each one that waits, it also counts
-    /// its place in the queue.
+    /// The state of a session. Takes time proportional to its number of tickets, plus the time to compute each queue position.
     pub fn resume(&self, session: SessionId) -> Option<SessionView> {
         let stream = self.stream(session)?;
         let (mut held, mut revoked, mut queued) = (Vec::new(), Vec::new(), Vec::new());
@@ -310,7 +310,7 @@ impl LockTable {
         })
     }
 
-    /// `None` only between the steps of a batch that ends the session.
+    /// A request's owner. `None` only in the middle of a batch that is ending the request's session.
     pub(super) fn owner(&self, request: &Request) -> Option<Owner> {
         Some(self.sessions.get(request.session)?.owner.clone())
     }

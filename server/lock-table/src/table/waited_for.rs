@@ -1,6 +1,6 @@
-//! The locks that somebody waits for, those with the most waiters first. Most locks have none, so this stays small.
+//! An index of the locks that have waiters, longest queues first. Most locks have no waiters, so the index stays small.
 //!
-//! Derived from the locks. It changes only when a queue becomes twice or half as long.
+//! Derived from the locks. Queue lengths are bucketed by powers of two, so the index changes only when a length crosses one.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,17 +10,17 @@ use super::LockTable;
 use super::view::LockView;
 use crate::types::Name;
 
-/// The names by the length of their queue, in powers of two.
+/// Lock names, bucketed by the number of binary digits in their queue length.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct WaitedFor(BTreeMap<Reverse<u32>, BTreeSet<Name>>);
 
-/// How many digits a length has as a binary number.
+/// The number of binary digits in `len`.
 fn digits(len: usize) -> u32 {
     usize::BITS - len.leading_zeros()
 }
 
 impl WaitedFor {
-    /// A queue had `before` waiters and has `now`.
+    /// Updates the index after a lock's queue length changed from `before` to `now`.
     pub(crate) fn changed(&mut self, name: &Name, before: usize, now: usize) {
         let (before, now) = (digits(before), digits(now));
         if before == now {
@@ -38,18 +38,19 @@ impl WaitedFor {
     }
 }
 
-/// Where a list of the locks that somebody waits for goes on.
+/// A pagination cursor for [`LockTable::waited_for`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WaitedForPlace {
-    /// Of the last lock in the list so far: how many digits the length of its queue had as a binary number.
+    /// The number of binary digits in the queue length of the last lock returned.
     pub digits: u32,
-    /// Its name.
+    /// The name of the last lock returned.
     pub name: Name,
 }
 
 impl LockTable {
-    /// At most `most` locks that somebody waits for, in powers of two those with the most waiters first, from the first after `after`. Each
-    /// has at most `people` holders and waiters. Also returns where the list goes on, if there are more.
+    /// Lists at most `locks_max` locks that have waiters, starting after the cursor `after`. Longer queues come first, bucketed
+    /// by powers of two. Each lock includes at most `entries_max` holders and as many waiters. Also returns the next cursor if
+    /// more locks remain.
     pub fn waited_for(
         &self,
         prefix: &str,

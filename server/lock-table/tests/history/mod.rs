@@ -1,10 +1,11 @@
-//! Random histories: few clients, few locks, short leases, many repeats.
+//! Generates random command histories for the property tests, with few clients, few locks, short leases and many retries.
 
 use crate::model::Model;
 use lock_table::*;
 use proptest::prelude::*;
 
-/// One operation of a history. Ids are chosen so that most of them exist.
+/// One operation of a history. `pick` selects a session or request, usually one that exists. `token_back` and `version_back`
+/// count back from the newest fencing token and lease version.
 #[derive(Clone, Debug)]
 enum Op {
     Open {
@@ -24,7 +25,7 @@ enum Op {
         noted: bool,
         acked: u64,
     },
-    /// Repeats an earlier acquire with the same arguments.
+    /// Retries an earlier acquire with the same arguments.
     Again {
         pick: u64,
         acked: u64,
@@ -82,7 +83,7 @@ enum Op {
         token_back: Option<u64>,
         ttl: Option<u64>,
     },
-    /// Renews an existing unary lock with the fields of rules 3.
+    /// Renews an existing unary lock, using the fields added in state machine version 3.
     ExtendVersioned {
         pick: u64,
         ttl: u64,
@@ -98,11 +99,11 @@ enum Op {
     },
 }
 
-/// A batch whose session ids, tickets and tokens are not chosen yet.
+/// A batch whose session IDs, tickets and tokens are not chosen yet.
 #[derive(Clone, Debug)]
 pub struct Round {
     dt_ms: u64,
-    /// By how many versions the leader raises the rules, up to the newest.
+    /// How far the leader upgrades the state machine version, capped at the newest.
     raises_rules: u32,
     renewals_complete: bool,
     renewals: Vec<(u64, u64, Option<u64>)>,
@@ -132,7 +133,7 @@ fn ttl() -> impl Strategy<Value = u64> {
 fn op() -> impl Strategy<Value = Op> {
     let names = || prop::sample::subsequence(vec![0u8, 1, 2], 1..=3).prop_shuffle();
     let (pick, who, name) = (0u64..6, 0u8..5, 0u8..3);
-    // Few tickets for each client, so that many commands are repeats.
+    // Each client uses few tickets, so that many commands are retries.
     let (ticket, acked) = (0u64..9, prop_oneof![3 => Just(0u64), 1 => 0u64..6]);
     let id = prop::option::of(0u8..2);
     let token_back = || prop::option::of(0u64..5);
@@ -154,7 +155,7 @@ fn op() -> impl Strategy<Value = Op> {
         ticket,
         acked,
     });
-    // Too short a time is refused.
+    // The range includes retention periods below the minimum, which are rejected.
     let keep = || prop::option::weighted(0.2, 900u64..6_000);
     let release =
         (pick.clone(), ticket.clone(), prop::option::weighted(0.2, 0u64..4), acked, keep()).prop_map(
@@ -232,7 +233,7 @@ fn limits() -> Limits {
     }
 }
 
-/// A configured cluster and three sessions.
+/// The first batch of every history, which configures the cluster and opens three sessions.
 pub fn beginning() -> Batch {
     let settings = Settings { limits: limits(), voters: 3 };
     let configure = Command::Configure { settings, token_start: Token::new(1000) };
@@ -246,18 +247,18 @@ pub fn beginning() -> Batch {
 }
 
 pub fn name(number: u8) -> Name {
-    Name::new(["k", "l", "m"][usize::from(number)]).expect("a good name")
+    Name::new(["k", "l", "m"][usize::from(number)]).expect("a valid name")
 }
 
 fn owner(number: u8) -> Owner {
-    Owner::new(["ann", "bob", "cid", "dan", "eve"][usize::from(number)]).expect("a good owner")
+    Owner::new(["ann", "bob", "cid", "dan", "eve"][usize::from(number)]).expect("a valid owner")
 }
 
 fn request_id(number: Option<u8>) -> Option<RequestId> {
-    number.map(|number| RequestId::new(["1", "2"][usize::from(number)]).expect("a good id"))
+    number.map(|number| RequestId::new(["1", "2"][usize::from(number)]).expect("a valid id"))
 }
 
-/// The batch of a round. Sessions are picked from the existing ones; tokens are counted back from the newest.
+/// Builds a round's batch, resolving its sessions, tickets and fencing tokens against the model's current state.
 pub fn batch(round: &Round, model: &Model) -> Batch {
     let session = |pick: u64| model.some_session(pick);
     let token = |back: Option<u64>| back.map(|back| Token::new(model.token_last().saturating_sub(back)));
@@ -311,7 +312,7 @@ pub fn batch(round: &Round, model: &Model) -> Batch {
             token: token(Some(token_back)).expect("given"),
             at_once,
             by: owner(4),
-            reason: at_once.then(|| RevokeReason::new("stuck").expect("a good reason")),
+            reason: at_once.then(|| RevokeReason::new("stuck").expect("a valid reason")),
         },
         Op::Lock { who, name: of, id, ttl, wait_ms, mode, call } => Command::UnaryLock {
             owner: owner(who),
@@ -354,7 +355,7 @@ pub fn batch(round: &Round, model: &Model) -> Batch {
                 token: None,
                 ttl: (!is_at_least).then_some(Ttl::new(ttl)),
                 at_least: is_at_least.then_some(Ttl::new(ttl)),
-                // Never `NONE`, so that rules 1 and 2 see versions too.
+                // Never `NONE`, so that batches of state machine versions 1 and 2 carry lease versions too.
                 version: LeaseVersion::new(version.get().saturating_sub(version_back).max(1)),
             }
         }

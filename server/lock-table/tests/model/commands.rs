@@ -1,9 +1,9 @@
-//! What each command does to the lists; unary locks are in `unary.rs`.
+//! The reference model's implementation of each command. Most of the logic for unary locks is in `unary.rs`.
 
 use super::*;
 
 impl Model {
-    /// `before` and `after` get the events that come before and after the answer.
+    /// Executes a command. `before` and `after` collect the events that precede and follow its outcome.
     pub(super) fn execute(
         &mut self,
         command: &Command,
@@ -168,7 +168,7 @@ impl Model {
                         let waits = self.sessions.iter().find(|its| its.kind == kind && its.owner == owner);
                         let waits = waits.map(|its| its.id).filter(|id| {
                             let its = |request: &&Request| request.session == *id;
-                            self.requests.iter().find(its).expect("its only one").is_queued()
+                            self.requests.iter().find(its).expect("its only request").is_queued()
                         });
                         if let Some(session) =
                             waits.filter(|_| request_id.is_some() && token.is_none() && self.rules >= 2)
@@ -190,7 +190,7 @@ impl Model {
                         }
                         self.requests[at].status = Status::Over(ReleaseCause::Released);
                         self.sessions.retain(|its| its.id != session);
-                        Ok(Outcome::Unlocked { token: token.expect("it holds") })
+                        Ok(Outcome::Unlocked { token: token.expect("a held request") })
                     }
                 }
             }
@@ -228,13 +228,13 @@ impl Model {
             Some(Ok(at)) if self.requests[at].token() == Some(token) => Ok(at),
             Some(Ok(at)) => {
                 let holder = self.holder(&self.requests[at].names()[0]);
-                let holder = holder.map(|held| (held.owner, held.token.expect("it holds")));
+                let holder = holder.map(|held| (held.owner, held.token.expect("a held request")));
                 Err(Outcome::NotHolder { session, ticket, holder })
             }
         }
     }
 
-    /// Adds a hold of nobody in the place of this one, which the caller then ends. Ends all waits for the lock.
+    /// Replaces the hold at index `at` with a done mark, and ends all waits for the lock.
     pub(super) fn finish_work(
         &mut self,
         at: usize,
@@ -273,7 +273,7 @@ impl Model {
             owner: self.session(request.session).owner.clone(),
             session: request.session,
             ticket: Ticket::new(request.ticket),
-            token: request.token().expect("it holds"),
+            token: request.token().expect("a held request"),
             ends_in_ms: ends.saturating_sub(self.now),
             revocation,
         }
@@ -335,7 +335,7 @@ impl Model {
             None => self.check_window(session, ticket)?,
         }
         self.check_permits(&arguments)?;
-        let wait = arguments.3.expect("of a stream");
+        let wait = arguments.3.expect("a stream request");
         let status = match self.contention(&arguments.0, arguments.1, None) {
             None => None,
             Some(contention) if wait == Wait::None || contention.kind == ContentionKind::Done => {

@@ -1,7 +1,7 @@
-//! A simple model of the lock table, which the tests compare with the real one: lists and linear search.
+//! A naive reference model of the lock table, built from lists and linear searches. The tests compare the real table with it.
 //!
-//! It is written from the documented behaviour, not from the code of the table: it has no indexes, no candidates
-//! and no steps. After each change it searches all requests for one that can be granted.
+//! The model follows the documented behavior rather than the table's code, so it has no indexes and no incremental steps. After
+//! each change, it searches all requests for one that can be granted.
 
 mod commands;
 mod picks;
@@ -16,15 +16,15 @@ struct Session {
     owner: Owner,
     ttl: u64,
     deadline: u64,
-    /// When it was opened or renewed last.
+    /// When the session was last opened or renewed.
     heard: u64,
     number: RenewalNumber,
     acked: u64,
-    /// Of a unary lock: the call that asked for it; [`CallId::NONE`] after a second call.
+    /// For a unary lock, the call that requested it; [`CallId::NONE`] once another call relies on the lock.
     call: CallId,
-    /// Of a unary lock: the version in the last response that confirmed its lease.
+    /// For a unary lock, the version in the last response that confirmed its lease.
     version: LeaseVersion,
-    /// Of a unary lock: the number of its last metadata update.
+    /// For a unary lock, the number of its last metadata update.
     annotation: u64,
 }
 
@@ -32,7 +32,7 @@ struct Session {
 enum Kind {
     Stream(Secret),
     Unary(Name, Option<RequestId>),
-    /// Finished work.
+    /// A done mark.
     Done,
 }
 
@@ -40,10 +40,10 @@ enum Kind {
 /// keeps a lock that was granted after a wait, if its client does not confirm the grant.
 const WAIT_LEASE_MS: u64 = 10_000;
 
-/// The same for a session whose client sent nothing for longer than that before the grant.
+/// The time to confirm a grant if the client had already been silent for longer than [`WAIT_LEASE_MS`].
 const ABSENT_LEASE_MS: u64 = 1_000;
 
-/// A request with the same ticket and the same arguments is a repeat. The wait of a unary call is left out.
+/// A request with the same ticket and the same arguments is a retry. The wait is `None` for a unary call.
 type Arguments = (Vec<Name>, LockMode, Metadata, Option<Wait>);
 
 #[derive(Clone, Debug)]
@@ -51,12 +51,12 @@ struct Request {
     session: SessionId,
     ticket: u64,
     arguments: Option<Arguments>,
-    /// Its metadata, which the holder may change.
+    /// The current metadata, which the holder may change.
     metadata: Metadata,
     status: Status,
-    /// Set after a grant that followed a wait: if the client does not confirm the grant until then, it loses the lock.
+    /// Set for a grant that followed a wait. The client loses the lock unless it confirms the grant by this time.
     confirm_by: Option<u64>,
-    /// If the hold is revoked: when it ends.
+    /// For a revoked hold, its deadline and the cause.
     revoked: Option<(u64, RevocationCause)>,
 }
 
@@ -92,10 +92,10 @@ impl Request {
     }
 }
 
-/// The table as lists. Requests are never removed from their list. They stay in the order in which they came.
+/// The model's state. Requests are kept in arrival order and never removed.
 #[derive(Clone, Debug, Default)]
 pub struct Model {
-    /// The rules of the last batch.
+    /// The state machine version of the last batch.
     pub rules: u32,
     now: u64,
     limits: Option<Limits>,
@@ -104,11 +104,11 @@ pub struct Model {
     session_last: u64,
     sessions: Vec<Session>,
     requests: Vec<Request>,
-    /// Request ids that an unlock has ended, and when they are forgotten.
+    /// Request IDs that an `Unlock` has finished, with their expiry times.
     finished_ids: Vec<((Owner, Name, RequestId), u64)>,
 }
 
-/// How long a finished request id is kept.
+/// How long a finished request ID is kept.
 const ID_KEPT_MS: u64 = 60_000;
 
 type Answer = Result<Outcome, Rejection>;
@@ -142,7 +142,7 @@ impl Model {
     pub fn view(&self, name: &Name) -> (Vec<(Owner, Token, u64)>, Vec<Owner>) {
         let holders = self.holders(name).into_iter().map(|request| {
             let owner = self.session(request.session).owner.clone();
-            (owner, request.token().expect("it holds"), self.held_for(request))
+            (owner, request.token().expect("a held request"), self.held_for(request))
         });
         let waiters = self.queue(name).into_iter().map(|at| &self.requests[at]);
         let owners = waiters.map(|request| self.session(request.session).owner.clone());
@@ -154,7 +154,7 @@ impl Model {
         request.revoked.as_ref().map_or(deadline, |revoked| deadline.min(revoked.0)).saturating_sub(self.now)
     }
 
-    /// Locks, held requests, sessions, waiters, finished work.
+    /// The number of locks, held requests, sessions, waiters and done marks.
     pub fn counts(&self) -> [u64; 5] {
         let live = || self.requests.iter().filter(|request| request.is_live());
         let queued = live().filter(|request| request.is_queued()).count() as u64;
@@ -184,11 +184,11 @@ impl Model {
     }
 
     fn session(&self, id: SessionId) -> &Session {
-        self.sessions.iter().find(|session| session.id == id).expect("a session that lives")
+        self.sessions.iter().find(|session| session.id == id).expect("a live session")
     }
 
     fn session_mut(&mut self, id: SessionId) -> &mut Session {
-        self.sessions.iter_mut().find(|session| session.id == id).expect("a session that lives")
+        self.sessions.iter_mut().find(|session| session.id == id).expect("a live session")
     }
 
     fn stream(&self, id: SessionId) -> Option<&Session> {
@@ -350,7 +350,7 @@ impl Model {
         Some(Event::Renewed { session, number: its.number })
     }
 
-    /// Ends the first lease, wait or unconfirmed grant that is due: by time, leases first, then in the order of their ids.
+    /// Ends the next expired lease, wait or hold. They are ordered by deadline, then leases before requests, then by ID.
     fn end_next(&mut self, out: &mut Vec<Output>) -> bool {
         let lease = self.sessions.iter().map(|session| (session.deadline, 0, session.id.get()));
         let wait = self.requests.iter().enumerate().filter_map(|(at, request)| match request.status {

@@ -3,19 +3,19 @@
 use super::*;
 
 impl Model {
-    /// The token under which a ticket is held, for tests that want to release it.
+    /// The fencing token of a held ticket, which is needed to release it.
     pub fn token_of(&self, session: SessionId, ticket: Ticket) -> Option<Token> {
         self.requests[self.find(session, ticket.get())?].token()
     }
 
-    /// Any session; sometimes an id that does not exist.
+    /// Picks an existing session, or occasionally an ID that may not exist.
     pub fn some_session(&self, number: u64) -> SessionId {
         let at = number as usize % (self.sessions.len() + 1);
         let unknown = SessionId::new(self.session_last / 2 + 1);
         self.sessions.get(at).map_or(unknown, |session| session.id)
     }
 
-    /// Any live ticket of a session, or the given number as a ticket.
+    /// Picks a queued or held ticket of the session, or occasionally uses `number` as the ticket.
     pub fn some_ticket(&self, session: SessionId, number: u64) -> Ticket {
         let of_session = self.requests.iter().filter(|request| request.session == session);
         let live: Vec<_> = of_session.filter(|request| request.is_live()).collect();
@@ -23,8 +23,8 @@ impl Model {
         Ticket::new(request.map_or(number, |request| request.ticket))
     }
 
-    /// Repeats an acquire of a stream, mostly of a session that lives. If there was none, returns a `Close`
-    /// of an unknown session.
+    /// Builds a retry of an earlier stream acquire, usually from a live session. If there is none, returns a `Close` of an
+    /// unknown session.
     pub fn again(&self, number: u64, acked: Ticket) -> Command {
         let streams = self.requests.iter().rev().filter(|request| {
             let is_stream = request.arguments.as_ref().is_some_and(|arguments| arguments.3.is_some());
@@ -40,7 +40,7 @@ impl Model {
         Command::Acquire { session, ticket, names: names.into(), mode, wait, metadata, acked, schedule: None }
     }
 
-    /// The owner, lock name and lease version of any unary session.
+    /// Picks a unary session, and returns its owner, lock name and lease version.
     pub fn some_unary(&self, number: u64) -> Option<(Owner, Name, LeaseVersion)> {
         let unary = self.sessions.iter().filter_map(|session| match &session.kind {
             Kind::Unary(name, _) => Some((session.owner.clone(), name.clone(), session.version)),
@@ -50,7 +50,7 @@ impl Model {
         unary.get(number as usize % unary.len().max(1)).cloned()
     }
 
-    /// The token of the owner's only unary lock on a name, or 0.
+    /// The fencing token of the owner's only unary hold on this lock, or 0.
     pub fn unary_token(&self, owner: &Owner, name: &Name) -> Token {
         let at = self.unary_held(owner, name, &None, None).ok().flatten();
         at.and_then(|at| self.requests[at].token()).unwrap_or_default()

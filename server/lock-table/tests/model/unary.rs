@@ -1,4 +1,4 @@
-//! Unary locks: sessions with one request, found by owner, name and request id.
+//! The reference model's unary locks: single-request sessions, identified by owner, lock name and request ID.
 
 use super::*;
 
@@ -20,17 +20,17 @@ impl Model {
         let contention = self.contention(&arguments.0, mode, None);
         if let Some(session) = known.map(|known| known.id) {
             let at =
-                self.requests.iter().position(|request| request.session == session).expect("its only one");
+                self.requests.iter().position(|request| request.session == session).expect("its only request");
             if self.requests[at].arguments.as_ref().is_some_and(|before| before.1 != mode) {
                 return Err(Rejection::RequestIdReused);
             }
             if self.requests[at].revoked.is_some() {
-                let Kind::Unary(name, _) = &kind else { unreachable!("made so") };
+                let Kind::Unary(name, _) = &kind else { unreachable!("built as this variant") };
                 return Ok(Outcome::Revoked(Box::new(self.revoked_hold(name, at))));
             }
             let queued = self.requests[at].is_queued();
             if queued && wait_ms == 0 {
-                return Ok(Outcome::UnaryRefused { contention: contention.expect("it waits itself") });
+                return Ok(Outcome::UnaryRefused { contention: contention.expect("the lock has a waiter") });
             }
             if self.session(session).annotation == 0 {
                 self.requests[at].metadata = arguments.2.clone();
@@ -105,7 +105,7 @@ impl Model {
         if self.requests[at].revoked.is_some() {
             return Ok(Outcome::Revoked(Box::new(self.revoked_hold(&name, at))));
         }
-        let (session, token) = (self.requests[at].session, self.requests[at].token().expect("it holds"));
+        let (session, token) = (self.requests[at].session, self.requests[at].token().expect("a held request"));
         let its = self.session_mut(session);
         (its.ttl, its.deadline) = match (ttl.map(Ttl::get), at_least.map(Ttl::get)) {
             (None, None) => (its.ttl, now + its.ttl),

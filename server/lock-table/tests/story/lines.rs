@@ -7,7 +7,7 @@ use super::{Client, Part, Story};
 use lock_table::*;
 
 impl Story {
-    /// The command or renewal of a line. May open a session first, in a batch of its own.
+    /// Parses a line into a command or renewal. May first open a session, in a separate batch.
     pub(super) fn part(&mut self, verb: &str, subject: &str, words: &Words<'_>) -> Result<Part, Rejection> {
         let token = words.number("token").map(Token::new);
         let ttl = Ttl::new(words.ms("ttl").unwrap_or(10_000));

@@ -1,18 +1,19 @@
-//! The commands of a script.
+//! The interpreter for the scripts in `tests/scripts`.
 //!
-//! Each line is one batch: a command, its subject (a session, an owner or a lock name), then `key=value`
-//! pairs and flags. Times are in seconds. The indented lines below `batch` are one batch. The first `acquire`
-//! of a session opens it. The script counts up its tickets.
+//! Each line is one batch: a command, its subject (a session S, an owner O or a lock name K), then `key=value` pairs and flags.
+//! Times are in seconds. The indented lines below `batch` form a single batch. A session is opened by its first `acquire`, and
+//! tickets are numbered automatically.
 //!
 //! ```text
 //! acquire S name=K,.. [shared | permits=1/3] [wait | wait=T] [ttl=T] [ticket=N] [acked=N] [meta=M]
 //! retry S [ticket=N] [acked=N]                 the same acquire again
 //! release S [ticket=N] [token=N] [acked=N] [keep=T]     cancel S [ticket=N] [acked=N]     annotate S [ticket=N] [token=N] meta=M
-//! revoke K [token=N] [now] [by=O] [reason=R]   the newest holder, if no token is said
+//! revoke K [token=N] [now] [by=O] [reason=R]   revokes the newest holder by default
 //! open S [ttl=T] [owner=O] [number=N]          renew S [ttl=T] [number=N]          close S
 //! lock O name=K [id=I] [ttl=T] [wait=T] [shared | permits=1/3] [meta=M]     keep O name=K [id=I]
-//!      (also with call=N, the first if not said)                    abandon O name=K [id=I] [call=N]
+//!      (also takes call=N, which defaults to 1)                     abandon O name=K [id=I] [call=N]
 //! unlock O name=K [id=I] [token=N] [keep=T]    extend O name=K [token=N] [ttl=T | at_least=T] [version=N]
+//! update O name=K token=N number=N [meta=M]    replaces the metadata of a unary lock
 //! advance T [times=N]                          batch [dt=T] [incomplete]
 //! crowd PREFIX count=N name=K [..as acquire]   N sessions, each with one acquire
 //! get K        list [PREFIX] [after=K] [max=N]        resume S [stranger]        counts
@@ -20,7 +21,9 @@
 //! wall T       sets the leader's wall clock           acquire and lock also take [every=T [gap=T] [elapsed=T]]
 //! ```
 //!
-//! `name=x*600` is a name of 600 x.
+//! `lock`, `unlock`, `extend` and `abandon` are unary calls, and `keep` is the server's renewal of a waiting call. `fresh` starts
+//! over with an unconfigured table, and `rules` sets the state machine version. In a value, `x*600` expands to 600 `x`
+//! characters.
 
 mod lines;
 mod render;
@@ -38,7 +41,7 @@ pub struct Story {
     sessions: BTreeMap<String, Client>,
     /// Labels of the sessions, for the outputs. A unary session gets its label from its first outcome.
     labels: BTreeMap<SessionId, String>,
-    /// For the replay at the end.
+    /// Every applied batch, for [`Self::replay`].
     batches: Vec<Batch>,
     outputs: Vec<Vec<Output>>,
     /// The leader's wall clock. It is unknown until a script sets it, and `advance` does not move it.
@@ -63,7 +66,7 @@ enum Part {
 }
 
 impl Story {
-    /// A configured table without sessions; tokens begin at 1.
+    /// Starts with a configured table without sessions. Fencing tokens begin at 1.
     pub fn new() -> Self {
         let mut story = Self {
             table: LockTable::new(),
@@ -79,7 +82,7 @@ impl Story {
         story
     }
 
-    /// Runs the lines of a block.
+    /// Runs the lines of a block, and returns the output lines.
     pub fn tell(&mut self, lines: &[&str]) -> Vec<String> {
         let mut told = Vec::new();
         let mut lines = lines.iter().filter(|line| !line.is_empty() && !line.starts_with('#')).peekable();
@@ -108,7 +111,7 @@ impl Story {
         self.batches.iter().map(Batch::encode).collect()
     }
 
-    /// The table at the end.
+    /// Returns the final table.
     #[allow(dead_code, reason = "not every test needs it")]
     pub fn table(self) -> LockTable {
         self.table
@@ -123,9 +126,9 @@ impl Story {
             let bytes = batch.encode();
             let decoded = Batch::decode(&bytes).expect("bytes just written");
             assert_eq!(&decoded, batch);
-            assert_eq!(&apply(&mut table, decoded, 1), outputs, "smaller steps, other outputs");
+            assert_eq!(&apply(&mut table, decoded, 1), outputs, "smaller steps changed the outputs");
         }
-        assert!(table == self.table, "the replay ended up with another table");
+        assert!(table == self.table, "the replay produced a different table");
     }
 
     fn line(&mut self, verb: &str, mut words: Vec<&str>) -> Result<Vec<String>, Rejection> {
@@ -150,9 +153,9 @@ impl Story {
                 vec![render::resumed(subject, view.flatten())]
             }
             "counts" => vec![render::counts(&self.table)],
-            // Those of the oldest servers hold until a script raises them.
+            // A script uses the oldest state machine version until this command upgrades it.
             "rules" => {
-                let rules = subject.parse().expect("a version of the rules");
+                let rules = subject.parse().expect("a state machine version");
                 self.run(Batch { rules, ..Batch::new(0) }, &[])
             }
             "wall" => {
@@ -172,7 +175,7 @@ impl Story {
             }
             "snapshot" => {
                 let restored = through_snapshot(&mut self.table, 1);
-                assert!(restored == self.table, "the snapshot gives another table");
+                assert!(restored == self.table, "the restored table differs");
                 self.table = restored;
                 vec![]
             }
@@ -239,7 +242,7 @@ impl Story {
         outputs
     }
 
-    /// Stores what a client remembers: session ids and tokens.
+    /// Stores what a client remembers: session IDs and tokens.
     fn remember(&mut self, output: &Output, labels: &[String]) {
         let label = |command: &usize| labels[*command].clone();
         match output {

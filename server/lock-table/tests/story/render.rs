@@ -7,7 +7,7 @@ use lock_table::*;
 /// If a batch has more output lines than this, the script shows only how many there are of each kind.
 const LINES_MAX: usize = 12;
 
-/// For example `a: granted token=1`. Default values (the first place, the whole lease) are left out.
+/// Formats one output, such as `a: granted token=1`. Omits default values: ticket 1, queue position 1, and a full lease.
 pub fn output(
     output: &Output,
     commands: &[String],
@@ -120,7 +120,7 @@ pub fn output(
     }
 }
 
-/// The lines, or how many there are of each kind.
+/// Replaces more than [`LINES_MAX`] lines with a count of each kind.
 pub fn shortened(lines: Vec<String>) -> Vec<String> {
     if lines.len() <= LINES_MAX {
         return lines;

@@ -1,4 +1,4 @@
-//! The words of a line.
+//! Parses the arguments of a script line: flags and `key=value` pairs.
 
 use lock_table::*;
 
@@ -15,7 +15,7 @@ impl<'a> Words<'a> {
     }
 
     pub(super) fn number(&self, key: &str) -> Option<u64> {
-        self.text(key).map(|text| text.parse().unwrap_or_else(|_| panic!("{key}={text} is no number")))
+        self.text(key).map(|text| text.parse().unwrap_or_else(|_| panic!("{key}={text} is not a number")))
     }
 
     pub(super) fn ms(&self, key: &str) -> Option<u64> {
@@ -45,11 +45,11 @@ impl<'a> Words<'a> {
 }
 
 pub(super) fn ms(seconds: &str) -> u64 {
-    let seconds: f64 = seconds.parse().unwrap_or_else(|_| panic!("{seconds} are no seconds"));
+    let seconds: f64 = seconds.parse().unwrap_or_else(|_| panic!("invalid seconds: {seconds}"));
     (seconds * 1000.0).round() as u64
 }
 
-/// Expands `x*600` to 600 x.
+/// Expands a pattern such as `x*600` to 600 copies of `x`.
 pub(super) fn repeated(text: &str) -> String {
     match text.rsplit_once('*').and_then(|(text, count)| Some(text.repeat(count.parse().ok()?))) {
         Some(repeated) => repeated,

@@ -1,11 +1,11 @@
-//! How all tests apply a batch to a lock table.
+//! Shared test helpers for applying a batch and round-tripping a snapshot.
 
 use lock_table::{Batch, LockTable, Output};
 
 /// Applies a batch in steps of `budget` and checks every invariant afterwards.
 pub fn apply(table: &mut LockTable, batch: Batch, budget: usize) -> Vec<Output> {
     let commands = batch.commands.len();
-    table.begin(batch).expect("tests make batches under the rules of this code, one at a time");
+    table.begin(batch).expect("a supported version, and no batch in progress");
     let mut out = Vec::new();
     while !table.step(budget, &mut out) {}
     if let Err(problem) = table.check() {
@@ -15,7 +15,7 @@ pub fn apply(table: &mut LockTable, batch: Batch, budget: usize) -> Vec<Output> 
         Output::Outcome { command, .. } => Some(*command),
         Output::Event(_) => None,
     });
-    assert!(answered.eq(0..commands), "each command is answered once, in order");
+    assert!(answered.eq(0..commands), "each command has one outcome, in order");
     out
 }
 
@@ -27,5 +27,5 @@ pub fn through_snapshot(table: &mut LockTable, records: usize) -> LockTable {
         assert!(chunk.len() < 1024 * 1024);
         restore.push(&chunk).expect("a chunk just written");
     }
-    restore.finish().expect("a snapshot of a sound table")
+    restore.finish().expect("a snapshot of a valid table")
 }

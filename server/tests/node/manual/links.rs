@@ -1,4 +1,4 @@
-//! Every reference to a page, a heading, a file or a test resolves.
+//! Checks that every reference to a documentation page, heading, file or test resolves.
 
 use std::path::Path;
 

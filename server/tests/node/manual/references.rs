@@ -1,4 +1,4 @@
-//! Generates the references of errors, limits and metrics from the tables in the code.
+//! Generates the manual's error, limit and metric references from the code.
 
 use std::collections::BTreeMap;
 
@@ -47,7 +47,7 @@ fn the_error_reference_is_current() {
     keep_current("errors.md", REASONS, &format!("{ERRORS}{reasons}{HTTP_STATUSES}{statuses}"));
 }
 
-/// Reads the end of a match arm: `not_found", StatusCode::NOT_FOUND),`.
+/// Parses the tail of a match arm, such as `not_found", StatusCode::NOT_FOUND),`, into a table row.
 fn http_status_row(arm: &str) -> [String; 2] {
     let (code, status) = arm.split_once("\", StatusCode::").expect("a code and a status");
     let is_named = |known: &http::StatusCode| {
@@ -92,7 +92,7 @@ fn the_limits_reference_is_current() {
     keep_current("limits.md", SOURCE, &format!("{LIMITS}{replicated}## Fixed limits\n\n{fixed}"));
 }
 
-/// A value in the largest unit that divides it. The name of the limit says what the value counts.
+/// Formats a value in the largest unit that divides it evenly. The limit's name determines the kind of unit.
 fn with_unit(name: &str, value: u64) -> String {
     let units: &[(u64, &str)] = match name {
         _ if name.contains("bytes") => {
