@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_checks_the_limits_of_a_new_cluster() {
+    fn the_client_side_limits_match_the_defaults_of_a_new_cluster() {
         use raftlock_proto::limits;
         let ours = Limits::standard();
         assert_eq!(ours.name_bytes_max, limits::NAME_BYTES_MAX as u64);
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_for_other_hosts_needs_tls_or_consent() {
+    fn a_non_loopback_address_requires_tls_or_insecure() {
         let listen =
             |address: &str, insecure| field_of(|c| (c.listen, c.insecure) = (address.to_owned(), insecure));
         for address in ["127.0.0.2:1", "[::1]:1", "localhost:1", "LOCALHOST:1"] {
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn each_bound_names_its_field() {
+    fn each_validation_error_names_its_field() {
         assert_eq!(field_of(|c| c.node_name.clear()), Some("node-name"));
         assert_eq!(field_of(|c| c.listen = "nowhere".into()), Some("listen"));
         assert_eq!(field_of(|c| c.advertise = Some("host:0".into())), Some("advertise"));
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn fewer_founders_than_half_of_the_seeds_could_found_two_clusters() {
+    fn bootstrap_expect_must_be_a_majority_of_the_seeds_to_prevent_split_brain() {
         let with = |seeds: usize, expect| {
             field_of(|c| {
                 c.seeds = (0..seeds).map(|n| format!("n{n}:50052")).collect();
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn founders_are_counted_against_distinct_seeds() {
+    fn bootstrap_expect_is_checked_against_the_number_of_distinct_seeds() {
         let with = |seeds: &[&str], expect| {
             field_of(|c| {
                 c.seeds = seeds.iter().map(|seed| (*seed).to_owned()).collect();
@@ -427,7 +427,7 @@ mod tests {
         assert_eq!(with(&five[2..], 2), None);
         assert_eq!(with(&five, 2), Some("bootstrap-expect"));
         assert_eq!(with(&["n1", "n2", "n3", "n4", "n5", "n6"], 3), Some("bootstrap-expect"));
-        assert_eq!(with(&["n1", "n1:50052", "n2", "n3"], 2), None, "the same seed twice is one");
+        assert_eq!(with(&["n1", "n1:50052", "n2", "n3"], 2), None, "duplicate seeds count once");
     }
 
     #[test]

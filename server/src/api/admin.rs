@@ -161,13 +161,13 @@ impl AdminService {
 impl Admin for AdminService {
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let admitted = requester(&request)?.admit(&mut request.into_inner());
-        admitted.map_err(|refused| status::access_denied(&refused))?;
+        admitted.map_err(|denial| status::access_denied(&denial))?;
         Ok(Response::new(self.status_now()))
     }
 
     async fn teams(&self, request: Request<TeamsRequest>) -> Result<Response<TeamsResponse>, Status> {
         let admitted = requester(&request)?.admit(&mut request.into_inner());
-        admitted.map_err(|refused| status::access_denied(&refused))?;
+        admitted.map_err(|denial| status::access_denied(&denial))?;
         let raft = self.raft.get().ok_or_else(|| NoRouteReason::Starting.status())?;
         Ok(Response::new(TeamsResponse {
             teams: principals::all(raft, self.rights.as_deref(), self.tls.as_deref()),
@@ -180,7 +180,7 @@ impl Admin for AdminService {
     ) -> Result<Response<SetLogLevelResponse>, Status> {
         let requester = requester(&request)?;
         let mut request = request.into_inner();
-        requester.admit(&mut request).map_err(|refused| status::access_denied(&refused))?;
+        requester.admit(&mut request).map_err(|denial| status::access_denied(&denial))?;
         if let Some(mut line) = requester.audit(self.log_level.set(&request)?) {
             line.answer = Some("done".to_owned());
         }
@@ -191,21 +191,21 @@ impl Admin for AdminService {
         &self,
         request: Request<ChangeMembersRequest>,
     ) -> Result<Response<ChangeMembersResponse>, Status> {
-        let there = async |leader, request| AdminClient::new(leader).change_members(request).await;
+        let remote = async |leader, request| AdminClient::new(leader).change_members(request).await;
         let change = request.get_ref().change.as_ref().map(in_words).unwrap_or_default();
         let audited = requester(&request)?.audit(change);
         // The call may wait for a learner to catch up. It is still not a `CallKind::Wait`, because clients that wait for locks
         // could use up the permits for those, and operators make few such calls.
-        let answer = execute(&self.edge, CallKind::Write, request, LocalLeader::change_members, there).await;
+        let response = execute(&self.edge, CallKind::Write, request, LocalLeader::change_members, remote).await;
         if let Some(mut line) = audited {
-            line.answer = match &answer {
+            line.answer = match &response {
                 Ok(_) => Some("done".to_owned()),
                 // A denial has already been logged. After `Unavailable`, nothing was executed, and the caller keeps retrying.
                 Err(status) if matches!(status.code(), Code::PermissionDenied | Code::Unavailable) => None,
                 Err(status) => Some(status.message().to_owned()),
             };
         }
-        answer
+        response
     }
 }
 

@@ -82,8 +82,8 @@ struct OpenStreams {
 
 impl OpenStreams {
     /// Adds a stream and returns its number, or `None` if `max` streams are already open.
-    fn admit(&mut self, queue: &Arc<EventQueue>, most: usize) -> Option<u64> {
-        if self.queues.len() >= most {
+    fn admit(&mut self, queue: &Arc<EventQueue>, max: usize) -> Option<u64> {
+        if self.queues.len() >= max {
             return None;
         }
         self.next += 1;
@@ -119,7 +119,7 @@ impl Edge {
     }
 
     /// Waits until a leader is reachable or this server is stopping, and returns the route. Cancel safe.
-    pub async fn found_leader(&self) -> Route {
+    pub async fn wait_for_leader(&self) -> Route {
         let mut route = self.watch_route();
         // The sender lives as long as `self`.
         let _ = route.wait_for(|route| !is_lost(route)).await;

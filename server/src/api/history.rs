@@ -10,15 +10,15 @@ use crate::raft::history::HistorySource;
 use crate::responses::convert::{self, RESPONSE_BYTES_MAX};
 use crate::store::{self, HoldFilter};
 
-const MOST_DEFAULT: u32 = 100;
-const MOST_MAX: u32 = 1_000;
+const HOLDS_DEFAULT: u32 = 100;
+const HOLDS_MAX: u32 = 1_000;
 
 /// Serves the request from this server's memory or history file.
-pub async fn answer(raft: Option<&RaftHandle>, request: HistoryRequest) -> Result<HistoryResponse, Status> {
+pub async fn read(raft: Option<&RaftHandle>, request: HistoryRequest) -> Result<HistoryResponse, Status> {
     let most = match request.most {
-        0 => MOST_DEFAULT,
-        most if most <= MOST_MAX => most,
-        _ => return Err(status::invalid(format!("most: must be at most {MOST_MAX}"))),
+        0 => HOLDS_DEFAULT,
+        most if most <= HOLDS_MAX => most,
+        _ => return Err(status::invalid(format!("most: must be at most {HOLDS_MAX}"))),
     };
     let name = match &*request.resource_id {
         "" => None,

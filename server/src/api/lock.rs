@@ -41,8 +41,8 @@ impl LockService {
         UnaryCalls { edge: self.edge.clone(), raft: self.raft.clone() }
     }
 
-    fn respond<A>(&self, answer: Result<A, Status>) -> Result<Response<A>, Status> {
-        with_cluster_id(&self.edge, answer.map(Response::new))
+    fn respond<A>(&self, response: Result<A, Status>) -> Result<Response<A>, Status> {
+        with_cluster_id(&self.edge, response.map(Response::new))
     }
 }
 
@@ -54,27 +54,27 @@ pub(super) async fn execute<Q: Guarded, A>(
     edge: &Edge,
     kind: CallKind,
     request: Request<Q>,
-    here: impl AsyncFnOnce(&LocalLeader, Q, Option<Duration>) -> Result<A, Status>,
-    there: impl AsyncFnOnce(Channel, Request<Q>) -> Result<Response<A>, Status>,
+    local: impl AsyncFnOnce(&LocalLeader, Q, Option<Duration>) -> Result<A, Status>,
+    remote: impl AsyncFnOnce(Channel, Request<Q>) -> Result<Response<A>, Status>,
 ) -> Result<Response<A>, Status> {
     let options = CallOptions::of(request.metadata());
-    let there = async |relay: Arc<RelayLink>, request| relay.call(kind, request, options.limit, there).await;
-    admitted(edge, request, async |request| route(edge, options, request, here, there).await).await
+    let remote = async |relay: Arc<RelayLink>, request| relay.call(kind, request, options.limit, remote).await;
+    admitted(edge, request, async |request| route(edge, options, request, local, remote).await).await
 }
 
 /// Authorizes a call, and passes its request to `handler`.
 async fn admitted<Q: Guarded, A>(
     edge: &Edge,
     request: Request<Q>,
-    answer: impl AsyncFnOnce(Q) -> Result<A, Status>,
+    handler: impl AsyncFnOnce(Q) -> Result<A, Status>,
 ) -> Result<Response<A>, Status> {
     let requester = requester(&request)?;
     let mut request = request.into_inner();
-    let answer = async {
+    let response = async {
         requester.admit(&mut request).map_err(denied)?;
-        answer(request).await
+        handler(request).await
     };
-    with_cluster_id(edge, while_known(&requester, pin!(answer)).await.map(Response::new))
+    with_cluster_id(edge, while_known(&requester, pin!(response)).await.map(Response::new))
 }
 
 /// Returns the caller's identity, which each port attaches to all of its requests.
@@ -115,8 +115,8 @@ impl RaftLock for LockService {
         {
             return self.respond(Err(status::rejected(unsupported)));
         }
-        let there = async |leader, request| RaftLockClient::new(leader).annotate(request).await;
-        execute(&self.edge, CallKind::Write, request, LocalLeader::annotate, there).await
+        let remote = async |leader, request| RaftLockClient::new(leader).annotate(request).await;
+        execute(&self.edge, CallKind::Write, request, LocalLeader::annotate, remote).await
     }
 
     async fn batch(
@@ -137,34 +137,34 @@ impl RaftLock for LockService {
         &self,
         request: Request<v1::RevokeRequest>,
     ) -> Result<Response<v1::RevokeResponse>, Status> {
-        let there = async |leader, request| RaftLockClient::new(leader).revoke(request).await;
-        execute(&self.edge, CallKind::Write, request, LocalLeader::revoke, there).await
+        let remote = async |leader, request| RaftLockClient::new(leader).revoke(request).await;
+        execute(&self.edge, CallKind::Write, request, LocalLeader::revoke, remote).await
     }
 
     async fn get_lock(
         &self,
         request: Request<v1::GetLockRequest>,
     ) -> Result<Response<v1::GetLockResponse>, Status> {
-        let here = async |leader: &LocalLeader, request, _| leader.get(request).await;
-        let there = async |leader, request| RaftLockClient::new(leader).get_lock(request).await;
-        execute(&self.edge, CallKind::Read, request, here, there).await
+        let local = async |leader: &LocalLeader, request, _| leader.get(request).await;
+        let remote = async |leader, request| RaftLockClient::new(leader).get_lock(request).await;
+        execute(&self.edge, CallKind::Read, request, local, remote).await
     }
 
     async fn list_locks(
         &self,
         request: Request<v1::ListLocksRequest>,
     ) -> Result<Response<v1::ListLocksResponse>, Status> {
-        let here = async |leader: &LocalLeader, request, _| leader.list(request).await;
-        let there = async |leader, request| RaftLockClient::new(leader).list_locks(request).await;
-        execute(&self.edge, CallKind::Read, request, here, there).await
+        let local = async |leader: &LocalLeader, request, _| leader.list(request).await;
+        let remote = async |leader, request| RaftLockClient::new(leader).list_locks(request).await;
+        execute(&self.edge, CallKind::Read, request, local, remote).await
     }
 
     async fn history(
         &self,
         request: Request<v1::HistoryRequest>,
     ) -> Result<Response<v1::HistoryResponse>, Status> {
-        let answer = async |request| history::answer(self.raft.get(), request).await;
-        admitted(&self.edge, request, answer).await
+        let handler = async |request| history::read(self.raft.get(), request).await;
+        admitted(&self.edge, request, handler).await
     }
 
     type WatchStream = Responses<v1::WatchResponse>;
@@ -210,13 +210,13 @@ fn open_session(
 }
 
 /// Adds the cluster ID to the metadata of a response or an error.
-fn with_cluster_id<T>(edge: &Edge, mut answer: Result<Response<T>, Status>) -> Result<Response<T>, Status> {
+fn with_cluster_id<T>(edge: &Edge, mut response: Result<Response<T>, Status>) -> Result<Response<T>, Status> {
     if let Some(id) = edge.cluster() {
-        let metadata = match &mut answer {
-            Ok(answer) => answer.metadata_mut(),
+        let metadata = match &mut response {
+            Ok(response) => response.metadata_mut(),
             Err(status) => status.metadata_mut(),
         };
         metadata.insert(CLUSTER_ID_KEY, id.clone());
     }
-    answer
+    response
 }

@@ -54,15 +54,15 @@ pub struct MemberContext {
 pub struct PeerService(Arc<Context>);
 
 struct Context {
-    founding: Arc<Bootstrap>,
-    rights: Option<Arc<Acl>>,
+    bootstrap: Arc<Bootstrap>,
+    acl: Option<Arc<Acl>>,
     membership: OnceLock<MemberContext>,
 }
 
 impl PeerService {
     /// Creates a service that handles only discovery, until [`PeerService::joined`] is called.
-    pub fn new(founding: Arc<Bootstrap>, rights: Option<Arc<Acl>>) -> Self {
-        PeerService(Arc::new(Context { founding, rights, membership: OnceLock::new() }))
+    pub fn new(bootstrap: Arc<Bootstrap>, acl: Option<Arc<Acl>>) -> Self {
+        PeerService(Arc::new(Context { bootstrap, acl, membership: OnceLock::new() }))
     }
 
     /// Records that this server is now a member of a cluster.
@@ -76,7 +76,7 @@ impl PeerService {
         let bytes = request.metadata().get_bin(ENVELOPE_METADATA).and_then(|value| value.to_bytes().ok());
         let envelope = bytes.and_then(|bytes| Envelope::decode(bytes).ok());
         let checked = member.links.guard.check_passed_on(envelope.as_ref());
-        checked.map_err(|refusal| member.refused(&refusal))?;
+        checked.map_err(|rejection| member.rejection_status(&rejection))?;
         // The follower has already authorized the client.
         request.extensions_mut().insert(Requester::Trusted);
         Ok(request)
@@ -97,28 +97,28 @@ impl Context {
         }
         let member = self.membership()?;
         let checked = member.links.guard.check_request(envelope).await;
-        checked.map(|()| member).map_err(|refusal| member.refused(&refusal))
+        checked.map(|()| member).map_err(|rejection| member.rejection_status(&rejection))
     }
 
     /// Handles a Raft message that arrives before this server has a cluster. It may be the first message from the cluster that
     /// this server promised to join.
     async fn contacted(&self, envelope: &Envelope) -> Result<(), Status> {
-        let me = self.founding.me().0;
+        let me = self.bootstrap.me().0;
         // The message is for this server's former ID, from before its data directory was wiped. A server never acts under an old
         // ID.
         if envelope.target != me {
-            return Err(refused(&Refusal::WrongNode { meant: envelope.target, me }, None));
+            return Err(rejection_status(&Refusal::WrongNode { meant: envelope.target, me }, None));
         }
         if let Some(cluster) = ClusterId::from_slice(&envelope.cluster_id) {
-            self.founding.contacted(cluster).await;
+            self.bootstrap.contacted(cluster).await;
         }
         Ok(())
     }
 }
 
 /// Converts a failed identity check to a status. `stale_proof` tells a sender that its data directory is stale, which stops it.
-fn refused(refusal: &Refusal, stale_proof: Option<peer::StaleStorage>) -> Status {
-    let (code, reason) = match refusal {
+fn rejection_status(rejection: &Refusal, stale_proof: Option<peer::StaleStorage>) -> Status {
+    let (code, reason) = match rejection {
         Refusal::NoEnvelope => (Code::InvalidArgument, reason::NO_ENVELOPE),
         Refusal::WrongCluster { .. } => (Code::PermissionDenied, reason::WRONG_CLUSTER),
         Refusal::WrongNode { .. } | Refusal::WrongSender { .. } => {
@@ -130,7 +130,7 @@ fn refused(refusal: &Refusal, stale_proof: Option<peer::StaleStorage>) -> Status
         Refusal::AbsurdBoot { .. } => (Code::FailedPrecondition, reason::ABSURD),
         Refusal::Store(error) => return status::not_serving(&error.to_string()),
     };
-    let mut status = with_reason(code, reason, refusal.to_string(), None);
+    let mut status = with_reason(code, reason, rejection.to_string(), None);
     if let Some(proof) = stale_proof {
         let bytes = MetadataValue::from_bytes(&proof.encode_to_vec());
         status.metadata_mut().insert_bin(STALE_STORAGE_METADATA, bytes);
@@ -139,8 +139,8 @@ fn refused(refusal: &Refusal, stale_proof: Option<peer::StaleStorage>) -> Status
 }
 
 impl MemberContext {
-    fn refused(&self, refusal: &Refusal) -> Status {
-        refused(refusal, self.links.guard.stale_proof(refusal))
+    fn rejection_status(&self, rejection: &Refusal) -> Status {
+        rejection_status(rejection, self.links.guard.stale_proof(rejection))
     }
 
     fn envelope(&self, to: Option<&Envelope>) -> Option<Envelope> {
@@ -216,7 +216,7 @@ impl Peer for PeerService {
                 // The peer has sent its last request. Do not complete the `select!` below while replies are still outstanding.
                 std::future::pending::<Result<std::convert::Infallible, Status>>().await
             };
-            let answer = async {
+            let send_replies = async {
                 while let Some(result) = results.next().await {
                     let reply = result.map(|result| member.append_reply(envelope.clone(), result));
                     if replies.send(reply.map_err(Status::from)).await.is_err() {
@@ -226,7 +226,7 @@ impl Peer for PeerService {
             };
             tokio::select! {
                 Err(status) = check => drop(replies.send(Err(status)).await),
-                () = answer => {}
+                () = send_replies => {}
             }
             drop(replies);
             if let Some(envelope) = sender {
@@ -294,7 +294,7 @@ impl Peer for PeerService {
     async fn lead(&self, request: Request<peer::LeadRequest>) -> Result<Response<Self::LeadStream>, Status> {
         let request = request.into_inner();
         let member = self.0.member(request.envelope.as_ref()).await?;
-        if !request.checks_rights && self.0.rights.as_ref().is_some_and(|rights| rights.is_strict()) {
+        if !request.checks_rights && self.0.acl.as_ref().is_some_and(|acl| acl.is_strict()) {
             let message =
                 "the leader uses an ACL file, but this server has none: start this server with --auth";
             return Err(with_reason(Code::FailedPrecondition, reason::NO_RIGHTS_FILE, message, None));
@@ -346,14 +346,14 @@ impl Peer for PeerService {
             let is_alone = matches!(&members[..], [only] if only.id == member.raft.me());
             serves = is_alone || member.edge.is_ready();
         }
-        let reply = self.0.founding.hello(request.into_inner().proposal, members, serves).await;
+        let reply = self.0.bootstrap.hello(request.into_inner().proposal, members, serves).await;
         reply.map(Response::new).map_err(|error| status::not_serving(&error.to_string()))
     }
 
     async fn join(&self, request: Request<peer::JoinRequest>) -> Result<Response<peer::JoinReply>, Status> {
         let request = request.into_inner();
         let us = self.0.membership()?;
-        let (ours, theirs) = (&self.0.founding.cluster_name, &request.cluster_name);
+        let (ours, theirs) = (&self.0.bootstrap.cluster_name, &request.cluster_name);
         if ours != theirs {
             let message = format!(
                 "cluster name mismatch: this cluster is {ours:?}, but the request is for {theirs:?}; check --cluster-name"
@@ -372,7 +372,7 @@ impl Peer for PeerService {
                 let leader = leader.map(|(id, node)| peer::Member { id, node: Some(node) });
                 peer::JoinReply { joined: false, leader, cluster_id }
             }
-            Err(refused) => return Err(status::membership(&refused)),
+            Err(rejection) => return Err(status::membership(&rejection)),
         };
         Ok(Response::new(reply))
     }
@@ -393,7 +393,7 @@ impl Peer for PeerService {
             last_log_index: member.raft.positions().last_log,
             removed,
             leader: leader.map(|(id, node)| peer::Member { id, node: Some(node) }),
-            me: Some(self.0.founding.me().1.clone()),
+            me: Some(self.0.bootstrap.me().1.clone()),
         }))
     }
 }

@@ -18,16 +18,16 @@ use crate::raft::RaftHandle;
 const OTHERS_MAX: usize = 1_000;
 
 /// Returns the usage of all principals, in descending order of memory use.
-pub fn all(raft: &RaftHandle, rights: Option<&Acl>, tls: Option<&NodeTls>) -> Vec<TeamUsage> {
-    let file = rights.map(Acl::current);
+pub fn all(raft: &RaftHandle, acl: Option<&Acl>, tls: Option<&NodeTls>) -> Vec<TeamUsage> {
+    let file = acl.map(Acl::current);
     let seen = tls.map(|tls| tls.seen.ends()).unwrap_or_default();
     let ends = file.as_ref().map(|file| file.certificate_ends(seen)).unwrap_or_default();
-    let mut teams = Vec::new();
+    let mut rows = Vec::new();
     raft.machine().read_unsynchronized(|table| {
         let principals =
             file.iter().flat_map(|file| file.principals().map(move |principal| (file, principal)));
         for (file, principal) in principals {
-            teams.push((
+            rows.push((
                 principal.name().to_owned(),
                 quota::usage(table, file, principal),
                 Some(principal.clone()),
@@ -42,22 +42,22 @@ pub fn all(raft: &RaftHandle, rights: Option<&Acl>, tls: Option<&NodeTls>) -> Ve
                 others.select_nth_unstable_by_key(OTHERS_MAX, |(_, counts)| Reverse(counts.bytes));
                 others.truncate(OTHERS_MAX);
             }
-            teams.extend(others.into_iter().map(|(name, counts)| (name.to_owned(), counts, None)));
+            rows.extend(others.into_iter().map(|(name, counts)| (name.to_owned(), counts, None)));
         }
     });
-    teams.sort_by(|(name, counts, _), (other, others, _)| {
+    rows.sort_by(|(name, counts, _), (other, others, _)| {
         others.bytes.cmp(&counts.bytes).then_with(|| name.cmp(other))
     });
-    teams
+    rows
         .into_iter()
         .map(|(name, counts, principal)| {
             let certificate_end = ends.get(&name).map_or(0, |end| end.cast_signed());
-            TeamUsage { certificate_end, ..usage(name, counts, principal.as_deref(), rights) }
+            TeamUsage { certificate_end, ..usage(name, counts, principal.as_deref(), acl) }
         })
         .collect()
 }
 
-fn usage(name: String, counts: TeamCounts, principal: Option<&Principal>, rights: Option<&Acl>) -> TeamUsage {
+fn usage(name: String, counts: TeamCounts, principal: Option<&Principal>, acl: Option<&Acl>) -> TeamUsage {
     let mut usage = TeamUsage {
         name,
         locks: counts.locks,
@@ -66,11 +66,11 @@ fn usage(name: String, counts: TeamCounts, principal: Option<&Principal>, rights
         sessions: counts.sessions,
         ..Default::default()
     };
-    if let (Some(principal), Some(rights)) = (principal, rights) {
+    if let (Some(principal), Some(acl)) = (principal, acl) {
         let table = principal.table();
         usage.locks_max = table.locks.map_or(0, NonZeroU64::get);
         usage.bytes_max = table.memory.map_or(0, |memory| memory.0);
-        usage.streams = rights.places_of(principal.name()).into();
+        usage.streams = acl.places_of(principal.name()).into();
         usage.streams_max = table.streams.map_or(0, NonZeroU32::get).into();
         usage.requests = principal.calls.load(Ordering::Relaxed);
         usage.refused = principal.refused.load(Ordering::Relaxed);

@@ -57,22 +57,22 @@ pub struct Relays {
     /// One permit for each call that may wait for a lock.
     waits: Semaphore,
     /// Whether this server has an ACL file.
-    checks_rights: bool,
-    refusals: LogThrottle,
+    has_acl_file: bool,
+    rejection_log: LogThrottle,
 }
 
 impl Relays {
-    pub fn new(links: ClusterLinks, checks_rights: bool) -> Arc<Relays> {
+    pub fn new(links: ClusterLinks, has_acl_file: bool) -> Arc<Relays> {
         let waits = Semaphore::new(WAITING_CALLS_MAX);
-        Arc::new(Relays { links, waits, checks_rights, refusals: LogThrottle::default() })
+        Arc::new(Relays { links, waits, has_acl_file, rejection_log: LogThrottle::default() })
     }
 
     /// Handles the failure of the `Lead` call, with which this server asks the leader to serve its clients.
-    async fn refused(&self, leader: u64, error: &PeerCallError) {
+    async fn on_lead_failed(&self, leader: u64, error: &PeerCallError) {
         self.links.stop_if_storage_is_stale(leader, error).await;
         if let PeerCallError::Status { status, .. } = error
             && status.get_details_error_info().is_some_and(|info| info.reason == reason::NO_RIGHTS_FILE)
-            && self.refusals.pass().is_some()
+            && self.rejection_log.pass().is_some()
         {
             tracing::error!("cannot serve clients: {}", status.message());
         }
@@ -99,8 +99,8 @@ impl RelayLink {
     pub async fn connect(leader: (u64, Member), shared: Arc<Relays>) -> Option<(Arc<RelayLink>, Leading)> {
         let (target, address) = (leader.0, &leader.1.peer_address);
         let links = &shared.links;
-        let (envelope, checks_rights) = (links.identity().envelope(target), shared.checks_rights);
-        let request = peer::LeadRequest { envelope, checks_rights };
+        let (envelope, has_acl_file) = (links.identity().envelope(target), shared.has_acl_file);
+        let request = peer::LeadRequest { envelope, checks_rights: has_acl_file };
         let lead = async |mut peer: crate::peers::links::Peer| peer.client.lead(request).await;
         // Connect ahead of time. Otherwise the first forwarded call would wait for the dial, which takes three round trips with
         // TLS.
@@ -108,7 +108,7 @@ impl RelayLink {
         let mut leading = match links.links.call(Lane::Relay, address, ACCEPT_LIMIT, lead).await {
             Ok(leading) => leading,
             Err(error) => {
-                shared.refused(target, &error).await;
+                shared.on_lead_failed(target, &error).await;
                 return None;
             }
         };
@@ -151,7 +151,7 @@ impl RelayLink {
             CallKind::Wait => Some(self.shared.waits.try_acquire().map_err(|_| status::busy())?),
             CallKind::Write | CallKind::Read => None,
         };
-        let no_answer = if kind == CallKind::Read { status::no_leader } else { status::outcome_unknown };
+        let no_response = if kind == CallKind::Read { status::no_leader } else { status::outcome_unknown };
         let (links, address) = (&self.shared.links.links, &self.leader.1.peer_address);
         let dialled = self.abandoned.run_until_cancelled(links.peer(Lane::Forward, address)).await;
         let peer = dialled.and_then(Result::ok).ok_or_else(status::no_leader)?;
@@ -161,17 +161,17 @@ impl RelayLink {
             request.set_timeout(limit);
         }
         let response = self.abandoned.run_until_cancelled(call(peer.channel.clone(), request)).await;
-        match response.ok_or_else(no_answer)? {
-            Ok(answer) => Ok(answer.into_inner()),
-            Err(status) if is_from_leader(&status) => Err(bare(&status)),
+        match response.ok_or_else(no_response)? {
+            Ok(response) => Ok(response.into_inner()),
+            Err(status) if is_from_leader(&status) => Err(without_metadata(&status)),
             // The caller's deadline has expired. That does not mean that the connection, which other calls share, is broken.
             Err(status) if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) => {
-                Err(no_answer())
+                Err(no_response())
             }
             Err(status) => {
                 let error = links.failed(Lane::Forward, address, &peer, status);
                 self.shared.links.stop_if_storage_is_stale(self.leader.0, &error).await;
-                Err(no_answer())
+                Err(no_response())
             }
         }
     }
@@ -189,18 +189,18 @@ impl RelayLink {
     /// Forwards a client's session stream until the client or the leader closes it. `requests` yields the client's requests, and
     /// `events` receives the leader's events.
     pub async fn session(&self, requests: mpsc::Receiver<SessionRequest>, events: &EventQueue) {
-        let Err(status) = self.pass_on(requests, events).await else { return };
+        let Err(status) = self.forward_stream(requests, events).await else { return };
         match status.code() {
             // The leader closed only this stream, because the client is not reading or there are too many streams. An HTTP/2
             // error can have the same code but has no details, and means that the connection is broken.
             Code::Aborted | Code::ResourceExhausted if !status.details().is_empty() => {
-                events.end(Ending::Failed(bare(&status)));
+                events.end(Ending::Failed(without_metadata(&status)));
             }
             _ => self.broken.cancel(),
         }
     }
 
-    async fn pass_on(
+    async fn forward_stream(
         &self,
         mut requests: mpsc::Receiver<SessionRequest>,
         events: &EventQueue,
@@ -244,7 +244,7 @@ fn is_from_leader(status: &Status) -> bool {
 }
 
 /// Returns a copy of `status` without the metadata of the leader's response.
-fn bare(status: &Status) -> Status {
+fn without_metadata(status: &Status) -> Status {
     Status::with_details(status.code(), status.message(), status.details().to_vec().into())
 }
 

@@ -38,7 +38,7 @@ struct LockWatch {
     listing: Listing,
     /// Resolves when the watch is no longer authorized, or this server can no longer serve it.
     ended: BoxFuture<'static, Status>,
-    _place: Option<QuotaSlot>,
+    _slot: Option<QuotaSlot>,
 }
 
 /// The progress of the initial listing of existing locks.
@@ -58,15 +58,15 @@ pub async fn watch(
     requester: Requester,
     mut request: WatchRequest,
 ) -> Result<impl Stream<Item = Result<WatchResponse, Status>> + Send + use<>, Status> {
-    let access = requester.access().map_err(|refused| status::access_denied(&refused))?;
-    access.admit(&mut request, None).map_err(|refused| status::access_denied(&refused))?;
+    let access = requester.access().map_err(|denial| status::access_denied(&denial))?;
+    access.admit(&mut request, None).map_err(|denial| status::access_denied(&denial))?;
     let locks = watched_locks(&request)?;
-    let place = access.place(Operation::Watch, None).inspect_err(|refused| access.note(refused));
-    let place = place.map_err(|refused| status::too_many_watches_of(&refused))?;
+    let slot = access.place(Operation::Watch, None).inspect_err(|denial| access.note(denial));
+    let slot = slot.map_err(|denial| status::too_many_watches_of(&denial))?;
     let machine = edge.caught_up(raft).await?;
     let watcher = machine.watch(&locks).ok_or_else(status::too_many_watches)?;
     let ended = ended(edge.clone(), requester, request).boxed();
-    let watch = LockWatch { machine, locks, watcher, listing: Listing::After(None), ended, _place: place };
+    let watch = LockWatch { machine, locks, watcher, listing: Listing::After(None), ended, _slot: slot };
     Ok(stream::unfold(Some(watch), |watch| async {
         let mut watch = watch?;
         let next = watch.next().await;
@@ -89,11 +89,11 @@ fn watched_locks(request: &WatchRequest) -> Result<WatchedLocks, Status> {
 /// Waits until the client loses its permission, its auth token expires, or this server loses the leader or shuts down.
 async fn ended(edge: Arc<Edge>, requester: Requester, request: WatchRequest) -> Status {
     tokio::select! {
-        refused = requester.refused(&request) => match refused {
+        denial = requester.refused(&request) => match denial {
             AccessDenied::Unknown(_) => status::credentials_removed(),
-            refused => status::access_denied(&refused),
+            denial => status::access_denied(&denial),
         },
-        refused = requester.expired() => status::access_denied(&refused),
+        denial = requester.expired() => status::access_denied(&denial),
         () = edge.leaderless() => status::no_leader(),
         () = edge.stopping() => NoRouteReason::Stopping.status(),
     }
@@ -113,13 +113,13 @@ impl LockWatch {
                 Listing::After(after) => machine.read_unsynchronized(|table| to_list(table, locks, after)),
             };
             tokio::time::sleep_until(machine.turn_to_watch(listed.max(changed.len()))).await;
-            let answer = match listing {
+            let response = match listing {
                 // A large backlog of changes takes priority, so that the watcher does not fall behind during a long listing.
                 Listing::After(after) if changed.len() < LOCKS_MAX => {
-                    let (answer, last) =
+                    let (response, last) =
                         machine.read_at(|table, revision| list(table, revision, locks, after)).await;
-                    *listing = if answer.complete { Listing::Complete } else { Listing::After(last) };
-                    answer
+                    *listing = if response.complete { Listing::Complete } else { Listing::After(last) };
+                    response
                 }
                 _ => {
                     let complete = matches!(listing, Listing::Complete);
@@ -127,7 +127,7 @@ impl LockWatch {
                     WatchResponse { complete, ..machine.read_at(changes).await }
                 }
             };
-            Ok(answer)
+            Ok(response)
         };
         tokio::select! {
             biased;
@@ -210,11 +210,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_watch_takes_the_time_of_the_locks_that_it_lists() {
+    fn a_new_watch_is_throttled_by_the_number_of_locks_that_it_lists() {
         let settings = Settings { limits: Limits::standard(), voters: 1 };
         let lock = |number: usize| Command::UnaryLock {
-            owner: Owner::new("a").expect("a good owner"),
-            name: Name::new(&format!("k{number:03}")).expect("a good name"),
+            owner: Owner::new("a").expect("a valid owner"),
+            name: Name::new(&format!("k{number:03}")).expect("a valid name"),
             request_id: None,
             ttl: Ttl::new(60_000),
             wait_ms: 0,
@@ -226,10 +226,10 @@ mod tests {
         let configure = Command::Configure { settings, token_start: Token::new(0) };
         let commands = std::iter::once(configure).chain((0..300).map(lock)).collect();
         let mut table = LockTable::new();
-        table.begin(Batch { commands, ..Batch::new(0) }).expect("known rules");
+        table.begin(Batch { commands, ..Batch::new(0) }).expect("a supported state machine version");
         while !table.step(usize::MAX, &mut Vec::new()) {}
 
-        let name = |text| Name::new(text).expect("a good name");
+        let name = |text| Name::new(text).expect("a valid name");
         assert_eq!(to_list(table.mid_batch(), &WatchedLocks::Name(name("k001")), &None), 1);
         for (prefix, after, count) in
             [("free", None, 0), ("k00", None, 10), ("k", None, LOCKS_MAX), ("k", Some(name("k255")), 44)]

@@ -1,7 +1,7 @@
 //! Enforces permissions and the `rate` and `streams` quotas, as defined in `policy.rs`, on the server that the client is
 //! connected to.
 //!
-//! A holder needs no permission for a lock that it already holds. This server checks that exemption in its own lock table. It
+//! Some operations need no permission if the caller holds the lock. This server checks that exemption in its own lock table. It
 //! cannot leave the check to the leader, because a 0.1.0 leader ignores the `unless_repeated` field and would grant the lock.
 
 use std::net::IpAddr;
@@ -24,7 +24,7 @@ use crate::responses::convert::{session_error, ticket_error};
 pub struct Access(Option<KnownClient>);
 
 struct KnownClient {
-    rights: Arc<Acl>,
+    acl: Arc<Acl>,
     principal: Arc<Principal>,
     address: Option<IpAddr>,
 }
@@ -40,8 +40,8 @@ pub enum Admitted {
 impl Access {
     pub(super) const UNRESTRICTED: Access = Access(None);
 
-    pub(super) fn of(rights: Arc<Acl>, principal: Arc<Principal>, address: Option<IpAddr>) -> Access {
-        Access(Some(KnownClient { rights, principal, address }))
+    pub(super) fn of(acl: Arc<Acl>, principal: Arc<Principal>, address: Option<IpAddr>) -> Access {
+        Access(Some(KnownClient { acl, principal, address }))
     }
 
     /// Whether authorizing the request requires the lock table: the permission is missing, but a holder would be exempt.
@@ -63,7 +63,7 @@ impl Access {
     ) -> Result<Admitted, AccessDenied> {
         let Some(KnownClient { principal, .. }) = &self.0 else { return Ok(Admitted::Permitted) };
         principal.calls.fetch_add(1, Ordering::Relaxed);
-        let note = |refused: &AccessDenied| self.note(refused);
+        let note = |denial: &AccessDenied| self.note(denial);
         let policy = request.operation().policy();
         if let Err(denial) = check_permission(principal, request) {
             let is_holder = table.filter(|_| policy.exempts_holder).is_some_and(|table| {
@@ -74,10 +74,10 @@ impl Access {
         request.bind(principal).inspect_err(note)?;
         if policy.counts_toward(Quota::Rate)
             && !request.is_continuation()
-            && let Err(refused) = principal.check_rate().inspect_err(note)
+            && let Err(denial) = principal.check_rate().inspect_err(note)
         {
-            let Some(deferred) = request.unless_repeated() else { return Err(refused) };
-            *deferred = Some(refused.op_error());
+            let Some(deferred) = request.unless_repeated() else { return Err(denial) };
+            *deferred = Some(denial.op_error());
         }
         Ok(Admitted::Permitted)
     }
@@ -87,22 +87,22 @@ impl Access {
     pub fn admit_all(
         &self,
         message: &mut SessionRequest,
-        place: &mut Option<QuotaSlot>,
+        slot: &mut Option<QuotaSlot>,
         table: Option<&LockTable>,
     ) -> Vec<Event> {
-        let mut answers = Vec::new();
-        let Some(client) = &self.0 else { return answers };
+        let mut errors = Vec::new();
+        let Some(client) = &self.0 else { return errors };
         message.ops.retain_mut(|op| {
             let Some(op) = &mut op.op else { return false };
-            let Err(refused) = self.admit(op, table) else {
-                self.count_stream(client, op, place);
+            let Err(denial) = self.admit(op, table) else {
+                self.count_stream(client, op, slot);
                 return true;
             };
-            answers.extend(answer(op, &refused));
+            errors.extend(denial_event(op, &denial));
             // If this is the retry of a waiting request, `api/stream/wait_gate.rs` cancels that request.
             false
         });
-        answers
+        errors
     }
 
     /// Whether the principal has a `streams` quota.
@@ -121,7 +121,7 @@ impl Access {
         request: Option<u64>,
     ) -> Result<Option<QuotaSlot>, AccessDenied> {
         let client = self.0.as_ref().filter(|_| operation.policy().counts_toward(Quota::Streams));
-        client.map(|client| client.rights.place(&client.principal, request)).transpose()
+        client.map(|client| client.acl.take_slot(&client.principal, request)).transpose()
     }
 
     /// Whether the principal may see the holders of the named lock, or of all locks if `name` is `None`.
@@ -133,38 +133,38 @@ impl Access {
     }
 
     /// Counts and logs a rejection.
-    pub fn note(&self, refused: &AccessDenied) {
+    pub fn note(&self, denial: &AccessDenied) {
         let Some(KnownClient { principal, address, .. }) = &self.0 else { return };
         principal.refused.fetch_add(1, Ordering::Relaxed);
         if let Some(left_out) = principal.refusals.pass() {
             let address = address.map(tracing::field::display);
             // Do not reword: log pipelines match the wording that released versions use for a denial.
             let problem =
-                refused.to_string().replacen(" does not have permission to ", " has no right to ", 1);
+                denial.to_string().replacen(" does not have permission to ", " has no right to ", 1);
             tracing::warn!(target: AUDIT, address, left_out, %problem, "refused");
         }
     }
 
     /// Gives a stream its quota slot when it gets a session. A client that has lost its stream must be able to recover its locks,
     /// so a resume may exceed the quota. Such a stream cannot open new sessions until it fits within the quota.
-    fn count_stream(&self, client: &KnownClient, op: &mut Op, place: &mut Option<QuotaSlot>) {
+    fn count_stream(&self, client: &KnownClient, op: &mut Op, slot: &mut Option<QuotaSlot>) {
         if !op.operation().policy().counts_toward(Quota::Streams) {
             return;
         }
-        let KnownClient { rights, principal, .. } = client;
-        let counted = match (place.as_mut(), &*op) {
+        let KnownClient { acl, principal, .. } = client;
+        let counted = match (slot.as_mut(), &*op) {
             (Some(_), Op::Resume(_)) => Ok(()),
-            (Some(place), _) => place.check(principal),
+            (Some(slot), _) => slot.check(principal),
             (None, Op::Resume(_)) => {
-                *place = Some(rights.place_regardless(principal));
+                *slot = Some(acl.force_slot(principal));
                 Ok(())
             }
-            (None, _) => rights.place(principal, None).map(|new| *place = Some(new)),
+            (None, _) => acl.take_slot(principal, None).map(|new| *slot = Some(new)),
         };
-        if let Err(refused) = counted.inspect_err(|refused| self.note(refused))
+        if let Err(denial) = counted.inspect_err(|denial| self.note(denial))
             && let Some(deferred) = op.unless_repeated()
         {
-            deferred.get_or_insert(refused.op_error());
+            deferred.get_or_insert(denial.op_error());
         }
     }
 }
@@ -177,8 +177,8 @@ fn check_permission(principal: &Principal, request: &impl Guarded) -> Result<(),
         Operation::Watch => "watch",
         _ => "read",
     };
-    let for_each = |names: &[String], right, verb| {
-        names.iter().try_for_each(|name| principal.check_name(right, verb, name))
+    let for_each = |names: &[String], permission, verb| {
+        names.iter().try_for_each(|name| principal.check_name(permission, verb, name))
     };
     match (operation.policy().permission, request.scope()) {
         (Permission::Nothing, _) => Ok(()),
@@ -199,12 +199,12 @@ fn check_permission(principal: &Principal, request: &impl Guarded) -> Result<(),
     }
 }
 
-fn answer(op: &Op, refused: &AccessDenied) -> Option<Event> {
+fn denial_event(op: &Op, denial: &AccessDenied) -> Option<Event> {
     match op {
-        Op::Open(open) => Some(session_error(open.key, 0, refused.op_error())),
-        Op::Resume(resume) => Some(session_error(resume.key, resume.session, refused.op_error())),
-        Op::Acquire(acquire) => Some(ticket_error(acquire.session, acquire.ticket, refused.op_error())),
-        Op::Annotate(annotate) => Some(ticket_error(annotate.session, annotate.ticket, refused.op_error())),
+        Op::Open(open) => Some(session_error(open.key, 0, denial.op_error())),
+        Op::Resume(resume) => Some(session_error(resume.key, resume.session, denial.op_error())),
+        Op::Acquire(acquire) => Some(ticket_error(acquire.session, acquire.ticket, denial.op_error())),
+        Op::Annotate(annotate) => Some(ticket_error(annotate.session, annotate.ticket, denial.op_error())),
         // These operations need no permission, so they are never denied.
         Op::Renew(_) | Op::Cancel(_) | Op::Release(_) | Op::Close(_) => None,
     }

@@ -155,7 +155,7 @@ impl AclFile {
 
     /// Collects the per-principal metrics. `seen` lists the names and expiry time of each client certificate. `counts_of` returns
     /// a principal's usage of the lock table.
-    pub fn usage(&self, seen: Vec<(Vec<String>, u64)>, has: impl Fn(&Principal) -> TeamCounts) -> AclUsage {
+    pub fn usage(&self, seen: Vec<(Vec<String>, u64)>, counts_of: impl Fn(&Principal) -> TeamCounts) -> AclUsage {
         let ends = self.certificate_ends(seen);
         let mut principals: Vec<PrincipalUsage> = Vec::new();
         for principal in self.principals() {
@@ -164,12 +164,12 @@ impl AclFile {
                 principals.push(PrincipalUsage { name: name.to_owned(), ..Default::default() });
             }
             let Some(usage) = principals.last_mut() else { continue };
-            let has = has(principal);
+            let counts = counts_of(principal);
             usage.calls += principal.calls.load(Ordering::Relaxed);
             usage.refused += principal.refused.load(Ordering::Relaxed);
-            usage.locks += has.locks;
-            usage.waiters += has.waiters;
-            usage.bytes += has.bytes;
+            usage.locks += counts.locks;
+            usage.waiters += counts.waiters;
+            usage.bytes += counts.bytes;
             let ends = usage.certificate_end.into_iter().chain(ends.get(principal.name()).copied());
             usage.certificate_end = ends.min();
         }
@@ -213,13 +213,13 @@ impl AclFile {
     ///
     /// # Errors
     /// The principal or the permission does not exist, or a required lock name is missing.
-    pub fn check(&self, client: &str, right: &str, lock: &str) -> Result<Result<(), AccessDenied>, String> {
+    pub fn check(&self, client: &str, permission: &str, lock: &str) -> Result<Result<(), AccessDenied>, String> {
         let known = self.principals().find(|principal| principal.name() == client);
         let principal = known.ok_or_else(|| format!("the ACL file has no principal [{client}]"))?;
-        if lock.is_empty() && ["lock", "share", "read", "force"].contains(&right) {
-            return Err(format!("the {right} permission applies to locks: add a lock name after it"));
+        if lock.is_empty() && ["lock", "share", "read", "force"].contains(&permission) {
+            return Err(format!("the {permission} permission applies to locks: add a lock name after it"));
         }
-        match right {
+        match permission {
             "lock" => Ok(principal.check_name(LockPermission::Lock, "lock", lock)),
             "share" => Ok(principal.check_name(LockPermission::Share, "share", lock)),
             "read" => Ok(principal.check_name(LockPermission::Read, "read", lock)),
@@ -227,7 +227,7 @@ impl AclFile {
             "observe" => Ok(principal.check_observe()),
             "operate" => Ok(principal.check_operate()),
             _ => Err(format!(
-                "unknown permission {right}: expected lock, share, read, force, observe or operate"
+                "unknown permission {permission}: expected lock, share, read, force, observe or operate"
             )),
         }
     }
@@ -244,7 +244,7 @@ impl AclFile {
 
     /// Returns the principal that an owner name in the lock table belongs to.
     pub fn principal_of(&self, owner: &str) -> Option<&Arc<Principal>> {
-        let named = owner.split_once('/').and_then(|(team, _)| self.by_name.get(team));
+        let named = owner.split_once('/').and_then(|(name, _)| self.by_name.get(name));
         named.or(self.anonymous.as_ref())
     }
 
@@ -338,7 +338,7 @@ mod tests {
             "[billing]\nlock = [\"payment:*\"]\ntokens = [\"{one_entry}\"]\n\
              [reports]\ncerts = [\"reports.internal\"]\ntokens = [\"{two_entry}\"]\n"
         );
-        let file = AclFile::parse(&text, "prod").expect("sound");
+        let file = AclFile::parse(&text, "prod").expect("a valid ACL file");
         let name = |found: Option<Identified>| match found {
             Some(Identified::Principal(principal)) => principal.name().to_owned(),
             Some(Identified::Server) => "a server".to_owned(),

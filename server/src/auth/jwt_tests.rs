@@ -38,7 +38,7 @@ impl Clock for SettableClock {
 }
 
 struct Verifying {
-    rights: Arc<Acl>,
+    acl: Arc<Acl>,
     clock: Arc<SettableClock>,
     jwks: PathBuf,
     _directory: tempfile::TempDir,
@@ -47,16 +47,16 @@ struct Verifying {
 impl Verifying {
     fn with(keys: &[&SigningKey]) -> Verifying {
         let directory = tempfile::tempdir().expect("a directory");
-        let (acl, jwks) = (directory.path().join("auth.toml"), directory.path().join("jwks.json"));
-        replace_file(&acl, &format!("[payments]\n{}\nlock = ['*']", acl_rule(ISSUER)));
+        let (acl_path, jwks) = (directory.path().join("auth.toml"), directory.path().join("jwks.json"));
+        replace_file(&acl_path, &format!("[payments]\n{}\nlock = ['*']", acl_rule(ISSUER)));
         publish(&jwks, keys);
-        let config = Config { auth: Some(acl), ..Config::new("n1", "data") };
+        let config = Config { auth: Some(acl_path), ..Config::new("n1", "data") };
         let issuers = [IssuerKeys { issuer: ISSUER.to_owned(), file: jwks.clone() }];
         let clock = Arc::new(SettableClock(AtomicU64::new(START)));
-        let rights = Acl::open_with(&config, &issuers, clock.clone()).expect("valid").expect("an ACL file");
-        let reloading = rights.clone();
+        let acl = Acl::open_with(&config, &issuers, clock.clone()).expect("valid").expect("an ACL file");
+        let reloading = acl.clone();
         tokio::spawn(async move { reloading.jwts.keep_current(true).await });
-        Verifying { rights, clock, jwks, _directory: directory }
+        Verifying { acl, clock, jwks, _directory: directory }
     }
 
     fn set_time(&self, seconds: u64) {
@@ -64,12 +64,12 @@ impl Verifying {
     }
 
     fn identify(&self, token: &str) -> Result<Requester, AccessDenied> {
-        Requester::identify(&self.rights, RemoteEnd::default(), Some(format!("Bearer {token}").as_bytes()))
+        Requester::identify(&self.acl, RemoteEnd::default(), Some(format!("Bearer {token}").as_bytes()))
     }
 
     async fn identify_after_reload(&self, token: &str) -> Result<Requester, AccessDenied> {
         let header = format!("Bearer {token}");
-        Requester::identify_after_reload(&self.rights, RemoteEnd::default(), Some(header.as_bytes()), ISSUER)
+        Requester::identify_after_reload(&self.acl, RemoteEnd::default(), Some(header.as_bytes()), ISSUER)
             .await
     }
 
@@ -78,7 +78,7 @@ impl Verifying {
     }
 
     fn cached(&self) -> usize {
-        lock(&self.rights.jwts.cache).count()
+        lock(&self.acl.jwts.cache).count()
     }
 }
 
@@ -98,7 +98,7 @@ async fn each_key_type_works_with_or_without_a_key_id_and_is_verified_once() {
             (0..3).for_each(|_| assert!(server.identify(&token).is_ok()));
         }
     }
-    assert_eq!(server.rights.jwts.verifications(), 8);
+    assert_eq!(server.acl.jwts.verifications(), 8);
 }
 
 #[tokio::test(start_paused = true)]
@@ -146,14 +146,14 @@ async fn extreme_times_are_compared_without_overflow() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_the_removal_of_its_own_key_ends_a_token() {
+async fn key_rotation_invalidates_a_token_only_when_its_own_key_is_removed() {
     let (old, new) = (SigningKey::ed25519(), SigningKey::ed25519());
     let (server, token) = (Verifying::with(&[&old]), old.sign(&claims(ISSUER, EXP)));
     let open = server.identify(&token).expect("valid");
     publish(&server.jwks, &[&new, &old]);
     sleep(2 * READ_INTERVAL).await;
     assert!(open.access().is_ok() && server.identify(&token).is_ok());
-    assert_eq!(server.rights.jwts.verifications(), 1);
+    assert_eq!(server.acl.jwts.verifications(), 1);
 
     publish(&server.jwks, &[&new]);
     assert!(open.expired().await.to_string().contains("key was removed"));
@@ -174,8 +174,8 @@ async fn unknown_keys_share_rate_limited_reloads_and_delay_no_new_key() {
     let (server, began) = (Verifying::with(&[&old]), Instant::now());
     let forged = unknown.sign(&claims(ISSUER, EXP));
     for _ in 0..3 {
-        let answers = join_all((0..100).map(|_| server.identify_after_reload(&forged))).await;
-        assert!(answers.iter().all(|answer| matches!(answer, Err(AccessDenied::NewKey(_)))));
+        let results = join_all((0..100).map(|_| server.identify_after_reload(&forged))).await;
+        assert!(results.iter().all(|result| matches!(result, Err(AccessDenied::NewKey(_)))));
     }
     publish(&server.jwks, &[&old, &new]);
     assert!(server.identify_after_reload(&new.sign(&claims(ISSUER, EXP))).await.is_ok());
@@ -189,18 +189,18 @@ async fn a_cached_token_follows_the_acl_file() {
     let (server, token) = (Verifying::with(&[&key]), key.sign(&claims_with("aud", [AUDIENCE, "other"])));
     let open = server.identify(&token).expect("valid");
     let rule = acl_rule(ISSUER);
-    server.rights.replace(&format!("[renamed]\n{rule}"));
+    server.acl.replace(&format!("[renamed]\n{rule}"));
     assert!(server.identify(&token).is_ok_and(|it| it.access().is_ok_and(|it| !it.may_read(None))));
-    assert_eq!(server.rights.jwts.verifications(), 1);
+    assert_eq!(server.acl.jwts.verifications(), 1);
 
-    server.rights.replace(&format!("[a]\n{rule}\n[b]\n{}", rule.replace(AUDIENCE, "other")));
+    server.acl.replace(&format!("[a]\n{rule}\n[b]\n{}", rule.replace(AUDIENCE, "other")));
     assert!(server.rejection(&token).to_string().contains("both [a] and [b]"));
-    server.rights.replace("[anonymous]\nlock = ['*']");
+    server.acl.replace("[anonymous]\nlock = ['*']");
     assert!(matches!(open.expelled().now_or_never(), Some(AccessDenied::Unknown(_))));
 }
 
 #[tokio::test(start_paused = true)]
-async fn rejected_and_expired_tokens_take_no_room() {
+async fn rejected_and_expired_tokens_are_not_kept_in_the_cache() {
     let key = SigningKey::ed25519();
     let server = Verifying::with(&[&key]);
     for claims in [claims_with("sub", "nobody"), claims(ISSUER, START), claims_with("exp", Value::Null)] {
@@ -266,10 +266,10 @@ async fn a_malformed_key_raises_the_alert_and_does_not_block_a_rotation() {
     sleep(4 * READ_INTERVAL).await;
     let is_accepted = |key: &SigningKey| server.identify(&key.sign(&claims(ISSUER, EXP))).is_ok();
     assert_eq!([&retired, &damaged, &new].map(is_accepted), [false, true, true]);
-    assert_eq!(server.rights.jwts.is_file_wrong(), Some(true));
+    assert_eq!(server.acl.jwts.is_file_wrong(), Some(true));
 
     publish(&server.jwks, &[&new]);
     sleep(2 * READ_INTERVAL).await;
     assert!(!is_accepted(&damaged));
-    assert_eq!(server.rights.jwts.is_file_wrong(), Some(false));
+    assert_eq!(server.acl.jwts.is_file_wrong(), Some(false));
 }

@@ -143,8 +143,8 @@ pub struct Acl {
     /// Whether the file on disk is invalid, so that the last valid version is still in use.
     is_file_wrong: AtomicBool,
     /// Throttles the log lines about requests with missing or unknown credentials.
-    strangers: LogThrottle,
-    places: QuotaSlots,
+    unauthenticated_log: LogThrottle,
+    slots: QuotaSlots,
     jwts: JwtVerifier,
 }
 
@@ -174,8 +174,8 @@ impl Acl {
             needs_certificate,
             current: watch::Sender::new(Arc::new(file)),
             is_file_wrong: AtomicBool::new(false),
-            strangers: LogThrottle::default(),
-            places: QuotaSlots::default(),
+            unauthenticated_log: LogThrottle::default(),
+            slots: QuotaSlots::default(),
             jwts: JwtVerifier::open(issuers, clock),
         })))
     }
@@ -272,8 +272,8 @@ impl Acl {
             needs_certificate: false,
             current: watch::Sender::new(Arc::new(AclFile::parse(text, "test").expect("a valid ACL file"))),
             is_file_wrong: AtomicBool::new(false),
-            strangers: LogThrottle::default(),
-            places: QuotaSlots::default(),
+            unauthenticated_log: LogThrottle::default(),
+            slots: QuotaSlots::default(),
             jwts: JwtVerifier::open(&[], SystemClock::shared()),
         })
     }

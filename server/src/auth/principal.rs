@@ -72,43 +72,43 @@ impl Principal {
         &self.table
     }
 
-    fn patterns(&self, right: LockPermission) -> impl Iterator<Item = &NamePattern> {
+    fn patterns(&self, permission: LockPermission) -> impl Iterator<Item = &NamePattern> {
         let all = [
             (LockPermission::Lock, &self.table.lock),
             (LockPermission::Share, &self.table.share),
             (LockPermission::Read, &self.table.read),
         ];
-        let force = self.table.force.iter().filter(move |_| right == LockPermission::Read);
-        all.into_iter().filter(move |(has, _)| *has <= right).flat_map(|(_, patterns)| patterns).chain(force)
+        let force = self.table.force.iter().filter(move |_| permission == LockPermission::Read);
+        all.into_iter().filter(move |(has, _)| *has <= permission).flat_map(|(_, patterns)| patterns).chain(force)
     }
 
     /// Returns a denial of `action` unless `is_permitted`. Any client-supplied text in `action` must be truncated with
     /// [`bounded`].
-    fn check(&self, has_right: bool, what: impl fmt::Display) -> Result<(), AccessDenied> {
-        match has_right {
+    fn check(&self, is_permitted: bool, action: impl fmt::Display) -> Result<(), AccessDenied> {
+        match is_permitted {
             true => Ok(()),
-            false => Err(AccessDenied::Denied(format!("{} does not have permission to {what}", self.name))),
+            false => Err(AccessDenied::Denied(format!("{} does not have permission to {action}", self.name))),
         }
     }
 
     /// Checks a permission for one lock name. `action` is the verb for the error message.
-    pub fn check_name(&self, right: LockPermission, what: &str, name: &str) -> Result<(), AccessDenied> {
-        let has_right = self.patterns(right).any(|pattern| pattern.has(name));
-        self.check(has_right, format_args!("{what} {:?}", bounded(name)))
+    pub fn check_name(&self, permission: LockPermission, action: &str, name: &str) -> Result<(), AccessDenied> {
+        let is_permitted = self.patterns(permission).any(|pattern| pattern.has(name));
+        self.check(is_permitted, format_args!("{action} {:?}", bounded(name)))
     }
 
     /// Checks the permission to revoke a lock from its holder.
     pub fn check_force(&self, name: &str) -> Result<(), AccessDenied> {
-        let has_right = self.table.force.iter().any(|pattern| pattern.has(name));
-        self.check(has_right, format_args!("revoke {:?} (force)", bounded(name)))
+        let is_permitted = self.table.force.iter().any(|pattern| pattern.has(name));
+        self.check(is_permitted, format_args!("revoke {:?} (force)", bounded(name)))
     }
 
     /// Checks the permission to read all locks whose names begin with `prefix`.
     pub fn check_prefix(&self, prefix: &str) -> Result<(), AccessDenied> {
-        let has_right = self.patterns(LockPermission::Read).any(|pattern| pattern.has_all(prefix));
+        let is_permitted = self.patterns(LockPermission::Read).any(|pattern| pattern.has_all(prefix));
         match prefix {
-            "" => self.check(has_right, "read all locks; specify a prefix"),
-            _ => self.check(has_right, format_args!("read all locks with the prefix {:?}", bounded(prefix))),
+            "" => self.check(is_permitted, "read all locks; specify a prefix"),
+            _ => self.check(is_permitted, format_args!("read all locks with the prefix {:?}", bounded(prefix))),
         }
     }
 
@@ -226,14 +226,14 @@ mod tests {
     use super::*;
 
     fn principal(table: &str) -> Principal {
-        Principal::named("billing".to_owned(), toml::from_str(table).expect("sound"))
+        Principal::named("billing".to_owned(), toml::from_str(table).expect("valid TOML"))
     }
 
     #[test]
     fn a_pattern_is_a_name_or_a_prefix() {
         let billing =
             principal("lock = [\"payment:*\", \"invoice\"]\nshare = [\"config\"]\nread = [\"payments\"]");
-        let may = |right, name| billing.check_name(right, "use", name).is_ok();
+        let may = |permission, name| billing.check_name(permission, "use", name).is_ok();
         assert!(may(LockPermission::Lock, "payment:1") && may(LockPermission::Lock, "payment:"));
         assert!(!may(LockPermission::Lock, "payment") && !may(LockPermission::Lock, "payments-admin"));
         assert!(may(LockPermission::Lock, "invoice") && !may(LockPermission::Lock, "invoice2"));
@@ -244,13 +244,13 @@ mod tests {
         );
         assert!(may(LockPermission::Read, "invoice") && may(LockPermission::Read, "payments"));
         assert!(!may(LockPermission::Share, "payments"));
-        let refused =
-            billing.check_name(LockPermission::Lock, "lock", "salary").expect_err("no pattern has it");
-        assert_eq!(refused.to_string(), "billing does not have permission to lock \"salary\"");
+        let denial =
+            billing.check_name(LockPermission::Lock, "lock", "salary").expect_err("no pattern matches");
+        assert_eq!(denial.to_string(), "billing does not have permission to lock \"salary\"");
     }
 
     #[test]
-    fn a_list_needs_a_pattern_for_all_its_names() {
+    fn listing_a_prefix_requires_a_pattern_that_covers_the_whole_prefix() {
         let billing = principal("lock = [\"payment:*\", \"invoice\"]");
         let may = |prefix| billing.check_prefix(prefix).is_ok();
         assert!(may("payment:") && may("payment:eu:"));
@@ -262,27 +262,27 @@ mod tests {
         let (billing, reports) =
             (principal(""), Principal::named("reports".into(), PrincipalTable::default()));
         let mut owner = "worker-1".to_owned();
-        billing.bind_owner(&mut owner).expect("any");
+        billing.bind_owner(&mut owner).expect("allowed");
         assert_eq!(owner, "billing/worker-1");
 
         let secret = Bytes::from_static(&[7; SECRET_BYTES]);
-        let bound = billing.bind_secret(&secret).expect("any");
+        let bound = billing.bind_secret(&secret).expect("allowed");
         assert_eq!(bound.len(), SECRET_BYTES);
-        assert_eq!(bound, billing.bind_secret(&secret).expect("any"), "it finds its session again");
-        assert_ne!(bound, reports.bind_secret(&secret).expect("any"));
-        assert_ne!(bound, billing.bind_secret(&bound).expect("any"), "what is on disk opens no session");
+        assert_eq!(bound, billing.bind_secret(&secret).expect("allowed"), "binding is deterministic");
+        assert_ne!(bound, reports.bind_secret(&secret).expect("allowed"));
+        assert_ne!(bound, billing.bind_secret(&bound).expect("allowed"), "a stored secret is unusable");
 
-        let stranger = Principal::anonymous(PrincipalTable::default(), vec!["billing".to_owned()]);
-        assert!(stranger.bind_owner(&mut owner).is_err());
-        assert!(stranger.bind_secret(&bound).is_err());
-        assert_eq!(stranger.bind_secret(&secret).expect("its own"), secret);
+        let anonymous = Principal::anonymous(PrincipalTable::default(), vec!["billing".to_owned()]);
+        assert!(anonymous.bind_owner(&mut owner).is_err());
+        assert!(anonymous.bind_secret(&bound).is_err());
+        assert_eq!(anonymous.bind_secret(&secret).expect("its own"), secret);
         let mut other = "web/1".to_owned();
-        stranger.bind_owner(&mut other).expect("nobody has this name");
+        anonymous.bind_owner(&mut other).expect("no principal has this name");
         assert_eq!(other, "web/1");
     }
 
     #[test]
-    fn a_rate_allows_as_many_at_once_and_then_one_after_the_other() {
+    fn the_rate_limit_allows_a_one_second_burst_and_then_a_steady_rate() {
         let (rate, begin) = (NonZeroU32::new(10).expect("not 0"), Instant::now());
         let mut bucket = TokenBucket::full(Some(rate));
         let taken = (0..20).filter(|_| bucket.take(rate, begin).is_ok()).count();
@@ -295,7 +295,7 @@ mod tests {
         assert_eq!(
             (0..20).filter(|_| bucket.take(rate, later).is_ok()).count(),
             10,
-            "a pause saves up one second"
+            "a burst is at most one second's worth"
         );
     }
 }

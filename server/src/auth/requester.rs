@@ -26,7 +26,7 @@ pub enum Requester {
 
 /// The credentials that a client presented. Their principal is looked up for each request, because the ACL file may change.
 pub struct ClientCredentials {
-    rights: Arc<Acl>,
+    acl: Arc<Acl>,
     remote: RemoteEnd,
     /// The hash of the client's auth token.
     token: Option<Sha256>,
@@ -41,13 +41,13 @@ impl Requester {
     /// The credentials match no principal, or have expired. After [`AccessDenied::UnknownKey`], call
     /// [`identify_after_reload`](Self::identify_after_reload).
     pub fn identify(
-        rights: &Arc<Acl>,
+        acl: &Arc<Acl>,
         remote: RemoteEnd,
         authorization: Option<&[u8]>,
     ) -> Result<Requester, AccessDenied> {
         // Without an ACL file, auth tokens are ignored, so that they can be rolled out to clients before the servers get the
         // file.
-        let authorization = authorization.filter(|_| rights.path.is_some());
+        let authorization = authorization.filter(|_| acl.path.is_some());
         let token = authorization.map(|header| {
             // The name of the scheme is case-insensitive (RFC 9110, 11.1).
             let (scheme, token) = header.split_at_checked(b"Bearer ".len()).unwrap_or_default();
@@ -58,15 +58,15 @@ impl Requester {
         });
         let token = token.transpose()?;
         let mut client =
-            ClientCredentials { rights: rights.clone(), remote, token: token.map(sha256), jwt: None };
+            ClientCredentials { acl: acl.clone(), remote, token: token.map(sha256), jwt: None };
         if client.find().is_none() {
             let jwt = token.filter(|token| is_jwt(token)).zip(client.token);
             let (token, hash) = jwt.ok_or_else(|| client.unknown())?;
-            let accepted = rights.jwts.accept(token, hash, &rights.current());
-            client.jwt = Some(accepted.inspect_err(|refused| {
+            let accepted = acl.jwts.accept(token, hash, &acl.current());
+            client.jwt = Some(accepted.inspect_err(|denial| {
                 // Other errors are not logged, because they are routine or not yet final.
-                if let AccessDenied::Unknown(_) | AccessDenied::Expired(_) = refused {
-                    note_stranger(rights, client.remote.address, refused);
+                if let AccessDenied::Unknown(_) | AccessDenied::Expired(_) = denial {
+                    log_unauthenticated(acl, client.remote.address, denial);
                 }
             })?);
         }
@@ -78,18 +78,18 @@ impl Requester {
     /// # Errors
     /// The same errors as [`identify`](Self::identify). All of them are meant for the client, without another reload.
     pub async fn identify_after_reload(
-        rights: &Arc<Acl>,
+        acl: &Arc<Acl>,
         remote: RemoteEnd,
         authorization: Option<&[u8]>,
         issuer: &str,
     ) -> Result<Requester, AccessDenied> {
-        rights.jwts.reload(issuer).await?;
+        acl.jwts.reload(issuer).await?;
         let address = remote.address;
-        Requester::identify(rights, remote, authorization).map_err(|refused| {
-            if let AccessDenied::UnknownKey { .. } = refused {
-                note_stranger(rights, address, &refused);
+        Requester::identify(acl, remote, authorization).map_err(|denial| {
+            if let AccessDenied::UnknownKey { .. } = denial {
+                log_unauthenticated(acl, address, &denial);
             }
-            match refused {
+            match denial {
                 AccessDenied::UnknownKey { problem, may_be_new: true, .. } => AccessDenied::NewKey(problem),
                 other => other,
             }
@@ -117,7 +117,7 @@ impl Requester {
         Ok(match client.owner()? {
             Identified::Server => Access::UNRESTRICTED,
             Identified::Principal(principal) => {
-                Access::of(client.rights.clone(), principal, client.remote.address)
+                Access::of(client.acl.clone(), principal, client.remote.address)
             }
         })
     }
@@ -157,21 +157,21 @@ impl Requester {
     /// Reports each change of the ACL file. `None` if no ACL file applies to the requester.
     pub fn acl_changes(&self) -> Option<watch::Receiver<Arc<AclFile>>> {
         let Requester::Client(client) = self else { return None };
-        client.rights.path.is_some().then(|| client.rights.current.subscribe())
+        client.acl.path.is_some().then(|| client.acl.current.subscribe())
     }
 
     /// Checks that a request that was admitted earlier still has its permission. Counts and logs a denial.
     pub fn recheck(&self, request: &impl Guarded) -> Result<(), AccessDenied> {
         let access = self.access_as_admitted()?;
-        access.check(request).inspect_err(|refused| access.note(refused))
+        access.check(request).inspect_err(|denial| access.note(denial))
     }
 
     /// Waits until an admitted request no longer has its permission. Cancel safe.
     pub async fn refused(&self, request: &impl Guarded) -> AccessDenied {
         let Some(mut changes) = self.acl_changes() else { return pending().await };
         loop {
-            if let Err(refused) = self.recheck(request) {
-                return refused;
+            if let Err(denial) = self.recheck(request) {
+                return denial;
             }
             // Cannot fail, because `self` keeps the sender alive.
             let _ = changes.changed().await;
@@ -190,10 +190,10 @@ impl Requester {
     /// Waits until the requester's credentials are removed from the ACL file. Cancel safe.
     pub async fn expelled(&self) -> AccessDenied {
         let Requester::Client(client) = self else { return pending().await };
-        let mut file = client.rights.current.subscribe();
+        let mut file = client.acl.current.subscribe();
         loop {
-            if let Err(refused) = client.owner() {
-                return refused;
+            if let Err(denial) = client.owner() {
+                return denial;
             }
             // Cannot fail, because `client` keeps the sender alive.
             let _ = file.changed().await;
@@ -226,7 +226,7 @@ impl ClientCredentials {
     }
 
     fn find(&self) -> Option<Identified> {
-        let file = self.rights.current();
+        let file = self.acl.current();
         if let Some(jwt) = &self.jwt {
             return file.by_jwt(jwt.identities()).ok().cloned().map(Identified::Principal);
         }
@@ -241,7 +241,7 @@ impl ClientCredentials {
 
     /// Logs and returns the rejection of credentials that match no principal.
     fn unknown(&self) -> AccessDenied {
-        let refused = AccessDenied::Unknown(match (&self.token, self.remote.certificate.get()) {
+        let denial = AccessDenied::Unknown(match (&self.token, self.remote.certificate.get()) {
             (Some(_), _) => NO_PRINCIPAL.to_owned(),
             (None, Some(Some(names))) => {
                 format!("the client certificate ({}) matches no principal in the ACL file", names.join(", "))
@@ -249,14 +249,14 @@ impl ClientCredentials {
             (None, Some(None)) => "this server requires a client certificate or an auth token".to_owned(),
             (None, None) => "this server requires an auth token".to_owned(),
         });
-        note_stranger(&self.rights, self.remote.address, &refused);
-        refused
+        log_unauthenticated(&self.acl, self.remote.address, &denial);
+        denial
     }
 }
 
-fn note_stranger(rights: &Acl, address: Option<IpAddr>, refused: &AccessDenied) {
-    if let Some(left_out) = rights.strangers.pass() {
-        let (address, problem) = (address.map(tracing::field::display), refused.to_string());
+fn log_unauthenticated(acl: &Acl, address: Option<IpAddr>, denial: &AccessDenied) {
+    if let Some(left_out) = acl.unauthenticated_log.pass() {
+        let (address, problem) = (address.map(tracing::field::display), denial.to_string());
         tracing::warn!(target: AUDIT, address, left_out, problem, "refused");
     }
 }

@@ -21,11 +21,11 @@ const SHARERS_MAX: u32 = 4;
 const BETWEEN_POLLS: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
-pub struct QuotaSlots(Mutex<HashMap<String, TakenPlaces>>);
+pub struct QuotaSlots(Mutex<HashMap<String, PrincipalSlots>>);
 
 /// The slots that one principal occupies.
 #[derive(Default)]
-struct TakenPlaces {
+struct PrincipalSlots {
     unshared: u32,
     /// Keyed by the hash of the waiting request.
     shared: HashMap<u64, SharedSlot>,
@@ -39,7 +39,7 @@ struct SharedSlot {
     reserved_until: Option<Instant>,
 }
 
-impl TakenPlaces {
+impl PrincipalSlots {
     fn count(&mut self) -> u32 {
         while let Some((_, request)) = self.reservations.pop_front_if(|(end, _)| *end <= Instant::now()) {
             self.free_if_unused(request);
@@ -48,8 +48,8 @@ impl TakenPlaces {
     }
 
     fn free_if_unused(&mut self, request: u64) {
-        let is_unused = |place: &SharedSlot| {
-            place.calls == 0 && place.reserved_until.is_none_or(|end| end <= Instant::now())
+        let is_unused = |slot: &SharedSlot| {
+            slot.calls == 0 && slot.reserved_until.is_none_or(|end| end <= Instant::now())
         };
         if self.shared.get(&request).is_some_and(is_unused) {
             self.shared.remove(&request);
@@ -59,7 +59,7 @@ impl TakenPlaces {
 
 /// One slot of a principal's `streams` quota. Dropped when its stream, watch or call ends.
 pub struct QuotaSlot {
-    rights: Arc<Acl>,
+    acl: Arc<Acl>,
     name: String,
     request: Option<u64>,
     /// Set if the slot was taken in excess of the quota, and has not fit within it since.
@@ -76,7 +76,7 @@ impl QuotaSlot {
     /// Fails while this slot exceeds the quota. After the first success, the slot is not checked again.
     pub(super) fn check(&mut self, principal: &Principal) -> Result<(), AccessDenied> {
         if self.is_unchecked {
-            check_room(principal, self.rights.places_of(&self.name).saturating_sub(1))?;
+            check_room(principal, self.acl.places_of(&self.name).saturating_sub(1))?;
             self.is_unchecked = false;
         }
         Ok(())
@@ -85,8 +85,8 @@ impl QuotaSlot {
 
 impl Drop for QuotaSlot {
     fn drop(&mut self) {
-        let mut places = lock(&self.rights.places.0);
-        let Some(taken) = places.get_mut(&self.name) else { return };
+        let mut slots = lock(&self.acl.slots.0);
+        let Some(taken) = slots.get_mut(&self.name) else { return };
         match self.request.and_then(|request| Some((request, taken.shared.get_mut(&request)?))) {
             None => taken.unshared -= 1,
             Some((request, shared)) => {
@@ -100,7 +100,7 @@ impl Drop for QuotaSlot {
             }
         }
         if taken.count() == 0 {
-            places.remove(&self.name);
+            slots.remove(&self.name);
         }
     }
 }
@@ -108,28 +108,28 @@ impl Drop for QuotaSlot {
 impl Acl {
     /// The number of slots that the principal occupies.
     pub fn places_of(&self, principal: &str) -> u32 {
-        lock(&self.places.0).get_mut(principal).map_or(0, TakenPlaces::count)
+        lock(&self.slots.0).get_mut(principal).map_or(0, PrincipalSlots::count)
     }
 
     /// Takes a slot even if that exceeds the quota.
-    pub(super) fn place_regardless(self: &Arc<Self>, principal: &Principal) -> QuotaSlot {
+    pub(super) fn force_slot(self: &Arc<Self>, principal: &Principal) -> QuotaSlot {
         let name = principal.name().to_owned();
-        let mut places = lock(&self.places.0);
-        let taken = places.entry(name.clone()).or_default();
+        let mut slots = lock(&self.slots.0);
+        let taken = slots.entry(name.clone()).or_default();
         let is_unchecked = check_room(principal, taken.count()).is_err();
         taken.unshared += 1;
-        QuotaSlot { rights: self.clone(), name, request: None, is_unchecked, is_reserved: false }
+        QuotaSlot { acl: self.clone(), name, request: None, is_unchecked, is_reserved: false }
     }
 
     /// Shares the existing slot of `request`, or takes a new slot if the quota allows.
-    pub(super) fn place(
+    pub(super) fn take_slot(
         self: &Arc<Self>,
         principal: &Principal,
         request: Option<u64>,
     ) -> Result<QuotaSlot, AccessDenied> {
         let name = principal.name().to_owned();
-        let mut places = lock(&self.places.0);
-        let taken = places.entry(name.clone()).or_default();
+        let mut slots = lock(&self.slots.0);
+        let taken = slots.entry(name.clone()).or_default();
         let count = taken.count();
         let request = request
             .filter(|request| taken.shared.get(request).is_none_or(|shared| shared.calls < SHARERS_MAX));
@@ -143,15 +143,15 @@ impl Acl {
                 *shared = SharedSlot { calls: shared.calls + 1, reserved_until: None };
             }
         }
-        Ok(QuotaSlot { rights: self.clone(), name, request, is_unchecked: false, is_reserved: false })
+        Ok(QuotaSlot { acl: self.clone(), name, request, is_unchecked: false, is_reserved: false })
     }
 }
 
 /// Checks that a principal that occupies `count` slots may take another.
 fn check_room(principal: &Principal, count: u32) -> Result<(), AccessDenied> {
     match principal.table().streams {
-        Some(most) if count >= most.get() => Err(AccessDenied::TooMany(format!(
-            "{principal} has reached its limit of {most} streams, watches and waiting calls on this server"
+        Some(max) if count >= max.get() => Err(AccessDenied::TooMany(format!(
+            "{principal} has reached its limit of {max} streams, watches and waiting calls on this server"
         ))),
         _ => Ok(()),
     }
@@ -161,29 +161,29 @@ fn check_room(principal: &Principal, count: u32) -> Result<(), AccessDenied> {
 mod tests {
     use super::*;
 
-    fn with_one_place() -> (Arc<Acl>, Arc<Principal>) {
-        let rights = Acl::of("[a]\nstreams = 1");
-        let principal = rights.current().principal_of("a/").expect("it is in the file").clone();
-        (rights, principal)
+    fn with_one_slot() -> (Arc<Acl>, Arc<Principal>) {
+        let acl = Acl::of("[a]\nstreams = 1");
+        let principal = acl.current().principal_of("a/").expect("it is in the file").clone();
+        (acl, principal)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_waiter_keeps_its_place_between_polls_and_its_retries_are_bounded() {
-        let (rights, a) = with_one_place();
-        let retries: Vec<_> = (0..50).filter_map(|_| rights.place(&a, Some(1)).ok()).collect();
+    async fn a_waiter_keeps_its_slot_between_polls_and_its_retries_are_bounded() {
+        let (acl, a) = with_one_slot();
+        let retries: Vec<_> = (0..50).filter_map(|_| acl.take_slot(&a, Some(1)).ok()).collect();
         assert_eq!(retries.len(), SHARERS_MAX as usize);
         retries.into_iter().for_each(QuotaSlot::reserve_for_next_poll);
-        assert!(rights.place(&a, Some(2)).is_err());
-        drop(rights.place(&a, Some(1)).expect("the last poll"));
-        rights.place(&a, Some(2)).expect("the wait is over").reserve_for_next_poll();
+        assert!(acl.take_slot(&a, Some(2)).is_err());
+        drop(acl.take_slot(&a, Some(1)).expect("the last poll"));
+        acl.take_slot(&a, Some(2)).expect("the wait is over").reserve_for_next_poll();
         tokio::time::advance(BETWEEN_POLLS).await;
-        assert_eq!(rights.places_of("a"), 0, "its client has left");
+        assert_eq!(acl.places_of("a"), 0, "the reservation has expired");
     }
 
     #[tokio::test]
-    async fn a_resume_beyond_the_quota_earns_no_new_session() {
-        let (rights, a) = with_one_place();
-        let (first, mut resumed) = (rights.place(&a, None), rights.place_regardless(&a));
+    async fn a_stream_that_resumed_over_quota_cannot_open_a_session_until_it_fits() {
+        let (acl, a) = with_one_slot();
+        let (first, mut resumed) = (acl.take_slot(&a, None), acl.force_slot(&a));
         assert!(resumed.check(&a).is_err());
         drop(first);
         assert_eq!(resumed.check(&a), Ok(()));

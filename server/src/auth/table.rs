@@ -121,8 +121,8 @@ impl TryFrom<String> for TokenHash {
         let digits = text.strip_prefix("sha256:").filter(|digits| digits.len() == 64 && digits.is_ascii());
         let byte = |at: usize| u8::from_str_radix(digits?.get(2 * at..2 * at + 2)?, 16).ok();
         let mut hash = [0; 32];
-        for (at, place) in hash.iter_mut().enumerate() {
-            *place = byte(at)
+        for (at, target) in hash.iter_mut().enumerate() {
+            *target = byte(at)
                 .ok_or("an auth token hash must be `sha256:` followed by 64 hex digits, as printed by `raftlock token`")?;
         }
         Ok(TokenHash(hash))

@@ -18,7 +18,7 @@ use crate::system::mutex::lock;
 /// How long a request keeps its queue position after a long poll or a forwarded call is canceled. A follower that stops, fails or
 /// loses its connection cancels the calls of clients that are still alive, and those clients retry through another server. If the
 /// client itself canceled the call, the waiters behind it are delayed by this long.
-pub const AWAY_MAX: Duration = Duration::from_secs(2);
+pub const ABANDON_GRACE: Duration = Duration::from_secs(2);
 
 type RequestKey = (Owner, Name, RequestId);
 
@@ -54,24 +54,24 @@ impl OpenWaits {
         &self,
         key: &RequestKey,
         arrival: u64,
-        unanswered: Option<CallId>,
+        interrupted: Option<CallId>,
         kind: WaitKind,
     ) -> [Option<CallId>; 2] {
         let mut all = lock(&self.0);
         let calls = all.get_mut(key).expect("the call was opened, and is closed once");
         calls.open -= 1;
         if calls.open == 0 {
-            let deferred = calls.deferred.filter(|_| unanswered.is_some());
+            let deferred = calls.deferred.filter(|_| interrupted.is_some());
             all.remove(key);
-            return [unanswered, deferred.map(|(_, call)| call)];
+            return [interrupted, deferred.map(|(_, call)| call)];
         }
         match kind {
             WaitKind::LongPoll => {
-                calls.deferred = calls.deferred.max(unanswered.map(|call| (arrival, call)));
+                calls.deferred = calls.deferred.max(interrupted.map(|call| (arrival, call)));
                 [None, None]
             }
             // The other call may be stale, and stay open for ten minutes. It must not keep a departed client in the queue.
-            WaitKind::Whole => [unanswered, None],
+            WaitKind::Whole => [interrupted, None],
         }
     }
 }
@@ -92,7 +92,7 @@ pub(super) struct Abandon<'a> {
     /// `None` if the call does not wait.
     kind: Option<WaitKind>,
     /// The delay before the call is abandoned. A retry within that time keeps the lock or queue position.
-    away: Duration,
+    grace: Duration,
     call: Option<ProposedCall>,
     is_armed: bool,
 }
@@ -111,9 +111,9 @@ impl<'a> Abandon<'a> {
         proposer: &'a Proposer,
         waits: &'a OpenWaits,
         kind: Option<WaitKind>,
-        away: Duration,
+        grace: Duration,
     ) -> Self {
-        Abandon { proposer, waits, kind, away, call: None, is_armed: false }
+        Abandon { proposer, waits, kind, grace, call: None, is_armed: false }
     }
 
     /// Whether a command of this call was proposed.
@@ -140,24 +140,24 @@ impl<'a> Abandon<'a> {
     /// Removes the grace period, because the client is still connected and will receive any error. A long poll keeps its grace
     /// period, since its client is expected to retry.
     pub(super) fn skip_delay(&mut self) {
-        self.away = Duration::ZERO;
+        self.grace = Duration::ZERO;
     }
 }
 
 impl Drop for Abandon<'_> {
     fn drop(&mut self) {
         let Some(ProposedCall { owner, name, request_id, id, open }) = self.call.take() else { return };
-        let unanswered = self.is_armed.then_some(id);
+        let interrupted = self.is_armed.then_some(id);
         let calls = match open {
-            Some((key, arrival, kind)) => self.waits.close(&key, arrival, unanswered, kind),
-            None => [unanswered, None],
+            Some((key, arrival, kind)) => self.waits.close(&key, arrival, interrupted, kind),
+            None => [interrupted, None],
         };
-        let away = if self.kind == Some(WaitKind::LongPoll) { AWAY_MAX } else { self.away };
+        let grace = if self.kind == Some(WaitKind::LongPoll) { ABANDON_GRACE } else { self.grace };
         for call in calls.into_iter().flatten() {
             let (owner, name, request_id) = (owner.clone(), name.clone(), request_id.clone());
             // A server that no longer leads cannot propose this. The lease then expires.
             let _ =
-                self.proposer.follow_up_after(away, Command::UnaryAbandon { owner, name, request_id, call });
+                self.proposer.follow_up_after(grace, Command::UnaryAbandon { owner, name, request_id, call });
         }
     }
 }
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_poll_to_be_cancelled_also_abandons_the_one_that_the_table_knows() {
+    fn canceling_the_last_open_poll_also_abandons_the_newest_canceled_poll() {
         let waits = with_calls(3);
         assert_eq!(waits.close(&key(), 3, id(3), WaitKind::LongPoll), NOTHING);
         assert_eq!(waits.close(&key(), 2, id(2), WaitKind::LongPoll), NOTHING);
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_response_to_the_last_poll_keeps_the_place() {
+    fn a_response_to_the_last_poll_keeps_the_queue_position() {
         let waits = with_calls(2);
         assert_eq!(waits.close(&key(), 2, id(2), WaitKind::LongPoll), NOTHING);
         assert_eq!(waits.close(&key(), 1, None, WaitKind::LongPoll), NOTHING);
@@ -201,14 +201,14 @@ mod tests {
     }
 
     #[test]
-    fn a_call_that_was_answered_is_never_abandoned() {
+    fn a_call_that_got_a_response_is_never_abandoned() {
         let waits = with_calls(2);
         assert_eq!(waits.close(&key(), 2, None, WaitKind::LongPoll), NOTHING);
         assert_eq!(waits.close(&key(), 1, id(1), WaitKind::LongPoll), [id(1), None]);
     }
 
     #[test]
-    fn a_whole_wait_is_abandoned_although_an_older_call_is_open() {
+    fn a_call_without_long_polling_is_abandoned_even_if_an_older_call_is_open() {
         assert_eq!(with_calls(2).close(&key(), 2, id(2), WaitKind::Whole), [id(2), None]);
     }
 }

@@ -28,10 +28,10 @@ const PAGE_DEFAULT: u32 = 100;
 const PAGE_MAX: u32 = 1_000;
 
 /// The maximum number of locks scanned per page when listing by holder, so that the table is locked for less than 2 ms.
-const LOOKED_AT_MAX: usize = 4_000;
+const SCANNED_MAX: usize = 4_000;
 
 /// The maximum number of holders, and of waiters, per lock in a ListLocks response with `waited_for`.
-const PEOPLE_SHOWN: usize = 16;
+const LISTED_PER_LOCK_MAX: usize = 16;
 
 impl LocalLeader {
     pub async fn unlock(
@@ -157,7 +157,7 @@ impl LocalLeader {
         self.read_point().await?;
         if !request.holder.is_empty() {
             let read = |table: &LockTable| {
-                table.list_held_by(&request.holder, &request.prefix, after, LOOKED_AT_MAX)
+                table.list_held_by(&request.holder, &request.prefix, after, SCANNED_MAX)
             };
             let (found, last) = self.raft.machine().read(read).await;
             let (found, last) = match found.get(size as usize) {
@@ -196,17 +196,17 @@ impl LocalLeader {
         let after = match &*request.page_token {
             "" => None,
             token => Some(
-                convert::waited_for_place(token)
+                convert::waited_for_cursor(token)
                     .ok_or_else(|| status::invalid("page_token: not valid for this listing"))?,
             ),
         };
         self.read_point().await?;
-        let read = |table: &LockTable| table.waited_for(&request.prefix, after, size, PEOPLE_SHOWN);
+        let read = |table: &LockTable| table.waited_for(&request.prefix, after, size, LISTED_PER_LOCK_MAX);
         let (found, next) = self.raft.machine().read(read).await;
-        let lines = found.iter().map(|(place, view)| convert::waited_for(&place.name, view.clone()));
+        let lines = found.iter().map(|(cursor, view)| convert::waited_for(&cursor.name, view.clone()));
         let locks = convert::that_fit(lines, convert::RESPONSE_BYTES_MAX);
         let next = if locks.len() < found.len() {
-            found.get(locks.len() - 1).map(|(place, _)| place)
+            found.get(locks.len() - 1).map(|(cursor, _)| cursor)
         } else {
             next.as_ref()
         };
@@ -229,8 +229,8 @@ impl LocalLeader {
     }
 
     async fn propose(&self, mut command: Command, limit: Option<Duration>) -> Result<CallResult, Status> {
-        let (answer, outcome) = oneshot::channel();
-        let origin = Origin::Call(Caller { answer, queued: None });
+        let (sender, outcome) = oneshot::channel();
+        let origin = Origin::Call(Caller { answer: sender, queued: None });
         let class = self.classify(&command).map_err(|why| self.not_proposed(why))?;
         let origin =
             self.within_quota(&mut command, origin).map_err(|over| status::limited(self.reject(over)))?;
@@ -275,7 +275,7 @@ impl LocalLeader {
             Ok(CallResult::Outcome(Outcome::Rejected(rejection))) => Err(status::rejected(rejection)),
             Ok(CallResult::NotProposed) => Err(self.not_proposed(CommandRejected::NotLeader)),
             Ok(CallResult::Unknown) | Err(_) => Err(status::outcome_unknown()),
-            Ok(answer) => Ok(answer),
+            Ok(result) => Ok(result),
         }
     }
 }
@@ -296,6 +296,6 @@ fn not_held(me: &str, holder: Option<&lock_table::Contention>) -> String {
     }
 }
 
-pub(super) fn unexpected(call: &str, answer: CallResult) -> Status {
-    Status::internal(format!("unexpected result for {call}: {answer:?}"))
+pub(super) fn unexpected(call: &str, result: CallResult) -> Status {
+    Status::internal(format!("unexpected result for {call}: {result:?}"))
 }

@@ -21,7 +21,7 @@ use lock_table::{
 use tokio::time::Instant;
 
 use crate::auth::{AclFile, Operation, Principal, Quota};
-use crate::responses::in_flight::UnderWay;
+use crate::responses::in_flight::InFlightGrowth;
 use crate::responses::streams::Origin;
 use crate::system::mutex::lock;
 use crate::system::size::brief_bytes;
@@ -171,7 +171,7 @@ struct Attempts {
     /// The size of the largest attempt.
     size: Growth,
     /// Stays alive for as long as any attempt is in flight.
-    reserved: Weak<UnderWay>,
+    reserved: Weak<InFlightGrowth>,
 }
 
 impl Attempts {
@@ -190,7 +190,7 @@ struct Account<'a> {
 #[derive(Default)]
 struct Ledger {
     /// The sum of all attempts in flight.
-    reserved: Arc<UnderWay>,
+    reserved: Arc<InFlightGrowth>,
     requests: BTreeMap<RecordKey, Attempts>,
     /// The number of commands until the next sweep of `requests`, chosen so that sweeping takes amortized constant time.
     sweep_in: usize,
@@ -241,17 +241,17 @@ impl Ledger {
             ));
         }
         let counts = usage(table, file, principal);
-        let has = |ledger: &Ledger| Growth {
+        let used = |ledger: &Ledger| Growth {
             locks: counts.locks,
             bytes: counts.bytes + ledger.receipt_bytes(command),
         };
         let (in_flight, _) = self.reserved.reserve(Growth::default());
-        let problem = over(principal, has(self), in_flight + growth, growth)?;
+        let problem = over(principal, used(self), in_flight + growth, growth)?;
         if self.tickets.len() <= RECOUNTED_MAX {
             self.sweep_tickets(table);
         }
         match self.requests.len() <= RECOUNTED_MAX {
-            true => over(principal, has(self), self.recount(account, command) + receipt, growth),
+            true => over(principal, used(self), self.recount(account, command) + receipt, growth),
             false => Some(problem),
         }
     }
@@ -338,30 +338,30 @@ fn stored(table: MidBatchView<'_>, command: &Command) -> Growth {
 
 /// Returns the error message if `used` plus `pending` exceeds a quota. `pending` is what all of the principal's commands in
 /// flight may add, including the `growth` of the current command.
-fn over(principal: &Principal, has: Growth, more: Growth, growth: Growth) -> Option<String> {
+fn over(principal: &Principal, used: Growth, pending: Growth, growth: Growth) -> Option<String> {
     let table = principal.table();
-    if let Some(most) = table.locks.map(NonZeroU64::get)
+    if let Some(max) = table.locks.map(NonZeroU64::get)
         && growth.locks > 0
-        && has.locks + more.locks > most
+        && used.locks + pending.locks > max
     {
-        return Some(match has.locks {
-            locks if locks >= most => {
-                format!("{principal} has reached its lock quota: {locks} in use, limit {most}")
+        return Some(match used.locks {
+            locks if locks >= max => {
+                format!("{principal} has reached its lock quota: {locks} in use, limit {max}")
             }
             locks => {
                 format!(
-                    "the request would exceed the lock quota of {principal}: {locks} in use, limit {most}"
+                    "the request would exceed the lock quota of {principal}: {locks} in use, limit {max}"
                 )
             }
         });
     }
-    let most = table.memory.map(|memory| memory.0)?;
+    let max = table.memory.map(|memory| memory.0)?;
     let in_words = || {
         format!(
             "{principal} has reached its memory quota in the lock table: {} in use, limit {}",
-            brief_bytes(has.bytes),
-            brief_bytes(most)
+            brief_bytes(used.bytes),
+            brief_bytes(max)
         )
     };
-    (has.bytes + more.bytes > most).then(in_words)
+    (used.bytes + pending.bytes > max).then(in_words)
 }

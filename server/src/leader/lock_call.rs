@@ -34,17 +34,17 @@ impl LocalLeader {
         &self,
         request: &v1::LockRequest,
         limit: Option<Duration>,
-        away: Duration,
+        grace: Duration,
     ) -> Result<v1::LockResponse, Status> {
         let wait = Duration::from_millis(request.wait_ms.max(0) as u64);
         let limit = limit.unwrap_or(OUTCOME_WAIT + wait);
         let kind = if request.answer_ms > 0 { WaitKind::LongPoll } else { WaitKind::Whole };
-        let mut abandon = Abandon::new(&self.proposer, &self.waits, (!wait.is_zero()).then_some(kind), away);
-        let answer = tokio::time::timeout(limit, self.lock_or_wait(request, wait, &mut abandon)).await;
+        let mut abandon = Abandon::new(&self.proposer, &self.waits, (!wait.is_zero()).then_some(kind), grace);
+        let response = tokio::time::timeout(limit, self.lock_or_wait(request, wait, &mut abandon)).await;
         abandon.skip_delay();
-        let answer = answer.map_err(|_| status::outcome_unknown())??;
+        let response = response.map_err(|_| status::outcome_unknown())??;
         abandon.disarm();
-        Ok(answer)
+        Ok(response)
     }
 
     /// Proposes the command, and proposes it again with the remaining wait time in two cases:
@@ -66,12 +66,12 @@ impl LocalLeader {
             let schedule = schedule::after(request.schedule, waited);
             let attempt = v1::LockRequest { wait_ms, schedule, ..request.clone() };
             let command = convert::lock_command(attempt, self.default_ttl, call).map_err(status::rejected)?;
-            let (answer, outcome) = oneshot::channel();
+            let (sender, outcome) = oneshot::channel();
             let (queued, session) = (wait_ms > 0).then(oneshot::channel).unzip();
             let is_first = !abandon.has_proposed();
             let class = is_first.then(|| self.admit_lock(request, &command)).transpose()?;
             if let Some(blocked) =
-                self.submit_lock(command, Caller { answer, queued }, class, call, abandon).await?
+                self.submit_lock(command, Caller { answer: sender, queued }, class, call, abandon).await?
             {
                 return Ok(blocked);
             }
@@ -190,8 +190,8 @@ fn next_step(result: CallResult, is_long_poll: bool) -> Result<LockStep, Status>
 
 /// Waits until the request is queued and `end` has passed, and returns the request's session. Returns `None` if the request is
 /// never queued or `end` is `None`.
-async fn queued_at(end: Option<Instant>, place: Option<oneshot::Receiver<SessionId>>) -> Option<SessionId> {
-    let (end, session) = (end?, place?.await.ok()?);
+async fn queued_at(end: Option<Instant>, queued: Option<oneshot::Receiver<SessionId>>) -> Option<SessionId> {
+    let (end, session) = (end?, queued?.await.ok()?);
     tokio::time::sleep_until(end).await;
     Some(session)
 }

@@ -47,7 +47,7 @@ use crate::raft::RaftHandle;
 use crate::responses::convert::{self, Checked, session_error};
 use crate::responses::resumed_session::ResumedSession;
 use crate::responses::streams::{Origin, StreamId, Streams};
-pub use abandon::{AWAY_MAX, OpenWaits};
+pub use abandon::{ABANDON_GRACE, OpenWaits};
 pub use calls::OUTCOME_WAIT;
 pub use ledger::Ledgers;
 use ledger::OverQuota;
@@ -74,7 +74,7 @@ impl LocalLeader {
     ) -> Result<v1::ChangeMembersResponse, Status> {
         let change = request.change.ok_or_else(|| status::invalid("change: required"))?;
         let granted = self.members.execute(change, request.force, limit).await;
-        let message = granted.map_err(|refused| status::membership(&refused))?;
+        let message = granted.map_err(|error| status::membership(&error))?;
         Ok(v1::ChangeMembersResponse { message })
     }
 
@@ -102,7 +102,7 @@ impl LocalLeader {
             }
         }
         if !intake.over_quota.is_empty() {
-            self.answer_over_quota(stream, intake.over_quota).await;
+            self.respond_over_quota(stream, intake.over_quota).await;
         }
     }
 
@@ -115,7 +115,7 @@ impl LocalLeader {
         self.raft.read_point().await.is_ok()
     }
 
-    async fn answer_over_quota(&self, stream: StreamId, acquires: Vec<(Command, OverQuota)>) {
+    async fn respond_over_quota(&self, stream: StreamId, acquires: Vec<(Command, OverQuota)>) {
         let commands: Vec<&Command> = acquires.iter().map(|(command, _)| command).collect();
         let blocked = self.blocked_anyway(&commands).await;
         for ((command, over), contention) in acquires.into_iter().zip(blocked) {
@@ -136,10 +136,10 @@ impl LocalLeader {
 
     async fn resume(&self, stream: StreamId, resume: &v1::ResumeSession, secret: &Secret, readable: bool) {
         if readable {
-            let answer = |table: &LockTable| respond_to_resume(table, &self.streams, stream, resume, secret);
-            self.raft.machine().read(answer).await;
+            let respond = |table: &LockTable| respond_to_resume(table, &self.streams, stream, resume, secret);
+            self.raft.machine().read(respond).await;
         } else {
-            refuse_resume(&self.streams, stream, resume, not_taken_error(CommandRejected::NotLeader));
+            reject_resume(&self.streams, stream, resume, not_taken_error(CommandRejected::NotLeader));
         }
     }
 }
@@ -215,13 +215,13 @@ pub fn take_op(leader: &mut impl Leader, stream: StreamId, op: Op) -> Option<(v1
         Op::Open(open) => take_open(leader, stream, open),
         Op::Resume(resume) => match convert::secret(&resume.secret) {
             Ok(secret) => return Some((resume, secret)),
-            Err(rejection) => refuse_resume(leader.streams(), stream, &resume, convert::op_error(&rejection)),
+            Err(rejection) => reject_resume(leader.streams(), stream, &resume, convert::op_error(&rejection)),
         },
         Op::Renew(renew) => take_renewal(leader, stream, &renew),
         Op::Acquire(mut acquire) => {
             let (session, ticket) = (acquire.session, acquire.ticket);
-            let refusal = acquire.unless_repeated.take();
-            let command = unless_rejected(leader, convert::acquire_command(acquire), refusal);
+            let deferred = acquire.unless_repeated.take();
+            let command = unless_rejected(leader, convert::acquire_command(acquire), deferred);
             submit(leader, stream, session, ticket, command);
         }
         Op::Cancel(cancel) => {
@@ -252,11 +252,11 @@ pub fn take_op(leader: &mut impl Leader, stream: StreamId, op: Op) -> Option<(v1
 fn unless_rejected(
     leader: &impl Leader,
     command: Checked<Command>,
-    refusal: Option<OpError>,
+    deferred: Option<OpError>,
 ) -> Result<Command, OpError> {
     let command = command.map_err(|rejection| convert::op_error(&rejection))?;
-    match refusal {
-        Some(refusal) if !leader.is_repeat(&command) => Err(refusal),
+    match deferred {
+        Some(deferred) if !leader.is_repeat(&command) => Err(deferred),
         _ => Ok(command),
     }
 }
@@ -265,8 +265,8 @@ fn take_open(leader: &mut impl Leader, stream: StreamId, open: v1::OpenSession) 
     let origin = Origin::Open { stream, key: open.key, attachment: open.attachment };
     let command = unless_rejected(leader, convert::open_command(&open), open.unless_repeated);
     let taken = command.and_then(|command| leader.submit(command, origin));
-    if let Err(refused) = taken {
-        leader.streams().push(stream, session_error(open.key, 0, refused));
+    if let Err(error) = taken {
+        leader.streams().push(stream, session_error(open.key, 0, error));
     }
 }
 
@@ -303,7 +303,7 @@ fn submit(
         false => Err(not_attached()),
     });
     taken
-        .map_err(|refused| leader.streams().push(stream, convert::ticket_error(session, ticket, refused)))
+        .map_err(|error| leader.streams().push(stream, convert::ticket_error(session, ticket, error)))
         .is_ok()
 }
 
@@ -334,7 +334,7 @@ pub fn respond_to_resume(
     }
 }
 
-fn refuse_resume(streams: &Streams, stream: StreamId, resume: &v1::ResumeSession, error: OpError) {
+fn reject_resume(streams: &Streams, stream: StreamId, resume: &v1::ResumeSession, error: OpError) {
     streams.push(stream, session_error(resume.key, resume.session, error));
 }
 

@@ -31,7 +31,7 @@ const DONE_MARK_BYTES: u64 = 250;
 struct PolicyWorld {
     table: LockTable,
     ledgers: Ledgers,
-    rights: Arc<Acl>,
+    acl: Arc<Acl>,
     a: Requester,
     token_hash: String,
     may_lock: bool,
@@ -40,7 +40,7 @@ struct PolicyWorld {
     wall_ms: u64,
 }
 
-fn acl(token_hash: &str, permission: &str, limits: &str) -> String {
+fn acl_text(token_hash: &str, permission: &str, limits: &str) -> String {
     format!("[anonymous]\nlock = [\"*\"]\n[a]\ntokens = [\"{token_hash}\"]\n{permission}\n{limits}\n")
 }
 
@@ -51,15 +51,15 @@ fn quotas() -> String {
 impl PolicyWorld {
     fn new(limits: &str) -> PolicyWorld {
         let (token, token_hash) = new_token();
-        let rights = Acl::of(&acl(&token_hash, "lock = [\"*\"]", limits));
+        let acl = Acl::of(&acl_text(&token_hash, "lock = [\"*\"]", limits));
         let header = format!("Bearer {token}");
-        let a = Requester::identify(&rights, RemoteEnd::default(), Some(header.as_bytes()))
+        let a = Requester::identify(&acl, RemoteEnd::default(), Some(header.as_bytes()))
             .expect("it is in the file");
         let (table, ledgers, in_flight) = Default::default();
         let mut world = PolicyWorld {
             table,
             ledgers,
-            rights,
+            acl,
             a,
             token_hash,
             may_lock: true,
@@ -83,7 +83,7 @@ impl PolicyWorld {
         let (commands, origins): (Vec<_>, Vec<_>) =
             self.in_flight.drain(..count.min(self.in_flight.len())).unzip();
         let batch = Batch { rules: RULES_NEWEST, wall_ms: self.wall_ms, commands, ..Batch::new(0) };
-        self.table.begin(batch).expect("known rules");
+        self.table.begin(batch).expect("a supported state machine version");
         let mut outputs = Vec::new();
         while !self.table.step(usize::MAX, &mut outputs) {}
         drop(origins);
@@ -96,7 +96,7 @@ impl PolicyWorld {
 
     /// Runs the leader's checks, and queues the command if they pass.
     fn submit(&mut self, mut command: Command, deferred: Option<OpError>) -> Result<(), String> {
-        let file = self.rights.current();
+        let file = self.acl.current();
         if let Some(error) =
             deferred.filter(|_| !self.ledgers.is_repeat(self.table.mid_batch(), Some(&file), &command))
         {
@@ -114,7 +114,7 @@ impl PolicyWorld {
     fn admit(&self, request: &mut impl Guarded) -> Result<Option<OpError>, String> {
         let access = self.a.access().expect("it can authenticate");
         let table = access.needs_table(request).then_some(&self.table);
-        access.admit(request, table).map_err(|refused| refused.to_string())?;
+        access.admit(request, table).map_err(|denial| denial.to_string())?;
         Ok(request.unless_repeated().and_then(Option::take))
     }
 
@@ -191,7 +191,7 @@ async fn run(seed: u64) -> (usize, usize) {
             held.get(random.random_range(0..held.len().max(1))).map(|(it, token)| (it.get(), token.get()));
         let keep_ms = if random.random_ratio(1, 8) { TTL_MS } else { 0 };
         // `is_granted` says whether the call concerns a lock or session that the principal already has.
-        let (answer, is_granted) = match (random.random_range(0..16), held) {
+        let (response, is_granted) = match (random.random_range(0..16), held) {
             (0..=2, _) => {
                 let (wait_ms, metadata) = (random.random_range(0..2) * 60_000, metadata(&mut random));
                 (
@@ -263,7 +263,7 @@ async fn run(seed: u64) -> (usize, usize) {
             (12, _) if random.random_ratio(1, 3) => {
                 world.may_lock = random.random_ratio(2, 3);
                 let permission = if world.may_lock { "lock = [\"*\"]" } else { "" };
-                world.rights.replace(&acl(&world.token_hash, permission, &quotas()));
+                world.acl.replace(&acl_text(&world.token_hash, permission, &quotas()));
                 if world.in_flight.is_empty() {
                     acked = acquires.len() as u64;
                 }
@@ -279,20 +279,20 @@ async fn run(seed: u64) -> (usize, usize) {
             }
             _ => continue,
         };
-        assert!(answer.is_ok() || !is_granted, "seed {seed}: a holder was rejected: {answer:?}");
-        assert!(!answer.as_ref().is_err_and(|error| error.contains("rival")), "seed {seed}: {answer:?}");
-        if !world.may_lock && !is_granted && answer.is_ok() {
+        assert!(response.is_ok() || !is_granted, "seed {seed}: a holder was rejected: {response:?}");
+        assert!(!response.as_ref().is_err_and(|error| error.contains("rival")), "seed {seed}: {response:?}");
+        if !world.may_lock && !is_granted && response.is_ok() {
             let is_unlock = matches!(world.in_flight.back(), Some((Command::UnaryUnlock { .. }, _)));
             assert!(is_unlock, "seed {seed}: without a permission, only a wait can be given up");
         }
         counts =
-            (counts.0 + usize::from(answer.is_err()), counts.1 + usize::from(!world.may_lock && is_granted));
+            (counts.0 + usize::from(response.is_err()), counts.1 + usize::from(!world.may_lock && is_granted));
     }
     counts
 }
 
 #[tokio::test(start_paused = true)]
-async fn holders_are_never_rejected_and_nobody_passes_a_quota() {
+async fn holders_are_never_rejected_and_quotas_are_never_exceeded() {
     let (mut rejected, mut as_holder) = (0, 0);
     for seed in 0..200 {
         let counts = run(seed).await;
@@ -311,14 +311,14 @@ async fn a_retry_that_overtakes_the_grant_is_not_rejected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn request_ids_without_a_lock_need_a_permission_and_are_bounded() {
-    for (limits, most) in [("memory = 1000", 11), ("locks = 1", 10_000)] {
+async fn unlocks_of_unknown_request_ids_need_a_permission_and_are_limited() {
+    for (limits, max) in [("memory = 1000", 11), ("locks = 1", 10_000)] {
         let mut world = PolicyWorld::new(limits);
         let mut unlock = |id: usize| world.call(unlock_request("k", "w", id.to_string())).is_ok();
-        assert_eq!((0..20_000).take_while(|id| unlock(*id)).count(), most);
+        assert_eq!((0..20_000).take_while(|id| unlock(*id)).count(), max);
         tokio::time::advance(Duration::from_secs(60)).await;
         assert!(unlock(20_000), "the table has forgotten them");
-        world.rights.replace(&acl(&world.token_hash, "read = [\"*\"]", ""));
+        world.acl.replace(&acl_text(&world.token_hash, "read = [\"*\"]", ""));
         world.call(unlock_request("k", "w", "new".to_owned())).expect_err("it may only read");
     }
 }
@@ -337,13 +337,13 @@ async fn periodic_jobs_replace_their_own_done_marks_at_the_quota() {
     for _ in 0..3 {
         world.wall_ms += 60_000;
         for name in ["x", "y"] {
-            world.submit(run(name, "a/w"), None).expect("it takes the place of its mark");
+            world.submit(run(name, "a/w"), None).expect("the run replaces its done mark");
         }
         world.submit(run("z", "a/w"), None).expect_err("a third job");
         assert!(world.apply(2).iter().all(|outcome| matches!(outcome, Outcome::Granted { .. })));
         for name in ["x", "y"] {
             let unlock = unlock_request(name, "w", String::new());
-            world.call(v1::UnlockRequest { keep_ms: TTL_MS as i64, ..unlock }).expect("its own");
+            world.call(v1::UnlockRequest { keep_ms: TTL_MS as i64, ..unlock }).expect("the owner may release");
         }
         world.apply(2);
     }
@@ -363,7 +363,7 @@ async fn no_response_names_a_holder_to_a_principal_without_read() {
     world.op(acquire(2, Some(v1::acquire::Wait::WaitForever(true)))).expect("permitted");
     world
         .op(Op::Release(v1::Release { session: 1, ticket: 2, token: 99, ..Default::default() }))
-        .expect("its own");
+        .expect("the owner may release");
     let outcomes = world.apply(3);
     let Outcome::Refused { contention, .. } = &outcomes[0] else { panic!("{outcomes:?}") };
     let rivals_named = |world: &PolicyWorld| {
@@ -387,6 +387,6 @@ async fn no_response_names_a_holder_to_a_principal_without_read() {
         format!("{events:?} {lock:?} {renew:?} {unlock:?}").matches("rival").count()
     };
     assert_eq!(rivals_named(&world), 6);
-    world.rights.replace(&acl(&world.token_hash, "lock = [\"other\"]", ""));
+    world.acl.replace(&acl_text(&world.token_hash, "lock = [\"other\"]", ""));
     assert_eq!(rivals_named(&world), 0);
 }

@@ -91,8 +91,8 @@ pub fn unread(status: Status) -> Status {
 }
 
 /// Converts an authentication, authorization or quota error.
-pub fn access_denied(refused: &AccessDenied) -> Status {
-    let code = match refused {
+pub fn access_denied(error: &AccessDenied) -> Status {
+    let code = match error {
         AccessDenied::Unknown(_) | AccessDenied::Expired(_) | AccessDenied::UnknownKey { .. } => {
             Code::Unauthenticated
         }
@@ -103,7 +103,7 @@ pub fn access_denied(refused: &AccessDenied) -> Status {
         AccessDenied::Denied(_) => Code::PermissionDenied,
         AccessDenied::TooFast(..) | AccessDenied::TooMany(_) => Code::ResourceExhausted,
     };
-    with_reason(code, refused.reason(), refused.to_string(), refused.retry_after())
+    with_reason(code, error.reason(), error.to_string(), error.retry_after())
 }
 
 /// Ends a watch whose credentials were removed from the ACL file. After a rotation the client has new ones, and every client, including
@@ -113,9 +113,9 @@ pub fn credentials_removed() -> Status {
 }
 
 /// The request exceeds a quota or rate limit in the ACL file.
-pub fn limited(refusal: OpError) -> Status {
-    let retry = (refusal.retry_after_ms > 0).then(|| Duration::from_millis(refusal.retry_after_ms));
-    with_reason(Code::ResourceExhausted, &refusal.reason, refusal.message, retry)
+pub fn limited(error: OpError) -> Status {
+    let retry = (error.retry_after_ms > 0).then(|| Duration::from_millis(error.retry_after_ms));
+    with_reason(Code::ResourceExhausted, &error.reason, error.message, retry)
 }
 
 /// The request is invalid, so a retry cannot succeed.
@@ -140,19 +140,19 @@ pub fn too_slow() -> Status {
     Status::deadline_exceeded("timed out waiting for the complete request")
 }
 
-pub fn too_many_headers(most: usize) -> Status {
-    let message = format!("the request exceeds the limit of {most} headers");
+pub fn too_many_headers(max: usize) -> Status {
+    let message = format!("the request exceeds the limit of {max} headers");
     with_reason(Code::ResourceExhausted, reason::MESSAGE_TOO_LARGE, message, None)
 }
 
-pub fn too_many_streams(most: usize) -> Status {
-    let message = format!("this server has reached its limit of {most} session streams");
+pub fn too_many_streams(max: usize) -> Status {
+    let message = format!("this server has reached its limit of {max} session streams");
     with_reason(Code::ResourceExhausted, reason::TOO_MANY_STREAMS, message, Some(BUSY_WAIT))
 }
 
 /// A watch exceeds its principal's `streams` quota. UNAVAILABLE makes the client try another server, which may have a free slot.
-pub fn too_many_watches_of(refused: &AccessDenied) -> Status {
-    with_reason(Code::Unavailable, refused.reason(), refused.to_string(), Some(BUSY_WAIT))
+pub fn too_many_watches_of(error: &AccessDenied) -> Status {
+    with_reason(Code::Unavailable, error.reason(), error.to_string(), Some(BUSY_WAIT))
 }
 
 pub fn too_many_watches() -> Status {
@@ -193,15 +193,15 @@ pub fn rejected(rejection: Rejection) -> Status {
     with_reason(code, convert::reason(&rejection), rejection.to_string(), retry)
 }
 
-pub fn membership(refused: &ChangeRejected) -> Status {
-    let (code, reason) = match refused {
+pub fn membership(error: &ChangeRejected) -> Status {
+    let (code, reason) = match error {
         ChangeRejected::NotLeader => return no_leader(),
         ChangeRejected::Unknown => (Code::DeadlineExceeded, reason::OUTCOME_UNKNOWN),
         ChangeRejected::NotFound(_) => (Code::NotFound, reason::NO_SUCH_MEMBER),
         ChangeRejected::Not(_) => (Code::FailedPrecondition, reason::MEMBERSHIP),
         ChangeRejected::Invalid(_) => (Code::InvalidArgument, reason::INVALID_ARGUMENT),
     };
-    with_reason(code, reason, refused.to_string(), None)
+    with_reason(code, reason, error.to_string(), None)
 }
 
 #[cfg(test)]
@@ -210,7 +210,7 @@ mod tests {
     use crate::config::Config;
 
     #[test]
-    fn nobody_is_sent_away_for_longer_than_an_election_takes() {
+    fn the_retry_delay_without_a_leader_is_at_most_one_heartbeat() {
         // When the leader's process dies, its followers notice within a heartbeat.
         let config = Config::new("n", "data");
         let delay = no_leader().get_details_retry_info().and_then(|info| info.retry_delay);

@@ -25,17 +25,17 @@ const FAR_FUTURE: Duration = Duration::from_secs(253_402_300_800);
 
 tokio::task_local! {
     /// The names in the certificate that was presented during this task's handshake.
-    static SHOWN: OnceLock<Vec<String>>;
+    static PRESENTED: OnceLock<Vec<String>>;
 }
 
 /// Runs a handshake, and also returns the names in the remote certificate, if one was presented. rustls itself does not expose a
 /// certificate that it rejects.
-pub async fn with_shown_names<T>(handshake: impl Future<Output = T>) -> (T, Option<Vec<String>>) {
+pub async fn with_presented_names<T>(handshake: impl Future<Output = T>) -> (T, Option<Vec<String>>) {
     let done = async {
         let done = handshake.await;
-        (done, SHOWN.with(|shown| shown.get().cloned()))
+        (done, PRESENTED.with(|presented| presented.get().cloned()))
     };
-    SHOWN.scope(OnceLock::new(), done).await
+    PRESENTED.scope(OnceLock::new(), done).await
 }
 
 /// The DNS names and URIs in a certificate.
@@ -45,32 +45,32 @@ pub fn names(certificate: &CertificateDer<'_>) -> Vec<String> {
 }
 
 /// Returns when a certificate chain expires, in Unix time. `verify` validates the chain as of a given time.
-pub fn end<T>(verify: impl Fn(UnixTime) -> Result<T, Error>) -> Option<u64> {
+pub fn expiry<T>(verify: impl Fn(UnixTime) -> Result<T, Error>) -> Option<u64> {
     // rustls reveals an expiry time only in the error for an expired certificate. So verify far in the future, and then again at
     // each reported time, because an intermediate certificate may expire even earlier.
-    let (mut end, mut at) = (None, FAR_FUTURE);
+    let (mut expiry, mut at) = (None, FAR_FUTURE);
     while let Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) =
         verify(UnixTime::since_unix_epoch(at))
-        && end.is_none_or(|end| not_after.as_secs() < end)
+        && expiry.is_none_or(|expiry| not_after.as_secs() < expiry)
     {
-        end = Some(not_after.as_secs());
+        expiry = Some(not_after.as_secs());
         at = Duration::from_secs(not_after.as_secs());
     }
-    end
+    expiry
 }
 
 /// Records the names in each certificate, and then delegates to the wrapped verifier.
 #[derive(Debug)]
-pub struct NotesNames(pub Arc<dyn ClientCertVerifier>);
+pub struct NameRecorder(pub Arc<dyn ClientCertVerifier>);
 
-impl ClientCertVerifier for NotesNames {
+impl ClientCertVerifier for NameRecorder {
     fn verify_client_cert(
         &self,
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let _ = SHOWN.try_with(|shown| shown.set(names(certificate)));
+        let _ = PRESENTED.try_with(|presented| presented.set(names(certificate)));
         self.0.verify_client_cert(certificate, intermediates, now)
     }
 
@@ -117,33 +117,33 @@ pub struct SeenCertificates(Mutex<HashMap<Vec<String>, SeenCertificate>>);
 #[derive(Debug)]
 struct SeenCertificate {
     checksum: u32,
-    end: u64,
+    expiry: u64,
     at: Instant,
 }
 
 impl SeenCertificates {
     /// Records that a client presented this certificate. `expiry` is called only if the certificate is not already tracked.
-    pub fn note(&self, certificate: &CertificateDer<'_>, end: impl FnOnce() -> Option<u64>) {
+    pub fn note(&self, certificate: &CertificateDer<'_>, expiry: impl FnOnce() -> Option<u64>) {
         let (names, checksum, at) = (names(certificate), crc32c::crc32c(certificate), Instant::now());
         if let Some(seen) = lock(&self.0).get_mut(&names).filter(|seen| seen.checksum == checksum) {
             seen.at = at;
             return;
         }
-        let Some(end) = end() else { return };
+        let Some(expiry) = expiry() else { return };
         let mut all = lock(&self.0);
         let is_in_use = |seen: &SeenCertificate| at.duration_since(seen.at) < IN_USE;
         if all.len() >= SEEN_MAX {
             all.retain(|_, seen| is_in_use(seen));
         }
-        let is_later = all.get(&names).is_some_and(|seen| seen.end < end && is_in_use(seen));
+        let is_later = all.get(&names).is_some_and(|seen| seen.expiry < expiry && is_in_use(seen));
         if !is_later && (all.len() < SEEN_MAX || all.contains_key(&names)) {
-            all.insert(names, SeenCertificate { checksum, end, at });
+            all.insert(names, SeenCertificate { checksum, expiry, at });
         }
     }
 
     /// The names in each certificate, and its expiry in Unix time.
     pub fn ends(&self) -> Vec<(Vec<String>, u64)> {
-        lock(&self.0).iter().map(|(names, seen)| (names.clone(), seen.end)).collect()
+        lock(&self.0).iter().map(|(names, seen)| (names.clone(), seen.expiry)).collect()
     }
 }
 
@@ -152,11 +152,11 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_old_certificate_counts_as_long_as_somebody_shows_it() {
+    async fn an_old_certificate_is_tracked_for_as_long_as_a_client_presents_it() {
         // Neither certificate contains any names, so they share one entry.
         let [old, new] = [b"old", b"new"].map(|text| CertificateDer::from(text.to_vec()));
         let seen = SeenCertificates::default();
-        let ends = || seen.ends().into_iter().map(|(_, end)| end).collect::<Vec<_>>();
+        let ends = || seen.ends().into_iter().map(|(_, expiry)| expiry).collect::<Vec<_>>();
         seen.note(&old, || Some(100));
         seen.note(&new, || Some(900));
         assert_eq!(ends(), [100]);

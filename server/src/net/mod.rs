@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_name_with_several_addresses_is_reached_at_the_one_that_answers() {
+    async fn dialing_a_name_with_several_addresses_connects_to_the_one_that_listens() {
         // On most machines `localhost` also has an IPv6 address, on which nothing is listening.
         let mut port = TcpNet.listen("127.0.0.1:0").await.expect("a free port");
         let name = port.address().replace("127.0.0.1", "localhost");
@@ -150,7 +150,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[tokio::test]
-    async fn an_interface_may_be_named() {
+    async fn an_ipv6_zone_can_be_an_interface_name() {
         let of = async |address| look_up(address).await.expect("every machine has this interface");
         assert_eq!(of("[fe80::1%lo]:7").await, of("[fe80::1%1]:7").await);
     }

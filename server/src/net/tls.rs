@@ -23,7 +23,7 @@ use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{ClientConfig, Error, ServerConfig};
 
 use crate::config::{Config, ConfigError, peer_certificate_name};
-use crate::net::client_certificates::{self, NotesNames, SeenCertificates, names, with_shown_names};
+use crate::net::client_certificates::{self, NameRecorder, SeenCertificates, names, with_presented_names};
 use crate::net::handshake_queue::HandshakeQueue;
 use crate::net::{BoxFuture, Connection, Listen, Net, RemoteEnd};
 use crate::system::log_throttle::{AUDIT, LogThrottle};
@@ -37,7 +37,7 @@ const TLS_HANDSHAKE: u8 = 22;
 
 /// The TLS state of one server.
 pub struct NodeTls {
-    folder: Arc<TlsDirectory<NodeTlsConfigs>>,
+    directory: Arc<TlsDirectory<NodeTlsConfigs>>,
     /// The name that every server certificate in this cluster contains.
     peer_name: ServerName<'static>,
     /// Whether plaintext connections are also allowed.
@@ -50,7 +50,7 @@ pub struct NodeTls {
     for_probes: DedicatedRuntime,
     /// The certificates that clients have presented.
     pub seen: SeenCertificates,
-    refusals: LogThrottle,
+    rejection_log: LogThrottle,
     /// Handshake counts, indexed by [`Callers`] and then by [`RESULTS`].
     handshakes: [[AtomicU64; RESULTS.len()]; 3],
 }
@@ -87,7 +87,7 @@ pub enum Callers {
 impl NodeTls {
     /// Loads the certificates, or returns `None` if TLS is not configured. Client handshakes run on `client_threads` threads.
     pub fn open(config: &Config, client_threads: usize) -> Result<Option<Arc<NodeTls>>, ConfigError> {
-        let Some(folder) = &config.tls else { return Ok(None) };
+        let Some(directory) = &config.tls else { return Ok(None) };
         let peer_name = ServerName::try_from(peer_certificate_name(&config.cluster_name));
         let peer_name = peer_name.map_err(|_| ConfigError {
             field: "cluster-name",
@@ -95,9 +95,9 @@ impl NodeTls {
                 .to_owned(),
         })?;
         let (expected, has_tokens) = (peer_name.clone(), config.auth.is_some());
-        let folder =
-            TlsDirectory::open(folder, move |files| NodeTlsConfigs::new(files, &expected, has_tokens));
-        let folder = folder.map_err(|error| ConfigError { field: "tls", problem: error.to_string() })?;
+        let directory =
+            TlsDirectory::open(directory, move |files| NodeTlsConfigs::new(files, &expected, has_tokens));
+        let directory = directory.map_err(|error| ConfigError { field: "tls", problem: error.to_string() })?;
         let threads = |count| {
             let threads = DedicatedRuntime::for_handshakes(count);
             threads.map_err(|error| ConfigError {
@@ -106,13 +106,13 @@ impl NodeTls {
             })
         };
         Ok(Some(Arc::new(NodeTls {
-            folder,
+            directory,
             peer_name,
             is_optional: config.tls_optional,
             for_clients: threads(client_threads)?,
             for_probes: threads(1)?,
             seen: SeenCertificates::default(),
-            refusals: LogThrottle::default(),
+            rejection_log: LogThrottle::default(),
             handshakes: Default::default(),
         })))
     }
@@ -130,7 +130,7 @@ impl NodeTls {
     /// Logs a warning if this server's certificate is not valid for its advertised address, because clients would reject it.
     pub async fn check_address(&self, address: &str) {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
-        let current = self.folder.current().await;
+        let current = self.directory.current().await;
         let own = webpki::EndEntityCert::try_from(&current.own);
         if let (Ok(own), Ok(name)) = (own, ServerName::try_from(host))
             && own.verify_is_valid_for_subject_name(&name).is_err()
@@ -144,12 +144,12 @@ impl NodeTls {
 
     /// When this server's certificate expires, in Unix time.
     pub async fn certificate_end(&self) -> Option<u64> {
-        self.folder.current().await.certificate_end
+        self.directory.current().await.certificate_end
     }
 
     /// Whether the files on disk are invalid, so that the last valid ones are still in use.
     pub fn are_files_wrong(&self) -> bool {
-        self.folder.is_wrong()
+        self.directory.is_wrong()
     }
 
     /// The number of handshakes, by port and result.
@@ -162,7 +162,7 @@ impl NodeTls {
     }
 
     async fn dial(&self, net: &dyn Net, address: &str) -> io::Result<Connection> {
-        let config = self.folder.current().await.dial.clone();
+        let config = self.directory.current().await.dial.clone();
         let connection = net.dial(address).await?;
         let greeted = async {
             let mut connection =
@@ -199,7 +199,7 @@ impl NodeTls {
                 return Ok(stream);
             }
         }
-        let configs = self.folder.current().await;
+        let configs = self.directory.current().await;
         let config = match callers {
             Callers::Clients => configs.accept_clients.clone(),
             Callers::Peers => configs.accept.clone(),
@@ -215,12 +215,12 @@ impl NodeTls {
                 return Err(error);
             }
         };
-        let shown = stream.get_ref().1.peer_certificates().and_then(<[CertificateDer<'_>]>::split_first);
-        if let Some((own, intermediates)) = shown.filter(|_| callers == Callers::Clients) {
+        let presented = stream.get_ref().1.peer_certificates().and_then(<[CertificateDer<'_>]>::split_first);
+        if let Some((own, intermediates)) = presented.filter(|_| callers == Callers::Clients) {
             let verify = |at| configs.clients.verify_client_cert(own, intermediates, at);
-            self.seen.note(own, || client_certificates::end(verify));
+            self.seen.note(own, || client_certificates::expiry(verify));
         }
-        let names = shown.map(|(own, _)| names(own));
+        let names = presented.map(|(own, _)| names(own));
         // DNS names are case-insensitive. Wildcards do not match, because a client may have a wildcard certificate for its
         // domain.
         let is_peers = |name: &String| name.eq_ignore_ascii_case(&self.peer_name.to_str());
@@ -283,18 +283,18 @@ impl NodeTlsConfigs {
         let (chain, key) = files.identity()?.ok_or_else(missing)?;
         let (own, intermediates) = chain.split_first().ok_or_else(missing)?;
         let (clients, now) = (files.client_verifier(true)?, UnixTime::now());
-        let nodes = files.server_verifier()?;
-        let as_server = nodes.verify_server_cert(own, intermediates, peer_name, &[], now);
+        let servers = files.server_verifier()?;
+        let as_server = servers.verify_server_cert(own, intermediates, peer_name, &[], now);
         as_server.map_err(|error| tls::wrong_certificate(&error))?;
         let certificate_end =
-            client_certificates::end(|at| nodes.verify_server_cert(own, intermediates, peer_name, &[], at));
+            client_certificates::expiry(|at| servers.verify_server_cert(own, intermediates, peer_name, &[], at));
         let as_client = clients.verify_client_cert(own, intermediates, now);
         as_client.map_err(|error| tls::wrong_certificate(&error))?;
 
         let accept = |callers: Arc<dyn ClientCertVerifier>, protocols: &[&[u8]]| {
             let accept = ServerConfig::builder_with_provider(tls::provider());
             let accept = accept.with_protocol_versions(&[&TLS13]).expect("the provider has TLS 1.3");
-            let accept = accept.with_client_cert_verifier(Arc::new(NotesNames(callers)));
+            let accept = accept.with_client_cert_verifier(Arc::new(NameRecorder(callers)));
             let mut accept =
                 accept.with_single_cert(chain.clone(), key.clone_key()).map_err(tls::wrong_key)?;
             accept.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
@@ -366,8 +366,8 @@ impl Listen for TlsPort {
                     Callers::Anybody => Some(&tls.for_probes),
                     Callers::Peers => None,
                 };
-                let accepted = with_shown_names(accepted);
-                let (accepted, shown) = match threads {
+                let accepted = with_presented_names(accepted);
+                let (accepted, presented) = match threads {
                     Some(threads) => {
                         threads.spawn(accepted).await.unwrap_or_else(|end| (Err(end.into()), None))
                     }
@@ -379,9 +379,9 @@ impl Listen for TlsPort {
                     let address = from.address.map(tracing::field::display);
                     // Warn only about certificate problems. The other failures are TCP health checks and broken connections.
                     if ["certificate", "refused"].contains(&counted.result)
-                        && let Some(left_out) = tls.refusals.pass()
+                        && let Some(left_out) = tls.rejection_log.pass()
                     {
-                        let names = shown.map(|names| names.join(", "));
+                        let names = presented.map(|names| names.join(", "));
                         tracing::warn!(target: AUDIT, address, names, left_out, %error, "a TLS handshake failed");
                     } else {
                         tracing::debug!(address, %error, "TLS handshake failed");
@@ -418,7 +418,7 @@ impl HandshakingConnection {
         }
         match self {
             HandshakingConnection::Open(connection) => Poll::Ready(Ok(Pin::new(connection))),
-            HandshakingConnection::Handshake(_) => unreachable!("it is done"),
+            HandshakingConnection::Handshake(_) => unreachable!("the handshake has completed"),
         }
     }
 }

@@ -88,7 +88,7 @@ struct ProposerState {
 }
 
 /// A guard that suspends proposing, while commands continue to queue. It has no effect after the leader's term ends.
-#[must_use = "dropped, the node proposes again"]
+#[must_use = "proposing resumes when the pause is dropped"]
 struct Pause<'a> {
     shared: &'a ProposerShared,
     term: u64,
@@ -373,7 +373,7 @@ mod tests {
     fn submit(proposer: &Proposer, origin: Origin) {
         proposer
             .submit(Command::Close { session: SessionId::new(1) }, origin, CommandClass::Upkeep)
-            .expect("taken");
+            .expect("accepted");
     }
 
     fn closes_a_batch(proposer: &Proposer) -> bool {
@@ -381,13 +381,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pause_is_over_when_nothing_is_on_its_way() {
+    async fn a_pause_blocks_new_batches_and_waits_for_those_in_flight() {
         let proposer = serving_proposer();
         submit(&proposer, Origin::Node);
         assert!(closes_a_batch(&proposer));
         let pause = proposer.pause();
         let settled = tokio::time::timeout(Duration::from_secs(1), pause.settled()).await;
-        assert!(settled.is_err(), "a batch is on its way");
+        assert!(settled.is_err(), "a batch is in flight");
         submit(&proposer, Origin::Node);
         assert!(!closes_a_batch(&proposer), "no batch is closed any more");
         proposer.0.in_flight.send_modify(|count| *count -= 1);
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_term_begins_without_the_pauses_of_the_last() {
+    fn a_pause_from_an_earlier_term_does_not_affect_the_new_term() {
         let proposer = serving_proposer();
         let old = proposer.pause();
         proposer.0.close(&Streams::default());
@@ -405,18 +405,18 @@ mod tests {
         assert!(closes_a_batch(&proposer));
         let new = proposer.pause();
         drop(old);
-        assert!(!closes_a_batch(&proposer), "the old one ended nothing of this term");
+        assert!(!closes_a_batch(&proposer), "dropping the old pause does not end the new one");
         drop(new);
         assert!(closes_a_batch(&proposer));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_end_of_a_serving_term_ends_a_pause_and_answers_what_was_queued() {
+    async fn losing_leadership_unblocks_a_pause_and_rejects_queued_commands() {
         let proposer = serving_proposer();
         submit(&proposer, Origin::Node);
         assert!(closes_a_batch(&proposer));
-        let (answer, outcome) = tokio::sync::oneshot::channel();
-        submit(&proposer, Origin::Call(crate::responses::streams::Caller { answer, queued: None }));
+        let (sender, outcome) = tokio::sync::oneshot::channel();
+        submit(&proposer, Origin::Call(crate::responses::streams::Caller { answer: sender, queued: None }));
         let streams = Streams::default();
         let pause = proposer.pause();
         tokio::join!(pause.settled(), async { proposer.0.close(&streams) });

@@ -19,7 +19,8 @@ pub(super) const QUEUED_COMMANDS_MAX: usize = 65_536;
 /// also passes through the batches in flight and the client port.
 const DELAY_MAX: Duration = Duration::from_millis(250);
 
-/// This many commands of each class are admitted whatever the delay. A slow disk or network delays even a short queue, and rejecting would not help.
+/// This many commands of each class are admitted regardless of the delay. A slow disk or network delays even a short queue, and
+/// rejecting commands would not help.
 const ADMITTED_MIN: usize = 256;
 
 /// Determines how early a command is rejected under overload. `New` and `Renewal` are rejected as soon as the queue is delayed, and the
@@ -214,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_that_were_refused_go_back_in_their_order() {
+    fn rejected_batches_are_requeued_in_their_original_order() {
         let mut queue = ProposalQueue::default();
         push(&mut queue, 1);
         push(&mut queue, 2);
@@ -238,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_that_was_overtaken_changes_no_length() {
+    fn an_out_of_order_renewal_does_not_change_the_ttl() {
         let mut queue = ProposalQueue::default();
         renew(&mut queue, 2, Some(60_000));
         renew(&mut queue, 1, Some(5_000));
@@ -247,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ttl_that_was_asked_for_is_not_lost_behind_a_plain_renewal() {
+    fn a_requeued_ttl_change_survives_a_newer_renewal_without_a_ttl() {
         let mut queue = ProposalQueue::default();
         renew(&mut queue, 1, Some(5_000));
         let (first, origins) = batch(&mut queue);

@@ -46,9 +46,9 @@ pub(super) struct Term<'a> {
     /// Batches that openraft rejected because it had no quorum or was transferring leadership, with their stamps and callers.
     /// They return to the queue together once no batch is in flight. Until then no new batch is closed, so none can overtake
     /// them.
-    refused: Vec<(u64, Batch, Vec<Origin>)>,
+    rejected: Vec<(u64, Batch, Vec<Origin>)>,
     /// Whether the last proposal was rejected, in which case the next one waits for a tick.
-    refused_lately: bool,
+    was_last_rejected: bool,
     /// The last time that a batch was committed or nothing was pending.
     committed_at: Instant,
 }
@@ -79,8 +79,8 @@ impl<'a> Term<'a> {
             stamp: random_u64(),
             pipeline: Pipeline::default(),
             linger: None,
-            refused: Vec::new(),
-            refused_lately: false,
+            rejected: Vec::new(),
+            was_last_rejected: false,
             committed_at: Instant::now(),
         }
     }
@@ -94,7 +94,7 @@ impl<'a> Term<'a> {
             () = self.propose_all() => {}
         }
         // Requeue rejected batches, so that their callers receive `NotProposed` when the queue is closed.
-        self.put_back_refused();
+        self.put_back_rejected();
     }
 
     /// Returns when openraft reports that the term is over.
@@ -114,7 +114,7 @@ impl<'a> Term<'a> {
                         return;
                     }
                     if in_flight.is_empty() {
-                        self.put_back_refused();
+                        self.put_back_rejected();
                     }
                 }
                 _ = tick.tick() => tick_due = true,
@@ -126,7 +126,7 @@ impl<'a> Term<'a> {
                 () = self.shared.wake.notified() => {}
             }
             if tick_due {
-                self.note_whether_stuck(in_flight.is_empty() && self.refused.is_empty());
+                self.note_whether_stuck(in_flight.is_empty() && self.rejected.is_empty());
             }
             if self.may_propose(tick_due)
                 && let Some(batch) = self.close_batch(tick_due, in_flight.is_empty())
@@ -138,13 +138,13 @@ impl<'a> Term<'a> {
     }
 
     fn may_propose(&self, tick_due: bool) -> bool {
-        self.refused.is_empty()
-            && (tick_due || !self.refused_lately)
+        self.rejected.is_empty()
+            && (tick_due || !self.was_last_rejected)
             && self.pipeline.has_room(|| self.raft.largest_lag())
     }
 
-    fn note_whether_stuck(&mut self, nothing_on_its_way: bool) {
-        if nothing_on_its_way && self.shared.state.lock().queue.is_empty() {
+    fn note_whether_stuck(&mut self, nothing_in_flight: bool) {
+        if nothing_in_flight && self.shared.state.lock().queue.is_empty() {
             self.committed_at = Instant::now();
         }
         let stuck = self.committed_at.elapsed() > COMMIT_LIMIT;
@@ -211,14 +211,14 @@ impl<'a> Term<'a> {
         match proposed.result {
             Ok(()) => {
                 self.committed_at = Instant::now();
-                self.refused_lately = false;
+                self.was_last_rejected = false;
                 self.shared.batch_times.record(proposed.took);
                 ControlFlow::Continue(())
             }
             Err(ProposeError::Paused) => {
-                self.refused_lately = true;
-                let batch = Batch::decode(&proposed.bytes).expect("this node encoded it just now");
-                self.refused.push((proposed.stamp, batch, self.streams.take_back(proposed.stamp)));
+                self.was_last_rejected = true;
+                let batch = Batch::decode(&proposed.bytes).expect("this server just encoded the batch");
+                self.rejected.push((proposed.stamp, batch, self.streams.take_back(proposed.stamp)));
                 ControlFlow::Continue(())
             }
             Err(ProposeError::NotLeader) => {
@@ -232,9 +232,9 @@ impl<'a> Term<'a> {
     }
 
     /// Returns the rejected batches to the front of the queue, newest first, which restores their original order.
-    fn put_back_refused(&mut self) {
-        self.refused.sort_by_key(|(stamp, ..)| self.stamp.wrapping_sub(*stamp));
-        for (_, batch, origins) in self.refused.drain(..) {
+    fn put_back_rejected(&mut self) {
+        self.rejected.sort_by_key(|(stamp, ..)| self.stamp.wrapping_sub(*stamp));
+        for (_, batch, origins) in self.rejected.drain(..) {
             self.shared.state.lock().queue.put_back(batch, origins);
         }
     }

@@ -314,11 +314,11 @@ pub fn waited_for(name: &Name, view: LockView) -> v1::LockSummary {
 }
 
 /// Encodes the page token for the listing of locks that have waiters.
-pub fn waited_for_token(place: &WaitedForPlace) -> String {
-    format!("{}/{}", place.digits, place.name)
+pub fn waited_for_token(cursor: &WaitedForPlace) -> String {
+    format!("{}/{}", cursor.digits, cursor.name)
 }
 
-pub fn waited_for_place(token: &str) -> Option<WaitedForPlace> {
+pub fn waited_for_cursor(token: &str) -> Option<WaitedForPlace> {
     let (digits, name) = token.split_once('/')?;
     Some(WaitedForPlace { digits: digits.parse().ok()?, name: Name::new(name).ok()? })
 }
@@ -450,7 +450,7 @@ pub fn opened(key: u64, session: SessionId, number: RenewalNumber) -> Event {
     Event::Opened(v1::SessionOpened { key, session: session.get(), number: number.get() })
 }
 
-pub fn open_refused(key: u64, outcome: &Outcome) -> Event {
+pub fn open_rejected(key: u64, outcome: &Outcome) -> Event {
     let error = match outcome {
         Outcome::Rejected(rejection) => op_error(rejection),
         other => error(reason::INTERNAL, format!("unexpected result for opening a session: {other:?}")),
@@ -507,8 +507,8 @@ pub fn ticket_outcome(session: SessionId, ticket: u64, outcome: Outcome) -> Stre
         }
         Outcome::Queued { place, .. } => WireOutcome::Queued(v1::Queued { place }),
         Outcome::Refused { contention, .. } => {
-            let refused = WireOutcome::Refused(wire_contention(&contention, 0));
-            let event = ticket_event_of(session.get(), ticket, refused);
+            let outcome = WireOutcome::Refused(wire_contention(&contention, 0));
+            let event = ticket_event_of(session.get(), ticket, outcome);
             return StreamEvent::with_metadata(event, contention.metadata);
         }
         Outcome::Finished { how, .. } => WireOutcome::Finished(v1::Finished { how: wire_how(how).into() }),
@@ -562,7 +562,7 @@ pub fn ticket_event(event: &TableEvent) -> StreamEvent {
 }
 
 /// Converts a contention, except for its metadata, which [`StreamEvent`] adds later.
-fn wire_contention(what: &Contention, place: u32) -> v1::Contention {
+fn wire_contention(what: &Contention, position: u32) -> v1::Contention {
     let kind = match what.kind {
         ContentionKind::Held => contention::Kind::Held,
         ContentionKind::QueuedBehind => contention::Kind::QueuedBehind,
@@ -576,7 +576,7 @@ fn wire_contention(what: &Contention, place: u32) -> v1::Contention {
         remaining_ms: what.remaining_ms,
         holder_count: what.holder_count,
         queue_length: what.queue_length,
-        place,
+        place: position,
         metadata: BTreeMap::new(),
         last_run_ms: what.last_run_ms,
     }

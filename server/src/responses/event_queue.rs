@@ -268,7 +268,7 @@ mod tests {
 
     use super::*;
 
-    fn fat() -> Event {
+    fn large_event() -> Event {
         Event::Error(SessionError {
             key: 1,
             session: 1,
@@ -280,7 +280,7 @@ mod tests {
     fn messages_stay_within_their_bound_and_keep_the_order() {
         let queue = EventQueue::new();
         for _ in 0..5 {
-            queue.push(fat());
+            queue.push(large_event());
         }
         queue.push(Event::Draining(Draining {}));
         let mut seen = 0;
@@ -293,26 +293,26 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_does_not_read_is_cut_off() {
+    fn a_client_that_stops_reading_is_disconnected() {
         let queue = EventQueue::new();
         for _ in 0..100 {
-            queue.push(fat());
+            queue.push(large_event());
         }
         assert!(matches!(queue.try_next(), Some(Err(Ending::SlowConsumer))));
     }
 
     #[test]
-    fn many_clients_that_do_not_read_are_cut_off_before_they_take_all_memory() {
+    fn slow_clients_are_disconnected_early_when_the_total_size_limit_is_reached() {
         let unread = UnreadBytes::default();
         unread.store(ALL_QUEUES_BYTES_MAX, Ordering::Relaxed);
         let queue = EventQueue::within(&unread);
         queue.push(Event::Draining(Draining {}));
         assert!(matches!(queue.try_next(), Some(Ok(_))), "a client that reads is served");
-        queue.push(fat());
+        queue.push(large_event());
         assert!(matches!(queue.try_next(), Some(Err(Ending::SlowConsumer))));
         unread.store(0, Ordering::Relaxed);
         let queue = EventQueue::within(&unread);
-        queue.push(fat());
+        queue.push(large_event());
         assert_ne!(unread.load(Ordering::Relaxed), 0);
         drop(queue);
         assert_eq!(unread.load(Ordering::Relaxed), 0);
@@ -344,23 +344,23 @@ mod tests {
         let queue = EventQueue::new();
         queue.push_resumed(resumed(1, LOCKS));
         queue.push(Event::Draining(Draining {}));
-        let mut told = 0;
+        let mut received = 0;
         let mut last = None;
         while let Some(next) = queue.try_next() {
-            let message = next.expect("the client reads, so it is not cut off");
+            let message = next.expect("the client reads, so it is not disconnected");
             assert!(message.encoded_len() <= SESSION_RESPONSE_BYTES_MAX);
-            assert!(lock(&queue.state).bytes.own <= SESSION_RESPONSE_BYTES_MAX, "made only when it is due");
-            told += held(&message);
+            assert!(lock(&queue.state).bytes.own <= SESSION_RESPONSE_BYTES_MAX, "parts are built lazily");
+            received += held(&message);
             last = message.events.into_iter().next_back();
         }
-        assert_eq!(told, LOCKS);
+        assert_eq!(received, LOCKS);
         let last = last.and_then(|event| event.event);
-        assert_eq!(last, Some(Event::Draining(Draining {})), "what came after it is sent after it");
+        assert_eq!(last, Some(Event::Draining(Draining {})), "later events follow the response");
         assert_eq!(lock(&queue.state).bytes.own, 0);
     }
 
     #[tokio::test]
-    async fn a_relay_waits_until_the_client_has_taken_all() {
+    async fn a_forwarding_follower_waits_until_the_client_has_read_all_events() {
         let (leader, follower) = (EventQueue::new(), EventQueue::new());
         leader.push_resumed(resumed(1, 100 * PART));
         leader.push(Event::Draining(Draining {}));
@@ -374,12 +374,12 @@ mod tests {
             follower.end(Ending::Done);
         };
         let client = async {
-            let mut told = 0;
+            let mut received = 0;
             while let Ok(message) = follower.next().await {
-                told += held(&message);
+                received += held(&message);
                 tokio::task::yield_now().await;
             }
-            told
+            received
         };
         assert_eq!(tokio::join!(relay, client).1, 100 * PART);
         // `emptied` must also return if the client has disconnected without reading.
@@ -390,11 +390,11 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_waits_answers_later_resumes_too() {
+    fn a_queued_resume_response_is_reused_for_a_later_resume() {
         let queue = EventQueue::new();
         queue.push_resumed(resumed(1, 100 * PART));
         let next = || {
-            let message = queue.try_next()?.expect("no end");
+            let message = queue.try_next()?.expect("still open");
             let parts = message.events.into_iter().filter_map(|event| match event.event? {
                 Event::Resumed(part) => Some((part.key, part.held[0].ticket)),
                 _ => None,
@@ -402,36 +402,36 @@ mod tests {
             Some(parts.collect::<Vec<_>>())
         };
         assert_eq!(next().expect("the first parts").first(), Some(&(1, 0)));
-        assert!(!queue.resumed_again(SessionId::new(2), 2), "another session's");
+        assert!(!queue.resumed_again(SessionId::new(2), 2), "a different session");
         assert!(queue.resumed_again(SessionId::new(1), 2));
         let rest: Vec<_> = std::iter::from_fn(next).flatten().collect();
         // A part that was already built for the first resume may still come first.
-        assert_eq!(rest.iter().find(|(key, _)| *key == 2), Some(&(2, 0)), "from its beginning");
-        assert!(!queue.resumed_again(SessionId::new(1), 3), "it has left");
+        assert_eq!(rest.iter().find(|(key, _)| *key == 2), Some(&(2, 0)), "the response restarts");
+        assert!(!queue.resumed_again(SessionId::new(1), 3), "the response was already sent");
     }
 
     #[test]
-    fn an_answer_that_is_void_is_not_sent() {
+    fn an_obsolete_resume_response_is_not_sent() {
         let queue = EventQueue::new();
         queue.push_resumed(resumed(1, PART));
         queue.push_resumed(resumed(2, 10 * PART));
         queue.forget_resumed(SessionId::new(2));
-        let message = queue.try_next().expect("the other answer").expect("no end");
+        let message = queue.try_next().expect("the response for session 1").expect("still open");
         assert_eq!(held(&message), PART);
         assert!(queue.try_next().is_none());
         queue.push_resumed(resumed(1, 10 * PART));
         queue.moved();
-        let message = queue.try_next().expect("told").expect("no end");
+        let message = queue.try_next().expect("a Moved event").expect("still open");
         assert!(matches!(message.events[..], [SessionEvent { event: Some(Event::Moved(_)) }]), "{message:?}");
     }
 
     #[test]
-    fn what_was_pushed_before_the_end_is_still_sent() {
+    fn events_pushed_before_the_stream_ends_are_still_sent() {
         let queue = EventQueue::new();
         queue.push(Event::Draining(Draining {}));
         queue.end(Ending::Done);
-        queue.push(fat());
-        assert_eq!(queue.try_next().expect("an event").expect("no end yet").events.len(), 1);
+        queue.push(large_event());
+        assert_eq!(queue.try_next().expect("an event").expect("still open").events.len(), 1);
         assert!(matches!(queue.try_next(), Some(Err(Ending::Done))));
     }
 }

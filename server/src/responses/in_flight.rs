@@ -8,7 +8,7 @@ use lock_table::Growth;
 
 /// The total growth that a set of requests in flight has reserved, such as all requests of one principal.
 #[derive(Debug, Default)]
-pub struct UnderWay {
+pub struct InFlightGrowth {
     locks: AtomicU64,
     bytes: AtomicU64,
 }
@@ -16,11 +16,11 @@ pub struct UnderWay {
 /// One request's reservation. Dropped when the request has its outcome.
 #[derive(Debug)]
 pub struct Reserved {
-    all: Arc<UnderWay>,
+    all: Arc<InFlightGrowth>,
     growth: Growth,
 }
 
-impl UnderWay {
+impl InFlightGrowth {
     /// Reserves `growth` for a request. Returns the new total, and the reservation.
     pub fn reserve(self: &Arc<Self>, growth: Growth) -> (Growth, Reserved) {
         let locks = self.locks.fetch_add(growth.locks, Ordering::Relaxed) + growth.locks;

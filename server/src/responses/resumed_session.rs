@@ -59,8 +59,8 @@ impl Iterator for ResumedSession {
         for at in self.sent..end {
             if let Some((ticket, token)) = held.get(at) {
                 part.held.push(v1::HeldTicket { ticket: ticket.get(), token: token.get() });
-            } else if let Some((ticket, place)) = queued.get(at - held.len()) {
-                part.queued.push(v1::QueuedTicket { ticket: ticket.get(), place: *place });
+            } else if let Some((ticket, position)) = queued.get(at - held.len()) {
+                part.queued.push(v1::QueuedTicket { ticket: ticket.get(), place: *position });
             } else {
                 part.finished.push(finished[at - held.len() - queued.len()].get());
             }
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_ticket_is_told_once_over_all_parts() {
+    fn every_ticket_appears_in_exactly_one_part() {
         let ticket = |at: usize| Ticket::new(at as u64);
         let (held, queued) = (RESUMED_PART + 10, RESUMED_PART);
         let view = SessionView {
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_without_tickets_is_answered_too() {
+    fn a_session_without_tickets_still_gets_a_response() {
         let view = SessionView {
             revoked: Vec::new(),
             held: Vec::new(),

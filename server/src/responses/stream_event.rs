@@ -66,14 +66,14 @@ mod tests {
         {
             let entry = |at| (format!("{at:0key_len$}"), "v".repeat(value_len));
             let metadata = Metadata::new((0..entries).map(entry).collect());
-            let refusal = |metadata| {
+            let rejection = |metadata| {
                 let outcome = Some(Outcome::Refused(Contention { metadata, ..Default::default() }));
                 Event::Outcome(TicketOutcome { session: 1, ticket: 1, outcome })
             };
-            let event = StreamEvent::with_metadata(refusal(Default::default()), metadata.clone());
+            let event = StreamEvent::with_metadata(rejection(Default::default()), metadata.clone());
             let (len_max, sent) = (event.encoded_len_max(), event.into_wire());
             assert!(sent.encoded_len() <= len_max, "{entries} entries");
-            assert_eq!(sent.event, Some(refusal(super::entries(&metadata))));
+            assert_eq!(sent.event, Some(rejection(super::entries(&metadata))));
         }
     }
 }

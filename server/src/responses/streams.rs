@@ -412,7 +412,7 @@ impl StreamsState {
                         self.push(stream, convert::opened(key, session, number));
                     }
                 }
-                other => self.push(stream, convert::open_refused(key, &other)),
+                other => self.push(stream, convert::open_rejected(key, &other)),
             },
             Origin::Session { session, ticket } => match outcome {
                 Outcome::Closed { .. } => self.lose(session, Reason::Closed),

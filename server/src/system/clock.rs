@@ -1,4 +1,4 @@
-//! The only module in the server that reads a clock.
+//! The only module in the server that reads the system clocks.
 //!
 //! Leases are measured in cluster time, which each batch advances by its `dt`. [`LeaderClock`] computes `dt` from the leader's
 //! monotonic clock. Invariant: over any interval, the sum of the `dt`s is at most the elapsed time. Cluster time therefore never
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn what_rounding_leaves_over_is_carried() {
+    fn the_rounding_remainder_is_carried_over() {
         let clock = Arc::new(FakeClock::default());
         let mut leader = LeaderClock::new(clock.clone());
         leader.close_batch(true);
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_is_lost_and_not_caught_up() {
+    fn time_lost_in_a_stall_is_never_made_up() {
         let clock = Arc::new(FakeClock::default());
         let mut leader = LeaderClock::new(clock.clone());
         leader.close_batch(true);
@@ -178,11 +178,11 @@ mod tests {
         assert_eq!(leader.close_batch(true), DT_MAX.as_millis() as u64);
         for _ in 0..100 {
             clock.advance(1_000);
-            assert_eq!(leader.close_batch(true), 1, "a quick batch after a stall adds what passed, no more");
+            assert_eq!(leader.close_batch(true), 1, "later batches add only their own elapsed time");
         }
         assert_eq!(leader.stalls(), 1);
         clock.advance(5_000_000);
         assert_eq!(leader.close_batch(false), DT_MAX.as_millis() as u64);
-        assert_eq!(leader.stalls(), 1, "nobody needed time to move: that was no stall");
+        assert_eq!(leader.stalls(), 1, "idle time is not a stall");
     }
 }

@@ -18,8 +18,8 @@ use super::wakeups;
 /// The longest that a busy thread defers a notification. Far below the 40 ms for which renewals wait anyway.
 const DEFERRAL_MAX: Duration = Duration::from_millis(8);
 
-/// How often, in polls, a busy thread checks tokio's global queue, which holds the wakeups that are not [`wakeups::batched`], such as those of
-/// reads. With the default of 31, such a wakeup can wait for seconds during a flood.
+/// The number of polls after which a busy thread checks tokio's global queue. That queue holds the wakeups that are not
+/// [`wakeups::batched`], such as those of reads. With the default of 31, such a wakeup can wait for seconds during a flood.
 const REMOTE_WAKE_INTERVAL: u32 = 2;
 
 /// How long a drop waits for a thread to close its connections. A blocked thread must not block the shutdown.

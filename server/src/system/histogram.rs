@@ -11,7 +11,7 @@ const BOUNDS: usize = 14;
 pub struct Histogram {
     first_bound: Duration,
     /// The count in each bucket, not cumulative. The last bucket has no upper bound.
-    classes: [AtomicU64; BOUNDS + 1],
+    counts: [AtomicU64; BOUNDS + 1],
     sum_us: AtomicU64,
 }
 
@@ -25,21 +25,21 @@ impl Default for Histogram {
 impl Histogram {
     /// `first_bound` must be at least one microsecond.
     pub fn new(first_bound: Duration) -> Histogram {
-        Histogram { first_bound, classes: Default::default(), sum_us: AtomicU64::default() }
+        Histogram { first_bound, counts: Default::default(), sum_us: AtomicU64::default() }
     }
 
     pub fn record(&self, duration: Duration) {
         let (us, first_us) = (duration.as_micros() as u64, self.first_bound.as_micros() as u64);
         let doublings = us.div_ceil(first_us).max(1).next_power_of_two().trailing_zeros() as usize;
-        self.classes[doublings.min(BOUNDS)].fetch_add(1, Ordering::Relaxed);
+        self.counts[doublings.min(BOUNDS)].fetch_add(1, Ordering::Relaxed);
         self.sum_us.fetch_add(us, Ordering::Relaxed);
     }
 
     /// Returns each bucket's upper bound in seconds and its cumulative count. The last bound is infinite.
     pub fn buckets(&self) -> [(f64, u64); BOUNDS + 1] {
         let (mut bound, mut count) = (self.first_bound.as_secs_f64(), 0);
-        let mut buckets = self.classes.each_ref().map(|class| {
-            count += class.load(Ordering::Relaxed);
+        let mut buckets = self.counts.each_ref().map(|counter| {
+            count += counter.load(Ordering::Relaxed);
             let bucket = (bound, count);
             bound *= 2.0;
             bucket
@@ -50,7 +50,7 @@ impl Histogram {
 
     /// The number of recorded durations.
     pub fn count(&self) -> u64 {
-        self.classes.iter().map(|class| class.load(Ordering::Relaxed)).sum()
+        self.counts.iter().map(|counter| counter.load(Ordering::Relaxed)).sum()
     }
 
     /// The mean duration, or zero if none was recorded.
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_duration_counts_for_its_bound_and_all_above() {
+    fn buckets_are_cumulative_and_include_their_upper_bound() {
         let histogram = Histogram::default();
         for us in [0, 1_000, 1_001, 2_000, 2_001, 4_096_000, 8_192_000, 8_192_001, u64::MAX >> 1] {
             histogram.record(Duration::from_micros(us));

@@ -98,9 +98,9 @@ fn group_limits(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Vec<u64
             _ => continue,
         };
         let group = Path::new(root).join(path.trim_start_matches('/'));
-        let folders = group.ancestors().take_while(|folder| folder.starts_with(root));
+        let directories = group.ancestors().take_while(|directory| directory.starts_with(root));
         // Without a limit, the file contains "max" or a number larger than any real memory size.
-        limits.extend(folders.filter_map(|folder| read(&folder.join(file))?.trim().parse::<u64>().ok()));
+        limits.extend(directories.filter_map(|directory| read(&directory.join(file))?.trim().parse::<u64>().ok()));
     }
     limits
 }
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_limits_of_all_groups_above_count() {
+    fn the_memory_limits_of_ancestor_cgroups_are_included() {
         let read = |path: &Path| {
             let text = match path.to_str()? {
                 "/sys/fs/cgroup/a/b/memory.max" => "max\n",

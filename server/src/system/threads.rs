@@ -12,7 +12,7 @@ const THREADS: usize = 2;
 const HANDSHAKES_NICE: i32 = 10;
 
 /// Lowers the scheduling priority of the current thread. As in nice(1), 19 is the lowest priority.
-fn give_way(nice: i32) {
+fn lower_priority(nice: i32) {
     // On Linux each thread has a priority of its own. Elsewhere this would slow down the whole process.
     #[cfg(target_os = "linux")]
     let _ = rustix::process::setpriority_process(None, nice);
@@ -38,7 +38,7 @@ impl DedicatedRuntime {
     /// clients connect simultaneously, Raft's heartbeats must not wait for them.
     pub fn for_handshakes(threads: usize) -> io::Result<DedicatedRuntime> {
         let mut builder = Builder::new_multi_thread();
-        builder.on_thread_start(|| give_way(HANDSHAKES_NICE));
+        builder.on_thread_start(|| lower_priority(HANDSHAKES_NICE));
         DedicatedRuntime::new(builder.worker_threads(threads).thread_name("raftlock-tls"))
     }
 
@@ -47,7 +47,7 @@ impl DedicatedRuntime {
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> AbortOnDropHandle<T> {
-        let runtime = self.0.as_ref().expect("it is taken out only when this is dropped");
+        let runtime = self.0.as_ref().expect("the runtime is removed only on drop");
         AbortOnDropHandle::new(runtime.spawn(work))
     }
 }

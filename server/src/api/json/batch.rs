@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_decoded_as_by_reflection_or_not_at_all() {
+    fn decoding_matches_reflection_or_falls_back_to_it() {
         let hold = json!({ "resourceId": "a\"é", "clientId": "ann", "fencingToken": u64::MAX.to_string() });
         let lock = json!({
             "resourceId": "a", "clientId": "ann", "requestId": "1", "ttlMs": 1_000, "waitMs": "2", "answerMs": 3,
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_response_is_encoded_as_by_reflection_or_not_at_all() {
+    fn encoding_matches_reflection_or_falls_back_to_it() {
         let usual = json!({ "results": [
             { "lock": { "success": true, "message": "a \"b\"", "fencingToken": "7", "remainingMs": "8", "leaseVersion": "9" } },
             { "index": 1, "unlock": { "success": true, "message": "c" } },

@@ -27,13 +27,13 @@ static METHODS: LazyLock<DescriptorPool> =
 
 /// Converts a message to JSON, using the field names from the `.proto` files. `kind` is the name of the message type.
 pub fn fields(kind: &str, message: &impl Message) -> Value {
-    let kind = METHODS.get_message_by_name(&format!("raftlock.v1.{kind}")).expect("the descriptor has it");
+    let kind = METHODS.get_message_by_name(&format!("raftlock.v1.{kind}")).expect("a known message type");
     let mut fields = DynamicMessage::new(kind);
     fields.transcode_from(message).expect("the code and the descriptor are made from the same files");
     let options = SerializeOptions::new().use_proto_field_name(true).stringify_64_bit_integers(false);
     let json =
         fields.serialize_with_options(serde_json::value::Serializer, &options.skip_default_fields(false));
-    json.expect("its fields have JSON")
+    json.expect("every field can be serialized as JSON")
 }
 
 /// The encoding of messages.
@@ -145,14 +145,14 @@ impl Codec {
         }
         let mut json = Vec::new();
         let message =
-            DynamicMessage::decode(method.output(), message).expect("this server has made the message");
+            DynamicMessage::decode(method.output(), message).expect("this server encoded the message");
         let mut serializer = serde_json::Serializer::new(&mut json);
         // Scripts need `success` to be present even when it is false. `Batch` omits default values, because only libraries call
         // it, and the defaults would triple the size of its responses.
         let options = SerializeOptions::new().skip_default_fields(is_batch);
         message
             .serialize_with_options(&mut serializer, &options)
-            .expect("its fields have JSON, and memory can be written");
+            .expect("serializing a valid message to a Vec cannot fail");
         json
     }
 }

@@ -38,7 +38,7 @@ use crate::net::RemoteEnd;
 
 /// Domain suffixes that an attacker cannot register. They are used for the local host, the local network, Docker and Kubernetes
 /// (<https://www.iana.org/assignments/special-use-domain-names>; ICANN reserved `internal` in 2024).
-const PRIVATE_ENDS: [&str; 4] = [".localhost", ".local", ".internal", ".svc"];
+const PRIVATE_SUFFIXES: [&str; 4] = [".localhost", ".local", ".internal", ".svc"];
 
 /// How long a client may take to send a request body, which is only kilobytes in size.
 const BODY_LIMIT: Duration = Duration::from_secs(5);
@@ -58,20 +58,20 @@ impl Step for Json {
         }
         let (advertised, inner) = (self.advertised.clone(), inner.clone());
         // If the client disconnects, the HTTP server drops this future, which cancels the call and any wait for a lock.
-        let answered = async move {
+        let response = async move {
             let (head, body) = request.into_parts();
             Ok(match ContentKind::of(&head) {
-                Ok(kind) => answer(&advertised, inner, kind, head, body)
+                Ok(kind) => translate_call(&advertised, inner, kind, head, body)
                     .await
                     .unwrap_or_else(|error| failure(kind, error)),
                 Err(error) => error.into_http(),
             })
         };
-        Either::Left(answered.boxed())
+        Either::Left(response.boxed())
     }
 }
 
-async fn answer(
+async fn translate_call(
     advertised: &str,
     inner: impl Inner,
     kind: ContentKind,
@@ -114,14 +114,14 @@ async fn answer(
             return Err(status);
         }
         let message = kind.codec().encode(&method, body.to_bytes().get(FRAME_HEAD..).unwrap_or_default());
-        let mut answer = Response::new(Body::new(Full::from(message)));
-        answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind.name()));
-        Ok(answer)
+        let mut response = Response::new(Body::new(Full::from(message)));
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind.name()));
+        Ok(response)
     };
-    let answer = timeout(time, called).await.unwrap_or_else(|_| Err(error::time_over()));
-    let mut answer = answer.unwrap_or_else(|status| failure(kind, status.into()));
-    answer.headers_mut().extend(cluster.map(|cluster| (HeaderName::from_static(CLUSTER_ID_KEY), cluster)));
-    Ok(answer)
+    let response = timeout(time, called).await.unwrap_or_else(|_| Err(error::time_over()));
+    let mut response = response.unwrap_or_else(|status| failure(kind, status.into()));
+    response.headers_mut().extend(cluster.map(|cluster| (HeaderName::from_static(CLUSTER_ID_KEY), cluster)));
+    Ok(response)
 }
 
 fn failure(kind: ContentKind, error: CallError) -> Response<Body> {
@@ -155,10 +155,10 @@ fn uncompressed(encoding: Option<HeaderValue>, body: Bytes) -> Result<Bytes, Cal
         "gzip" => {
             let mut whole = Vec::new();
             // Read one byte past the limit to detect an oversized body.
-            let most = SESSION_REQUEST_BYTES_MAX as u64 + 1;
-            let read = GzDecoder::new(&*body).take(most).read_to_end(&mut whole);
+            let limit = SESSION_REQUEST_BYTES_MAX as u64 + 1;
+            let read = GzDecoder::new(&*body).take(limit).read_to_end(&mut whole);
             read.map_err(|error| CallError::invalid(format!("the request body is not valid gzip: {error}")))?;
-            if whole.len() as u64 == most { Err(CallError::large()) } else { Ok(whole.into()) }
+            if whole.len() as u64 == limit { Err(CallError::large()) } else { Ok(whole.into()) }
         }
         _ => {
             let text = format!("content-encoding {encoding:?} is not supported: use gzip or identity");
@@ -186,7 +186,7 @@ fn check_origin(head: &Parts, advertised: &str) -> Result<(), CallError> {
     let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
     // A name without a dot belongs to this machine or its local network.
     let is_local = !host.is_empty() && !host.contains('.')
-        || PRIVATE_ENDS.iter().any(|end| host.to_ascii_lowercase().ends_with(end));
+        || PRIVATE_SUFFIXES.iter().any(|end| host.to_ascii_lowercase().ends_with(end));
     if is_address || is_local || host.eq_ignore_ascii_case(advertised) {
         return Ok(());
     }

@@ -86,11 +86,11 @@ impl Step for CountCalls {
             return Either::Right(inner.call(request));
         }
         let mut call = self.0.begin(name.unwrap_or_default());
-        let answer = inner.call(request);
+        let response = inner.call(request);
         Either::Left(
             async move {
-                let Ok(response) = answer.await;
-                call.answered(&response);
+                let Ok(response) = response.await;
+                call.note_response(&response);
                 Ok(response)
             }
             .boxed(),
@@ -107,7 +107,7 @@ pub(crate) struct RunningCall {
 }
 
 impl RunningCall {
-    fn answered(&mut self, response: &Response<Body>) {
+    fn note_response(&mut self, response: &Response<Body>) {
         self.code = match response.headers().get("grpc-status") {
             Some(code) => Code::from_bytes(code.as_bytes()),
             // A successful call sends its status in the trailers, not in the headers.

@@ -38,46 +38,46 @@ impl Step for Identify {
         let requester = match &self.rights {
             None => Ok(Requester::Trusted),
             Some(_) if request.uri().path().starts_with(HEALTH) => {
-                let answer = timeout(HEALTH_LIMIT, inner.call(request));
+                let response = timeout(HEALTH_LIMIT, inner.call(request));
                 let too_late = || Ok(status::too_slow().into_http());
-                return Either::Left(answer.map(move |answer| answer.unwrap_or_else(|_| too_late())).boxed());
+                return Either::Left(response.map(move |response| response.unwrap_or_else(|_| too_late())).boxed());
             }
-            Some(rights) => match Requester::identify(rights, remote(&request), authorization(&request)) {
+            Some(acl) => match Requester::identify(acl, remote(&request), authorization(&request)) {
                 Err(AccessDenied::UnknownKey { issuer, .. }) => {
-                    let (rights, edge, inner) = (rights.clone(), self.edge.clone(), inner.clone());
-                    let answer =
-                        async move { Ok(after_reload(&rights, &edge, &issuer, inner, request).await) };
-                    return Either::Left(answer.boxed());
+                    let (acl, edge, inner) = (acl.clone(), self.edge.clone(), inner.clone());
+                    let response =
+                        async move { Ok(after_reload(&acl, &edge, &issuer, inner, request).await) };
+                    return Either::Left(response.boxed());
                 }
                 requester => requester,
             },
         };
         match identified(request, requester) {
             Ok(request) => Either::Right(inner.call(request)),
-            Err(refused) => Either::Left(ready(Ok(status::access_denied(&refused).into_http())).boxed()),
+            Err(denial) => Either::Left(ready(Ok(status::access_denied(&denial).into_http())).boxed()),
         }
     }
 }
 
 /// Serves a request whose JWT names a key that `issuer` may have just published.
 async fn after_reload(
-    rights: &Arc<Acl>,
+    acl: &Arc<Acl>,
     edge: &Edge,
     issuer: &str,
     inner: impl Inner,
     request: Request<Body>,
 ) -> Response<Body> {
     let (remote, authorization) = (remote(&request), authorization(&request));
-    let requester = Requester::identify_after_reload(rights, remote, authorization, issuer).await;
+    let requester = Requester::identify_after_reload(acl, remote, authorization, issuer).await;
     match identified(request, requester) {
         Ok(request) => {
             let Ok(response) = inner.oneshot(request).await;
             response
         }
-        Err(refused) => {
-            let mut status = status::access_denied(&refused);
+        Err(denial) => {
+            let mut status = status::access_denied(&denial);
             // A new client keeps retrying only once it knows that it has reached a cluster.
-            if let (AccessDenied::NewKey(_), Some(cluster)) = (&refused, edge.cluster()) {
+            if let (AccessDenied::NewKey(_), Some(cluster)) = (&denial, edge.cluster()) {
                 status.metadata_mut().insert(CLUSTER_ID_KEY, cluster.clone());
             }
             status.into_http()
@@ -93,7 +93,7 @@ fn identified(
     // A proxy would treat `UNAVAILABLE` as a failure of this server, and drop the connection that its other clients use. So on a
     // shared connection, retryable authentication errors become final.
     let is_shared = || request.headers().contains_key(SHARED_CONNECTION_KEY);
-    let requester = requester.map_err(|refused| match refused {
+    let requester = requester.map_err(|denial| match denial {
         AccessDenied::Expiring(why) if is_shared() => AccessDenied::Expired(why),
         AccessDenied::KeysUnavailable(why) | AccessDenied::NewKey(why) if is_shared() => {
             AccessDenied::Unknown(why)

@@ -1,8 +1,9 @@
 //! Limits how long the client requests of a port may occupy a thread before they yield to other tasks.
 //!
-//! Without connection threads, Raft shares its thread with every client request, and tokio runs ready tasks in FIFO order. With a thousand expensive requests ready,
-//! each step of a heartbeat would wait for all of them, and the followers would elect a new leader. So every poll of a request is timed.
-//! After [`SLICE`], further polls wait here instead of in tokio's run queue, and are resumed in groups after all other tasks have run.
+//! Without connection threads, Raft shares its thread with every client request, and tokio runs ready tasks in FIFO order. With a
+//! thousand expensive requests ready, each step of a heartbeat would wait for all of them, and the followers would elect a new
+//! leader. So every poll of a request is timed. After [`SLICE`], further polls wait here instead of in tokio's run queue, and are
+//! resumed in groups after all other tasks have run.
 //!
 //! Waiting polls are sorted into FIFO queues called lanes, by the approximate size of their connection's recent requests and
 //! responses. The lanes are served round-robin, so a holder's renewals do not wait behind other clients' large requests. Sizes
@@ -308,7 +309,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_loop_takes_a_break_only_if_it_has_not_waited_for_input() {
+    async fn a_loop_yields_only_if_it_has_not_waited_for_input() {
         let mut breaks = Breaks::new();
         breaks.next_input(tokio::time::sleep(SLICE)).await;
         assert!(breaks.take_if_due().now_or_never().is_some());

@@ -31,7 +31,7 @@ const PREFACE_BYTES: usize = 24;
 
 /// The maximum number of bytes that an HTTP/1 client may send before it receives a response: twice the largest request, because
 /// the server reads ahead. HTTP/2 relies on flow control instead.
-const UNANSWERED_MAX: usize = 2 * (HEADER_BYTES_MAX as usize + SESSION_REQUEST_BYTES_MAX);
+const READ_AHEAD_MAX: usize = 2 * (HEADER_BYTES_MAX as usize + SESSION_REQUEST_BYTES_MAX);
 
 /// The maximum number of connections per port, regardless of the file descriptor limit. Each connection uses tens of kilobytes,
 /// so the total is a few gigabytes.
@@ -42,9 +42,9 @@ const CONNECTIONS_MAX: usize = 100_000;
 pub struct Gate {
     port: &'static str,
     /// The limit on the total number of connections.
-    most: usize,
+    max: usize,
     /// The limit per remote address. Usually half of the total, so that no single address can exhaust the port.
-    most_of_one: usize,
+    max_per_address: usize,
     open: Mutex<Open>,
 }
 
@@ -52,7 +52,7 @@ pub struct Gate {
 struct Open {
     all: Count,
     /// The number of connections rejected since the server started.
-    refused: u64,
+    rejected: u64,
     /// Addresses with at least one open connection.
     by_address: HashMap<IpAddr, Count>,
 }
@@ -62,7 +62,7 @@ struct Count {
     connections: usize,
     /// Whether connections are being rejected and a warning has been logged. Suppresses further warnings until there is room
     /// again.
-    refusing: bool,
+    is_rejecting: bool,
 }
 
 impl Gate {
@@ -79,22 +79,22 @@ impl Gate {
     /// The gate of the port for probes and metrics, which a few monitors poll every few seconds. The per-address limit is low, so
     /// that other clients cannot crowd them out.
     pub fn http() -> Arc<Gate> {
-        Gate { most_of_one: 32, ..Gate::of("http", 256) }.into()
+        Gate { max_per_address: 32, ..Gate::of("http", 256) }.into()
     }
 
-    fn new(port: &'static str, most: usize) -> Arc<Gate> {
-        Arc::new(Gate::of(port, most))
+    fn new(port: &'static str, max: usize) -> Arc<Gate> {
+        Arc::new(Gate::of(port, max))
     }
 
-    fn of(port: &'static str, most: usize) -> Gate {
-        let most = most.clamp(2, CONNECTIONS_MAX);
-        Gate { port, most, most_of_one: most / 2, open: Mutex::default() }
+    fn of(port: &'static str, max: usize) -> Gate {
+        let max = max.clamp(2, CONNECTIONS_MAX);
+        Gate { port, max, max_per_address: max / 2, open: Mutex::default() }
     }
 
     /// Returns the port's name, the number of open connections, and the number rejected since the server started.
     pub fn counts(&self) -> (&'static str, usize, u64) {
         let open = lock(&self.open);
-        (self.port, open.all.connections, open.refused)
+        (self.port, open.all.connections, open.rejected)
     }
 
     /// Returns the connection if there is room for it. Otherwise drops it, which closes it.
@@ -103,12 +103,12 @@ impl Gate {
         let mut open = lock(&self.open);
         let open = &mut *open;
         // Count the connection as rejected for now, and undo that below if it is admitted.
-        open.refused += 1;
-        if !open.all.has_room(self.most) {
-            if open.all.begins_to_refuse() {
+        open.rejected += 1;
+        if !open.all.has_room(self.max) {
+            if open.all.note_rejection() {
                 tracing::warn!(
                     port = self.port,
-                    most = self.most,
+                    most = self.max,
                     "rejecting connections: connection limit reached"
                 );
             }
@@ -116,43 +116,43 @@ impl Gate {
         }
         if let Some(address) = address {
             let count = open.by_address.entry(address).or_default();
-            if !count.has_room(self.most_of_one) {
-                if count.begins_to_refuse() {
-                    let (port, most) = (self.port, self.most_of_one);
-                    tracing::warn!(port, %address, most, "rejecting connections from this address: per-address limit reached");
+            if !count.has_room(self.max_per_address) {
+                if count.note_rejection() {
+                    let (port, max) = (self.port, self.max_per_address);
+                    tracing::warn!(port, %address, most = max, "rejecting connections from this address: per-address limit reached");
                 }
                 return None;
             }
             count.connections += 1;
         }
         open.all.connections += 1;
-        open.refused -= 1;
-        let place = ConnectionSlot { gate: self.clone(), address };
+        open.rejected -= 1;
+        let slot = ConnectionSlot { gate: self.clone(), address };
         Some(LimitedConnection {
             stream,
             remote,
             preface: Some(PrefaceDeadline::new()),
             protocol: HttpVersion::Unknown,
-            unanswered: 0,
-            _place: place,
+            read_ahead: 0,
+            _slot: slot,
         })
     }
 }
 
 impl Count {
-    fn has_room(&self, most: usize) -> bool {
-        self.connections < most
+    fn has_room(&self, max: usize) -> bool {
+        self.connections < max
     }
 
     /// Records a rejection, and returns whether it is the first since there was last room.
-    fn begins_to_refuse(&mut self) -> bool {
-        !std::mem::replace(&mut self.refusing, true)
+    fn note_rejection(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_rejecting, true)
     }
 
-    fn leave(&mut self, most: usize) {
+    fn leave(&mut self, max: usize) {
         self.connections -= 1;
         // Reset only when the count is an eighth below the limit. Otherwise churn at the limit would flood the log with warnings.
-        self.refusing &= self.connections >= most - most / 8;
+        self.is_rejecting &= self.connections >= max - max / 8;
     }
 }
 
@@ -165,10 +165,10 @@ struct ConnectionSlot {
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         let mut open = lock(&self.gate.open);
-        open.all.leave(self.gate.most);
+        open.all.leave(self.gate.max);
         let Some(address) = self.address else { return };
         let count = open.by_address.get_mut(&address).expect("its connection was counted");
-        count.leave(self.gate.most_of_one);
+        count.leave(self.gate.max_per_address);
         if count.connections == 0 {
             open.by_address.remove(&address);
         }
@@ -183,8 +183,8 @@ pub struct LimitedConnection {
     preface: Option<PrefaceDeadline>,
     protocol: HttpVersion,
     /// The number of bytes received since the server last wrote a response.
-    unanswered: usize,
-    _place: ConnectionSlot,
+    read_ahead: usize,
+    _slot: ConnectionSlot,
 }
 
 /// The HTTP version of a connection, inferred from the first bytes that the server writes.
@@ -223,15 +223,15 @@ impl LimitedConnection {
     }
 
     fn note_read(&mut self, bytes: usize) -> io::Result<()> {
-        self.unanswered += bytes;
-        if self.protocol != HttpVersion::Two && self.unanswered > UNANSWERED_MAX {
+        self.read_ahead += bytes;
+        if self.protocol != HttpVersion::Two && self.read_ahead > READ_AHEAD_MAX {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "HTTP/1 request is too large"));
         }
         Ok(())
     }
 
-    fn note_answer(&mut self, bytes: &[u8]) {
-        self.unanswered = 0;
+    fn note_response(&mut self, bytes: &[u8]) {
+        self.read_ahead = 0;
         if self.protocol == HttpVersion::Unknown {
             self.protocol = if bytes.starts_with(b"HTTP/1") { HttpVersion::One } else { HttpVersion::Two };
         }
@@ -260,7 +260,7 @@ impl AsyncWrite for LimitedConnection {
     /// The deadline also applies to writes: if the server writes first, that write waits for the TLS handshake.
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         self.check_deadline(cx)?;
-        self.note_answer(buf);
+        self.note_response(buf);
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }
 
@@ -281,7 +281,7 @@ impl AsyncWrite for LimitedConnection {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         self.check_deadline(cx)?;
-        self.note_answer(bufs.iter().find(|buf| !buf.is_empty()).map_or(&[], |buf| buf));
+        self.note_response(bufs.iter().find(|buf| !buf.is_empty()).map_or(&[], |buf| buf));
         Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
     }
 
@@ -306,49 +306,49 @@ mod tests {
     }
 
     /// Opens up to `size` connections from one address, stopping at the first rejection.
-    fn crowd(gate: &Arc<Gate>, address: [u8; 4], size: usize) -> Vec<(LimitedConnection, DuplexStream)> {
+    fn connect_many(gate: &Arc<Gate>, address: [u8; 4], size: usize) -> Vec<(LimitedConnection, DuplexStream)> {
         (0..size).map_while(|_| connect(gate, address)).collect()
     }
 
     #[tokio::test]
-    async fn one_address_gets_half_of_the_places_and_all_get_them_all() {
+    async fn connections_are_limited_in_total_and_to_half_of_that_per_address() {
         let gate = Gate::new("test", 10);
-        let one = crowd(&gate, [10, 0, 0, 1], 100);
+        let one = connect_many(&gate, [10, 0, 0, 1], 100);
         assert_eq!(one.len(), 5);
-        let two = crowd(&gate, [10, 0, 0, 2], 3);
-        let three = crowd(&gate, [10, 0, 0, 3], 100);
+        let two = connect_many(&gate, [10, 0, 0, 2], 3);
+        let three = connect_many(&gate, [10, 0, 0, 3], 100);
         assert_eq!((two.len(), three.len()), (3, 2));
         assert!(gate.admit(Box::new(duplex(1).0), RemoteEnd::default()).is_none(), "ten are open");
         assert_eq!(gate.counts(), ("test", 10, 3));
         drop(one);
-        assert_eq!(crowd(&gate, [10, 0, 0, 1], 100).len(), 5);
+        assert_eq!(connect_many(&gate, [10, 0, 0, 1], 100).len(), 5);
         drop((two, three));
         let open = lock(&gate.open);
         assert_eq!(
             (open.all.connections, open.by_address.len()),
             (0, 0),
-            "nothing is kept of those who left"
+            "closed connections leave no state behind"
         );
     }
 
     #[tokio::test]
-    async fn refusals_are_told_once_until_there_is_room_again() {
-        let mut count = Count { connections: 80, refusing: false };
-        assert!(count.begins_to_refuse() && !count.begins_to_refuse());
+    async fn rejections_are_logged_once_until_there_is_room_again() {
+        let mut count = Count { connections: 80, is_rejecting: false };
+        assert!(count.note_rejection() && !count.note_rejection());
         for _ in 0..10 {
             count.leave(80);
-            assert!(!count.begins_to_refuse(), "{count:?}");
+            assert!(!count.note_rejection(), "{count:?}");
         }
         count.leave(80);
-        assert!(count.begins_to_refuse());
+        assert!(count.note_rejection());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_says_nothing_or_says_it_slowly_is_shown_out() {
+    async fn a_client_that_sends_the_preface_too_slowly_is_disconnected() {
         let gate = Gate::new("test", 10);
         let begun = Instant::now();
         let (mut ours, mut slow) = connect(&gate, [10, 0, 0, 1]).expect("room");
-        let speaking = tokio::spawn(async move {
+        let sending = tokio::spawn(async move {
             for byte in PREFACE {
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 if slow.write_all(&[*byte]).await.is_err() {
@@ -356,24 +356,24 @@ mod tests {
                 }
             }
         });
-        let mut heard = Vec::new();
-        let ended = ours.read_to_end(&mut heard).await.expect_err("it took too long");
+        let mut received = Vec::new();
+        let ended = ours.read_to_end(&mut received).await.expect_err("it took too long");
         assert_eq!((ended.kind(), begun.elapsed()), (io::ErrorKind::TimedOut, PREFACE_LIMIT));
-        assert!(heard.len() < PREFACE_BYTES);
+        assert!(received.len() < PREFACE_BYTES);
         drop(ours);
-        speaking.await.expect("it is told");
+        sending.await.expect("the client notices the disconnect");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_has_introduced_himself_may_be_silent() {
+    async fn a_connection_may_be_idle_after_its_preface() {
         let gate = Gate::new("test", 10);
         let (mut ours, mut theirs) = connect(&gate, [10, 0, 0, 1]).expect("room");
         theirs.write_all(&PREFACE[..20]).await.expect("it is open");
-        let mut heard = [0; 20];
-        ours.read_exact(&mut heard).await.expect("it is open");
+        let mut received = [0; 20];
+        ours.read_exact(&mut received).await.expect("it is open");
         tokio::time::sleep(PREFACE_LIMIT - Duration::from_millis(1)).await;
         theirs.write_all(&PREFACE[20..]).await.expect("it is open");
-        ours.read_exact(&mut heard[..4]).await.expect("the preface is whole");
+        ours.read_exact(&mut received[..4]).await.expect("the preface is complete");
         let silence = tokio::time::timeout(PREFACE_LIMIT * 100, ours.read_u8()).await;
         assert!(silence.is_err(), "{silence:?}");
     }

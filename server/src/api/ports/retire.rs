@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_election_retires_nothing_and_a_longer_outage_does_until_it_ends() {
+    async fn connections_are_retired_during_a_long_outage_but_not_during_an_election() {
         let (ready, readiness) = watch::channel(true);
         let (retiring, is_retiring) = watch::channel(false);
         let following = tokio::spawn(follow_readiness(readiness, retiring));

@@ -112,12 +112,12 @@ pub async fn serve_connection(
 pub async fn run_http<A>(
     mut port: Box<dyn Listen>,
     gate: Arc<Gate>,
-    answer: impl Fn(Parts) -> A + Clone + Send + 'static,
+    handler: impl Fn(Parts) -> A + Clone + Send + 'static,
 ) where
     A: Future<Output = Response<String>> + Send + 'static,
 {
     let pages = tower::service_fn(move |request: Request<Body>| {
-        answer(request.into_parts().0).map(|response| Ok::<_, Infallible>(response.map(Body::new)))
+        handler(request.into_parts().0).map(|response| Ok::<_, Infallible>(response.map(Body::new)))
     });
     let (server, runtime, mut open) = (Arc::new(builder(HTTP_STREAMS)), Handle::current(), JoinSet::new());
     loop {
@@ -182,7 +182,7 @@ fn no_grpc() -> Response<Body> {
 }
 
 /// The prefixes of tonic's error messages for a malformed request, percent-encoded as in the `grpc-message` header.
-const NO_MESSAGE: [&str; 3] = [
+const MALFORMED_PREFIXES: [&str; 3] = [
     "failed%20to%20decode%20Protobuf",
     "Error%20decompressing",
     "protocol%20error:%20received%20message%20with%20invalid%20compression",
@@ -195,7 +195,7 @@ fn corrected(mut response: Response<Body>) -> Response<Body> {
     let better = match code {
         "11" => status::too_large(),
         "8" if message.starts_with("Error%20decompressing") => status::too_large(),
-        "13" if NO_MESSAGE.iter().any(|start| message.starts_with(start)) => status::invalid(
+        "13" if MALFORMED_PREFIXES.iter().any(|start| message.starts_with(start)) => status::invalid(
             "the request is not a valid protobuf message for this method, or contains a string that is not UTF-8",
         ),
         _ => return response,

@@ -87,7 +87,7 @@ impl Edge {
         }
         let mut expelled = pin!(requester.expelled());
         let mut expired = pin!(requester.expired());
-        let (mut place, mut breaks) = (None, Breaks::new());
+        let (mut slot, mut breaks) = (None, Breaks::new());
         let ending = loop {
             tokio::select! {
                 biased;
@@ -101,17 +101,17 @@ impl Edge {
                         queue.moved();
                     }
                 }
-                refused = &mut expelled => break Ending::Failed(status::access_denied(&refused)),
-                refused = &mut expired => break Ending::Failed(status::access_denied(&refused)),
+                denial = &mut expelled => break Ending::Failed(status::access_denied(&denial)),
+                denial = &mut expired => break Ending::Failed(status::access_denied(&denial)),
                 Some(message) = async { cancels.as_mut()?.recv().await } => current.send(message).await,
                 message = breaks.next_input(incoming.message()) => match message {
-                    Ok(Some(mut message)) => match self.admit_all(requester, raft, &mut message, &mut place).await {
-                        Ok(answers) => {
-                            answers.into_iter().for_each(|answer| queue.push(answer));
+                    Ok(Some(mut message)) => match self.admit_all(requester, raft, &mut message, &mut slot).await {
+                        Ok(errors) => {
+                            errors.into_iter().for_each(|error| queue.push(error));
                             current.send(message).await;
                             breaks.take_if_due().await;
                         }
-                        Err(refused) => break Ending::Failed(status::access_denied(&refused)),
+                        Err(denial) => break Ending::Failed(status::access_denied(&denial)),
                     },
                     Ok(None) => break Ending::Done,
                     Err(status) => break ending_of(&status),
@@ -128,17 +128,17 @@ impl Edge {
         requester: &Requester,
         raft: Option<&RaftHandle>,
         message: &mut SessionRequest,
-        place: &mut Option<QuotaSlot>,
+        slot: &mut Option<QuotaSlot>,
     ) -> Result<Vec<Event>, AccessDenied> {
         let access = requester.access()?;
         let needs_table = message.ops.iter().flat_map(|op| &op.op).any(|op| access.needs_table(op));
         let Some(raft) = raft.filter(|_| needs_table) else {
-            return Ok(access.admit_all(message, place, None));
+            return Ok(access.admit_all(message, slot, None));
         };
         // Continue even if catching up fails. A stale table is safe, because a ticket (a request's number within its session) is
         // executed only once, and a denial never revokes a grant that was already sent.
         let _ = tokio::time::timeout(STREAM_CATCH_UP_LIMIT, Box::pin(self.caught_up(Some(raft)))).await;
-        Ok(raft.machine().read(|table| access.admit_all(message, place, Some(table))).await)
+        Ok(raft.machine().read(|table| access.admit_all(message, slot, Some(table))).await)
     }
 }
 

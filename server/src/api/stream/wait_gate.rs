@@ -129,9 +129,9 @@ impl WaitGate {
             let found = self.machine.read(read).await;
             for ((session, ticket), acquire) in found {
                 match self.requester.recheck(&acquire) {
-                    Err(refused @ AccessDenied::Denied(_)) => {
+                    Err(denial @ AccessDenied::Denied(_)) => {
                         self.waits.set((session, ticket), WaitStanding::Denied);
-                        queue.push(ticket_error(session, ticket, refused.op_error()));
+                        queue.push(ticket_error(session, ticket, denial.op_error()));
                     }
                     // Other errors mean that the credentials were removed, which closes the stream. The waiter stays queued,
                     // because the client may return with a new auth token.
@@ -349,14 +349,14 @@ mod tests {
     }
 
     #[test]
-    fn a_resume_withholds_the_grant_too_and_repeats_the_cancel() {
+    fn a_resume_also_withholds_the_grant_and_retries_the_cancel() {
         let (mut waits, moved) = (cancelled(), Event::Moved(v1::Moved {}));
         assert_eq!(sent(&mut waits, &[moved.clone(), resumed(&[1, 2], &[])]), [moved, resumed(&[2], &[1])]);
         assert_eq!(waits.due, BTreeSet::from([KEY]));
     }
 
     #[test]
-    fn a_cancel_that_the_leader_did_not_take_is_repeated() {
+    fn a_cancel_that_the_leader_rejected_is_retried() {
         let mut waits = cancelled();
         let busy = v1::OpError { retry_after_ms: 100, ..convert::error(reason::QUEUE_BUSY, String::new()) };
         sent(&mut waits, &[outcome(Outcome::Error(busy))]);

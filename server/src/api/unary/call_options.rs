@@ -8,7 +8,7 @@ use tonic::metadata::MetadataMap;
 use crate::api::grpc_timeout::deadline;
 use crate::api::relay::ENVELOPE_METADATA;
 use crate::api::unary::forward::BatchRelay;
-use crate::leader::AWAY_MAX;
+use crate::leader::ABANDON_GRACE;
 
 /// How a call is executed.
 #[derive(Clone, Copy)]
@@ -26,7 +26,7 @@ pub enum Forwarding {
     Allowed,
     /// `grace` is how long a waiting request keeps its queue position after the call is canceled.
     Forbidden {
-        away: Duration,
+        grace: Duration,
     },
 }
 
@@ -35,8 +35,8 @@ impl CallOptions<'static> {
         let forwarding = match metadata.contains_key(NO_FORWARD_KEY) {
             false => Forwarding::Allowed,
             // A follower forwarded this call. If that follower fails, the client needs time to retry through another server.
-            true if metadata.contains_key(ENVELOPE_METADATA) => Forwarding::Forbidden { away: AWAY_MAX },
-            true => Forwarding::Forbidden { away: Duration::ZERO },
+            true if metadata.contains_key(ENVELOPE_METADATA) => Forwarding::Forbidden { grace: ABANDON_GRACE },
+            true => Forwarding::Forbidden { grace: Duration::ZERO },
         };
         CallOptions { limit: deadline(metadata.as_ref()), forwarding, batch: None }
     }

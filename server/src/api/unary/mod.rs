@@ -47,7 +47,7 @@ impl UnaryCalls {
         let name = request.resource_id.clone();
         let machine = self.raft.get().filter(|_| request.wait_ms > 0).map(|raft| raft.machine().clone());
         let mut call = WaitingCall { request, machine };
-        let answer = async {
+        let response = async {
             match self.admit(requester, &mut call).await? {
                 (_, Admitted::AsHolder(denial)) => {
                     Box::pin(self.retry_as_holder(call.request, denial, options)).await
@@ -58,7 +58,7 @@ impl UnaryCalls {
                 _ => Box::pin(self.try_lock(call.request, options)).await,
             }
         };
-        redacted(requester, &name, while_known(requester, pin!(answer)).await)
+        redacted(requester, &name, while_known(requester, pin!(response)).await)
     }
 
     pub async fn unlock(
@@ -68,11 +68,11 @@ impl UnaryCalls {
         options: CallOptions<'_>,
     ) -> Result<v1::UnlockResponse, Status> {
         let name = request.resource_id.clone();
-        let answer = async {
+        let response = async {
             self.admit(requester, &mut request).await?;
             self.write(request, options, LocalLeader::unlock).await
         };
-        redacted(requester, &name, while_known(requester, pin!(answer)).await)
+        redacted(requester, &name, while_known(requester, pin!(response)).await)
     }
 
     pub async fn renew(
@@ -82,11 +82,11 @@ impl UnaryCalls {
         options: CallOptions<'_>,
     ) -> Result<v1::RenewResponse, Status> {
         let name = request.resource_id.clone();
-        let answer = async {
+        let response = async {
             self.admit(requester, &mut request).await?;
             self.write(request, options, LocalLeader::renew).await
         };
-        redacted(requester, &name, while_known(requester, pin!(answer)).await)
+        redacted(requester, &name, while_known(requester, pin!(response)).await)
     }
 
     /// Authorizes a call. If the permission is missing, checks the lock table to see whether the caller is exempt as a holder.
@@ -111,11 +111,11 @@ impl UnaryCalls {
         &self,
         request: Q,
         options: CallOptions<'_>,
-        here: impl AsyncFnOnce(&LocalLeader, Q, Option<Duration>) -> Result<Q::Response, Status>,
+        local: impl AsyncFnOnce(&LocalLeader, Q, Option<Duration>) -> Result<Q::Response, Status>,
     ) -> Result<Q::Response, Status> {
-        let there =
+        let remote =
             async |link, request| forward(link, options.batch, CallKind::Write, request, options.limit).await;
-        route(&self.edge, options, request, here, there).await
+        route(&self.edge, options, request, local, remote).await
     }
 
     async fn try_lock(
@@ -123,9 +123,9 @@ impl UnaryCalls {
         request: v1::LockRequest,
         options: CallOptions<'_>,
     ) -> Result<v1::LockResponse, Status> {
-        let here =
+        let local =
             async |leader: &LocalLeader, request, limit| leader.lock(&request, limit, Duration::ZERO).await;
-        self.write(request, options, here).await
+        self.write(request, options, local).await
     }
 
     /// Serves the retry of a granted `Lock` whose principal has since lost the permission. If the hold ends just before the retry
@@ -137,12 +137,12 @@ impl UnaryCalls {
         options: CallOptions<'_>,
     ) -> Result<v1::LockResponse, Status> {
         let (resource_id, client_id) = (request.resource_id.clone(), request.client_id.clone());
-        let answer = self.try_lock(v1::LockRequest { wait_ms: 0, answer_ms: 0, ..request }, options).await?;
-        if answer.message == convert::ALREADY_HELD {
-            return Ok(answer);
+        let response = self.try_lock(v1::LockRequest { wait_ms: 0, answer_ms: 0, ..request }, options).await?;
+        if response.message == convert::ALREADY_HELD {
+            return Ok(response);
         }
-        if answer.success {
-            let fencing_token = answer.fencing_token;
+        if response.success {
+            let fencing_token = response.fencing_token;
             let unlock = v1::UnlockRequest { resource_id, client_id, fencing_token, ..Default::default() };
             // If this fails, the lease expires.
             let _ = self.write(unlock, options, LocalLeader::unlock).await;
@@ -156,16 +156,16 @@ pub(crate) async fn route<Q, A>(
     edge: &Edge,
     options: CallOptions<'_>,
     request: Q,
-    here: impl AsyncFnOnce(&LocalLeader, Q, Option<Duration>) -> Result<A, Status>,
-    there: impl AsyncFnOnce(Arc<RelayLink>, Q) -> Result<A, Status>,
+    local: impl AsyncFnOnce(&LocalLeader, Q, Option<Duration>) -> Result<A, Status>,
+    remote: impl AsyncFnOnce(Arc<RelayLink>, Q) -> Result<A, Status>,
 ) -> Result<A, Status> {
     match edge.route() {
-        Route::Here(leader) => here(&leader, request, options.limit).await,
+        Route::Here(leader) => local(&leader, request, options.limit).await,
         Route::There(relay) if options.forwarding != Forwarding::Allowed => {
             Err(status::not_leader(Some(&relay.leader)))
         }
         // Boxed, because this future is large, and even calls that are not forwarded would copy it several times.
-        Route::There(relay) => Box::pin(there(relay, request)).await,
+        Route::There(relay) => Box::pin(remote(relay, request)).await,
         Route::Nowhere(why) => Err(why.status()),
     }
 }
@@ -176,23 +176,23 @@ pub(crate) async fn route<Q, A>(
 /// The expiry of a JWT does not cancel the call, which may already be committed. It only interrupts waiting: see `wait.rs`.
 pub(crate) async fn while_known<A>(
     requester: &Requester,
-    answer: Pin<&mut impl Future<Output = Result<A, Status>>>,
+    response: Pin<&mut impl Future<Output = Result<A, Status>>>,
 ) -> Result<A, Status> {
     tokio::select! {
         biased;
-        answer = answer => answer,
+        response = response => response,
         // The call may have been waiting for a long time. Dropping it releases any lock that it is granted.
-        refused = requester.expelled() => Err(denied(refused)),
+        denial = requester.expelled() => Err(denied(denial)),
     }
 }
 
 /// Removes other holders of the lock `name` from a response, unless the requester may see them.
-fn redacted<A: Redact>(requester: &Requester, name: &str, answer: Result<A, Status>) -> Result<A, Status> {
-    let mut answer = answer?;
-    requester.redact(name, &mut answer);
-    Ok(answer)
+fn redacted<A: Redact>(requester: &Requester, name: &str, response: Result<A, Status>) -> Result<A, Status> {
+    let mut response = response?;
+    requester.redact(name, &mut response);
+    Ok(response)
 }
 
-pub(crate) fn denied(refused: AccessDenied) -> Status {
-    status::access_denied(&refused)
+pub(crate) fn denied(denial: AccessDenied) -> Status {
+    status::access_denied(&denial)
 }

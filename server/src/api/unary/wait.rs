@@ -42,7 +42,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 /// How long a call whose JWT has expired may take to secure its queue position. Shorter than the margin that clients add to the
 /// timeout of a long poll.
-const KEEP_PLACE_LIMIT: Duration = Duration::from_secs(1);
+const KEEP_POSITION_LIMIT: Duration = Duration::from_secs(1);
 
 /// A `Lock` call that may wait, on the server that its client is connected to.
 pub struct WaitingCall {
@@ -53,9 +53,9 @@ pub struct WaitingCall {
 
 impl WaitingCall {
     /// Whether this call is a long poll and `predicate` holds for this server's lock table.
-    fn is_part_and(&self, is_so: impl FnOnce(MidBatchView<'_>) -> bool) -> bool {
+    fn is_long_poll_and(&self, predicate: impl FnOnce(MidBatchView<'_>) -> bool) -> bool {
         self.request.answer_ms > 0
-            && self.machine.as_ref().is_some_and(|machine| machine.read_unsynchronized(is_so))
+            && self.machine.as_ref().is_some_and(|machine| machine.read_unsynchronized(predicate))
     }
 }
 
@@ -81,7 +81,7 @@ impl Guarded for WaitingCall {
     }
 
     fn is_continuation(&self) -> bool {
-        self.is_part_and(|table| self.command().is_some_and(|command| table.is_repeat(&command)))
+        self.is_long_poll_and(|table| self.command().is_some_and(|command| table.is_repeat(&command)))
     }
 }
 
@@ -101,7 +101,7 @@ pub async fn lock(
 ) -> Result<LockResponse, Status> {
     // With an older state machine version, the leader may not know `answer_ms`, and a client could not cancel a long-polled wait.
     if options.forwarding == Forwarding::Allowed
-        && call.is_part_and(|table| table.settings().is_some() && table.rules() < RULES_OF_WAITS)
+        && call.is_long_poll_and(|table| table.settings().is_some() && table.rules() < RULES_OF_WAITS)
     {
         return Err(status::invalid(
             // Do not reword: released Go, JavaScript and Java clients look for `answerMs` in this message.
@@ -116,8 +116,8 @@ pub async fn lock(
         && machine.zip(request.command()).is_some_and(|(machine, command)| {
             !machine.read_unsynchronized(|table| table.would_wait(&command))
         });
-    let place = match (!seems_available).then(|| access.place(Operation::Lock, id)) {
-        Some(Ok(place)) => place,
+    let slot = match (!seems_available).then(|| access.place(Operation::Lock, id)) {
+        Some(Ok(slot)) => slot,
         None | Some(Err(_)) => {
             let began = Instant::now();
             let tried = send(edge, &mut LockRequest { wait_ms: 0, ..request.clone() }, options).await?;
@@ -126,20 +126,20 @@ pub async fn lock(
             }
             options.limit = options.limit.map(|limit| limit.saturating_sub(began.elapsed()));
             request.wait_ms = (request.wait_ms - began.elapsed().as_millis() as i64).max(1);
-            let place = access.place(Operation::Lock, id).inspect_err(|refused| access.note(refused));
-            place.map_err(|refused| status::access_denied(&refused))?
+            let slot = access.place(Operation::Lock, id).inspect_err(|denial| access.note(denial));
+            slot.map_err(|denial| status::access_denied(&denial))?
         }
     };
-    let (answer, expiry) = match requester {
+    let (response, expiry) = match requester {
         Requester::Trusted => (send(edge, &mut request, options).await?, None),
         Requester::Client(_) => {
             Box::pin(send_while_permitted(edge, requester, &mut request, options)).await?
         }
     };
-    if let Some(place) = place.filter(|_| answer.queued) {
-        place.reserve_for_next_poll();
+    if let Some(slot) = slot.filter(|_| response.queued) {
+        slot.reserve_for_next_poll();
     }
-    expiry.map_or(Ok(answer), |refused| Err(status::access_denied(&refused)))
+    expiry.map_or(Ok(response), |denial| Err(status::access_denied(&denial)))
 }
 
 /// Like [`send_until_expiry`], but also stops waiting when the requester loses its permission.
@@ -160,15 +160,15 @@ async fn send_while_permitted(
             Some(jwt) => Box::pin(send_until_expiry(edge, jwt, request, options)).await,
         }
     };
-    let refused = tokio::select! {
+    let denial = tokio::select! {
         biased;
-        answer = waiting => return answer,
-        refused = requester.refused(&scope) => refused,
+        response = waiting => return response,
+        denial = requester.refused(&scope) => denial,
     };
     if let Some(batch) = options.batch {
         batch.cancel_calls();
     }
-    Err(status::access_denied(&refused))
+    Err(status::access_denied(&denial))
 }
 
 /// Like [`send`], but stops waiting when `jwt` expires. In that case it also returns the error for the client.
@@ -185,25 +185,25 @@ async fn send_until_expiry(
     let (mut last_poll, began) = (LockRequest { answer_ms: 1, ..request.clone() }, Instant::now());
     // The first call stays open until this function returns.
     let mut waiting = pin!(send(edge, request, options));
-    let refused = tokio::select! {
+    let denial = tokio::select! {
         biased;
-        answer = &mut waiting => return Ok((answer?, None)),
-        refused = jwt.expired() => refused,
+        response = &mut waiting => return Ok((response?, None)),
+        denial = jwt.expired() => denial,
     };
     // Without a request ID, a retry would be indistinguishable from another call by the same owner.
     if last_poll.request_id.is_empty() {
-        return Err(status::access_denied(&refused));
+        return Err(status::access_denied(&denial));
     }
     let waited_ms = began.elapsed().as_millis() as i64;
     last_poll.wait_ms = (last_poll.wait_ms - waited_ms).max(1);
     last_poll.schedule = schedule::after(last_poll.schedule, began.elapsed());
-    match timeout(KEEP_PLACE_LIMIT, send(edge, &mut last_poll, options)).await {
-        Ok(Ok(answer)) if answer.queued => Ok((answer, Some(refused))),
-        Ok(Ok(answer)) if answer.success => {
-            Ok((LockResponse { message: convert::ACQUIRED.to_owned(), ..answer }, None))
+    match timeout(KEEP_POSITION_LIMIT, send(edge, &mut last_poll, options)).await {
+        Ok(Ok(response)) if response.queued => Ok((response, Some(denial))),
+        Ok(Ok(response)) if response.success => {
+            Ok((LockResponse { message: convert::ACQUIRED.to_owned(), ..response }, None))
         }
-        Ok(Ok(answer)) => Ok((answer, None)),
-        Ok(Err(_)) | Err(_) => Err(status::access_denied(&refused)),
+        Ok(Ok(response)) => Ok((response, None)),
+        Ok(Err(_)) | Err(_) => Err(status::access_denied(&denial)),
     }
 }
 
@@ -214,11 +214,11 @@ async fn send(
     request: &mut LockRequest,
     options: CallOptions<'_>,
 ) -> Result<LockResponse, Status> {
-    let Forwarding::Forbidden { away } = options.forwarding else {
+    let Forwarding::Forbidden { grace } = options.forwarding else {
         return follow_leaders(edge, request, options).await;
     };
     match edge.route() {
-        Route::Here(leader) => leader.lock(request, options.limit, away).await,
+        Route::Here(leader) => leader.lock(request, options.limit, grace).await,
         Route::There(relay) => Err(status::not_leader(Some(&relay.leader))),
         Route::Nowhere(why) => Err(why.status()),
     }
@@ -243,23 +243,23 @@ async fn follow_leaders(
     let mut find_by = None;
     loop {
         let tried = Instant::now();
-        let answer = lock_at(edge, route, request, end - tried, options.batch).await;
+        let response = lock_at(edge, route, request, end - tried, options.batch).await;
         let now = Instant::now();
-        match answer {
+        match response {
             Err(status) if is_without_leader(&status) && now < end => {
                 let find_by = match find_by {
                     Some(find_by) if now - tried < SERVED => find_by,
                     _ => *find_by.insert(now + SEARCH_LIMIT),
                 };
                 sleep(PAUSE).await;
-                let found = timeout_at(find_by.min(end), edge.found_leader()).await;
+                let found = timeout_at(find_by.min(end), edge.wait_for_leader()).await;
                 route = found.map_err(|_| status)?;
             }
             // The table treats the resent request as a second call by the holder, but the client made only one call.
-            Ok(answer) if find_by.is_some() && answer.message == convert::ALREADY_HELD => {
-                return Ok(LockResponse { message: convert::ACQUIRED.to_owned(), ..answer });
+            Ok(response) if find_by.is_some() && response.message == convert::ALREADY_HELD => {
+                return Ok(LockResponse { message: convert::ACQUIRED.to_owned(), ..response });
             }
-            answer => return answer,
+            response => return response,
         }
         // Never send 0, which would only try the lock and leave the queue position without a waiting call.
         if !wait.is_zero() {
@@ -285,7 +285,7 @@ async fn lock_at(
         Route::There(relay) => {
             tokio::select! {
                 biased;
-                answer = Box::pin(forward(relay, batch, CallKind::Wait, request.clone(), Some(limit))) => answer,
+                response = Box::pin(forward(relay, batch, CallKind::Wait, request.clone(), Some(limit))) => response,
                 () = edge.stopping() => Err(NoRouteReason::Stopping.status()),
             }
         }

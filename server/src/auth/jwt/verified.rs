@@ -66,8 +66,8 @@ impl VerifiedJwt {
     /// Waits until the token expires or its key is removed. Cancel safe.
     pub async fn expired(&self) -> AccessDenied {
         loop {
-            if let Err(refused) = self.check_open() {
-                return refused;
+            if let Err(denial) = self.check_open() {
+                return denial;
             }
             let left_ms = self.expires_ms.saturating_sub(self.clock.unix_ms()).max(1);
             let left = Duration::from_millis(left_ms.unsigned_abs());
