@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lower_token_is_refused_and_changes_nothing() {
+    fn a_lower_token_is_rejected_and_changes_nothing() {
         let fenced = Fenced::with_token(0, token(5));
         let stale = Stale { token: token(4), highest: token(5) };
         assert_eq!(fenced.lock(token(4)).unwrap_err(), stale);
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_while_a_higher_token_writes_is_refused() {
+    fn a_lower_token_is_rejected_after_waiting_for_the_guard() {
         let fenced = Fenced::new(Vec::new());
         let mut next = fenced.lock(token(2)).unwrap();
         thread::scope(|threads| {
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_leaves_the_token_and_the_resource() {
+    fn a_panic_preserves_the_token_and_the_resource() {
         let fenced = Fenced::new(1);
         let died = catch_unwind(AssertUnwindSafe(|| {
             *fenced.lock(token(2)).unwrap() = 2;

@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_travels_as_text() {
+    fn a_token_round_trips_through_a_string() {
         for number in [1, 1_884_962_954_412_033, i64::MAX.cast_unsigned()] {
             let token = FencingToken::from(number);
             assert_eq!(token.to_string().parse(), Ok(token));
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_token_is_refused_with_the_bounds() {
+    fn invalid_input_is_rejected_with_the_valid_range() {
         for text in ["", "0", "-1", "5.0", " 5", "0x5", "9223372036854775808", "18446744073709551616"] {
             assert_eq!(text.parse::<FencingToken>(), Err(InvalidToken), "{text:?}");
         }
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_that_no_database_column_holds_becomes_the_highest() {
+    fn i64_conversions_reject_zero_and_saturate() {
         assert_eq!(i64::from(FencingToken::from(7)), 7);
         assert_eq!(FencingToken::try_from(7_i64), Ok(FencingToken::from(7)));
         assert_eq!(FencingToken::try_from(0_i64), Err(InvalidToken));

@@ -13,7 +13,7 @@ use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder
 const BUFFER_BYTES: usize = 512;
 
 /// Encoded messages are passed to the transport once this many bytes are buffered. This is tonic's default.
-const HANDED_ON_BYTES: usize = 32 * 1024;
+const YIELD_THRESHOLD_BYTES: usize = 32 * 1024;
 
 /// The codec used by the generated clients and services.
 #[derive(Debug)]
@@ -66,7 +66,7 @@ impl<T: Message> Encoder for WireEncoder<T> {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(BUFFER_BYTES, HANDED_ON_BYTES)
+        BufferSettings::new(BUFFER_BYTES, YIELD_THRESHOLD_BYTES)
     }
 }
 

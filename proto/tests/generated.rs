@@ -10,25 +10,25 @@ use prost::Message;
 use protox::prost_reflect::{DescriptorPool, EnumValueDescriptor, FieldDescriptor, MethodDescriptor};
 
 #[test]
-fn generated_code_is_what_the_proto_files_say() {
+fn generated_code_matches_the_proto_files() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let scratch = tempfile::tempdir().expect("a temporary directory");
     generate(root, scratch.path());
 
     let checked_in = root.join("src/gen");
     for entry in fs::read_dir(scratch.path()).expect("just written") {
-        let made = entry.expect("just written").path();
-        let name = made.file_name().expect("a file has a name");
+        let generated = entry.expect("just written").path();
+        let name = generated.file_name().expect("a file has a name");
         let kept = checked_in.join(name);
-        let made_bytes = fs::read(&made).expect("just written");
-        assert!(!made_bytes.is_empty(), "{name:?} came out empty");
+        let generated_bytes = fs::read(&generated).expect("just written");
+        assert!(!generated_bytes.is_empty(), "{name:?} came out empty");
         if std::env::var_os("UPDATE_GENERATED").is_some() {
-            fs::write(&kept, &made_bytes).expect("src/gen can be written");
+            fs::write(&kept, &generated_bytes).expect("src/gen can be written");
             continue;
         }
         let kept_bytes = fs::read(&kept).unwrap_or_default();
         assert!(
-            kept_bytes == made_bytes,
+            kept_bytes == generated_bytes,
             "{} is not what the .proto files give; run `UPDATE_GENERATED=1 cargo test -p raftlock-proto --features \
              generate`",
             kept.display()
@@ -110,10 +110,10 @@ fn lines(pool: &DescriptorPool) -> String {
     let methods = pool.services().flat_map(|service| {
         let streams = |is_stream: bool| if is_stream { "stream " } else { "" };
         let line = |method: MethodDescriptor| {
-            let (asks, answers) =
+            let (request, response) =
                 (streams(method.is_client_streaming()), streams(method.is_server_streaming()));
             let (input, output) = (method.input(), method.output());
-            format!("{}({asks}{}) {answers}{}\n", method.full_name(), input.full_name(), output.full_name())
+            format!("{}({request}{}) {response}{}\n", method.full_name(), input.full_name(), output.full_name())
         };
         service.methods().map(line).collect::<Vec<_>>()
     });

@@ -41,18 +41,18 @@ pub fn unchecked(session: &mut dyn Session, payment: u64, token: u64) -> Result<
     Ok(session.execute(&charge)? > 0)
 }
 
-pub fn on_the_row(session: &mut dyn Session, payment: u64, token: u64) -> Result<bool, Failure> {
-    Ok(session.execute(&with(sql::ROW, &[&token.to_string(), &payment.to_string()]))? > 0)
+pub fn with_a_column(session: &mut dyn Session, payment: u64, token: u64) -> Result<bool, Failure> {
+    Ok(session.execute(&interpolate(sql::ROW, &[&token.to_string(), &payment.to_string()]))? > 0)
 }
 
 pub fn with_a_table(session: &mut dyn Session, payment: u64, token: u64) -> Result<bool, Failure> {
-    let raise = with(sql::RAISE, &[&resource(payment), &token.to_string()]);
+    let raise = interpolate(sql::RAISE, &[&resource(payment), &token.to_string()]);
     Ok(session.execute(&raise)? > 0 && unchecked(session, payment, token)?)
 }
 
 pub fn with_a_mysql_table(session: &mut dyn Session, payment: u64, token: u64) -> Result<bool, Failure> {
-    session.execute(&with(sql::MYSQL_RAISE, &[&resource(payment), &token.to_string()]))?;
-    let highest = session.number(&with(sql::MYSQL_HIGHEST, &[&resource(payment)]))?;
+    session.execute(&interpolate(sql::MYSQL_RAISE, &[&resource(payment), &token.to_string()]))?;
+    let highest = session.number(&interpolate(sql::MYSQL_HIGHEST, &[&resource(payment)]))?;
     Ok(highest <= token && unchecked(session, payment, token)?)
 }
 
@@ -61,7 +61,7 @@ fn resource(payment: u64) -> String {
 }
 
 /// Replaces the placeholders of a statement: `$1` and `$2`, or question marks.
-fn with(statement: &str, parameters: &[&str]) -> String {
+fn interpolate(statement: &str, parameters: &[&str]) -> String {
     let numbered = parameters.iter().zip(1..);
     numbered.fold(statement.to_owned(), |text, (parameter, number)| {
         text.replace(&format!("${number}"), parameter).replacen('?', parameter, 1)
@@ -78,10 +78,10 @@ pub struct Database<'a> {
 impl Database<'_> {
     /// Runs slow holders that concurrently charge the same payments. Each uses the fencing token of its own grant, and some write
     /// after a later holder. Panics if a stale write succeeds.
-    pub fn refuses_slow_holders(&self, charge: Charge) {
+    pub fn assert_rejects_stale_writes(&self, charge: Charge) {
         self.reset();
         let tokens = &AtomicU64::new(1);
-        let refused: u64 = thread::scope(|threads| {
+        let rejected: u64 = thread::scope(|threads| {
             let holders: Vec<_> = (0..HOLDERS)
                 .map(|seed| threads.spawn(move || self.charge_slowly(seed, tokens, charge)))
                 .collect();
@@ -89,14 +89,14 @@ impl Database<'_> {
         });
         assert_eq!(self.stale_writes(), 0);
         // The test proves nothing unless some charges were rejected and some succeeded.
-        assert!((1..HOLDERS * CHARGES_PER_HOLDER).contains(&refused), "{refused} were rejected");
+        assert!((1..HOLDERS * CHARGES_PER_HOLDER).contains(&rejected), "{rejected} were rejected");
     }
 
     /// Runs one holder, and returns how many of its charges were rejected.
     fn charge_slowly(&self, seed: u64, tokens: &AtomicU64, charge: Charge) -> u64 {
         let mut random = fastrand::Rng::with_seed(seed);
         let mut session = (self.connect)();
-        let mut refused = 0;
+        let mut rejected = 0;
         for _ in 0..CHARGES_PER_HOLDER {
             let payment = random.u64(1..=PAYMENTS);
             let token = tokens.fetch_add(1, Ordering::Relaxed);
@@ -107,9 +107,9 @@ impl Database<'_> {
                     charged => break charged.expect("valid statements"),
                 };
             };
-            refused += u64::from(!charged);
+            rejected += u64::from(!charged);
         }
-        refused
+        rejected
     }
 
     fn transaction(
@@ -127,7 +127,7 @@ impl Database<'_> {
 
     /// The first holder begins a transaction and reads. The next holder then charges the payment, after which the first holder
     /// tries to charge it too. Returns whether that stale write succeeded.
-    pub fn lets_through_after_a_read(&self, charge: Charge) -> Result<bool, Failure> {
+    pub fn accepts_stale_write_after_read(&self, charge: Charge) -> Result<bool, Failure> {
         self.reset();
         let (mut frozen, mut next) = ((self.connect)(), (self.connect)());
         frozen.execute(self.begin)?;
@@ -140,7 +140,7 @@ impl Database<'_> {
     }
 
     /// Shows that a stale write succeeds if the application reads and compares the fencing token itself, outside a transaction.
-    pub fn lets_through_what_is_compared_in_the_program(&self) {
+    pub fn assert_application_check_is_unsafe(&self) {
         self.reset();
         let (mut frozen, mut next) = ((self.connect)(), (self.connect)());
         assert!(frozen.number(TOKEN).expect("a token") <= 1);

@@ -6,14 +6,14 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 
 use raftlock_fence::sql;
 
-use crate::payments::{Database, Failure, Session, on_the_row, unchecked, with_a_mysql_table, with_a_table};
+use crate::payments::{Database, Failure, Session, with_a_column, unchecked, with_a_mysql_table, with_a_table};
 
 /// `psql`, `mariadb` or `mysql`, which reads statements from a pipe.
 struct Client {
     process: Child,
     statements: ChildStdin,
     /// The client's stdout and stderr, interleaved.
-    answers: BufReader<PipeReader>,
+    responses: BufReader<PipeReader>,
     /// A command that prints the marker `end`, followed by the number of rows that the last statement changed.
     end: &'static str,
 }
@@ -24,7 +24,7 @@ impl Client {
         let command =
             std::env::var(variable).unwrap_or_else(|_| panic!("no {variable}: run tests/external/run sql"));
         let mut words = command.split_whitespace();
-        let (answers, output) = pipe().expect("a pipe");
+        let (responses, output) = pipe().expect("a pipe");
         let mut process = Command::new(words.next().expect("a command"))
             .args(words)
             .args(options)
@@ -34,16 +34,16 @@ impl Client {
             .spawn()
             .unwrap_or_else(|error| panic!("{command}: {error}"));
         let statements = process.stdin.take().expect("it is a pipe");
-        Client { process, statements, answers: BufReader::new(answers), end }
+        Client { process, statements, responses: BufReader::new(responses), end }
     }
 
     /// Runs a statement, and returns the client's output and the number of changed rows.
-    fn ask(&mut self, statement: &str) -> Result<(String, u64), Failure> {
+    fn run(&mut self, statement: &str) -> Result<(String, u64), Failure> {
         writeln!(self.statements, "{statement};\n{}", self.end).expect("the client reads");
         let mut printed = String::new();
         let changed = loop {
             let mut line = String::new();
-            let length = self.answers.read_line(&mut line).expect("text");
+            let length = self.responses.read_line(&mut line).expect("text");
             assert!(length > 0, "the client ended: {printed}");
             match line.strip_prefix("end ") {
                 // MySQL reports -1 rows after a query.
@@ -62,11 +62,11 @@ impl Client {
 
 impl Session for Client {
     fn execute(&mut self, statement: &str) -> Result<u64, Failure> {
-        Ok(self.ask(statement)?.1)
+        Ok(self.run(statement)?.1)
     }
 
     fn number(&mut self, query: &str) -> Result<u64, Failure> {
-        let (printed, _) = self.ask(query)?;
+        let (printed, _) = self.run(query)?;
         printed.trim().parse().map_err(|_| Failure::Other(format!("{query}: {printed}")))
     }
 }
@@ -109,11 +109,11 @@ fn postgresql() {
     for (level, late) in levels {
         let begin = format!("BEGIN ISOLATION LEVEL {level}");
         let database = Database { connect: &|| psql(&[]), begin: &begin };
-        for charge in [on_the_row, with_a_table] {
-            database.refuses_slow_holders(charge);
-            assert_eq!(database.lets_through_after_a_read(charge), late, "{level}");
+        for charge in [with_a_column, with_a_table] {
+            database.assert_rejects_stale_writes(charge);
+            assert_eq!(database.accepts_stale_write_after_read(charge), late, "{level}");
         }
-        database.lets_through_what_is_compared_in_the_program();
+        database.assert_application_check_is_unsafe();
     }
 }
 
@@ -123,7 +123,7 @@ fn mysql_client(variable: &str, statements: &[&str]) -> Box<dyn Session> {
     connected(Client::start(variable, &options, "SELECT CONCAT('end ', ROW_COUNT());"), statements)
 }
 
-fn mysql_refuses_slow_holders(variable: &str) {
+fn check_mysql(variable: &str) {
     const TRIGGER: &str = "CREATE TRIGGER notice AFTER UPDATE ON payments FOR EACH ROW
         INSERT INTO stale_writes SELECT new.token FROM dual WHERE new.token < old.token";
     mysql_client(
@@ -135,23 +135,23 @@ fn mysql_refuses_slow_holders(variable: &str) {
     for level in ["READ COMMITTED", "REPEATABLE READ"] {
         let set = format!("SET SESSION TRANSACTION ISOLATION LEVEL {level}");
         let database = Database { connect: &|| mysql_client(variable, &["USE bank", &set]), begin: "BEGIN" };
-        for charge in [on_the_row, with_a_mysql_table] {
-            database.refuses_slow_holders(charge);
-            assert_eq!(database.lets_through_after_a_read(charge), Ok(false), "{level}");
+        for charge in [with_a_column, with_a_mysql_table] {
+            database.assert_rejects_stale_writes(charge);
+            assert_eq!(database.accepts_stale_write_after_read(charge), Ok(false), "{level}");
         }
-        assert_eq!(database.lets_through_after_a_read(unchecked), Ok(true), "{level}");
-        database.lets_through_what_is_compared_in_the_program();
+        assert_eq!(database.accepts_stale_write_after_read(unchecked), Ok(true), "{level}");
+        database.assert_application_check_is_unsafe();
     }
 }
 
 #[test]
 #[ignore = "needs a server: tests/external/run sql"]
 fn mariadb() {
-    mysql_refuses_slow_holders("RAFTLOCK_MARIADB");
+    check_mysql("RAFTLOCK_MARIADB");
 }
 
 #[test]
 #[ignore = "needs a server: tests/external/run sql"]
 fn mysql() {
-    mysql_refuses_slow_holders("RAFTLOCK_MYSQL");
+    check_mysql("RAFTLOCK_MYSQL");
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftlock_fence::sql;
 use rusqlite::{Connection, ErrorCode};
 
-use crate::payments::{Database, Failure, Session, on_the_row, with_a_table};
+use crate::payments::{Database, Failure, Session, with_a_column, with_a_table};
 
 const PAYMENTS: &str = "
     CREATE TABLE payments (id INTEGER PRIMARY KEY, state TEXT, token INTEGER);
@@ -42,8 +42,8 @@ fn open(path: &Path) -> Connection {
 }
 
 fn with_payments(test: impl FnOnce(&Database)) {
-    let folder = tempfile::tempdir().expect("a temporary directory");
-    let path = folder.path().join("payments.db");
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let path = dir.path().join("payments.db");
     let connection = open(&path);
     connection.pragma_update(None, "journal_mode", "wal").expect("a pragma");
     connection.execute_batch(PAYMENTS).and_then(|()| connection.execute_batch(sql::TABLE)).expect("tables");
@@ -51,14 +51,14 @@ fn with_payments(test: impl FnOnce(&Database)) {
 }
 
 #[test]
-fn slow_holders_are_refused() {
+fn stale_writes_from_slow_holders_are_rejected() {
     with_payments(|database| {
-        database.refuses_slow_holders(on_the_row);
-        database.refuses_slow_holders(with_a_table);
+        database.assert_rejects_stale_writes(with_a_column);
+        database.assert_rejects_stale_writes(with_a_table);
     });
 }
 
 #[test]
-fn a_token_that_is_compared_in_the_program_protects_nothing() {
-    with_payments(|database| database.lets_through_what_is_compared_in_the_program());
+fn comparing_tokens_in_the_application_allows_stale_writes() {
+    with_payments(|database| database.assert_application_check_is_unsafe());
 }

@@ -448,20 +448,20 @@ mod tests {
 
     /// Every release must be able to read the logs of all earlier releases, so these bytes must never change.
     #[test]
-    fn bytes_are_for_ever() {
+    fn the_encoding_never_changes() {
         let bytes = batch().encode();
         assert_eq!((bytes.len(), crc32c::crc32c(&bytes)), (848, 0xF47E_56C8));
         assert_eq!(Batch::decode(&bytes), Ok(batch()));
-        let bytes = later().encode();
+        let bytes = extended_batch().encode();
         assert_eq!((bytes.len(), crc32c::crc32c(&bytes)), (100, 0x84FB_EE80));
-        assert_eq!(Batch::decode(&bytes), Ok(later()));
-        let bytes = rules_3().encode();
+        assert_eq!(Batch::decode(&bytes), Ok(extended_batch()));
+        let bytes = version_3_batch().encode();
         assert_eq!((bytes.len(), crc32c::crc32c(&bytes)), (57, 0xCE44_DDF1));
-        assert_eq!(Batch::decode(&bytes), Ok(rules_3()));
+        assert_eq!(Batch::decode(&bytes), Ok(version_3_batch()));
     }
 
     /// Commands and fields added in state machine version 3.
-    fn rules_3() -> Batch {
+    fn version_3_batch() -> Batch {
         let commands = vec![
             renew(None, Some(Ttl::new(1_000)), None, LeaseVersion::new(300)),
             renew(None, None, Some(Ttl::new(2_000)), LeaseVersion::NONE),
@@ -471,7 +471,7 @@ mod tests {
     }
 
     /// A batch with revocations, done marks and a metadata update.
-    fn later() -> Batch {
+    fn extended_batch() -> Batch {
         let (session, ticket, token) = (SessionId::new(3), Ticket::new(4), Token::new(5));
         let (acked, keep) = (Ticket::new(2), Some(Ttl::new(1_000)));
         let metadata = Metadata::new([("k".to_owned(), "v".to_owned())].into());
@@ -489,8 +489,8 @@ mod tests {
     }
 
     #[test]
-    fn what_no_proposer_writes_is_refused_by_name() {
-        let refused = |write: &dyn Fn(&mut Vec<u8>)| {
+    fn an_invalid_field_is_rejected_and_named_in_the_error() {
+        let rejection = |write: &dyn Fn(&mut Vec<u8>)| {
             let mut content = Vec::new();
             message(&mut content, COMMAND, |out| write(out));
             let bytes = Batch::new(0).seal(&content);
@@ -511,9 +511,9 @@ mod tests {
             ("secret", &|out| message(out, 3, |out| bytes(out, 1, b"short"))),
         ] {
             assert!(
-                refused(write).starts_with(&format!("invalid value for {text}")),
+                rejection(write).starts_with(&format!("invalid value for {text}")),
                 "{text}: {}",
-                refused(write)
+                rejection(write)
             );
         }
     }

@@ -11,11 +11,11 @@ use std::ops::{Bound, ControlFlow, RangeBounds};
 #[derive(Debug)]
 pub(crate) struct CowMap<K, V> {
     map: BTreeMap<K, V>,
-    reading: Option<Reading<K, V>>,
+    scan: Option<Scan<K, V>>,
 }
 
 #[derive(Debug)]
-struct Reading<K, V> {
+struct Scan<K, V> {
     /// The last key that was read.
     passed: Option<K>,
     /// The highest key when the scan began.
@@ -54,53 +54,53 @@ impl<K: Ord + Copy, V: Clone> CowMap<K, V> {
 
     pub(crate) fn get_mut(&mut self, key: K) -> Option<&mut V> {
         let value = self.map.get_mut(&key)?;
-        if let Some(reading) = &mut self.reading {
-            reading.set_aside(key, Some(value));
+        if let Some(scan) = &mut self.scan {
+            scan.save_original(key, Some(value));
         }
         Some(value)
     }
 
     pub(crate) fn insert(&mut self, key: K, value: V) {
         let before = self.map.insert(key, value);
-        if let Some(reading) = &mut self.reading {
-            reading.set_aside(key, before.as_ref());
+        if let Some(scan) = &mut self.scan {
+            scan.save_original(key, before.as_ref());
         }
     }
 
     pub(crate) fn remove(&mut self, key: K) -> Option<V> {
         let before = self.map.remove(&key)?;
-        if let Some(reading) = &mut self.reading {
-            reading.set_aside(key, Some(&before));
+        if let Some(scan) = &mut self.scan {
+            scan.save_original(key, Some(&before));
         }
         Some(before)
     }
 
     /// Starts a scan of the map's current state. Aborts any scan in progress.
-    pub(crate) fn read_begin(&mut self) {
-        self.reading = self.last_key().map(|last| Reading { passed: None, last, before: BTreeMap::new() });
+    pub(crate) fn scan_begin(&mut self) {
+        self.scan = self.last_key().map(|last| Scan { passed: None, last, before: BTreeMap::new() });
     }
 
     /// Passes the next entries, as they were at [`scan_begin`](Self::scan_begin), to `take` until it returns `Break`. Every entry
     /// passed to `take` is consumed. Returns `true` if entries may remain, or `false` once the scan is complete.
-    pub(crate) fn read_on(&mut self, mut take: impl FnMut(K, &V) -> ControlFlow<()>) -> bool {
-        let Some(reading) = &mut self.reading else { return false };
-        let above = reading.passed.map_or(Bound::Unbounded, Bound::Excluded);
+    pub(crate) fn scan_next(&mut self, mut take: impl FnMut(K, &V) -> ControlFlow<()>) -> bool {
+        let Some(scan) = &mut self.scan else { return false };
+        let above = scan.passed.map_or(Bound::Unbounded, Bound::Excluded);
         // Iterate over a single range: in a large map, each separate lookup would cost several cache misses.
-        let mut map = self.map.range((above, Bound::Included(reading.last))).peekable();
+        let mut map = self.map.range((above, Bound::Included(scan.last))).peekable();
         loop {
-            let aside = reading.before.first_key_value().map(|(key, _)| *key);
-            let flow = match (map.peek(), aside) {
+            let saved = scan.before.first_key_value().map(|(key, _)| *key);
+            let flow = match (map.peek(), saved) {
                 (None, None) => break,
-                (Some((key, value)), aside) if aside.is_none_or(|aside| **key < aside) => {
-                    reading.passed = Some(**key);
+                (Some((key, value)), saved) if saved.is_none_or(|saved| **key < saved) => {
+                    scan.passed = Some(**key);
                     let flow = take(**key, value);
                     map.next();
                     flow
                 }
                 (_, _) => {
                     let (key, before) =
-                        reading.before.pop_first().expect("the arms above handle the case without saved entries");
-                    reading.passed = Some(key);
+                        scan.before.pop_first().expect("the arms above handle the case without saved entries");
+                    scan.passed = Some(key);
                     map.next_if(|(now, _)| **now == key);
                     before.map_or(ControlFlow::Continue(()), |value| take(key, &value))
                 }
@@ -109,18 +109,18 @@ impl<K: Ord + Copy, V: Clone> CowMap<K, V> {
                 return true;
             }
         }
-        self.reading = None;
+        self.scan = None;
         false
     }
 
     /// Aborts the scan in progress.
-    pub(crate) fn read_abort(&mut self) {
-        self.reading = None;
+    pub(crate) fn scan_abort(&mut self) {
+        self.scan = None;
     }
 }
 
-impl<K: Ord + Copy, V: Clone> Reading<K, V> {
-    fn set_aside(&mut self, key: K, value: Option<&V>) {
+impl<K: Ord + Copy, V: Clone> Scan<K, V> {
+    fn save_original(&mut self, key: K, value: Option<&V>) {
         if key <= self.last && self.passed.is_none_or(|passed| key > passed) {
             self.before.entry(key).or_insert_with(|| value.cloned());
         }
@@ -129,7 +129,7 @@ impl<K: Ord + Copy, V: Clone> Reading<K, V> {
 
 impl<K, V> Default for CowMap<K, V> {
     fn default() -> Self {
-        Self { map: BTreeMap::new(), reading: None }
+        Self { map: BTreeMap::new(), scan: None }
     }
 }
 
@@ -165,17 +165,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_reading_shows_the_map_as_it_was(
+        fn a_scan_ignores_changes_made_after_it_began(
             start in proptest::collection::btree_map(0u8..24, any::<u8>(), 0..20),
             ops in proptest::collection::vec(op(), 0..80),
         ) {
-            let mut map = CowMap { map: start.clone(), reading: None };
+            let mut map = CowMap { map: start.clone(), scan: None };
             let mut plain = start.clone();
-            map.read_begin();
+            map.scan_begin();
             let mut read = Vec::new();
-            let mut read_on = |map: &mut CowMap<u8, u8>, count| {
+            let mut scan_next = |map: &mut CowMap<u8, u8>, count| {
                 let enough = read.len() + count;
-                map.read_on(|key, value| {
+                map.scan_next(|key, value| {
                     read.push((key, *value));
                     if read.len() < enough { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
                 })
@@ -192,10 +192,10 @@ mod tests {
                         plain.entry(key).and_modify(|old| *old = value);
                     }
                     Op::Remove(key) => prop_assert_eq!(map.remove(key), plain.remove(&key)),
-                    Op::Read(count) => drop(read_on(&mut map, count)),
+                    Op::Read(count) => drop(scan_next(&mut map, count)),
                 }
             }
-            prop_assert!(!read_on(&mut map, usize::MAX >> 1), "nothing is left");
+            prop_assert!(!scan_next(&mut map, usize::MAX >> 1), "nothing is left");
             prop_assert_eq!(read, start.into_iter().collect::<Vec<_>>());
             prop_assert_eq!(map.map, plain);
         }

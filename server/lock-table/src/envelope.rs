@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_found() {
+    fn every_flipped_bit_is_detected() {
         let sealed = seal(BATCH_FORMAT, 0, |out| out.extend(b"some text"));
         assert!(open(BATCH_FORMAT, &sealed).is_ok());
         for bit in 0..sealed.len() * 8 {

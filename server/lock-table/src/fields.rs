@@ -24,7 +24,7 @@ pub(crate) trait Field: Sized {
     fn write(&self, out: &mut Vec<u8>, tag: u32);
 
     /// Whether this value is omitted from the encoding.
-    fn is_left_out(&self) -> bool {
+    fn is_omitted(&self) -> bool {
         false
     }
 
@@ -38,7 +38,7 @@ pub(crate) trait Field: Sized {
 
     /// Appends the field unless proto3 omits its value.
     fn put(&self, out: &mut Vec<u8>, tag: u32) {
-        if !self.is_left_out() {
+        if !self.is_omitted() {
             self.write(out, tag);
         }
     }
@@ -243,7 +243,7 @@ macro_rules! numbers {
                 $crate::fields::$write(out, tag, $get(*self));
             }
 
-            fn is_left_out(&self) -> bool {
+            fn is_omitted(&self) -> bool {
                 $get(*self) == 0
             }
 
@@ -392,7 +392,7 @@ impl Field for LockMode {
         });
     }
 
-    fn is_left_out(&self) -> bool {
+    fn is_omitted(&self) -> bool {
         *self == LockMode::Exclusive
     }
 
@@ -544,7 +544,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_end_in_an_error_or_are_read_to_their_end(bytes: Vec<u8>) {
+        fn parsing_arbitrary_bytes_terminates(bytes: Vec<u8>) {
             let mut fields = Fields(&bytes);
             let mut left = bytes.len();
             while let Ok(Some(_)) = fields.next() {

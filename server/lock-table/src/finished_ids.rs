@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_too_many_the_oldest_are_forgotten_early() {
+    fn the_oldest_ids_are_evicted_at_the_limit() {
         let mut finished = FinishedIds::default();
         for number in 0..=FINISHED_IDS_MAX as u64 {
             finished.finish(IdHash(number), ClusterTime::new(number / 30));

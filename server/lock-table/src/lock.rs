@@ -10,7 +10,7 @@ pub(crate) enum Lock {
     /// One holder, no waiter.
     Single(Sequence),
     /// Several holders, or at least one waiter.
-    Crowd(Box<HoldersAndWaiters>),
+    Expanded(Box<HoldersAndWaiters>),
 }
 
 #[derive(Debug, Default, PartialEq)]
@@ -25,40 +25,40 @@ pub(crate) struct HoldersAndWaiters {
 impl Lock {
     /// Creates a lock with one waiter and no holder. This happens when a request for multiple locks is blocked on another lock.
     pub(crate) fn of_waiter(sequence: Sequence) -> Self {
-        let mut crowd = Box::<HoldersAndWaiters>::default();
-        crowd.enqueue(sequence);
-        Self::Crowd(crowd)
+        let mut expanded = Box::<HoldersAndWaiters>::default();
+        expanded.enqueue(sequence);
+        Self::Expanded(expanded)
     }
 
     pub(crate) fn holder_count(&self) -> usize {
         match self {
             Self::Single(_) => 1,
-            Self::Crowd(crowd) => crowd.holders.len(),
+            Self::Expanded(expanded) => expanded.holders.len(),
         }
     }
 
     pub(crate) fn first_holder(&self) -> Option<Sequence> {
         match self {
             Self::Single(only) => Some(*only),
-            Self::Crowd(crowd) => crowd.holders.first(),
+            Self::Expanded(expanded) => expanded.holders.first(),
         }
     }
 
     /// The holders, in grant order.
     pub(crate) fn holders(&self) -> impl DoubleEndedIterator<Item = Sequence> {
-        let (single, crowd) = match self {
+        let (single, expanded) = match self {
             Self::Single(only) => (Some(*only), None),
-            Self::Crowd(crowd) => (None, Some(crowd.holders.iter())),
+            Self::Expanded(expanded) => (None, Some(expanded.holders.iter())),
         };
-        single.into_iter().chain(crowd.into_iter().flatten())
+        single.into_iter().chain(expanded.into_iter().flatten())
     }
 
     /// Binary-searches for the first holder for which `predicate` is false. It must be true for all earlier holders and false for
     /// all later ones.
-    pub(crate) fn first_holder_not(&self, mut holds: impl FnMut(Sequence) -> bool) -> Option<Sequence> {
+    pub(crate) fn first_holder_not(&self, mut predicate: impl FnMut(Sequence) -> bool) -> Option<Sequence> {
         match self {
-            Self::Single(only) => Some(*only).filter(|only| !holds(*only)),
-            Self::Crowd(crowd) => crowd.holders.partition(holds).1,
+            Self::Single(only) => Some(*only).filter(|only| !predicate(*only)),
+            Self::Expanded(expanded) => expanded.holders.partition(predicate).1,
         }
     }
 
@@ -66,14 +66,14 @@ impl Lock {
     pub(crate) fn queue(&self) -> &SequenceSet {
         match self {
             Self::Single(_) => &SequenceSet::None,
-            Self::Crowd(crowd) => &crowd.queue,
+            Self::Expanded(expanded) => &expanded.queue,
         }
     }
 
-    pub(crate) fn crowd(&self) -> Option<&HoldersAndWaiters> {
+    pub(crate) fn expanded(&self) -> Option<&HoldersAndWaiters> {
         match self {
             Self::Single(_) => None,
-            Self::Crowd(crowd) => Some(crowd),
+            Self::Expanded(expanded) => Some(expanded),
         }
     }
 
@@ -81,20 +81,20 @@ impl Lock {
     /// holder of a [`Lock::Single`].
     pub(crate) fn grow(&mut self, single_mode: impl FnOnce(Sequence) -> LockMode) -> &mut HoldersAndWaiters {
         if let Self::Single(only) = *self {
-            let mut crowd = Box::<HoldersAndWaiters>::default();
-            crowd.hold(only, single_mode(only));
-            *self = Self::Crowd(crowd);
+            let mut expanded = Box::<HoldersAndWaiters>::default();
+            expanded.hold(only, single_mode(only));
+            *self = Self::Expanded(expanded);
         }
         match self {
-            Self::Crowd(crowd) => crowd,
+            Self::Expanded(expanded) => expanded,
             Self::Single(_) => unreachable!("the lock was just expanded"),
         }
     }
 
     /// Converts the lock to its most compact form. Returns `false` if it has no holders or waiters left.
     pub(crate) fn shrink(&mut self) -> bool {
-        if let Self::Crowd(crowd) = self {
-            match (&crowd.holders, &crowd.queue) {
+        if let Self::Expanded(expanded) = self {
+            match (&expanded.holders, &expanded.queue) {
                 (SequenceSet::None, SequenceSet::None) => return false,
                 (SequenceSet::One(only), SequenceSet::None) => *self = Self::Single(*only),
                 (_, _) => {}
@@ -226,14 +226,14 @@ impl SequenceSet {
         self.partition(|other| other < sequence).0
     }
 
-    /// Binary search: `holds` must be true for all numbers up to some point and false after it. Returns how
+    /// Binary search: `predicate` must be true for all numbers up to some point and false after it. Returns how
     /// many numbers come before that point, and the first number after it.
-    pub(crate) fn partition(&self, mut holds: impl FnMut(Sequence) -> bool) -> (usize, Option<Sequence>) {
+    pub(crate) fn partition(&self, mut predicate: impl FnMut(Sequence) -> bool) -> (usize, Option<Sequence>) {
         match self {
             Self::None => (0, None),
-            Self::One(only) if holds(*only) => (1, None),
+            Self::One(only) if predicate(*only) => (1, None),
             Self::One(only) => (0, Some(*only)),
-            Self::Many(many) => many.partition(holds),
+            Self::Many(many) => many.partition(predicate),
         }
     }
 
@@ -286,17 +286,17 @@ impl Chunks {
         }
     }
 
-    /// The first chunk with a number for which `holds` is false.
-    fn chunk_index(&self, mut holds: impl FnMut(Sequence) -> bool) -> usize {
-        self.chunks.partition_point(|chunk| chunk.last().is_some_and(|last| holds(*last)))
+    /// The first chunk with a number for which `predicate` is false.
+    fn chunk_index(&self, mut predicate: impl FnMut(Sequence) -> bool) -> usize {
+        self.chunks.partition_point(|chunk| chunk.last().is_some_and(|last| predicate(*last)))
     }
 
-    fn partition(&self, mut holds: impl FnMut(Sequence) -> bool) -> (usize, Option<Sequence>) {
-        let index = self.chunk_index(&mut holds);
+    fn partition(&self, mut predicate: impl FnMut(Sequence) -> bool) -> (usize, Option<Sequence>) {
+        let index = self.chunk_index(&mut predicate);
         let Some(chunk) = self.chunks.get(index) else {
             return (self.len, None);
         };
-        let position = chunk.partition_point(|other| holds(*other));
+        let position = chunk.partition_point(|other| predicate(*other));
         let before: usize = self.chunks[..index].iter().map(Vec::len).sum();
         (before + position, chunk.get(position).copied())
     }
@@ -316,7 +316,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn does_what_a_plain_set_does(
+        fn a_sequence_set_behaves_like_a_btree_set(
             pushes in 0u64..900,
             removals in proptest::collection::vec(0u64..900, 0..700),
         ) {
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn none_or_one_costs_no_allocation() {
+    fn a_sequence_set_fits_in_two_words() {
         assert_eq!(size_of::<SequenceSet>(), 16);
     }
 }

@@ -57,7 +57,7 @@ pub(crate) struct Session {
     pub(crate) lock_count: u32,
     pub(crate) highest: HighestTicket,
     /// Set when the session is inserted into the table.
-    pub(crate) team: PrincipalId,
+    pub(crate) principal: PrincipalId,
 }
 
 impl Session {
@@ -70,7 +70,7 @@ impl Session {
             deadline,
             lock_count: 0,
             highest: HighestTicket::default(),
-            team: PrincipalId::default(),
+            principal: PrincipalId::default(),
         }
     }
 
@@ -392,7 +392,7 @@ mod tests {
 
     /// Snapshots contain these hashes, so they must not change.
     #[test]
-    fn a_number_counts_as_its_eight_bytes() {
+    fn a_number_hashes_like_its_eight_bytes() {
         for number in [0, 1, 255, 256, 65_536, u64::MAX >> 8, 1 << 56, u64::MAX] {
             let (mut quick, mut plain) = (Fnv(7), Fnv(7));
             quick.number(number);

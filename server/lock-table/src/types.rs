@@ -472,7 +472,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn texts_compare_as_their_bytes_do(a in "[\0-b]{0,24}", b in "[\0-b]{0,24}", rest in "[\0a]{0,3}") {
+        fn strings_compare_bytewise(a in "[\0-b]{0,24}", b in "[\0-b]{0,24}", rest in "[\0a]{0,3}") {
             let longer = format!("{a}{rest}");
             for (one, other) in [(&a, &b), (&a, &longer), (&longer, &a)] {
                 let texts = [one, other].map(|text| Text::new(text));
@@ -484,12 +484,12 @@ mod tests {
     }
 
     #[test]
-    fn a_text_is_three_words_even_where_it_may_be_absent() {
+    fn a_string_fits_in_three_words_even_inside_an_option() {
         assert_eq!([size_of::<Text>(), size_of::<Option<Name>>()], [24, 24]);
     }
 
     #[test]
-    fn plain_unicode_is_accepted_as_it_is() {
+    fn unicode_is_accepted_without_normalization() {
         for text in ["k", "payment:42", "../x", "'; DROP TABLE", "%s", "Straße", "錠", "🔒", " a b "] {
             assert_eq!(Name::new(text).expect("accepted").as_str(), text);
         }
@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn what_disturbs_a_terminal_is_refused_by_name() {
+    fn a_forbidden_character_is_rejected_and_named_in_the_error() {
         let control = "\0\n\u{1b}\u{7f}\u{85}\u{9f}";
         let separators_and_direction = "\u{2028}\u{2029}\u{61c}\u{200e}\u{202e}\u{2066}";
         let no_characters = "\u{fdd0}\u{fffe}\u{10ffff}";

@@ -111,7 +111,7 @@ fn held(number: u64) -> Command {
 }
 
 #[test]
-fn the_estimate_is_near_what_a_table_takes() {
+fn the_estimate_is_close_to_the_allocated_memory() {
     let names = |text: &str, count: u64| (0..count).map(|at| format!("{text}:{at}")).collect::<Vec<_>>();
     let long = "n".repeat(100);
     type Made<'a> = &'a dyn Fn(u64) -> Command;

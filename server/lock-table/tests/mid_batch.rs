@@ -8,7 +8,7 @@ mod model;
 use std::collections::BTreeMap;
 use std::hint::black_box;
 
-use history::{batch, beginning, history, name};
+use history::{batch, initial_batch, history, name};
 use lock_table::*;
 use model::Model;
 use proptest::prelude::*;
@@ -64,8 +64,8 @@ proptest! {
     #[test]
     fn no_read_panics_between_two_steps(rounds in history(1..30)) {
         let mut model = Model::default();
-        model.apply(&beginning());
-        let mut batches = vec![beginning()];
+        model.apply(&initial_batch());
+        let mut batches = vec![initial_batch()];
         for round in rounds {
             let batch = batch(&round, &model);
             model.apply(&batch);

@@ -7,7 +7,7 @@ mod history;
 mod model;
 mod support;
 
-use history::{batch, beginning, history, name, round};
+use history::{batch, initial_batch, history, name, round};
 use lock_table::*;
 use model::Model;
 use proptest::prelude::*;
@@ -23,14 +23,14 @@ fn config() -> ProptestConfig {
 
 /// Invariants that can be checked from the outputs alone: fencing tokens increase, and an ended session is never granted a lock.
 #[derive(Default)]
-struct Promises {
+struct OutputInvariants {
     token: Option<Token>,
     granted: std::collections::BTreeSet<(SessionId, Ticket)>,
     ended: std::collections::BTreeSet<SessionId>,
 }
 
-impl Promises {
-    fn hold_for(&mut self, outputs: &[Output]) {
+impl OutputInvariants {
+    fn check(&mut self, outputs: &[Output]) {
         for output in outputs {
             match output {
                 Output::Event(Event::SessionEnded { session, .. }) => {
@@ -59,21 +59,21 @@ proptest! {
 
     /// Outputs and views must match the model's, even with small steps and after an encoding round trip of each batch.
     #[test]
-    fn the_table_does_what_the_model_does(rounds in history(1..40), budget in 1usize..20) {
+    fn the_table_matches_the_reference_model(rounds in history(1..40), budget in 1usize..20) {
         let mut model = Model::default();
         let (mut table, mut twin) = (LockTable::new(), LockTable::new());
-        let mut promises = Promises::default();
+        let mut promises = OutputInvariants::default();
         for table in [&mut table, &mut twin] {
-            apply(table, beginning(), 100);
+            apply(table, initial_batch(), 100);
         }
-        model.apply(&beginning());
+        model.apply(&initial_batch());
         for round in rounds {
             let batch = batch(&round, &model);
             let expected = model.apply(&batch);
             prop_assert_eq!(&apply(&mut table, batch.clone(), usize::MAX), &expected);
             let decoded = Batch::decode(&batch.encode()).expect("bytes just written");
             prop_assert_eq!(&apply(&mut twin, decoded, budget), &expected);
-            promises.hold_for(&expected);
+            promises.check(&expected);
             let TableCounts { locks, held, sessions, waiters, done } = table.counts();
             prop_assert_eq!([locks, held, sessions, waiters, done], model.counts());
             for number in 0..3 {
@@ -90,12 +90,12 @@ proptest! {
     /// An older server skips the fields added in state machine version 3. Under versions 1 and 2, a server that decodes those
     /// fields must end up with the same table.
     #[test]
-    fn frozen_rules_ignore_newer_fields(rounds in history(1..40), rules in RULES_OLDEST..=2) {
+    fn older_state_machine_versions_ignore_newer_fields(rounds in history(1..40), rules in RULES_OLDEST..=2) {
         let mut model = Model::default();
         let (mut new, mut old) = (LockTable::new(), LockTable::new());
-        model.apply(&beginning());
-        apply(&mut new, beginning(), 100);
-        apply(&mut old, beginning(), 100);
+        model.apply(&initial_batch());
+        apply(&mut new, initial_batch(), 100);
+        apply(&mut old, initial_batch(), 100);
         for round in rounds {
             let mut batch = Batch { rules, ..batch(&round, &model) };
             model.apply(&batch);
@@ -113,7 +113,7 @@ proptest! {
     /// A caller sends renewals with the newest version that it has received. The network delays, reorders and duplicates them. No
     /// renewal takes back time that was confirmed after the renewal was sent.
     #[test]
-    fn a_delayed_renewal_keeps_every_later_promise(
+    fn a_delayed_renewal_never_shortens_a_lease_confirmed_later(
         steps in prop::collection::vec((0u8..4, 1u64..60, any::<prop::sample::Index>(), 0u64..20), 1..40),
     ) {
         let (owner, name) = (Owner::new("ann").expect("a valid owner"), name(0));
@@ -132,7 +132,7 @@ proptest! {
             Command::UnaryRenew { owner: owner.clone(), name: name.clone(), token: None, ttl, at_least, version }
         };
         let mut table = LockTable::new();
-        apply(&mut table, beginning(), 100);
+        apply(&mut table, initial_batch(), 100);
         // Returns the new version, and when the confirmed lease ends.
         let mut deliver = |command, dt_ms| {
             let batch = Batch { rules: RULES_NEWEST, commands: vec![command], ..Batch::new(dt_ms) };
@@ -169,7 +169,7 @@ proptest! {
 
     /// A watcher that rereads only the locks reported as changed stays up to date on all locks.
     #[test]
-    fn every_change_is_named(rounds in history(1..40), budget in 1usize..20) {
+    fn every_changed_lock_is_reported(rounds in history(1..40), budget in 1usize..20) {
         // The parts of a lock's state that renewals and elapsed time do not affect.
         let seen = |table: &LockTable, number| {
             let LockView { holders, waiters, .. } = table.get(name(number).as_str(), 100);
@@ -180,8 +180,8 @@ proptest! {
         let (mut model, mut table) = (Model::default(), LockTable::new());
         table.note_changes(true);
         let mut known = [0, 1, 2].map(|number| seen(&table, number));
-        model.apply(&beginning());
-        apply(&mut table, beginning(), budget);
+        model.apply(&initial_batch());
+        apply(&mut table, initial_batch(), budget);
         for round in rounds {
             let batch = batch(&round, &model);
             model.apply(&batch);
@@ -199,7 +199,7 @@ proptest! {
     /// A snapshot that is interleaved with later batches equals an uninterrupted one. The restored table produces the same
     /// outputs as the original.
     #[test]
-    fn a_snapshot_is_the_table_as_it_was(
+    fn a_snapshot_ignores_batches_applied_after_it_began(
         before in history(1..25),
         during in history(1..10),
         records in 1usize..5,
@@ -208,22 +208,22 @@ proptest! {
         let mut model = Model::default();
         let (mut table, mut twin) = (LockTable::new(), LockTable::new());
         for table in [&mut table, &mut twin] {
-            apply(table, beginning(), 100);
+            apply(table, initial_batch(), 100);
         }
-        model.apply(&beginning());
+        model.apply(&initial_batch());
         for round in &before {
             let batch = batch(round, &model);
             model.apply(&batch);
             apply(&mut table, batch.clone(), 100);
             apply(&mut twin, batch, 100);
         }
-        let mut at_once = Vec::new();
+        let mut uninterrupted = Vec::new();
         twin.snapshot_begin().expect("between batches");
-        at_once.extend(std::iter::from_fn(|| twin.snapshot_step(records)));
+        uninterrupted.extend(std::iter::from_fn(|| twin.snapshot_step(records)));
         let mut restored = through_snapshot(&mut twin, records);
         prop_assert!(restored == twin);
 
-        let mut bit_by_bit = Vec::new();
+        let mut interleaved = Vec::new();
         table.snapshot_begin().expect("between batches");
         for round in &during {
             let batch = batch(round, &model);
@@ -236,25 +236,25 @@ proptest! {
             while !table.step(1, &mut outputs) {
                 steps += 1;
                 if steps % pauses == 0 {
-                    bit_by_bit.extend(table.snapshot_step(records));
+                    interleaved.extend(table.snapshot_step(records));
                 }
             }
             prop_assert_eq!(outputs, expected);
         }
-        bit_by_bit.extend(std::iter::from_fn(|| table.snapshot_step(records)));
-        prop_assert_eq!(bit_by_bit, at_once);
+        interleaved.extend(std::iter::from_fn(|| table.snapshot_step(records)));
+        prop_assert_eq!(interleaved, uninterrupted);
         prop_assert!(table == restored);
     }
 
     #[test]
-    fn any_bytes_are_refused(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_are_rejected_without_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         prop_assert!(Batch::decode(&bytes).is_err());
         prop_assert!(Restore::new().push(&bytes).is_err());
         prop_assert!(Restore::new().finish().is_err());
     }
 
     #[test]
-    fn a_flipped_bit_is_found(
+    fn decoding_detects_a_flipped_bit(
         round in round(),
         at in any::<prop::sample::Index>(),
         bit in 0u32..8,
@@ -267,7 +267,7 @@ proptest! {
 
     /// A sealed batch is only a little larger than its encoded parts, so that a proposer can fill it up to its limit.
     #[test]
-    fn a_batch_can_be_sealed_around_parts_that_were_encoded_before(round in round()) {
+    fn a_batch_can_be_built_from_already_encoded_parts(round in round()) {
         let batch = batch(&round, &Model::default());
         let mut content = Vec::new();
         batch.renewals.iter().for_each(|renewal| renewal.encode_into(&mut content));

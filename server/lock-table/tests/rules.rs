@@ -4,14 +4,14 @@
 //! `UPDATE_RULES=1 cargo test -p lock-table --test rules` writes the files of an unreleased version. It never overwrites those of
 //! a released version, because that would hide the incompatibilities that this test must detect.
 
-mod story;
+mod interpreter;
 mod support;
 
 use std::fs;
 use std::path::PathBuf;
 
 use lock_table::{Batch, LockTable, RULES_NEWEST, RULES_OLDEST, Restore};
-use story::Story;
+use interpreter::Interpreter;
 use support::apply;
 
 /// The newest version that has been released. `tests/compat/make` raises it.
@@ -19,7 +19,7 @@ const RULES_FROZEN: u32 = 3;
 
 /// Covers every command, every lock mode, and every way in which a request can end. The final table has held, queued and finished
 /// requests.
-const STORY: &str = "
+const SCRIPT: &str = "
 acquire a name=k ttl=60 meta=x
 acquire b name=k,l wait ttl=30
 acquire c name=k wait=3 ttl=20
@@ -89,23 +89,23 @@ fn path(rules: u32, what: &str) -> PathBuf {
 }
 
 /// Splits a file into its length-prefixed frames.
-fn pieces(mut bytes: &[u8]) -> Vec<&[u8]> {
-    let mut pieces = Vec::new();
+fn frames(mut bytes: &[u8]) -> Vec<&[u8]> {
+    let mut frames = Vec::new();
     while let Some((len, rest)) = bytes.split_first_chunk::<4>() {
-        let (piece, rest) = rest.split_at(u32::from_le_bytes(*len) as usize);
-        pieces.push(piece);
+        let (frame, rest) = rest.split_at(u32::from_le_bytes(*len) as usize);
+        frames.push(frame);
         bytes = rest;
     }
-    pieces
+    frames
 }
 
-fn joined(pieces: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
-    let framed = pieces.into_iter().map(|piece| [&(piece.len() as u32).to_le_bytes(), &piece[..]].concat());
+fn joined(frames: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
+    let framed = frames.into_iter().map(|frame| [&(frame.len() as u32).to_le_bytes(), &frame[..]].concat());
     framed.collect::<Vec<_>>().concat()
 }
 
 #[test]
-fn a_log_and_a_snapshot_are_read_for_ever() {
+fn logs_and_snapshots_of_every_version_stay_readable() {
     if std::env::var_os("UPDATE_RULES").is_some() {
         write(RULES_NEWEST);
     }
@@ -119,31 +119,31 @@ fn write(rules: u32) {
         rules > RULES_FROZEN,
         "state machine version {rules} is released and frozen: raise RULES_NEWEST to change an outcome"
     );
-    let mut story = Story::new();
-    story.tell(&[&format!("rules {rules}")]);
-    story.tell(&STORY.lines().collect::<Vec<_>>());
-    fs::write(path(rules, "log"), joined(story.log())).expect("a writable directory");
-    let mut table = story.table();
+    let mut interpreter = Interpreter::new();
+    interpreter.run_block(&[&format!("rules {rules}")]);
+    interpreter.run_block(&SCRIPT.lines().collect::<Vec<_>>());
+    fs::write(path(rules, "log"), joined(interpreter.log())).expect("a writable directory");
+    let mut table = interpreter.table();
     fs::write(path(rules, "snapshot"), snapshot(&mut table)).expect("a writable directory");
     fs::write(path(rules, "fingerprint"), format!("{:016x}\n", table.fingerprint()))
         .expect("a writable directory");
 }
 
 fn read(rules: u32) {
-    let there = |what| fs::read(path(rules, what)).expect("a golden file");
-    let fingerprint = String::from_utf8(there("fingerprint")).expect("digits");
+    let golden = |what| fs::read(path(rules, what)).expect("a golden file");
+    let fingerprint = String::from_utf8(golden("fingerprint")).expect("digits");
     let mut table = LockTable::new();
-    for batch in pieces(&there("log")) {
+    for batch in frames(&golden("log")) {
         apply(&mut table, Batch::decode(batch).expect("it was written by a server"), 3);
     }
     assert_eq!(format!("{:016x}", table.fingerprint()), fingerprint.trim(), "version {rules}");
     let mut restore = Restore::new();
-    for chunk in pieces(&there("snapshot")) {
+    for chunk in frames(&golden("snapshot")) {
         restore.push(chunk).expect("it was written by a server");
     }
     assert!(restore.finish().expect("a valid table") == table, "version {rules}");
     // Older servers must be able to load the snapshots that current code writes under their state machine version.
-    assert_eq!(snapshot(&mut table), there("snapshot"), "version {rules}");
+    assert_eq!(snapshot(&mut table), golden("snapshot"), "version {rules}");
 }
 
 fn snapshot(table: &mut LockTable) -> Vec<u8> {

@@ -17,7 +17,7 @@ fn config(dir: &std::path::Path) -> NodeBuilder {
 }
 
 /// Starts a coordinator on a single-server cluster.
-async fn alone(dir: &std::path::Path) -> Arc<Coordinator> {
+async fn single_server(dir: &std::path::Path) -> Arc<Coordinator> {
     let coordinator = Coordinator::new("127.0.0.1:0", Vec::<String>::new(), config(dir));
     in_time(coordinator.connect()).await.expect("it starts");
     Arc::new(coordinator)
@@ -32,9 +32,9 @@ fn is_not_held(result: Result<(), CoordinatorError>) -> bool {
 }
 
 #[tokio::test]
-async fn a_lock_is_taken_seen_and_released() {
+async fn a_lock_can_be_acquired_inspected_and_released() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let coordinator = alone(dir.path()).await;
+    let coordinator = single_server(dir.path()).await;
     let token = coordinator.lock("k", LONG).await.expect("granted");
     assert_eq!(coordinator.token("k"), Some(token));
     let locks = coordinator.locks();
@@ -55,9 +55,9 @@ async fn a_lock_is_taken_seen_and_released() {
 }
 
 #[tokio::test]
-async fn a_lock_ends_at_its_ttl_however_alive_its_holder_is() {
+async fn a_lock_expires_after_its_ttl_even_if_its_holder_is_alive() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let coordinator = alone(dir.path()).await;
+    let coordinator = single_server(dir.path()).await;
     let token = coordinator.lock("k", SHORT).await.expect("granted");
     assert_eq!(in_time(coordinator.lost("k").expect("held")).await, LostReason::Expired);
     assert_eq!(coordinator.token("k"), None);
@@ -68,9 +68,9 @@ async fn a_lock_ends_at_its_ttl_however_alive_its_holder_is() {
 }
 
 #[tokio::test]
-async fn a_renewal_counts_from_now_be_it_longer_or_shorter() {
+async fn a_renewal_can_lengthen_or_shorten_the_lease() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let coordinator = alone(dir.path()).await;
+    let coordinator = single_server(dir.path()).await;
     let remaining = || coordinator.locks()[0].remaining;
     coordinator.lock("k", LONG).await.expect("granted");
     coordinator.renew("k", 2 * LONG).await.expect("renewed");
@@ -82,9 +82,9 @@ async fn a_renewal_counts_from_now_be_it_longer_or_shorter() {
 }
 
 #[tokio::test]
-async fn a_lock_of_another_is_waited_for_and_not_taken_by_a_try() {
+async fn lock_waits_for_another_holder_and_try_lock_does_not() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let coordinator = alone(dir.path()).await;
+    let coordinator = single_server(dir.path()).await;
     let other = coordinator.client().expect("connected").lock("k").await.expect("granted");
     assert_eq!(coordinator.try_lock("k", LONG).await.expect("a response"), None);
     let waiting = tokio::spawn({
@@ -104,9 +104,9 @@ async fn a_lock_of_another_is_waited_for_and_not_taken_by_a_try() {
 }
 
 #[tokio::test]
-async fn a_wait_that_is_dropped_leaves_the_name_and_the_queue() {
+async fn a_dropped_lock_call_leaves_the_queue_and_can_be_retried() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let coordinator = alone(dir.path()).await;
+    let coordinator = single_server(dir.path()).await;
     let client = coordinator.client().expect("connected");
     let other = client.lock("k").await.expect("granted");
     let waited = tokio::time::timeout(Duration::from_millis(100), coordinator.lock("k", LONG)).await;
@@ -118,9 +118,9 @@ async fn a_wait_that_is_dropped_leaves_the_name_and_the_queue() {
 }
 
 #[tokio::test]
-async fn renewals_and_a_release_at_once_end_in_order() {
+async fn concurrent_renewals_and_a_release_run_in_call_order() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let coordinator = alone(dir.path()).await;
+    let coordinator = single_server(dir.path()).await;
     for _ in 0..20 {
         coordinator.lock("k", LONG).await.expect("granted");
         let (first, released, second) = in_time(async {
@@ -140,7 +140,7 @@ async fn renewals_and_a_release_at_once_end_in_order() {
 }
 
 #[tokio::test]
-async fn without_a_node_every_call_says_so_and_it_can_be_connected_again() {
+async fn calls_fail_while_disconnected_and_work_after_reconnecting() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let coordinator = Arc::new(Coordinator::new("127.0.0.1:0", Vec::<String>::new(), config(dir.path())));
     let is_not_connected = |error| matches!(error, CoordinatorError::NotConnected);
@@ -167,7 +167,7 @@ async fn without_a_node_every_call_says_so_and_it_can_be_connected_again() {
 }
 
 #[tokio::test]
-async fn a_failed_node_is_the_reason_that_calls_give() {
+async fn calls_report_the_error_of_a_failed_server() {
     let disk = simdisk::mount("coordinator-fails", Disk::new());
     let environment = Environment { vfs: Some(simdisk::VFS.to_owned()), ..Environment::default() };
     let config = config("coordinator-fails".as_ref()).environment(environment);
@@ -186,7 +186,7 @@ async fn a_failed_node_is_the_reason_that_calls_give() {
 }
 
 #[tokio::test]
-async fn a_coordinator_that_looks_for_its_cluster_can_be_shut_down() {
+async fn a_coordinator_can_be_shut_down_during_cluster_discovery() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     // No server listens at the seed address.
     let seeds = raftlock_testing::wires::FreePorts::take(1);
@@ -202,7 +202,7 @@ async fn a_coordinator_that_looks_for_its_cluster_can_be_shut_down() {
 }
 
 #[tokio::test]
-async fn what_is_wrong_with_the_node_is_said_at_connect() {
+async fn connect_reports_an_invalid_server_configuration() {
     let coordinator = Coordinator::new("nowhere", ["127.0.0.1:7946"], Node::builder().data_dir("x"));
     let error = coordinator.connect().await.expect_err("an invalid address");
     assert!(error.to_string().contains("bind"), "{error}");

@@ -11,7 +11,7 @@ use raftlock_server::node::{Environment, Node, NodeError};
 use rusqlite::Connection;
 
 /// Runs a server until it has a log, a vote and a snapshot, then stops it.
-async fn lived() -> TestCluster {
+async fn stopped_with_data() -> TestCluster {
     let mut cluster = TestCluster::start_with(1, |config| config.snapshot_log_bytes = 5_000).await;
     let mut client = cluster.client(0).await;
     let mut count = 0;
@@ -37,7 +37,7 @@ fn count(file: &std::path::Path, sql: &str) -> i64 {
 
 #[tokio::test]
 async fn log_vote_and_snapshot_are_rows_of_the_sqlite_files() {
-    let cluster = lived().await;
+    let cluster = stopped_with_data().await;
     let config = &cluster.configs[0];
     let (raft, snapshots) = (config.data_dir.join("raft.db"), config.data_dir.join("snapshots.db"));
     assert!(count(&raft, "SELECT count(*) FROM log") > 0);
@@ -47,8 +47,8 @@ async fn log_vote_and_snapshot_are_rows_of_the_sqlite_files() {
 }
 
 #[tokio::test]
-async fn one_flipped_byte_in_a_log_row_keeps_the_node_from_starting() {
-    let cluster = lived().await;
+async fn one_flipped_byte_in_a_log_row_keeps_the_server_from_starting() {
+    let cluster = stopped_with_data().await;
     let config = &cluster.configs[0];
     let raft = config.data_dir.join("raft.db");
     let row = count(&raft, "SELECT max(idx) FROM log");
@@ -62,14 +62,14 @@ async fn one_flipped_byte_in_a_log_row_keeps_the_node_from_starting() {
     }
     let error = Node::start(config.clone(), Environment::default()).await.err().expect("startup fails");
     assert!(matches!(error, NodeError::Store(_)), "{error}");
-    let said = error.to_string();
-    assert!(said.contains("raft.db") && said.contains(&row.to_string()), "{said}");
-    assert!(said.contains("replace"), "says what to do: {said}");
+    let message = error.to_string();
+    assert!(message.contains("raft.db") && message.contains(&row.to_string()), "{message}");
+    assert!(message.contains("replace"), "says what to do: {message}");
 }
 
 #[tokio::test]
-async fn a_restarted_node_has_its_locks_and_its_identity() {
-    let mut cluster = lived().await;
+async fn a_restarted_server_keeps_its_locks_and_its_identity() {
+    let mut cluster = stopped_with_data().await;
     cluster.restart(0).await;
     cluster.ready().await;
     let status = cluster.status(0);
@@ -116,7 +116,7 @@ fn with_another_owner(batch: Batch) -> Option<Batch> {
 }
 
 #[tokio::test]
-async fn a_node_whose_table_is_not_the_leaders_is_found_and_stops() {
+async fn a_server_whose_lock_table_diverges_from_the_leader_stops() {
     let mut cluster = TestCluster::start(3).await;
     let request = |name: String| LockRequest {
         resource_id: name,
@@ -129,17 +129,17 @@ async fn a_node_whose_table_is_not_the_leaders_is_found_and_stops() {
     for n in 0..20 {
         assert!(client.lock(request(format!("early-{n}"))).await.expect("granted").into_inner().success);
     }
-    let odd = cluster.follower().await;
+    let diverged = cluster.follower().await;
     let applied = cluster.status(leader).applied_index;
-    eventually("the follower catches up", async || (cluster.status(odd).applied_index >= applied).then_some(()))
+    eventually("the follower catches up", async || (cluster.status(diverged).applied_index >= applied).then_some(()))
         .await;
-    cluster.stop(odd).await;
-    tamper(&cluster.configs[odd].data_dir, with_another_owner);
-    cluster.restart(odd).await;
+    cluster.stop(diverged).await;
+    tamper(&cluster.configs[diverged].data_dir, with_another_owner);
+    cluster.restart(diverged).await;
 
     // No client touches the lock whose owner now differs, but comparing state hashes still reveals the divergence.
     let failed = async {
-        let node = cluster.nodes[odd].as_ref().expect("it is up");
+        let node = cluster.nodes[diverged].as_ref().expect("it is up");
         soon("the divergence is detected", node.failed()).await
     };
     let busy = async {
@@ -156,9 +156,9 @@ async fn a_node_whose_table_is_not_the_leaders_is_found_and_stops() {
     assert!(*index >= 20, "{error}");
     assert_eq!(*named, cluster.configs[leader].node_name);
     assert!(error.to_string().contains("replace this server"), "says what to do: {error}");
-    cluster.stop(odd).await;
+    cluster.stop(diverged).await;
 
-    for at in (0..3).filter(|at| *at != odd) {
+    for at in (0..3).filter(|at| *at != diverged) {
         let mut client = cluster.client(at).await;
         assert!(client.lock(request(format!("after-{at}"))).await.expect("granted").into_inner().success);
     }

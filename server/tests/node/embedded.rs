@@ -18,7 +18,7 @@ pub fn embedded(dir: &std::path::Path) -> NodeBuilder {
 }
 
 /// Starts a single-server cluster.
-async fn alone(dir: &std::path::Path) -> Node {
+async fn single_server(dir: &std::path::Path) -> Node {
     let node = embedded(dir).bind("127.0.0.1:0").start().await.expect("it starts");
     in_time(node.ready()).await;
     node
@@ -27,7 +27,7 @@ async fn alone(dir: &std::path::Path) -> Node {
 const LONG: Duration = Duration::from_secs(600);
 
 #[tokio::test]
-async fn guards_outlive_the_leaders_node_and_those_of_its_own_client_are_lost_in_time() {
+async fn a_leader_crash_loses_only_the_guards_of_its_own_client() {
     let mut trio = Cluster::start(3).await;
     let clients: Vec<Client> = (0..3).map(|at| trio.node(at).client()).collect();
     let leader = trio.leader().await;
@@ -54,7 +54,7 @@ async fn guards_outlive_the_leaders_node_and_those_of_its_own_client_are_lost_in
 }
 
 #[tokio::test]
-async fn a_node_that_shuts_down_hands_its_locks_on() {
+async fn a_server_that_shuts_down_releases_its_locks_to_waiters() {
     let mut trio = Cluster::start(3).await;
     let leaving = trio.leader().await;
     let staying = (leaving + 1) % 3;
@@ -74,25 +74,25 @@ async fn a_node_that_shuts_down_hands_its_locks_on() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_cut_off_loses_its_guards_before_another_is_granted_them() {
+async fn a_partitioned_server_loses_its_guards_before_the_locks_are_granted_again() {
     let trio = Cluster::start(3).await;
-    let cut_off = trio.leader().await;
-    let guard = trio.node(cut_off).client().lock("k").ttl(Duration::from_secs(2)).await.expect("granted");
-    trio.isolate(cut_off);
-    let other = trio.node((cut_off + 1) % 3).client();
+    let partitioned = trio.leader().await;
+    let guard = trio.node(partitioned).client().lock("k").ttl(Duration::from_secs(2)).await.expect("granted");
+    trio.isolate(partitioned);
+    let other = trio.node((partitioned + 1) % 3).client();
     let next = in_time(other.lock("k").ttl(LONG).into_future()).await.expect("granted");
     assert!(!guard.is_held());
     assert_eq!(guard.lost().await, LostReason::Expired);
     assert!(next.token() > guard.token());
     trio.heal();
     // The client still works after it has lost its guard.
-    let late = in_time(trio.node(cut_off).client().lock("late").into_future()).await.expect("granted");
+    let late = in_time(trio.node(partitioned).client().lock("late").into_future()).await.expect("granted");
     drop((late, next));
     trio.end().await;
 }
 
 #[tokio::test]
-async fn a_failed_node_says_why_and_its_guards_are_lost() {
+async fn a_failed_server_reports_the_cause_and_loses_its_guards() {
     let disk = simdisk::mount("embedded-fails", Disk::new());
     let environment = Environment { vfs: Some(simdisk::VFS.to_owned()), ..Environment::default() };
     let node = embedded("embedded-fails".as_ref()).bind("127.0.0.1:0").environment(environment);
@@ -121,7 +121,7 @@ async fn a_failed_node_says_why_and_its_guards_are_lost() {
 #[tokio::test(flavor = "current_thread")]
 async fn an_application_that_blocks_its_thread_keeps_its_lock() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let node = alone(dir.path()).await;
+    let node = single_server(dir.path()).await;
     let guard = node.client().lock("k").ttl(Duration::from_secs(5)).await.expect("granted");
     std::thread::sleep(Duration::from_secs(6));
     assert!(guard.is_held(), "{:?}", guard.state());
@@ -130,9 +130,9 @@ async fn an_application_that_blocks_its_thread_keeps_its_lock() {
 }
 
 #[tokio::test]
-async fn there_is_a_port_for_other_processes_only_if_one_is_asked_for() {
+async fn the_client_port_is_opened_only_if_configured() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let node = alone(&dir.path().join("closed")).await;
+    let node = single_server(&dir.path().join("closed")).await;
     assert_eq!(node.client_address(), "");
     node.shutdown().await;
 
@@ -147,7 +147,7 @@ async fn there_is_a_port_for_other_processes_only_if_one_is_asked_for() {
 }
 
 #[tokio::test]
-async fn members_and_their_changes_are_told() {
+async fn member_events_report_joins_and_leader_changes() {
     let mut trio = Cluster::start(3).await;
     let leader = trio.leader().await;
     let other = (leader + 1) % 3;
@@ -188,9 +188,9 @@ async fn members_and_their_changes_are_told() {
 }
 
 #[tokio::test]
-async fn a_dropped_node_leaves_nothing_running() {
+async fn a_dropped_server_leaves_nothing_running() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let node = alone(dir.path()).await;
+    let node = single_server(dir.path()).await;
     let guard = node.client().lock("k").ttl(LONG).await.expect("granted");
     let token = guard.token();
     drop(node);

@@ -19,18 +19,18 @@ fn port(node: &Node) -> String {
     node.http_address().expect("it has the port").to_owned()
 }
 
-async fn answers(what: &str, port: &str, path: &str, code: u16) {
+async fn wait_for_status(what: &str, port: &str, path: &str, code: u16) {
     eventually(what, async || (get(port, path).await.0 == code).then_some(())).await;
 }
 
 #[tokio::test]
-async fn a_node_without_a_quorum_is_alive_and_not_ready() {
+async fn a_server_without_a_quorum_is_live_but_not_ready() {
     let mut cluster = TestCluster::start_with(3, with_port).await;
     let port = port(cluster.node(0));
-    answers("it is ready", &port, "/readyz", 200).await;
+    wait_for_status("it is ready", &port, "/readyz", 200).await;
     cluster.kill(1).await;
     cluster.kill(2).await;
-    answers("it finds no leader", &port, "/readyz", 503).await;
+    wait_for_status("it finds no leader", &port, "/readyz", 503).await;
     assert_eq!(get(&port, "/livez").await.0, 200);
     let (_, metrics) = get(&port, "/metrics").await;
     assert!(metrics.contains("\nraftlock_ready 0\n"), "{metrics}");
@@ -38,7 +38,7 @@ async fn a_node_without_a_quorum_is_alive_and_not_ready() {
 }
 
 #[tokio::test]
-async fn a_failed_node_is_alive_and_says_why_it_is_not_ready() {
+async fn a_failed_server_is_live_and_reports_why_it_is_not_ready() {
     let disk = simdisk::mount("http-fails", Disk::new());
     let change = |config: &mut Config| {
         config.data_dir = "http-fails".into();
@@ -48,7 +48,7 @@ async fn a_failed_node_is_alive_and_says_why_it_is_not_ready() {
     let mut cluster = TestCluster::start_on(1, change, simulated).await;
     let mut node = cluster.nodes[0].take().expect("it is up");
     let port = port(&node);
-    answers("it is ready", &port, "/readyz", 200).await;
+    wait_for_status("it is ready", &port, "/readyz", 200).await;
 
     // While there is a lock, each clock tick writes to the disk.
     let _guard = node.client().lock("k").await.expect("granted");
@@ -68,9 +68,9 @@ async fn a_failed_node_is_alive_and_says_why_it_is_not_ready() {
 
 /// Reports ample free space on the simulated disks. A server that is low on space would not stand for election.
 #[derive(Debug)]
-struct Plenty;
+struct AmpleSpace;
 
-impl FreeSpace for Plenty {
+impl FreeSpace for AmpleSpace {
     fn space(&self, _: &Store) -> Result<Space, StoreError> {
         Ok(Space { free_bytes: 1 << 40, total_bytes: 1 << 40 })
     }
@@ -78,7 +78,7 @@ impl FreeSpace for Plenty {
 
 /// Raft's main loop waits for each vote to be stored, so it hangs if the disk hangs during an election.
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
-async fn a_node_whose_raft_hangs_is_not_alive() {
+async fn the_liveness_probe_fails_while_raft_hangs() {
     let disk_of = |name: &str| format!("http-hangs-{name}");
     let disks = ["n1", "n2", "n3"].map(|name| simdisk::mount(&disk_of(name), Disk::new()));
     let change = move |config: &mut Config| {
@@ -87,7 +87,7 @@ async fn a_node_whose_raft_hangs_is_not_alive() {
     };
     let simulated = |_, environment| Environment {
         vfs: Some(simdisk::VFS.to_owned()),
-        space: Arc::new(Plenty),
+        space: Arc::new(AmpleSpace),
         ..environment
     };
     let mut cluster = TestCluster::start_on(3, change, simulated).await;
@@ -109,9 +109,9 @@ async fn a_node_whose_raft_hangs_is_not_alive() {
         let _ = released.recv();
     });
     cluster.kill(leader).await;
-    answers("it must vote, and cannot store the vote", &port, "/livez", 503).await;
+    wait_for_status("it must vote, and cannot store the vote", &port, "/livez", 503).await;
     drop(release);
     hanging.join().expect("no panic");
-    answers("it has stored the vote", &port, "/livez", 200).await;
+    wait_for_status("it has stored the vote", &port, "/livez", 200).await;
     cluster.end().await;
 }

@@ -27,8 +27,8 @@ pub fn uses<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> Uses {
         for used in paths.iter().flatten().filter_map(|path| modules.module_of(user, path)) {
             let shared = user.iter().zip(&used).take_while(|(user, used)| user == used).count();
             if let (Some(from), Some(to)) = (user.get(shared), used.get(shared)) {
-                let folder = uses.entry(user[..shared].join("/")).or_default();
-                folder.entry(from.clone()).or_default().insert(to.clone());
+                let dir = uses.entry(user[..shared].join("/")).or_default();
+                dir.entry(from.clone()).or_default().insert(to.clone());
             }
         }
     }

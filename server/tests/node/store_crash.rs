@@ -7,7 +7,7 @@ use raftlock_sim::simdisk::{Disk, DiskEvent, Fault};
 
 /// The random workloads are too small to reach the WAL's size limit and trigger a checkpoint, so this test targets that case.
 #[test]
-fn a_power_cut_during_a_checkpoint_and_the_overwriting_of_the_wal_loses_nothing() {
+fn a_power_cut_during_a_checkpoint_or_wal_reuse_loses_nothing() {
     let mut rig = Rig::new();
     let store = rig.open().unwrap();
     let row = |i: u64| vec![(i, bytes::Bytes::from(vec![i as u8; 1 << 20]))];
@@ -23,19 +23,19 @@ fn a_power_cut_during_a_checkpoint_and_the_overwriting_of_the_wal_loses_nothing(
     let trace = rig.disk.lock().unwrap().take_trace();
     store.abandon();
 
-    let (mut told, mut images) = (7, 0);
+    let (mut acked, mut images) = (7, 0);
     let every = trace.len() / 60;
     for (at, event) in trace.into_iter().enumerate() {
         let marked = matches!(event, DiskEvent::Mark(_) | DiskEvent::Sync(_));
         match event {
-            DiskEvent::Mark(note) => told = note,
+            DiskEvent::Mark(note) => acked = note,
             change => media.push(change),
         }
         if marked || at % every == 0 {
             rig.boot(media.crash(at as u64, [0, 50, 100][at % 3]));
             let store = rig.open().unwrap_or_else(|e| panic!("event {at}: {e}"));
             let len = store.log_state().last.unwrap() + 1;
-            assert!(len == told || len == told + 1, "event {at}: {len} rows, {told} acknowledged");
+            assert!(len == acked || len == acked + 1, "event {at}: {len} rows, {acked} acknowledged");
             images += 1;
         }
     }
@@ -45,7 +45,7 @@ fn a_power_cut_during_a_checkpoint_and_the_overwriting_of_the_wal_loses_nothing(
 /// SQLite replays a WAL up to its first corrupt frame, so checkpointed frames must not remain in the WAL. Otherwise a partial
 /// replay would overlay old pages on the newer main file, producing a state that never existed.
 #[test]
-fn a_damaged_wal_is_never_read_over_newer_pages() {
+fn a_corrupt_wal_is_never_replayed_over_newer_pages() {
     let copied_at_a_start: fn(&Rig) = |rig| {
         let store = rig.open().unwrap();
         (0..40).for_each(|i| append(&store, rows(i..i + 1, 900)));
@@ -79,7 +79,7 @@ fn a_damaged_wal_is_never_read_over_newer_pages() {
 }
 
 #[test]
-fn a_failed_checkpoint_ends_the_store_after_the_answers() {
+fn a_failed_checkpoint_poisons_the_store_after_acknowledging_the_commit() {
     let row = |i: u64| vec![(i, bytes::Bytes::from(vec![i as u8; 1 << 20]))];
     let calls = |rig: &Rig, store: &Store| {
         (0..7).for_each(|i| append(store, row(i)));
@@ -102,7 +102,7 @@ fn a_failed_checkpoint_ends_the_store_after_the_answers() {
 }
 
 #[test]
-fn a_failed_sync_is_not_tried_again() {
+fn a_failed_fsync_is_not_retried() {
     let rig = Rig::new();
     let store = rig.open().unwrap();
     append(&store, rows(0..1, 10));
@@ -111,9 +111,9 @@ fn a_failed_sync_is_not_tried_again() {
     // The last disk operation of a commit is the fsync of the WAL.
     let sync = rig.ops() + (rig.ops() - before);
     rig.disk.lock().unwrap().fail_at(sync, Fault::Eio);
-    let said = Said::default();
-    now(store.append(rows(2..3, 10), said.tell("a"))).unwrap();
-    assert_eq!(said.so_far(), [("a", false)]);
+    let acks = Said::default();
+    now(store.append(rows(2..3, 10), acks.tell("a"))).unwrap();
+    assert_eq!(acks.so_far(), [("a", false)]);
     assert_eq!(rig.ops(), sync, "nothing came after the failed sync");
     assert!(matches!(*store.poisoned().borrow(), Some(StoreError::Io { .. })));
     // Dropping the store must not fsync again: the frames are in the WAL, and a second fsync would falsely report success.
@@ -122,7 +122,7 @@ fn a_failed_sync_is_not_tried_again() {
 }
 
 #[test]
-fn a_read_error_ends_the_store_too() {
+fn a_read_error_poisons_the_store() {
     let rig = Rig::new();
     let options = StoreOptions { cache_bytes: 0, ..rig.options() };
     let store = Store::open(options.clone()).unwrap();
@@ -133,31 +133,31 @@ fn a_read_error_ends_the_store_too() {
     let store = Store::open(options).unwrap();
     let reads = rig.disk.lock().unwrap().reads();
     rig.disk.lock().unwrap().fail_read_at(reads + 1);
-    let answer = now(store.read_range(0..600, usize::MAX));
-    assert!(matches!(answer, Err(StoreError::Poisoned(_))), "{answer:?}");
+    let result = now(store.read_range(0..600, usize::MAX));
+    assert!(matches!(result, Err(StoreError::Poisoned(_))), "{result:?}");
     assert!(store.poisoned().borrow().is_some());
 }
 
 #[tokio::test]
-async fn a_node_that_waits_for_it_hears_of_a_failure_in_a_thread() {
+async fn a_failure_in_the_writer_thread_notifies_subscribers() {
     let rig = Rig::new();
     let options = StoreOptions { writer: WriterMode::Thread, ..rig.options() };
     let store = Store::open(options).unwrap();
     let mut poisoned = store.poisoned();
     let ops = rig.ops();
     rig.disk.lock().unwrap().fail_at(ops + 1, Fault::Eio);
-    let said = Said::default();
-    store.append(rows(0..1, 10), said.tell("a")).await.unwrap();
+    let acks = Said::default();
+    store.append(rows(0..1, 10), acks.tell("a")).await.unwrap();
     poisoned.changed().await.unwrap();
     assert!(matches!(store.save_vote(bytes("late")).await, Err(StoreError::Poisoned(_))));
     assert!(matches!(store.close().await, Err(StoreError::Poisoned(_))));
     store.abandon();
-    assert_eq!(said.so_far(), [("a", false)]);
+    assert_eq!(acks.so_far(), [("a", false)]);
     assert_eq!(rig.ops(), ops + 1);
 }
 
 #[test]
-fn one_disk_one_fate_a_failed_snapshot_stops_the_log() {
+fn a_failed_snapshot_write_also_stops_log_writes() {
     let rig = Rig::new();
     let store = rig.open().unwrap();
     now(store.begin_snapshot("s", bytes("meta"))).unwrap();
@@ -169,7 +169,7 @@ fn one_disk_one_fate_a_failed_snapshot_stops_the_log() {
 }
 
 #[test]
-fn a_store_that_is_left_or_dropped_writes_nothing() {
+fn an_abandoned_or_dropped_store_writes_nothing() {
     for leave in [Store::abandon, |store: &Store| drop(store.clone())] {
         let mut rig = Rig::new();
         let store = rig.open().unwrap();
@@ -184,7 +184,7 @@ fn a_store_that_is_left_or_dropped_writes_nothing() {
 }
 
 #[test]
-fn the_simulated_disk_forgets_what_was_not_synced() {
+fn the_simulated_disk_loses_unsynced_writes() {
     let mut rig = Rig::new();
     let store = rig.open().unwrap();
     append(&store, rows(0..1, 10));

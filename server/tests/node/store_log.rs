@@ -7,7 +7,7 @@ use raftlock_sim::crash_points::rig::*;
 use std::sync::{Arc, Mutex, mpsc};
 
 #[test]
-fn everything_is_there_after_each_reopening() {
+fn every_kind_of_write_survives_reopening() {
     let rig = Rig::new();
     let reopened = |store: Store| {
         now(store.close()).unwrap();
@@ -47,7 +47,7 @@ fn everything_is_there_after_each_reopening() {
 }
 
 #[test]
-fn an_append_is_readable_when_it_returns_and_told_after_commit() {
+fn an_append_is_readable_immediately_and_acknowledged_after_commit() {
     let rig = Rig::new();
     let store = rig.open().unwrap();
     // The callback of the first append queues the second append. Its row is readable there, although it is not on disk yet.
@@ -55,8 +55,8 @@ fn an_append_is_readable_when_it_returns_and_told_after_commit() {
     let (inner, log) = (store.clone(), Arc::clone(&seen));
     let first = Box::new(move |reply: Result<(), StoreError>| {
         reply.unwrap();
-        let told = Arc::clone(&log);
-        now(inner.append(rows(1..2, 10), Box::new(move |_| told.lock().unwrap().push("second acknowledged"))))
+        let acked = Arc::clone(&log);
+        now(inner.append(rows(1..2, 10), Box::new(move |_| acked.lock().unwrap().push("second acknowledged"))))
             .unwrap();
         assert_eq!(now(inner.read_range(0..9, 1000)).unwrap(), rows(0..2, 10));
         log.lock().unwrap().push("second readable");
@@ -66,27 +66,27 @@ fn an_append_is_readable_when_it_returns_and_told_after_commit() {
 }
 
 #[test]
-fn what_waits_goes_into_one_transaction_and_is_told_in_order() {
+fn queued_writes_share_one_transaction_and_are_acknowledged_in_order() {
     let rig = Rig::new();
     let store = rig.open().unwrap();
-    let said = Said::default();
+    let acks = Said::default();
     let before = store.stats().log;
-    let (inner, says) = (store.clone(), said.clone());
+    let (inner, inner_acks) = (store.clone(), acks.clone());
     let first = Box::new(move |reply: Result<(), StoreError>| {
         reply.unwrap();
         for (i, name) in (1..).zip(["b", "c", "d"]) {
-            now(inner.append(rows(i..i + 1, 10), says.tell(name))).unwrap();
+            now(inner.append(rows(i..i + 1, 10), inner_acks.tell(name))).unwrap();
         }
         drop(inner.set_committed(bytes("3")));
     });
     now(store.append(rows(0..1, 10), first)).unwrap();
-    assert_eq!(said.so_far(), [("b", true), ("c", true), ("d", true)]);
+    assert_eq!(acks.so_far(), [("b", true), ("c", true), ("d", true)]);
     let after = store.stats().log;
     assert_eq!((after.commits - before.commits, after.jobs - before.jobs), (2, 4));
 }
 
 #[test]
-fn the_floor_and_the_committed_index_cause_no_transaction() {
+fn purging_and_setting_the_commit_index_start_no_transaction() {
     let rig = Rig::new();
     let store = rig.open().unwrap();
     append(&store, rows(0..9, 10));
@@ -103,7 +103,7 @@ fn the_floor_and_the_committed_index_cause_no_transaction() {
 }
 
 #[test]
-fn a_read_from_disk_takes_no_rider_with_it() {
+fn a_read_from_disk_does_not_discard_a_deferred_commit_index() {
     let rig = Rig::new();
     let store = Store::open(StoreOptions { cache_bytes: 0, ..rig.options() }).unwrap();
     append(&store, rows(0..5, 10));
@@ -115,7 +115,7 @@ fn a_read_from_disk_takes_no_rider_with_it() {
 }
 
 #[test]
-fn purged_rows_are_deleted_behind_commits_until_none_is_left() {
+fn purged_rows_are_deleted_incrementally_so_the_file_stays_small() {
     let rig = Rig::new();
     let store = rig.open().unwrap();
     append(&store, rows(0..2000, 10));
@@ -136,7 +136,7 @@ fn purged_rows_are_deleted_behind_commits_until_none_is_left() {
 }
 
 #[test]
-fn reads_beyond_the_cache_come_checked_from_disk() {
+fn uncached_entries_are_read_from_disk() {
     let rig = Rig::new();
     let options = StoreOptions { cache_bytes: 100, ..rig.options() };
     let store = Store::open(options).unwrap();
@@ -155,12 +155,12 @@ fn reads_beyond_the_cache_come_checked_from_disk() {
 }
 
 #[test]
-fn a_gap_is_refused_and_the_store_lives_on() {
+fn a_gap_in_the_log_is_rejected_without_poisoning_the_store() {
     let rig = Rig::new();
     let store = rig.open().unwrap();
     append(&store, rows(0..2, 10));
-    let refused = now(store.append(rows(3..4, 10), Box::new(|_| panic!("never called"))));
-    assert!(matches!(refused, Err(StoreError::Misuse(_))), "{refused:?}");
+    let rejected = now(store.append(rows(3..4, 10), Box::new(|_| panic!("never called"))));
+    assert!(matches!(rejected, Err(StoreError::Misuse(_))), "{rejected:?}");
     let absurd = vec![(u64::MAX, Bytes::new())];
     assert!(matches!(now(store.append(absurd, Box::new(|_| ()))), Err(StoreError::Misuse(_))));
     assert!(store.purge(floor(u64::MAX)).is_err());
@@ -169,7 +169,7 @@ fn a_gap_is_refused_and_the_store_lives_on() {
 }
 
 #[test]
-fn a_log_may_begin_anywhere_and_a_start_knows_where() {
+fn a_log_that_begins_at_any_index_survives_reopening() {
     let rig = Rig::new();
     let store = rig.open().unwrap();
     append(&store, rows(7..9, 10));
@@ -181,7 +181,7 @@ fn a_log_may_begin_anywhere_and_a_start_knows_where() {
 }
 
 #[test]
-fn the_floor_may_pass_the_end_of_the_log() {
+fn the_log_can_be_purged_past_its_last_entry() {
     let rig = Rig::new();
     let store = rig.open().unwrap();
     append(&store, rows(0..4, 10));
@@ -214,7 +214,7 @@ async fn a_writer_thread_shares_commits_and_keeps_the_order() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let options = StoreOptions { writer: WriterMode::Thread, ..StoreOptions::new(dir.path()) };
     let store = Store::open(options.clone()).unwrap();
-    let (tell, told) = mpsc::channel();
+    let (tell, acked) = mpsc::channel();
     for i in 0..500 {
         let tell = tell.clone();
         let done = Box::new(move |reply: Result<(), StoreError>| {
@@ -226,7 +226,7 @@ async fn a_writer_thread_shares_commits_and_keeps_the_order() {
     }
     store.save_vote(bytes("after all")).await.unwrap();
     // The vote was queued last, so all appends have been acknowledged by now.
-    assert_eq!(told.try_iter().collect::<Vec<_>>(), (0..500).collect::<Vec<_>>());
+    assert_eq!(acked.try_iter().collect::<Vec<_>>(), (0..500).collect::<Vec<_>>());
     let stats = store.stats().log;
     assert!(stats.commits < 400, "501 jobs in {} transactions", stats.commits);
     store.close().await.unwrap();
@@ -244,7 +244,7 @@ async fn appends_wait_when_the_disk_is_far_behind() {
     // must wait because it would exceed the 64 MiB limit.
     let inner = store.clone();
     let entry = Bytes::from(vec![1; 4 << 20]);
-    let (tell, told) = mpsc::channel();
+    let (tell, acked) = mpsc::channel();
     let first = Box::new(move |_: Result<(), StoreError>| {
         let waits = |i: u64| {
             let mut append =
@@ -255,7 +255,7 @@ async fn appends_wait_when_the_disk_is_far_behind() {
         tell.send((1..20).position(waits)).unwrap();
     });
     now(store.append(rows(0..1, 10), first)).unwrap();
-    assert_eq!(told.recv().unwrap(), Some(15));
+    assert_eq!(acked.recv().unwrap(), Some(15));
     assert_eq!(store.log_state().last, Some(15), "the blocked append was dropped without effect");
     append(&store, rows(16..17, 10));
 }

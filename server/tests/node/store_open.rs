@@ -6,7 +6,7 @@ use raftlock_sim::simdisk::{Fault, Media};
 use std::path::Path;
 
 /// A temporary directory on a real disk, under Cargo's target directory.
-fn folder() -> tempfile::TempDir {
+fn temp_dir() -> tempfile::TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
 
@@ -35,23 +35,23 @@ fn closed() -> (Rig, Media) {
 fn flip(media: &mut Media, file: &str, needle: &[u8]) {
     let file = media.file_mut(file).unwrap();
     let is_at = |at: &usize| file[*at..].starts_with(needle);
-    let places: Vec<usize> = (0..file.len()).filter(is_at).collect();
-    assert!(!places.is_empty(), "it is in the file");
-    for at in places {
+    let offsets: Vec<usize> = (0..file.len()).filter(is_at).collect();
+    assert!(!offsets.is_empty(), "it is in the file");
+    for at in offsets {
         file[at + needle.len() / 2] ^= 1;
     }
 }
 
-fn refused(rig: &mut Rig, media: Media) -> StoreError {
+fn open_error(rig: &mut Rig, media: Media) -> StoreError {
     rig.boot(media);
     rig.open().expect_err("a damaged store")
 }
 
 #[test]
-fn a_flipped_byte_in_a_log_row_is_refused_by_its_index() {
+fn a_corrupt_log_row_is_reported_with_its_index() {
     let (mut rig, mut media) = closed();
     flip(&mut media, "raft.db", &rows(13..14, 200)[0].1);
-    let error = refused(&mut rig, media);
+    let error = open_error(&mut rig, media);
     let StoreError::Corrupt { file: "raft.db", table: "log", row, .. } = &error else { panic!("{error:?}") };
     assert_eq!(row, "13");
     let text = error.to_string();
@@ -59,17 +59,17 @@ fn a_flipped_byte_in_a_log_row_is_refused_by_its_index() {
 }
 
 #[test]
-fn a_flipped_byte_in_a_value_is_refused_by_its_name() {
+fn a_corrupt_value_is_reported_with_its_name() {
     for (needle, name) in [("the vote of term 7", "raft/vote"), ("the name of the node", "node/identity")] {
         let (mut rig, mut media) = closed();
         flip(&mut media, "raft.db", needle.as_bytes());
-        let error = refused(&mut rig, media);
+        let error = open_error(&mut rig, media);
         assert!(matches!(&error, StoreError::Corrupt { row, .. } if row == name), "{error:?}");
     }
 }
 
 #[test]
-fn a_flipped_byte_in_a_snapshot_is_refused_when_it_is_read_and_ends_the_store() {
+fn a_corrupt_snapshot_poisons_the_store_when_it_is_read() {
     let (mut rig, mut media) = closed();
     flip(&mut media, "snapshots.db", b"state");
     rig.boot(media);
@@ -83,26 +83,26 @@ fn a_flipped_byte_in_a_snapshot_is_refused_when_it_is_read_and_ends_the_store() 
 
     let (mut rig, mut media) = closed();
     flip(&mut media, "snapshots.db", b"snap-1");
-    let error = refused(&mut rig, media);
+    let error = open_error(&mut rig, media);
     assert!(matches!(error, StoreError::Corrupt { file: "snapshots.db", .. }), "{error:?}");
 }
 
 #[test]
-fn damage_that_no_row_shows_is_found_by_the_quick_check() {
+fn quick_check_detects_corruption_outside_the_rows() {
     let (mut rig, mut media) = closed();
     // Corrupt the freelist page count in the SQLite header.
     media.file_mut("raft.db").unwrap()[39] = 5;
-    let error = refused(&mut rig, media);
+    let error = open_error(&mut rig, media);
     assert!(error.to_string().contains("quick_check"), "{error}");
 }
 
 #[test]
-fn a_newer_format_is_refused_by_name_and_left_alone() {
+fn a_file_in_a_newer_format_is_rejected_and_left_unchanged() {
     for file in ["raft.db", "snapshots.db"] {
         let (mut rig, mut media) = closed();
         // Raise `user_version` in the SQLite header.
         media.file_mut(file).unwrap()[63] = 2;
-        let error = refused(&mut rig, media.clone());
+        let error = open_error(&mut rig, media.clone());
         assert!(matches!(error, StoreError::Newer { found: 2, known: 1, .. }), "{error:?}");
         assert!(error.to_string().contains(file), "{error}");
         assert_eq!(rig.disk.lock().unwrap().file(file).unwrap(), media.file_mut(file).unwrap().as_slice());
@@ -110,19 +110,19 @@ fn a_newer_format_is_refused_by_name_and_left_alone() {
 }
 
 #[test]
-fn a_file_of_somebody_else_is_refused() {
+fn a_file_from_another_application_is_rejected() {
     let (mut rig, mut media) = closed();
     // Change `application_id` in the SQLite header.
     media.file_mut("raft.db").unwrap()[68] ^= 1;
-    assert!(matches!(refused(&mut rig, media), StoreError::Foreign { file: "raft.db" }));
+    assert!(matches!(open_error(&mut rig, media), StoreError::Foreign { file: "raft.db" }));
 
     let (mut rig, mut media) = closed();
     media.file_mut("raft.db").unwrap()[..16].fill(b'x');
-    assert!(matches!(refused(&mut rig, media), StoreError::Corrupt { file: "raft.db", .. }));
+    assert!(matches!(open_error(&mut rig, media), StoreError::Corrupt { file: "raft.db", .. }));
 }
 
 #[test]
-fn a_floor_that_no_snapshot_covers_is_refused() {
+fn a_log_purged_beyond_its_snapshot_is_rejected() {
     let rig = Rig::new();
     let store = rig.open().unwrap();
     append(&store, rows(0..9, 10));
@@ -134,8 +134,8 @@ fn a_floor_that_no_snapshot_covers_is_refused() {
 }
 
 #[test]
-fn a_current_snapshot_that_is_gone_is_refused() {
-    let dir = folder();
+fn opening_fails_if_the_current_snapshot_is_missing() {
+    let dir = temp_dir();
     let store = Store::open(inline(dir.path())).unwrap();
     append(&store, rows(0..9, 10));
     snapshot_up_to(&store, "snap-1", 3);
@@ -148,18 +148,18 @@ fn a_current_snapshot_that_is_gone_is_refused() {
 }
 
 #[test]
-fn an_error_while_switching_to_wal_refuses_the_open() {
+fn opening_fails_if_wal_mode_cannot_be_enabled() {
     let calls = {
         let rig = Rig::new();
         rig.open().unwrap();
         rig.ops()
     };
-    let mut refused = 0;
+    let mut rejected = 0;
     for call in 1..=calls {
         let mut rig = Rig::new();
         rig.disk.lock().unwrap().fail_at(call, Fault::Eio);
         let Ok(store) = rig.open() else {
-            refused += 1;
+            rejected += 1;
             continue;
         };
         // Whatever fault the store has survived, it must use WAL mode: a rollback journal would lose its last commit.
@@ -169,12 +169,12 @@ fn an_error_while_switching_to_wal_refuses_the_open() {
         rig.power_cut(call, 0);
         assert_eq!(whole_log(&rig.open().unwrap()), rows(0..1, 10), "call {call}");
     }
-    assert!(refused > 20, "only {refused} of {calls} injected faults had an effect");
+    assert!(rejected > 20, "only {rejected} of {calls} injected faults had an effect");
 }
 
 #[test]
-fn a_second_store_in_the_same_folder_is_refused_and_shares_no_memory() {
-    let dir = folder();
+fn a_store_locks_its_directory_exclusively_and_creates_no_shm_file() {
+    let dir = temp_dir();
     let store = Store::open(inline(dir.path())).unwrap();
     append(&store, rows(0..1, 10));
     assert!(matches!(Store::open(inline(dir.path())), Err(StoreError::InUse { file: "raft.db" })));
@@ -186,7 +186,7 @@ fn a_second_store_in_the_same_folder_is_refused_and_shares_no_memory() {
 
 #[test]
 fn a_store_that_failed_keeps_its_files_locked() {
-    let dir = folder();
+    let dir = temp_dir();
     let store = Store::open(inline(dir.path())).unwrap();
     snapshot_up_to(&store, "s", 3);
     now(store.close()).unwrap();
@@ -205,7 +205,7 @@ fn a_store_that_failed_keeps_its_files_locked() {
 }
 
 #[test]
-fn a_first_start_is_at_rest_before_anything_is_promised() {
+fn a_new_store_is_durable_before_open_returns() {
     let mut rig = Rig::new();
     rig.open().unwrap();
     let mut left = rig.disk.lock().unwrap().crash(0, 0);
@@ -217,7 +217,7 @@ fn a_first_start_is_at_rest_before_anything_is_promised() {
 }
 
 #[test]
-fn a_folder_that_forgets_needs_permission() {
+fn a_directory_on_tmpfs_requires_allow_volatile() {
     let dir = tempfile::tempdir_in("/dev/shm").unwrap();
     let options = StoreOptions { allow_volatile: false, ..inline(dir.path()) };
     let error = Store::open(options).unwrap_err();
@@ -228,7 +228,7 @@ fn a_folder_that_forgets_needs_permission() {
 
 #[test]
 fn the_ballast_takes_real_space_and_can_be_dropped() {
-    let dir = folder();
+    let dir = temp_dir();
     let options = StoreOptions { ballast_bytes: 3 << 20, ..inline(dir.path()) };
     let ballast = dir.path().join("ballast");
     let store = Store::open(options.clone()).unwrap();
@@ -242,13 +242,13 @@ fn the_ballast_takes_real_space_and_can_be_dropped() {
     now(store.close()).unwrap();
     Store::open(options).unwrap();
     assert!(ballast.exists());
-    let plain = folder();
+    let plain = temp_dir();
     Store::open(inline(plain.path())).unwrap();
     assert!(!plain.path().join("ballast").exists());
 }
 
 #[test]
-fn a_node_is_low_until_it_has_clearly_more_space() {
+fn disk_space_counts_as_low_until_it_reaches_the_high_watermark() {
     let mut gauge = SpaceGauge::default();
     let marks = Watermarks { low_bytes: 100, high_bytes: 200, critical_bytes: 50 };
     let seen = [150, 99, 100, 199, 200, 150]
@@ -257,8 +257,8 @@ fn a_node_is_low_until_it_has_clearly_more_space() {
 }
 
 #[test]
-fn a_folder_that_cannot_be_made_is_named() {
-    let dir = folder();
+fn the_error_names_a_directory_that_cannot_be_created() {
+    let dir = temp_dir();
     std::fs::write(dir.path().join("file"), "in the way").unwrap();
     let error = Store::open(inline(&dir.path().join("file/data"))).unwrap_err();
     assert!(matches!(error, StoreError::Access { .. }), "{error:?}");
@@ -268,20 +268,20 @@ fn a_folder_that_cannot_be_made_is_named() {
 /// SQLite would open the file read-only, and later report a disk failure.
 #[cfg(target_os = "linux")]
 #[test]
-fn a_file_that_this_user_may_not_write_is_named() {
+fn the_error_names_a_file_that_is_not_writable() {
     use std::os::unix::fs::PermissionsExt as _;
-    let dir = folder();
+    let dir = temp_dir();
     now(Store::open(inline(dir.path())).unwrap().close()).unwrap();
-    let rights = |path: &std::path::Path, mode| {
+    let set_mode = |path: &std::path::Path, mode| {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
     };
-    rights(dir.path(), 0o777);
+    set_mode(dir.path(), 0o777);
     for file in std::fs::read_dir(dir.path()).unwrap() {
-        rights(&file.unwrap().path(), 0o666);
+        set_mode(&file.unwrap().path(), 0o666);
     }
     for file in ["raft.db", "snapshots.db-wal"] {
         let path = dir.path().join(file);
-        rights(&path, 0o444);
+        set_mode(&path, 0o444);
         let opened = std::thread::scope(|scope| {
             let opened = scope.spawn(|| {
                 // SAFETY: the raw system call takes no pointers, and changes only this thread's effective user ID. That is needed
@@ -294,6 +294,6 @@ fn a_file_that_this_user_may_not_write_is_named() {
         let error = opened.unwrap_err();
         assert!(matches!(error, StoreError::Access { .. }), "{error:?}");
         assert!(error.to_string().contains(path.to_str().unwrap()), "{error}");
-        rights(&path, 0o666);
+        set_mode(&path, 0o666);
     }
 }

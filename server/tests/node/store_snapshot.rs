@@ -38,7 +38,7 @@ fn a_finished_and_current_snapshot_survives_a_power_cut() {
 }
 
 #[test]
-fn an_older_snapshot_never_takes_the_place_of_a_newer_one() {
+fn an_older_snapshot_never_replaces_a_newer_one() {
     let rig = Rig::new();
     let store = rig.open().unwrap();
     for (id, covers) in [("installed", 100), ("built", 7)] {
@@ -52,7 +52,7 @@ fn an_older_snapshot_never_takes_the_place_of_a_newer_one() {
 }
 
 #[test]
-fn an_unfinished_one_goes_on_in_the_same_run_and_is_swept_at_the_next() {
+fn an_unfinished_snapshot_can_be_resumed_until_a_restart_deletes_it() {
     let mut rig = Rig::new();
     let store = rig.open().unwrap();
     write(&store, "s", 2, 100);
@@ -80,7 +80,7 @@ fn a_chunk_that_is_acknowledged_is_on_disk() {
 }
 
 #[test]
-fn other_meta_starts_over() {
+fn a_snapshot_starts_over_if_its_metadata_differs() {
     let rig = Rig::new();
     let store = rig.open().unwrap();
     write(&store, "s", 2, 100);
@@ -90,13 +90,13 @@ fn other_meta_starts_over() {
 }
 
 #[test]
-fn a_repeated_chunk_is_fine_and_a_wrong_one_is_refused() {
+fn a_duplicate_chunk_is_accepted_and_an_invalid_one_is_rejected() {
     let rig = Rig::new();
     let store = rig.open().unwrap();
     write(&store, "s", 2, 100);
     now(store.append_chunk("s", 0, chunk(0, 100))).unwrap();
     let misuse =
-        |answer: Result<(), StoreError>| assert!(matches!(answer, Err(StoreError::Misuse(_))), "{answer:?}");
+        |result: Result<(), StoreError>| assert!(matches!(result, Err(StoreError::Misuse(_))), "{result:?}");
     misuse(now(store.append_chunk("s", 0, chunk(9, 100))));
     misuse(now(store.append_chunk("s", 3, chunk(3, 100))));
     misuse(now(store.append_chunk("s", 2, chunk(2, CHUNK_BYTES_MAX + 1))));
@@ -110,17 +110,17 @@ fn a_repeated_chunk_is_fine_and_a_wrong_one_is_refused() {
 }
 
 #[test]
-fn only_a_finished_snapshot_that_covers_the_floor_becomes_current() {
+fn only_a_finished_snapshot_that_covers_the_purged_log_becomes_current() {
     let rig = Rig::new();
     let store = rig.open().unwrap();
     write(&store, "s", 1, 10);
     for id in ["s", "unknown"] {
-        let refused = now(store.switch_snapshot(pointer(id, 4), None));
-        assert!(matches!(refused, Err(StoreError::Missing { .. })), "{refused:?}");
+        let rejected = now(store.switch_snapshot(pointer(id, 4), None));
+        assert!(matches!(rejected, Err(StoreError::Missing { .. })), "{rejected:?}");
     }
     now(store.finish_snapshot("s")).unwrap();
-    let refused = now(store.switch_snapshot(pointer("s", 4), Some(floor(5))));
-    assert!(matches!(refused, Err(StoreError::Misuse(_))), "{refused:?}");
+    let rejected = now(store.switch_snapshot(pointer("s", 4), Some(floor(5))));
+    assert!(matches!(rejected, Err(StoreError::Misuse(_))), "{rejected:?}");
     assert_eq!((store.current_snapshot(), store.log_state().floor), (None, None));
 }
 
@@ -154,7 +154,7 @@ fn an_install_switches_the_snapshot_and_drops_the_log_in_one_step() {
 }
 
 #[test]
-fn forgotten_snapshots_are_gone_at_once_and_their_space_is_used_again() {
+fn discarded_snapshots_disappear_immediately_and_their_space_is_reused() {
     let mut rig = Rig::new();
     let store = rig.open().unwrap();
     for i in 0..30 {
@@ -198,7 +198,7 @@ fn a_snapshot_is_written_while_the_log_commits() {
 }
 
 #[tokio::test]
-async fn a_writer_thread_sweeps_when_nobody_waits() {
+async fn an_idle_writer_thread_deletes_discarded_snapshots() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let store = Store::open(StoreOptions::new(dir.path())).unwrap();
     for id in ["a", "b", "c"] {

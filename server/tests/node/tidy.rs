@@ -12,16 +12,16 @@ fn sources() -> Vec<(String, String)> {
     let root =
         Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("server/ is in the workspace").to_owned();
     let mut found = Vec::new();
-    for folder in ["server/src", "server/cli/src", "server/lock-table/src", "client/src", "fence/src"] {
-        collect(&root, &root.join(folder), &mut found);
+    for dir in ["server/src", "server/cli/src", "server/lock-table/src", "client/src", "fence/src"] {
+        collect(&root, &root.join(dir), &mut found);
     }
     assert!(found.len() > 50, "the sources moved: update the list of directories");
     found
 }
 
-fn collect(root: &Path, folder: &Path, found: &mut Vec<(String, String)>) {
+fn collect(root: &Path, dir: &Path, found: &mut Vec<(String, String)>) {
     let mut entries: Vec<PathBuf> =
-        fs::read_dir(folder).expect("a source directory").map(|entry| entry.expect("an entry").path()).collect();
+        fs::read_dir(dir).expect("a source directory").map(|entry| entry.expect("an entry").path()).collect();
     entries.sort();
     for path in entries {
         if path.is_dir() {
@@ -64,18 +64,18 @@ fn names(code: &str, word: &str) -> bool {
 }
 
 #[test]
-fn openraft_is_named_only_in_raft() {
+fn openraft_is_used_only_in_raft() {
     only_in("openraft", &["server/src/raft/"]);
     only_in("openraft_rt_tokio", &["server/src/raft/"]);
 }
 
 #[test]
-fn rusqlite_is_named_only_in_store() {
+fn rusqlite_is_used_only_in_store() {
     only_in("rusqlite", &["server/src/store/"]);
 }
 
 #[test]
-fn tonic_is_named_only_at_the_edges() {
+fn tonic_is_used_only_in_network_facing_code() {
     let edges = [
         "server/src/node/",
         "server/src/api/",
@@ -93,7 +93,7 @@ fn tonic_is_named_only_at_the_edges() {
 }
 
 #[test]
-fn the_table_names_nothing_of_the_outside_world() {
+fn the_lock_table_has_no_io_or_nondeterminism() {
     let outside =
         ["tokio", "tracing", "std::time", "std::fs", "std::net", "std::thread", "rand", "HashMap", "HashSet"];
     let mut wrong = Vec::new();
@@ -138,9 +138,9 @@ fn clocks_are_read_in_the_clock_files_only() {
 }
 
 /// The dependency graph of a crate's files and directories.
-fn uses(crate_folder: &str, sources: &[(String, String)]) -> imports::Uses {
+fn uses(crate_dir: &str, sources: &[(String, String)]) -> imports::Uses {
     let of_crate = |(name, text): &(String, String)| {
-        let name = name.strip_prefix(crate_folder)?.strip_prefix('/')?;
+        let name = name.strip_prefix(crate_dir)?.strip_prefix('/')?;
         Some((name.to_owned(), code_lines(text).flat_map(|(_, code)| [code, "\n"]).collect::<String>()))
     };
     let files: Vec<(String, String)> = sources.iter().filter_map(of_crate).collect();
@@ -160,7 +160,7 @@ fn dependency_cycle(mut uses: BTreeMap<String, BTreeSet<String>>) -> BTreeSet<St
 }
 
 #[test]
-fn the_folders_of_the_server_are_in_the_order_of_a_request() {
+fn each_server_layer_uses_only_lower_layers() {
     // The layers from top to bottom. Each may use only those below it.
     const ORDER: [&str; 13] = [
         "node",
@@ -179,17 +179,17 @@ fn the_folders_of_the_server_are_in_the_order_of_a_request() {
     ];
     let sources = sources();
     let entries = sources.iter().filter_map(|(name, _)| name.strip_prefix("server/src/")?.split('/').next());
-    let (files, folders): (BTreeSet<&str>, BTreeSet<&str>) =
+    let (files, dirs): (BTreeSet<&str>, BTreeSet<&str>) =
         entries.partition(|entry| entry.ends_with(".rs"));
     assert_eq!(files, BTreeSet::from(["config.rs", "lib.rs"]), "other files belong in a directory");
-    assert!(folders.len() <= 12, "too many top-level directories: {folders:?}");
-    let place = |name: &str| ORDER.iter().position(|other| *other == name).expect("ORDER lists all layers");
+    assert!(dirs.len() <= 12, "too many top-level directories: {dirs:?}");
+    let layer = |name: &str| ORDER.iter().position(|other| *other == name).expect("ORDER lists all layers");
     let mut up = Vec::new();
     for (user, others) in &uses("server/src", &sources)[""] {
         up.extend(
             others
                 .iter()
-                .filter(|other| place(other) < place(user))
+                .filter(|other| layer(other) < layer(user))
                 .map(|other| format!("{user} uses {other}")),
         );
     }
@@ -197,23 +197,23 @@ fn the_folders_of_the_server_are_in_the_order_of_a_request() {
 }
 
 #[test]
-fn files_use_one_another_in_one_direction() {
+fn modules_have_no_dependency_cycles() {
     let sources = sources();
-    for crate_folder in ["client/src", "server/src", "server/lock-table/src", "server/cli/src"] {
-        let uses = uses(crate_folder, &sources);
-        assert!(uses[""].len() > 5, "{crate_folder}: {uses:?}");
-        for (folder, uses) in uses {
-            let circle = dependency_cycle(uses);
-            assert!(circle.is_empty(), "{crate_folder}/{folder}: dependency cycle among {circle:?}");
+    for crate_dir in ["client/src", "server/src", "server/lock-table/src", "server/cli/src"] {
+        let uses = uses(crate_dir, &sources);
+        assert!(uses[""].len() > 5, "{crate_dir}: {uses:?}");
+        for (dir, uses) in uses {
+            let cycle = dependency_cycle(uses);
+            assert!(cycle.is_empty(), "{crate_dir}/{dir}: dependency cycle among {cycle:?}");
         }
     }
 }
 
 #[test]
-fn a_circle_is_seen() {
+fn a_dependency_cycle_is_detected() {
     // Builds a small crate with the given contents for `f/a.rs` and `f/b.rs`, and counts the modules of `f` that are in a cycle
     // or depend on one.
-    let circle = |a: &str, b: &str| {
+    let cycle = |a: &str, b: &str| {
         let files = [
             ("lib.rs", "pub use f::a::A;"),
             ("f/mod.rs", "mod a; mod b; mod g; pub use b::{B, Other}; use crate::x;"),
@@ -235,20 +235,20 @@ fn a_circle_is_seen() {
         "fn a() -> crate::f::Other {}",
     ];
     for way in ways_to_b {
-        assert_eq!(circle(way, ""), 0, "{way}");
-        assert_eq!(circle(way, "use super::a::A;"), 3, "{way}");
-        assert_eq!(circle(way, "// super::a\n#[cfg(test)]\nmod tests { use super::super::a; }"), 0, "{way}");
+        assert_eq!(cycle(way, ""), 0, "{way}");
+        assert_eq!(cycle(way, "use super::a::A;"), 3, "{way}");
+        assert_eq!(cycle(way, "// super::a\n#[cfg(test)]\nmod tests { use super::super::a; }"), 0, "{way}");
     }
-    assert_eq!(circle("use super::g::c::C;", ""), 2, "a directory and a sibling file");
+    assert_eq!(cycle("use super::g::c::C;", ""), 2, "a directory and a sibling file");
     assert_eq!(
-        circle("use super::F; use other::b::B;", "use super::a::A;"),
+        cycle("use super::F; use other::b::B;", "use super::a::A;"),
         0,
         "neither mod.rs nor another crate"
     );
 }
 
 #[test]
-fn the_check_itself_sees_a_breach() {
+fn the_crate_check_matches_only_whole_names() {
     assert!(names("use openraft::Raft;", "openraft"));
     assert!(names("    let r: openraft::Raft = x;", "openraft"));
     assert!(!names("use not_openraft::Raft;", "openraft"));
@@ -256,8 +256,8 @@ fn the_check_itself_sees_a_breach() {
 }
 
 #[test]
-fn each_type_has_a_name_of_its_own() {
-    let mut places: BTreeMap<String, Vec<String>> = BTreeMap::new();
+fn type_names_are_unique() {
+    let mut definitions: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let is_test = |file: &str| file.ends_with("/tests.rs");
     for (file, text) in sources().into_iter().filter(|(file, _)| !is_test(file)) {
         for (_, code) in code_lines(&text) {
@@ -267,23 +267,23 @@ fn each_type_has_a_name_of_its_own() {
             if let (Some("struct" | "enum" | "trait" | "type" | "union"), Some(name)) =
                 (words.next(), words.next())
             {
-                places.entry(name.to_owned()).or_default().push(file.clone());
+                definitions.entry(name.to_owned()).or_default().push(file.clone());
             }
         }
     }
-    assert!(places.len() > 100, "{places:?}");
+    assert!(definitions.len() > 100, "{definitions:?}");
     // Rust's own name for a crate's error, and clap's for the arguments of a command.
-    places.retain(|name, files| files.len() > 1 && !["Error", "Args"].contains(&name.as_str()));
-    assert!(places.is_empty(), "one name for several types: {places:?}");
+    definitions.retain(|name, files| files.len() > 1 && !["Error", "Args"].contains(&name.as_str()));
+    assert!(definitions.is_empty(), "one name for several types: {definitions:?}");
 }
 
 #[test]
-fn a_long_file_says_why_it_is_one_file() {
+fn a_long_file_explains_why_it_is_not_split() {
     const LINES_MAX: usize = 600;
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("server/ is in the workspace");
     let mut files = Vec::new();
-    for folder in ["server", "client", "fence", "gateway", "tests", "benches", "examples"] {
-        collect(root, &root.join(folder), &mut files);
+    for dir in ["server", "client", "fence", "gateway", "tests", "benches", "examples"] {
+        collect(root, &root.join(dir), &mut files);
     }
     let is_long = |text: &str| text.lines().count() > LINES_MAX;
     let says_why = |text: &str| text.lines().take(5).any(|line| line.contains("one file"));

@@ -1,7 +1,7 @@
 //! The cluster side of the lease model: a leader that collects renewals into batches, and the state that committing them
 //! produces.
 
-use crate::{Answer, CLAMP, Lease, Rule, TTL};
+use crate::{Response, CLAMP, Lease, Rule, TTL};
 
 /// A batch that a leader has proposed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -39,7 +39,7 @@ pub struct Cluster {
     /// The highest renewal number that has been applied.
     covered: u8,
     /// Whether the lock has been granted to the waiter.
-    pub passed_on: bool,
+    pub granted_to_waiter: bool,
     /// Whether the waiter got the lock before the holder's TTL had elapsed in real time.
     pub ended_early: bool,
 }
@@ -55,7 +55,7 @@ impl Cluster {
             lease: Some((TTL, 0)),
             revoked: None,
             covered: 0,
-            passed_on: false,
+            granted_to_waiter: false,
             ended_early: false,
         }
     }
@@ -71,14 +71,14 @@ impl Cluster {
 
     /// Closes and proposes a batch. The clock is read after closing, so the batch contains every renewal that arrived before
     /// `now`.
-    pub(crate) fn close(&mut self, rules: Lease, now: u8, revokes: bool) {
+    pub(crate) fn close(&mut self, protocol: Lease, now: u8, revokes: bool) {
         let renewals = std::mem::take(&mut self.arrived);
         let dt = match self.closed {
             None => 0,
             Some(before) => (now - before).min(CLAMP),
         };
         self.closed =
-            Some(match (rules.has(Rule::Reanchor) && rules.has(Rule::TimeFromBatches), self.closed) {
+            Some(match (protocol.has(Rule::Reanchor) && protocol.has(Rule::TimeFromBatches), self.closed) {
                 (false, Some(before)) => before + dt,
                 _ => now,
             });
@@ -87,7 +87,7 @@ impl Cluster {
 
     /// Applies the oldest batch: first the elapsed time, then renewals, lease expiry, the revocation, and the grant to the
     /// waiter. Returns the response to the batch's renewals.
-    pub(crate) fn commit(&mut self, rules: Lease, now: u8) -> Option<Answer> {
+    pub(crate) fn commit(&mut self, protocol: Lease, now: u8) -> Option<Response> {
         let Batch { closed, dt, renewals, revokes } = self.proposed.remove(0);
         self.time += dt;
         let (mut end, mut since) = self.lease?;
@@ -98,28 +98,28 @@ impl Cluster {
         }
         self.lease = (end > self.time).then_some((end, since));
         if revokes && self.lease.is_some() {
-            let end = if rules.has(Rule::RevokedKeepsLease) { end } else { self.time };
+            let end = if protocol.has(Rule::RevokedKeepsLease) { end } else { self.time };
             self.revoked = Some((end, since));
         }
         let (end, since) = self.revoked.unwrap_or((end, since));
-        if end <= self.time && !self.passed_on {
-            self.passed_on = true;
+        if end <= self.time && !self.granted_to_waiter {
+            self.granted_to_waiter = true;
             self.ended_early = now - since < TTL;
         }
-        (!renewals.is_empty()).then_some(Answer { number: self.covered, after_revocation })
+        (!renewals.is_empty()).then_some(Response { number: self.covered, after_revocation })
     }
 
     /// Elects a new leader, which has no pending renewals and whose first batch does not advance cluster time.
-    pub(crate) fn elect(&mut self, rules: Lease, now: u8, survives: bool) {
+    pub(crate) fn elect(&mut self, protocol: Lease, now: u8, survives: bool) {
         self.elections -= 1;
         self.arrived.clear();
         let again = self.proposed.clone();
         if !survives {
             self.proposed.clear();
         }
-        if !rules.has(Rule::OneLeaderPerBatch) && survives {
+        if !protocol.has(Rule::OneLeaderPerBatch) && survives {
             self.proposed.extend(again);
         }
-        self.closed = (!rules.has(Rule::TimeFromBatches)).then_some(now);
+        self.closed = (!protocol.has(Rule::TimeFromBatches)).then_some(now);
     }
 }

@@ -1,7 +1,7 @@
 //! The client side of the lease model: a holder that numbers its renewals, and decides by its own clock whether it holds the
 //! lock.
 
-use crate::{Answer, Lease, RENEWALS, Rule, TTL};
+use crate::{Response, Lease, RENEWALS, Rule, TTL};
 
 /// The client that holds the lock at the beginning.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -52,15 +52,15 @@ impl Holder {
         self.revoked.get_or_insert(self.deadline);
     }
 
-    pub(crate) fn answered(&mut self, rules: Lease, now: u8, answer: Answer) {
-        if answer.after_revocation && rules.has(Rule::RevocationFirst) {
+    pub(crate) fn on_response(&mut self, protocol: Lease, now: u8, response: Response) {
+        if response.after_revocation && protocol.has(Rule::RevocationFirst) {
             self.notice();
         }
-        let covers = match rules.has(Rule::RenewalNumber) {
-            true => answer.number,
+        let covers = match protocol.has(Rule::RenewalNumber) {
+            true => response.number,
             false => self.sent.len() as u8 - 1,
         };
-        let from = match rules.has(Rule::BeforeSend) {
+        let from = match protocol.has(Rule::BeforeSend) {
             true => self.sent[usize::from(covers)],
             false => now,
         };

@@ -90,14 +90,14 @@ pub struct State {
     /// The holder's renewals in transit, by number. They may arrive in any order, late, or never.
     pub renewals: Vec<u8>,
     /// Renewal responses in transit. They may arrive in any order, late, or never.
-    pub answers: Vec<Answer>,
+    pub responses: Vec<Response>,
     /// Whether the holder's lock can still be revoked, which happens at most once.
     pub may_revoke: bool,
 }
 
 /// The response that confirms a renewal to the holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Answer {
+pub struct Response {
     /// The number of the confirmed renewal.
     pub number: u8,
     /// Whether the lock was revoked before this renewal was applied. If so, the revocation notice precedes or accompanies this
@@ -127,7 +127,7 @@ pub enum Step {
         survives: bool,
     },
     /// A response reaches the holder.
-    Answer(Answer),
+    Response(Response),
     /// A revocation notice reaches the holder on its own. This can happen at any time after the revocation, or never.
     Notice,
 }
@@ -142,7 +142,7 @@ impl Model for Lease {
             cluster: Cluster::new(),
             holder: Holder::new(),
             renewals: Vec::new(),
-            answers: Vec::new(),
+            responses: Vec::new(),
             may_revoke: true,
         }]
     }
@@ -157,7 +157,7 @@ impl Model for Lease {
         steps.extend(state.renewals.iter().map(|&number| Step::Arrive(number)));
         // A response that arrives after the lease has expired has no effect.
         if state.holder.has_lease(state.now) {
-            steps.extend(state.answers.iter().map(|&answer| Step::Answer(answer)));
+            steps.extend(state.responses.iter().map(|&response| Step::Response(response)));
         }
         if state.cluster.has_revoked() && state.holder.needs_notice(state.now) {
             steps.push(Step::Notice);
@@ -191,14 +191,14 @@ impl Model for Lease {
                 state.cluster.close(*self, state.now, revokes);
             }
             Step::Commit => {
-                if let Some(answer) = state.cluster.commit(*self, state.now) {
-                    insert(&mut state.answers, answer);
+                if let Some(response) = state.cluster.commit(*self, state.now) {
+                    insert(&mut state.responses, response);
                 }
             }
             Step::Elect { survives } => state.cluster.elect(*self, state.now, survives),
-            Step::Answer(answer) => {
-                state.answers.retain(|in_transit| *in_transit != answer);
-                state.holder.answered(*self, state.now, answer);
+            Step::Response(response) => {
+                state.responses.retain(|in_transit| *in_transit != response);
+                state.holder.on_response(*self, state.now, response);
             }
             Step::Notice => state.holder.notice(),
         }
@@ -208,18 +208,18 @@ impl Model for Lease {
     fn properties(&self) -> Vec<Property<Lease>> {
         vec![
             Property::always("mutual exclusion", |_, state: &State| {
-                !(state.cluster.passed_on && state.holder.believes(state.now))
+                !(state.cluster.granted_to_waiter && state.holder.believes(state.now))
             }),
             Property::always("no lease ends early", |_, state: &State| !state.cluster.ended_early),
-            Property::sometimes("the waiter gets the lock", |_, state: &State| state.cluster.passed_on),
+            Property::sometimes("the waiter gets the lock", |_, state: &State| state.cluster.granted_to_waiter),
             Property::sometimes("a lease survives a failover", |_, state: &State| {
                 state.cluster.elections == 0 && state.now > TTL && state.holder.believes(state.now)
             }),
             Property::sometimes("a response arrives too late", |_, state: &State| {
-                !state.answers.is_empty() && !state.holder.has_lease(state.now)
+                !state.responses.is_empty() && !state.holder.has_lease(state.now)
             }),
             Property::sometimes("a session outlives its revoked lock", |_, state: &State| {
-                state.cluster.passed_on && state.holder.has_lease(state.now)
+                state.cluster.granted_to_waiter && state.holder.has_lease(state.now)
             }),
         ]
     }

@@ -3,10 +3,10 @@
 use raftlock_model::{Lease, Rule};
 use stateright::{Checker, HasDiscoveries, Model};
 
-const BELIEVERS: &str = "mutual exclusion";
+const MUTUAL_EXCLUSION: &str = "mutual exclusion";
 
 #[test]
-fn no_two_believers_in_any_state() {
+fn mutual_exclusion_holds_in_every_state() {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let checker = Lease::default().checker().threads(threads).finish_when(HasDiscoveries::AllFailures);
     let checker = checker.spawn_bfs().join();
@@ -15,10 +15,10 @@ fn no_two_believers_in_any_state() {
 }
 
 fn fails_without(rule: Rule) {
-    let until = HasDiscoveries::AnyOf([BELIEVERS].into());
+    let until = HasDiscoveries::AnyOf([MUTUAL_EXCLUSION].into());
     // Depth-first search finds a violation long before it has visited all states.
     let checker = Lease { without: Some(rule) }.checker().finish_when(until).spawn_dfs().join();
-    let path = checker.discovery(BELIEVERS);
+    let path = checker.discovery(MUTUAL_EXCLUSION);
     let path = path.unwrap_or_else(|| panic!("no violation without {rule:?}: the model is too small"));
     println!("without {rule:?}: {:?}", path.into_actions());
 }
@@ -34,17 +34,17 @@ fn a_revoked_lock_must_last_as_long_as_its_lease() {
 }
 
 #[test]
-fn a_stall_must_not_be_caught_up() {
+fn time_lost_in_a_leader_stall_must_not_be_made_up() {
     fails_without(Rule::Reanchor);
 }
 
 #[test]
-fn a_leaders_time_is_that_between_its_batches() {
+fn a_leader_must_count_only_the_time_between_its_batches() {
     fails_without(Rule::TimeFromBatches);
 }
 
 #[test]
-fn an_answer_must_name_its_renewal() {
+fn a_response_must_name_its_renewal() {
     fails_without(Rule::RenewalNumber);
 }
 

@@ -39,7 +39,7 @@ impl LockTable {
         for (sequence, request) in self.requests.iter() {
             self.check_request(sequence, request)?;
         }
-        for (name, lock) in self.locks.iter().filter(|(_, lock)| matches!(lock, Lock::Crowd(_))) {
+        for (name, lock) in self.locks.iter().filter(|(_, lock)| matches!(lock, Lock::Expanded(_))) {
             self.check_lock(name, lock).map_err(|problem| format!("lock {name:?}: {problem}"))?;
         }
         self.check_finished()?;
@@ -67,7 +67,7 @@ impl LockTable {
             ensure!(!highest.is_below(ticket), "session {id}: finished ticket {ticket} is above the highest");
         }
         self.check_sizes()?;
-        self.check_teams()?;
+        self.check_principals()?;
         self.check_waited_for()
     }
 
@@ -111,12 +111,12 @@ impl LockTable {
         let request = self.requests.get(sequence).filter(|request| !request.is_queued());
         let Some(request) = request else { return Err(format!("request {sequence}: revoked, but not held")) };
         let session = self.session(request.session);
-        let is_sound = match &session.kind {
+        let is_valid = match &session.kind {
             SessionKind::Stream(_) => request.state.due().is_some_and(|due| due <= revoked.ends),
             SessionKind::Unary { .. } => session.deadline == revoked.ends,
             SessionKind::Done => false,
         };
-        ensure!(is_sound, "request {sequence}: revoked, but never expires");
+        ensure!(is_valid, "request {sequence}: revoked, but never expires");
         Ok(())
     }
 
@@ -238,8 +238,8 @@ impl LockTable {
             others = Some(request.mode);
         }
         ensure!(permits_held <= capacity, "the permits held exceed the capacity");
-        if let Some(crowd) = lock.crowd() {
-            ensure!(u64::from(crowd.permits_held) == permits_held, "the permit count is wrong");
+        if let Some(expanded) = lock.expanded() {
+            ensure!(u64::from(expanded.permits_held) == permits_held, "the permit count is wrong");
             ensure!(lock.holder_count() != 1 || !lock.queue().is_empty(), "not stored compactly");
         }
         ensure!(!self.is_done(lock) || lock.queue().is_empty(), "marked done, but has waiters");

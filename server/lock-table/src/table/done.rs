@@ -5,7 +5,7 @@
 //! immediately that the work is done. When the lease expires, the lock is free again. The next run of a periodic job can remove a
 //! mark earlier: see `schedule.rs`.
 
-use super::grant::Closing;
+use super::grant::NewDoneMark;
 use super::unary::UnaryKey;
 use super::{HoldEnd, LockTable};
 use crate::limits::{KEEP_MS_MAX, KEEP_MS_MIN};
@@ -16,7 +16,7 @@ use crate::types::{LockMode, Rejection, Sequence, SessionId, Token, Ttl};
 
 impl LockTable {
     /// Marks a request's lock done for `keep`. The caller must then finish the request's original ticket or unary session.
-    pub(crate) fn finish_work(&mut self, sequence: Sequence, keep: Ttl) -> Result<(), Rejection> {
+    pub(crate) fn mark_done(&mut self, sequence: Sequence, keep: Ttl) -> Result<(), Rejection> {
         if !(KEEP_MS_MIN..=KEEP_MS_MAX).contains(&keep.get()) {
             let problem = format!("must be between {KEEP_MS_MIN} and {KEEP_MS_MAX} ms, got {keep} ms");
             return Err(Rejection::invalid("keep_ms", problem));
@@ -42,10 +42,10 @@ impl LockTable {
         let lease_end = self.header.now.after(keep.get());
         let session = self.create_session(SessionKind::Done, owner.clone(), keep, lease_end)?;
         self.note_end(sequence, &self.request(sequence).clone(), &owner, HoldEnd::Done);
-        self.pass_hold(sequence, session);
+        self.transfer_hold(sequence, session);
         self.revocations.remove(sequence);
         self.note_change(&name);
-        self.work.closing = Some(Closing { name, granted, last_due: None });
+        self.work.new_done_mark = Some(NewDoneMark { name, granted, last_due: None });
         Ok(())
     }
 
@@ -54,10 +54,10 @@ impl LockTable {
     ///
     /// A completed run also stands in for all runs that were already waiting when it acquired the lock. Otherwise a job that
     /// takes longer than its period would build an ever-growing queue.
-    pub(crate) fn refuse_next(&mut self, mut closing: Closing, out: &mut Vec<Output>) {
-        let Some(lock) = self.locks.get(&closing.name) else { return };
-        let Some(waiter) = lock.queue().partition(|waiter| Some(waiter) <= closing.last_due).1 else {
-            if let Some(mark) = closing.last_due.and(lock.first_holder()) {
+    pub(crate) fn notify_next_waiter(&mut self, mut new_done_mark: NewDoneMark, out: &mut Vec<Output>) {
+        let Some(lock) = self.locks.get(&new_done_mark.name) else { return };
+        let Some(waiter) = lock.queue().partition(|waiter| Some(waiter) <= new_done_mark.last_due).1 else {
+            if let Some(mark) = new_done_mark.last_due.and(lock.first_holder()) {
                 if let Some(next) = lock.queue().first().map(|next| self.request(next)) {
                     let (owner, run) = (self.owner(next), next.run.as_deref().copied());
                     self.note_if_early(mark, owner, run);
@@ -67,13 +67,13 @@ impl LockTable {
             return;
         };
         let request = self.request(waiter);
-        let is_due = self.mark_to_replace(&closing.name, request.run.as_deref()).is_some();
-        if is_due && request.state.since() >= closing.granted {
-            closing.last_due = Some(waiter);
+        let is_due = self.mark_to_replace(&new_done_mark.name, request.run.as_deref()).is_some();
+        if is_due && request.state.since() >= new_done_mark.granted {
+            new_done_mark.last_due = Some(waiter);
         } else {
             self.end_wait(waiter, out);
         }
-        self.work.closing = Some(closing);
+        self.work.new_done_mark = Some(new_done_mark);
     }
 
     /// Whether a lock is marked done.
@@ -93,7 +93,7 @@ impl LockTable {
     }
 
     /// Transfers a held request to a new done mark session, as its only request.
-    fn pass_hold(&mut self, sequence: Sequence, session: SessionId) {
+    fn transfer_hold(&mut self, sequence: Sequence, session: SessionId) {
         let token = self.request(sequence).token().expect("it is held");
         self.set_state(sequence, self.held_from_now(token));
         let request = self.requests.get_mut(sequence).expect("the caller found it");

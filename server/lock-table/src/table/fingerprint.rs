@@ -209,8 +209,8 @@ impl LockTable {
     }
 
     /// Adds a step's outputs to the hash. After a batch's last step (`is_done`), also adds a summary of the resulting state.
-    pub(crate) fn hash_outputs(&mut self, said: &[Output], is_done: bool) {
-        said.iter().for_each(|output| self.header.fingerprint.output(output));
+    pub(crate) fn hash_outputs(&mut self, outputs: &[Output], is_done: bool) {
+        outputs.iter().for_each(|output| self.header.fingerprint.output(output));
         if !is_done {
             return;
         }
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_the_same_whatever_the_steps_and_over_a_snapshot() {
+    fn the_fingerprint_is_independent_of_step_size_and_survives_a_snapshot() {
         let (mut whole, mut bits) = (table(), table());
         let commands = || vec![lock("a", "ann"), lock("a", "bob"), lock("b", "bob")];
         run(&mut whole, commands(), usize::MAX);
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn what_differed_once_differs_ever_after() {
+    fn diverged_fingerprints_stay_different() {
         let (mut one, mut other) = (table(), table());
         run(&mut one, vec![lock("a", "ann")], usize::MAX);
         run(&mut other, vec![lock("a", "ann"), lock("b", "ann")], usize::MAX);
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_record_shows_when_somebody_asks() {
+    fn a_differing_record_is_detected_once_it_affects_an_output() {
         let (mut one, mut other) = (table(), table());
         run(&mut one, vec![lock("a", "ann")], usize::MAX);
         run(&mut other, vec![lock("a", "amy")], usize::MAX);

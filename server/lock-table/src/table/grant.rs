@@ -36,13 +36,13 @@ pub(crate) struct Obstacle<'a> {
 pub(crate) struct EndingSession {
     pub(crate) id: SessionId,
     pub(crate) owner: Owner,
-    pub(crate) team: PrincipalId,
+    pub(crate) principal: PrincipalId,
     pub(crate) cause: EndCause,
 }
 
 /// A lock that was just marked done, and whose waiters are still being notified.
 #[derive(Debug)]
-pub(crate) struct Closing {
+pub(crate) struct NewDoneMark {
     pub(crate) name: Name,
     /// When the holder that did the work was granted the lock.
     pub(crate) granted: ClusterTime,
@@ -56,7 +56,7 @@ pub(crate) struct FollowUpWork {
     /// A removed session whose requests are being removed.
     pub(crate) ending: Option<EndingSession>,
     /// A new done mark whose waiters are being notified.
-    pub(crate) closing: Option<Closing>,
+    pub(crate) new_done_mark: Option<NewDoneMark>,
     /// A session that was renewed after its deadline had passed. Its requests from this ticket on must be checked again.
     pub(crate) rechecking: Option<(SessionId, Ticket)>,
     /// A session whose finished and acknowledged tickets are being removed.
@@ -68,7 +68,7 @@ pub(crate) struct FollowUpWork {
 impl FollowUpWork {
     pub(crate) fn is_empty(&self) -> bool {
         self.ending.is_none()
-            && self.closing.is_none()
+            && self.new_done_mark.is_none()
             && self.rechecking.is_none()
             && self.forgetting.is_none()
             && self.candidates.is_empty()
@@ -110,7 +110,7 @@ impl LockTable {
         match (self.request(holder).mode, mode) {
             (LockMode::Shared, LockMode::Shared) => true,
             (LockMode::Permits { permits, .. }, LockMode::Permits { permits: more, capacity }) => {
-                let held = lock.crowd().map_or(permits, |crowd| crowd.permits_held);
+                let held = lock.expanded().map_or(permits, |expanded| expanded.permits_held);
                 held.checked_add(more).is_some_and(|sum| sum <= capacity)
             }
             (_, _) => false,
@@ -166,7 +166,7 @@ impl LockTable {
     }
 
     /// A waiter's queue position, where 1 is next. For a request with multiple locks, the highest of its positions.
-    pub(crate) fn place(&self, sequence: Sequence) -> u32 {
+    pub(crate) fn queue_position(&self, sequence: Sequence) -> u32 {
         let names = self.request(sequence).names.as_slice().iter();
         let ranks = names.filter_map(|name| Some(self.locks.get(name)?.queue().rank(sequence)));
         saturated(ranks.max().unwrap_or(0)).saturating_add(1)
@@ -254,8 +254,8 @@ impl LockTable {
         if let Some(session) = self.work.ending.take() {
             return Some(self.free_next(session, out));
         }
-        if let Some(closing) = self.work.closing.take() {
-            self.refuse_next(closing, out);
+        if let Some(new_done_mark) = self.work.new_done_mark.take() {
+            self.notify_next_waiter(new_done_mark, out);
             return Some(1);
         }
         if let Some((session, from)) = self.work.rechecking {
@@ -336,18 +336,18 @@ impl LockTable {
         let (session, ticket, mode, names) = (*session, *ticket, *mode, names.clone());
         let now = self.header.now;
         let waited_ms = now.since(state.since());
-        let its = self.session(session);
-        let is_unary = matches!(its.kind, SessionKind::Unary { .. });
-        let unconfirmed_ms = its.unconfirmed_ms(now);
+        let record = self.session(session);
+        let is_unary = matches!(record.kind, SessionKind::Unary { .. });
+        let unconfirmed_ms = record.unconfirmed_ms(now);
         let confirm_by = now.after(unconfirmed_ms);
-        let renewal = match &its.kind {
-            SessionKind::Stream(stream) if confirm_by < its.deadline => Some(stream.number),
+        let renewal = match &record.kind {
+            SessionKind::Stream(stream) if confirm_by < record.deadline => Some(stream.number),
             SessionKind::Stream(_) | SessionKind::Unary { .. } => None,
             SessionKind::Done => unreachable!("a done mark never waits"),
         };
-        let team = its.team;
+        let principal = record.principal;
         self.set_state(sequence, RequestState::held(token, now, renewal.map(|_| confirm_by)));
-        self.teams.granted(team);
+        self.principals.granted(principal);
         self.note_wait(sequence, waited_ms);
         for name in names.as_slice() {
             self.note_change(name);

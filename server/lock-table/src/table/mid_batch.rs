@@ -47,7 +47,7 @@ impl<'a> MidBatchView<'a> {
         // Usage by principal.
         teams() -> impl Iterator<Item = (&'a str, TeamCounts)>;
         team(name: &str) -> TeamCounts;
-        all_but(teams: impl Iterator<Item = &'a str>) -> TeamCounts;
+        all_but(principals: impl Iterator<Item = &'a str>) -> TeamCounts;
 
         // Sessions and locks.
         has_session(session: SessionId) -> bool;

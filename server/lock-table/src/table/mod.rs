@@ -19,7 +19,7 @@ mod revoke;
 mod schedule;
 mod session_life;
 mod snapshot;
-mod teams;
+mod principals;
 mod tickets;
 mod unary;
 mod unary_lease;
@@ -53,8 +53,8 @@ pub(crate) use revoke::EndingHold;
 pub use schedule::EarlyRun;
 use session_life::Deadlines;
 use snapshot::Snapshot;
-use teams::Teams;
-pub use teams::{Growth, TeamCounts};
+use principals::PrincipalIndex;
+pub use principals::{Growth, TeamCounts};
 use unary::{UnaryArguments, UnaryIndex, UnaryKey};
 pub use view::{HolderView, LockLine, LockView, SessionView, WaiterView};
 use waited_for::WaitedFor;
@@ -89,7 +89,7 @@ pub struct LockTable {
     pub(crate) deadlines: Deadlines,
     pub(crate) waiters: u64,
     pub(crate) waited_for: WaitedFor,
-    pub(crate) teams: Teams,
+    pub(crate) principals: PrincipalIndex,
     /// The number of done marks.
     pub(crate) done: u64,
     /// Estimated memory of the done marks' requests, in bytes.
@@ -383,7 +383,7 @@ impl PartialEq for LockTable {
             && self.deadlines == other.deadlines
             && self.waiters == other.waiters
             && self.waited_for == other.waited_for
-            && self.teams == other.teams
+            && self.principals == other.principals
             && self.done == other.done
             && self.done_bytes == other.done_bytes
             && self.records_bytes == other.records_bytes
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_of_unknown_rules_has_no_effect() {
+    fn a_batch_with_an_unknown_state_machine_version_has_no_effect() {
         let mut table = configured();
         let batch = Batch { rules: RULES_NEWEST + 1, ..Batch::new(5) };
         assert!(crate::Batch::decode(&batch.encode()).is_err());
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_rise_and_never_fall() {
+    fn the_state_machine_version_never_decreases() {
         let mut table = configured();
         assert_eq!(table.rules(), RULES_OLDEST);
         let newest = Batch { rules: RULES_NEWEST, ..Batch::new(5) };
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_waits_for_the_one_before() {
+    fn a_batch_cannot_begin_until_the_previous_one_is_done() {
         let mut table = configured();
         table.begin(Batch::new(5)).expect("a supported version");
         assert_eq!(table.begin(Batch::new(5)), Err(BatchInProgress.into()));
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_big_session_is_many_short_steps() {
+    fn a_large_session_expires_in_many_short_steps() {
         const LOCKS: u64 = 5000;
         let mut table = configured();
         let mut commands = vec![Command::Open {

@@ -63,11 +63,11 @@ impl LockTable {
         let session = self.session_mut(request.session);
         session.lock_count += request.names.as_slice().len() as u32;
         session.highest.raise(request.ticket);
-        let (team, is_done) = (session.team, matches!(session.kind, SessionKind::Done));
+        let (principal, is_done) = (session.principal, matches!(session.kind, SessionKind::Done));
         if is_done {
             self.done_bytes += request.memory_bytes();
         }
-        self.teams.add_request(team, &request);
+        self.principals.add_request(principal, &request);
         self.requests.insert(sequence, Box::new(request));
     }
 
@@ -90,17 +90,17 @@ impl LockTable {
             self.leave_lock(name, sequence, &request);
             self.note_change(name);
         }
-        let (owner, team) = match ended {
-            Some(session) => (session.owner.clone(), session.team),
+        let (owner, principal) = match ended {
+            Some(session) => (session.owner.clone(), session.principal),
             None => {
                 let session = self.session_mut(request.session);
                 session.lock_count -= request.names.as_slice().len() as u32;
-                (session.owner.clone(), session.team)
+                (session.owner.clone(), session.principal)
             }
         };
-        self.teams.remove_request(team, &request);
+        self.principals.remove_request(principal, &request);
         if ended.is_some() {
-            self.teams.forget_if_empty(team, &owner);
+            self.principals.forget_if_empty(principal, &owner);
         }
         self.note_end(sequence, &request, &owner, how);
         request
@@ -135,7 +135,7 @@ impl LockTable {
         let before = std::mem::replace(&mut request.metadata, metadata).memory_bytes();
         let (names, session) = (request.names.clone(), request.session);
         self.records_bytes = self.records_bytes + now - before;
-        self.teams.resized(self.session(session).team, before, now);
+        self.principals.resized(self.session(session).principal, before, now);
         names.as_slice().iter().for_each(|name| self.note_change(name));
     }
 
@@ -166,11 +166,11 @@ impl LockTable {
             (Entry::Occupied(mut entry), state) => {
                 *name = entry.key().clone();
                 let mode_of = |holder| requests.get(holder).expect("a holder is a request").mode;
-                let crowd = entry.get_mut().grow(mode_of);
+                let expanded = entry.get_mut().grow(mode_of);
                 match state {
-                    RequestState::Held { .. } => crowd.hold(sequence, mode),
+                    RequestState::Held { .. } => expanded.hold(sequence, mode),
                     RequestState::Queued { .. } => {
-                        crowd.enqueue(sequence);
+                        expanded.enqueue(sequence);
                         let waiting = entry.get().queue().len();
                         self.waited_for.changed(name, waiting - 1, waiting);
                     }
@@ -184,25 +184,25 @@ impl LockTable {
             unreachable!("a request is in every lock it names")
         };
         let lock = entry.get_mut();
-        let somebody_left = match lock {
+        let is_in_use = match lock {
             Lock::Single(_) => false,
-            Lock::Crowd(crowd) => {
-                let makes_way = match request.state {
-                    RequestState::Held { .. } => crowd.leave_holders(sequence, request.mode),
+            Lock::Expanded(expanded) => {
+                let may_unblock_head = match request.state {
+                    RequestState::Held { .. } => expanded.leave_holders(sequence, request.mode),
                     RequestState::Queued { .. } => {
-                        let was_head = crowd.leave_queue(sequence);
+                        let was_head = expanded.leave_queue(sequence);
                         let waiting = lock.queue().len();
                         self.waited_for.changed(name, waiting + 1, waiting);
                         was_head
                     }
                 };
-                if makes_way {
+                if may_unblock_head {
                     self.work.candidates.extend(lock.queue().first());
                 }
                 lock.shrink()
             }
         };
-        if !somebody_left {
+        if !is_in_use {
             entry.remove();
         }
     }
@@ -396,7 +396,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn does_what_a_plain_map_does(ops in proptest::collection::vec((any::<bool>(), 1u64..4, 0u64..12), 0..150)) {
+        fn the_ticket_index_behaves_like_a_btree_map(ops in proptest::collection::vec((any::<bool>(), 1u64..4, 0u64..12), 0..150)) {
             let (mut live, mut plain) = (Live::default(), BTreeMap::new());
             for (at, (enters, session, ticket)) in (1..).zip(ops) {
                 let (session, ticket) = (SessionId::new(session), Ticket::new(ticket));

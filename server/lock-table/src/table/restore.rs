@@ -318,36 +318,36 @@ mod tests {
 
     /// Every release must be able to read the snapshots of all earlier releases, so these bytes must never change.
     #[test]
-    fn bytes_are_for_ever() {
+    fn the_encoding_never_changes() {
         let body = body(table());
         assert_eq!((body.len(), crc32c::crc32c(&body)), (457, 924_432_486));
     }
 
     #[test]
-    fn a_finished_ticket_comes_after_its_session() {
+    fn a_finished_ticket_without_a_session_is_rejected() {
         let table = table();
         let (key, finished) = table.finished.iter().next().expect("an unacknowledged finished ticket");
         let mut early = Vec::new();
         let header = TableHeader { record_counts: [0, 0, 1, 0], ..table.header.clone() };
         header.put(&mut early, chunk::HEADER);
         records::write_finished(&mut early, key, finished);
-        let refused = Restore::new().push(&sealed(&early)).expect_err("rejected");
-        assert!(refused.to_string().contains("belongs to no session"), "{refused}");
+        let rejection = Restore::new().push(&sealed(&early)).expect_err("rejected");
+        assert!(rejection.to_string().contains("belongs to no session"), "{rejection}");
     }
 
     #[test]
-    fn arguments_that_nobody_has_are_refused() {
-        let refused = |finished: &[u8]| records::read_finished(finished).expect_err("rejected").to_string();
+    fn an_arguments_hash_of_zero_is_rejected() {
+        let rejection = |finished: &[u8]| records::read_finished(finished).expect_err("rejected").to_string();
         let mut finished = Vec::new();
         1_u64.put(&mut finished, 3);
         assert!(records::read_finished(&finished).is_ok(), "valid for a ticket canceled before its acquire");
         // Append field 4 (`arguments`) with an explicit value of 0.
         finished.extend([0x21, 0, 0, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(refused(&finished), "invalid value for arguments");
+        assert_eq!(rejection(&finished), "invalid value for arguments");
     }
 
     #[test]
-    fn chunks_must_be_whole_and_in_order() {
+    fn missing_or_duplicate_chunks_are_rejected() {
         let mut table = full_table();
         table.snapshot_begin().expect("between batches");
         let chunks: Vec<_> = std::iter::from_fn(|| table.snapshot_step(1)).collect();

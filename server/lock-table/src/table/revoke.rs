@@ -73,7 +73,7 @@ impl LockTable {
             let full = Rejection::LimitReached { what: "revoked locks", max };
             return if pending as u64 >= max { Err(full) } else { Ok(()) };
         }
-        let mut index = std::mem::take(&mut self.teams.revoked);
+        let mut index = std::mem::take(&mut self.principals.revoked);
         // Rebuild the index if it is incomplete or mostly stale.
         if index.len < pending || index.len > 2 * pending {
             index = RevokedIndex { by_holder: BTreeMap::new(), len: pending };
@@ -89,7 +89,7 @@ impl LockTable {
         let has_room = (own.len() as u64) < max;
         own.extend(has_room.then_some(sequence));
         index.len = index.len - before + own.len();
-        self.teams.revoked = index;
+        self.principals.revoked = index;
         has_room.then_some(()).ok_or(Rejection::LimitReached { what: "revoked locks of one holder", max })
     }
 

@@ -165,15 +165,15 @@ impl LockTable {
         }
         self.done += u64::from(matches!(session.kind, SessionKind::Done));
         self.records_bytes += session.memory_bytes();
-        session.team = self.teams.add_session(&session);
+        session.principal = self.principals.add_session(&session);
         self.deadlines.sessions.insert((session.deadline, id));
         self.sessions.insert(id, Box::new(session));
     }
 
     /// Removes the session immediately. Its requests are removed later, a bounded number at a time.
     pub(crate) fn end_session(&mut self, session: SessionId, cause: EndCause) {
-        let Session { owner, team, .. } = self.session(session);
-        self.work.ending = Some(EndingSession { id: session, owner: owner.clone(), team: *team, cause });
+        let Session { owner, principal, .. } = self.session(session);
+        self.work.ending = Some(EndingSession { id: session, owner: owner.clone(), principal: *principal, cause });
         self.remove_session(session);
     }
 
@@ -181,7 +181,7 @@ impl LockTable {
     pub(crate) fn remove_session(&mut self, id: SessionId) {
         let session = self.sessions.remove(id).expect("the caller found it");
         self.records_bytes -= session.memory_bytes();
-        self.teams.remove_session(&session);
+        self.principals.remove_session(&session);
         self.deadlines.sessions.remove(&(session.deadline, id));
         match session.kind {
             SessionKind::Stream(stream) => {

@@ -31,11 +31,11 @@ impl LockTable {
         }
         let (record_counts, revocation_count) = self.record_counts();
         let header = TableHeader { record_counts, revocation_count, ..self.header.clone() };
-        self.sessions.read_begin();
-        self.requests.read_begin();
-        self.finished.read_begin();
-        self.finished_ids.by_time.read_begin();
-        self.revocations.read_begin();
+        self.sessions.scan_begin();
+        self.requests.scan_begin();
+        self.finished.scan_begin();
+        self.finished_ids.by_time.scan_begin();
+        self.revocations.scan_begin();
         self.snapshot = Some(Snapshot { header: Some(header), index: 0 });
         Ok(())
     }
@@ -67,19 +67,19 @@ impl LockTable {
                 false => ControlFlow::Break(()),
             }
         };
-        self.sessions.read_on(|id, session| {
+        self.sessions.scan_next(|id, session| {
             records::write_session(out, id, session);
             is_enough(out.len())
-        }) || self.requests.read_on(|sequence, request| {
+        }) || self.requests.scan_next(|sequence, request| {
             records::write_request(out, sequence, request);
             is_enough(out.len())
-        }) || self.finished.read_on(|key, finished| {
+        }) || self.finished.scan_next(|key, finished| {
             records::write_finished(out, key, finished);
             is_enough(out.len())
-        }) || self.finished_ids.by_time.read_on(|key, ()| {
+        }) || self.finished_ids.by_time.scan_next(|key, ()| {
             records::write_finished_id(out, key);
             is_enough(out.len())
-        }) || self.revocations.read_on(|sequence, revoked| {
+        }) || self.revocations.scan_next(|sequence, revoked| {
             records::write_revocation(out, sequence, revoked);
             is_enough(out.len())
         })
@@ -95,10 +95,10 @@ impl LockTable {
     /// Aborts the snapshot in progress.
     pub fn snapshot_abort(&mut self) {
         self.snapshot = None;
-        self.sessions.read_abort();
-        self.requests.read_abort();
-        self.finished.read_abort();
-        self.finished_ids.by_time.read_abort();
-        self.revocations.read_abort();
+        self.sessions.scan_abort();
+        self.requests.scan_abort();
+        self.finished.scan_abort();
+        self.finished_ids.by_time.scan_abort();
+        self.revocations.scan_abort();
     }
 }

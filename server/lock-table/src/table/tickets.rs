@@ -165,7 +165,7 @@ impl LockTable {
             None => self.finish_request(sequence, how),
             Some(keep) => {
                 let arguments = self.request(sequence).arguments;
-                self.finish_work(sequence, keep)?;
+                self.mark_done(sequence, keep)?;
                 self.finish(session, ticket, how, Some(arguments));
             }
         }
@@ -232,7 +232,7 @@ impl LockTable {
             contention.queue_length = contention.queue_length.saturating_sub(1); // this request has left the queue
             contention
         });
-        let place = self.place(sequence);
+        let place = self.queue_position(sequence);
         match self.session(session).kind {
             SessionKind::Stream(_) => self.finish_request(sequence, ReleaseCause::WaitEnded),
             SessionKind::Unary { .. } => self.remove_unary(session),
@@ -284,7 +284,7 @@ impl LockTable {
                 let remaining_ms = self.remaining_ms(session);
                 Outcome::Granted { session, ticket, token, remaining_ms, version: LeaseVersion::NONE }
             }
-            None => Outcome::Queued { session, ticket, place: self.place(sequence) },
+            None => Outcome::Queued { session, ticket, place: self.queue_position(sequence) },
         }
     }
 

@@ -111,12 +111,12 @@ impl LockTable {
         }
         // No call has been told of a grant yet, so a retry can take over the wait: the earlier calls have lost their connections.
         // This needs a request ID, because without one the calls could come from different callers.
-        let is_repeat =
+        let is_retry =
             self.request(sequence).is_queued() && key.request_id.is_some() && self.rules() >= RULES_OF_WAITS;
         // After a waiter is granted the lock, its server proposes the call again with the same call ID. That is not another call.
         let is_another = match &mut self.session_mut(session).kind {
             SessionKind::Unary { call: known, .. } if *known != call => {
-                *known = if is_repeat { call } else { CallId::NONE };
+                *known = if is_retry { call } else { CallId::NONE };
                 true
             }
             _ => false,
@@ -188,11 +188,11 @@ impl LockTable {
     }
 
     pub(crate) fn unary_abandon(&mut self, key: &UnaryKey, call: CallId) -> Outcome {
-        let its_own = |session: &SessionId| match self.session(*session).kind {
+        let belongs_to_call = |session: &SessionId| match self.session(*session).kind {
             SessionKind::Unary { call: first, .. } => first == call && call != CallId::NONE,
             SessionKind::Stream(_) | SessionKind::Done => false,
         };
-        let Some(session) = self.unary.get(key).filter(its_own) else {
+        let Some(session) = self.unary.get(key).filter(belongs_to_call) else {
             return Outcome::UnaryNotHolder { holder: None };
         };
         self.end_session(session, EndCause::Closed);
@@ -226,7 +226,7 @@ impl LockTable {
         match keep {
             None => self.remove_unary(session),
             Some(keep) => {
-                self.finish_work(self.unary_request(session).0, keep)?;
+                self.mark_done(self.unary_request(session).0, keep)?;
                 self.remove_session(session);
             }
         }

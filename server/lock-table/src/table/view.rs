@@ -103,13 +103,13 @@ impl LockTable {
 
     /// Like [`get`](Self::get), but returns only holders with a fencing token above `token`, and waiters behind `position`. Takes
     /// time proportional to the total number of holders and waiters.
-    pub fn get_after(&self, name: &str, token: Token, place: u32, max: usize) -> LockView {
+    pub fn get_after(&self, name: &str, token: Token, position: u32, max: usize) -> LockView {
         let Some(lock) = self.locks.get(name) else {
             return LockView::default();
         };
         let later = |holder: &Sequence| self.request(*holder).token() > Some(token);
         let holders = lock.holders().filter(later).take(max).filter_map(|holder| self.holder_view(holder));
-        let queue = lock.queue().iter().enumerate().skip(place as usize).take(max);
+        let queue = lock.queue().iter().enumerate().skip(position as usize).take(max);
         let waiters = queue.filter_map(|(ahead, waiter)| self.waiter_view(waiter, ahead));
         LockView {
             holders: holders.collect(),
@@ -165,14 +165,14 @@ impl LockTable {
         let mut locks = self.with_prefix(prefix, after);
         let looked_at: Vec<_> = locks.by_ref().take(max).collect();
         let last = locks.next().and_then(|_| looked_at.last()).map(|(name, _)| (*name).clone());
-        let is_his = |sequence| {
+        let matches_owner = |sequence| {
             let session = self.sessions.get(self.request(sequence).session);
             session.is_some_and(|session| session.owner.as_str().starts_with(holder))
         };
         let held = looked_at.into_iter().filter_map(|(name, lock)| {
             let line = self.summary(name, lock)?;
-            match lock.holders().rev().take(HOLDERS_COMPARED).find(|holder| is_his(*holder)) {
-                Some(his) => Some(LockLine { holder: self.holder_view(his), ..line }),
+            match lock.holders().rev().take(HOLDERS_COMPARED).find(|holder| matches_owner(*holder)) {
+                Some(matching) => Some(LockLine { holder: self.holder_view(matching), ..line }),
                 None => Some(line).filter(|line| line.holder_count as usize > HOLDERS_COMPARED),
             }
         });
@@ -260,7 +260,7 @@ impl LockTable {
             }
             match self.request(sequence).token() {
                 Some(token) => held.push((ticket, token)),
-                None => queued.push((ticket, self.place(sequence))),
+                None => queued.push((ticket, self.queue_position(sequence))),
             }
         }
         let finished = self.finished.range((session, stream.acked)..=(session, Ticket::new(u64::MAX)));

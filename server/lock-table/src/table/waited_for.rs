@@ -55,25 +55,25 @@ impl LockTable {
         &self,
         prefix: &str,
         after: Option<WaitedForPlace>,
-        most: usize,
-        people: usize,
+        locks_max: usize,
+        entries_max: usize,
     ) -> (Vec<(WaitedForPlace, LockView)>, Option<WaitedForPlace>) {
-        let longest = after.as_ref().map_or(u32::MAX, |place| place.digits);
+        let longest = after.as_ref().map_or(u32::MAX, |cursor| cursor.digits);
         let names = self.waited_for.0.range(Reverse(longest)..).flat_map(|(Reverse(digits), names)| {
             let last =
-                after.as_ref().filter(|place| place.digits == *digits && place.name.as_str() >= prefix);
-            let from = last.map_or(Bound::Included(prefix), |place| Bound::Excluded(place.name.as_str()));
+                after.as_ref().filter(|cursor| cursor.digits == *digits && cursor.name.as_str() >= prefix);
+            let from = last.map_or(Bound::Included(prefix), |cursor| Bound::Excluded(cursor.name.as_str()));
             let names = names.range::<str, _>((from, Bound::Unbounded));
             let names = names.take_while(|name| name.as_str().starts_with(prefix));
             names.map(|name| WaitedForPlace { digits: *digits, name: name.clone() })
         });
-        let mut places: Vec<WaitedForPlace> = names.take(most + 1).collect();
-        let has_more = places.len() > most;
-        places.truncate(most);
-        let next = places.last().filter(|_| has_more).cloned();
-        let found = places.into_iter().map(|place| {
-            let lock = self.get(place.name.as_str(), people);
-            (place, lock)
+        let mut cursors: Vec<WaitedForPlace> = names.take(locks_max + 1).collect();
+        let has_more = cursors.len() > locks_max;
+        cursors.truncate(locks_max);
+        let next = cursors.last().filter(|_| has_more).cloned();
+        let found = cursors.into_iter().map(|cursor| {
+            let lock = self.get(cursor.name.as_str(), entries_max);
+            (cursor, lock)
         });
         (found.collect(), next)
     }

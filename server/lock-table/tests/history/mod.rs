@@ -22,11 +22,11 @@ enum Op {
         names: Vec<u8>,
         mode: LockMode,
         wait: Wait,
-        noted: bool,
+        has_metadata: bool,
         acked: u64,
     },
     /// Retries an earlier acquire with the same arguments.
-    Again {
+    Retry {
         pick: u64,
         acked: u64,
     },
@@ -104,7 +104,7 @@ enum Op {
 pub struct Round {
     dt_ms: u64,
     /// How far the leader upgrades the state machine version, capped at the newest.
-    raises_rules: u32,
+    version_increase: u32,
     renewals_complete: bool,
     renewals: Vec<(u64, u64, Option<u64>)>,
     ops: Vec<Op>,
@@ -140,16 +140,16 @@ fn op() -> impl Strategy<Value = Op> {
     let open = (who.clone(), ttl(), 0u64..4).prop_map(|(who, ttl, number)| Op::Open { who, ttl, number });
     let close = pick.clone().prop_map(|pick| Op::Close { pick });
     let acquire = (pick.clone(), ticket.clone(), names(), mode(), wait(), any::<bool>(), acked.clone())
-        .prop_map(|(pick, ticket, names, mode, wait, noted, acked)| Op::Acquire {
+        .prop_map(|(pick, ticket, names, mode, wait, has_metadata, acked)| Op::Acquire {
             pick,
             ticket,
             names,
             mode,
             wait,
-            noted,
+            has_metadata,
             acked,
         });
-    let again = (0u64..40, acked.clone()).prop_map(|(pick, acked)| Op::Again { pick, acked });
+    let retry = (0u64..40, acked.clone()).prop_map(|(pick, acked)| Op::Retry { pick, acked });
     let cancel = (pick.clone(), ticket.clone(), acked.clone()).prop_map(|(pick, ticket, acked)| Op::Cancel {
         pick,
         ticket,
@@ -185,7 +185,7 @@ fn op() -> impl Strategy<Value = Op> {
         4 => open,
         1 => close,
         14 => acquire,
-        6 => again,
+        6 => retry,
         2 => cancel,
         9 => release,
         1 => annotate,
@@ -209,9 +209,9 @@ pub fn round() -> impl Strategy<Value = Round> {
         prop::collection::vec((0u64..6, 0u64..9, prop::option::weighted(0.2, ttl())), 0..4),
         prop::collection::vec(op(), 0..5),
     )
-        .prop_map(|(dt_ms, raises_rules, renewals_complete, renewals, ops)| Round {
+        .prop_map(|(dt_ms, version_increase, renewals_complete, renewals, ops)| Round {
             dt_ms,
-            raises_rules,
+            version_increase,
             renewals_complete,
             renewals,
             ops,
@@ -234,7 +234,7 @@ fn limits() -> Limits {
 }
 
 /// The first batch of every history, which configures the cluster and opens three sessions.
-pub fn beginning() -> Batch {
+pub fn initial_batch() -> Batch {
     let settings = Settings { limits: limits(), voters: 3 };
     let configure = Command::Configure { settings, token_start: Token::new(1000) };
     let open = |who: u8| Command::Open {
@@ -270,19 +270,19 @@ pub fn batch(round: &Round, model: &Model) -> Batch {
             number: RenewalNumber::new(number),
         },
         Op::Close { pick } => Command::Close { session: session(pick) },
-        Op::Acquire { pick, ticket, names, mode, wait, noted, acked } => Command::Acquire {
+        Op::Acquire { pick, ticket, names, mode, wait, has_metadata, acked } => Command::Acquire {
             session: session(pick),
             ticket: Ticket::new(ticket),
             names: names.into_iter().map(name).collect(),
             mode,
             wait,
             metadata: Metadata::new(
-                noted.then(|| ("by".to_owned(), "hand".to_owned())).into_iter().collect(),
+                has_metadata.then(|| ("by".to_owned(), "hand".to_owned())).into_iter().collect(),
             ),
             acked: Ticket::new(acked),
             schedule: None,
         },
-        Op::Again { pick, acked } => model.again(pick, Ticket::new(acked)),
+        Op::Retry { pick, acked } => model.retry(pick, Ticket::new(acked)),
         Op::Cancel { pick, ticket, acked } => {
             let session = session(pick);
             let ticket = model.some_ticket(session, ticket);
@@ -367,7 +367,7 @@ pub fn batch(round: &Round, model: &Model) -> Batch {
         },
     };
     Batch {
-        rules: (model.rules.max(RULES_OLDEST) + round.raises_rules).min(RULES_NEWEST),
+        rules: (model.rules.max(RULES_OLDEST) + round.version_increase).min(RULES_NEWEST),
         renewals_complete: round.renewals_complete,
         renewals: round
             .renewals

@@ -9,7 +9,7 @@ impl Model {
         command: &Command,
         before: &mut Vec<Output>,
         after: &mut Vec<Output>,
-    ) -> Answer {
+    ) -> CommandResult {
         match command.clone() {
             Command::Configure { settings, token_start } => {
                 if self.limits.is_some() {
@@ -85,20 +85,20 @@ impl Model {
             Command::Release { session, ticket, token, acked, keep } => {
                 let at = match self.held_under(session, ticket, token, acked) {
                     Ok(at) => at,
-                    Err(answer) => return Ok(answer),
+                    Err(outcome) => return Ok(outcome),
                 };
                 if let Some(keep) = keep {
-                    self.finish_work(at, keep, after)?;
+                    self.mark_done(at, keep, after)?;
                 }
                 self.requests[at].status = Status::Over(ReleaseCause::Released);
                 Ok(Outcome::Finished { session, ticket, how: ReleaseCause::Released })
             }
             Command::Annotate { session, ticket, token, metadata, acked } => {
                 match self.held_under(session, ticket, token, acked) {
-                    Err(answer) => Ok(answer),
+                    Err(outcome) => Ok(outcome),
                     Ok(at) => {
                         self.requests[at].metadata = metadata;
-                        Ok(self.standing(at))
+                        Ok(self.current_outcome(at))
                     }
                 }
             }
@@ -183,7 +183,7 @@ impl Model {
                     Some(at) => {
                         let (session, token) = (self.requests[at].session, self.requests[at].token());
                         if let Some(keep) = keep {
-                            self.finish_work(at, keep, after)?;
+                            self.mark_done(at, keep, after)?;
                         }
                         if let Kind::Unary(_, id) = self.session(session).kind.clone() {
                             self.finish_id(owner, name, id);
@@ -235,7 +235,7 @@ impl Model {
     }
 
     /// Replaces the hold at index `at` with a done mark, and ends all waits for the lock.
-    pub(super) fn finish_work(
+    pub(super) fn mark_done(
         &mut self,
         at: usize,
         keep: Ttl,
@@ -305,7 +305,7 @@ impl Model {
         if beyond { Err(Rejection::TicketGap { window }) } else { Ok(()) }
     }
 
-    fn acquire(&mut self, session: SessionId, ticket: u64, arguments: Arguments) -> Answer {
+    fn acquire(&mut self, session: SessionId, ticket: u64, arguments: Arguments) -> CommandResult {
         match self.known(session, ticket) {
             Some(Err(ReleaseCause::Forgotten)) => {
                 return Ok(Outcome::Finished {
@@ -327,7 +327,7 @@ impl Model {
                 return Ok(match known {
                     Ok(at) => {
                         self.requests[at].confirm_by = None;
-                        self.standing(at)
+                        self.current_outcome(at)
                     }
                     Err(how) => Outcome::Finished { session, ticket: Ticket::new(ticket), how },
                 });
@@ -418,14 +418,14 @@ impl Model {
             confirm_by: None,
             revoked: None,
         });
-        self.standing(self.requests.len() - 1)
+        self.current_outcome(self.requests.len() - 1)
     }
 
-    pub(super) fn standing(&self, at: usize) -> Outcome {
+    pub(super) fn current_outcome(&self, at: usize) -> Outcome {
         let request = &self.requests[at];
         let (session, ticket) = (request.session, Ticket::new(request.ticket));
         match request.token() {
-            None => Outcome::Queued { session, ticket, place: self.place(at) },
+            None => Outcome::Queued { session, ticket, place: self.queue_position(at) },
             Some(token) => {
                 let remaining_ms = self.session(session).deadline - self.now;
                 Outcome::Granted { session, ticket, token, remaining_ms, version: LeaseVersion::NONE }

@@ -111,7 +111,7 @@ pub struct Model {
 /// How long a finished request ID is kept.
 const ID_KEPT_MS: u64 = 60_000;
 
-type Answer = Result<Outcome, Rejection>;
+type CommandResult = Result<Outcome, Rejection>;
 
 impl Model {
     pub fn apply(&mut self, batch: &Batch) -> Vec<Output> {
@@ -276,7 +276,7 @@ impl Model {
         None
     }
 
-    fn place(&self, at: usize) -> u32 {
+    fn queue_position(&self, at: usize) -> u32 {
         let ahead = |name| self.queue(name).iter().filter(|other| **other < at).count() as u32;
         self.requests[at].names().iter().map(ahead).max().unwrap_or(0) + 1
     }
@@ -401,7 +401,7 @@ impl Model {
         if let Some(contention) = &mut contention {
             contention.queue_length -= 1; // this request has left the queue
         }
-        let place = self.place(at);
+        let place = self.queue_position(at);
         self.requests[at].status = Status::Over(ReleaseCause::WaitEnded);
         out.push(Output::Event(Event::WaitEnded { session, ticket, place, contention }));
         if self.stream(session).is_none() {

@@ -25,7 +25,7 @@ impl Model {
 
     /// Builds a retry of an earlier stream acquire, usually from a live session. If there is none, returns a `Close` of an
     /// unknown session.
-    pub fn again(&self, number: u64, acked: Ticket) -> Command {
+    pub fn retry(&self, number: u64, acked: Ticket) -> Command {
         let streams = self.requests.iter().rev().filter(|request| {
             let is_stream = request.arguments.as_ref().is_some_and(|arguments| arguments.3.is_some());
             is_stream && (number.is_multiple_of(4) || self.is_alive(request.session))

@@ -10,7 +10,7 @@ impl Model {
         wait_ms: u64,
         (mode, metadata): (LockMode, Metadata),
         call: CallId,
-    ) -> Answer {
+    ) -> CommandResult {
         self.check_ttl(ttl)?;
         let now = self.now;
         let arguments = (vec![name.clone()], mode, metadata, None);
@@ -45,11 +45,11 @@ impl Model {
             if let Status::Queued { end: Some(end), .. } = &mut self.requests[at].status {
                 *end = (*end).max(now + wait_ms);
             }
-            return Ok(match self.with_version(self.standing(at)) {
+            return Ok(match self.with_version(self.current_outcome(at)) {
                 Outcome::Granted { token, remaining_ms, version, .. } if is_another => {
                     Outcome::AlreadyHeld { token, remaining_ms, version }
                 }
-                standing => standing,
+                current_outcome => current_outcome,
             });
         }
         if let Kind::Unary(name, Some(id)) = &kind
@@ -95,7 +95,7 @@ impl Model {
         ttl: Option<Ttl>,
         at_least: Option<Ttl>,
         version: LeaseVersion,
-    ) -> Answer {
+    ) -> CommandResult {
         let (now, rules) = (self.now, self.rules);
         let (at_least, version) = if rules >= 3 { (at_least, version) } else { (None, LeaseVersion::NONE) };
         ttl.or(at_least).map_or(Ok(()), |ttl| self.check_ttl(ttl))?;
@@ -124,7 +124,7 @@ impl Model {
         (owner, name, token): (Owner, Name, Token),
         metadata: Metadata,
         number: u64,
-    ) -> Answer {
+    ) -> CommandResult {
         if self.rules < 3 {
             let problem = "updates require state machine version 3 (`rules` in `raftlock status`)".to_owned();
             return Err(Rejection::InvalidArgument { field: "metadata", problem });

@@ -11,11 +11,11 @@ pub fn apply(table: &mut LockTable, batch: Batch, budget: usize) -> Vec<Output> 
     if let Err(problem) = table.check() {
         panic!("broken invariant: {problem}\nafter {out:#?}");
     }
-    let answered = out.iter().filter_map(|output| match output {
+    let completed = out.iter().filter_map(|output| match output {
         Output::Outcome { command, .. } => Some(*command),
         Output::Event(_) => None,
     });
-    assert!(answered.eq(0..commands), "each command has one outcome, in order");
+    assert!(completed.eq(0..commands), "each command has one outcome, in order");
     out
 }
 

@@ -70,7 +70,7 @@ impl Sub for Growth {
 
 /// The usage of every principal that has at least one session or request.
 #[derive(Debug, Default)]
-pub(crate) struct Teams {
+pub(crate) struct PrincipalIndex {
     ids: BTreeMap<Box<str>, PrincipalId>,
     counts: Slab<TeamCounts>,
     /// The total lock count of all principals.
@@ -79,14 +79,14 @@ pub(crate) struct Teams {
     pub(super) revoked: RevokedIndex,
 }
 
-fn team_name(owner: &Owner) -> &str {
-    owner.as_str().split_once('/').map_or("", |(team, _)| team)
+fn principal_name(owner: &Owner) -> &str {
+    owner.as_str().split_once('/').map_or("", |(principal, _)| principal)
 }
 
-impl Teams {
+impl PrincipalIndex {
     /// Counts a new session, and returns its principal.
     pub(crate) fn add_session(&mut self, session: &Session) -> PrincipalId {
-        let name = team_name(&session.owner);
+        let name = principal_name(&session.owner);
         let id = match self.ids.get(name) {
             Some(id) => *id,
             None => {
@@ -103,22 +103,22 @@ impl Teams {
 
     /// Stops counting a session. Its requests remain counted until they are removed.
     pub(crate) fn remove_session(&mut self, session: &Session) {
-        let counts = &mut self.counts[session.team.at()];
+        let counts = &mut self.counts[session.principal.at()];
         counts.sessions -= 1;
         counts.bytes -= session.memory_bytes();
-        self.forget_if_empty(session.team, &session.owner);
+        self.forget_if_empty(session.principal, &session.owner);
     }
 
-    pub(crate) fn add_request(&mut self, team: PrincipalId, request: &Request) {
-        let counts = &mut self.counts[team.at()];
+    pub(crate) fn add_request(&mut self, principal: PrincipalId, request: &Request) {
+        let counts = &mut self.counts[principal.at()];
         self.locks += request.names.as_slice().len() as u64;
         counts.locks += request.names.as_slice().len() as u64;
         counts.waiters += u64::from(request.is_queued());
         counts.bytes += request.memory_bytes();
     }
 
-    pub(crate) fn remove_request(&mut self, team: PrincipalId, request: &Request) {
-        let counts = &mut self.counts[team.at()];
+    pub(crate) fn remove_request(&mut self, principal: PrincipalId, request: &Request) {
+        let counts = &mut self.counts[principal.at()];
         self.locks -= request.names.as_slice().len() as u64;
         counts.locks -= request.names.as_slice().len() as u64;
         counts.waiters -= u64::from(request.is_queued());
@@ -126,21 +126,21 @@ impl Teams {
     }
 
     /// Accounts for a waiter becoming a holder.
-    pub(crate) fn granted(&mut self, team: PrincipalId) {
-        self.counts[team.at()].waiters -= 1;
+    pub(crate) fn granted(&mut self, principal: PrincipalId) {
+        self.counts[principal.at()].waiters -= 1;
     }
 
     /// Accounts for a request's metadata changing from `before` to `now` bytes.
-    pub(crate) fn resized(&mut self, team: PrincipalId, before: u64, now: u64) {
-        let counts = &mut self.counts[team.at()];
+    pub(crate) fn resized(&mut self, principal: PrincipalId, before: u64, now: u64) {
+        let counts = &mut self.counts[principal.at()];
         counts.bytes = counts.bytes + now - before;
     }
 
-    pub(crate) fn forget_if_empty(&mut self, team: PrincipalId, owner: &Owner) {
-        let counts = self.counts[team.at()];
+    pub(crate) fn forget_if_empty(&mut self, principal: PrincipalId, owner: &Owner) {
+        let counts = self.counts[principal.at()];
         if counts.sessions == 0 && counts.locks == 0 {
-            self.counts.remove(team.at());
-            self.ids.remove(team_name(owner));
+            self.counts.remove(principal.at());
+            self.ids.remove(principal_name(owner));
         }
     }
 
@@ -149,7 +149,7 @@ impl Teams {
     }
 }
 
-impl PartialEq for Teams {
+impl PartialEq for PrincipalIndex {
     fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other.iter())
     }
@@ -158,27 +158,27 @@ impl PartialEq for Teams {
 impl LockTable {
     /// The usage of every principal, in name order.
     pub fn teams(&self) -> impl Iterator<Item = (&str, TeamCounts)> {
-        self.teams.iter()
+        self.principals.iter()
     }
 
     /// The usage of one principal.
     pub fn team(&self, name: &str) -> TeamCounts {
-        self.teams.ids.get(name).map(|id| self.teams.counts[id.at()]).unwrap_or_default()
+        self.principals.ids.get(name).map(|id| self.principals.counts[id.at()]).unwrap_or_default()
     }
 
     /// The combined usage of all principals except the given ones.
-    pub fn all_but<'a>(&self, teams: impl Iterator<Item = &'a str>) -> TeamCounts {
+    pub fn all_but<'a>(&self, principals: impl Iterator<Item = &'a str>) -> TeamCounts {
         let all = TeamCounts {
             sessions: self.sessions.len() as u64,
-            locks: self.teams.locks,
+            locks: self.principals.locks,
             waiters: self.waiters,
             bytes: self.records_bytes,
         };
-        teams.map(|team| self.team(team)).fold(all, |left, team| TeamCounts {
-            sessions: left.sessions.saturating_sub(team.sessions),
-            locks: left.locks.saturating_sub(team.locks),
-            waiters: left.waiters.saturating_sub(team.waiters),
-            bytes: left.bytes.saturating_sub(team.bytes),
+        principals.map(|principal| self.team(principal)).fold(all, |left, principal| TeamCounts {
+            sessions: left.sessions.saturating_sub(principal.sessions),
+            locks: left.locks.saturating_sub(principal.locks),
+            waiters: left.waiters.saturating_sub(principal.waiters),
+            bytes: left.bytes.saturating_sub(principal.bytes),
         })
     }
 
@@ -235,7 +235,7 @@ impl LockTable {
 
     /// For a run of a periodic job: the name, owner and size of the done mark that it would replace if it is due.
     pub fn mark_to_succeed<'a>(&'a self, command: &'a Command) -> Option<(&'a Name, &'a Owner, Growth)> {
-        let name = LockWish::of(command).filter(|wish| wish.is_periodic)?.names.first()?;
+        let name = AcquireArguments::of(command).filter(|acquire| acquire.is_periodic)?.names.first()?;
         let mark = self.request(self.locks.get(name).filter(|lock| self.is_done(lock))?.first_holder()?);
         let session = self.sessions.get(mark.session)?;
         Some((name, &session.owner, Growth { locks: 1, bytes: session.memory_bytes() + mark.memory_bytes() }))
@@ -282,21 +282,21 @@ impl LockTable {
 
     /// Whether a `Lock` call would have to wait now.
     pub fn would_wait(&self, command: &Command) -> bool {
-        let (Some(wish), Some(key)) = (LockWish::of(command), unary_key(command)) else { return false };
-        let obstacle = self.obstacle(wish.names, wish.mode, None);
+        let (Some(acquire), Some(key)) = (AcquireArguments::of(command), unary_key(command)) else { return false };
+        let obstacle = self.obstacle(acquire.names, acquire.mode, None);
         !self.unary.held.contains_key(&key) && obstacle.is_some_and(|it| it.kind != ContentionKind::Done)
     }
 
     /// Returns what blocks a new request, if it would be neither granted nor queued. Must be called between batches.
     pub fn refusal(&self, command: &Command) -> Option<Contention> {
-        let wish = LockWish::of(command).filter(|_| !self.is_repeat(command))?;
-        let obstacle = self.obstacle(wish.names, wish.mode, None)?;
-        let is_refused = match obstacle.kind {
+        let acquire = AcquireArguments::of(command).filter(|_| !self.is_repeat(command))?;
+        let obstacle = self.obstacle(acquire.names, acquire.mode, None)?;
+        let is_denied = match obstacle.kind {
             // Whether a periodic job is due depends on the batch's wall clock time, so it cannot be decided here.
-            ContentionKind::Done => !wish.is_periodic,
-            ContentionKind::Held | ContentionKind::QueuedBehind => !wish.waits,
+            ContentionKind::Done => !acquire.is_periodic,
+            ContentionKind::Held | ContentionKind::QueuedBehind => !acquire.waits,
         };
-        is_refused.then(|| self.contention(&obstacle, None))
+        is_denied.then(|| self.contention(&obstacle, None))
     }
 
     /// Whether a unary request holds its lock, waits for it, or has a finished ID.
@@ -306,21 +306,21 @@ impl LockTable {
     }
 
     /// Compares the counts with the records.
-    pub(super) fn check_teams(&self) -> Result<(), String> {
+    pub(super) fn check_principals(&self) -> Result<(), String> {
         let mut counted: BTreeMap<&str, TeamCounts> = BTreeMap::new();
         for (_, session) in self.sessions.iter() {
-            let counts = counted.entry(team_name(&session.owner)).or_default();
+            let counts = counted.entry(principal_name(&session.owner)).or_default();
             counts.sessions += 1;
             counts.bytes += session.memory_bytes();
         }
         for (_, request) in self.requests.iter() {
-            let counts = counted.entry(team_name(&self.session(request.session).owner)).or_default();
+            let counts = counted.entry(principal_name(&self.session(request.session).owner)).or_default();
             counts.locks += request.names.as_slice().len() as u64;
             counts.waiters += u64::from(request.is_queued());
             counts.bytes += request.memory_bytes();
         }
         let locks: u64 = counted.values().map(|counts| counts.locks).sum();
-        match self.teams.iter().eq(counted) && self.teams.locks == locks {
+        match self.principals.iter().eq(counted) && self.principals.locks == locks {
             true => Ok(()),
             false => Err("the per-principal counts are wrong".to_owned()),
         }
@@ -328,22 +328,22 @@ impl LockTable {
 }
 
 /// The arguments that `Acquire` and `UnaryLock` have in common.
-struct LockWish<'a> {
+struct AcquireArguments<'a> {
     names: &'a [Name],
     mode: LockMode,
     waits: bool,
     is_periodic: bool,
 }
 
-impl LockWish<'_> {
-    fn of(command: &Command) -> Option<LockWish<'_>> {
+impl AcquireArguments<'_> {
+    fn of(command: &Command) -> Option<AcquireArguments<'_>> {
         match command {
             Command::Acquire { names, mode, wait, schedule, .. } => {
-                Some(LockWish { names, mode: *mode, waits: !wait.is_none(), is_periodic: schedule.is_some() })
+                Some(AcquireArguments { names, mode: *mode, waits: !wait.is_none(), is_periodic: schedule.is_some() })
             }
             Command::UnaryLock { name, mode, wait_ms, schedule, .. } => {
                 let names = std::slice::from_ref(name);
-                Some(LockWish { names, mode: *mode, waits: *wait_ms > 0, is_periodic: schedule.is_some() })
+                Some(AcquireArguments { names, mode: *mode, waits: *wait_ms > 0, is_periodic: schedule.is_some() })
             }
             _ => None,
         }
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_grows_the_table_by_what_it_is_said_to() {
+    fn a_command_grows_the_table_by_the_predicted_amount() {
         let has = [lock("a/1", "k", 0), lock("b/1", "k", 1_000), lock("none", "l", 0)];
         let before = table(has.clone());
         for (command, growth) in [
@@ -429,16 +429,16 @@ mod tests {
         ] {
             let after = table(has.iter().chain([&command]).cloned());
             let stored = before.stored(&command).map(|(size, _)| size).unwrap_or_default();
-            let said = before.requested(&command).unwrap_or_default() - stored;
+            let predicted = before.requested(&command).unwrap_or_default() - stored;
             let (was, is) = (before.team("a"), after.team("a"));
-            assert_eq!((said.locks, said.bytes), (is.locks - was.locks, is.bytes - was.bytes), "{command:?}");
-            assert_eq!(said.locks, growth, "{command:?}");
+            assert_eq!((predicted.locks, predicted.bytes), (is.locks - was.locks, is.bytes - was.bytes), "{command:?}");
+            assert_eq!(predicted.locks, growth, "{command:?}");
         }
         assert_eq!(before.all_but(["a", "b"].into_iter()), before.team(""));
     }
 
     #[test]
-    fn the_locks_with_the_most_waiters_come_first_page_by_page() {
+    fn locks_with_waiters_are_paginated_longest_queue_first() {
         let mut commands = Vec::new();
         for (on, waiters) in [("a", 1), ("b", 0), ("c", 9), ("d", 3), ("e", 1), ("p:f", 2)] {
             commands.extend((0..=waiters).map(|n| lock(&format!("{on}/{n}"), on, 1_000)));
@@ -447,7 +447,7 @@ mod tests {
         let (mut all, mut next): (Vec<String>, Option<WaitedForPlace>) = (Vec::new(), None);
         loop {
             let (found, more) = table.waited_for("", next, 2, 1);
-            all.extend(found.iter().map(|(place, lock)| format!("{} {}", place.name, lock.queue_length)));
+            all.extend(found.iter().map(|(cursor, lock)| format!("{} {}", cursor.name, lock.queue_length)));
             next = more;
             if next.is_none() {
                 break;

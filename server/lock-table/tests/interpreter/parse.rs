@@ -2,21 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use super::words::{Words, repeated};
-use super::{Client, Part, Story};
+use super::arguments::{LineArguments, expand};
+use super::{Client, Part, Interpreter};
 use lock_table::*;
 
-impl Story {
+impl Interpreter {
     /// Parses a line into a command or renewal. May first open a session, in a separate batch.
-    pub(super) fn part(&mut self, verb: &str, subject: &str, words: &Words<'_>) -> Result<Part, Rejection> {
+    pub(super) fn part(&mut self, verb: &str, subject: &str, words: &LineArguments<'_>) -> Result<Part, Rejection> {
         let token = words.number("token").map(Token::new);
         let ttl = Ttl::new(words.ms("ttl").unwrap_or(10_000));
         let call = CallId::new(words.number("call").unwrap_or(1));
-        let unary = |story: &Self| -> Result<_, Rejection> {
-            let name = Name::new(&repeated(words.text("name").expect("a name")))?;
-            let request_id = words.text("id").map(|id| RequestId::new(&repeated(id))).transpose()?;
-            let _ = story;
-            Ok((Owner::new(&repeated(subject))?, name, request_id))
+        let unary = |interpreter: &Self| -> Result<_, Rejection> {
+            let name = Name::new(&expand(words.text("name").expect("a name")))?;
+            let request_id = words.text("id").map(|id| RequestId::new(&expand(id))).transpose()?;
+            let _ = interpreter;
+            Ok((Owner::new(&expand(subject))?, name, request_id))
         };
         let command = match verb {
             "open" => {
@@ -40,7 +40,7 @@ impl Story {
             }
             "acquire" => {
                 let names = words.text("name").unwrap_or("").split(',').filter(|name| !name.is_empty());
-                let names = names.map(|name| Name::new(&repeated(name))).collect::<Result<_, _>>()?;
+                let names = names.map(|name| Name::new(&expand(name))).collect::<Result<_, _>>()?;
                 self.open_quietly(subject, ttl)?;
                 let client = self.sessions.get_mut(subject).expect("opened in the line above");
                 client.ticket = words.number("ticket").unwrap_or(client.ticket + 1);
@@ -135,7 +135,7 @@ impl Story {
         Ok(Part::Command { command, label })
     }
 
-    fn ticket_command(&mut self, verb: &str, subject: &str, words: &Words<'_>) -> Command {
+    fn ticket_command(&mut self, verb: &str, subject: &str, words: &LineArguments<'_>) -> Command {
         let client = &self.sessions[subject];
         let number = words.number("ticket").unwrap_or(client.ticket);
         let (session, ticket) = (client.id, Ticket::new(number));
@@ -153,16 +153,16 @@ impl Story {
                 }
             }
             _ => {
-                let mut again = client.acquires[&number].clone();
-                if let Command::Acquire { acked: before, .. } = &mut again {
+                let mut retry = client.acquires[&number].clone();
+                if let Command::Acquire { acked: before, .. } = &mut retry {
                     *before = acked;
                 }
-                again
+                retry
             }
         }
     }
 
-    fn settings_command(&self, first: &str, words: &Words<'_>) -> Command {
+    fn settings_command(&self, first: &str, words: &LineArguments<'_>) -> Command {
         let mut settings = self.table.settings().expect("a configured table").clone();
         let limits = &mut settings.limits;
         for word in std::iter::once(&first).chain(&words.0) {
@@ -197,7 +197,7 @@ impl Story {
         });
         client.ttl = ttl;
         let number = RenewalNumber::new(number);
-        let command = Command::Open { secret, owner: Owner::new(&repeated(owner))?, ttl, number };
+        let command = Command::Open { secret, owner: Owner::new(&expand(owner))?, ttl, number };
         Ok(Part::Command { command, label: label.to_owned() })
     }
 

@@ -3,9 +3,9 @@
 use lock_table::*;
 
 /// The words after the command and its subject.
-pub(super) struct Words<'a>(pub(super) Vec<&'a str>);
+pub(super) struct LineArguments<'a>(pub(super) Vec<&'a str>);
 
-impl<'a> Words<'a> {
+impl<'a> LineArguments<'a> {
     pub(super) fn flag(&self, flag: &str) -> bool {
         self.0.contains(&flag)
     }
@@ -40,7 +40,7 @@ impl<'a> Words<'a> {
     }
 
     pub(super) fn metadata(&self) -> Metadata {
-        Metadata::new(self.text("meta").map(|text| ("note".to_owned(), repeated(text))).into_iter().collect())
+        Metadata::new(self.text("meta").map(|text| ("note".to_owned(), expand(text))).into_iter().collect())
     }
 }
 
@@ -50,9 +50,9 @@ pub(super) fn ms(seconds: &str) -> u64 {
 }
 
 /// Expands a pattern such as `x*600` to 600 copies of `x`.
-pub(super) fn repeated(text: &str) -> String {
+pub(super) fn expand(text: &str) -> String {
     match text.rsplit_once('*').and_then(|(text, count)| Some(text.repeat(count.parse().ok()?))) {
-        Some(repeated) => repeated,
+        Some(expanded) => expanded,
         None => text.to_owned(),
     }
 }

@@ -25,18 +25,18 @@
 //! over with an unconfigured table, and `rules` sets the state machine version. In a value, `x*600` expands to 600 `x`
 //! characters.
 
-mod lines;
+mod parse;
 mod render;
-mod words;
+mod arguments;
 
 use std::collections::BTreeMap;
 
 use crate::support::{apply, through_snapshot};
 use lock_table::*;
-use words::{Words, ms, repeated};
+use arguments::{LineArguments, ms, expand};
 
 /// The state of a script: a table, and what its clients know.
-pub struct Story {
+pub struct Interpreter {
     table: LockTable,
     sessions: BTreeMap<String, Client>,
     /// Labels of the sessions, for the outputs. A unary session gets its label from its first outcome.
@@ -65,10 +65,10 @@ enum Part {
     Renewal(Renewal),
 }
 
-impl Story {
+impl Interpreter {
     /// Starts with a configured table without sessions. Fencing tokens begin at 1.
     pub fn new() -> Self {
-        let mut story = Self {
+        let mut interpreter = Self {
             table: LockTable::new(),
             sessions: BTreeMap::new(),
             labels: BTreeMap::new(),
@@ -78,31 +78,31 @@ impl Story {
         };
         let settings = Settings { limits: Limits::standard(), voters: 3 };
         let configure = Command::Configure { settings, token_start: Token::new(0) };
-        story.apply(Batch { commands: vec![configure], ..Batch::new(0) });
-        story
+        interpreter.apply(Batch { commands: vec![configure], ..Batch::new(0) });
+        interpreter
     }
 
     /// Runs the lines of a block, and returns the output lines.
-    pub fn tell(&mut self, lines: &[&str]) -> Vec<String> {
-        let mut told = Vec::new();
+    pub fn run_block(&mut self, lines: &[&str]) -> Vec<String> {
+        let mut rendered = Vec::new();
         let mut lines = lines.iter().filter(|line| !line.is_empty() && !line.starts_with('#')).peekable();
         while let Some(line) = lines.next() {
             let mut words: Vec<&str> = line.split_whitespace().collect();
             let verb = words.remove(0);
             if verb == "batch" {
-                let words = Words(words);
+                let words = LineArguments(words);
                 let mut inner = Vec::new();
                 while let Some(line) = lines.next_if(|line| line.starts_with(' ')) {
                     inner.push(*line);
                 }
-                told.extend(self.batch(&words, &inner));
+                rendered.extend(self.batch(&words, &inner));
                 continue;
             }
-            told.extend(
+            rendered.extend(
                 self.line(verb, words).unwrap_or_else(|rejection| vec![format!("not built: {rejection}")]),
             );
         }
-        told
+        rendered
     }
 
     /// All batches, encoded as in a log.
@@ -134,14 +134,14 @@ impl Story {
     fn line(&mut self, verb: &str, mut words: Vec<&str>) -> Result<Vec<String>, Rejection> {
         let has_subject = words.first().is_some_and(|word| verb == "settings" || !word.contains('='));
         let subject = if has_subject { words.remove(0) } else { "" };
-        let words = Words(words);
+        let words = LineArguments(words);
         Ok(match verb {
             "advance" => {
                 let times = words.number("times").unwrap_or(1);
                 (0..times).flat_map(|_| self.run(Batch::new(ms(subject)), &[])).collect()
             }
             "crowd" => self.crowd(subject, &words)?,
-            "get" => render::lock(&self.table.get(&repeated(subject), 5)),
+            "get" => render::lock(&self.table.get(&expand(subject), 5)),
             "list" => {
                 let max = words.number("max").unwrap_or(100) as usize;
                 render::list(&self.table.list(subject, words.text("after"), max))
@@ -186,19 +186,19 @@ impl Story {
         })
     }
 
-    fn batch(&mut self, words: &Words<'_>, lines: &[&str]) -> Vec<String> {
+    fn batch(&mut self, words: &LineArguments<'_>, lines: &[&str]) -> Vec<String> {
         let mut parts = Vec::new();
         for line in lines {
             let mut inner: Vec<&str> = line.split_whitespace().collect();
             let (verb, subject) = (inner.remove(0), inner.remove(0));
-            parts.push(self.part(verb, subject, &Words(inner)).expect("a command that can be built"));
+            parts.push(self.part(verb, subject, &LineArguments(inner)).expect("a command that can be built"));
         }
         let dt_ms = words.ms("dt").unwrap_or(0);
         let batch = Batch { renewals_complete: !words.flag("incomplete"), ..Batch::new(dt_ms) };
         self.run_parts(batch, parts)
     }
 
-    fn crowd(&mut self, prefix: &str, words: &Words<'_>) -> Result<Vec<String>, Rejection> {
+    fn crowd(&mut self, prefix: &str, words: &LineArguments<'_>) -> Result<Vec<String>, Rejection> {
         let count = words.number("count").expect("a count");
         let labels: Vec<String> = (1..=count).map(|number| format!("{prefix}{number}")).collect();
         let ttl = Ttl::new(words.ms("ttl").expect("a lease"));
@@ -230,9 +230,9 @@ impl Story {
         for output in &outputs {
             self.remember(output, labels);
         }
-        let told =
+        let rendered =
             outputs.iter().map(|output| render::output(output, labels, &self.labels, &|id| self.ttl(id)));
-        render::shortened(told.collect())
+        render::shortened(rendered.collect())
     }
 
     fn apply(&mut self, batch: Batch) -> Vec<Output> {
