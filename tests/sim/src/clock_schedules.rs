@@ -31,34 +31,34 @@ impl Clock for ManualClock {
 /// # Errors
 /// Describes the failed check, with the leader and batch at which it failed.
 pub fn run(seed: u64) -> Result<Tally, String> {
-    let (mut rng, hand) = (fastrand::Rng::with_seed(seed), ManualClock::default());
+    let (mut rng, real_clock) = (fastrand::Rng::with_seed(seed), ManualClock::default());
     let mut tally = Tally::default();
     tally.add("clock schedules", 1);
     for leader in 0..LEADERS {
-        pass(&mut rng, &hand, &mut tally);
-        let mut clock = LeaderClock::new(Arc::new(hand.clone()));
+        advance(&mut rng, &real_clock, &mut tally);
+        let mut clock = LeaderClock::new(Arc::new(real_clock.clone()));
         // Real time and cluster time at the end of each batch of this leader.
         let mut ends: Vec<(Duration, Duration)> = Vec::new();
         for batch in 0..BATCHES {
-            pass(&mut rng, &hand, &mut tally);
+            advance(&mut rng, &real_clock, &mut tally);
             let dt = Duration::from_millis(clock.close_batch(true));
             let wrong = |what: &str| Err(format!("leader {leader}, batch {batch}: {what}: dt {dt:?}"));
             let Some((_, before)) = ends.last().copied() else {
                 if !dt.is_zero() {
-                    return wrong("T1: the first batch of a leader adds time");
+                    return wrong("the first batch of a leader adds time");
                 }
-                ends.push((hand.monotonic(), Duration::ZERO));
+                ends.push((real_clock.monotonic(), Duration::ZERO));
                 continue;
             };
             if dt > DT_MAX {
-                return wrong("T2: a stall is not lost");
+                return wrong("a stall added more than DT_MAX");
             }
-            let (now, cluster) = (hand.monotonic(), before + dt);
+            let (now, cluster) = (real_clock.monotonic(), before + dt);
             // Allow 1 ms: rounding can carry a fraction of a millisecond from the preceding batch into the interval.
             let faster =
                 |(real, at): &(Duration, Duration)| cluster - *at > now - *real + Duration::from_millis(1);
             if ends.iter().any(faster) {
-                return wrong("T1: over some span cluster time ran faster than real time");
+                return wrong("over some interval, cluster time ran faster than real time");
             }
             ends.push((now, cluster));
         }
@@ -67,9 +67,9 @@ pub fn run(seed: u64) -> Result<Tally, String> {
 }
 
 /// Advances the clock: usually by the time between two batches, sometimes by a stall.
-fn pass(rng: &mut fastrand::Rng, hand: &ManualClock, tally: &mut Tally) {
+fn advance(rng: &mut fastrand::Rng, real_clock: &ManualClock, tally: &mut Tally) {
     let stall = rng.u8(0..12) == 0;
     tally.add("stalls of a leader", stall.into());
     let micros = if stall { rng.u64(600_000..8_000_000) } else { rng.u64(100..250_000) };
-    *lock(&hand.0) += Duration::from_micros(micros);
+    *lock(&real_clock.0) += Duration::from_micros(micros);
 }

@@ -14,13 +14,13 @@
 //!
 //! The history checks rely on what clients observed. They use a server's own reports only for the final state.
 
+pub mod bootstrap;
 pub mod clock_schedules;
 pub mod crash_points;
-pub mod founders;
 pub mod fuzz;
 pub mod history;
 pub mod schedules;
 pub mod simdisk;
-pub mod table_rules;
+pub mod table_edge_cases;
 pub mod tally;
 pub mod world;

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts_add_up_over_processes() {
+    fn a_serialized_tally_can_be_merged_into_another() {
         let (mut one, mut other) = (Tally::default(), Tally::default());
         one.add("cuts", 2);
         one.add("deaths", 0);

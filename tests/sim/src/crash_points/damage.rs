@@ -10,39 +10,39 @@ use crate::simdisk::Media;
 
 use super::rig::Rig;
 use super::run::{Progress, run};
-use super::script::{Content, Dice, Script};
+use super::script::{Content, SplitMix, Script};
 use crate::tally::Tally;
 use crate::world::lock;
 
 const FILES: [&str; 4] = ["raft.db", "raft.db-wal", "snapshots.db", "snapshots.db-wal"];
 
 /// The number of corruptions to try per seed. Each one requires opening a store.
-const DAMAGES: u64 = 60;
+const CORRUPTIONS: u64 = 60;
 
 /// Runs the seed's script of store operations, then checks copies of the resulting files, each with one corruption.
-pub fn of_a_stopped_image(seed: u64, steps: usize) -> Tally {
+pub fn check_corruptions(seed: u64, steps: usize) -> Tally {
     let script = Script::random(seed, steps);
     let mut rig = Rig::new();
     let progress = Progress::new(rig.disk.clone());
     let (store, ended) = run(&script, &progress, || rig.open());
     ended.unwrap_or_else(|e| panic!("seed {seed}: {e}"));
-    store.expect("it ran to its end").abandon();
+    store.expect("the script completed").abandon();
     let whole = lock(&rig.disk).crash(seed, 100);
 
-    let (mut tally, mut dice) = (Tally::default(), Dice(seed));
-    for damage in 0..DAMAGES {
+    let (mut tally, mut rng) = (Tally::default(), SplitMix(seed));
+    for damage in 0..CORRUPTIONS {
         let mut media = whole.clone();
-        let Some(what) = harm(&mut media, &mut dice) else { continue };
+        let Some(what) = corrupt(&mut media, &mut rng) else { continue };
         tally.add(what, 1);
         rig.boot(media);
-        let story = format!("seed {seed}, damage {damage}: {what}");
+        let context = format!("seed {seed}, damage {damage}: {what}");
         match read(&rig, &script) {
-            None => tally.add("damaged images refused", 1),
+            None => tally.add("damaged images rejected", 1),
             Some(found) if script.versions.last() == Some(&found) => {
-                tally.add("damages outside of what counts", 1);
+                tally.add("harmless corruptions", 1);
             }
             Some(found) => {
-                was_once(&found, &script, &story);
+                assert_past_state(&found, &script, &context);
                 tally.add("damaged images read as an older state", 1);
             }
         }
@@ -52,13 +52,13 @@ pub fn of_a_stopped_image(seed: u64, steps: usize) -> Tally {
 
 /// Asserts that each of the two databases is in a state that it once had, and that `snapshots.db` contains the snapshot that
 /// `raft.db` points to.
-fn was_once(found: &Content, script: &Script, story: &str) {
+fn assert_past_state(found: &Content, script: &Script, context: &str) {
     let log = script.versions.iter().any(|version| version.same_log(found));
     let snapshots = script.versions.iter().any(|version| version.snapshots == found.snapshots);
     let named = found.pointer.as_ref().is_none_or(|pointer| found.snapshots.contains_key(&pointer.id));
     assert!(
         log && snapshots && named,
-        "{story}: a state that never was ({log}, {snapshots}, {named}): {found:#?}"
+        "{context}: the store never had this state ({log}, {snapshots}, {named}): {found:#?}"
     );
 }
 
@@ -70,18 +70,18 @@ fn read(rig: &Rig, script: &Script) -> Option<Content> {
     content.ok()
 }
 
-fn harm(media: &mut Media, dice: &mut Dice) -> Option<&'static str> {
+fn corrupt(media: &mut Media, rng: &mut SplitMix) -> Option<&'static str> {
     let there: BTreeSet<&str> = FILES
         .into_iter()
         .filter(|file| media.file_mut(file).is_some_and(|bytes| !bytes.is_empty()))
         .collect();
-    let at = dice.below(there.len().max(1) as u64) as usize;
+    let at = rng.below(there.len().max(1) as u64) as usize;
     let file = media.file_mut(there.iter().nth(at)?)?;
-    if dice.below(4) == 0 {
-        file.truncate(dice.below(file.len() as u64) as usize);
+    if rng.below(4) == 0 {
+        file.truncate(rng.below(file.len() as u64) as usize);
         return Some("files cut short");
     }
-    let bit = dice.below(8 * file.len() as u64);
+    let bit = rng.below(8 * file.len() as u64);
     file[(bit / 8) as usize] ^= 1 << (bit % 8);
     Some("bits flipped")
 }

@@ -6,36 +6,36 @@ use raftlock_server::store::{Store, StoreError};
 
 use super::rig::{Rig, bytes, now, rows};
 use super::run::{Progress, run};
-use super::script::{Dice, Script};
-use super::walk::{check, works_on};
+use super::script::{SplitMix, Script};
+use super::walk::{check, assert_writable};
 use crate::tally::Tally;
 use crate::world::lock;
 
 /// Runs the seed's script once per disk call, injecting `fault` at that call. This includes the calls that create the store.
 pub fn at_every_call(seed: u64, steps: usize, fault: Fault) -> Tally {
     let script = Script::random(seed, steps);
-    let mut dice = Dice(seed);
+    let mut rng = SplitMix(seed);
     let mut tally = Tally::default();
     for call in 1.. {
         let mut rig = Rig::new();
         lock(&rig.disk).fail_at(call, fault);
         let progress = Progress::new(rig.disk.clone());
         let (store, ended) = run(&script, &progress, || rig.open());
-        let story = format!("seed {seed}, {fault:?} at call {call}");
+        let context = format!("seed {seed}, {fault:?} at call {call}");
         let calls = rig.ops();
         match (store, &ended) {
             (Some(store), Err(e)) => {
-                check_poisoned(&rig, store, e, &story);
+                check_poisoned(&rig, store, e, &context);
                 tally.add("stores poisoned", 1);
             }
             (Some(store), Ok(())) => store.abandon(),
             (None, _) => tally.add("stores that did not open", 1),
         }
-        let keep = [0, 50, 100][dice.below(3) as usize];
+        let keep = [0, 50, 100][rng.below(3) as usize];
         rig.power_cut(call, keep);
-        let story = format!("{story}, {keep} % kept");
-        let found = check(&rig, &script, progress.possible(), &story);
-        works_on(&rig, &found, &story);
+        let context = format!("{context}, {keep} % kept");
+        let found = check(&rig, &script, progress.possible(), &context);
+        assert_writable(&rig, &found, &context);
         if ended.is_ok() && calls < call {
             break;
         }
@@ -51,16 +51,16 @@ pub fn at_every_call(seed: u64, steps: usize, fault: Fault) -> Tally {
 
 /// Asserts that a failed store is poisoned: it reports the original disk error, rejects every write, and no longer writes to the
 /// disk.
-fn check_poisoned(rig: &Rig, store: Store, error: &StoreError, story: &str) {
+fn check_poisoned(rig: &Rig, store: Store, error: &StoreError, context: &str) {
     let poisoned = store.poisoned();
-    let cause = poisoned.borrow().clone().unwrap_or_else(|| panic!("{story}: {error} did not poison"));
+    let cause = poisoned.borrow().clone().unwrap_or_else(|| panic!("{context}: {error} did not poison"));
     assert!(
         matches!(cause, StoreError::Io { .. } | StoreError::DiskFull { .. }),
-        "{story}: the cause is {cause:?}"
+        "{context}: the cause is {cause:?}"
     );
     let ops = rig.ops();
-    let is_poisoned = |answer: Result<(), StoreError>| {
-        assert!(matches!(answer, Err(StoreError::Poisoned(_))), "{story}: {answer:?}");
+    let is_poisoned = |result: Result<(), StoreError>| {
+        assert!(matches!(result, Err(StoreError::Poisoned(_))), "{context}: {result:?}");
     };
     is_poisoned(now(store.save_vote(bytes("late"))));
     is_poisoned(now(store.truncate_from(0)));
@@ -69,5 +69,5 @@ fn check_poisoned(rig: &Rig, store: Store, error: &StoreError, story: &str) {
     is_poisoned(store.set_committed(bytes("late")));
     is_poisoned(now(store.close()));
     drop(store);
-    assert_eq!(rig.ops(), ops, "{story}: a failed store wrote");
+    assert_eq!(rig.ops(), ops, "{context}: a failed store wrote");
 }

@@ -27,7 +27,7 @@ const STEPS: usize = 30;
 
 /// The number of operations in a script for the disk failure test. That test reruns the script for each disk call, so its cost is
 /// quadratic.
-const STEPS_OF_FAULTS: usize = 12;
+const FAULT_STEPS: usize = 12;
 
 /// Runs the power cut, disk failure and corruption tests for one seed. `images` limits the number of crash images.
 ///
@@ -39,8 +39,8 @@ pub fn run_seed(seed: u64, images: u64) -> Tally {
     tally.merge(&walk::walk(seed, STEPS, images));
     // Each seed tests only one kind of fault, because each kind takes hundreds of short runs of the script.
     let fault = [Fault::Eio, Fault::Enospc, Fault::PowerCut][(seed % 3) as usize];
-    tally.merge(&faults::at_every_call(seed, STEPS_OF_FAULTS, fault));
-    tally.merge(&damage::of_a_stopped_image(seed, STEPS));
+    tally.merge(&faults::at_every_call(seed, FAULT_STEPS, fault));
+    tally.merge(&damage::check_corruptions(seed, STEPS));
     tally
 }
 
@@ -49,19 +49,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_told_survives_any_crash_and_a_failed_disk_writes_no_more() {
+    fn acknowledged_writes_survive_any_crash_and_a_failed_store_stops_writing() {
         let mut tally = Tally::default();
         std::thread::scope(|scope| {
             // One seed for each kind of fault.
             let runs = [0, 1, 2].map(|seed| scope.spawn(move || run_seed(seed, 250)));
-            runs.into_iter().for_each(|run| tally.merge(&run.join().expect("nothing was found")));
+            runs.into_iter().for_each(|run| tally.merge(&run.join().expect("every check passes")));
         });
         println!("{tally}");
-        assert!(tally.get("crash images") > 500, "the walk has become vacuous");
+        assert!(tally.get("crash images") > 500, "too few crash images were checked");
         for name in ["I/O errors", "full disks", "power cuts in a call", "bits flipped", "files cut short"] {
             assert!(tally.get(name) > 0, "no {name}");
         }
-        assert!(tally.get("damaged images refused") > 0, "no damage was seen");
+        assert!(tally.get("damaged images rejected") > 0, "no corruption was detected");
         assert!(tally.get("stores poisoned") > 0, "no fault hit a store that was open");
     }
 }

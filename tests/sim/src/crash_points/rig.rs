@@ -17,8 +17,8 @@ use crate::world::lock;
 #[track_caller]
 pub fn now<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(answer) => answer,
-        Poll::Pending => panic!("an inline writer answers before the call returns"),
+        Poll::Ready(result) => result,
+        Poll::Pending => panic!("an inline writer completes before the call returns"),
     }
 }
 
@@ -99,12 +99,12 @@ pub fn pointer(id: &str, covers: u64) -> SnapshotPointer {
 
 /// Records write callbacks in the order in which they ran: each callback's label, and whether its write succeeded.
 #[derive(Clone, Default)]
-pub struct Said(Arc<Mutex<Vec<(&'static str, bool)>>>);
+pub struct WriteResults(Arc<Mutex<Vec<(&'static str, bool)>>>);
 
-impl Said {
-    pub fn tell(&self, what: &'static str) -> raftlock_server::store::OnWritten {
-        let said = self.clone();
-        Box::new(move |reply| lock(&said.0).push((what, reply.is_ok())))
+impl WriteResults {
+    pub fn callback(&self, what: &'static str) -> raftlock_server::store::OnWritten {
+        let results = self.clone();
+        Box::new(move |reply| lock(&results.0).push((what, reply.is_ok())))
     }
 
     pub fn so_far(&self) -> Vec<(&'static str, bool)> {
@@ -115,7 +115,7 @@ impl Said {
 /// Appends rows, and panics if the write fails.
 #[track_caller]
 pub fn append(store: &Store, rows: Vec<(u64, Bytes)>) {
-    now(store.append(rows, Box::new(|reply| reply.expect("the disk is well")))).expect("rows in order");
+    now(store.append(rows, Box::new(|reply| reply.expect("the write succeeds")))).expect("rows in order");
 }
 
 /// Writes a complete snapshot with one chunk, and makes it the current snapshot.
@@ -130,19 +130,19 @@ pub fn snapshot_up_to(store: &Store, id: &str, covers: u64) {
 /// Reads the whole log, and panics on an error.
 #[track_caller]
 pub fn whole_log(store: &Store) -> Vec<(u64, Bytes)> {
-    log_in_bites(store).expect("a readable log")
+    read_log_in_pages(store).expect("a readable log")
 }
 
 /// Reads the whole log in small pages.
-pub fn log_in_bites(store: &Store) -> Result<Vec<(u64, Bytes)>, StoreError> {
+pub fn read_log_in_pages(store: &Store) -> Result<Vec<(u64, Bytes)>, StoreError> {
     let mut all = Vec::new();
     let mut from = 0;
     loop {
-        let bite = now(store.read_range(from..u64::MAX, 3000))?;
-        let Some((last, _)) = bite.last() else {
+        let page = now(store.read_range(from..u64::MAX, 3000))?;
+        let Some((last, _)) = page.last() else {
             return Ok(all);
         };
         from = last + 1;
-        all.extend(bite);
+        all.extend(page);
     }
 }

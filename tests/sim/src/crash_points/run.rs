@@ -17,28 +17,28 @@ use std::task::{Context, Waker};
 #[derive(Clone)]
 pub struct Progress {
     disk: SharedDisk,
-    asked: Arc<AtomicU64>,
-    told: Arc<AtomicU64>,
+    submitted: Arc<AtomicU64>,
+    acknowledged: Arc<AtomicU64>,
 }
 
 impl Progress {
     pub fn new(disk: SharedDisk) -> Self {
-        Self { disk, asked: Arc::default(), told: Arc::default() }
+        Self { disk, submitted: Arc::default(), acknowledged: Arc::default() }
     }
 
-    fn ask(&self, version: u64) {
-        self.asked.fetch_max(version, Ordering::Relaxed);
+    fn submit(&self, version: u64) {
+        self.submitted.fetch_max(version, Ordering::Relaxed);
         lock(&self.disk).mark(2 * version);
     }
 
-    fn tell(&self, version: u64) {
-        self.told.fetch_max(version, Ordering::Relaxed);
+    fn acknowledge(&self, version: u64) {
+        self.acknowledged.fetch_max(version, Ordering::Relaxed);
         lock(&self.disk).mark(2 * version + 1);
     }
 
     /// The versions that may be on disk.
     pub fn possible(&self) -> std::ops::RangeInclusive<usize> {
-        self.told.load(Ordering::Relaxed) as usize..=self.asked.load(Ordering::Relaxed) as usize
+        self.acknowledged.load(Ordering::Relaxed) as usize..=self.submitted.load(Ordering::Relaxed) as usize
     }
 }
 
@@ -55,10 +55,10 @@ pub fn run(
     for (version, op) in &script.ops {
         let version = *version;
         if !matches!(op, Op::Group(..)) {
-            progress.ask(version);
+            progress.submit(version);
         }
         let done = match op {
-            Op::Close | Op::Leave => {
+            Op::Close | Op::Abandon => {
                 let closed = if matches!(op, Op::Close) { now(store.close()) } else { Ok(()) };
                 if let Err(e) = closed {
                     return (Some(store), Err(e));
@@ -75,7 +75,7 @@ pub fn run(
             op => perform(&store, op, version, progress),
         };
         match done {
-            Ok(()) => progress.tell(version),
+            Ok(()) => progress.acknowledge(version),
             Err(e) => return (Some(store), Err(e)),
         }
     }
@@ -100,22 +100,22 @@ fn perform(store: &Store, op: &Op, version: u64, progress: &Progress) -> Result<
             now(store.finish_snapshot(id)).map(drop)
         }
         Op::Group(first, rest) => group(store, first, rest, version, progress),
-        Op::Close | Op::Leave => unreachable!("the runner does these"),
+        Op::Close | Op::Abandon => unreachable!("the runner does these"),
     }
 }
 
 /// Appends rows. Records the acknowledgement inside the write callback, because that is when a real caller would act on it.
 fn append(store: &Store, rows: &[(u64, Bytes)], version: u64, progress: &Progress) -> Result<(), StoreError> {
-    let (told, answer) = std::sync::mpsc::channel();
+    let (sender, receiver) = std::sync::mpsc::channel();
     let progress = progress.clone();
     let done = Box::new(move |reply: Result<(), StoreError>| {
         if reply.is_ok() {
-            progress.tell(version);
+            progress.acknowledge(version);
         }
-        told.send(reply).expect("the caller waits");
+        sender.send(reply).expect("the caller waits");
     });
     now(store.append(rows.to_vec(), done))?;
-    answer.recv().expect("an inline writer has answered")
+    receiver.recv().expect("an inline writer has run the callback")
 }
 
 /// Appends `first`, which produces `version - 1`. Its write callback queues the operations in `rest`, so they share one
@@ -127,23 +127,23 @@ fn group(
     version: u64,
     progress: &Progress,
 ) -> Result<(), StoreError> {
-    let (tell, told) = std::sync::mpsc::channel();
+    let (sender, receiver) = std::sync::mpsc::channel();
     let (inner, rest, theirs) = (store.clone(), rest.to_vec(), progress.clone());
     let done = Box::new(move |reply: Result<(), StoreError>| {
         if let Err(e) = reply {
-            return drop(tell.send(Err(e)));
+            return drop(sender.send(Err(e)));
         }
-        theirs.tell(version - 1);
-        theirs.ask(version);
+        theirs.acknowledge(version - 1);
+        theirs.submit(version);
         for op in rest {
             match op {
                 Op::Append(rows) => {
-                    let (tell, progress) = (tell.clone(), theirs.clone());
+                    let (sender, progress) = (sender.clone(), theirs.clone());
                     let done = Box::new(move |reply: Result<(), StoreError>| {
                         if reply.is_ok() {
-                            progress.tell(version);
+                            progress.acknowledge(version);
                         }
-                        drop(tell.send(reply));
+                        drop(sender.send(reply));
                     });
                     now(inner.append(rows, done)).expect("rows in order");
                 }
@@ -153,13 +153,13 @@ fn group(
             }
         }
     });
-    progress.ask(version - 1);
+    progress.submit(version - 1);
     now(store.append(first.to_vec(), done))?;
-    told.try_iter().collect()
+    receiver.try_iter().collect()
 }
 
 /// Polls a store call once to queue its write, and discards the result.
 fn poll_once<T>(future: impl Future<Output = T>) {
     let pending = pin!(future).poll(&mut Context::from_waker(Waker::noop())).is_pending();
-    assert!(pending, "it is queued behind the transaction under way");
+    assert!(pending, "the write is queued behind the current transaction");
 }

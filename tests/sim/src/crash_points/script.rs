@@ -4,7 +4,7 @@
 //! `run.rs` executes a script on the real store.
 
 use super::rig::{bytes, now};
-pub use crate::simdisk::Dice;
+pub use crate::simdisk::SplitMix;
 use bytes::Bytes;
 use raftlock_server::store::{Floor, SnapshotPointer, Store, StoreError};
 use std::collections::BTreeMap;
@@ -58,7 +58,7 @@ const NAMES: [&str; 3] = ["identity", "boot", "promise"];
 impl Content {
     /// Reads a store's whole content, and panics on an error.
     pub fn of(store: &Store, snapshot_ids: &[String]) -> Self {
-        Self::read(store, snapshot_ids).expect("a store that is well")
+        Self::read(store, snapshot_ids).expect("the store is readable")
     }
 
     /// Reads a store's whole content.
@@ -67,7 +67,7 @@ impl Content {
         let mut snapshots = BTreeMap::new();
         for id in snapshot_ids {
             let Some(info) = now(store.snapshot(id))? else { continue };
-            assert!(info.finished, "unfinished ones are swept");
+            assert!(info.finished, "opening a store deletes unfinished snapshots");
             let chunks: Result<Vec<Bytes>, _> =
                 (0..info.chunks).map(|seq| now(store.read_chunk(id, seq))).collect();
             snapshots.insert(id.clone(), (info.meta, chunks?));
@@ -77,7 +77,7 @@ impl Content {
             committed: store.committed(),
             values: NAMES.iter().filter_map(value).collect(),
             floor: store.log_state().floor,
-            log: super::rig::log_in_bites(store)?.into_iter().collect(),
+            log: super::rig::read_log_in_pages(store)?.into_iter().collect(),
             pointer: store.current_snapshot(),
             snapshots,
         })
@@ -120,7 +120,7 @@ pub enum Op {
     /// Closes the store and reopens it.
     Close,
     /// Abandons the store without closing it, and reopens it.
-    Leave,
+    Abandon,
 }
 
 /// A sequence of operations, and every state that the disk passes through while they run.
@@ -162,11 +162,11 @@ impl Model {
                 content.snapshots.retain(|id, _| ids.contains(id) || Some(id) == current.as_ref());
             }
             Op::Group(_, rest) => rest.iter().for_each(|op| Self::change(content, op)),
-            Op::Close | Op::Leave => {}
+            Op::Close | Op::Abandon => {}
         }
     }
 
-    fn board(&mut self) {
+    fn write_deferred(&mut self) {
         if let Some(committed) = self.committed.take() {
             self.disk.committed = Some(committed);
         }
@@ -180,17 +180,17 @@ impl Model {
         match op {
             Op::Committed(index) => self.committed = Some(index.clone()),
             // The store ignores a purge that does not raise the floor.
-            Op::Purge(floor) if self.floor.as_ref().is_some_and(|rides| rides.index >= floor.index) => {}
+            Op::Purge(floor) if self.floor.as_ref().is_some_and(|deferred| deferred.index >= floor.index) => {}
             Op::Purge(floor) => self.floor = Some(floor.clone()),
             Op::Snapshot(..) | Op::Keep(_) => Self::change(&mut self.disk, op),
-            Op::Close => self.board(),
-            Op::Leave => {
+            Op::Close => self.write_deferred(),
+            Op::Abandon => {
                 (self.committed, self.floor) = (None, None);
                 self.seen = self.disk.clone();
             }
             _ => {
                 Self::change(&mut self.disk, op);
-                self.board();
+                self.write_deferred();
             }
         }
     }
@@ -199,12 +199,12 @@ impl Model {
 impl Script {
     /// Generates `len` valid operations, starting from an empty disk.
     pub fn random(seed: u64, len: usize) -> Self {
-        Self::going_on(&Content::default(), seed, len)
+        Self::starting_from(&Content::default(), seed, len)
     }
 
     /// Generates `len` valid operations, starting from the content `found` on disk after a crash.
-    pub fn going_on(found: &Content, seed: u64, len: usize) -> Self {
-        let mut dice = Dice(seed);
+    pub fn starting_from(found: &Content, seed: u64, len: usize) -> Self {
+        let mut rng = SplitMix(seed);
         let mut model = Model { seen: found.clone(), disk: found.clone(), ..Model::default() };
         let mut script = Self {
             ops: Vec::new(),
@@ -212,7 +212,7 @@ impl Script {
             snapshot_ids: found.snapshots.keys().cloned().collect(),
         };
         for i in 0..len {
-            let op = draw(&mut dice, &model.seen, i);
+            let op = draw(&mut rng, &model.seen, i);
             if let Op::Snapshot(id, _) = &op {
                 script.snapshot_ids.push(id.clone());
             }
@@ -228,55 +228,55 @@ impl Script {
     }
 }
 
-fn payload(dice: &mut Dice, max: u64) -> Bytes {
-    let len = dice.below(max) as usize;
-    let byte = dice.below(256) as u8;
+fn payload(rng: &mut SplitMix, max: u64) -> Bytes {
+    let len = rng.below(max) as usize;
+    let byte = rng.below(256) as u8;
     Bytes::from(vec![byte; len])
 }
 
-fn rows_from(dice: &mut Dice, next: u64) -> Vec<(u64, Bytes)> {
-    (next..next + 1 + dice.below(5)).map(|i| (i, payload(dice, 3000))).collect()
+fn rows_from(rng: &mut SplitMix, next: u64) -> Vec<(u64, Bytes)> {
+    (next..next + 1 + rng.below(5)).map(|i| (i, payload(rng, 3000))).collect()
 }
 
-fn draw(dice: &mut Dice, seen: &Content, step: usize) -> Op {
+fn draw(rng: &mut SplitMix, seen: &Content, step: usize) -> Op {
     let next = seen.next();
     let floor_at = |index| Floor { index, data: bytes(&format!("log id {index}")) };
     let begin = seen.floor.as_ref().map_or(0, |f| f.index + 1);
-    match dice.below(20) {
-        0..=5 => Op::Append(rows_from(dice, next)),
-        6 | 7 => Op::Truncate(begin + dice.below(next - begin + 1)),
-        8 => Op::Vote(payload(dice, 40)),
-        9 => Op::Put(NAMES[dice.below(3) as usize], payload(dice, 200)),
+    match rng.below(20) {
+        0..=5 => Op::Append(rows_from(rng, next)),
+        6 | 7 => Op::Truncate(begin + rng.below(next - begin + 1)),
+        8 => Op::Vote(payload(rng, 40)),
+        9 => Op::Put(NAMES[rng.below(3) as usize], payload(rng, 200)),
         10 => Op::Committed(bytes(&format!("committed {step}"))),
         11 | 12 => match seen.pointer.as_ref().and_then(|p| p.covers) {
-            Some(covers) => Op::Purge(floor_at(covers - dice.below(3).min(covers))),
-            None => Op::Vote(payload(dice, 40)),
+            Some(covers) => Op::Purge(floor_at(covers - rng.below(3).min(covers))),
+            None => Op::Vote(payload(rng, 40)),
         },
         13 | 14 => Op::Snapshot(
-            format!("s{step}-{seed}", seed = dice.below(1 << 32)),
-            (0..dice.below(4)).map(|_| payload(dice, 9000)).collect(),
+            format!("s{step}-{seed}", seed = rng.below(1 << 32)),
+            (0..rng.below(4)).map(|_| payload(rng, 9000)).collect(),
         ),
         15 => match seen.snapshots.keys().next_back() {
             Some(id) => {
                 // A locally built snapshot covers part of the log. A snapshot from the leader may extend past the end of the log.
-                let covers = seen.floor.as_ref().map_or(0, |f| f.index).max(next + dice.below(4)).max(1) - 1;
+                let covers = seen.floor.as_ref().map_or(0, |f| f.index).max(next + rng.below(4)).max(1) - 1;
                 let covers = covers.max(seen.pointer.as_ref().and_then(|p| p.covers).unwrap_or(0));
                 let pointer = SnapshotPointer { id: id.clone(), covers: Some(covers), meta: bytes("m") };
-                Op::Switch(pointer, (covers >= next || dice.below(2) == 0).then(|| floor_at(covers)))
+                Op::Switch(pointer, (covers >= next || rng.below(2) == 0).then(|| floor_at(covers)))
             }
-            None => Op::Append(rows_from(dice, next)),
+            None => Op::Append(rows_from(rng, next)),
         },
         16 => Op::Keep(Vec::new()),
         17 => {
-            let first = rows_from(dice, next);
+            let first = rows_from(rng, next);
             let after = next + first.len() as u64;
-            let second = rows_from(dice, after);
-            let cut = after + dice.below(second.len() as u64);
-            let third = rows_from(dice, cut);
-            let vote = Op::Vote(payload(dice, 40));
+            let second = rows_from(rng, after);
+            let cut = after + rng.below(second.len() as u64);
+            let third = rows_from(rng, cut);
+            let vote = Op::Vote(payload(rng, 40));
             Op::Group(first, vec![vote, Op::Append(second), Op::Truncate(cut), Op::Append(third)])
         }
         18 => Op::Close,
-        _ => Op::Leave,
+        _ => Op::Abandon,
     }
 }

@@ -8,7 +8,7 @@ use crate::simdisk::{Disk, DiskEvent, Media};
 
 use super::rig::{Rig, append, rows};
 use super::run::{Progress, run};
-use super::script::{Content, Dice, Script};
+use super::script::{Content, SplitMix, Script};
 use crate::tally::Tally;
 use crate::world::lock;
 
@@ -16,16 +16,16 @@ use crate::world::lock;
 const KEEP: [u32; 5] = [0, 10, 50, 90, 100];
 
 /// The number of scripts that run on one disk. Each round after the first starts from a crash image of the previous round.
-const LIVES: u64 = 3;
+const ROUNDS: u64 = 3;
 
 /// Opens the store after a crash, asserts that its content is one of the `possible` versions, and returns the content.
-pub fn check(rig: &Rig, script: &Script, possible: RangeInclusive<usize>, story: &str) -> Content {
-    let store = rig.open().unwrap_or_else(|e| panic!("{story}: does not open: {e}"));
+pub fn check(rig: &Rig, script: &Script, possible: RangeInclusive<usize>, context: &str) -> Content {
+    let store = rig.open().unwrap_or_else(|e| panic!("{context}: does not open: {e}"));
     let found = Content::of(&store, &script.snapshot_ids);
     if !script.versions[possible.clone()].contains(&found) {
         let near = script.versions.iter().position(|v| *v == found);
         panic!(
-            "{story}: found {found:#?}\nwhich is version {near:?}, not one of {possible:?}: {:#?}",
+            "{context}: found {found:#?}\nwhich is version {near:?}, not one of {possible:?}: {:#?}",
             script.versions[*possible.end()]
         );
     }
@@ -34,23 +34,23 @@ pub fn check(rig: &Rig, script: &Script, possible: RangeInclusive<usize>, story:
 }
 
 /// Asserts that a recovered store accepts an append, and that the append survives reopening.
-pub fn works_on(rig: &Rig, found: &Content, story: &str) {
-    let store = rig.open().unwrap_or_else(|e| panic!("{story}: does not open: {e}"));
+pub fn assert_writable(rig: &Rig, found: &Content, context: &str) {
+    let store = rig.open().unwrap_or_else(|e| panic!("{context}: does not open: {e}"));
     let next = found.next();
     append(&store, rows(next..next + 1, 30));
     store.abandon();
-    let store = rig.open().unwrap_or_else(|e| panic!("{story}: does not open again: {e}"));
-    assert_eq!(store.log_state().last, Some(next), "{story}");
+    let store = rig.open().unwrap_or_else(|e| panic!("{context}: does not open again: {e}"));
+    assert_eq!(store.log_state().last, Some(next), "{context}");
 }
 
 /// Runs all rounds for one seed. Stops early after checking `images` crash images.
 pub fn walk(seed: u64, steps: usize, images: u64) -> Tally {
     let mut tally = Tally::default();
     let (mut media, mut content) = (None, Content::default());
-    for life in 0..LIVES {
-        let script = Script::going_on(&content, seed ^ (life << 56), steps);
+    for round in 0..ROUNDS {
+        let script = Script::starting_from(&content, seed ^ (round << 56), steps);
         let left = images.saturating_sub(tally.get("crash images"));
-        match one_life(seed, life, &script, media.take(), left, &mut tally) {
+        match run_round(seed, round, &script, media.take(), left, &mut tally) {
             Some((next, found)) => (media, content) = (Some(next), found),
             None => break,
         }
@@ -60,9 +60,9 @@ pub fn walk(seed: u64, steps: usize, images: u64) -> Tally {
 
 /// Runs one script and checks its crash images. Returns a randomly chosen image and its content for the next round, or `None` if
 /// the limit on images was reached first.
-fn one_life(
+fn run_round(
     seed: u64,
-    life: u64,
+    round: u64,
     script: &Script,
     began: Option<Media>,
     images: u64,
@@ -73,36 +73,36 @@ fn one_life(
     lock(&rig.disk).record();
     let progress = Progress::new(rig.disk.clone());
     let (store, ended) = run(script, &progress, || rig.open());
-    ended.unwrap_or_else(|e| panic!("seed {seed}, life {life}: {e}"));
-    store.expect("it ran to its end").abandon();
+    ended.unwrap_or_else(|e| panic!("seed {seed}, round {round}: {e}"));
+    store.expect("the script completed").abandon();
     let trace = lock(&rig.disk).take_trace();
 
-    let mut dice = Dice(seed ^ life);
-    let goes_on_at = dice.below(trace.len().max(1) as u64) as usize;
-    let (mut asked, mut told, mut looked, mut goes_on) = (0, 0, 0, None);
+    let mut rng = SplitMix(seed ^ round);
+    let resume_at = rng.below(trace.len().max(1) as u64) as usize;
+    let (mut submitted, mut acknowledged, mut checked, mut resume_from) = (0, 0, 0, None);
     for (at, event) in trace.into_iter().enumerate() {
-        if looked >= images {
+        if checked >= images {
             break;
         }
         match event {
-            DiskEvent::Mark(note) if note % 2 == 0 => asked = asked.max(note / 2),
-            DiskEvent::Mark(note) => told = told.max(note / 2),
+            DiskEvent::Mark(note) if note % 2 == 0 => submitted = submitted.max(note / 2),
+            DiskEvent::Mark(note) => acknowledged = acknowledged.max(note / 2),
             change => media.push(change),
         }
-        let keeps = if media.is_at_rest() { &KEEP[..1] } else { &KEEP[..] };
+        let keeps = if media.is_synced() { &KEEP[..1] } else { &KEEP[..] };
         for keep in keeps {
             rig.boot(media.crash(seed ^ at as u64, *keep));
-            let story = format!("seed {seed}, life {life}, event {at}, {keep} % kept");
-            let found = check(&rig, script, told as usize..=asked as usize, &story);
-            if looked % 8 == 0 {
-                works_on(&rig, &found, &story);
+            let context = format!("seed {seed}, round {round}, event {at}, {keep} % kept");
+            let found = check(&rig, script, acknowledged as usize..=submitted as usize, &context);
+            if checked % 8 == 0 {
+                assert_writable(&rig, &found, &context);
             }
-            looked += 1;
-            if at == goes_on_at {
-                goes_on = Some((media.crash(seed ^ at as u64, *keep), found));
+            checked += 1;
+            if at == resume_at {
+                resume_from = Some((media.crash(seed ^ at as u64, *keep), found));
             }
         }
     }
-    tally.add("crash images", looked);
-    goes_on
+    tally.add("crash images", checked);
+    resume_from
 }

@@ -73,7 +73,7 @@ pub fn change(rng: &mut fastrand::Rng, bytes: &mut Vec<u8>, others: &[Vec<u8>]) 
 
 /// Counts an input as accepted or rejected.
 fn count(tally: &mut Tally, what: &str, accepted: bool) {
-    tally.add(&format!("{what} {}", if accepted { "accepted" } else { "refused" }), 1);
+    tally.add(&format!("{what} {}", if accepted { "accepted" } else { "rejected" }), 1);
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -85,13 +85,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_few_seeds_of_bytes_that_nobody_wrote() {
+    fn decoders_reject_mutated_input_or_return_valid_values() {
         let mut all = Tally::default();
         (1..=10)
             .for_each(|seed| all.merge(&run(seed).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"))));
         // Both outcomes must occur. Otherwise the mutations are too mild or too destructive to find bugs.
         for what in ["batches", "snapshots", "rows"] {
-            for how in ["accepted", "refused"] {
+            for how in ["accepted", "rejected"] {
                 assert!(all.get(&format!("{what} {how}")) > 20, "{what} {how}: {all}");
             }
         }

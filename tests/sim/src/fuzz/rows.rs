@@ -12,7 +12,7 @@ pub(super) fn all(rng: &mut fastrand::Rng, tally: &mut Tally) -> Result<(), Stri
     for kind in [Reread::Entry, Reread::Vote, Reread::Snapshot] {
         let valid: Vec<Vec<u8>> = (0..20).map(|_| some(rng, kind)).collect();
         if let Some(bad) = valid.iter().find(|bytes| reread(kind, bytes).is_none()) {
-            return Err(format!("{kind:?}: a good one is refused: {}", hex(bad)));
+            return Err(format!("{kind:?}: a valid input was rejected: {}", hex(bad)));
         }
         for _ in 0..INPUTS {
             let mut bytes = valid[rng.usize(0..valid.len())].clone();
@@ -23,7 +23,7 @@ pub(super) fn all(rng: &mut fastrand::Rng, tally: &mut Tally) -> Result<(), Stri
             if let Some(written) = read
                 && reread(kind, &written).as_ref() != Some(&written)
             {
-                return Err(format!("{kind:?} is not what was written: {}", hex(&bytes)));
+                return Err(format!("{kind:?} changed in an encoding round trip: {}", hex(&bytes)));
             }
         }
     }

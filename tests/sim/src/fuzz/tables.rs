@@ -35,9 +35,9 @@ pub(super) fn batches(rng: &mut fastrand::Rng, tally: &mut Tally) -> Result<(), 
         let Ok(batch) = read else { continue };
         let wrong = |what: String| format!("{what}; the batch: {}", hex(&bytes));
         let again =
-            Batch::decode(&batch.encode()).map_err(|error| wrong(format!("not read again: {error}")))?;
+            Batch::decode(&batch.encode()).map_err(|error| wrong(format!("failed to decode after encoding: {error}")))?;
         if again != batch {
-            return Err(wrong(format!("{batch:?} is read again as {again:?}")));
+            return Err(wrong(format!("{batch:?} round-trips to {again:?}")));
         }
         apply(&mut table, batch).map_err(wrong)?;
         apply(&mut twin, again).map_err(wrong)?;
@@ -69,7 +69,7 @@ pub(super) fn snapshots(rng: &mut fastrand::Rng, tally: &mut Tally) -> Result<()
         let mut again = Restore::new();
         let written = chunks(&mut table, 3);
         let read = written.iter().try_for_each(|chunk| again.push(chunk)).and_then(|()| again.finish());
-        let mut again = read.map_err(|error| wrong(format!("its own snapshot is not read: {error}")))?;
+        let mut again = read.map_err(|error| wrong(format!("failed to restore a new snapshot: {error}")))?;
         for _ in 0..5 {
             let batch = some_batch(rng);
             apply(&mut table, batch.clone()).map_err(wrong)?;
@@ -147,11 +147,11 @@ fn some_schedule(rng: &mut fastrand::Rng) -> Option<Box<JobSchedule>> {
 }
 
 fn some_name(rng: &mut fastrand::Rng) -> Name {
-    Name::new(&format!("lock-{}", rng.u64(0..FEW))).expect("a good name")
+    Name::new(&format!("lock-{}", rng.u64(0..FEW))).expect("a valid name")
 }
 
 fn some_owner(rng: &mut fastrand::Rng) -> Owner {
-    Owner::new(&format!("owner-{}", rng.u64(0..FEW))).expect("a good owner")
+    Owner::new(&format!("owner-{}", rng.u64(0..FEW))).expect("a valid owner")
 }
 
 fn some_mode(rng: &mut fastrand::Rng) -> LockMode {
@@ -200,7 +200,7 @@ fn some_command(rng: &mut fastrand::Rng) -> Command {
         9 => Command::UnaryLock {
             owner: some_owner(rng),
             name: some_name(rng),
-            request_id: rng.bool().then(|| RequestId::new(&format!("r{}", rng.u8(0..4))).expect("a good id")),
+            request_id: rng.bool().then(|| RequestId::new(&format!("r{}", rng.u8(0..4))).expect("a valid id")),
             ttl: some_ttl(rng),
             wait_ms: rng.u64(0..1_000),
             mode: some_mode(rng),
@@ -220,7 +220,7 @@ fn some_command(rng: &mut fastrand::Rng) -> Command {
             token,
             at_once: rng.bool(),
             by: some_owner(rng),
-            reason: rng.bool().then(|| RevokeReason::new("stuck").expect("a good reason")),
+            reason: rng.bool().then(|| RevokeReason::new("stuck").expect("a valid reason")),
         },
         12 => {
             let metadata = Metadata::new([("step".to_owned(), "2".to_owned())].into());

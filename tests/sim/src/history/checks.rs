@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::{CLOCK_RATE_MAX, Hold, State, Violation};
 
-pub(super) fn believers(state: &State) -> Result<(), Violation> {
+pub(super) fn mutual_exclusion(state: &State) -> Result<(), Violation> {
     let mut by_lock: BTreeMap<&str, Vec<&Hold>> = BTreeMap::new();
     for hold in &state.holds {
         by_lock.entry(&hold.lock).or_default().push(hold);
@@ -19,10 +19,10 @@ pub(super) fn believers(state: &State) -> Result<(), Violation> {
                 let believed_until = before.ended.unwrap_or(Duration::MAX);
                 // An immediate revocation ends a hold before its client finds out, possibly even before the client learns of the
                 // grant.
-                let ended_at_once = |hold: &Hold| state.was_ended_at_once(hold.token, next.granted);
+                let revoked_immediately = |hold: &Hold| state.was_revoked_immediately(hold.token, next.granted);
                 let is_excused = was_paused(state, &before.client, next.granted)
-                    || ended_at_once(before)
-                    || ended_at_once(next);
+                    || revoked_immediately(before)
+                    || revoked_immediately(next);
                 if believed_until > next.granted && !is_excused {
                     return Err(Violation {
                         check: "H1",
@@ -31,7 +31,7 @@ pub(super) fn believers(state: &State) -> Result<(), Violation> {
                 }
             }
             let longer = |hold: &&Hold| hold.ended.unwrap_or(Duration::MAX);
-            latest = Some(latest.into_iter().chain([*next]).max_by_key(longer).expect("one at least"));
+            latest = Some(latest.into_iter().chain([*next]).max_by_key(longer).expect("there is at least one hold"));
         }
     }
     Ok(())
@@ -52,7 +52,7 @@ pub(super) fn fenced_resource(state: &State) -> Result<(), Violation> {
         };
         if !write.accepted {
             if write.token >= *highest {
-                return wrong("was refused although its token is not stale");
+                return wrong("was rejected although its token is not stale");
             }
             continue;
         }
@@ -77,21 +77,21 @@ pub(super) fn token_order(state: &State) -> Result<(), Violation> {
         return Err(Violation { check: "H3", seen: format!("one token, two grants: {twice:?}") });
     }
     // Going down from the highest fencing token: no hold may have been requested after a client received a higher token.
-    let mut earliest_answer_above: Option<&Hold> = None;
+    let mut earliest_grant_above: Option<&Hold> = None;
     for hold in by_token.iter().rev() {
-        if let Some(above) = earliest_answer_above
+        if let Some(above) = earliest_grant_above
             && above.granted < hold.asked
             && above.token > hold.token
         {
             return Err(Violation {
                 check: "H3",
                 seen: format!(
-                    "{above:?} was answered before {hold:?} was asked for, and has the higher token"
+                    "{above:?} was granted before {hold:?} was requested, and has the higher token"
                 ),
             });
         }
-        if earliest_answer_above.is_none_or(|above| hold.granted < above.granted) {
-            earliest_answer_above = Some(hold);
+        if earliest_grant_above.is_none_or(|above| hold.granted < above.granted) {
+            earliest_grant_above = Some(hold);
         }
     }
     Ok(())
@@ -107,9 +107,9 @@ pub(super) fn reads(state: &State) -> Result<(), Violation> {
             let is_over = read.token == Some(hold.token) && released_before;
             // If a client believed throughout the read that it held the lock, the read must see a holder, unless that client was
             // frozen.
-            let held = hold.granted < read.asked && hold.ended.is_none_or(|ended| ended > read.answered);
-            let is_excused = was_paused(state, &hold.client, read.answered)
-                || state.was_ended_at_once(hold.token, read.answered);
+            let held = hold.granted < read.asked && hold.ended.is_none_or(|ended| ended > read.responded);
+            let is_excused = was_paused(state, &hold.client, read.responded)
+                || state.was_revoked_immediately(hold.token, read.responded);
             let is_missed = held && read.token.is_none() && !is_excused;
             if is_older || is_over || is_missed {
                 return Err(Violation { check: "H4", seen: format!("{read:?} is stale: {hold:?}") });
@@ -128,7 +128,7 @@ pub(super) fn leases(state: &State) -> Result<(), Violation> {
         let early = |pair: &&[&Hold]| {
             let (before, next) = (pair[0], pair[1]);
             let is_early = !before.gave_back && next.granted < state.relied_on_until(before);
-            is_early && !state.was_ended_at_once(before.token, next.granted)
+            is_early && !state.was_revoked_immediately(before.token, next.granted)
         };
         if let Some(early) = holds.windows(2).find(early) {
             let seen = format!("{:?} was granted before the lease of {:?} may end", early[1], early[0]);
@@ -139,9 +139,9 @@ pub(super) fn leases(state: &State) -> Result<(), Violation> {
 }
 
 /// A lock that is marked done must not be granted during its retention period, unless the mark is cleared.
-pub(super) fn finished_work(state: &State) -> Result<(), Violation> {
+pub(super) fn done_marks(state: &State) -> Result<(), Violation> {
     for done in &state.holds {
-        let (Some(keep), Some(sent)) = (done.closed_for, done.ended) else { continue };
+        let (Some(keep), Some(sent)) = (done.done_for, done.ended) else { continue };
         // The cluster starts the retention period after the release was sent, but its clock may run faster than the history's.
         let until = sent + keep.div_f64(CLOCK_RATE_MAX);
         let is_again =
@@ -149,7 +149,7 @@ pub(super) fn finished_work(state: &State) -> Result<(), Violation> {
         if let Some(next) = state.holds.iter().find(is_again)
             && !state.revokes_of(done.token).any(|revoke| revoke.asked <= next.granted)
         {
-            let seen = format!("{next:?} was granted, and the work of {done:?} is finished until {until:?}");
+            let seen = format!("{next:?} was granted, but {done:?} marked it done until {until:?}");
             return Err(Violation { check: "H12", seen });
         }
     }

@@ -25,23 +25,23 @@
 //! log, and `linearizability` implements H5 without the log. A history can be saved as JSON lines, so that a failure can be
 //! examined later.
 
+mod against_log;
 mod checks;
+mod linearizability;
 #[cfg(test)]
 mod mutations;
 mod records;
-mod search;
 #[cfg(test)]
 mod tests;
-mod witness;
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-pub use records::Answer;
-use records::{Acquire, Extension, Hold, Pause, Read, Refusal, RevokeCall, State, Write};
-pub use witness::Timelines;
+pub use records::AcquireOutcome;
+use records::{Acquire, Extension, Hold, Pause, Read, Rejection, RevokeCall, State, Write};
+pub use against_log::Timelines;
 
 /// Everything that clients observed in one run. Clones share the same records.
 #[derive(Clone)]
@@ -75,17 +75,17 @@ pub struct Summary {
     /// Writes that the resource accepted.
     pub writes: usize,
     /// Writes that the resource rejected because their fencing token was stale.
-    pub stale_writes_refused: usize,
+    pub stale_writes_rejected: usize,
     /// Acquires, releases and extensions without a known outcome.
     pub unknown: usize,
 }
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Summary { grants, ended, writes, stale_writes_refused, unknown } = self;
+        let Summary { grants, ended, writes, stale_writes_rejected, unknown } = self;
         write!(
             f,
-            "{grants} grants ({ended} ended), {writes} writes, {stale_writes_refused} stale writes refused, \
+            "{grants} grants ({ended} ended), {writes} writes, {stale_writes_rejected} stale writes rejected, \
              {unknown} operations unknown"
         )
     }
@@ -128,14 +128,14 @@ impl History {
     pub fn asks(&self, client: &str, locks: &[String]) -> AcquireId {
         let (client, locks, asked) = (client.to_owned(), locks.to_owned(), self.now());
         let mut state = self.lock();
-        state.acquires.push(Acquire { client, locks, asked, answer: None });
+        state.acquires.push(Acquire { client, locks, asked, response: None });
         AcquireId(state.acquires.len() - 1)
     }
 
     /// Records the response to an acquire. If an exclusive lock was granted, also call [`History::granted`].
-    pub fn answered(&self, acquire: AcquireId, answer: Answer) {
+    pub fn responded(&self, acquire: AcquireId, response: AcquireOutcome) {
         let now = self.now();
-        self.lock().acquires[acquire.0].answer = Some((now, answer));
+        self.lock().acquires[acquire.0].response = Some((now, response));
     }
 
     /// Records that a client has received a guard.
@@ -153,7 +153,7 @@ impl History {
             released: None,
             surely_over: false,
             promised: Duration::ZERO,
-            closed_for: None,
+            done_for: None,
         });
         HoldId(state.holds.len() - 1)
     }
@@ -174,7 +174,7 @@ impl History {
         let asked = self.now();
         let mut state = self.lock();
         state.holds[hold.0].promised = Duration::ZERO;
-        state.extensions.push(Extension { hold: hold.0, ttl, asked, answered: None });
+        state.extensions.push(Extension { hold: hold.0, ttl, asked, responded: None });
         ExtensionId(state.extensions.len() - 1)
     }
 
@@ -183,7 +183,7 @@ impl History {
         let now = self.now();
         let mut state = self.lock();
         let extension = &mut state.extensions[extension.0];
-        extension.answered = Some(now);
+        extension.responded = Some(now);
         let (hold, until) = (extension.hold, extension.asked + extension.ttl.div_f64(CLOCK_RATE_MAX));
         let hold = &mut state.holds[hold];
         hold.promised = hold.promised.max(until);
@@ -206,15 +206,15 @@ impl History {
     /// Records that the cluster confirmed the release, and marked the lock done for the retention period `keep`.
     pub fn finished(&self, hold: HoldId, keep: Duration) {
         self.released(hold);
-        self.lock().holds[hold.0].closed_for = Some(keep);
+        self.lock().holds[hold.0].done_for = Some(keep);
     }
 
     /// Records a request to revoke the hold with this fencing token, or to clear the done mark that the hold left. Call this
-    /// before the request is sent. With `at_once`, the hold ends without waiting for its lease, even if its client still relies
+    /// before the request is sent. With `immediate`, the hold ends without waiting for its lease, even if its client still relies
     /// on it.
-    pub fn revoking(&self, token: u64, at_once: bool) {
+    pub fn revoking(&self, token: u64, immediate: bool) {
         let asked = self.now();
-        self.lock().revokes.push(RevokeCall { token, at_once, asked });
+        self.lock().revokes.push(RevokeCall { token, immediate, asked });
     }
 
     /// Records that the client learned that it has lost the lock.
@@ -270,24 +270,24 @@ impl History {
 
     /// Records a read of an exclusive lock. `token` is the holder's fencing token, or `None` if the lock was free.
     pub fn read(&self, client: &str, lock: &str, token: Option<u64>, asked: Duration) {
-        let (client, lock, answered) = (client.to_owned(), lock.to_owned(), self.now());
-        self.lock().reads.push(Read { client, lock, token, asked, answered });
+        let (client, lock, responded) = (client.to_owned(), lock.to_owned(), self.now());
+        self.lock().reads.push(Read { client, lock, token, asked, responded });
     }
 
     /// Records that an exclusive acquire was rejected or timed out because the lock had a holder or another waiter. `token` is
     /// the holder's fencing token, if the response included it.
-    pub fn refused(&self, client: &str, lock: &str, token: Option<u64>, asked: Duration) {
+    pub fn rejected(&self, client: &str, lock: &str, token: Option<u64>, asked: Duration) {
         self.not_granted(client, lock, token, false, asked);
     }
 
     /// Records that an acquire was rejected because the hold with `token` had marked the lock done.
-    pub fn found_closed(&self, client: &str, lock: &str, token: Option<u64>, asked: Duration) {
+    pub fn found_done(&self, client: &str, lock: &str, token: Option<u64>, asked: Duration) {
         self.not_granted(client, lock, token, true, asked);
     }
 
-    fn not_granted(&self, client: &str, lock: &str, token: Option<u64>, is_closed: bool, asked: Duration) {
-        let (client, lock, answered) = (client.to_owned(), lock.to_owned(), self.now());
-        self.lock().refusals.push(Refusal { client, lock, token, is_closed, asked, answered });
+    fn not_granted(&self, client: &str, lock: &str, token: Option<u64>, is_done: bool, asked: Duration) {
+        let (client, lock, responded) = (client.to_owned(), lock.to_owned(), self.now());
+        self.lock().rejections.push(Rejection { client, lock, token, is_done, asked, responded });
     }
 
     /// The number of operations that have no response so far.
@@ -298,18 +298,18 @@ impl History {
     /// Runs every check that needs no log: H1, H2, H3, H4 for reads, H5, H7, H12.
     pub fn check(&self) -> Result<Summary, Violation> {
         let state = self.lock();
-        checks::believers(&state)?;
+        checks::mutual_exclusion(&state)?;
         checks::fenced_resource(&state)?;
         checks::token_order(&state)?;
         checks::reads(&state)?;
         checks::leases(&state)?;
-        checks::finished_work(&state)?;
-        search::every_lock(&state)?;
+        checks::done_marks(&state)?;
+        linearizability::every_lock(&state)?;
         Ok(Summary {
             grants: state.holds.len(),
             ended: state.holds.iter().filter(|hold| hold.ended.is_some()).count(),
             writes: state.writes.iter().filter(|write| write.accepted).count(),
-            stale_writes_refused: state.writes.iter().filter(|write| !write.accepted).count(),
+            stale_writes_rejected: state.writes.iter().filter(|write| !write.accepted).count(),
             unknown: state.unknown(),
         })
     }
@@ -326,9 +326,9 @@ impl History {
     /// call.
     pub fn check_against(&self, log: &Timelines) -> Result<(), Violation> {
         let state = self.lock();
-        witness::beliefs(&state, log)?;
-        witness::leases(&state, log)?;
-        witness::answers(&state, log)
+        against_log::beliefs(&state, log)?;
+        against_log::leases(&state, log)?;
+        against_log::responses(&state, log)
     }
 
     /// Serializes the history as JSON lines.
@@ -341,8 +341,8 @@ impl History {
     ///
     /// # Errors
     /// If a line is not a valid record. The error includes the line number.
-    pub fn of_lines(lines: &str) -> anyhow::Result<History> {
-        let state = State::of_lines(lines)?;
+    pub fn from_lines(lines: &str) -> anyhow::Result<History> {
+        let state = State::from_lines(lines)?;
         Ok(History { state: Arc::new(Mutex::new(state)), ..History::new() })
     }
 

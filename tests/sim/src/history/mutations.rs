@@ -9,15 +9,15 @@ fn ms(ms: u64) -> Duration {
 
 /// A generated run of a correct lock service: what its clients observed, and what its Raft log shows.
 #[derive(Clone, Default)]
-struct Good {
+struct Run {
     state: State,
     log: Timelines,
 }
 
 /// Generates a valid run with one or two locks and two to four clients.
-fn good(seed: u64) -> Good {
+fn valid_run(seed: u64) -> Run {
     let mut rng = fastrand::Rng::with_seed(seed);
-    let mut made = Made { clients: rng.u8(2..=4), rng, good: Good::default(), effects: Vec::new() };
+    let mut made = Generator { clients: rng.u8(2..=4), rng, run: Run::default(), effects: Vec::new() };
     for lock in 0..made.rng.u8(1..=2) {
         made.one_lock(&format!("lock-{lock}"));
     }
@@ -26,25 +26,25 @@ fn good(seed: u64) -> Good {
 
 /// A run under construction. Until `numbered` assigns the final fencing tokens, each token is the time of its grant in
 /// microseconds.
-struct Made {
+struct Generator {
     rng: fastrand::Rng,
     clients: u8,
-    good: Good,
+    run: Run,
     /// The start and end of each hold, as (time, lock name, fencing token, whether this is the start).
     effects: Vec<(Duration, String, u64, bool)>,
 }
 
-impl Made {
+impl Generator {
     /// Generates the activity on one lock: grants, releases, lease expirations, reads, writes, rejections, client crashes and
     /// lost responses.
     fn one_lock(&mut self, lock: &str) {
         let mut now = ms(1_000);
         for _ in 0..self.rng.u64(6..16) {
-            now = self.one_life(lock, now);
+            now = self.one_hold(lock, now);
         }
     }
 
-    fn one_life(&mut self, lock: &str, now: Duration) -> Duration {
+    fn one_hold(&mut self, lock: &str, now: Duration) -> Duration {
         let client = format!("c{}", self.rng.u8(0..self.clients));
         let asked = now - ms(self.rng.u64(1..500));
         let effect = now + Duration::from_micros(self.rng.u64(1..4_000));
@@ -58,8 +58,8 @@ impl Made {
             // The response to the client was lost, so the lease expires.
             false => granted + ms(self.rng.u64(100..300)),
         };
-        let answer = is_known.then_some((granted, Answer::Granted(token)));
-        self.good.state.acquires.push(Acquire { client, locks: vec![lock.to_owned()], asked, answer });
+        let response = is_known.then_some((granted, AcquireOutcome::Granted(token)));
+        self.run.state.acquires.push(Acquire { client, locks: vec![lock.to_owned()], asked, response });
         self.effects.push((over, lock.to_owned(), token, false));
         self.read(lock, None, over + ms(1));
         over + ms(self.rng.u64(5..100))
@@ -86,18 +86,18 @@ impl Made {
             released: None,
             surely_over: true,
             promised: granted + ms(self.rng.u64(100..300)),
-            closed_for: None,
+            done_for: None,
         };
-        let refused = granted + ms(self.rng.u64(1..20));
-        self.good.state.refusals.push(Refusal {
+        let rejected = granted + ms(self.rng.u64(1..20));
+        self.run.state.rejections.push(Rejection {
             client: "r".to_owned(),
             lock: lock.clone(),
             token: self.rng.bool().then_some(token),
-            is_closed: false,
-            asked: refused,
-            answered: refused + ms(2),
+            is_done: false,
+            asked: rejected,
+            responded: rejected + ms(2),
         });
-        let state = &mut self.good.state;
+        let state = &mut self.run.state;
         let late = state.holds.iter().rfind(|other| other.lock == lock).filter(|_| self.rng.bool()).cloned();
         state.writes.push(Write { resource: lock.clone(), client, token, accepted: true });
         if let Some(late) = late {
@@ -115,8 +115,8 @@ impl Made {
             let hold_id = state.holds.len();
             if self.rng.bool() {
                 let (asked, ttl) = (granted + ms(22), ms(self.rng.u64(300..600)));
-                let answered = Some(asked + ms(4));
-                state.extensions.push(Extension { hold: hold_id, ttl, asked, answered });
+                let responded = Some(asked + ms(4));
+                state.extensions.push(Extension { hold: hold_id, ttl, asked, responded });
                 hold.promised = hold.promised.max(asked + ttl.div_f64(CLOCK_RATE_MAX));
             }
             hold.promised + ms(self.rng.u64(1..50))
@@ -126,13 +126,13 @@ impl Made {
     }
 
     fn read(&mut self, lock: &str, token: Option<u64>, asked: Duration) {
-        let answered = asked + ms(self.rng.u64(1..3));
+        let responded = asked + ms(self.rng.u64(1..3));
         let (client, lock) = ("r".to_owned(), lock.to_owned());
-        self.good.state.reads.push(Read { client, lock, token, asked, answered });
+        self.run.state.reads.push(Read { client, lock, token, asked, responded });
     }
 
     /// Renumbers the fencing tokens from 1 in grant order, and builds the log.
-    fn numbered(mut self) -> Good {
+    fn numbered(mut self) -> Run {
         self.effects.sort();
         let granted = self.effects.iter().filter(|(.., is_grant)| *is_grant).map(|(_, _, token, _)| *token);
         let granted: Vec<u64> = granted.collect();
@@ -141,37 +141,37 @@ impl Made {
         };
         for (at, lock, token, is_grant) in &mut self.effects {
             number(token);
-            self.good.log.holds(*at, lock, is_grant.then_some(*token));
+            self.run.log.holds(*at, lock, is_grant.then_some(*token));
             if !*is_grant {
-                self.good.log.ends(*at, *token);
+                self.run.log.ends(*at, *token);
             }
         }
-        let State { holds, writes, reads, refusals, acquires, .. } = &mut self.good.state;
+        let State { holds, writes, reads, rejections, acquires, .. } = &mut self.run.state;
         holds.iter_mut().for_each(|hold| number(&mut hold.token));
         writes.iter_mut().for_each(|write| number(&mut write.token));
         reads.iter_mut().filter_map(|read| read.token.as_mut()).for_each(number);
-        refusals.iter_mut().filter_map(|refusal| refusal.token.as_mut()).for_each(number);
+        rejections.iter_mut().filter_map(|rejection| rejection.token.as_mut()).for_each(number);
         for acquire in acquires {
-            if let Some((_, Answer::Granted(token))) = &mut acquire.answer {
+            if let Some((_, AcquireOutcome::Granted(token))) = &mut acquire.response {
                 number(token);
             }
         }
-        self.good
+        self.run
     }
 }
 
-fn history(good: &Good) -> History {
-    History { state: Arc::new(Mutex::new(good.state.clone())), ..History::new() }
+fn history(run: &Run) -> History {
+    History { state: Arc::new(Mutex::new(run.state.clone())), ..History::new() }
 }
 
 /// Runs the checks that do not use the log, and returns the first one that fails.
-fn alone(good: &Good) -> Option<&'static str> {
-    history(good).check().err().map(|violation| violation.check)
+fn without_the_log(run: &Run) -> Option<&'static str> {
+    history(run).check().err().map(|violation| violation.check)
 }
 
 /// Runs the checks that use the log, and returns the first one that fails.
-fn against_the_log(good: &Good) -> Option<&'static str> {
-    history(good).check_against(&good.log).err().map(|violation| violation.check)
+fn against_the_log(run: &Run) -> Option<&'static str> {
+    history(run).check_against(&run.log).err().map(|violation| violation.check)
 }
 
 /// The index of the next hold of the same lock as the hold at index `at`.
@@ -198,11 +198,11 @@ const MUTATIONS: [(&str, Mutation); 13] = [
         state.holds[next].token = std::mem::replace(&mut state.holds[at].token, other);
         Some(())
     }),
-    ("a token twice", |state, at| {
+    ("a duplicate token", |state, at| {
         state.holds[at].token = state.holds[next_of(state, at)?].token;
         Some(())
     }),
-    ("a belief that goes on", |state, at| {
+    ("an overlong hold", |state, at| {
         state.holds[at].ended = Some(state.holds[next_of(state, at)?].granted + ms(5));
         Some(())
     }),
@@ -231,17 +231,17 @@ const MUTATIONS: [(&str, Mutation); 13] = [
         state.reads.iter_mut().find(|read| read.token == token)?.token = None;
         Some(())
     }),
-    ("a refusal that names one of before", |state, at| {
+    ("a rejection that names a former holder", |state, at| {
         let (lock, token) = (state.holds[at].lock.clone(), state.holds[at].token);
-        let newer = |one: &&mut Refusal| one.lock == lock && one.token.is_some_and(|other| other > token);
-        state.refusals.iter_mut().rfind(newer)?.token = Some(token);
+        let newer = |one: &&mut Rejection| one.lock == lock && one.token.is_some_and(|other| other > token);
+        state.rejections.iter_mut().rfind(newer)?.token = Some(token);
         Some(())
     }),
     ("a holder that never asked", |state, _| {
         let last = state.reads.iter_mut().max_by_key(|read| read.token)?;
         let is_known = state.holds.iter().any(|hold| Some(hold.token) == last.token);
         let (lock, asked) = (last.lock.clone(), last.asked);
-        let of_it = |acquire: &Acquire| acquire.locks.contains(&lock) && acquire.answer.is_none();
+        let of_it = |acquire: &Acquire| acquire.locks.contains(&lock) && acquire.response.is_none();
         // Move every pending acquire of this lock to after the read, so that none can explain the holder that the read saw.
         let open = state.acquires.iter_mut().filter(|acquire| of_it(acquire));
         open.for_each(|acquire| acquire.asked = asked + ms(100));
@@ -257,7 +257,7 @@ const MUTATIONS: [(&str, Mutation); 13] = [
         state.writes.iter_mut().find(|write| !write.accepted)?.accepted = true;
         Some(())
     }),
-    ("a write under another's token", |state, at| {
+    ("a write with the wrong token", |state, at| {
         let hold = &state.holds[at];
         state.writes.iter_mut().find(|write| write.token == hold.token && write.accepted)?.client =
             "x".to_owned();
@@ -266,72 +266,72 @@ const MUTATIONS: [(&str, Mutation); 13] = [
 ];
 
 /// Applies a mutation to 300 generated runs. Returns the runs to which it applied, with their seeds.
-fn mutated(mutate: Mutation) -> impl Iterator<Item = (u64, Good)> {
+fn mutated(mutate: Mutation) -> impl Iterator<Item = (u64, Run)> {
     (0..300).filter_map(move |seed| {
-        let mut good = good(seed);
-        let at = good.state.holds.len().checked_sub(1)?.min(seed as usize % good.state.holds.len().max(1));
-        mutate(&mut good.state, at).map(|()| (seed, good))
+        let mut run = valid_run(seed);
+        let at = run.state.holds.len().checked_sub(1)?.min(seed as usize % run.state.holds.len().max(1));
+        mutate(&mut run.state, at).map(|()| (seed, run))
     })
 }
 
 #[test]
-fn good_histories_pass() {
+fn valid_histories_pass() {
     for seed in 0..3_000 {
-        let good = good(seed);
-        assert_eq!((history(&good).check().map(drop), against_the_log(&good)), (Ok(()), None), "seed {seed}");
+        let run = valid_run(seed);
+        assert_eq!((history(&run).check().map(drop), against_the_log(&run)), (Ok(()), None), "seed {seed}");
     }
 }
 
 #[test]
-fn every_mutation_is_seen_wherever_it_is() {
+fn every_mutation_is_detected_without_the_log() {
     for (what, mutate) in MUTATIONS {
         let mut made = 0;
-        for (seed, good) in mutated(mutate) {
+        for (seed, run) in mutated(mutate) {
             made += 1;
-            assert!(alone(&good).is_some(), "{what}, seed {seed}");
+            assert!(without_the_log(&run).is_some(), "{what}, seed {seed}");
         }
         assert!(made > 20, "{what}: only {made} of them");
     }
 }
 
 #[test]
-fn the_search_alone_sees_what_touches_the_lock() {
+fn the_linearizability_check_alone_detects_mutations_of_lock_state() {
     let others =
-        ["a token twice", "a belief that goes on", "a stale write accepted", "a write under another's token"];
+        ["a duplicate token", "an overlong hold", "a stale write accepted", "a write with the wrong token"];
     for (what, mutate) in MUTATIONS.into_iter().filter(|(what, _)| !others.contains(what)) {
-        for (seed, good) in mutated(mutate) {
-            assert!(search::every_lock(&good.state).is_err(), "{what}, seed {seed}");
+        for (seed, run) in mutated(mutate) {
+            assert!(linearizability::every_lock(&run.state).is_err(), "{what}, seed {seed}");
         }
     }
 }
 
 #[test]
-fn the_log_alone_contradicts_what_was_never_so() {
+fn the_log_checks_alone_detect_false_responses() {
     let others = [
-        "a belief that goes on",
+        "an overlong hold",
         "a holder that never asked",
         "a stale write accepted",
-        "a write under another's token",
+        "a write with the wrong token",
     ];
     for (what, mutate) in MUTATIONS.into_iter().filter(|(what, _)| !others.contains(what)) {
-        for (seed, good) in mutated(mutate) {
-            assert!(against_the_log(&good).is_some(), "{what}, seed {seed}");
+        for (seed, run) in mutated(mutate) {
+            assert!(against_the_log(&run).is_some(), "{what}, seed {seed}");
         }
     }
 }
 
 /// An effect in the log can belong to a call only if it happened between the request and the response.
 #[test]
-fn the_log_contradicts_what_has_another_time() {
+fn the_log_checks_detect_an_effect_outside_its_call() {
     for seed in 0..300 {
-        let Good { state, log } = good(seed);
+        let Run { state, log } = valid_run(seed);
         let Some(at) = (0..state.holds.len()).find(|at| state.holds[*at].released.is_some()) else {
             continue;
         };
         let later = |change: fn(&mut Hold)| {
             let mut state = state.clone();
             change(&mut state.holds[at]);
-            against_the_log(&Good { state, log: log.clone() })
+            against_the_log(&Run { state, log: log.clone() })
         };
         assert_eq!(later(|hold| hold.granted = hold.asked), Some("H4"), "seed {seed}: granted too early");
         assert_eq!(later(|hold| hold.released = hold.ended), Some("H4"), "seed {seed}: released too early");

@@ -12,7 +12,7 @@ pub(super) struct State {
     pub(super) writes: Vec<Write>,
     pub(super) pauses: Vec<Pause>,
     pub(super) reads: Vec<Read>,
-    pub(super) refusals: Vec<Refusal>,
+    pub(super) rejections: Vec<Rejection>,
     pub(super) acquires: Vec<Acquire>,
     pub(super) extensions: Vec<Extension>,
     pub(super) revokes: Vec<RevokeCall>,
@@ -25,7 +25,8 @@ enum Line {
     Write(Write),
     Pause(Pause),
     Read(Read),
-    Refusal(Refusal),
+    #[serde(rename = "Refusal")]
+    Rejection(Rejection),
     Acquire(Acquire),
     Extension(Extension),
     Revoke(RevokeCall),
@@ -39,20 +40,23 @@ pub(super) struct Read {
     /// The holder's fencing token, or `None` if the lock was free.
     pub(super) token: Option<u64>,
     pub(super) asked: Duration,
-    pub(super) answered: Duration,
+    #[serde(rename = "answered")]
+    pub(super) responded: Duration,
 }
 
 /// An exclusive acquire that was rejected or timed out, because the lock had a holder or another waiter, or was marked done.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Refusal {
+pub(super) struct Rejection {
     pub(super) client: String,
     pub(super) lock: String,
     /// The holder's fencing token, if the response included it.
     pub(super) token: Option<u64>,
     /// Whether the lock was marked done rather than held. If so, `token` identifies the hold that marked it.
-    pub(super) is_closed: bool,
+    #[serde(rename = "is_closed")]
+    pub(super) is_done: bool,
     pub(super) asked: Duration,
-    pub(super) answered: Duration,
+    #[serde(rename = "answered")]
+    pub(super) responded: Duration,
 }
 
 /// A request to revoke the hold with this fencing token, or to clear the done mark that the hold left.
@@ -60,7 +64,8 @@ pub(super) struct Refusal {
 pub(super) struct RevokeCall {
     pub(super) token: u64,
     /// Whether the hold ends without waiting for its lease, even if its client still relies on it.
-    pub(super) at_once: bool,
+    #[serde(rename = "at_once")]
+    pub(super) immediate: bool,
     /// The request may take effect at any time after this.
     pub(super) asked: Duration,
 }
@@ -72,16 +77,18 @@ pub(super) struct Acquire {
     pub(super) locks: Vec<String>,
     pub(super) asked: Duration,
     /// `None` if no response arrived. The locks may then have been granted, and freed again, at any time after the request.
-    pub(super) answer: Option<(Duration, Answer)>,
+    #[serde(rename = "answer")]
+    pub(super) response: Option<(Duration, AcquireOutcome)>,
 }
 
 /// The outcome of an acquire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum AcquireOutcome {
     /// The client holds the lock, with this fencing token.
     Granted(u64),
     /// The client neither holds the lock nor waits for it.
-    Refused,
+    #[serde(rename = "Refused")]
+    Rejected,
 }
 
 /// A holder's request for a new TTL.
@@ -91,7 +98,8 @@ pub(super) struct Extension {
     pub(super) ttl: Duration,
     pub(super) asked: Duration,
     /// `None` if no response arrived.
-    pub(super) answered: Option<Duration>,
+    #[serde(rename = "answered")]
+    pub(super) responded: Option<Duration>,
 }
 
 /// One hold of a lock, as its client observed it.
@@ -114,7 +122,8 @@ pub(super) struct Hold {
     /// The earliest time at which the lease can expire. The client counts from just before it sent its last renewal.
     pub(super) promised: Duration,
     /// The retention period, if the cluster confirmed that this hold marked the lock done.
-    pub(super) closed_for: Option<Duration>,
+    #[serde(rename = "closed_for")]
+    pub(super) done_for: Option<Duration>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -135,8 +144,8 @@ pub(super) struct Pause {
 impl State {
     /// Whether an immediate revocation of the hold with this fencing token was requested by time `at`. Such a hold may end while
     /// its client still relies on the lease, so only fencing protects the resource.
-    pub(super) fn was_ended_at_once(&self, token: u64, at: Duration) -> bool {
-        self.revokes_of(token).any(|revoke| revoke.at_once && revoke.asked <= at)
+    pub(super) fn was_revoked_immediately(&self, token: u64, at: Duration) -> bool {
+        self.revokes_of(token).any(|revoke| revoke.immediate && revoke.asked <= at)
     }
 
     /// The time until which the client may rely on its lease. For a revoked lock, this is slightly before the lease expires,
@@ -152,24 +161,24 @@ impl State {
     }
 
     pub(super) fn unknown(&self) -> usize {
-        let acquires = self.acquires.iter().filter(|acquire| acquire.answer.is_none()).count();
+        let acquires = self.acquires.iter().filter(|acquire| acquire.response.is_none()).count();
         let releases = self.holds.iter().filter(|hold| hold.gave_back && hold.released.is_none()).count();
-        let extensions = self.extensions.iter().filter(|extension| extension.answered.is_none()).count();
+        let extensions = self.extensions.iter().filter(|extension| extension.responded.is_none()).count();
         acquires + releases + extensions
     }
 
     pub(super) fn into_lines(self) -> String {
-        let State { holds, writes, pauses, reads, refusals, acquires, extensions, revokes } = self;
+        let State { holds, writes, pauses, reads, rejections, acquires, extensions, revokes } = self;
         let lines = holds.into_iter().map(Line::Hold).chain(writes.into_iter().map(Line::Write));
         let lines = lines.chain(pauses.into_iter().map(Line::Pause)).chain(reads.into_iter().map(Line::Read));
-        let lines = lines.chain(refusals.into_iter().map(Line::Refusal));
+        let lines = lines.chain(rejections.into_iter().map(Line::Rejection));
         let lines = lines.chain(acquires.into_iter().map(Line::Acquire));
         let lines = lines.chain(extensions.into_iter().map(Line::Extension));
         let lines = lines.chain(revokes.into_iter().map(Line::Revoke));
         lines.map(|line| serde_json::to_string(&line).expect("it is plain data") + "\n").collect()
     }
 
-    pub(super) fn of_lines(lines: &str) -> anyhow::Result<State> {
+    pub(super) fn from_lines(lines: &str) -> anyhow::Result<State> {
         let mut state = State::default();
         for (at, line) in lines.lines().enumerate() {
             match serde_json::from_str(line).with_context(|| format!("line {}", at + 1))? {
@@ -177,7 +186,7 @@ impl State {
                 Line::Write(write) => state.writes.push(write),
                 Line::Pause(pause) => state.pauses.push(pause),
                 Line::Read(read) => state.reads.push(read),
-                Line::Refusal(refusal) => state.refusals.push(refusal),
+                Line::Rejection(rejection) => state.rejections.push(rejection),
                 Line::Acquire(acquire) => state.acquires.push(acquire),
                 Line::Extension(extension) => state.extensions.push(extension),
                 Line::Revoke(revoke) => state.revokes.push(revoke),

@@ -21,7 +21,7 @@ fn fired(history: &History) -> Option<&'static str> {
 }
 
 #[test]
-fn one_holder_after_another_is_fine() {
+fn consecutive_holders_pass() {
     let history = history();
     let first = grant(&history, "a", 1);
     history.wrote("db", "a", 1, true);
@@ -29,12 +29,12 @@ fn one_holder_after_another_is_fine() {
     grant(&history, "b", 2);
     history.wrote("db", "b", 2, true);
     history.wrote("db", "a", 1, false);
-    let summary = Summary { grants: 2, ended: 1, writes: 2, stale_writes_refused: 1, unknown: 1 };
+    let summary = Summary { grants: 2, ended: 1, writes: 2, stale_writes_rejected: 1, unknown: 1 };
     assert_eq!(history.check(), Ok(summary));
 }
 
 #[test]
-fn two_believers_are_seen() {
+fn two_concurrent_holders_are_detected() {
     let history = history();
     grant(&history, "a", 1);
     grant(&history, "b", 2);
@@ -42,7 +42,7 @@ fn two_believers_are_seen() {
 }
 
 #[test]
-fn a_long_hold_under_a_short_one_is_seen() {
+fn an_overlap_between_nonconsecutive_holds_is_detected() {
     let history = history();
     let long = grant(&history, "a", 1);
     history.paused("a");
@@ -55,7 +55,7 @@ fn a_long_hold_under_a_short_one_is_seen() {
 }
 
 #[test]
-fn a_frozen_client_is_excused() {
+fn a_frozen_client_is_exempt_from_mutual_exclusion() {
     let history = history();
     grant(&history, "a", 1);
     history.paused("a");
@@ -64,7 +64,7 @@ fn a_frozen_client_is_excused() {
 }
 
 #[test]
-fn a_lease_that_passes_on_too_early_is_seen() {
+fn a_grant_before_the_previous_lease_expires_is_detected() {
     let early = history();
     let hold = grant(&early, "a", 1);
     early.promised(hold, Duration::from_secs(1));
@@ -74,16 +74,16 @@ fn a_lease_that_passes_on_too_early_is_seen() {
 }
 
 #[test]
-fn who_is_ended_at_once_is_excused_from_then_on() {
-    let passes_on = |is_revoked_before: bool, at_once: bool| {
+fn holds_may_overlap_after_an_immediate_revocation() {
+    let passes_on = |is_revoked_before: bool, immediate: bool| {
         let history = history();
         let hold = grant(&history, "a", 1);
         history.promised(hold, Duration::from_secs(1));
         if is_revoked_before {
-            history.revoking(1, at_once);
+            history.revoking(1, immediate);
         }
         grant(&history, "b", 2);
-        history.revoking(1, at_once);
+        history.revoking(1, immediate);
         history.lost(hold);
         fired(&history)
     };
@@ -91,31 +91,31 @@ fn who_is_ended_at_once_is_excused_from_then_on() {
     assert_eq!(
         passes_on(true, false),
         Some("H1"),
-        "whoever is only told holds the lock until its lease is over"
+        "after a normal revocation, the hold lasts until its lease expires"
     );
     assert_eq!(passes_on(false, true), Some("H1"), "it was revoked too late");
 }
 
 #[test]
-fn work_that_is_done_again_is_seen() {
-    let again_after = |keep: Duration, is_opened: bool| {
+fn a_grant_of_a_lock_that_is_marked_done_is_detected() {
+    let again_after = |keep: Duration, is_cleared: bool| {
         let history = history();
         let hold = grant(&history, "a", 1);
         history.releasing(hold);
         history.finished(hold, keep);
-        if is_opened {
+        if is_cleared {
             history.revoking(1, false);
         }
         grant(&history, "b", 2);
         fired(&history)
     };
     assert_eq!(again_after(Duration::from_secs(1), false), Some("H12"));
-    assert_eq!(again_after(Duration::from_secs(1), true), None, "somebody wants it again");
-    assert_eq!(again_after(Duration::from_millis(1), false), None, "its time is over");
+    assert_eq!(again_after(Duration::from_secs(1), true), None, "the done mark was cleared");
+    assert_eq!(again_after(Duration::from_millis(1), false), None, "the retention period has passed");
 }
 
 #[test]
-fn a_look_at_a_lease_that_is_over_promises_nothing() {
+fn zero_remaining_time_does_not_extend_the_recorded_lease() {
     let history = history();
     let hold = grant(&history, "a", 1);
     history.paused("a");
@@ -127,12 +127,12 @@ fn a_look_at_a_lease_that_is_over_promises_nothing() {
 }
 
 #[test]
-fn an_extension_that_is_cut_short_is_seen() {
-    let passes_on_after = |is_answered: bool| {
+fn a_grant_during_a_confirmed_extension_is_detected() {
+    let passes_on_after = |is_confirmed: bool| {
         let history = history();
         let hold = grant(&history, "a", 1);
         let extension = history.extending(hold, Duration::from_secs(1));
-        if is_answered {
+        if is_confirmed {
             history.extended(extension);
         }
         history.died("a", history.now());
@@ -140,45 +140,45 @@ fn an_extension_that_is_cut_short_is_seen() {
         (history.unknown(), fired(&history))
     };
     assert_eq!(passes_on_after(true), (0, Some("H7")));
-    assert_eq!(passes_on_after(false), (1, None), "nobody knows whether it was extended");
+    assert_eq!(passes_on_after(false), (1, None), "the extension was not confirmed");
 }
 
 #[test]
-fn a_holder_that_never_asked_is_seen() {
+fn a_holder_without_a_matching_acquire_is_detected() {
     let history = history();
     let acquire = history.asks("a", &["k".to_owned()]);
-    history.answered(acquire, Answer::Granted(1));
+    history.responded(acquire, AcquireOutcome::Granted(1));
     let hold = grant(&history, "a", 1);
     history.releasing(hold);
     let read = |history: &History| history.read("c", "k", Some(2), history.now());
     read(&history);
     assert_eq!(fired(&history), Some("H5"));
     history.asks("b", &["k".to_owned()]);
-    assert_eq!(fired(&history), Some("H5"), "it asked too late");
+    assert_eq!(fired(&history), Some("H5"), "the acquire was sent after the read");
     let unknown = self::history();
     unknown.asks("b", &["k".to_owned()]);
     read(&unknown);
-    assert_eq!(fired(&unknown), None, "nobody knows what became of it");
+    assert_eq!(fired(&unknown), None, "the pending acquire may have been granted");
 }
 
 #[test]
-fn a_kept_history_is_the_same_and_fails_the_same() {
+fn a_saved_history_reloads_with_the_same_records_and_check_result() {
     let history = history();
     grant(&history, "a", 1);
     history.wrote("db", "a", 1, true);
     history.paused("a");
-    history.refused("b", "k", Some(1), history.now());
+    history.rejected("b", "k", Some(1), history.now());
     history.read("c", "k", Some(1), history.now());
     history.asks("d", &["k".to_owned()]);
-    let again = History::of_lines(&history.lines()).expect("it is ours");
+    let again = History::from_lines(&history.lines()).expect("a saved history parses");
     assert_eq!(again.lines(), history.lines());
     assert_eq!(again.check(), history.check());
-    let bad = History::of_lines("{}\n").map(drop).expect_err("no line of a history");
+    let bad = History::from_lines("{}\n").map(drop).expect_err("an invalid record is rejected");
     assert!(format!("{bad:#}").starts_with("line 1"), "{bad:#}");
 }
 
 #[test]
-fn a_stale_write_that_is_accepted_is_seen() {
+fn an_accepted_stale_write_is_detected() {
     let history = history();
     let first = grant(&history, "a", 1);
     history.releasing(first);
@@ -189,7 +189,7 @@ fn a_stale_write_that_is_accepted_is_seen() {
 }
 
 #[test]
-fn a_token_nobody_was_granted_is_seen() {
+fn a_write_with_another_clients_fencing_token_is_detected() {
     let history = history();
     grant(&history, "a", 1);
     history.wrote("db", "b", 1, true);
@@ -197,7 +197,7 @@ fn a_token_nobody_was_granted_is_seen() {
 }
 
 #[test]
-fn tokens_that_fall_or_repeat_are_seen() {
+fn decreasing_or_duplicate_fencing_tokens_are_detected() {
     let history = history();
     let first = grant(&history, "a", 5);
     history.releasing(first);
@@ -212,7 +212,7 @@ fn tokens_that_fall_or_repeat_are_seen() {
 }
 
 #[test]
-fn a_stale_read_is_seen() {
+fn a_stale_read_is_detected() {
     let history = history();
     let first = grant(&history, "a", 1);
     let asked = history.now();
@@ -231,7 +231,7 @@ fn a_stale_read_is_seen() {
 }
 
 #[test]
-fn a_read_of_what_is_long_over_or_that_misses_a_holder_is_seen() {
+fn a_read_that_returns_a_former_holder_or_misses_the_current_one_is_detected() {
     let over = history();
     let first = grant(&over, "a", 1);
     over.releasing(first);
@@ -247,7 +247,7 @@ fn a_read_of_what_is_long_over_or_that_misses_a_holder_is_seen() {
 }
 
 #[test]
-fn a_grant_that_vanished_is_seen() {
+fn a_lost_grant_or_release_is_detected() {
     let history = history();
     let released = grant(&history, "a", 1);
     history.released(released);

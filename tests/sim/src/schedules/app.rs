@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raftlock::{Client, Error, LockGuard};
 
-use crate::history::{Answer, History, HoldId};
+use crate::history::{AcquireOutcome, History, HoldId};
 use crate::tally::Tally;
 use crate::world::lock;
 
@@ -24,7 +24,7 @@ const LAST_MOMENT: Duration = Duration::from_millis(20);
 const KEEP: Duration = Duration::from_secs(1);
 
 /// The tally key for acquires that found the lock marked done.
-pub(super) const FOUND_CLOSED: &str = "locks found closed";
+pub(super) const FOUND_DONE: &str = "locks found marked done";
 
 /// The tally key for guards that were released with less than [`LAST_MOMENT`] left.
 pub(super) const AT_THE_LAST_MOMENT: &str = "guards ended at the last moment";
@@ -93,32 +93,32 @@ impl App {
         let (asked, acquire) =
             (self.history.now(), self.history.asks(&self.name, std::slice::from_ref(&name)));
         let builder = self.client.lock(&name).ttl(ttl).auto_renew(self.rng.u8(0..6) > 0);
-        let answer = match self.rng.u8(0..6) {
+        let response = match self.rng.u8(0..6) {
             0 => builder.try_acquire().await,
             1 | 2 => {
                 // The timeout may drop the acquire while it is waiting, or just as the lock is granted.
                 let patience = Duration::from_millis(self.rng.u64(0..400));
                 match tokio::time::timeout(patience, builder.into_future()).await {
-                    Ok(answer) => answer.map(Some),
+                    Ok(response) => response.map(Some),
                     Err(_) => return self.count("acquires dropped"),
                 }
             }
             _ => builder.wait(Duration::from_millis(self.rng.u64(1..5_000))).await.map(Some),
         };
-        match answer {
+        match response {
             Ok(Some(guard)) => {
-                self.history.answered(acquire, Answer::Granted(guard.token().get()));
+                self.history.responded(acquire, AcquireOutcome::Granted(guard.token().get()));
                 self.hold(&name, guard, asked).await;
             }
             Ok(None) => {
-                self.history.answered(acquire, Answer::Refused);
-                self.history.refused(&self.name, &name, None, asked);
+                self.history.responded(acquire, AcquireOutcome::Rejected);
+                self.history.rejected(&self.name, &name, None, asked);
             }
-            Err(Error::WaitTimeout(_)) => self.history.answered(acquire, Answer::Refused),
+            Err(Error::WaitTimeout(_)) => self.history.responded(acquire, AcquireOutcome::Rejected),
             Err(Error::Done(done)) => {
-                self.history.answered(acquire, Answer::Refused);
-                self.history.found_closed(&self.name, &name, done.token.map(|token| token.get()), asked);
-                self.count(FOUND_CLOSED);
+                self.history.responded(acquire, AcquireOutcome::Rejected);
+                self.history.found_done(&self.name, &name, done.token.map(|token| token.get()), asked);
+                self.count(FOUND_DONE);
             }
             Err(_) => self.count("acquires that failed"),
         }

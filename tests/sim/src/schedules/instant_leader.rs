@@ -76,7 +76,7 @@ impl InstantLeader {
     /// Revokes a lock, or clears its done mark. Returns whether the lock was held.
     pub fn revoke(&mut self, name: &str) -> bool {
         let Some(holder) = self.table.get(name, 1).holders.pop() else { return false };
-        let (name, by) = (Name::new(name).expect("a held lock has it"), holder.owner);
+        let (name, by) = (Name::new(name).expect("a held lock has a valid name"), holder.owner);
         let command = Command::Revoke { name, token: holder.token, at_once: false, by, reason: None };
         self.commit(command, Origin::Node);
         !holder.is_done
@@ -90,7 +90,7 @@ impl InstantLeader {
         self.stamp += 1;
         self.streams.expect(self.stamp, origins);
         let mut outputs: Vec<Output> = Vec::new();
-        self.table.begin(batch).expect("rules that it knows");
+        self.table.begin(batch).expect("a supported state machine version");
         while !self.table.step(usize::MAX, &mut outputs) {}
         self.streams.deliver(self.stamp, outputs);
     }

@@ -33,7 +33,7 @@ struct State {
     locks: Vec<String>,
     log: Timelines,
     /// The fencing tokens of the current holders.
-    standing: Vec<u64>,
+    held_tokens: Vec<u64>,
     broken: Option<String>,
 }
 
@@ -47,7 +47,7 @@ impl Leader {
             moved: now,
             locks: locks.to_vec(),
             log: Timelines::default(),
-            standing: Vec::new(),
+            held_tokens: Vec::new(),
             broken: None,
         };
         let leader = Leader(Arc::new(Mutex::new(state)));
@@ -104,13 +104,13 @@ impl Leader {
             state.moved = now;
         }
         let done = act(&mut state.instant);
-        state.look(now);
+        state.observe(now);
         done
     }
 }
 
 impl State {
-    fn look(&mut self, now: Instant) {
+    fn observe(&mut self, now: Instant) {
         let at = now - self.began;
         let mut held = Vec::new();
         for name in &self.locks {
@@ -121,13 +121,13 @@ impl State {
             };
             held.extend(token(false));
             self.log.holds(at, name, token(false));
-            self.log.closed(at, name, token(true));
+            self.log.marked_done(at, name, token(true));
             self.log.waits(at, name, view.queue_length > 0);
         }
-        for token in self.standing.iter().filter(|token| !held.contains(token)) {
+        for token in self.held_tokens.iter().filter(|token| !held.contains(token)) {
             self.log.ends(at, *token);
         }
-        self.standing = held;
+        self.held_tokens = held;
         if let Err(broken) = self.instant.table().check() {
             self.broken.get_or_insert(broken);
         }

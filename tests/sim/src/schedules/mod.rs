@@ -12,9 +12,9 @@
 //! - `run`: runs one schedule and checks the result.
 
 mod app;
+mod connections;
 mod instant_leader;
 mod leader;
-mod lines;
 mod run;
 
 pub use run::run;

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout};
 
 use super::app::{AT_THE_LAST_MOMENT, App, LOST, TTL_MAX};
 use super::leader::Leader;
-use super::lines::Lines;
+use super::connections::Connections;
 use crate::history::History;
 use crate::tally::Tally;
 use crate::world::lock;
@@ -50,9 +50,9 @@ async fn schedule(seed: u64) -> Result<Tally, String> {
     for at in 0..rng.usize(2..=3) {
         let (accepting, accepted) = mpsc::unbounded_channel();
         leader.serve(accepted);
-        let lines = Lines::new(rng.u64(..), if has_faults { rng.u64(0..400) } else { 1 }, accepting);
+        let connections = Connections::new(rng.u64(..), if has_faults { rng.u64(0..400) } else { 1 }, accepting);
         let name = format!("c{at}");
-        let client = client(&name, &lines, rng.u64(..)).map_err(|error| error.to_string())?;
+        let client = client(&name, &connections, rng.u64(..)).map_err(|error| error.to_string())?;
         let app = App {
             name,
             client: client.clone(),
@@ -62,21 +62,21 @@ async fn schedule(seed: u64) -> Result<Tally, String> {
             tally: tally.clone(),
         };
         apps.push(tokio::spawn(app.live()));
-        clients.push((client, lines));
+        clients.push((client, connections));
     }
-    let all_lines: Vec<Lines> = clients.iter().map(|(_, lines)| lines.clone()).collect();
-    let trouble = has_faults.then(|| tokio::spawn(trouble(all_lines, rng.fork(), tally.clone())));
+    let all_connections: Vec<Connections> = clients.iter().map(|(_, connections)| connections.clone()).collect();
+    let injector = has_faults.then(|| tokio::spawn(inject_faults(all_connections, rng.fork(), tally.clone())));
     let operator = tokio::spawn(operator(leader.clone(), locks, rng.fork(), history.clone(), tally.clone()));
     for app in apps {
         let ended = timeout(LIMIT, app)
             .await
-            .map_err(|_| format!("an application is not through after {LIMIT:?}"))?;
+            .map_err(|_| format!("an application has not finished after {LIMIT:?}"))?;
         ended.map_err(|panic| format!("an application: {panic}"))?;
     }
     operator.abort();
-    trouble.inspect(tokio::task::JoinHandle::abort);
-    for (client, lines) in &clients {
-        lines.heal();
+    injector.inspect(tokio::task::JoinHandle::abort);
+    for (client, connections) in &clients {
+        connections.heal();
         // `close` returns only after the locks of all dropped guards have been released.
         timeout(CLOSE_LIMIT, client.close())
             .await
@@ -88,7 +88,7 @@ async fn schedule(seed: u64) -> Result<Tally, String> {
         // have also expired on the leader.
         tokio::time::sleep(TTL_MAX + Duration::from_secs(2)).await;
     }
-    let log = leader.verdict().map_err(|what| format!("{what} (lines failed: {has_faults})"))?;
+    let log = leader.verdict().map_err(|what| format!("{what} (faults injected: {has_faults})"))?;
     history
         .check_against(&log)
         .and_then(|()| history.check().map(drop))
@@ -97,14 +97,14 @@ async fn schedule(seed: u64) -> Result<Tally, String> {
     Ok(tally)
 }
 
-fn client(name: &str, lines: &Lines, seed: u64) -> Result<Client, raftlock::Error> {
+fn client(name: &str, connections: &Connections, seed: u64) -> Result<Client, raftlock::Error> {
     let began = Instant::now();
-    let dialled = lines.clone();
+    let dialed = connections.clone();
     let environment = ClientEnvironment {
         clock: Arc::new(move || Duration::from_secs(1_000) + began.elapsed()),
         executor: Executor::Given(Arc::new(|keeper| drop(tokio::spawn(keeper)))),
         resolve: None,
-        dial: Arc::new(move |_| Box::pin(dialled.clone().dial())),
+        dial: Arc::new(move |_| Box::pin(dialed.clone().dial())),
         auth_token: None,
         seed: Some(seed),
     };
@@ -132,29 +132,29 @@ async fn operator(
 }
 
 /// Repeatedly injects a fault into a random client's connections and heals it, until this task is aborted.
-async fn trouble(lines: Vec<Lines>, mut rng: fastrand::Rng, tally: Arc<Mutex<Tally>>) {
+async fn inject_faults(connections: Vec<Connections>, mut rng: fastrand::Rng, tally: Arc<Mutex<Tally>>) {
     loop {
         tokio::time::sleep(Duration::from_millis(rng.u64(50..1_500))).await;
-        let one = &lines[rng.usize(0..lines.len())];
+        let one = &connections[rng.usize(0..connections.len())];
         // The fault can outlast a lease.
         let time = Duration::from_millis(rng.u64(10..2_500));
         let what = match rng.u8(0..4) {
             0 | 1 => {
                 one.cut();
-                "lines cut"
+                "connections cut"
             }
             2 => {
                 one.set_down(true);
                 one.cut();
                 tokio::time::sleep(time).await;
                 one.set_down(false);
-                "lines down"
+                "server outages"
             }
             _ => {
-                one.set_deaf(true);
+                one.set_drops_responses(true);
                 tokio::time::sleep(time).await;
-                one.set_deaf(false);
-                "lines deaf"
+                one.set_drops_responses(false);
+                "response losses"
             }
         };
         lock(&tally).add(what, 1);
@@ -163,11 +163,11 @@ async fn trouble(lines: Vec<Lines>, mut rng: fastrand::Rng, tally: Arc<Mutex<Tal
 
 #[cfg(test)]
 mod tests {
-    use super::super::app::FOUND_CLOSED;
+    use super::super::app::FOUND_DONE;
     use super::*;
 
     #[test]
-    fn a_few_schedules_of_clients() {
+    fn random_schedules_pass_and_cover_every_fault_and_guard_ending() {
         let mut all = Tally::default();
         // The last two seeds are regression tests: for a busy loop, and for a caller that kept waiting after its lock was lost.
         (1..=100)
@@ -179,11 +179,11 @@ mod tests {
             "extensions",
             LOST,
             REVOKED,
-            FOUND_CLOSED,
+            FOUND_DONE,
             AT_THE_LAST_MOMENT,
-            "lines cut",
-            "lines deaf",
-            "lines down",
+            "connections cut",
+            "response losses",
+            "server outages",
         ];
         let endings = ["Release", "Finish", "Drop", "OffRuntime", "Panic", "Abort", "RuntimeShutdown"];
         let endings = endings.map(|ending| format!("guards ended by {ending}"));

@@ -110,13 +110,13 @@ impl Disk {
         Ok(inode)
     }
 
-    pub(super) fn delete(&mut self, name: &str, sync_folder: bool) -> Result<(), c_int> {
+    pub(super) fn delete(&mut self, name: &str, sync_directory: bool) -> Result<(), c_int> {
         self.op(ffi::SQLITE_IOERR_DELETE)?;
         if self.names.remove(name).is_none() {
             return Err(ffi::SQLITE_IOERR_DELETE_NOENT);
         }
         self.push(DiskEvent::Delete(name.to_owned()));
-        if sync_folder { self.sync_folder() } else { Ok(()) }
+        if sync_directory { self.sync_directory() } else { Ok(()) }
     }
 
     /// Fills `out` from `offset`, padding with zeros past the end of the file. Returns `false` for such a short read.
@@ -158,7 +158,7 @@ impl Disk {
         synced
     }
 
-    pub(super) fn sync_folder(&mut self) -> Result<(), c_int> {
+    pub(super) fn sync_directory(&mut self) -> Result<(), c_int> {
         self.op(ffi::SQLITE_IOERR_DIR_FSYNC)?;
         self.push(DiskEvent::DirSync);
         Ok(())

@@ -50,15 +50,15 @@ impl Media {
     pub fn push(&mut self, event: DiskEvent) {
         match event {
             DiskEvent::Sync(inode) => {
-                self.take_pending(|e| touches(e, inode)).iter().for_each(|e| self.settle(e))
+                self.take_pending(|e| touches(e, inode)).iter().for_each(|e| self.persist(e))
             }
-            DiskEvent::DirSync => self.take_pending(is_of_folder).iter().for_each(|e| self.settle(e)),
-            DiskEvent::SyncFailed(inode, luck) => {
-                let keep = [0, 50, 100][(luck % 3) as usize];
-                let mut dice = Dice(luck);
+            DiskEvent::DirSync => self.take_pending(is_directory_change).iter().for_each(|e| self.persist(e)),
+            DiskEvent::SyncFailed(inode, seed) => {
+                let keep = [0, 50, 100][(seed % 3) as usize];
+                let mut rng = SplitMix(seed);
                 self.take_pending(|e| touches(e, inode))
                     .iter()
-                    .for_each(|e| self.settle_part(e, keep, &mut dice));
+                    .for_each(|e| self.persist_partially(e, keep, &mut rng));
             }
             DiskEvent::Mark(_) => {}
             change => self.pending.push(change),
@@ -66,24 +66,24 @@ impl Media {
     }
 
     /// Whether no change is pending, so that a power cut can have only one result.
-    pub fn is_at_rest(&self) -> bool {
+    pub fn is_synced(&self) -> bool {
         self.pending.is_empty()
     }
 
     /// Returns the state after a power cut now. Each unsynced sector survives with a probability of `keep` percent.
     pub fn crash(&self, seed: u64, keep: u32) -> Media {
-        let mut dice = Dice(seed);
+        let mut rng = SplitMix(seed);
         let mut left = Media { data: self.data.clone(), names: self.names.clone(), pending: Vec::new() };
-        let mut folder_stopped = false;
+        let mut journal_ended = false;
         for event in &self.pending {
-            if is_of_folder(event) {
-                folder_stopped |= !dice.percent(keep);
-                if folder_stopped {
+            if is_directory_change(event) {
+                journal_ended |= !rng.percent(keep);
+                if journal_ended {
                     continue;
                 }
-                left.settle(event);
+                left.persist(event);
             } else {
-                left.settle_part(event, keep, &mut dice);
+                left.persist_partially(event, keep, &mut rng);
             }
         }
         left
@@ -108,7 +108,7 @@ impl Media {
         taken
     }
 
-    fn settle(&mut self, event: &DiskEvent) {
+    fn persist(&mut self, event: &DiskEvent) {
         match event {
             DiskEvent::Create(name, inode) => drop(self.names.insert(name.clone(), *inode)),
             DiskEvent::Delete(name) => drop(self.names.remove(name)),
@@ -121,16 +121,16 @@ impl Media {
     }
 
     /// Makes a change durable with a probability of `keep` percent. For a write, this is decided separately for each sector.
-    fn settle_part(&mut self, event: &DiskEvent, keep: u32, dice: &mut Dice) {
+    fn persist_partially(&mut self, event: &DiskEvent, keep: u32, rng: &mut SplitMix) {
         match event {
             DiskEvent::Write(inode, offset, bytes) => {
                 for (at, sector) in sectors(*offset, bytes) {
-                    if dice.percent(keep) {
+                    if rng.percent(keep) {
                         write(self.data.entry(*inode).or_default(), at, sector);
                     }
                 }
             }
-            other if dice.percent(keep) => self.settle(other),
+            other if rng.percent(keep) => self.persist(other),
             _ => {}
         }
     }
@@ -142,8 +142,8 @@ pub(super) fn write(file: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
     if file.len() < end {
         file.resize(end, 0);
     }
-    if let Some(place) = file.get_mut(offset..end) {
-        place.copy_from_slice(bytes);
+    if let Some(target) = file.get_mut(offset..end) {
+        target.copy_from_slice(bytes);
     }
 }
 
@@ -151,7 +151,7 @@ fn touches(event: &DiskEvent, inode: Inode) -> bool {
     matches!(event, DiskEvent::Write(i, ..) | DiskEvent::Truncate(i, _) if *i == inode)
 }
 
-fn is_of_folder(event: &DiskEvent) -> bool {
+fn is_directory_change(event: &DiskEvent) -> bool {
     matches!(event, DiskEvent::Create(..) | DiskEvent::Delete(_))
 }
 
@@ -170,9 +170,9 @@ fn sectors(offset: usize, bytes: &[u8]) -> Vec<(usize, &[u8])> {
 }
 
 /// A SplitMix64 random number generator, which is small and produces the same sequence on every platform.
-pub struct Dice(pub u64);
+pub struct SplitMix(pub u64);
 
-impl Dice {
+impl SplitMix {
     /// Returns a random number in `0..n`.
     pub fn below(&mut self, n: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);

@@ -70,7 +70,7 @@ struct OpenFile {
     disk: SharedDisk,
     inode: u64,
     /// Set for a newly created journal or WAL. As in the unix VFS, the file's first sync also syncs the directory.
-    folder_sync_due: bool,
+    directory_sync_due: bool,
 }
 
 static METHODS: sqlite3_io_methods = sqlite3_io_methods {
@@ -151,7 +151,7 @@ unsafe extern "C" fn open(
     };
     drop(inner);
     let journal = flags & (ffi::SQLITE_OPEN_WAL | ffi::SQLITE_OPEN_MAIN_JOURNAL) != 0;
-    let handle = Box::new(OpenFile { disk, inode, folder_sync_due: new && journal });
+    let handle = Box::new(OpenFile { disk, inode, directory_sync_due: new && journal });
     // SAFETY: `file` has room for a `SimulatedFile`, and `flags_out` is null or a valid output pointer.
     unsafe {
         let file = file.cast::<SimulatedFile>();
@@ -203,9 +203,9 @@ unsafe extern "C" fn truncate(file: *mut sqlite3_file, len: i64) -> c_int {
 unsafe extern "C" fn sync(file: *mut sqlite3_file, _: c_int) -> c_int {
     let work = |disk: &mut Disk, handle: &mut OpenFile| {
         disk.sync(handle.inode)?;
-        if handle.folder_sync_due {
-            disk.sync_folder()?;
-            handle.folder_sync_due = false;
+        if handle.directory_sync_due {
+            disk.sync_directory()?;
+            handle.directory_sync_due = false;
         }
         Ok(())
     };
@@ -241,10 +241,10 @@ unsafe extern "C" fn device_characteristics(_: *mut sqlite3_file) -> c_int {
     ffi::SQLITE_IOCAP_POWERSAFE_OVERWRITE
 }
 
-unsafe extern "C" fn delete(_: *mut sqlite3_vfs, path: *const c_char, sync_folder: c_int) -> c_int {
+unsafe extern "C" fn delete(_: *mut sqlite3_vfs, path: *const c_char, sync_directory: c_int) -> c_int {
     // SAFETY: SQLite passes a C string.
     match unsafe { find(path) } {
-        Some((disk, name)) => code(hold(&disk).delete(&name, sync_folder != 0)),
+        Some((disk, name)) => code(hold(&disk).delete(&name, sync_directory != 0)),
         None => ffi::SQLITE_IOERR_DELETE_NOENT,
     }
 }

@@ -14,11 +14,11 @@ use raftlock_proto::reason;
 use super::freeze::Freezer;
 use super::hosts::CLIENT_PORT;
 use super::lock;
-use super::managed_work::Errand;
+use super::managed_work::ManagedWork;
 use super::network::Network;
 use super::plan::Plan;
 use super::run::Trace;
-use crate::history::{AcquireId, Answer, History, HoldId};
+use crate::history::{AcquireId, AcquireOutcome, History, HoldId};
 use crate::tally::Tally;
 
 /// How long a client may wait for one lock in the calm phase. This allows for a dead process's lease (up to 17 s), an election
@@ -98,7 +98,7 @@ impl Shared {
             *highest == token
         };
         self.history.wrote(resource, client, token, accepted);
-        self.count(if accepted { "writes accepted" } else { "stale writes refused" });
+        self.count(if accepted { "writes accepted" } else { "stale writes rejected" });
     }
 }
 
@@ -107,19 +107,19 @@ struct Process {
     shared: Shared,
     host: &'static str,
     name: String,
-    ice: Freezer,
+    freezer: Freezer,
     rng: fastrand::Rng,
     client: Client,
     /// The speed of the process's clock, relative to simulated time.
     rate: f64,
 }
 
-/// Runs the application on `host`. `life` is the number of times that its process has been started.
-pub(crate) async fn work(host: &'static str, life: u64, shared: Shared, ice: Freezer) -> turmoil::Result {
-    let mut process = Process::start(host, life, shared.clone(), ice.clone())?;
-    ice.around(async move {
+/// Runs the application on `host`. `incarnation` is the number of times that its process has been started.
+pub(crate) async fn work(host: &'static str, incarnation: u64, shared: Shared, freezer: Freezer) -> turmoil::Result {
+    let mut process = Process::start(host, incarnation, shared.clone(), freezer.clone())?;
+    freezer.around(async move {
         while process.now() < process.shared.plan.chaos {
-            process.something().await;
+            process.random_action().await;
         }
         process.calm().await;
         process.client.close().await;
@@ -135,10 +135,10 @@ pub(super) fn sdk_client(
     host: &'static str,
     name: &str,
     rate: f64,
-    ice: Freezer,
+    freezer: Freezer,
     seed: u64,
 ) -> Result<Client, Error> {
-    sdk_builder(shared.network.clone(), shared.plan.hosts(), host, rate, ice, seed)
+    sdk_builder(shared.network.clone(), shared.plan.hosts(), host, rate, freezer, seed)
         .owner(name)
         .default_ttl(Duration::from_millis(shared.plan.ttl_ms.start))
         .lazy()
@@ -150,14 +150,14 @@ pub(super) fn sdk_builder(
     servers: &[&str],
     host: &'static str,
     rate: f64,
-    ice: Freezer,
+    freezer: Freezer,
     seed: u64,
 ) -> ClientBuilder {
-    let endpoints = servers.iter().map(|node| format!("http://{node}:{CLIENT_PORT}"));
+    let endpoints = servers.iter().map(|server| format!("http://{server}:{CLIENT_PORT}"));
     let environment = raftlock::environment::ClientEnvironment {
         clock: Arc::new(move || turmoil::sim_elapsed().unwrap_or_default().mul_f64(rate)),
         executor: raftlock::environment::Executor::Given(Arc::new(move |keeper| {
-            drop(tokio::spawn(ice.around(keeper)));
+            drop(tokio::spawn(freezer.around(keeper)));
         })),
         resolve: None,
         dial: Arc::new(move |target| Box::pin(network.clone().dial(host, target.address))),
@@ -168,15 +168,15 @@ pub(super) fn sdk_builder(
 }
 
 impl Process {
-    fn start(host: &'static str, life: u64, shared: Shared, ice: Freezer) -> Result<Process, Error> {
+    fn start(host: &'static str, incarnation: u64, shared: Shared, freezer: Freezer) -> Result<Process, Error> {
         let plan = shared.plan.clone();
         let at = plan.client_at(host) as u64;
-        let name = format!("{host}.{life}");
-        let rng = fastrand::Rng::with_seed(plan.seed.wrapping_mul(31) ^ (at << 32) ^ life);
+        let name = format!("{host}.{incarnation}");
+        let rng = fastrand::Rng::with_seed(plan.seed.wrapping_mul(31) ^ (at << 32) ^ incarnation);
         let rate = plan.rates[1][at as usize];
-        let seed = plan.seed ^ (at + 1) ^ (life << 40);
-        let client = sdk_client(&shared, host, &name, rate, ice.clone(), seed)?;
-        Ok(Process { shared, host, name, ice, rng, client, rate })
+        let seed = plan.seed ^ (at + 1) ^ (incarnation << 40);
+        let client = sdk_client(&shared, host, &name, rate, freezer.clone(), seed)?;
+        Ok(Process { shared, host, name, freezer, rng, client, rate })
     }
 
     fn now(&self) -> Duration {
@@ -199,12 +199,12 @@ impl Process {
         tokio::time::sleep(Duration::from_millis(self.rng.u64(ms))).await;
     }
 
-    async fn something(&mut self) {
+    async fn random_action(&mut self) {
         match self.rng.u8(0..49) {
-            0..4 => self.change_of_mind().await,
+            0..4 => self.cancel_acquire().await,
             4..6 => self.share().await,
             6..12 => self.look().await,
-            12..16 => self.two_at_once().await,
+            12..16 => self.acquire_two().await,
             16..20 => self.revoke().await,
             20 | 21 => self.lead().await,
             22 | 48 => self.once().await,
@@ -214,7 +214,7 @@ impl Process {
     }
 
     /// Starts an acquire, and drops it while it is waiting or just as the lock is granted.
-    async fn change_of_mind(&mut self) {
+    async fn cancel_acquire(&mut self) {
         let (lock, ttl) = (self.some_lock(), self.some_ttl());
         let patience = Duration::from_millis(self.rng.u64(0..200));
         // The outcome is ignored, so the acquire stays pending in the history.
@@ -256,27 +256,27 @@ impl Process {
         let Some(holder) = info.holders.first() else { return };
         self.shared.history.revoking(holder.token.get(), false);
         match self.client.revoke(&name, holder.token, "it takes too long").await {
-            Ok(_) if holder.done => self.shared.count("closed locks opened"),
+            Ok(_) if holder.done => self.shared.count("done marks cleared"),
             // A zero duration means that the hold had already ended.
             Ok(ends_in) if !ends_in.is_zero() => self.shared.count("holds revoked"),
             Ok(_) | Err(_) => {}
         }
     }
 
-    fn errand(&mut self, name: &str) -> Errand {
+    fn managed_work(&mut self, name: &str) -> ManagedWork {
         let takes = Duration::from_millis(self.rng.u64(1..400));
-        Errand::new(self.shared.clone(), &self.name, self.rate, name, takes)
+        ManagedWork::new(self.shared.clone(), &self.name, self.rate, name, takes)
     }
 
     /// Runs work under the SDK's leader election (`lead`) until the work completes.
     async fn lead(&mut self) {
         let (name, ttl) = (self.some_lock(), self.some_ttl());
-        let errand = self.errand(&name);
-        let work = errand.clone();
+        let managed_work = self.managed_work(&name);
+        let work = managed_work.clone();
         let led = self.client.lock(&name).ttl(ttl).lead(async move |term| work.run(term).await).await;
-        let asked = errand.is_over();
+        let asked = managed_work.is_over();
         match led {
-            Ok(_) => self.shared.count("leaders who finished"),
+            Ok(_) => self.shared.count("lead calls completed"),
             Err(error) => drop(self.not_granted(&[name], &error, asked)),
         }
     }
@@ -286,8 +286,8 @@ impl Process {
         let (name, fails) = (self.some_lock(), self.rng.u8(0..4) == 0);
         let is_unlucky = !fails && self.rng.u8(0..4) == 0 && self.now() < self.shared.plan.chaos;
         let keep = Duration::from_millis(self.rng.u64(if is_unlucky { LONG_KEEP_MS } else { KEEP_MS }));
-        let errand = self.errand(&name);
-        let (work, blackout) = (errand.clone(), self.shared.blackout.clone());
+        let managed_work = self.managed_work(&name);
+        let (work, blackout) = (managed_work.clone(), self.shared.blackout.clone());
         // `Err(None)` means that the job failed, and `Err(Some(_))` is an SDK error.
         let done: Result<_, Option<Error>> = self
             .client
@@ -297,13 +297,13 @@ impl Process {
                 if fails { Err(None) } else { Ok(hold) }
             })
             .await;
-        let asked = errand.is_over();
+        let asked = managed_work.is_over();
         match done {
             Ok(Some(hold)) => {
                 self.shared.count("work done once");
                 self.shared.history.finished(hold, keep);
                 if is_unlucky {
-                    self.shared.count("work noted after a power cut of all nodes");
+                    self.shared.count("work marked done after a power cut of all servers");
                 }
                 if self.rng.bool() && self.now() < self.shared.plan.chaos {
                     self.exit().await;
@@ -317,14 +317,14 @@ impl Process {
 
     /// Exits the process immediately. Requests that the SDK has not sent yet are lost.
     async fn exit(&self) {
-        self.shared.count("clients that ended right after their work");
+        self.shared.count("clients that exited right after their work");
         self.say("ends");
         lock(&self.shared.exits).push(self.host);
-        self.ice.freeze();
+        self.freezer.freeze();
         std::future::pending().await
     }
 
-    async fn two_at_once(&mut self) {
+    async fn acquire_two(&mut self) {
         if self.shared.plan.locks < 2 {
             return;
         }
@@ -369,20 +369,20 @@ impl Process {
         let guard = match guard {
             Ok(Some(guard)) => guard,
             Ok(None) => {
-                self.shared.history.answered(acquire, Answer::Refused);
-                names.iter().for_each(|name| self.shared.history.refused(&self.name, name, None, asked));
+                self.shared.history.responded(acquire, AcquireOutcome::Rejected);
+                names.iter().for_each(|name| self.shared.history.rejected(&self.name, name, None, asked));
                 return self.say("finds it held");
             }
             Err(error) => {
                 if self.not_granted(names, &error, asked) {
-                    self.shared.history.answered(acquire, Answer::Refused);
+                    self.shared.history.responded(acquire, AcquireOutcome::Rejected);
                 }
                 return self.pause(50..200).await;
             }
         };
         let token = guard.token().get();
         let history = self.shared.history.clone();
-        history.answered(acquire, Answer::Granted(token));
+        history.responded(acquire, AcquireOutcome::Granted(token));
         let held: Vec<HoldId> =
             names.iter().map(|name| history.granted(&self.name, name, token, asked)).collect();
         self.shared.count("grants");
@@ -411,13 +411,13 @@ impl Process {
                 // Once the client has checked its guard and sent the write, the write arrives even if the lock is lost in the
                 // meantime.
                 let write = self.write(&names[0], token);
-                noting_the_loss(&guard, &held, &history, write).await;
+                recording_loss(&guard, &held, &history, write).await;
             }
         }
         if self.rng.u8(0..6) == 0 {
             let ttl = self.some_ttl();
             let extensions: Vec<_> = held.iter().map(|hold| history.extending(*hold, ttl)).collect();
-            if noting_the_loss(&guard, &held, &history, guard.extend(ttl)).await.is_ok() {
+            if recording_loss(&guard, &held, &history, guard.extend(ttl)).await.is_ok() {
                 extensions.iter().for_each(|extension| history.extended(*extension));
                 self.note_promise(&guard, &held);
             }
@@ -427,10 +427,10 @@ impl Process {
         }
         held.iter().for_each(|hold| history.releasing(*hold));
         // Mark locks done only in the chaos phase, because in the calm phase every client must acquire every lock.
-        let may_close = names.len() == 1 && self.now() < self.shared.plan.chaos;
+        let may_mark_done = names.len() == 1 && self.now() < self.shared.plan.chaos;
         match self.rng.u8(0..32) {
             0..8 => drop(guard),
-            8 if may_close => {
+            8 if may_mark_done => {
                 let keep = Duration::from_millis(self.rng.u64(KEEP_MS));
                 if guard.finish(keep).await.is_ok() {
                     held.iter().for_each(|hold| history.finished(*hold, keep));
@@ -443,7 +443,7 @@ impl Process {
                 }
             }
         }
-        self.say(&format!("is through with {names:?}"));
+        self.say(&format!("is finished with {names:?}"));
     }
 
     /// Records why an acquire failed. Returns `true` for a wait timeout or a done mark, which the history treats as definite
@@ -455,25 +455,25 @@ impl Process {
         match error {
             Error::WaitTimeout(timeout) => {
                 if let Some(token) = timeout.token {
-                    history.refused(&self.name, &timeout.name, Some(token.get()), asked);
+                    history.rejected(&self.name, &timeout.name, Some(token.get()), asked);
                 }
                 true
             }
             Error::Done(done) => {
-                self.shared.count("locks found closed");
-                history.found_closed(&self.name, &done.name, done.token.map(|token| token.get()), asked);
+                self.shared.count("locks found marked done");
+                history.found_done(&self.name, &done.name, done.token.map(|token| token.get()), asked);
                 true
             }
             Error::Refused { reason, .. } if reason == reason::DISK_LOW => {
-                self.shared.count("acquires refused: disk low");
+                self.shared.count("acquires rejected: disk low");
                 false
             }
             Error::LimitReached(_) => {
-                self.shared.count("acquires refused: too fast");
+                self.shared.count("acquires rejected: rate limit");
                 false
             }
             Error::PermissionDenied(_) => {
-                self.shared.count("acquires refused: no right");
+                self.shared.count("acquires rejected: permission denied");
                 false
             }
             _ => false,
@@ -494,17 +494,17 @@ impl Process {
         let history = self.shared.history.clone();
         let step = self.rng.u32(..).to_string();
         let noted = guard.annotate([("step", &step)]);
-        if noting_the_loss(guard, held, &history, noted).await.is_err() {
+        if recording_loss(guard, held, &history, noted).await.is_err() {
             return;
         }
         self.shared.count("annotations");
-        let read = noting_the_loss(guard, held, &history, self.client.get(guard.name())).await;
+        let read = recording_loss(guard, held, &history, self.client.get(guard.name())).await;
         let holders = read.map(|info| info.holders).unwrap_or_default();
         if let Some(holder) = holders.iter().find(|holder| holder.token == guard.token()) {
             assert_eq!(
                 holder.metadata.get("step"),
                 Some(&step),
-                "new metadata were confirmed and are not there"
+                "a read does not return the confirmed metadata"
             );
         }
     }
@@ -543,7 +543,7 @@ impl Process {
 }
 
 /// Runs `work`. If the lock is lost meanwhile, records the loss as soon as another task that uses the guard could see it.
-async fn noting_the_loss<T>(
+async fn recording_loss<T>(
     guard: &LockGuard,
     held: &[HoldId],
     history: &History,

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::operator::OPERATOR;
-use super::plan::{CLIENTS, NODES};
+use super::plan::{CLIENTS, SERVERS};
 use super::probe::PROBE;
 use super::reader::READER;
 
@@ -27,7 +27,7 @@ const JITTER: f64 = 0.2;
 pub(crate) struct Conditions {
     /// The round-trip time for each pair of hosts, with the smaller name first.
     round_trips: BTreeMap<(&'static str, &'static str), Duration>,
-    /// The fsync time of each server, in the order of [`NODES`].
+    /// The fsync time of each server, in the order of [`SERVERS`].
     pub(crate) fsyncs: Vec<Duration>,
     /// How long a server's DNS lookup takes once the resolver is slow. Zero if the resolver is never slow.
     pub(crate) lookup: Duration,
@@ -43,7 +43,7 @@ impl Conditions {
         let round_trips = links().map(|link| (link, ms(rng.u64(longest / 2..=longest)))).collect();
         let (any_slow, all_slow) = (rng.u8(0..3) == 0, rng.bool());
         let mut fsync = || if any_slow && (all_slow || rng.bool()) { rng.u64(FSYNC_MS) } else { 0 };
-        let fsyncs = NODES.iter().map(|_| ms(fsync())).collect();
+        let fsyncs = SERVERS.iter().map(|_| ms(fsync())).collect();
         let lookup = ms(if rng.u8(0..3) == 0 { rng.u64(SLOW_LOOKUP_MS) } else { 0 });
         Conditions { round_trips, fsyncs, lookup, starts_slow: rng.bool() }
     }
@@ -51,13 +51,13 @@ impl Conditions {
     /// The same round-trip time between all servers, the same fsync time on every disk, and a fast resolver. Clients are midway
     /// between the servers.
     pub(crate) fn uniform(round_trip: Duration, fsync: Duration) -> Conditions {
-        let time = |(one, other)| match NODES.contains(&one) && NODES.contains(&other) {
+        let time = |(one, other)| match SERVERS.contains(&one) && SERVERS.contains(&other) {
             true => round_trip,
             false => round_trip / 2,
         };
         Conditions {
             round_trips: links().map(|link| (link, time(link))).collect(),
-            fsyncs: vec![fsync; NODES.len()],
+            fsyncs: vec![fsync; SERVERS.len()],
             lookup: Duration::ZERO,
             starts_slow: false,
         }
@@ -98,6 +98,6 @@ impl fmt::Display for Conditions {
 
 /// Every pair of hosts that a run may have, the smaller name first.
 fn links() -> impl Iterator<Item = (&'static str, &'static str)> {
-    let hosts = || NODES.into_iter().chain(CLIENTS).chain([READER, OPERATOR, PROBE]);
+    let hosts = || SERVERS.into_iter().chain(CLIENTS).chain([READER, OPERATOR, PROBE]);
     hosts().flat_map(move |one| hosts().filter(move |other| one < *other).map(move |other| (one, other)))
 }

@@ -113,7 +113,7 @@ impl World {
     fn fail_over(&mut self, signal: &str, old_term: u64, faults: &mut Faults) -> Result<u64, String> {
         let began = self.now();
         let what = format!("a failover after {signal}");
-        self.until(&what, FAILOVER_MAX, faults, |world| world.watch.last_term() > old_term)?;
+        self.until(&what, FAILOVER_MAX, faults, |world| world.checker.last_term() > old_term)?;
         // The old leader's last responses arrive before the new leader commits its first entry, so later ones come from the new
         // leader.
         let elected = Some(self.now());
@@ -138,15 +138,15 @@ impl World {
     ) -> Result<(), String> {
         let until = self.now() + time;
         while self.now() < until {
-            faults.look_after(self)?;
+            faults.maintain(self)?;
             self.step()?;
             let seen = self.probe.seen();
             if let Some(lost) = seen.lost {
-                return Err(format!("a lock was lost: {lost}; {}", self.scene()));
+                return Err(format!("a lock was lost: {lost}; {}", self.describe_state()));
             }
             for (what, last) in [("grant", seen.granted), ("read", seen.read)] {
                 if self.now() >= last.unwrap_or_default() + GAP_MAX {
-                    return Err(format!("no {what} for {GAP_MAX:?} without a fault; {}", self.scene()));
+                    return Err(format!("no {what} for {GAP_MAX:?} without a fault; {}", self.describe_state()));
                 }
             }
         }
@@ -156,12 +156,12 @@ impl World {
     pub(super) fn check_term(&self, term: u64, when: &str) -> Result<(), String> {
         match self.term() == term {
             true => Ok(()),
-            false => Err(format!("an election {when}: the term was {term}; {}", self.scene())),
+            false => Err(format!("an election {when}: the term was {term}; {}", self.describe_state())),
         }
     }
 
     /// The highest term of any running server.
     pub(super) fn term(&self) -> u64 {
-        lock(&self.nodes).values().map(|node| node.status().term).max().unwrap_or_default()
+        lock(&self.servers).values().map(|server| server.status().term).max().unwrap_or_default()
     }
 }

@@ -32,12 +32,12 @@ impl Freezer {
 
     /// Wraps a future, so that it is not polled while the process is frozen.
     pub(crate) fn around<F: Future>(&self, inner: F) -> Freezable<F> {
-        Freezable { ice: self.clone(), inner: Box::pin(inner) }
+        Freezable { freezer: self.clone(), inner: Box::pin(inner) }
     }
 }
 
 pub(crate) struct Freezable<F> {
-    ice: Freezer,
+    freezer: Freezer,
     inner: Pin<Box<F>>,
 }
 
@@ -46,7 +46,7 @@ impl<F: Future> Future for Freezable<F> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         {
-            let mut state = lock(&self.ice.0);
+            let mut state = lock(&self.freezer.0);
             if state.frozen {
                 state.wakers.push(context.waker().clone());
                 return Poll::Pending;

@@ -21,13 +21,13 @@ pub(crate) const CLIENT_PORT: u16 = 50051;
 pub(crate) const PEER_PORT: u16 = 50052;
 
 /// The servers that are up, by host.
-pub(crate) type Nodes = Arc<Mutex<BTreeMap<&'static str, Arc<Node>>>>;
+pub(crate) type RunningServers = Arc<Mutex<BTreeMap<&'static str, Arc<Node>>>>;
 
 /// Each host's [`Valve`], which lets the harness delay disk writes. A restarted server gets a new one.
 pub(crate) type Valves = Arc<Mutex<BTreeMap<&'static str, Valve>>>;
 
 /// The servers that have exited with an error, by host.
-pub(crate) type Ended = Arc<Mutex<BTreeMap<&'static str, NodeError>>>;
+pub(crate) type ExitErrors = Arc<Mutex<BTreeMap<&'static str, NodeError>>>;
 
 /// The service manager of each host. A restarted server gets a new one.
 pub(crate) type Managers = Arc<Mutex<BTreeMap<&'static str, ServiceManager>>>;
@@ -44,7 +44,7 @@ pub(crate) struct ServiceManager {
 
 /// The hosts for which dials fail with "connection refused". A real kernel does this immediately if no process is listening,
 /// whereas turmoil would queue the connection until the host restarts.
-pub(crate) type Refusing = Arc<Mutex<BTreeSet<&'static str>>>;
+pub(crate) type ClosedHosts = Arc<Mutex<BTreeSet<&'static str>>>;
 
 /// The hosts whose disks have little free space.
 pub(crate) type LowDisks = Arc<Mutex<BTreeSet<&'static str>>>;
@@ -72,11 +72,11 @@ pub(crate) fn config(host: &str, disk: String, seeds: &[&str], expect: usize) ->
 pub(crate) fn environment(
     rate: f64,
     witness: Option<Arc<dyn Witness>>,
-    refusing: Refusing,
+    closed_hosts: ClosedHosts,
     moved: Moved,
 ) -> Environment {
     Environment {
-        net: Arc::new(SimNet { refusing, moved }),
+        net: Arc::new(SimNet { closed_hosts, moved }),
         clock: Arc::new(SimClock { start: tokio::time::Instant::now(), rate }),
         vfs: Some(simdisk::VFS.to_owned()),
         writer: WriterMode::Inline,
@@ -91,32 +91,32 @@ pub(crate) async fn serve(
     config: Config,
     extra: ExtraConfig,
     environment: Environment,
-    nodes: Nodes,
-    ended: Ended,
+    servers: RunningServers,
+    ended: ExitErrors,
     manager: ServiceManager,
 ) -> turmoil::Result {
     let why = match Node::start_with(config, extra, environment).await {
-        Ok(node) => {
-            let node = Arc::new(node);
-            lock(&nodes).insert(host, node.clone());
+        Ok(server) => {
+            let server = Arc::new(server);
+            lock(&servers).insert(host, server.clone());
             let why = tokio::select! {
                 biased;
-                why = node.failed() => Some(why),
+                why = server.failed() => Some(why),
                 () = manager.stop.notified() => None,
             };
-            lock(&nodes).remove(host);
+            lock(&servers).remove(host);
             let Some(why) = why else {
-                let node = Arc::into_inner(node).expect("nobody else uses it while it runs");
+                let server = Arc::into_inner(server).expect("nobody else uses it while it runs");
                 match manager.leaves.load(Ordering::Relaxed) {
-                    true => node.leave().await?,
-                    false => node.shutdown().await,
+                    true => server.leave().await?,
+                    false => server.shutdown().await,
                 }
                 manager.has_stopped.store(true, Ordering::Relaxed);
                 return std::future::pending().await;
             };
             // The process exits.
-            if let Some(node) = Arc::into_inner(node) {
-                node.abandon().await;
+            if let Some(server) = Arc::into_inner(server) {
+                server.abandon().await;
             }
             why
         }
@@ -127,11 +127,11 @@ pub(crate) async fn serve(
 }
 
 /// Describes the state of every server, for failure messages.
-pub(crate) fn describe(nodes: &Nodes, ended: &Ended) -> String {
-    let nodes = lock(nodes);
-    let views = nodes.iter().map(|(host, node)| {
-        let seen = node.status();
-        let role = seen.node.map(|node| node.role).unwrap_or_default();
+pub(crate) fn describe(servers: &RunningServers, ended: &ExitErrors) -> String {
+    let servers = lock(servers);
+    let views = servers.iter().map(|(host, server)| {
+        let seen = server.status();
+        let role = seen.node.map(|server| server.role).unwrap_or_default();
         let members: Vec<String> = seen
             .members
             .iter()
@@ -147,7 +147,7 @@ pub(crate) fn describe(nodes: &Nodes, ended: &Ended) -> String {
 
 #[derive(Debug)]
 struct SimNet {
-    refusing: Refusing,
+    closed_hosts: ClosedHosts,
     moved: Moved,
 }
 
@@ -155,7 +155,7 @@ impl Net for SimNet {
     fn dial<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Connection>> {
         Box::pin(async move {
             let host = address.split(':').next().unwrap_or(address);
-            if lock(&self.refusing).contains(host) {
+            if lock(&self.closed_hosts).contains(host) {
                 tokio::time::sleep(REFUSED_AFTER).await;
                 return Err(io::ErrorKind::ConnectionRefused.into());
             }

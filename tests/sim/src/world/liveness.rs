@@ -39,20 +39,20 @@ impl World {
         self.until("every lease ends", QUIET_LIMIT, faults, |world| world.is_idle(&majority))?;
 
         self.say("idle");
-        let (index, term) = (self.watch.last_index(), self.watch.last_term());
+        let (index, term) = (self.checker.last_index(), self.checker.last_term());
         // Exempt a leader that runs with `--last-resort-leader`, because it is expected to step down.
         let leader =
             majority.iter().find(|host| self.leads(host, term) && Some(**host) != self.plan.last_resort);
         faults.pause_links(self, &majority, LATE_HEARTBEAT);
         self.run_for(IDLE, faults)?;
-        faults.tally.add("idle periods without appends", (self.watch.last_index() == index).into());
+        faults.tally.add("idle periods without appends", (self.checker.last_index() == index).into());
         self.must_serve("after an idle period", faults)?;
         // A new leader serves briefly even if its heartbeats fail, so successful requests alone do not rule out endless
         // elections.
-        if let Some(leader) = leader.filter(|_| self.watch.last_term() != term) {
+        if let Some(leader) = leader.filter(|_| self.checker.last_term() != term) {
             return Err(format!(
                 "liveness: the healthy leader {leader} was replaced while idle; {}",
-                self.scene()
+                self.describe_state()
             ));
         }
         self.until("every lease ends", QUIET_LIMIT, faults, |world| world.is_idle(&majority))
@@ -62,12 +62,12 @@ impl World {
     pub(super) fn bootstrap(&mut self, faults: &mut Faults) -> Result<(), String> {
         let lookup = self.network.conditions.as_ref().map(|conditions| conditions.lookup);
         self.until("the cluster bootstraps", SERVES_WITHIN + lookup.unwrap_or_default(), faults, |world| {
-            let nodes = lock(&world.nodes);
-            let founders = &world.plan.hosts()[..world.plan.founders];
-            founders.iter().all(|host| {
-                nodes.get(host).map(|node| node.status()).is_some_and(|status| {
+            let servers = lock(&world.servers);
+            let initial_voters = &world.plan.hosts()[..world.plan.initial_voters];
+            initial_voters.iter().all(|host| {
+                servers.get(host).map(|server| server.status()).is_some_and(|status| {
                     let voters = status.members.iter().filter(|member| member.role == "voter");
-                    status.ready && voters.count() == founders.len()
+                    status.ready && voters.count() == initial_voters.len()
                 })
             })
         })
@@ -86,16 +86,16 @@ impl World {
     }
 
     pub(super) fn leads(&self, host: &str, term: u64) -> bool {
-        lock(&self.nodes).get(host).map(|node| node.status()).is_some_and(|status| {
-            status.ready && status.term == term && status.node.is_some_and(|node| node.role == "leader")
+        lock(&self.servers).get(host).map(|server| server.status()).is_some_and(|status| {
+            status.ready && status.term == term && status.node.is_some_and(|server| server.role == "leader")
         })
     }
 
     /// Whether the probe client has exited, and one of `hosts` has applied the whole log and has no session, lock or waiter.
     pub(super) fn is_idle(&self, hosts: &[&str]) -> bool {
-        let nodes = lock(&self.nodes);
-        let mut views = hosts.iter().filter_map(|host| Some(nodes.get(host)?.status()));
-        let idle = (self.watch.last_index(), 0, 0, 0);
+        let servers = lock(&self.servers);
+        let mut views = hosts.iter().filter_map(|host| Some(servers.get(host)?.status()));
+        let idle = (self.checker.last_index(), 0, 0, 0);
         !self.probe.seen().is_running
             && views.any(|seen| (seen.applied_index, seen.sessions, seen.locks, seen.waiters) == idle)
     }

@@ -9,11 +9,11 @@ use raftlock::LockGuard;
 
 use super::clients::Shared;
 use super::lock;
-use crate::history::{AcquireId, Answer, History, HoldId};
+use crate::history::{AcquireId, AcquireOutcome, History, HoldId};
 
 /// The work to do under one lock. `lead` runs a clone each time that it acquires the lock.
 #[derive(Clone)]
-pub(super) struct Errand {
+pub(super) struct ManagedWork {
     pub(super) shared: Shared,
     /// The name of the client process that does the work.
     pub(super) client: String,
@@ -26,18 +26,18 @@ pub(super) struct Errand {
 }
 
 /// A hold whose work is in progress. If the SDK cancels the work, dropping this value records the hold as lost.
-struct Belief {
+struct ActiveHold {
     history: History,
     hold: HoldId,
     is_over: bool,
 }
 
-impl Errand {
+impl ManagedWork {
     /// Creates the work and records its first acquire. Call this just before passing the work to the SDK.
-    pub(super) fn new(shared: Shared, client: &str, rate: f64, lock: &str, takes: Duration) -> Errand {
+    pub(super) fn new(shared: Shared, client: &str, rate: f64, lock: &str, takes: Duration) -> ManagedWork {
         let acquire = shared.history.asks(client, &[lock.to_owned()]);
         let acquire = Arc::new(Mutex::new((acquire, shared.history.now())));
-        Errand { shared, client: client.to_owned(), lock: lock.to_owned(), rate, acquire, takes }
+        ManagedWork { shared, client: client.to_owned(), lock: lock.to_owned(), rate, acquire, takes }
     }
 
     /// Does the work. The caller then releases the lock.
@@ -45,12 +45,12 @@ impl Errand {
         let (history, token) = (self.shared.history.clone(), guard.token().get());
         let asked = self.granted(token);
         let hold = history.granted(&self.client, &self.lock, token, asked);
-        let mut belief = Belief { history: history.clone(), hold, is_over: false };
+        let mut active = ActiveHold { history: history.clone(), hold, is_over: false };
         self.shared.count("grants");
         history.promised(hold, guard.remaining().div_f64(self.rate));
         tokio::time::sleep(self.takes).await;
         self.shared.write(&self.lock, &self.client, token);
-        belief.is_over = true;
+        active.is_over = true;
         history.releasing(hold);
         hold
     }
@@ -61,7 +61,7 @@ impl Errand {
         let history = &self.shared.history;
         let next = (history.asks(&self.client, std::slice::from_ref(&self.lock)), history.now());
         let (acquire, asked) = std::mem::replace(&mut *lock(&self.acquire), next);
-        history.answered(acquire, Answer::Granted(token));
+        history.responded(acquire, AcquireOutcome::Granted(token));
         asked
     }
 
@@ -69,12 +69,12 @@ impl Errand {
     /// sent.
     pub(super) fn is_over(&self) -> Duration {
         let (acquire, asked) = *lock(&self.acquire);
-        self.shared.history.answered(acquire, Answer::Refused);
+        self.shared.history.responded(acquire, AcquireOutcome::Rejected);
         asked
     }
 }
 
-impl Drop for Belief {
+impl Drop for ActiveHold {
     fn drop(&mut self) {
         if !self.is_over {
             self.history.lost(self.hold);

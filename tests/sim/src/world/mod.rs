@@ -34,6 +34,7 @@
 //! - `deposed`: checks that late acknowledgements do not make a deposed leader serve a stale read.
 //! - `scenario`: support for tests that script their own servers, faults and clients.
 
+mod acl;
 mod clients;
 mod conditions;
 mod deposed;
@@ -42,6 +43,7 @@ mod faults;
 mod freeze;
 pub(crate) mod hosts;
 mod liveness;
+mod log_checker;
 mod managed_work;
 mod network;
 mod operator;
@@ -49,11 +51,9 @@ mod placement;
 pub mod plan;
 mod probe;
 mod reader;
-mod rights;
 pub mod run;
 pub mod scenario;
 mod unary;
-mod watch;
 
 use std::sync::{Mutex, MutexGuard};
 

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use turmoil::net::{TcpListener, TcpStream};
 
 use super::conditions::Conditions;
-use super::hosts::{Moved, PEER_PORT, Refusing};
+use super::hosts::{Moved, PEER_PORT, ClosedHosts};
 use super::lock;
 
 /// Linux's initial retransmission timeout.
@@ -33,7 +33,7 @@ const PEER_TLS_ROUND_TRIPS: u32 = 2;
 pub(crate) struct Network {
     /// If `None`, clients dial directly through turmoil, and servers use the simpler network in `hosts.rs`.
     pub(crate) conditions: Option<Arc<Conditions>>,
-    pub(crate) refusing: Refusing,
+    pub(crate) closed_hosts: ClosedHosts,
     pub(crate) moved: Moved,
     pub(crate) resolver_is_slow: Arc<AtomicBool>,
 }
@@ -98,7 +98,7 @@ impl HostNet {
     async fn connect_tcp(&self, to: SocketAddr) -> io::Result<TcpStream> {
         loop {
             let sent = Instant::now();
-            if lock(&self.network.refusing).contains(&*host_at(to)) {
+            if lock(&self.network.closed_hosts).contains(&*host_at(to)) {
                 break;
             }
             match timeout_at(sent + SYN_RETRY_AFTER, handshake(to)).await {

@@ -13,7 +13,7 @@ use tonic::transport::Channel;
 
 use super::clients::Shared;
 use super::plan::Mode;
-use super::reader::node;
+use super::reader::channel;
 
 /// The operator's host name.
 pub(crate) const OPERATOR: &str = "operator";
@@ -35,43 +35,43 @@ pub(crate) async fn operate(shared: Shared) -> turmoil::Result {
     }
     tokio::spawn(revoke(shared.clone()));
     let mut rng = fastrand::Rng::with_seed(shared.plan.seed ^ 0x09E8);
-    let nodes = shared.plan.hosts().iter().map(|host| AdminClient::new(node(&shared, OPERATOR, host)));
-    let mut nodes: Vec<_> = nodes.collect();
+    let servers = shared.plan.hosts().iter().map(|host| AdminClient::new(channel(&shared, OPERATOR, host)));
+    let mut servers: Vec<_> = servers.collect();
     let at_random = |rng: &mut fastrand::Rng, range| Duration::from_millis(rng.u64(range));
     loop {
         tokio::time::sleep(at_random(&mut rng, EVERY_MS)).await;
         if shared.history.now() >= shared.plan.chaos {
             break;
         }
-        let at = rng.usize(0..nodes.len());
+        let at = rng.usize(0..servers.len());
         let request =
             ChangeMembersRequest { change: Some(Change::TransferLeader(String::new())), force: false };
-        let asked = nodes[at].change_members(request);
-        let answered = tokio::time::timeout(at_random(&mut rng, PATIENCE_MS), asked).await;
-        shared.count(if answered.is_ok() { "operators answered" } else { "operators who hung up" });
+        let asked = servers[at].change_members(request);
+        let responded = tokio::time::timeout(at_random(&mut rng, PATIENCE_MS), asked).await;
+        shared.count(if responded.is_ok() { "transfer requests completed" } else { "transfer requests canceled" });
     }
     std::future::pending().await
 }
 
 async fn revoke(shared: Shared) {
     let mut rng = fastrand::Rng::with_seed(shared.plan.seed ^ 0x0EE0);
-    let nodes = shared.plan.hosts().iter().map(|host| RaftLockClient::new(node(&shared, OPERATOR, host)));
-    let mut nodes: Vec<_> = nodes.collect();
+    let servers = shared.plan.hosts().iter().map(|host| RaftLockClient::new(channel(&shared, OPERATOR, host)));
+    let mut servers: Vec<_> = servers.collect();
     while shared.history.now() < shared.plan.chaos {
         tokio::time::sleep(Duration::from_millis(rng.u64(REVOKES_EVERY_MS))).await;
-        let (at, lock) = (rng.usize(0..nodes.len()), format!("lock-{}", rng.usize(0..shared.plan.locks)));
+        let (at, lock) = (rng.usize(0..servers.len()), format!("lock-{}", rng.usize(0..shared.plan.locks)));
         // Ignore errors: the server may be down, and the next iteration picks a server and a lock again.
-        let _ = end_at_once(&mut nodes[at], lock, &shared).await;
+        let _ = revoke_immediately(&mut servers[at], lock, &shared).await;
     }
 }
 
-async fn end_at_once(
-    node: &mut RaftLockClient<Channel>,
+async fn revoke_immediately(
+    server: &mut RaftLockClient<Channel>,
     resource_id: String,
     shared: &Shared,
 ) -> Result<(), tonic::Status> {
     let request = GetLockRequest { resource_id: resource_id.clone(), ..Default::default() };
-    let holders = node.get_lock(request).await?.into_inner().holders;
+    let holders = server.get_lock(request).await?.into_inner().holders;
     let Some(holder) = holders.first().filter(|holder| !holder.done) else { return Ok(()) };
     shared.history.revoking(holder.fencing_token, true);
     let request = RevokeRequest {
@@ -81,8 +81,8 @@ async fn end_at_once(
         client_id: OPERATOR.to_owned(),
         reason: "its host is gone".to_owned(),
     };
-    if node.revoke(request).await?.into_inner().success {
-        shared.count("holds ended at once");
+    if server.revoke(request).await?.into_inner().success {
+        shared.count("holds revoked immediately");
     }
     Ok(())
 }

@@ -65,10 +65,10 @@ impl World {
                 FarLeads => self.make_far_lead(leader, term, STAR_FOR, faults)?,
                 SuccessorKilled => {
                     self.make_far_lead(leader, term, Duration::ZERO, faults)?;
-                    let term = self.watch.last_term();
+                    let term = self.checker.last_term();
                     self.until("a transfer begins", MOVES_WITHIN, faults, |world| world.term() > term)?;
-                    let nodes = lock(&self.nodes).clone();
-                    let successor = nodes.into_iter().find(|(_, node)| node.status().term > term);
+                    let servers = lock(&self.servers).clone();
+                    let successor = servers.into_iter().find(|(_, server)| server.status().term > term);
                     let successor = successor.map(|(host, _)| host).ok_or("no successor")?;
                     faults.kill(self, successor, away);
                     // The successor restarts with the vote that it cast for itself, which can cause one more election.
@@ -122,7 +122,7 @@ impl World {
         faults: &mut Faults,
     ) -> Result<(), String> {
         self.near_links().for_each(|(one, other)| self.sim.partition(one, other));
-        if self.plan.founders == 3 {
+        if self.plan.initial_voters == 3 {
             // The leader and the last-resort server form a quorum, and the third server falls behind.
             self.run_for(Duration::from_millis(500), faults)?;
             faults.kill(self, leader, Duration::from_secs(1));
@@ -138,30 +138,30 @@ impl World {
         Ok(())
     }
 
-    /// Waits for a leader with a term above `old_term`. `is_marked` says whether it must be the last-resort server.
+    /// Waits for a leader with a term above `old_term`. `is_last_resort` says whether it must be the last-resort server.
     fn expect_successor(
         &mut self,
         old_term: u64,
-        is_marked: bool,
+        is_last_resort: bool,
         faults: &mut Faults,
     ) -> Result<(), String> {
-        let (began, limit) = (self.now(), ELECTED_WITHIN + Duration::from_secs(u64::from(is_marked)));
+        let (began, limit) = (self.now(), ELECTED_WITHIN + Duration::from_secs(u64::from(is_last_resort)));
         let successor = |world: &World| world.serving_leader().filter(|(_, term)| *term > old_term);
         self.until("an election", limit, faults, |world| successor(world).is_some())?;
         let host = successor(self).map(|(host, _)| host);
         self.say(&format!("{host:?} leads after {:?}", self.now() - began));
         // Four near servers can split the vote for so long that the last-resort server also becomes a candidate, so accept any
         // winner.
-        let is_open = !is_marked && self.plan.founders > 3;
-        match is_open || (host == self.plan.last_resort) == is_marked {
+        let is_open = !is_last_resort && self.plan.initial_voters > 3;
+        match is_open || (host == self.plan.last_resort) == is_last_resort {
             true => Ok(()),
-            false => Err(format!("the wrong server was elected: {host:?}; {}", self.scene())),
+            false => Err(format!("the wrong server was elected: {host:?}; {}", self.describe_state())),
         }
     }
 
     /// The leader of the highest term, once it serves.
     fn serving_leader(&self) -> Option<(&'static str, u64)> {
-        let term = self.watch.last_term();
+        let term = self.checker.last_term();
         let host = self.plan.hosts().iter().find(|host| self.leads(host, term))?;
         (self.term() == term).then_some((*host, term))
     }

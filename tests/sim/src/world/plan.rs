@@ -8,16 +8,16 @@ use super::conditions::Conditions;
 use super::failover::Setup;
 
 /// The host names for up to five initial servers, and one more that may join later.
-pub(crate) const NODES: [&str; 6] = ["n1", "n2", "n3", "n4", "n5", "n6"];
+pub(crate) const SERVERS: [&str; 6] = ["n1", "n2", "n3", "n4", "n5", "n6"];
 
 /// The host names for clients. A run uses the first [`Plan::clients`] of them.
 pub(crate) const CLIENTS: [&str; 8] = ["c1", "c2", "c3", "c4", "c5", "c6", "c7", "c8"];
 
 /// The maximum clock drift that RaftLock's guarantees allow: 0.5%.
-const RATE_OFF: f64 = 0.005;
+const DRIFT_MAX: f64 = 0.005;
 
 /// The maximum drift in runs that deliberately exceed that limit. These runs check only the fencing guarantees.
-const RATE_WILD: f64 = 0.1;
+const EXCESSIVE_DRIFT: f64 = 0.1;
 
 /// What a run requires of the cluster, in addition to the safety checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub struct Plan {
     /// Constant network, fsync and DNS latencies. If `None`, only faults slow anything down.
     pub(crate) conditions: Option<Arc<Conditions>>,
     /// The number of servers that bootstrap the cluster.
-    pub founders: usize,
+    pub initial_voters: usize,
     /// When an additional server joins the cluster, if one does.
     pub joins_at: Option<Duration>,
     /// The number of clients.
@@ -72,7 +72,7 @@ pub struct Plan {
     /// The clock rates of servers and of clients, in the order of their hosts.
     pub rates: [Vec<f64>; 2],
     /// Whether clock drift exceeds the supported limit.
-    pub wild_clocks: bool,
+    pub excessive_drift: bool,
     /// The pause between two faults, in milliseconds.
     pub pause_ms: std::ops::Range<u64>,
     /// The ACL file's limit on new locks and sessions per second on each server. If `None`, the run has no ACL file.
@@ -93,10 +93,10 @@ impl Plan {
 
     fn healing(seed: u64) -> Plan {
         let mut rng = fastrand::Rng::with_seed(seed ^ 0x0005_EED0_F91A);
-        let founders = if rng.u8(0..5) == 0 { 5 } else { 3 };
-        let wild_clocks = rng.u8(0..10) == 0;
-        let off = if wild_clocks { RATE_WILD } else { RATE_OFF };
-        let rates = [NODES.len(), CLIENTS.len()]
+        let initial_voters = if rng.u8(0..5) == 0 { 5 } else { 3 };
+        let excessive_drift = rng.u8(0..10) == 0;
+        let off = if excessive_drift { EXCESSIVE_DRIFT } else { DRIFT_MAX };
+        let rates = [SERVERS.len(), CLIENTS.len()]
             .map(|count| (0..count).map(|_| 1.0 + off * (2.0 * rng.f64() - 1.0)).collect());
         // Long TTLs cover a special case: the leader frees a lock that was granted after a wait if the client does not confirm
         // the grant within 10 s, even though the lease has not expired.
@@ -106,7 +106,7 @@ impl Plan {
             seed,
             mode: Mode::Healing,
             conditions: None,
-            founders,
+            initial_voters,
             joins_at: rng.bool().then(|| Duration::from_millis(rng.u64(3_000..30_000))),
             clients: rng.usize(2..=CLIENTS.len()),
             locks: rng.usize(1..=5),
@@ -117,9 +117,9 @@ impl Plan {
             remove_dead: rng.u8(0..3) == 0,
             moves: seed % 8 == 3,
             late_responses: seed.is_multiple_of(4),
-            last_resort: (seed % 8 == 5).then(|| NODES[(seed / 8 % 3) as usize]),
+            last_resort: (seed % 8 == 5).then(|| SERVERS[(seed / 8 % 3) as usize]),
             rates,
-            wild_clocks,
+            excessive_drift,
             pause_ms: pause_from..2 * pause_from + 100,
             unary: rng.usize(0..=2),
             rate: (rng.u8(0..3) == 0).then(|| rng.u32(3..30)),
@@ -136,7 +136,7 @@ impl Plan {
         Plan {
             mode: Mode::Liveness,
             conditions: Some(Arc::new(conditions)),
-            founders: if rng.bool() { 5 } else { 3 },
+            initial_voters: if rng.bool() { 5 } else { 3 },
             joins_at: (rng.u8(0..4) == 0).then(|| Duration::from_millis(rng.u64(3_000..8_000))),
             clients: rng.usize(2..=3),
             locks: rng.usize(1..=2),
@@ -146,9 +146,9 @@ impl Plan {
             // Keep unary clients rare. While the lock table remembers a finished unary request, the leader keeps appending
             // entries to advance cluster time, so the cluster is not really idle.
             unary: usize::from(rng.u8(0..4) == 0),
-            rates: [NODES.len(), CLIENTS.len()]
-                .map(|count| (0..count).map(|_| 1.0 + RATE_OFF * (2.0 * rng.f64() - 1.0)).collect()),
-            wild_clocks: false,
+            rates: [SERVERS.len(), CLIENTS.len()]
+                .map(|count| (0..count).map(|_| 1.0 + DRIFT_MAX * (2.0 * rng.f64() - 1.0)).collect()),
+            excessive_drift: false,
             rate: None,
             ..Plan::healing(seed)
         }
@@ -161,7 +161,7 @@ impl Plan {
         Plan {
             mode: Mode::Failover,
             conditions: Some(Arc::new(Conditions::uniform(ms(round_trip_ms), ms(fsync_ms)))),
-            founders: voters,
+            initial_voters: voters,
             joins_at: None,
             clients: 0,
             chaos: Duration::ZERO,
@@ -173,12 +173,12 @@ impl Plan {
 
     /// Like the failover plan, with one distant server.
     fn placement(seed: u64) -> Plan {
-        let founders = if seed % 2 == 1 { 3 } else { 5 };
-        let far = NODES[(seed / 4) as usize % founders];
+        let initial_voters = if seed % 2 == 1 { 3 } else { 5 };
+        let far = SERVERS[(seed / 4) as usize % initial_voters];
         Plan {
             mode: Mode::Placement,
             conditions: Some(Arc::new(Conditions::with_far_server(far))),
-            founders,
+            initial_voters,
             last_resort: Some(far),
             ..Plan::failover(seed)
         }
@@ -190,7 +190,7 @@ impl Plan {
         Plan {
             mode: Mode::Deposed,
             conditions: Some(Arc::new(Conditions::uniform(Duration::from_millis(2), Duration::ZERO))),
-            founders: if seed % 2 == 1 { 3 } else { 5 },
+            initial_voters: if seed % 2 == 1 { 3 } else { 5 },
             chaos: Duration::from_secs(40),
             late_responses: true,
             ..Plan::failover(seed)
@@ -207,8 +207,8 @@ impl Plan {
 
     /// The hosts that may run a server.
     pub(crate) fn hosts(&self) -> &'static [&'static str] {
-        let count = self.founders + usize::from(self.joins_at.is_some());
-        &NODES[..count]
+        let count = self.initial_voters + usize::from(self.joins_at.is_some());
+        &SERVERS[..count]
     }
 
     /// The index of a client's host in `client_hosts`.

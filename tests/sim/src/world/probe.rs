@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::clients::{Shared, sdk_client};
 use super::freeze::Freezer;
 use super::lock;
-use crate::history::{Answer, HoldId};
+use crate::history::{AcquireOutcome, HoldId};
 
 /// The probe's host name.
 pub(crate) const PROBE: &str = "probe";
@@ -73,10 +73,10 @@ impl Probe {
 
     /// Runs the probe's host.
     pub(crate) async fn run(self, shared: Shared) -> turmoil::Result {
-        for life in 1_u64.. {
+        for incarnation in 1_u64.. {
             let load = *self.load.subscribe().wait_for(|load| *load != Load::Idle).await?;
-            let name = format!("{PROBE}.{life}");
-            let seed = shared.plan.seed ^ 0x0009_60BE ^ (life << 40);
+            let name = format!("{PROBE}.{incarnation}");
+            let seed = shared.plan.seed ^ 0x0009_60BE ^ (incarnation << 40);
             let client = sdk_client(&shared, PROBE, &name, 1.0, Freezer::default(), seed)?;
             let process = ProbeProcess { probe: self.clone(), shared: shared.clone(), name, client };
             let hold = async {
@@ -160,7 +160,7 @@ impl ProbeProcess {
         let acquired = self.client.lock(name).ttl(TTL).wait(TTL).await;
         let guard = acquired.inspect_err(|error| self.say(&format!("did not get {name}: {error}"))).ok()?;
         let token = guard.token().get();
-        history.answered(acquire, Answer::Granted(token));
+        history.responded(acquire, AcquireOutcome::Granted(token));
         let hold = history.granted(&self.name, name, token, asked);
         history.promised(hold, guard.remaining());
         self.shared.count("grants");

@@ -12,8 +12,8 @@ use tonic::transport::{Channel, Endpoint};
 use super::clients::Shared;
 use super::hosts::CLIENT_PORT;
 use super::network::Network;
-use super::watch::Watch;
-use crate::history::Answer;
+use super::log_checker::LogChecker;
+use crate::history::AcquireOutcome;
 
 /// The reader's host name.
 pub(crate) const READER: &str = "reader";
@@ -25,7 +25,7 @@ const EVERY: Duration = Duration::from_millis(150);
 const LIMIT: Duration = Duration::from_secs(2);
 
 /// How often the reader checks for a new leader.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_EVERY: Duration = Duration::from_millis(20);
 
 /// The TTL of the lock that the reader acquires from a new leader. It exceeds [`LIMIT`], so the lock is still held when the
 /// response arrives.
@@ -35,7 +35,7 @@ const TTL: Duration = Duration::from_secs(3);
 pub(super) const READS_AFTER_ELECTIONS: &str = "reads after elections";
 
 /// Reads from each server in a separate task, so that a silent server does not delay the others.
-pub(crate) async fn read(shared: Shared, log: Watch) -> turmoil::Result {
+pub(crate) async fn read(shared: Shared, log: LogChecker) -> turmoil::Result {
     if shared.plan.late_responses {
         tokio::spawn(follow_elections(shared.clone(), log));
     }
@@ -47,12 +47,12 @@ pub(crate) async fn read(shared: Shared, log: Watch) -> turmoil::Result {
 }
 
 /// A channel from the host `from` to a server's client port. It connects on the first call, and calls time out after [`LIMIT`].
-pub(crate) fn node(shared: &Shared, from: &'static str, host: &'static str) -> Channel {
+pub(crate) fn channel(shared: &Shared, from: &'static str, host: &'static str) -> Channel {
     connect(&shared.network, from, host, CLIENT_PORT, |endpoint| endpoint.timeout(LIMIT))
 }
 
 /// A channel to a server's client port without a call timeout, for calls that wait for a lock.
-pub(super) fn waiting_node(shared: &Shared, from: &'static str, host: &'static str) -> Channel {
+pub(super) fn channel_without_timeout(shared: &Shared, from: &'static str, host: &'static str) -> Channel {
     connect(&shared.network, from, host, CLIENT_PORT, |endpoint| endpoint)
 }
 
@@ -69,7 +69,7 @@ pub(super) fn connect(
         let dial = network.clone().dial(from, format!("{host}:{port}"));
         async move { dial.await.map(TokioIo::new) }
     });
-    let endpoint = Endpoint::from_shared(format!("http://{host}:{port}")).expect("a good address");
+    let endpoint = Endpoint::from_shared(format!("http://{host}:{port}")).expect("a valid address");
     // turmoil does not retransmit lost data, so a connection that lost some must be closed.
     let endpoint = endpoint.http2_keep_alive_interval(LIMIT).keep_alive_timeout(LIMIT);
     let endpoint = endpoint.connect_timeout(LIMIT);
@@ -78,29 +78,29 @@ pub(super) fn connect(
 
 async fn of_one(host: &'static str, at: u64, shared: Shared) {
     let mut rng = fastrand::Rng::with_seed(shared.plan.seed ^ at ^ 0x0EAD);
-    let mut node = RaftLockClient::new(node(&shared, READER, host));
+    let mut server = RaftLockClient::new(channel(&shared, READER, host));
     let history = shared.history.clone();
     while history.now() < shared.plan.chaos {
         tokio::time::sleep(EVERY).await;
-        one(&mut node, format!("lock-{}", rng.usize(0..shared.plan.locks)), &shared).await;
+        one(&mut server, format!("lock-{}", rng.usize(0..shared.plan.locks)), &shared).await;
     }
 }
 
-async fn follow_elections(shared: Shared, log: Watch) {
+async fn follow_elections(shared: Shared, log: LogChecker) {
     let mut term = 0;
     while shared.history.now() < shared.plan.chaos {
         if let Some(leader) = log.last_leader().filter(|_| log.last_term() > term) {
             term = log.last_term();
             tokio::spawn(read_own_write(leader, format!("own-{READER}-{term}"), shared.clone()));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_EVERY).await;
     }
 }
 
 /// Acquires a new lock from `leader`, and then reads it from all servers concurrently.
 async fn read_own_write(leader: &'static str, lock: String, shared: Shared) {
     let (history, client) =
-        (&shared.history, |host: &'static str| RaftLockClient::new(node(&shared, READER, host)));
+        (&shared.history, |host: &'static str| RaftLockClient::new(channel(&shared, READER, host)));
     let (acquire, asked) = (history.asks(READER, std::slice::from_ref(&lock)), history.now());
     let request = LockRequest {
         resource_id: lock.clone(),
@@ -113,23 +113,23 @@ async fn read_own_write(leader: &'static str, lock: String, shared: Shared) {
     let Ok(Ok(response)) = response else { return };
     let response = response.into_inner();
     assert!(response.success, "nobody else acquires {lock}: {}", response.message);
-    history.answered(acquire, Answer::Granted(response.fencing_token));
+    history.responded(acquire, AcquireOutcome::Granted(response.fencing_token));
     history.granted(READER, &lock, response.fencing_token, asked);
     // The reader does not rely on the lock, and lets its lease expire.
     history.died(READER, history.now());
 
     shared.count(READS_AFTER_ELECTIONS);
     for host in shared.plan.hosts() {
-        let (mut node, lock, shared) = (client(host), lock.clone(), shared.clone());
-        tokio::spawn(async move { one(&mut node, lock, &shared).await });
+        let (mut server, lock, shared) = (client(host), lock.clone(), shared.clone());
+        tokio::spawn(async move { one(&mut server, lock, &shared).await });
     }
 }
 
-async fn one(node: &mut RaftLockClient<Channel>, lock: String, shared: &Shared) {
+async fn one(server: &mut RaftLockClient<Channel>, lock: String, shared: &Shared) {
     let asked = shared.history.now();
     let request = GetLockRequest { resource_id: lock.clone(), ..Default::default() };
-    if let Ok(answer) = node.get_lock(request).await {
-        let holders = answer.into_inner().holders;
+    if let Ok(response) = server.get_lock(request).await {
+        let holders = response.into_inner().holders;
         let token = holders.first().filter(|holder| !holder.done).map(|holder| holder.fencing_token);
         shared.history.read(READER, &lock, token, asked);
         shared.count("reads");

@@ -20,7 +20,7 @@ use super::clients::{CALM_WAIT, Shared, work};
 use super::faults::Faults;
 use super::freeze::Freezer;
 use super::hosts::{
-    Ended, LowDisks, Managers, Nodes, PEER_PORT, ServiceManager, SimSpace, Valves, config, describe,
+    ExitErrors, LowDisks, Managers, RunningServers, PEER_PORT, ServiceManager, SimSpace, Valves, config, describe,
     environment, serve,
 };
 use super::network::Network;
@@ -28,8 +28,8 @@ use super::operator::{OPERATOR, operate};
 use super::plan::{Mode, Plan};
 use super::probe::{PROBE, Probe};
 use super::reader::{READER, read};
-use super::rights::RightsFolder;
-use super::watch::Watch;
+use super::acl::TempAclFile;
+use super::log_checker::LogChecker;
 use super::{align_task_ids, lock, unary};
 use crate::tally::Tally;
 
@@ -43,7 +43,7 @@ pub(super) const CALM_LIMIT: Duration = Duration::from_secs(3 * CALM_WAIT.as_sec
 pub(super) const QUIET_LIMIT: Duration = Duration::from_secs(30);
 
 /// The number of steps between polls for a log violation. Polling in every step would slow the simulation down.
-const LOOK_EVERY: u64 = 10;
+const POLL_EVERY: u64 = 10;
 
 /// The event log of a run, with one line per event.
 #[derive(Clone, Default)]
@@ -109,18 +109,18 @@ pub fn run(mode: Mode, seed: u64) -> Result<Outcome, Failure> {
 pub(crate) struct World {
     pub(crate) plan: Arc<Plan>,
     pub(crate) sim: turmoil::Sim<'static>,
-    pub(crate) nodes: Nodes,
-    pub(crate) ended: Ended,
+    pub(crate) servers: RunningServers,
+    pub(crate) ended: ExitErrors,
     pub(crate) valves: Valves,
     pub(crate) managers: Managers,
     pub(crate) network: Network,
     pub(crate) probe: Probe,
     pub(crate) low_disks: LowDisks,
-    pub(crate) rights: Option<RightsFolder>,
-    pub(crate) ices: Vec<Freezer>,
+    pub(crate) acl: Option<TempAclFile>,
+    pub(crate) freezers: Vec<Freezer>,
     pub(crate) trace: Trace,
     pub(crate) shared: Shared,
-    pub(crate) watch: Watch,
+    pub(crate) checker: LogChecker,
     steps: u64,
 }
 
@@ -134,11 +134,11 @@ impl World {
         let shared = Shared::new(plan.clone(), network.clone(), trace.clone());
         let rates = plan.rates[0].iter().copied();
         let rates = (rates.clone().fold(1.0, f64::min), rates.fold(1.0, f64::max));
-        let watch = Watch::new(rates, trace.clone());
-        let (nodes, ended, valves) = (Nodes::default(), Ended::default(), Valves::default());
+        let checker = LogChecker::new(rates, trace.clone());
+        let (servers, ended, valves) = (RunningServers::default(), ExitErrors::default(), Valves::default());
         let (probe, low_disks) = (Probe::default(), LowDisks::default());
-        let (managers, rights) = (Managers::default(), RightsFolder::of(&plan));
-        let auth = rights.as_ref().map(RightsFolder::file);
+        let (managers, acl) = (Managers::default(), TempAclFile::of(&plan));
+        let auth = acl.as_ref().map(TempAclFile::file);
         let mut sim = turmoil::Builder::new()
             .rng_seed(plan.seed)
             .tick_duration(TICK)
@@ -149,13 +149,13 @@ impl World {
             .build();
         for (at, host) in plan.hosts().iter().enumerate() {
             simdisk::mount(&disk_id(plan.seed, host), simdisk::Disk::new());
-            let (plan, watch) = (plan.clone(), watch.clone());
-            let (nodes, ended, valves) = (nodes.clone(), ended.clone(), valves.clone());
+            let (plan, checker) = (plan.clone(), checker.clone());
+            let (servers, ended, valves) = (servers.clone(), ended.clone(), valves.clone());
             let network = network.clone();
             let (managers, low_disks, auth) = (managers.clone(), low_disks.clone(), auth.clone());
             sim.host(*host, move || {
                 let mut config =
-                    config(host, disk_id(plan.seed, host), &plan.hosts()[..plan.founders], plan.founders);
+                    config(host, disk_id(plan.seed, host), &plan.hosts()[..plan.initial_voters], plan.initial_voters);
                 if matches!(plan.mode, Mode::Healing | Mode::Liveness) {
                     config.snapshot_log_bytes = plan.snapshot_log_bytes;
                 }
@@ -167,10 +167,10 @@ impl World {
                         (plan.mode == Mode::Liveness).then(|| format!("{host}:{PEER_PORT}"));
                 }
                 config.auth = auth.clone();
-                config.voters = plan.founders as u32;
+                config.voters = plan.initial_voters as u32;
                 config.remove_dead_after = plan.remove_dead.then_some(Duration::from_secs(10));
-                let (plan, watch) = (plan.clone(), watch.clone());
-                let (nodes, ended) = (nodes.clone(), ended.clone());
+                let (plan, checker) = (plan.clone(), checker.clone());
+                let (servers, ended) = (servers.clone(), ended.clone());
                 let network = network.clone();
                 let space = Arc::new(SimSpace { host, low_disks: low_disks.clone() });
                 let fsync = plan.conditions.as_ref().map(|conditions| conditions.fsyncs[at]);
@@ -179,14 +179,14 @@ impl World {
                 let manager = ServiceManager::default();
                 lock(&managers).insert(host, manager.clone());
                 async move {
-                    let late = if at < plan.founders { None } else { plan.joins_at };
+                    let late = if at < plan.initial_voters { None } else { plan.joins_at };
                     let now = turmoil::sim_elapsed().unwrap_or_default();
                     tokio::time::sleep(late.unwrap_or_default().saturating_sub(now)).await;
-                    let (refusing, moved) = (network.refusing.clone(), network.moved.clone());
+                    let (closed_hosts, moved) = (network.closed_hosts.clone(), network.moved.clone());
                     let mut environment = Environment {
                         writer: WriterMode::Behind(valve.clone()),
                         space,
-                        ..environment(plan.rates[0][at], Some(watch.of(host)), refusing, moved)
+                        ..environment(plan.rates[0][at], Some(checker.of(host)), closed_hosts, moved)
                     };
                     if let Some(net) = network.of(host) {
                         environment.net = Arc::new(net);
@@ -194,25 +194,25 @@ impl World {
                     tokio::spawn(async move { valve.tend().await });
                     let mut extra = ExtraConfig::default();
                     extra.last_resort_leader = plan.last_resort == Some(host);
-                    serve(host, config, extra, environment, nodes, ended, manager).await
+                    serve(host, config, extra, environment, servers, ended, manager).await
                 }
             });
         }
-        let ices: Vec<Freezer> = plan.client_hosts().iter().map(|_| Freezer::default()).collect();
-        for (host, ice) in plan.client_hosts().iter().zip(&ices) {
-            let (shared, ice, life) = (shared.clone(), ice.clone(), Arc::new(AtomicU64::new(0)));
+        let freezers: Vec<Freezer> = plan.client_hosts().iter().map(|_| Freezer::default()).collect();
+        for (host, freezer) in plan.client_hosts().iter().zip(&freezers) {
+            let (shared, freezer, incarnation) = (shared.clone(), freezer.clone(), Arc::new(AtomicU64::new(0)));
             sim.host(*host, move || {
-                let (shared, ice) = (shared.clone(), ice.clone());
-                let life = life.fetch_add(1, Ordering::Relaxed) + 1;
+                let (shared, freezer) = (shared.clone(), freezer.clone());
+                let incarnation = incarnation.fetch_add(1, Ordering::Relaxed) + 1;
                 async move {
                     match shared.plan.is_unary(host) {
-                        true => unary::work(host, life, shared, ice).await,
-                        false => work(host, life, shared, ice).await,
+                        true => unary::work(host, incarnation, shared, freezer).await,
+                        false => work(host, incarnation, shared, freezer).await,
                     }
                 }
             });
         }
-        let (asked, log) = (shared.clone(), watch.clone());
+        let (asked, log) = (shared.clone(), checker.clone());
         sim.host(READER, move || read(asked.clone(), log.clone()));
         let asked = shared.clone();
         sim.host(OPERATOR, move || operate(asked.clone()));
@@ -224,18 +224,18 @@ impl World {
         World {
             plan,
             sim,
-            nodes,
+            servers,
             ended,
             valves,
             managers,
             network,
             probe,
             low_disks,
-            rights,
-            ices,
+            acl,
+            freezers,
             trace,
             shared,
-            watch,
+            checker,
             steps: 0,
         }
     }
@@ -251,15 +251,15 @@ impl World {
 
     /// A server that reports itself as the leader. It may have been deposed.
     pub(crate) fn leader(&self) -> Option<(&'static str, Arc<Node>)> {
-        let nodes = lock(&self.nodes);
-        let leads = |node: &Node| node.status().node.is_some_and(|node| node.role == "leader");
-        nodes.iter().find(|(_, node)| leads(node)).map(|(host, node)| (*host, node.clone()))
+        let servers = lock(&self.servers);
+        let leads = |server: &Node| server.status().node.is_some_and(|server| server.role == "leader");
+        servers.iter().find(|(_, server)| leads(server)).map(|(host, server)| (*host, server.clone()))
     }
 
     fn live(&mut self) -> Result<Tally, String> {
         let mut faults = Faults::new(&self.plan);
         if let Some(conditions) = &self.plan.conditions {
-            self.say(&format!("{} voters, {conditions}", self.plan.founders));
+            self.say(&format!("{} voters, {conditions}", self.plan.initial_voters));
         }
         match self.plan.mode {
             Mode::Healing => self.run_healing(&mut faults),
@@ -279,7 +279,7 @@ impl World {
         let all_served = |world: &World| lock(&world.shared.done).len() == clients;
         self.until("every client gets every lock", CALM_LIMIT, faults, all_served)?;
         self.say("quiet");
-        self.until("every lease ends and every node has it all", QUIET_LIMIT, faults, World::is_quiet)?;
+        self.until("all leases end and all servers catch up", QUIET_LIMIT, faults, World::is_quiet)?;
         if self.plan.last_resort.is_some() {
             self.check_placement(faults)?;
         }
@@ -288,7 +288,7 @@ impl World {
 
     pub(super) fn run_chaos(&mut self, faults: &mut Faults) -> Result<(), String> {
         while self.now() < self.plan.chaos {
-            faults.go_on(self)?;
+            faults.inject_due(self)?;
             self.step()?;
         }
         Ok(())
@@ -310,44 +310,44 @@ impl World {
         let until = self.now() + limit;
         while !holds(self) {
             if self.now() > until {
-                return Err(format!("liveness: not within {limit:?}: {what}; {}", self.scene()));
+                return Err(format!("liveness: not within {limit:?}: {what}; {}", self.describe_state()));
             }
             if let Some(what) = lock(&self.shared.unserved).clone() {
-                return Err(format!("liveness: {what}; {}", self.scene()));
+                return Err(format!("liveness: {what}; {}", self.describe_state()));
             }
-            faults.look_after(self)?;
+            faults.maintain(self)?;
             self.step()?;
         }
         Ok(())
     }
 
     pub(super) fn step(&mut self) -> Result<(), String> {
-        self.sim.step().map_err(|error| format!("the simulation ends: {error}"))?;
+        self.sim.step().map_err(|error| format!("the simulation failed: {error}"))?;
         self.steps += 1;
-        if self.steps.is_multiple_of(LOOK_EVERY) {
-            self.watch.broken().map_or(Ok(()), Err)?;
+        if self.steps.is_multiple_of(POLL_EVERY) {
+            self.checker.broken().map_or(Ok(()), Err)?;
         }
         Ok(())
     }
 
     /// Whether no session is open, no client waits, and every server has applied the same entries.
     fn is_quiet(&self) -> bool {
-        let nodes = lock(&self.nodes);
-        let views = nodes.values().map(|node| node.status());
+        let servers = lock(&self.servers);
+        let views = servers.values().map(|server| server.status());
         let views: Vec<_> =
             views.map(|seen| (seen.applied_index, seen.sessions, seen.locks, seen.waiters)).collect();
-        nodes.len() == self.plan.hosts().len()
+        servers.len() == self.plan.hosts().len()
             && views.iter().all(|view| *view == (views[0].0, 0, 0, 0))
-            && nodes.values().all(|node| node.status().ready)
+            && servers.values().all(|server| server.status().ready)
     }
 
-    pub(super) fn scene(&self) -> String {
-        format!("{}; done {:?}", describe(&self.nodes, &self.ended), *lock(&self.shared.done))
+    pub(super) fn describe_state(&self) -> String {
+        format!("{}; done {:?}", describe(&self.servers, &self.ended), *lock(&self.shared.done))
     }
 
     fn verdict(&self, faults: &Faults) -> Result<Tally, String> {
-        self.watch.broken().map_or(Ok(()), Err)?;
-        let replay = self.watch.replay(self.plan.chaos)?;
+        self.checker.broken().map_or(Ok(()), Err)?;
+        let replay = self.checker.replay(self.plan.chaos)?;
         for (client, name, token) in self.shared.history.grants() {
             let granted = replay.grants.get(&token);
             if granted.is_none_or(|(owner, names)| *owner != client || !names.contains(&name)) {
@@ -359,23 +359,23 @@ impl World {
             return Err(format!("H9: {left:?} are left in the end"));
         }
         let history = &self.shared.history;
-        let checked = match self.plan.wild_clocks {
+        let checked = match self.plan.excessive_drift {
             true => history.check_tokens(),
             false => history.check_against(&replay.timelines).and_then(|()| history.check().map(drop)),
         };
         checked.map_err(|violation| violation.to_string())?;
         let mut tally = lock(&self.shared.tally).clone();
-        if !faults.have_bitten() || tally.get("grants") == 0 {
+        if !faults.any_injected() || tally.get("grants") == 0 {
             return Err(format!("H11: the run is invalid: {tally}, {}", faults.tally));
         }
-        tally.add("leases ended in the calm", replay.ended_in_the_calm);
+        tally.add("leases expired in the calm phase", replay.ended_in_the_calm);
         tally.add("unknown operations", history.unknown() as u64);
         tally.merge(&faults.tally);
-        tally.merge(&self.watch.tally());
+        tally.merge(&self.checker.tally());
         if let Some(conditions) = &self.plan.conditions {
-            let has_slow_disk = conditions.fsyncs[..self.plan.founders].iter().any(|time| !time.is_zero());
+            let has_slow_disk = conditions.fsyncs[..self.plan.initial_voters].iter().any(|time| !time.is_zero());
             let is_distant = conditions.round_trip_max() > Duration::from_millis(60);
-            tally.add("runs with five voters", (self.plan.founders == 5).into());
+            tally.add("runs with five voters", (self.plan.initial_voters == 5).into());
             tally.add("runs with round trips over 60 ms", is_distant.into());
             tally.add("runs with slow fsyncs", has_slow_disk.into());
             tally.add("runs with a slow resolver", (!conditions.lookup.is_zero()).into());
@@ -388,12 +388,12 @@ impl World {
 
     /// Tears down the simulation. Disables the disks first, so that destructors cannot write to them.
     fn end(self) {
-        let World { plan, sim, nodes, .. } = self;
+        let World { plan, sim, servers, .. } = self;
         let ids = plan.hosts().iter().map(|host| disk_id(plan.seed, host));
         let ids: Vec<String> = ids.collect();
         ids.iter().filter_map(|id| simdisk::mounted(id)).for_each(|disk| lock(&disk).kill());
         drop(sim);
-        lock(&nodes).clear();
+        lock(&servers).clear();
         ids.iter().for_each(|id| simdisk::unmount(id));
     }
 }

@@ -13,8 +13,8 @@ use super::clients::{CALM_WAIT, Shared};
 use super::freeze::Freezer;
 use super::lock;
 use super::plan::Mode;
-use super::reader::waiting_node;
-use crate::history::{Answer, HoldId};
+use super::reader::channel_without_timeout;
+use crate::history::{AcquireOutcome, HoldId};
 use raftlock_harness::batch;
 
 /// How long a client waits for a lock, in milliseconds.
@@ -26,11 +26,11 @@ const PATIENCE_MS: std::ops::Range<u64> = 0..3_000;
 /// The timeout for a call that does not wait for a lock.
 const LIMIT: Duration = Duration::from_secs(2);
 
-/// The TTL of the lock in the cancellation check (`leaves_its_place`). The lease must outlast the check.
+/// The TTL of the lock in the cancellation check (`check_cancellation`). The lease must outlast the check.
 const OWN_TTL: Duration = Duration::from_secs(10);
 
 /// How long the client waits in the cancellation check before it cancels its calls.
-const HANGS_UP_AFTER: Duration = Duration::from_millis(500);
+const CANCEL_AFTER: Duration = Duration::from_millis(500);
 
 /// How long a canceled call may keep its queue position if it was sent through a follower.
 const LEFT_AFTER: Duration = Duration::from_secs(4);
@@ -47,10 +47,10 @@ const LINGERS_FROM: Duration = Duration::from_secs(5);
 /// The fraction of its lease that a client relies on. The rest is a margin for clock rates that differ by up to 1%.
 const RELIED_ON: f64 = 0.98;
 
-/// Runs the application on `host`. `life` is the number of times that its process has been started.
-pub(crate) async fn work(host: &'static str, life: u64, shared: Shared, ice: Freezer) -> turmoil::Result {
-    let mut client = UnaryClient::start(host, life, shared.clone());
-    ice.around(async move { client.work().await }).await;
+/// Runs the application on `host`. `incarnation` is the number of times that its process has been started.
+pub(crate) async fn work(host: &'static str, incarnation: u64, shared: Shared, freezer: Freezer) -> turmoil::Result {
+    let mut client = UnaryClient::start(host, incarnation, shared.clone());
+    freezer.around(async move { client.work().await }).await;
     lock(&shared.done).push(host);
     Ok(())
 }
@@ -62,7 +62,7 @@ struct UnaryClient {
     rng: fastrand::Rng,
     /// The speed of the process's clock, relative to simulated time.
     rate: f64,
-    nodes: Vec<RaftLockClient<Channel>>,
+    servers: Vec<RaftLockClient<Channel>>,
     /// The index of the server that receives the next call.
     at: usize,
     requests: u64,
@@ -81,20 +81,20 @@ struct UnaryHold {
 }
 
 impl UnaryClient {
-    fn start(host: &'static str, life: u64, shared: Shared) -> UnaryClient {
+    fn start(host: &'static str, incarnation: u64, shared: Shared) -> UnaryClient {
         let at = shared.plan.client_at(host);
         let mut rng =
-            fastrand::Rng::with_seed(shared.plan.seed.wrapping_mul(37) ^ ((at as u64) << 32) ^ life);
-        let nodes =
-            shared.plan.hosts().iter().map(|node| RaftLockClient::new(waiting_node(&shared, host, node)));
-        let nodes: Vec<_> = nodes.collect();
-        let (rate, at) = (shared.plan.rates[1][at], rng.usize(0..nodes.len()));
+            fastrand::Rng::with_seed(shared.plan.seed.wrapping_mul(37) ^ ((at as u64) << 32) ^ incarnation);
+        let servers =
+            shared.plan.hosts().iter().map(|server| RaftLockClient::new(channel_without_timeout(&shared, host, server)));
+        let servers: Vec<_> = servers.collect();
+        let (rate, at) = (shared.plan.rates[1][at], rng.usize(0..servers.len()));
         UnaryClient {
             shared,
-            name: format!("{host}.{life}"),
+            name: format!("{host}.{incarnation}"),
             rng,
             rate,
-            nodes,
+            servers,
             at,
             requests: 0,
             lease_version: 0,
@@ -105,8 +105,8 @@ impl UnaryClient {
         while self.now() < self.shared.plan.chaos {
             let name = format!("lock-{}", self.rng.usize(0..self.shared.plan.locks));
             let wait = Duration::from_millis(self.rng.u64(WAIT_MS));
-            let hangs_up = self.rng.u8(0..5) == 0;
-            let patience = if hangs_up { Duration::from_millis(self.rng.u64(PATIENCE_MS)) } else { 2 * wait };
+            let cancels = self.rng.u8(0..5) == 0;
+            let patience = if cancels { Duration::from_millis(self.rng.u64(PATIENCE_MS)) } else { 2 * wait };
             self.take(&name, wait, patience).await;
             self.pause(1..80).await;
         }
@@ -126,14 +126,14 @@ impl UnaryClient {
         // If the leader changes during the check, the waiter stays queued until its lease expires. So allow three attempts.
         let mut stayed = 0;
         loop {
-            match self.leaves_its_place().await {
+            match self.check_cancellation().await {
                 Some(true) => return,
                 Some(false) => stayed += 1,
                 // The call was not queued, perhaps because of the rate limit that all clients share. The run's time limit bounds
                 // the retries.
                 None => {}
             }
-            assert!(stayed < 3, "{} hung up, and still waits", self.name);
+            assert!(stayed < 3, "{} canceled its call, but is still queued", self.name);
             self.pause(1_000..3_000).await;
         }
     }
@@ -141,7 +141,7 @@ impl UnaryClient {
     /// Checks that a canceled call leaves the queue. Acquires a lock, waits for the same lock with two copies of one call (as
     /// after a lost connection), and cancels both. Returns whether the waiter was removed in time, or `None` if it was never
     /// queued.
-    async fn leaves_its_place(&mut self) -> Option<bool> {
+    async fn check_cancellation(&mut self) -> Option<bool> {
         let first = self.requests + 1;
         let name = format!("own-{}-{first}", self.name);
         self.requests += 2;
@@ -154,13 +154,13 @@ impl UnaryClient {
             ..Default::default()
         };
         let (held, again) = (request(first, 0), request(first + 1, 60_000));
-        let (mut one, mut other) = (self.nodes[0].clone(), self.nodes[1].clone());
-        if one.lock(soon(held)).await.is_ok_and(|answer| answer.into_inner().success) {
+        let (mut one, mut other) = (self.servers[0].clone(), self.servers[1].clone());
+        if one.lock(with_timeout(held)).await.is_ok_and(|response| response.into_inner().success) {
             let both = async { tokio::join!(one.lock(again.clone()), other.lock(again)) };
-            let is_waiting = timeout(HANGS_UP_AFTER, both).await.is_err();
+            let is_waiting = timeout(CANCEL_AFTER, both).await.is_err();
             tokio::time::sleep(LEFT_AFTER).await;
             let request = GetLockRequest { resource_id: name.clone(), ..Default::default() };
-            let seen = self.nodes[0].get_lock(soon(request)).await;
+            let seen = self.servers[0].get_lock(with_timeout(request)).await;
             let is_left = seen.is_ok_and(|seen| seen.into_inner().waiters.is_empty());
             self.unlock(&name, &first.to_string(), 0).await;
             return is_waiting.then_some(is_left);
@@ -194,13 +194,13 @@ impl UnaryClient {
         };
         let (history, asked) = (self.shared.history.clone(), self.now());
         let acquire = history.asks(&self.name, &[name.to_owned()]);
-        let answer = timeout(patience, self.wait_for(&request, wait)).await;
-        let Ok(answer) = answer else {
-            self.shared.count("unary callers who hung up");
-            self.say(&format!("hangs up, and does not wait for {name} any more"));
+        let response = timeout(patience, self.wait_for(&request, wait)).await;
+        let Ok(response) = response else {
+            self.shared.count("unary waits canceled");
+            self.say(&format!("cancels its wait for {name}"));
             return false;
         };
-        let Some((answer, sent)) = answer else {
+        let Some((response, sent)) = response else {
             self.say(&format!("gives up {name}"));
             // Half of the clients leave the queue explicitly. The others let their lease expire.
             if self.rng.bool() {
@@ -208,33 +208,33 @@ impl UnaryClient {
             }
             return false;
         };
-        let token = Some(answer.fencing_token).filter(|token| *token != 0);
-        if !answer.success {
-            history.answered(acquire, Answer::Refused);
-            match answer.done {
-                true => history.found_closed(&self.name, name, token, asked),
-                false => history.refused(&self.name, name, token, asked),
+        let token = Some(response.fencing_token).filter(|token| *token != 0);
+        if !response.success {
+            history.responded(acquire, AcquireOutcome::Rejected);
+            match response.done {
+                true => history.found_done(&self.name, name, token, asked),
+                false => history.rejected(&self.name, name, token, asked),
             }
-            self.say(&format!("did not get {name}: {}", answer.message));
+            self.say(&format!("did not get {name}: {}", response.message));
             return false;
         }
-        let token = answer.fencing_token;
-        self.lease_version = answer.lease_version;
+        let token = response.fencing_token;
+        self.lease_version = response.lease_version;
         // The client cannot know when during the wait its lease began. So it counts the lease from when it sent the last call, or
         // renews immediately and counts from when it sent the renewal.
-        let lease = Duration::from_millis(answer.remaining_ms as u64).min(ttl);
+        let lease = Duration::from_millis(response.remaining_ms as u64).min(ttl);
         let confirmed = match self.uses_batch() && self.now() < sent + lease / 3 {
-            true => RenewAnswer::Until(sent + lease.mul_f64(RELIED_ON).div_f64(self.rate)),
+            true => RenewOutcome::Until(sent + lease.mul_f64(RELIED_ON).div_f64(self.rate)),
             false => self.renew(name, token, ttl).await,
         };
-        let RenewAnswer::Until(until) = confirmed else {
+        let RenewOutcome::Until(until) = confirmed else {
             self.unlock(name, &request.request_id, token).await;
             return false;
         };
         if until <= self.now() {
             return false;
         }
-        history.answered(acquire, Answer::Granted(token));
+        history.responded(acquire, AcquireOutcome::Granted(token));
         let hold = history.granted(&self.name, name, token, asked);
         self.shared.count("grants");
         self.shared.count("unary grants");
@@ -257,34 +257,34 @@ impl UnaryClient {
             let left = end.checked_sub(self.now()).filter(|left| !left.is_zero())?;
             let request = LockRequest { wait_ms: left.as_millis().max(1) as i64, ..request.clone() };
             let sent = self.now();
-            let answer = match self.uses_batch() {
+            let response = match self.uses_batch() {
                 true => {
                     self.shared.count("batch calls");
                     let request = LockRequest { answer_ms: self.rng.i64(POLL_MS), ..request };
-                    batch::lock(&mut self.nodes[self.at], request).await
+                    batch::lock(&mut self.servers[self.at], request).await
                 }
-                false => self.nodes[self.at].lock(request).await.map(|answer| answer.into_inner()),
+                false => self.servers[self.at].lock(request).await.map(|response| response.into_inner()),
             };
-            let status = match answer {
-                Ok(answer) if answer.queued => continue,
-                Ok(answer) => return Some((answer, sent)),
+            let status = match response {
+                Ok(response) if response.queued => continue,
+                Ok(response) => return Some((response, sent)),
                 // The cluster still runs state machine version 1, which does not support long polling.
                 Err(status) if status.message().contains("answerMs") => return None,
                 Err(status) => status,
             };
             match status.code() {
                 Code::ResourceExhausted | Code::PermissionDenied => {
-                    self.shared.count("unary calls refused");
-                    self.say(&format!("is refused: {}", status.message()));
+                    self.shared.count("unary calls rejected");
+                    self.say(&format!("is rejected: {}", status.message()));
                     self.pause(50..500).await;
                     return None;
                 }
                 Code::InvalidArgument | Code::FailedPrecondition => panic!("{}: {status}", self.name),
                 _ => {}
             }
-            self.shared.count("unary waits repeated");
-            self.say(&format!("asks again: {}", status.message()));
-            self.at = (self.at + 1) % self.nodes.len();
+            self.shared.count("unary waits retried");
+            self.say(&format!("retries: {}", status.message()));
+            self.at = (self.at + 1) % self.servers.len();
             self.pause(1..100).await;
         }
     }
@@ -300,7 +300,7 @@ impl UnaryClient {
             self.lease_version = 0;
             self.shared.count("routine unary renewals");
             let left = held.until.saturating_sub(self.now());
-            if let Ok(RenewAnswer::Until(until)) =
+            if let Ok(RenewOutcome::Until(until)) =
                 timeout(left, self.renew(&held.name, held.token, held.ttl)).await
                 && self.now() < held.until
             {
@@ -322,17 +322,17 @@ impl UnaryClient {
             }
             let (left, name) = (held.until - self.now(), held.name.clone());
             match timeout(left, self.renew(&name, held.token, held.ttl)).await {
-                Ok(RenewAnswer::Until(until)) => {
+                Ok(RenewOutcome::Until(until)) => {
                     held.until = held.until.max(until);
                     history.promised(held.hold, held.until.saturating_sub(self.now()));
                 }
-                Ok(RenewAnswer::Revoked) => break,
-                Ok(RenewAnswer::NotHeld) => {
+                Ok(RenewOutcome::Revoked) => break,
+                Ok(RenewOutcome::NotHeld) => {
                     history.lost(held.hold);
                     return self.say(&format!("does not hold {name} any more"));
                 }
                 // Without a response, the previous deadline still applies.
-                Ok(RenewAnswer::Unknown) | Err(_) => {}
+                Ok(RenewOutcome::Unknown) | Err(_) => {}
             }
         }
         if self.now() >= held.until {
@@ -343,7 +343,7 @@ impl UnaryClient {
         if self.unlock(&held.name, request_id, held.token).await {
             history.released(held.hold);
         }
-        self.say(&format!("is through with {}", held.name));
+        self.say(&format!("is finished with {}", held.name));
     }
 
     /// Runs `work`, and records the lock as lost if the lease expires in the meantime.
@@ -355,7 +355,7 @@ impl UnaryClient {
         }
     }
 
-    async fn renew(&mut self, name: &str, token: u64, ttl: Duration) -> RenewAnswer {
+    async fn renew(&mut self, name: &str, token: u64, ttl: Duration) -> RenewOutcome {
         let asked = self.now();
         let ttl_ms = ttl.as_millis() as i64;
         let is_at_least = self.lease_version != 0 && self.requests.is_multiple_of(2);
@@ -369,18 +369,18 @@ impl UnaryClient {
             fencing_token: token,
             ..Default::default()
         };
-        match self.nodes[self.at].renew(soon(request)).await.map(|answer| answer.into_inner()) {
-            Ok(answer) if answer.success => {
-                assert!(answer.remaining_ms >= ttl_ms, "{} asked for {ttl_ms} ms: {answer:?}", self.name);
-                self.lease_version = answer.lease_version;
-                RenewAnswer::Until(asked + ttl.mul_f64(RELIED_ON).div_f64(self.rate))
+        match self.servers[self.at].renew(with_timeout(request)).await.map(|response| response.into_inner()) {
+            Ok(response) if response.success => {
+                assert!(response.remaining_ms >= ttl_ms, "{} asked for {ttl_ms} ms: {response:?}", self.name);
+                self.lease_version = response.lease_version;
+                RenewOutcome::Until(asked + ttl.mul_f64(RELIED_ON).div_f64(self.rate))
             }
-            Ok(answer) if answer.remaining_ms > 0 => RenewAnswer::Revoked,
-            Ok(_) => RenewAnswer::NotHeld,
+            Ok(response) if response.remaining_ms > 0 => RenewOutcome::Revoked,
+            Ok(_) => RenewOutcome::NotHeld,
             Err(status) => {
-                self.say(&format!("has no answer to its renewal: {}", status.message()));
-                self.at = (self.at + 1) % self.nodes.len();
-                RenewAnswer::Unknown
+                self.say(&format!("has no response to its renewal: {}", status.message()));
+                self.at = (self.at + 1) % self.servers.len();
+                RenewOutcome::Unknown
             }
         }
     }
@@ -395,11 +395,11 @@ impl UnaryClient {
             ..Default::default()
         };
         for _ in 0..3 {
-            let answer: Result<_, Status> = self.nodes[self.at].unlock(soon(request.clone())).await;
-            if answer.is_ok() {
+            let response: Result<_, Status> = self.servers[self.at].unlock(with_timeout(request.clone())).await;
+            if response.is_ok() {
                 return true;
             }
-            self.at = (self.at + 1) % self.nodes.len();
+            self.at = (self.at + 1) % self.servers.len();
             self.pause(1..100).await;
         }
         false
@@ -407,7 +407,7 @@ impl UnaryClient {
 }
 
 /// The outcome of a renewal.
-enum RenewAnswer {
+enum RenewOutcome {
     /// The client may rely on its lease until this time.
     Until(Duration),
     /// The lock was revoked, so its lease can no longer be renewed.
@@ -417,7 +417,7 @@ enum RenewAnswer {
 }
 
 /// Builds a request that times out after [`LIMIT`].
-fn soon<T>(message: T) -> Request<T> {
+fn with_timeout<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(LIMIT);
     request

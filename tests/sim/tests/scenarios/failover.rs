@@ -24,41 +24,41 @@ fn stays_available(setup: Setup) {
 }
 
 #[test]
-fn at_a_round_trip_of_100_ms() {
+fn a_cluster_stays_available_at_a_round_trip_of_100_ms() {
     stays_available(Setup { voters: 3, round_trip_ms: 100, fsync_ms: 0 });
 }
 
 #[test]
-fn at_a_round_trip_of_200_ms() {
+fn a_cluster_stays_available_at_a_round_trip_of_200_ms() {
     stays_available(Setup { voters: 5, round_trip_ms: 200, fsync_ms: 0 });
 }
 
 #[test]
-fn with_fsyncs_of_100_ms() {
+fn a_cluster_stays_available_with_fsyncs_of_100_ms() {
     stays_available(Setup { voters: 3, round_trip_ms: 2, fsync_ms: 100 });
 }
 
 #[test]
-fn on_a_fast_network_with_pauses_of_500_ms() {
+fn a_cluster_stays_available_on_a_fast_network_with_pauses_of_500_ms() {
     stays_available(Setup { voters: 3, round_trip_ms: 2, fsync_ms: 0 });
 }
 
 #[test]
-fn leadership_leaves_a_last_resort_server_of_three_without_flapping() {
+fn leadership_leaves_a_last_resort_server_without_flapping_with_three_voters() {
     run_seeds(Mode::Placement, &[3]);
 }
 
 #[test]
-fn leadership_leaves_a_last_resort_server_of_five_without_flapping() {
+fn leadership_leaves_a_last_resort_server_without_flapping_with_five_voters() {
     run_seeds(Mode::Placement, &[4]);
 }
 
 #[test]
-fn late_acknowledgements_do_not_confirm_a_deposed_leader_of_three() {
+fn late_acknowledgements_cause_no_stale_read_with_three_voters() {
     run_seeds(Mode::Deposed, &[1]);
 }
 
 #[test]
-fn late_acknowledgements_do_not_confirm_a_deposed_leader_of_five() {
+fn late_acknowledgements_cause_no_stale_read_with_five_voters() {
     run_seeds(Mode::Deposed, &[2]);
 }

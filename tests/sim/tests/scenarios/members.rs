@@ -139,7 +139,7 @@ fn a_replacement_that_cannot_succeed_names_the_cause_and_changes_nothing() {
 }
 
 #[test]
-fn swapped_names_keep_the_new_server_even_with_force() {
+fn a_replacement_with_swapped_arguments_is_rejected_even_with_force() {
     scenario(async |cluster| {
         cluster.bootstrap::<1>().await;
         cluster.start("n2").await;
@@ -196,7 +196,7 @@ fn going_from_two_voters_to_one_requires_force() {
 }
 
 #[test]
-fn a_live_voter_is_not_removed_if_the_others_are_no_quorum() {
+fn a_live_voter_is_not_removed_if_that_would_lose_the_quorum() {
     scenario(async |cluster| {
         let [leader, alive, dead] = cluster.bootstrap().await;
         cluster.kill(dead).await;

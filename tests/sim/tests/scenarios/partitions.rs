@@ -111,7 +111,7 @@ fn an_idle_leader_keeps_serving() {
 }
 
 #[test]
-fn a_follower_that_loses_its_leader_sends_its_clients_away_once() {
+fn a_follower_that_loses_its_leader_asks_its_clients_to_reconnect_only_once() {
     scenario(async |cluster| {
         let [leader, follower, third] = cluster.bootstrap().await;
         let mut stream = Stream::over(cluster.raw_client(follower)).await;

@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use anyhow::anyhow;
 
 use super::Tally;
-use super::jobs::share_out;
+use super::jobs::run_parallel;
 
 /// The maximum number of crash images (disk contents after a power cut) to check per script. A script with checkpoints and large
 /// snapshots has more disk events than this.
-const IMAGES_OF_A_WALK: u64 = 4_000;
+const IMAGES_PER_SCRIPT_MAX: u64 = 4_000;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -33,9 +33,9 @@ pub fn run(args: &Args) -> anyhow::Result<Tally> {
     let end = args.seeds.map_or(u64::MAX, |seeds| args.from.saturating_add(seeds));
     let is_enough = || args.seeds.is_none() && images.load(Ordering::Relaxed) >= args.images;
     let seeds = (args.from..end).take_while(|_| !is_enough());
-    share_out(args.jobs, seeds, |seed| {
-        let one = catch_unwind(|| raftlock_sim::crash_points::run_seed(seed, IMAGES_OF_A_WALK));
-        let again = |_| anyhow!("seed {seed}; again: tests/sim/run crash --seeds 1 --from {seed}");
+    run_parallel(args.jobs, seeds, |seed| {
+        let one = catch_unwind(|| raftlock_sim::crash_points::run_seed(seed, IMAGES_PER_SCRIPT_MAX));
+        let again = |_| anyhow!("seed {seed}; to reproduce: tests/sim/run crash --seeds 1 --from {seed}");
         let one = one.map_err(again)?;
         images.fetch_add(one.get("crash images"), Ordering::Relaxed);
         Ok(one)

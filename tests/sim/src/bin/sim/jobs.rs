@@ -29,7 +29,7 @@ pub fn bounded<T>(seed: u64, run: impl FnOnce() -> T) -> T {
                 break;
             }
         }
-        eprintln!("sim: seed {seed} does not end: a task may be blocked, or keep waking itself");
+        eprintln!("sim: seed {seed} timed out: a task may be blocked, or keep waking itself");
         std::process::exit(1);
     });
     let result = run();
@@ -39,7 +39,7 @@ pub fn bounded<T>(seed: u64, run: impl FnOnce() -> T) -> T {
 
 /// Distributes the seeds over `jobs` threads, and sums their tallies. Returns the first failure, after the other threads have
 /// finished their current seeds.
-pub fn share_out(
+pub fn run_parallel(
     jobs: u64,
     seeds: impl Iterator<Item = u64> + Send,
     run: impl Fn(u64) -> anyhow::Result<Tally> + Sync,

@@ -11,17 +11,17 @@ use clap::{Parser, Subcommand};
 use raftlock_sim::history::History;
 use raftlock_sim::tally::Tally;
 use raftlock_sim::world::Mode;
-use raftlock_sim::{clock_schedules, fuzz, schedules, table_rules};
+use raftlock_sim::{clock_schedules, fuzz, schedules, table_edge_cases};
 use tracing::Level;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
+mod bootstrap;
 mod crash;
-mod founding;
+mod in_process;
 mod jobs;
 mod process;
-mod quick;
 mod world;
 
 #[derive(Parser)]
@@ -49,20 +49,20 @@ enum Suite {
     /// Delivers late acknowledgements to a deposed leader, and checks that its reads are not stale
     Deposed(world::Args),
     /// Bootstraps a cluster from new servers under random faults
-    Bootstrap(founding::Args),
+    Bootstrap(bootstrap::Args),
     /// Runs the SDK without a cluster, over faulty connections
-    Schedules(quick::Args),
+    Schedules(in_process::Args),
     /// Tests the leader's clock under stalls and leader changes
-    Clock(quick::Args),
+    Clock(in_process::Args),
     /// Tests the lock table with stale fencing tokens and expired sessions
-    Table(quick::Args),
+    Table(in_process::Args),
     /// Rechecks a saved client history, with every check that does not need the Raft log
     History {
         /// The history, as JSON lines
         file: PathBuf,
     },
     /// Feeds corrupted and forged input to every decoder
-    Fuzz(quick::Args),
+    Fuzz(in_process::Args),
 }
 
 fn main() -> ExitCode {
@@ -97,26 +97,26 @@ fn run(cli: Cli) -> anyhow::Result<Tally> {
         Suite::Failover(args) => world::run(Mode::Failover, &args),
         Suite::Placement(args) => world::run(Mode::Placement, &args),
         Suite::Deposed(args) => world::run(Mode::Deposed, &args),
-        Suite::Bootstrap(args) => founding::run(&args),
-        Suite::Clock(args) => quick::run(&args, "clock", clock_schedules::run),
-        Suite::Table(args) => quick::run(&args, "table", table_rules::run),
+        Suite::Bootstrap(args) => bootstrap::run(&args),
+        Suite::Clock(args) => in_process::run(&args, "clock", clock_schedules::run),
+        Suite::Table(args) => in_process::run(&args, "table", table_edge_cases::run),
         Suite::History { file } => history(&file),
-        Suite::Fuzz(args) => quick::run(&args, "fuzz", fuzz::run),
-        Suite::Schedules(args) => quick::run(&args, "schedules", schedules::run),
+        Suite::Fuzz(args) => in_process::run(&args, "fuzz", fuzz::run),
+        Suite::Schedules(args) => in_process::run(&args, "schedules", schedules::run),
     }?;
     if let Some(file) = &cli.tally {
-        std::fs::write(file, serde_json::to_string(&tally)?).context("the file for the counts")?;
+        std::fs::write(file, serde_json::to_string(&tally)?).context("failed to write the tally file")?;
     }
     Ok(tally)
 }
 
 fn history(file: &Path) -> anyhow::Result<Tally> {
     let lines = std::fs::read_to_string(file).with_context(|| file.display().to_string())?;
-    let summary = History::of_lines(&lines)?.check().map_err(|violation| anyhow!("{violation}"))?;
+    let summary = History::from_lines(&lines)?.check().map_err(|violation| anyhow!("{violation}"))?;
     let mut tally = Tally::default();
     tally.add("grants", summary.grants as u64);
     tally.add("writes accepted", summary.writes as u64);
-    tally.add("stale writes refused", summary.stale_writes_refused as u64);
+    tally.add("stale writes rejected", summary.stale_writes_rejected as u64);
     tally.add("unknown operations", summary.unknown as u64);
     Ok(tally)
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use raftlock_sim::world::Mode;
 
-use super::jobs::{bounded, share_out};
+use super::jobs::{bounded, run_parallel};
 use super::{Tally, process};
 
 /// Regression seeds, each of which triggers a rare case.
@@ -36,9 +36,9 @@ pub fn run(mode: Mode, args: &Args) -> anyhow::Result<Tally> {
     let fixtures = if args.from.is_none() && mode == Mode::Healing { fixtures()? } else { Vec::new() };
     let seeds = fixtures.into_iter().chain(from..from.saturating_add(args.seeds));
     let suite = suite(mode);
-    repeats(suite, from)?;
-    let all = share_out(args.jobs, seeds, |seed| {
-        let again = || format!("seed {seed}; again: tests/sim/run {suite} --seeds 1 --from {seed}");
+    check_deterministic(suite, from)?;
+    let all = run_parallel(args.jobs, seeds, |seed| {
+        let again = || format!("seed {seed}; to reproduce: tests/sim/run {suite} --seeds 1 --from {seed}");
         process::run(&[suite, "--seeds", "1", "--from", &seed.to_string()]).with_context(again)
     })?;
     match mode {
@@ -61,83 +61,83 @@ fn suite(mode: Mode) -> &'static str {
 }
 
 /// Checks that a seed produces the same run twice. Otherwise a failure could not be reproduced.
-fn repeats(suite: &str, seed: u64) -> anyhow::Result<()> {
-    let folder = tempfile::tempdir()?;
-    let file = folder.path().join("trace").display().to_string();
+fn check_deterministic(suite: &str, seed: u64) -> anyhow::Result<()> {
+    let directory = tempfile::tempdir()?;
+    let file = directory.path().join("trace").display().to_string();
     let trace = || {
         process::run(&[suite, "--seeds", "1", "--from", &seed.to_string(), "--trace", &file])?;
         std::fs::read_to_string(&file).with_context(|| file.clone())
     };
     let (first, second) = (trace()?, trace()?);
     if first != second {
-        let parted = first.lines().zip(second.lines()).position(|(one, other)| one != other);
-        bail!("seed {seed} gave two runs, which part at line {parted:?} of their traces");
+        let diverged = first.lines().zip(second.lines()).position(|(one, other)| one != other);
+        bail!("seed {seed} produced two different runs, which diverge at line {diverged:?} of their traces");
     }
     Ok(())
 }
 
 /// The minimum count of each event per 100 seeds of the `safety` suite. A run proves nothing if its faults never happened (check
-/// H11 in `tests/sim/README.md`). Minimums below [`OFTEN`] apply only to runs of at least [`RARE_SEEDS`] seeds, because in 100
+/// H11 in `tests/sim/README.md`). Minimums below [`FREQUENT_MIN`] apply only to runs of at least [`RARE_SEEDS`] seeds, because in 100
 /// seeds a rare event may by chance occur half as often as usual.
 const COVERED: [(&str, u64); 59] = [
     ("acknowledgements delivered to a deposed leader during a read", 3),
     ("acknowledgements held back", 30),
     ("acquires dropped", 100),
-    ("acquires refused: disk low", 200),
-    ("acquires refused: no right", 10),
-    ("acquires refused: too fast", 20),
+    ("acquires rejected: disk low", 200),
+    ("acquires rejected: permission denied", 10),
+    ("acquires rejected: rate limit", 20),
     ("acquires without a grant", 100),
     ("annotations", 300),
     ("bridges", 20),
-    ("clients cut off", 20),
     ("clients frozen", 20),
     ("clients killed", 20),
-    ("clients that ended right after their work", 10),
-    ("closed locks opened", 50),
+    ("clients partitioned", 20),
+    ("clients that exited right after their work", 10),
     ("delay spikes", 20),
     ("disk errors", 3),
     ("disks low", 50),
     ("disks stalled", 50),
     ("disks wiped", 2),
+    ("done marks cleared", 50),
     ("grants", 5_000),
-    ("guards lost", 20),
     ("guards lost to a revocation", 80),
+    ("guards lost", 20),
     ("holders told of their revocation", 80),
-    ("holds ended at once", 100),
+    ("holds revoked immediately", 100),
     ("holds revoked", 200),
     ("kills", 20),
+    ("lead calls completed", 200),
     ("leader changes", 100),
-    ("leaders cut off with a minority", 20),
-    ("leaders seen gone", 20),
-    ("leaders who finished", 200),
-    ("leases ended in the calm", 100),
-    ("links held up", 20),
-    ("locks found closed", 300),
-    ("nodes stalled", 50),
-    ("nodes stopped", 50),
-    ("nodes that ended and were replaced", 5),
-    ("nodes that moved", 50),
-    ("nodes that refuse", 20),
+    ("leader exits detected", 20),
+    ("leaders partitioned with a minority", 20),
+    ("leases expired in the calm phase", 100),
+    ("links delayed", 20),
+    ("locks found marked done", 300),
     ("one-way partitions", 20),
-    ("operators who hung up", 100),
     ("partitions of two", 20),
-    ("power cuts of all nodes", 20),
+    ("permissions withdrawn", 3),
+    ("power cuts of all servers", 20),
     ("power cuts, long", 20),
     ("power cuts, short", 20),
-    ("reads", 5_000),
     ("reads after elections", 40),
-    ("rights taken away", 3),
+    ("reads", 5_000),
+    ("servers rejecting connections", 20),
+    ("servers stalled", 50),
+    ("servers stopped", 50),
+    ("servers that exited and were replaced", 5),
+    ("servers that moved", 50),
     ("slow disks", 50),
     ("snapshots installed", 50),
-    ("stale writes refused", 5),
-    ("unary callers who hung up", 20),
+    ("stale writes rejected", 5),
+    ("transfer requests canceled", 100),
     ("unary grants", 200),
-    ("unary waits repeated", 200),
+    ("unary waits canceled", 20),
+    ("unary waits retried", 200),
     ("unknown operations", 1_000),
     ("work done once", 50),
     ("work finished", 50),
     ("work found done", 20),
-    ("work noted after a power cut of all nodes", 5),
+    ("work marked done after a power cut of all servers", 5),
     ("work that failed", 20),
 ];
 
@@ -159,7 +159,7 @@ const LIVENESS_COVERED: [(&str, u64); 14] = [
     ("servers with one link left", 5),
 ];
 
-const OFTEN: u64 = 50;
+const FREQUENT_MIN: u64 = 50;
 
 const RARE_SEEDS: u64 = 500;
 
@@ -170,7 +170,7 @@ fn covered(all: &Tally, seeds: u64) -> anyhow::Result<()> {
 
 fn reached(minimums: &[(&str, u64)], all: &Tally, seeds: u64) -> anyhow::Result<()> {
     let hundreds = seeds / 100;
-    let mut counted = minimums.iter().filter(|(_, least)| *least >= OFTEN || seeds >= RARE_SEEDS);
+    let mut counted = minimums.iter().filter(|(_, least)| *least >= FREQUENT_MIN || seeds >= RARE_SEEDS);
     let missing = counted.find(|(what, least)| all.get(what) < least * hundreds);
     if let Some((what, least)) = missing {
         bail!("H11: invalid: {what}: {}, less than {least} in a hundred seeds", all.get(what));
@@ -191,9 +191,9 @@ fn one(mode: Mode, seed: u64, trace: Option<&Path>) -> anyhow::Result<Tally> {
         }
         Err(failure) => {
             keep(&failure.trace)?;
-            let history = keep_history(suite, seed, &failure.history)?;
+            let history = save_history(suite, seed, &failure.history)?;
             bail!(
-                "{}; what the clients saw: {}; again, with all that happened: tests/sim/run {suite} --seeds 1 --from {seed} \
+                "{}; client history: {}; to reproduce with a trace: tests/sim/run {suite} --seeds 1 --from {seed} \
                  --trace FILE",
                 failure.what,
                 history.display()
@@ -203,10 +203,10 @@ fn one(mode: Mode, seed: u64, trace: Option<&Path>) -> anyhow::Result<Tally> {
 }
 
 /// Saves the history for `sim history`.
-fn keep_history(suite: &str, seed: u64, lines: &str) -> anyhow::Result<PathBuf> {
-    let folder = Path::new("target/failed");
-    std::fs::create_dir_all(folder).with_context(|| folder.display().to_string())?;
-    let file = folder.join(format!("{suite}-{seed}.jsonl"));
+fn save_history(suite: &str, seed: u64, lines: &str) -> anyhow::Result<PathBuf> {
+    let directory = Path::new("target/failed");
+    std::fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
+    let file = directory.join(format!("{suite}-{seed}.jsonl"));
     std::fs::write(&file, lines).with_context(|| file.display().to_string())?;
     Ok(file)
 }
@@ -222,11 +222,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_without_one_of_its_faults_is_invalid() {
+    fn a_run_with_too_few_faults_for_its_seed_count_is_invalid() {
         let mut all = Tally::default();
         COVERED.iter().for_each(|(what, least)| all.add(what, 2 * least));
         assert!(covered(&all, 200).is_ok());
-        assert!(covered(&all, 300).is_err(), "too few for so many");
-        assert!(covered(&Tally::default(), 99).is_ok(), "a few seeds need not have everything");
+        assert!(covered(&all, 300).is_err(), "too few faults for 300 seeds");
+        assert!(covered(&Tally::default(), 99).is_ok(), "no minimums apply below 100 seeds");
     }
 }

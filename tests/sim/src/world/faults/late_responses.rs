@@ -71,7 +71,7 @@ impl Faults {
         one_way: Duration,
         delays: impl IntoIterator<Item = Duration>,
     ) {
-        let (hosts, term, now) = (world.plan.hosts().iter().copied(), world.watch.last_term(), world.now());
+        let (hosts, term, now) = (world.plan.hosts().iter().copied(), world.checker.last_term(), world.now());
         let Some(leader) = hosts.clone().find(|host| world.leads(host, term)) else { return };
         let deliveries: Vec<_> = hosts.filter(|host| *host != leader).zip(delays).collect();
         for (other, _) in &deliveries {
@@ -104,7 +104,7 @@ impl Faults {
             }
             return;
         }
-        if world.watch.last_term() == fault.term {
+        if world.checker.last_term() == fault.term {
             return;
         }
         let since_election = now - *fault.elected_at.get_or_insert(now);
@@ -148,7 +148,7 @@ struct LogIndexes {
 
 /// A server's commit index and last log index. Both are zero if the server is down.
 fn log_indexes(world: &World, host: &str) -> LogIndexes {
-    let status = lock(&world.nodes).get(host).map(|node| node.status());
+    let status = lock(&world.servers).get(host).map(|server| server.status());
     status
         .map(|status| LogIndexes { committed: status.commit_index, last: status.last_log_index })
         .unwrap_or_default()

@@ -41,14 +41,14 @@ enum Undo {
     Thaw(usize),
     Thawed(usize),
     Disk(&'static str),
-    Room(&'static str),
+    DiskSpace(&'static str),
     Acl,
     Start(&'static str),
     Accept(&'static str),
 }
 
 /// A disk that will fail at a chosen call.
-struct Ordered {
+struct ScheduledDiskFault {
     host: &'static str,
     disk: SharedDisk,
     call: u64,
@@ -67,10 +67,10 @@ pub(crate) struct Faults {
     down: Vec<&'static str>,
     /// The server that lost its disk last, and the ID that it had before.
     lost: Option<(&'static str, u64)>,
-    ordered: Option<Ordered>,
+    disk_fault: Option<ScheduledDiskFault>,
     /// The slow disks. A disk with the value `n` completes its pending writes once every `n` simulation steps, on average.
     slow: BTreeMap<&'static str, u32>,
-    lives: BTreeMap<&'static str, u64>,
+    incarnations: BTreeMap<&'static str, u64>,
     /// Servers that were asked to stop, and are not down yet.
     stopping: Vec<&'static str>,
     /// In liveness mode, the servers outside the healed majority. Their faults are permanent.
@@ -84,8 +84,8 @@ enum Kind {
     Partition,
     OneWay,
     Bridge,
-    LeaderCutOff,
-    ClientCutOff,
+    LeaderPartitioned,
+    ClientPartitioned,
     HeldUp,
     SegmentsLost,
     Rejected,
@@ -101,9 +101,9 @@ enum Kind {
     DiskSlow,
     DiskStalled,
     DisksLow,
-    NodeStalled,
-    NodeStopped,
-    RightTaken,
+    ServerStalled,
+    ServerStopped,
+    PermissionWithdrawn,
 }
 
 /// Every kind of fault, with its tally key.
@@ -111,26 +111,26 @@ const KINDS: [(Kind, &str); 23] = [
     (Kind::Partition, "partitions of two"),
     (Kind::OneWay, "one-way partitions"),
     (Kind::Bridge, "bridges"),
-    (Kind::LeaderCutOff, "leaders cut off with a minority"),
-    (Kind::ClientCutOff, "clients cut off"),
-    (Kind::HeldUp, "links held up"),
+    (Kind::LeaderPartitioned, "leaders partitioned with a minority"),
+    (Kind::ClientPartitioned, "clients partitioned"),
+    (Kind::HeldUp, "links delayed"),
     (Kind::SegmentsLost, "segments lost"),
-    (Kind::Rejected, "nodes that refuse"),
+    (Kind::Rejected, "servers rejecting connections"),
     (Kind::Slow, "delay spikes"),
     (Kind::Kill, "kills"),
     (Kind::ShortPowerCut, "power cuts, short"),
     (Kind::LongPowerCut, "power cuts, long"),
-    (Kind::AllPowerCut, "power cuts of all nodes"),
+    (Kind::AllPowerCut, "power cuts of all servers"),
     (Kind::ClientFrozen, "clients frozen"),
     (Kind::ClientKilled, "clients killed"),
     (Kind::DiskWiped, "disks wiped"),
-    (Kind::DiskError, "disk errors ordered"),
+    (Kind::DiskError, "disk errors scheduled"),
     (Kind::DiskSlow, "slow disks"),
     (Kind::DiskStalled, "disks stalled"),
     (Kind::DisksLow, "disks low"),
-    (Kind::NodeStalled, "nodes stalled"),
-    (Kind::NodeStopped, "nodes stopped"),
-    (Kind::RightTaken, "rights taken away"),
+    (Kind::ServerStalled, "servers stalled"),
+    (Kind::ServerStopped, "servers stopped"),
+    (Kind::PermissionWithdrawn, "permissions withdrawn"),
 ];
 
 /// How a server goes down.
@@ -154,9 +154,9 @@ impl Faults {
             undo: Vec::new(),
             down: Vec::new(),
             lost: None,
-            ordered: None,
+            disk_fault: None,
             slow: BTreeMap::new(),
-            lives: BTreeMap::new(),
+            incarnations: BTreeMap::new(),
             stopping: Vec::new(),
             abandoned: Vec::new(),
             late_responses: None,
@@ -165,16 +165,16 @@ impl Faults {
     }
 
     /// Whether any fault was injected. A run without faults proves nothing (check H11 in `tests/sim/README.md`).
-    pub(crate) fn have_bitten(&self) -> bool {
+    pub(crate) fn any_injected(&self) -> bool {
         let mut names = KINDS.iter().map(|(_, name)| *name).chain([HELD_BACK]);
         !self.abandoned.is_empty() || names.any(|name| self.tally.get(name) > 0)
     }
 
     /// Injects and heals the faults that are due. Called before each simulation step of the chaos phase.
-    pub(crate) fn go_on(&mut self, world: &mut World) -> Result<(), String> {
-        self.look_after(world)?;
+    pub(crate) fn inject_due(&mut self, world: &mut World) -> Result<(), String> {
+        self.maintain(world)?;
         if world.shared.blackout.swap(false, Ordering::Relaxed) {
-            self.inject(world, (Kind::AllPowerCut, "power cuts of all nodes"));
+            self.inject(world, (Kind::AllPowerCut, "power cuts of all servers"));
         }
         if world.plan.late_responses {
             self.hold_responses_if_due(world);
@@ -190,8 +190,8 @@ impl Faults {
 
     /// Heals all faults.
     pub(crate) fn over(&mut self, world: &mut World) {
-        if let Some(ordered) = self.ordered.take_if(|ordered| ordered.hit.is_none()) {
-            lock(&ordered.disk).fail_at(0, Fault::Eio);
+        if let Some(disk_fault) = self.disk_fault.take_if(|disk_fault| disk_fault.hit.is_none()) {
+            lock(&disk_fault.disk).fail_at(0, Fault::Eio);
         }
         self.late_responses = None;
         for (_, undo) in std::mem::take(&mut self.undo) {
@@ -211,11 +211,11 @@ impl Faults {
     pub(crate) fn freeze(&mut self, world: &World, host: &'static str, time: Duration) {
         world.say(&format!("{host} is frozen for {time:?}"));
         self.stall(world, host, time.as_millis() as u64);
-        self.tally.add("nodes stalled", 1);
+        self.tally.add("servers stalled", 1);
     }
 
     /// Heals the faults that are due, restarts exited processes, and replaces failed disks. Called before each simulation step.
-    pub(crate) fn look_after(&mut self, world: &mut World) -> Result<(), String> {
+    pub(crate) fn maintain(&mut self, world: &mut World) -> Result<(), String> {
         let now = world.now();
         let (due, later) = std::mem::take(&mut self.undo).into_iter().partition(|(at, _)| *at <= now);
         self.undo = later;
@@ -238,8 +238,8 @@ impl Faults {
         for (host, _) in managers.iter().filter(|(_, manager)| stopped(manager)) {
             self.take_down(world, host, Down::Process, Disk::boot, 20..2_500);
         }
-        self.look_at_ordered(world)?;
-        self.replace_the_ended(world)
+        self.check_disk_fault(world)?;
+        self.replace_exited(world)
     }
 
     fn later(&mut self, world: &World, ms: std::ops::Range<u64>, undo: Undo) {
@@ -257,7 +257,7 @@ impl Faults {
                 world.sim.set_link_max_message_latency(one, other, *world.plan.delay(one, other).end());
             }
             Undo::Thaw(at) => {
-                world.ices[at].thaw();
+                world.freezers[at].thaw();
                 self.undo.push((world.now() + THAW, Undo::Thawed(at)));
             }
             Undo::Thawed(at) => {
@@ -265,26 +265,26 @@ impl Faults {
                 world.shared.history.resumed_at(&name, world.now());
             }
             Undo::Accept(host) => {
-                lock(&world.network.refusing).remove(host);
+                lock(&world.network.closed_hosts).remove(host);
             }
             Undo::Disk(host) => {
                 self.slow.remove(host);
                 lock(&world.valves)[host].open();
             }
-            Undo::Room(host) => {
+            Undo::DiskSpace(host) => {
                 lock(&world.low_disks).remove(host);
             }
-            Undo::Acl => world.rights.iter().for_each(|rights| rights.write(None)),
+            Undo::Acl => world.acl.iter().for_each(|acl| acl.write(None)),
             Undo::Start(host) => {
                 world.say(&format!("{host} starts"));
                 self.down.retain(|down| *down != host);
-                lock(&world.network.refusing).remove(host);
+                lock(&world.network.closed_hosts).remove(host);
                 world.plan.hosts().iter().filter(|other| **other != host).for_each(|other| {
                     world.sim.repair(host, *other);
                 });
                 if let Some(port) = self.ports.as_mut().map(|ports| ports.u16(PEER_PORT..PEER_PORT + 3)) {
                     let before = lock(&world.network.moved).insert(host, port).unwrap_or(PEER_PORT);
-                    self.tally.add("nodes that moved", u64::from(port != before));
+                    self.tally.add("servers that moved", u64::from(port != before));
                 }
                 world.sim.bounce(host);
             }
@@ -323,20 +323,20 @@ impl Faults {
                     one != bridge && other != bridge && side(one) != side(other)
                 })
             }
-            Kind::LeaderCutOff => {
+            Kind::LeaderPartitioned => {
                 let Some((leader, _)) = world.leader() else { return false };
                 let friend = self.rng.bool().then(|| hosts[self.rng.usize(0..hosts.len())]);
-                let friend = friend.filter(|_| world.plan.founders > 3);
+                let friend = friend.filter(|_| world.plan.initial_voters > 3);
                 let inside = |host: &str| host == leader || Some(host) == friend;
                 let ms = self.rng.u64(300..8_000);
                 self.cut(world, ms, |one, other| inside(one) != inside(other))
             }
-            Kind::ClientCutOff => {
+            Kind::ClientPartitioned => {
                 let client = self.some_client(world).1;
                 let ms = self.rng.u64(200..12_000);
-                for node in hosts {
-                    world.sim.partition(client, *node);
-                    self.later(world, ms..ms + 1, Undo::Repair(client, node));
+                for server in hosts {
+                    world.sim.partition(client, *server);
+                    self.later(world, ms..ms + 1, Undo::Repair(client, server));
                 }
                 true
             }
@@ -359,11 +359,11 @@ impl Faults {
                 // A firewall rejects connections to the server, so its peers conclude that its process has exited.
                 let leader = world.leader().map(|(host, _)| host).filter(|_| self.rng.bool());
                 let Some(host) = leader.or_else(|| self.some_up(world)) else { return false };
-                let cut_off: Vec<&str> = hosts.iter().copied().filter(|_| self.rng.bool()).collect();
+                let partitioned: Vec<&str> = hosts.iter().copied().filter(|_| self.rng.bool()).collect();
                 let ms = self.rng.u64(100..6_000);
-                lock(&world.network.refusing).insert(host);
+                lock(&world.network.closed_hosts).insert(host);
                 self.later(world, ms..ms + 1, Undo::Accept(host));
-                let is_cut = |one: &str| cut_off.contains(&one);
+                let is_cut = |one: &str| partitioned.contains(&one);
                 self.cut(world, ms, |one, other| {
                     (one == host && is_cut(other)) || (other == host && is_cut(one))
                 });
@@ -388,7 +388,7 @@ impl Faults {
                 true
             }
             Kind::AllPowerCut => {
-                let up: Vec<&'static str> = lock(&world.nodes).keys().copied().collect();
+                let up: Vec<&'static str> = lock(&world.servers).keys().copied().collect();
                 for host in &up {
                     let down = self.power_cut();
                     self.take_down(world, host, down, Disk::boot, 50..3_000);
@@ -401,7 +401,7 @@ impl Faults {
                 if world.shared.history.is_paused(&name) {
                     return false;
                 }
-                world.ices[at].freeze();
+                world.freezers[at].freeze();
                 world.shared.history.paused_at(&name, world.now());
                 self.later(world, 100..15_000, Undo::Thaw(at));
                 true
@@ -430,25 +430,25 @@ impl Faults {
                 let ms = self.rng.u64(1_000..8_000);
                 for host in hosts.iter().copied().filter(|host| all || *host == one) {
                     lock(&world.low_disks).insert(host);
-                    self.later(world, ms..ms + 1, Undo::Room(host));
+                    self.later(world, ms..ms + 1, Undo::DiskSpace(host));
                 }
                 true
             }
-            Kind::NodeStopped => {
+            Kind::ServerStopped => {
                 let leader = world.leader().map(|(host, _)| host).filter(|_| self.rng.bool());
                 let Some(host) = leader.or_else(|| self.some_up(world)) else { return false };
                 lock(&world.managers)[host].stop.notify_one();
                 self.stopping.push(host);
                 true
             }
-            Kind::RightTaken => {
-                let Some(rights) = &world.rights else { return false };
-                rights.write(Some(self.rng.usize(0..world.plan.locks)));
+            Kind::PermissionWithdrawn => {
+                let Some(acl) = &world.acl else { return false };
+                acl.write(Some(self.rng.usize(0..world.plan.locks)));
                 // The fault must outlast the five-second interval at which servers reload the ACL file.
                 self.later(world, 6_000..15_000, Undo::Acl);
                 true
             }
-            Kind::NodeStalled => {
+            Kind::ServerStalled => {
                 // A stalled leader can do the most harm.
                 let leader = world.leader().map(|(host, _)| host).filter(|_| self.rng.bool());
                 let Some(host) = leader.or_else(|| self.some_up(world)) else { return false };
@@ -498,11 +498,11 @@ impl Faults {
         ms: std::ops::Range<u64>,
     ) {
         let id = disk_id(world.plan.seed, host);
-        let disk = simdisk::mounted(&id).expect("every node has a disk");
+        let disk = simdisk::mounted(&id).expect("every server has a disk");
         lock(&disk).kill();
         let keep = match down {
             Down::Process => {
-                lock(&world.network.refusing).insert(host);
+                lock(&world.network.closed_hosts).insert(host);
                 100
             }
             Down::Machine { keep } => {
@@ -511,7 +511,7 @@ impl Faults {
                 keep
             }
         };
-        lock(&world.nodes).remove(host);
+        lock(&world.servers).remove(host);
         lock(&world.ended).remove(host);
         world.sim.crash(host);
         self.down.push(host);
@@ -530,8 +530,8 @@ impl Faults {
         }
         world.shared.history.died(&name, world.now());
         world.sim.crash(host);
-        *self.lives.entry(host).or_insert(1) += 1;
-        world.ices[at].thaw();
+        *self.incarnations.entry(host).or_insert(1) += 1;
+        world.freezers[at].thaw();
         world.sim.bounce(host);
         true
     }
@@ -545,11 +545,11 @@ impl Faults {
     /// Wipes or corrupts a server's disk, or schedules an I/O error. Does nothing unless the cluster is fully healthy.
     fn lose_a_disk(&mut self, world: &mut World, kind: Kind) -> bool {
         // A server with an empty disk replaces its old member automatically only if it has the old address.
-        if self.ports.is_some() || self.ordered.is_some() || !self.is_whole(world) {
+        if self.ports.is_some() || self.disk_fault.is_some() || !self.is_fully_healthy(world) {
             return false;
         }
         let Some(host) = self.some_up(world) else { return false };
-        self.lost = Some((host, id_of(&lock(&world.nodes)[host])));
+        self.lost = Some((host, id_of(&lock(&world.servers)[host])));
         if kind == Kind::DiskWiped {
             self.take_down(world, host, Down::Machine { keep: 0 }, |_| Disk::new(), 50..3_000);
             return true;
@@ -562,10 +562,10 @@ impl Faults {
             1 => Fault::Eio,
             _ => Fault::Enospc,
         };
-        let disk = simdisk::mounted(&disk_id(world.plan.seed, host)).expect("every node has a disk");
+        let disk = simdisk::mounted(&disk_id(world.plan.seed, host)).expect("every server has a disk");
         let call = lock(&disk).ops() + self.rng.u64(1..60);
         lock(&disk).fail_at(call, fault);
-        self.ordered = Some(Ordered { host, disk, call, hit: None });
+        self.disk_fault = Some(ScheduledDiskFault { host, disk, call, hit: None });
         true
     }
 
@@ -573,42 +573,42 @@ impl Faults {
     /// Otherwise the server gets an empty disk, as it would from an operator who knew of the corruption.
     fn flip_a_bit(&mut self, world: &mut World, host: &'static str) {
         let file = ["raft.db", "raft.db-wal", "snapshots.db"][self.rng.usize(0..3)];
-        let place = self.rng.f64();
+        let position = self.rng.f64();
         let look = format!("{}-look", disk_id(world.plan.seed, host));
-        let mut refused = false;
+        let mut rejected = false;
         let flip = |mut left: Media| {
             if let Some(bytes) = left.file_mut(file).filter(|bytes| !bytes.is_empty()) {
-                let bit = (place * (8 * bytes.len()) as f64) as usize;
+                let bit = (position * (8 * bytes.len()) as f64) as usize;
                 bytes[bit / 8] ^= 1 << (bit % 8);
             }
             simdisk::mount(&look, Disk::boot(left.clone()));
-            refused = Store::open(StoreOptions::simulated(simdisk::VFS, &look))
+            rejected = Store::open(StoreOptions::simulated(simdisk::VFS, &look))
                 .map(|store| store.abandon())
                 .is_err();
             simdisk::unmount(&look);
-            if refused { Disk::boot(left) } else { Disk::new() }
+            if rejected { Disk::boot(left) } else { Disk::new() }
         };
         self.take_down(world, host, Down::Machine { keep: 100 }, flip, 50..1_000);
-        self.tally.add("flipped bits refused", refused.into());
-        self.tally.add("flipped bits that nobody can see", (!refused).into());
+        self.tally.add("flipped bits rejected", rejected.into());
+        self.tally.add("flipped bits undetected", (!rejected).into());
     }
 
     /// Checks that a server exits promptly after its scheduled disk fault has occurred.
-    fn look_at_ordered(&mut self, world: &mut World) -> Result<(), String> {
-        let Some(ordered) = &mut self.ordered else { return Ok(()) };
+    fn check_disk_fault(&mut self, world: &mut World) -> Result<(), String> {
+        let Some(disk_fault) = &mut self.disk_fault else { return Ok(()) };
         let now = world.now();
-        if ordered.hit.is_none() && lock(&ordered.disk).ops() >= ordered.call {
-            ordered.hit = Some(now);
+        if disk_fault.hit.is_none() && lock(&disk_fault.disk).ops() >= disk_fault.call {
+            disk_fault.hit = Some(now);
             self.tally.add("disk errors", 1);
-            world.say(&format!("the disk of {} fails", ordered.host));
+            world.say(&format!("the disk of {} fails", disk_fault.host));
         }
-        let serves = lock(&world.nodes).contains_key(ordered.host);
-        match ordered.hit {
+        let serves = lock(&world.servers).contains_key(disk_fault.host);
+        match disk_fault.hit {
             Some(at) if serves && now > at + FAILED_FOR => {
-                Err(format!("{} goes on {:?} after its disk failed", ordered.host, now - at))
+                Err(format!("{} is still running {:?} after its disk failed", disk_fault.host, now - at))
             }
             Some(_) if !serves => {
-                self.ordered = None;
+                self.disk_fault = None;
                 Ok(())
             }
             _ => Ok(()),
@@ -617,17 +617,17 @@ impl Faults {
 
     /// Restarts each server that has exited with an empty disk. Fails unless the server exited because it was removed, had stale
     /// data, or suffered an injected disk failure.
-    fn replace_the_ended(&mut self, world: &mut World) -> Result<(), String> {
+    fn replace_exited(&mut self, world: &mut World) -> Result<(), String> {
         let ended: Vec<(&'static str, NodeError)> =
             lock(&world.ended).iter().map(|(host, why)| (*host, why.clone())).collect();
         for (host, why) in ended {
             let lost = self.lost.is_some_and(|(lost, _)| lost == host);
-            let asks = matches!(why, NodeError::Removed | NodeError::StaleStorage(_));
-            if !(asks || lost && is_of_the_disk(&why)) {
-                return Err(format!("{host} ended: {why}"));
+            let needs_wipe = matches!(why, NodeError::Removed | NodeError::StaleStorage(_));
+            if !(needs_wipe || lost && is_disk_failure(&why)) {
+                return Err(format!("{host} exited: {why}"));
             }
-            world.say(&format!("{host} ended: {why}; it gets an empty disk"));
-            self.tally.add("nodes that ended and were replaced", 1);
+            world.say(&format!("{host} exited: {why}; it gets an empty disk"));
+            self.tally.add("servers that exited and were replaced", 1);
             self.take_down(world, host, Down::Machine { keep: 0 }, |_| Disk::new(), REPLACED_AFTER_MS);
         }
         Ok(())
@@ -636,21 +636,21 @@ impl Faults {
     /// Whether all servers are up, no fault is active, every member is alive and caught up, and any server that lost its disk has
     /// rejoined. Faults that only reject new locks are ignored. The leader's whole log must also be committed: an uncommitted
     /// membership change could be lost with the leader, and the old member would then still be needed.
-    fn is_whole(&mut self, world: &World) -> bool {
+    fn is_fully_healthy(&mut self, world: &World) -> bool {
         let Some((_, leader)) = world.leader() else { return false };
         let status = leader.status();
-        let is_well =
+        let is_healthy =
             |member: &MemberStatus| member.state == "alive" && member.lag.is_none_or(|lag| lag < 20);
         let is_old = |member: &MemberStatus| self.lost.is_some_and(|(_, id)| member.id == id);
         let voters = status.members.iter().filter(|member| member.role == "voter").count();
-        let up = lock(&world.nodes).len();
+        let up = lock(&world.servers).len();
         let all_up = up == world.plan.hosts().len() || world.now() < world.plan.joins_at.unwrap_or_default();
         let whole = self.down.is_empty()
-            && self.undo.iter().all(|(_, undo)| matches!(undo, Undo::Room(_) | Undo::Acl))
+            && self.undo.iter().all(|(_, undo)| matches!(undo, Undo::DiskSpace(_) | Undo::Acl))
             && all_up
             && status.commit_index == status.last_log_index
-            && voters == world.plan.founders
-            && status.members.iter().all(|member| is_well(member) && !is_old(member));
+            && voters == world.plan.initial_voters
+            && status.members.iter().all(|member| is_healthy(member) && !is_old(member));
         if whole {
             self.lost = None;
         }
@@ -663,8 +663,8 @@ impl Faults {
     }
 
     fn some_up(&mut self, world: &World) -> Option<&'static str> {
-        let nodes = lock(&world.nodes);
-        let up: Vec<&'static str> = nodes.keys().copied().collect();
+        let servers = lock(&world.servers);
+        let up: Vec<&'static str> = servers.keys().copied().collect();
         (!up.is_empty()).then(|| up[self.rng.usize(0..up.len())])
     }
 
@@ -687,7 +687,7 @@ impl Faults {
 
     /// The name of the client process that is currently running on `host`.
     fn process(&self, host: &str) -> String {
-        format!("{host}.{}", self.lives.get(host).unwrap_or(&1))
+        format!("{host}.{}", self.incarnations.get(host).unwrap_or(&1))
     }
 }
 
@@ -706,11 +706,11 @@ fn heal_links(world: &World, hosts: &[&'static str]) {
     }
 }
 
-fn id_of(node: &Node) -> u64 {
-    node.status().node.map_or(0, |node| node.id)
+fn id_of(server: &Node) -> u64 {
+    server.status().node.map_or(0, |server| server.id)
 }
 
 /// Whether a disk failure can cause this exit error.
-fn is_of_the_disk(why: &NodeError) -> bool {
+fn is_disk_failure(why: &NodeError) -> bool {
     matches!(why, NodeError::Store(_) | NodeError::Raft(_))
 }

@@ -61,7 +61,7 @@ impl Faults {
                 true => ONE_LINK_LEFT,
                 false => FATES[self.rng.usize(0..FATES.len())],
             };
-            if lock(&world.nodes).contains_key(host) {
+            if lock(&world.servers).contains_key(host) {
                 self.tally.add(name, 1);
                 world.say(&format!("{host}: {name}"));
                 self.inflict(world, host, fate, &majority);
@@ -86,7 +86,7 @@ impl Faults {
             Undo::Repair(one, other) | Undo::Release(one, other) | Undo::Latency(one, other) => {
                 self.abandoned.contains(one) || self.abandoned.contains(other)
             }
-            Undo::Disk(host) | Undo::Room(host) | Undo::Start(host) | Undo::Accept(host) => {
+            Undo::Disk(host) | Undo::DiskSpace(host) | Undo::Start(host) | Undo::Accept(host) => {
                 self.abandoned.contains(host)
             }
             Undo::Thaw(_) | Undo::Thawed(_) | Undo::Acl => false,
@@ -96,12 +96,12 @@ impl Faults {
     /// The smallest majority of the voters. A server that lost its disk may not be a voter again yet, so it is never chosen. The
     /// leader is left out more often than by chance, because a faulty leader can do the most harm.
     fn choose_majority(&mut self, world: &World, leader: Option<&'static str>) -> Vec<&'static str> {
-        let mut voters = world.plan.hosts()[..world.plan.founders].to_vec();
+        let mut voters = world.plan.hosts()[..world.plan.initial_voters].to_vec();
         self.rng.shuffle(&mut voters);
         let avoided = leader.filter(|_| self.rng.bool());
         let lost = self.lost.map(|(host, _)| host);
         voters.sort_by_key(|host| (Some(*host) == lost, Some(*host) == avoided));
-        voters.truncate(world.plan.founders / 2 + 1);
+        voters.truncate(world.plan.initial_voters / 2 + 1);
         let is_outside = leader.is_some_and(|leader| !voters.contains(&leader));
         self.tally.add("leaders outside the majority", is_outside.into());
         voters

@@ -28,15 +28,15 @@ use crate::world::clients::sdk_builder;
 use crate::world::conditions::Conditions;
 use crate::world::freeze::Freezer;
 use crate::world::hosts::{
-    self, CLIENT_PORT, Ended, LowDisks, Managers, Nodes, PEER_PORT, ServiceManager, SimSpace,
+    self, CLIENT_PORT, ExitErrors, LowDisks, Managers, RunningServers, PEER_PORT, ServiceManager, SimSpace,
 };
 use crate::world::lock;
 use crate::world::network::Network;
 use crate::world::operator::OPERATOR;
-use crate::world::plan::NODES;
+use crate::world::plan::SERVERS;
 use crate::world::reader::connect;
 use crate::world::run::{TICK, Trace};
-use crate::world::watch::Watch;
+use crate::world::log_checker::LogChecker;
 
 /// A server's name, from `n1` to `n6`. It is also the name of its host and its disk.
 pub type Server = &'static str;
@@ -63,12 +63,12 @@ pub struct Cluster {
     /// The random seed of the most recently created SDK client.
     client_seed: Rc<Cell<u64>>,
     clock_offset: Arc<Mutex<Duration>>,
-    nodes: Nodes,
-    ended: Ended,
+    servers: RunningServers,
+    ended: ExitErrors,
     managers: Managers,
     low_disks: LowDisks,
     network: Network,
-    watch: Watch,
+    checker: LogChecker,
 }
 
 /// Servers.
@@ -76,7 +76,7 @@ impl Cluster {
     /// Bootstraps a cluster of the first `N` servers, and makes them the seeds of all others. Returns them once they are ready: first
     /// the leader, then the followers in the order of their member IDs.
     pub async fn bootstrap<const N: usize>(&self) -> [Server; N] {
-        let mut servers: [Server; N] = std::array::from_fn(|at| NODES[at]);
+        let mut servers: [Server; N] = std::array::from_fn(|at| SERVERS[at]);
         let seeds = servers.map(|seed| format!("{seed}:{PEER_PORT}"));
         self.configure_all(|settings| settings.config.seeds = seeds.to_vec());
         for server in servers {
@@ -111,7 +111,7 @@ impl Cluster {
 
     /// Starts a server, and returns the error if it refuses to start.
     pub async fn try_start(&self, server: Server) -> Result<(), NodeError> {
-        assert!(lock(&self.network.refusing).remove(server), "{server} is already running");
+        assert!(lock(&self.network.closed_hosts).remove(server), "{server} is already running");
         self.change_host(move |sim| sim.bounce(server)).await;
         self.until("the server starts", || self.is_running(server) || self.has_exited(server)).await;
         if self.is_running(server) { Ok(()) } else { Err(self.exit_error(server).await) }
@@ -119,10 +119,10 @@ impl Cluster {
 
     /// Kills a server, as SIGKILL does: its connections close, and what it has written stays on its disk.
     pub async fn kill(&self, server: Server) {
-        assert!(lock(&self.network.refusing).insert(server), "{server} is not running");
+        assert!(lock(&self.network.closed_hosts).insert(server), "{server} is not running");
         let left = self.copy_disk(server);
         lock(&simdisk::mounted(server).expect("every server has a disk")).kill();
-        lock(&self.nodes).remove(server);
+        lock(&self.servers).remove(server);
         self.change_host(move |sim| sim.crash(server)).await;
         self.restore_disk(server, left);
     }
@@ -191,13 +191,13 @@ impl Cluster {
 
     /// Cuts a server's links to all other servers.
     pub fn isolate(&self, server: Server) {
-        NODES.into_iter().filter(|other| *other != server).for_each(|other| self.cut(server, other));
+        SERVERS.into_iter().filter(|other| *other != server).for_each(|other| self.cut(server, other));
     }
 
     /// Repairs all links.
     pub fn heal(&self) {
-        for (at, one) in NODES.into_iter().enumerate() {
-            NODES[at + 1..].iter().for_each(|other| turmoil::repair(one, *other));
+        for (at, one) in SERVERS.into_iter().enumerate() {
+            SERVERS[at + 1..].iter().for_each(|other| turmoil::repair(one, *other));
         }
     }
 
@@ -214,7 +214,7 @@ impl Cluster {
     pub fn client(&self, owner: &str) -> Client {
         self.client_seed.update(|seed| seed + 1);
         let seed = self.client_seed.get();
-        let builder = sdk_builder(self.network.clone(), &NODES, OPERATOR, 1.0, Freezer::default(), seed);
+        let builder = sdk_builder(self.network.clone(), &SERVERS, OPERATOR, 1.0, Freezer::default(), seed);
         builder.owner(owner).lazy().expect("valid settings")
     }
 
@@ -260,12 +260,12 @@ impl Cluster {
 impl Cluster {
     /// The servers that are running.
     pub fn running(&self) -> Vec<Server> {
-        lock(&self.nodes).keys().copied().collect()
+        lock(&self.servers).keys().copied().collect()
     }
 
     /// A running server's status. Takes no simulated time.
     pub fn status(&self, server: Server) -> StatusResponse {
-        let status = lock(&self.nodes).get(server).map(|node| node.status());
+        let status = lock(&self.servers).get(server).map(|running| running.status());
         status.unwrap_or_else(|| panic!("{server} is not running; {}", self.describe()))
     }
 
@@ -284,7 +284,7 @@ impl Cluster {
         self.eventually("a leader is elected", async || {
             let statuses = self.running().into_iter().map(|server| (server, self.status(server)));
             let leads = |status: &StatusResponse| {
-                status.ready && status.node.as_ref().is_some_and(|node| node.role == "leader")
+                status.ready && status.node.as_ref().is_some_and(|member| member.role == "leader")
             };
             let (server, status) = statuses.max_by_key(|(_, status)| (status.term, leads(status)))?;
             leads(&status).then_some(server)
@@ -320,7 +320,7 @@ impl Cluster {
 
 impl Cluster {
     pub(super) fn new(sim: &mut turmoil::Sim<'_>, seed: u64) -> Cluster {
-        let settings = NODES.map(|server| {
+        let settings = SERVERS.map(|server| {
             let config =
                 Config { bootstrap_expect: None, ..hosts::config(server, server.to_owned(), &[], 0) };
             (server, ServerSettings { config, extra: ExtraConfig::default(), rules: RULES_NEWEST })
@@ -331,16 +331,16 @@ impl Cluster {
             host_changes: Rc::default(),
             client_seed: Rc::new(Cell::new(seed << 32)),
             clock_offset: Arc::default(),
-            nodes: Nodes::default(),
-            ended: Ended::default(),
+            servers: RunningServers::default(),
+            ended: ExitErrors::default(),
             managers: Managers::default(),
             low_disks: LowDisks::default(),
             network: Network { conditions: Some(Arc::new(conditions)), ..Network::default() },
-            watch: Watch::new((1.0, 1.0), Trace::default()),
+            checker: LogChecker::new((1.0, 1.0), Trace::default()),
         };
-        for server in NODES {
+        for server in SERVERS {
             simdisk::mount(server, Disk::new());
-            lock(&cluster.network.refusing).insert(server);
+            lock(&cluster.network.closed_hosts).insert(server);
             let cluster = cluster.clone();
             sim.host(server, move || cluster.clone().serve(server));
             sim.crash(server);
@@ -351,8 +351,8 @@ impl Cluster {
     /// The process of one server.
     async fn serve(self, server: Server) -> turmoil::Result {
         let ServerSettings { config, extra, rules } = self.settings.borrow()[server].clone();
-        let Network { refusing, moved, .. } = self.network.clone();
-        let usual = hosts::environment(1.0, Some(self.watch.of(server)), refusing, moved);
+        let Network { closed_hosts, moved, .. } = self.network.clone();
+        let usual = hosts::environment(1.0, Some(self.checker.of(server)), closed_hosts, moved);
         let environment = Environment {
             net: Arc::new(self.network.of(server).expect("the network has conditions")),
             clock: Arc::new(OffsetClock { clock: usual.clock.clone(), offset: self.clock_offset }),
@@ -362,7 +362,7 @@ impl Cluster {
         };
         let manager = ServiceManager::default();
         lock(&self.managers).insert(server, manager.clone());
-        hosts::serve(server, config, extra, environment, self.nodes, self.ended, manager).await
+        hosts::serve(server, config, extra, environment, self.servers, self.ended, manager).await
     }
 
     async fn change_host(&self, change: impl FnOnce(&mut turmoil::Sim<'_>) + 'static) {
@@ -381,22 +381,22 @@ impl Cluster {
 
     pub(super) fn check_end(&self) {
         self.check_log();
-        let has_exited = NODES.iter().any(|server| self.has_exited(server));
+        let has_exited = SERVERS.iter().any(|server| self.has_exited(server));
         assert!(!has_exited, "a server exited unexpectedly; {}", self.describe());
     }
 
     pub(super) fn describe(&self) -> String {
-        hosts::describe(&self.nodes, &self.ended)
+        hosts::describe(&self.servers, &self.ended)
     }
 
     fn check_log(&self) {
-        if let Some(violation) = self.watch.broken() {
+        if let Some(violation) = self.checker.broken() {
             panic!("{violation}; {}", self.describe());
         }
     }
 
     fn is_running(&self, server: Server) -> bool {
-        lock(&self.nodes).contains_key(server)
+        lock(&self.servers).contains_key(server)
     }
 
     fn has_exited(&self, server: Server) -> bool {

@@ -14,14 +14,14 @@ use tokio::time::{Instant, sleep_until};
 use crate::world::lock;
 
 /// The buffer size for each direction, in bytes.
-const UNDER_WAY: usize = 64 * 1024;
+const BUFFER_BYTES: usize = 64 * 1024;
 
 /// Data is delayed in pieces of at most this many bytes.
 const PIECE: usize = 4 * 1024;
 
 /// A handle to all connections of one client. Clones share the same state.
 #[derive(Clone)]
-pub(super) struct Lines(Arc<Shared>);
+pub(super) struct Connections(Arc<Shared>);
 
 struct Shared {
     state: Mutex<State>,
@@ -36,17 +36,17 @@ struct State {
     /// Whether dials fail with "connection refused".
     down: bool,
     /// Whether data from the leader is discarded.
-    deaf: bool,
+    drops_responses: bool,
     /// Canceling this token closes all open connections.
     cut: CancellationToken,
 }
 
-impl Lines {
+impl Connections {
     /// Creates connections to the server that reads from `accepted`.
-    pub(super) fn new(seed: u64, delay_ms: u64, accepted: mpsc::UnboundedSender<DuplexStream>) -> Lines {
+    pub(super) fn new(seed: u64, delay_ms: u64, accepted: mpsc::UnboundedSender<DuplexStream>) -> Connections {
         let rng = fastrand::Rng::with_seed(seed);
-        let state = State { rng, delay_ms, down: false, deaf: false, cut: CancellationToken::new() };
-        Lines(Arc::new(Shared { state: Mutex::new(state), accepted }))
+        let state = State { rng, delay_ms, down: false, drops_responses: false, cut: CancellationToken::new() };
+        Connections(Arc::new(Shared { state: Mutex::new(state), accepted }))
     }
 
     /// Closes all connections.
@@ -62,9 +62,9 @@ impl Lines {
 
     /// Starts or stops discarding data from the leader. Stopping closes all connections, because a connection that has lost bytes
     /// cannot continue.
-    pub(super) fn set_deaf(&self, deaf: bool) {
-        let was_deaf = std::mem::replace(&mut lock(&self.0.state).deaf, deaf);
-        if was_deaf && !deaf {
+    pub(super) fn set_drops_responses(&self, drops_responses: bool) {
+        let was_dropping = std::mem::replace(&mut lock(&self.0.state).drops_responses, drops_responses);
+        if was_dropping && !drops_responses {
             self.cut();
         }
     }
@@ -72,7 +72,7 @@ impl Lines {
     /// Ends all faults.
     pub(super) fn heal(&self) {
         self.set_down(false);
-        self.set_deaf(false);
+        self.set_drops_responses(false);
         lock(&self.0.state).delay_ms = 1;
     }
 
@@ -85,8 +85,8 @@ impl Lines {
             }
             state.cut.clone()
         };
-        let (ours, near) = duplex(UNDER_WAY);
-        let (far, theirs) = duplex(UNDER_WAY);
+        let (ours, near) = duplex(BUFFER_BYTES);
+        let (far, theirs) = duplex(BUFFER_BYTES);
         self.0.accepted.send(theirs).map_err(|_| io::ErrorKind::ConnectionRefused)?;
         let ((near_read, near_write), (far_read, far_write)) = (split(near), split(far));
         let there = self.clone().pump(near_read, far_write, false);
@@ -133,7 +133,7 @@ impl Lines {
     /// Chooses the delay for one piece of data. Returns `None` if the piece is to be discarded.
     fn delay(&self, from_leader: bool) -> Option<Duration> {
         let mut state = lock(&self.0.state);
-        if from_leader && state.deaf {
+        if from_leader && state.drops_responses {
             return None;
         }
         let longest = state.delay_ms;

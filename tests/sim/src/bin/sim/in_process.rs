@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::Tally;
-use super::jobs::{bounded, share_out};
+use super::jobs::{bounded, run_parallel};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -23,8 +23,8 @@ pub fn run(
     name: &str,
     suite: impl Fn(u64) -> Result<Tally, String> + Sync,
 ) -> anyhow::Result<Tally> {
-    share_out(args.jobs, args.from..args.from.saturating_add(args.seeds), |seed| {
-        let again = |wrong| anyhow::anyhow!("{wrong}; again: tests/sim/run {name} --seeds 1 --from {seed}");
+    run_parallel(args.jobs, args.from..args.from.saturating_add(args.seeds), |seed| {
+        let again = |wrong| anyhow::anyhow!("{wrong}; to reproduce: tests/sim/run {name} --seeds 1 --from {seed}");
         let one = bounded(seed, || catch_unwind(AssertUnwindSafe(|| suite(seed))));
         one.unwrap_or_else(|_| Err("a panic".to_owned())).map_err(again)
     })

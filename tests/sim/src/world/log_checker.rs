@@ -27,11 +27,11 @@ use crate::tally::Tally;
 
 /// How long cluster time may stall in the calm phase, while servers restart after the last fault or a leader is elected or
 /// replaced.
-const STANDS_MAX: Duration = Duration::from_secs(10);
+const STALL_MAX: Duration = Duration::from_secs(10);
 
 /// Records the entries that the servers have applied, and the first invariant violation.
 #[derive(Clone, Default)]
-pub(crate) struct Watch(Arc<Mutex<State>>);
+pub(crate) struct LogChecker(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
@@ -58,15 +58,15 @@ struct Entry {
     fingerprint: u64,
 }
 
-impl Watch {
-    pub(crate) fn new(rates: (f64, f64), trace: Trace) -> Watch {
-        Watch(Arc::new(Mutex::new(State { rates, trace, ..State::default() })))
+impl LogChecker {
+    pub(crate) fn new(rates: (f64, f64), trace: Trace) -> LogChecker {
+        LogChecker(Arc::new(Mutex::new(State { rates, trace, ..State::default() })))
     }
 
     /// Creates the hook through which a server reports the entries that it applies. Call this each time the server starts.
     pub(crate) fn of(&self, host: &'static str) -> Arc<dyn Witness> {
         lock(&self.0).applied.remove(host);
-        Arc::new(HostWitness { host, watch: self.clone() })
+        Arc::new(HostWitness { host, checker: self.clone() })
     }
 
     /// The first violation, if there was one.
@@ -96,7 +96,7 @@ impl Watch {
         tally.add("log entries", state.log.len() as u64);
         tally.add("snapshots installed", state.installs);
         tally.add("leader changes", state.leaders);
-        tally.add("leaders seen gone", state.seen_gone);
+        tally.add("leader exits detected", state.seen_gone);
         tally
     }
 
@@ -111,7 +111,7 @@ impl Watch {
             let batch = Batch::decode(bytes).map_err(|error| format!("entry {index}: {error}"))?;
             replay.apply(*index, entry.at, bytes, batch)?;
             if replay.table.fingerprint() != entry.fingerprint {
-                return Err(format!("entry {index}: replayed, the table has another hash"));
+                return Err(format!("entry {index}: replayed, the table has a different hash"));
             }
             replay.note_holders(entry.at);
             let (cluster, real) = (replay.table.now().get(), entry.at.mul_f64(rate_max));
@@ -132,9 +132,9 @@ pub(crate) struct Replay {
     /// The holders of each lock over time.
     pub(crate) timelines: Timelines,
     /// The fencing tokens of the current holders.
-    standing: BTreeSet<u64>,
+    held_tokens: BTreeSet<u64>,
     /// The states that locks passed through within the current entry.
-    within: Vec<(String, Passing)>,
+    within: Vec<(String, TransientState)>,
     /// The fencing tokens of the holds that marked their lock done.
     finished: BTreeSet<u64>,
     /// Every lock name that a client requested.
@@ -149,10 +149,10 @@ pub(crate) struct Replay {
 }
 
 /// A lock state that can begin and end within one log entry.
-enum Passing {
+enum TransientState {
     Held(u64),
     WaitedFor,
-    Closed(u64),
+    Done(u64),
 }
 
 struct Lease {
@@ -168,18 +168,18 @@ impl Replay {
     fn note_holders(&mut self, at: Duration) {
         for (name, passing) in std::mem::take(&mut self.within) {
             match passing {
-                Passing::Held(token) => self.timelines.holds(at, &name, Some(token)),
-                Passing::WaitedFor => self.timelines.waits(at, &name, true),
-                Passing::Closed(token) => self.timelines.closed(at, &name, Some(token)),
+                TransientState::Held(token) => self.timelines.holds(at, &name, Some(token)),
+                TransientState::WaitedFor => self.timelines.waits(at, &name, true),
+                TransientState::Done(token) => self.timelines.marked_done(at, &name, Some(token)),
             }
         }
         for name in &self.names {
             let view = self.table.get(name, 1);
             let exclusive = view.holders.iter().find(|holder| holder.mode == LockMode::Exclusive);
-            let (closed, held): (Vec<_>, Vec<_>) = exclusive.into_iter().partition(|holder| holder.is_done);
+            let (done, held): (Vec<_>, Vec<_>) = exclusive.into_iter().partition(|holder| holder.is_done);
             let token = |holders: Vec<&HolderView>| holders.first().map(|holder| holder.token.get());
             self.timelines.holds(at, name, token(held));
-            self.timelines.closed(at, name, token(closed));
+            self.timelines.marked_done(at, name, token(done));
             self.timelines.waits(at, name, view.queue_length > 0);
         }
         let table = &self.table;
@@ -188,7 +188,7 @@ impl Replay {
             view.holders.iter().any(|holder| holder.token.get() == token && !holder.is_done)
         };
         let (grants, timelines) = (&self.grants, &mut self.timelines);
-        self.standing.retain(|token| {
+        self.held_tokens.retain(|token| {
             let stands = grants[token].1.iter().any(|name| holds(*token, name));
             if !stands {
                 timelines.ends(at, *token);
@@ -198,7 +198,7 @@ impl Replay {
     }
 
     /// Checks that a lease expires one TTL of cluster time after its last renewal, or at most `DT_MAX` later (H8 in
-    /// `tests/sim/README.md`). In the calm phase this must also hold in real time, allowing for a stall of [`STANDS_MAX`].
+    /// `tests/sim/README.md`). In the calm phase this must also hold in real time, allowing for a stall of [`STALL_MAX`].
     fn note_leases(
         &mut self,
         at: Duration,
@@ -224,9 +224,9 @@ impl Replay {
                 let bound = Duration::from_millis(ttl_ms + late).div_f64(self.rate_min);
                 // Count only the time in the calm phase, because faults may have stalled cluster time before it.
                 let lasted = at - renewed.max(self.calm);
-                if lasted > bound + STANDS_MAX {
+                if lasted > bound + STALL_MAX {
                     return Err(format!(
-                        "H8: in the calm, the lease of {session:x} of {ttl_ms} ms lasted {lasted:?}"
+                        "H8: in the calm phase, the lease of {session:x} of {ttl_ms} ms lasted {lasted:?}"
                     ));
                 }
             }
@@ -302,7 +302,7 @@ impl Replay {
             && self.finished.insert(token.get())
         {
             let names = self.asked.get(&(session.get(), ticket.get())).cloned().unwrap_or_default();
-            self.within.extend(names.into_iter().map(|name| (name, Passing::Closed(token.get()))));
+            self.within.extend(names.into_iter().map(|name| (name, TransientState::Done(token.get()))));
         }
         match outcome {
             Outcome::Granted { session, ticket, token, .. } => {
@@ -310,7 +310,7 @@ impl Replay {
             }
             Outcome::Queued { session, ticket, .. } => {
                 let names = self.asked.get(&(session.get(), ticket.get())).cloned().unwrap_or_default();
-                self.within.extend(names.into_iter().map(|name| (name, Passing::WaitedFor)));
+                self.within.extend(names.into_iter().map(|name| (name, TransientState::WaitedFor)));
                 Ok(())
             }
             _ => Ok(()),
@@ -321,8 +321,8 @@ impl Replay {
         let names = self.asked.get(&(session, ticket)).cloned().unwrap_or_default();
         let grant = (self.owners.get(&session).cloned().unwrap_or_default(), names);
         if !self.grants.contains_key(&token) {
-            self.standing.insert(token);
-            self.within.extend(grant.1.iter().map(|name| (name.clone(), Passing::Held(token))));
+            self.held_tokens.insert(token);
+            self.within.extend(grant.1.iter().map(|name| (name.clone(), TransientState::Held(token))));
         }
         match self.grants.insert(token, grant.clone()) {
             // A retry returns the same grant again, so a duplicate fencing token is an error only if the grants differ.
@@ -335,36 +335,36 @@ impl Replay {
 #[derive(Debug)]
 struct HostWitness {
     host: &'static str,
-    watch: Watch,
+    checker: LogChecker,
 }
 
-impl std::fmt::Debug for Watch {
+impl std::fmt::Debug for LogChecker {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Watch")
+        f.write_str("LogChecker")
     }
 }
 
 impl Witness for HostWitness {
     fn applied(&self, entry: &Applied<'_>) {
         let now = turmoil::sim_elapsed().unwrap_or_default();
-        let mut state = lock(&self.watch.0);
+        let mut state = lock(&self.checker.0);
         if let Err(broken) = state.applied(self.host, entry, now) {
             state.broken.get_or_insert(broken);
         }
     }
 
     fn installed(&self, index: u64, fingerprint: u64) {
-        let mut state = lock(&self.watch.0);
+        let mut state = lock(&self.checker.0);
         state.applied.insert(self.host, index);
         state.installs += 1;
         if state.log.get(&index).is_some_and(|entry| entry.fingerprint != fingerprint) {
-            let broken = format!("{} installed a snapshot up to {index} with another hash", self.host);
+            let broken = format!("{} installed a snapshot up to {index} with a different hash", self.host);
             state.broken.get_or_insert(broken);
         }
     }
 
     fn leader_gone(&self) {
-        lock(&self.watch.0).seen_gone += 1;
+        lock(&self.checker.0).seen_gone += 1;
     }
 }
 
@@ -380,7 +380,7 @@ impl State {
             let same = (known.term, known.leader, known.batch.as_deref()) == (term, leader, batch);
             return match (same, known.fingerprint == fingerprint) {
                 (true, true) => Ok(()),
-                (true, false) => Err(format!("{host}: another hash of the table after entry {index}")),
+                (true, false) => Err(format!("{host}: a different hash of the table after entry {index}")),
                 (false, _) => Err(format!("{host}: entry {index} is not what others have applied there")),
             };
         }
@@ -421,12 +421,12 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_that_ends_early_or_late_is_seen() {
+    fn a_lease_that_expires_early_or_late_is_detected() {
         assert!(ends(1_000, EndCause::Expired, 0, 0).is_err(), "no time has passed");
-        assert_eq!(ends(1_000, EndCause::Closed, 0, 0), Ok(()), "it was given back");
-        assert_eq!(ends(0, EndCause::Expired, 0, 9), Ok(()), "cluster time stood, as it may in the chaos");
+        assert_eq!(ends(1_000, EndCause::Closed, 0, 0), Ok(()), "the session was closed");
+        assert_eq!(ends(0, EndCause::Expired, 0, 9), Ok(()), "cluster time may stall during faults");
         assert_eq!(ends(0, EndCause::Expired, 20, 30), Ok(()));
-        assert!(ends(0, EndCause::Expired, 20, 31).is_err(), "and may not in the calm");
-        assert!(ends(0, EndCause::Expired, 0, 21).is_err(), "which begins at 10");
+        assert!(ends(0, EndCause::Expired, 20, 31).is_err(), "the stall exceeds STALL_MAX");
+        assert!(ends(0, EndCause::Expired, 0, 21).is_err(), "the calm phase begins at 10 s");
     }
 }

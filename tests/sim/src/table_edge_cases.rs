@@ -41,7 +41,7 @@ impl Table {
     /// Applies a batch and returns the outcome of each command.
     fn run(&mut self, dt_ms: u64, commands: Vec<Command>) -> Vec<Outcome> {
         let mut outputs = Vec::new();
-        self.0.begin(Batch { commands, ..Batch::new(dt_ms) }).expect("rules that it knows");
+        self.0.begin(Batch { commands, ..Batch::new(dt_ms) }).expect("a supported state machine version");
         while !self.0.step(usize::MAX, &mut outputs) {}
         let outcome = |output| match output {
             Output::Outcome { outcome, .. } => Some(outcome),
@@ -52,11 +52,11 @@ impl Table {
 }
 
 fn name(text: &str) -> Name {
-    Name::new(text).expect("a good name")
+    Name::new(text).expect("a valid name")
 }
 
 fn owner(text: &str) -> Owner {
-    Owner::new(text).expect("a good owner")
+    Owner::new(text).expect("a valid owner")
 }
 
 /// An unlock with a stale fencing token must not release a newer grant.
@@ -90,7 +90,7 @@ fn old_token(rng: &mut fastrand::Rng) -> Result<(), String> {
     table.run(rng.u64(0..400), vec![unlock(first)]);
     match table.run(0, vec![unlock(second)]).as_slice() {
         [Outcome::Unlocked { token }] if *token == second => Ok(()),
-        other => Err(format!("E5: token {first:?} released what {second:?} held: {other:?}")),
+        other => Err(format!("token {first:?} released what {second:?} held: {other:?}")),
     }
 }
 
@@ -127,6 +127,6 @@ fn overdue(rng: &mut fastrand::Rng) -> Result<(), String> {
     let last = DUE - rng.u64(0..40);
     match table.run(400, vec![ask(last)]).as_slice() {
         [Outcome::SessionUnknown { .. }] => Ok(()),
-        other => Err(format!("T4: a session past its deadline was answered {other:?}")),
+        other => Err(format!("an acquire by an expired session returned {other:?}")),
     }
 }

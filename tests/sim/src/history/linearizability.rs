@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::{Answer, State, Violation};
+use super::{AcquireOutcome, State, Violation};
 
 /// The search gives up beyond this many possible states, which means that the history has too many concurrent calls.
 const POSSIBLE_MAX: usize = 200_000;
@@ -33,12 +33,12 @@ struct Call {
     effect: Effect,
     asked: Duration,
     /// `None` if no response arrived. The call may then take effect at any later time, or never.
-    answered: Option<Duration>,
+    responded: Option<Duration>,
 }
 
 /// A possible state of the lock at this point of the search.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Possible {
+struct LockState {
     holder: Option<u64>,
     highest: u64,
     /// The pending calls that have already taken effect.
@@ -49,7 +49,7 @@ pub(super) fn every_lock(state: &State) -> Result<(), Violation> {
     let held = state.holds.iter().map(|hold| hold.lock.as_str());
     let locks: BTreeSet<&str> = held.chain(state.reads.iter().map(|read| read.lock.as_str())).collect();
     locks.into_iter().try_for_each(|lock| {
-        one_order(&calls(state, lock))
+        linearize(&calls(state, lock))
             .map_err(|seen| Violation { check: "H5", seen: format!("{lock}: {seen}") })
     })
 }
@@ -62,17 +62,17 @@ fn calls(state: &State, lock: &str) -> Vec<Call> {
         calls.push(Call {
             effect: Effect::Take(hold.token),
             asked: hold.asked,
-            answered: Some(hold.granted),
+            responded: Some(hold.granted),
         });
-        let free = |asked, answered| Call { effect: Effect::Free(hold.token), asked, answered };
+        let free = |asked, responded| Call { effect: Effect::Free(hold.token), asked, responded };
         if hold.gave_back {
             // If an immediate revocation has already ended the hold, the release has no effect but may still be confirmed.
-            let had_effect = |released: &Duration| !state.was_ended_at_once(hold.token, *released);
+            let had_effect = |released: &Duration| !state.was_revoked_immediately(hold.token, *released);
             calls.push(free(hold.ended.unwrap_or(hold.granted), hold.released.filter(had_effect)));
         }
         // An immediate revocation frees the lock, unless the hold had already ended.
-        let at_once = state.revokes_of(hold.token).filter(|revoke| revoke.at_once);
-        calls.extend(at_once.map(|revoke| free(revoke.asked, None)));
+        let immediate = state.revokes_of(hold.token).filter(|revoke| revoke.immediate);
+        calls.extend(immediate.map(|revoke| free(revoke.asked, None)));
         // A client that was frozen, died or lost its lock does not know when the hold ended. The hold cannot have ended before
         // the lease deadline that the client relied on.
         let of_its_client = state.pauses.iter().filter(|pause| pause.client == hold.client);
@@ -87,22 +87,22 @@ fn calls(state: &State, lock: &str) -> Vec<Call> {
         }
     }
     let reads = state.reads.iter().filter(|read| read.lock == lock);
-    let reads = reads.map(|read| (read.token, read.asked, read.answered));
-    let refusals = state.refusals.iter().filter(|refusal| refusal.lock == lock && refusal.token.is_some());
+    let reads = reads.map(|read| (read.token, read.asked, read.responded));
+    let rejections = state.rejections.iter().filter(|rejection| rejection.lock == lock && rejection.token.is_some());
     // A lock that is marked done has no holder.
-    let refusals = refusals
-        .map(|refusal| (refusal.token.filter(|_| !refusal.is_closed), refusal.asked, refusal.answered));
-    for (found, asked, answered) in reads.chain(refusals) {
+    let rejections = rejections
+        .map(|rejection| (rejection.token.filter(|_| !rejection.is_done), rejection.asked, rejection.responded));
+    for (found, asked, responded) in reads.chain(rejections) {
         // No client recorded this fencing token, so the response with the grant was lost. The grant, and later the end of the
         // hold, happened at unknown times after the request.
         if let Some(token) = found
             && known.insert(token)
             && let Some(asked) = may_have_asked(state, lock, token)
         {
-            calls.push(Call { effect: Effect::Take(token), asked, answered: None });
-            calls.push(Call { effect: Effect::Free(token), asked, answered: None });
+            calls.push(Call { effect: Effect::Take(token), asked, responded: None });
+            calls.push(Call { effect: Effect::Free(token), asked, responded: None });
         }
-        calls.push(Call { effect: Effect::Find(found), asked, answered: Some(answered) });
+        calls.push(Call { effect: Effect::Find(found), asked, responded: Some(responded) });
     }
     calls
 }
@@ -116,56 +116,56 @@ fn may_have_asked(state: &State, lock: &str, token: u64) -> Option<Duration> {
         return Some(Duration::ZERO);
     }
     let asks = state.acquires.iter().filter(|acquire| acquire.locks.iter().any(|name| name == lock));
-    let may = asks.filter(|acquire| match acquire.answer {
-        Some((_, Answer::Granted(other))) => other > token,
-        Some((_, Answer::Refused)) | None => true,
+    let may = asks.filter(|acquire| match acquire.response {
+        Some((_, AcquireOutcome::Granted(other))) => other > token,
+        Some((_, AcquireOutcome::Rejected)) | None => true,
     });
     may.map(|acquire| acquire.asked).min()
 }
 
 /// Searches for a valid order of the calls. The error names the first response that no order can explain.
-fn one_order(calls: &[Call]) -> Result<(), String> {
+fn linearize(calls: &[Call]) -> Result<(), String> {
     // At equal times, requests sort before responses, so that the calls count as concurrent.
     let mut steps: Vec<(Duration, bool, usize)> = Vec::new();
     for (at, call) in calls.iter().enumerate() {
         steps.push((call.asked, false, at));
-        steps.extend(call.answered.map(|answered| (answered, true, at)));
+        steps.extend(call.responded.map(|responded| (responded, true, at)));
     }
     steps.sort();
-    let mut under_way: BTreeSet<usize> = BTreeSet::new();
-    let mut possible = BTreeSet::from([Possible { holder: None, highest: 0, done: BTreeSet::new() }]);
-    for (time, is_answer, at) in steps {
-        if !is_answer {
-            under_way.insert(at);
+    let mut pending: BTreeSet<usize> = BTreeSet::new();
+    let mut possible = BTreeSet::from([LockState { holder: None, highest: 0, done: BTreeSet::new() }]);
+    for (time, is_response, at) in steps {
+        if !is_response {
+            pending.insert(at);
             continue;
         }
-        possible = answered(calls, &under_way, possible, at);
-        under_way.remove(&at);
+        possible = responded(calls, &pending, possible, at);
+        pending.remove(&at);
         if possible.len() > POSSIBLE_MAX {
             return Err(format!("more than {POSSIBLE_MAX} states are possible at {time:?}: no verdict"));
         }
         if possible.is_empty() {
-            return Err(format!("there is no order in which {:?} is answered at {time:?}", calls[at]));
+            return Err(format!("there is no order in which {:?} returns at {time:?}", calls[at]));
         }
-        under_way.retain(|call| {
-            calls[*call].answered.is_some() || possible.iter().any(|lock| lock.may(calls[*call].effect))
+        pending.retain(|call| {
+            calls[*call].responded.is_some() || possible.iter().any(|lock| lock.may(calls[*call].effect))
         });
     }
     Ok(())
 }
 
 /// Returns all possible states after the response to `calls[at]`.
-fn answered(
+fn responded(
     calls: &[Call],
-    under_way: &BTreeSet<usize>,
-    before: BTreeSet<Possible>,
+    pending: &BTreeSet<usize>,
+    before: BTreeSet<LockState>,
     at: usize,
-) -> BTreeSet<Possible> {
+) -> BTreeSet<LockState> {
     let (mut seen, mut after) = (BTreeSet::new(), BTreeSet::new());
-    let mut open: Vec<Possible> = before.into_iter().collect();
+    let mut open: Vec<LockState> = before.into_iter().collect();
     while let Some(mut lock) = open.pop() {
         // A read changes nothing, so it takes effect as soon as it can.
-        let finds = under_way.iter().filter(|call| calls[**call].effect == Effect::Find(lock.holder));
+        let finds = pending.iter().filter(|call| calls[**call].effect == Effect::Find(lock.holder));
         lock.done.extend(finds);
         if !seen.insert(lock.clone()) {
             continue;
@@ -176,15 +176,15 @@ fn answered(
             after.insert(lock);
             continue;
         }
-        let not_done = under_way.iter().filter(|call| !lock.done.contains(call));
+        let not_done = pending.iter().filter(|call| !lock.done.contains(call));
         open.extend(not_done.filter_map(|call| lock.after(&calls[*call], *call)));
     }
     after
 }
 
-impl Possible {
+impl LockState {
     /// The state after `call` acquires or frees the lock, or `None` if it cannot do so in this state.
-    fn after(&self, call: &Call, at: usize) -> Option<Possible> {
+    fn after(&self, call: &Call, at: usize) -> Option<LockState> {
         let mut next = self.clone();
         match call.effect {
             Effect::Take(token) if self.holder.is_none() && token > self.highest => {
@@ -194,7 +194,7 @@ impl Possible {
             _ => return None,
         }
         // A call without a response is not tracked in `done`: fencing tokens only increase, so it cannot take effect twice.
-        if call.answered.is_some() {
+        if call.responded.is_some() {
             next.done.insert(at);
         }
         Some(next)
@@ -218,16 +218,16 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    fn call(effect: Effect, asked: u64, answered: u64) -> Call {
-        Call { effect, asked: at(asked), answered: Some(at(answered)) }
+    fn call(effect: Effect, asked: u64, responded: u64) -> Call {
+        Call { effect, asked: at(asked), responded: Some(at(responded)) }
     }
 
     fn open(effect: Effect, asked: u64) -> Call {
-        Call { effect, asked: at(asked), answered: None }
+        Call { effect, asked: at(asked), responded: None }
     }
 
     #[test]
-    fn overlapping_calls_find_their_order() {
+    fn valid_concurrent_calls_are_linearizable() {
         use Effect::{Find, Free, Take};
         let calls = [
             call(Take(2), 0, 9),
@@ -237,19 +237,19 @@ mod tests {
             call(Find(None), 5, 9),
             call(Find(Some(2)), 7, 12),
         ];
-        assert_eq!(one_order(&calls), Ok(()));
+        assert_eq!(linearize(&calls), Ok(()));
     }
 
     #[test]
-    fn a_lease_may_end_by_itself_but_not_before_it_may() {
+    fn a_lease_may_expire_but_not_before_its_deadline() {
         use Effect::{Free, Take};
-        let ends = |from| one_order(&[call(Take(1), 0, 1), open(Free(1), from), call(Take(2), 2, 5)]);
+        let ends = |from| linearize(&[call(Take(1), 0, 1), open(Free(1), from), call(Take(2), 2, 5)]);
         assert_eq!(ends(4), Ok(()));
         assert!(ends(6).is_err());
     }
 
     #[test]
-    fn what_no_lock_does_is_seen() {
+    fn calls_that_violate_lock_semantics_are_not_linearizable() {
         use Effect::{Find, Free, Take};
         let two_holders = [call(Take(1), 0, 1), call(Take(2), 2, 3)];
         let falling = [call(Take(2), 0, 1), call(Free(2), 2, 3), call(Take(1), 4, 5)];
@@ -258,16 +258,16 @@ mod tests {
         let back_and_forth =
             [call(Take(1), 0, 1), open(Free(1), 0), call(Find(None), 2, 3), call(Find(Some(1)), 4, 5)];
         for wrong in [&two_holders[..], &falling, &stale, &missed, &back_and_forth] {
-            assert!(one_order(wrong).is_err(), "{wrong:?}");
+            assert!(linearize(wrong).is_err(), "{wrong:?}");
         }
     }
 
     #[test]
-    fn a_call_without_an_answer_may_have_had_an_effect() {
+    fn a_call_without_a_response_may_or_may_not_take_effect() {
         use Effect::{Find, Free, Take};
         let lost = [open(Take(1), 0), call(Find(Some(1)), 2, 3), open(Free(1), 4), call(Take(2), 5, 6)];
-        assert_eq!(one_order(&lost), Ok(()));
+        assert_eq!(linearize(&lost), Ok(()));
         let none = [open(Take(1), 0), call(Take(2), 5, 6), call(Find(Some(2)), 7, 8)];
-        assert_eq!(one_order(&none), Ok(()));
+        assert_eq!(linearize(&none), Ok(()));
     }
 }

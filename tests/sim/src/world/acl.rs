@@ -8,23 +8,23 @@ use tempfile::TempDir;
 use super::plan::Plan;
 
 /// An ACL file in a temporary directory, and the settings that stay the same when it is rewritten.
-pub(crate) struct RightsFolder {
-    folder: TempDir,
+pub(crate) struct TempAclFile {
+    directory: TempDir,
     rate: u32,
     locks: usize,
 }
 
-impl RightsFolder {
+impl TempAclFile {
     /// Creates the file. Returns `None` if the plan has no ACL file.
-    pub(crate) fn of(plan: &Plan) -> Option<RightsFolder> {
-        let folder = tempfile::tempdir().expect("a folder for the rights file");
-        let rights = RightsFolder { folder, rate: plan.rate?, locks: plan.locks };
-        rights.write(None);
-        Some(rights)
+    pub(crate) fn of(plan: &Plan) -> Option<TempAclFile> {
+        let directory = tempfile::tempdir().expect("a directory for the ACL file");
+        let acl = TempAclFile { directory, rate: plan.rate?, locks: plan.locks };
+        acl.write(None);
+        Some(acl)
     }
 
     pub(crate) fn file(&self) -> PathBuf {
-        self.folder.path().join("rights.toml")
+        self.directory.path().join("acl.toml")
     }
 
     /// Rewrites the file. It allows everything that the clients do, except acquiring the lock with the index `without`.
@@ -33,6 +33,6 @@ impl RightsFolder {
         let locks: Vec<String> = locks.chain(["shared", "permits", "own-*"].map(str::to_owned)).collect();
         let rate = self.rate;
         let text = format!("[anonymous]\nlock = {locks:?}\nforce = [\"*\"]\noperate = true\nrate = {rate}\n");
-        std::fs::write(self.file(), text).expect("the rights file can be written");
+        std::fs::write(self.file(), text).expect("the ACL file can be written");
     }
 }

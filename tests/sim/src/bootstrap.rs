@@ -27,7 +27,7 @@ use tracing_subscriber::layer::SubscriberExt;
 
 use crate::tally::Tally;
 use crate::world::hosts::{
-    Ended, Moved, Nodes, PEER_PORT, Refusing, ServiceManager, config, environment, serve,
+    ExitErrors, Moved, RunningServers, PEER_PORT, ClosedHosts, ServiceManager, config, environment, serve,
 };
 use crate::world::{align_task_ids, lock};
 
@@ -67,27 +67,27 @@ impl Outcome {
     /// Converts the outcome to counts that can be summed over runs.
     pub fn tally(&self) -> Tally {
         let mut tally = Tally::default();
-        tally.add("founding schedules", 1);
-        tally.add("founding power cuts", self.crashes as u64);
-        tally.add("founding disks wiped", self.wipes as u64);
-        tally.add("founding links cut", self.cuts as u64);
-        tally.add("founding deaths", self.death.into());
-        tally.add("founding operators called", self.blocked.into());
-        tally.add("founding wipes that came too late", self.too_late.into());
+        tally.add("bootstrap schedules", 1);
+        tally.add("bootstrap power cuts", self.crashes as u64);
+        tally.add("bootstrap disks wiped", self.wipes as u64);
+        tally.add("bootstrap links cut", self.cuts as u64);
+        tally.add("bootstrap deaths", self.death.into());
+        tally.add("bootstrap operators called", self.blocked.into());
+        tally.add("bootstrap wipes that came too late", self.too_late.into());
         tally
     }
 }
 
 /// Whether every kind of fault occurred often enough. Always true for fewer than 200 runs, which are too few to judge.
-pub fn has_bitten(all: &Tally) -> bool {
+pub fn has_enough_faults(all: &Tally) -> bool {
     let more = |name: &str, than: u64| all.get(name) > than;
-    all.get("founding schedules") < 200
-        || more("founding power cuts", 500)
-            && more("founding disks wiped", 50)
-            && more("founding links cut", 500)
-            && more("founding deaths", 10)
+    all.get("bootstrap schedules") < 200
+        || more("bootstrap power cuts", 500)
+            && more("bootstrap disks wiped", 50)
+            && more("bootstrap links cut", 500)
+            && more("bootstrap deaths", 10)
             // Fewer than 1% of the runs may be inconclusive.
-            && 100 * all.get("founding wipes that came too late") < all.get("founding schedules")
+            && 100 * all.get("bootstrap wipes that came too late") < all.get("bootstrap schedules")
 }
 
 /// Runs one seed.
@@ -114,8 +114,8 @@ struct Run<'a> {
     seed: u64,
     rng: fastrand::Rng,
     sim: turmoil::Sim<'a>,
-    nodes: Nodes,
-    ended: Ended,
+    servers: RunningServers,
+    ended: ExitErrors,
     log: Log,
     /// The hosts that are down, and when each restarts. `None` means never.
     down: BTreeMap<&'static str, Option<Duration>>,
@@ -148,7 +148,7 @@ impl Run<'_> {
         // The server with the smallest name proposes the cluster, so assign the names at random.
         let mut names = ["a", "b", "c", "d", "e"];
         rng.shuffle(&mut names);
-        let (nodes, ended) = (Nodes::default(), Ended::default());
+        let (servers, ended) = (RunningServers::default(), ExitErrors::default());
         for (host, name) in HOSTS.into_iter().zip(names) {
             let fitting: Vec<_> = lists.iter().filter(|list| list.contains(&host)).collect();
             let seeds = fitting[rng.usize(0..fitting.len())];
@@ -159,20 +159,20 @@ impl Run<'_> {
             (config.election_min, config.election_max) =
                 (Duration::from_millis(750), Duration::from_millis(1_500));
             simdisk::mount(&disk_id(seed, host), simdisk::Disk::new());
-            let (nodes, ended) = (nodes.clone(), ended.clone());
+            let (servers, ended) = (servers.clone(), ended.clone());
             let first_delay = Cell::new(Duration::from_millis(rng.u64(0..2_000)));
             sim.host(host, move || {
-                let (config, nodes, ended, delay) =
-                    (config.clone(), nodes.clone(), ended.clone(), first_delay.take());
+                let (config, servers, ended, delay) =
+                    (config.clone(), servers.clone(), ended.clone(), first_delay.take());
                 async move {
                     tokio::time::sleep(delay).await;
-                    let environment = environment(1.0, None, Refusing::default(), Moved::default());
+                    let environment = environment(1.0, None, ClosedHosts::default(), Moved::default());
                     serve(
                         host,
                         config,
                         ExtraConfig::default(),
                         environment,
-                        nodes,
+                        servers,
                         ended,
                         ServiceManager::default(),
                     )
@@ -181,7 +181,7 @@ impl Run<'_> {
             });
         }
         let (down, clusters, wiped, serving, steps, outcome) = Default::default();
-        Run { seed, rng, sim, nodes, ended, log, down, lists, clusters, wiped, serving, steps, outcome }
+        Run { seed, rng, sim, servers, ended, log, down, lists, clusters, wiped, serving, steps, outcome }
     }
 
     fn run(mut self) -> Outcome {
@@ -195,17 +195,17 @@ impl Run<'_> {
             }
             if self.sim.elapsed() >= next {
                 next = self.sim.elapsed() + Duration::from_millis(self.rng.u64(20..700));
-                self.something_goes_wrong();
+                self.inject_fault();
             }
             self.step();
         }
         self.calm();
-        if !self.founded_within(CALM) {
+        if !self.bootstraps_within(CALM) {
             self.operate();
             assert!(
-                self.founded_within(CALM),
+                self.bootstraps_within(CALM),
                 "{}",
-                self.failure("no cluster is founded, although what the nodes named was wiped")
+                self.failure("no cluster formed, even after the requested wipes")
             );
         }
         let until = self.sim.elapsed() + AFTER;
@@ -217,12 +217,12 @@ impl Run<'_> {
 
     fn ended(self) -> Outcome {
         drop(self.sim);
-        lock(&self.nodes).clear();
+        lock(&self.servers).clear();
         HOSTS.iter().for_each(|host| simdisk::unmount(&disk_id(self.seed, host)));
         self.outcome
     }
 
-    fn something_goes_wrong(&mut self) {
+    fn inject_fault(&mut self) {
         let now = self.sim.elapsed();
         let (one, other) = (self.rng.usize(0..HOSTS.len()), self.rng.usize(0..HOSTS.len() - 1));
         let (one, other) = (HOSTS[one], HOSTS[(one + 1 + other) % HOSTS.len()]);
@@ -268,12 +268,12 @@ impl Run<'_> {
 
     fn power_cut(&mut self, host: &'static str, wiped: bool) {
         let id = disk_id(self.seed, host);
-        let disk = simdisk::mounted(&id).expect("every node has a disk");
+        let disk = simdisk::mounted(&id).expect("every server has a disk");
         lock(&disk).kill();
-        if let Some(node) = lock(&self.nodes).remove(host)
+        if let Some(server) = lock(&self.servers).remove(host)
             && wiped
         {
-            self.wiped.extend(node.status().node.map(|node| (node.id, self.sim.elapsed())));
+            self.wiped.extend(server.status().node.map(|server| (server.id, self.sim.elapsed())));
         }
         self.sim.crash(host);
         let left = match wiped {
@@ -300,7 +300,7 @@ impl Run<'_> {
         self.down.values_mut().flatten().for_each(|until| *until = now.max(*until));
     }
 
-    fn founded_within(&mut self, limit: Duration) -> bool {
+    fn bootstraps_within(&mut self, limit: Duration) -> bool {
         let until = self.sim.elapsed() + limit;
         while self.sim.elapsed() < until && !self.serving {
             self.step();
@@ -310,7 +310,7 @@ impl Run<'_> {
 
     fn step(&mut self) {
         if let Err(error) = self.sim.step() {
-            panic!("{}", self.failure(&format!("the simulation ends: {error}")));
+            panic!("{}", self.failure(&format!("the simulation failed: {error}")));
         }
         if let Some((host, why)) = lock(&self.ended).first_key_value() {
             panic!("{}", self.failure(&format!("{host} exited: {why}")));
@@ -324,18 +324,18 @@ impl Run<'_> {
         }
         self.steps += 1;
         if self.steps.is_multiple_of(4) {
-            self.look();
+            self.observe();
         }
     }
 
     /// Records which cluster each server belongs to, and panics if there is a second cluster.
-    fn look(&mut self) {
-        for (host, node) in &*lock(&self.nodes) {
-            let status = node.status();
+    fn observe(&mut self) {
+        for (host, server) in &*lock(&self.servers) {
+            let status = server.status();
             if status.cluster_id.is_empty() {
                 continue;
             }
-            let id = status.node.as_ref().map_or(0, |node| node.id);
+            let id = status.node.as_ref().map_or(0, |server| server.id);
             self.clusters.entry(status.cluster_id.clone()).or_default().insert((*host, id));
             self.serving |= status.ready && status.leader_id == id;
             let now = self.sim.elapsed();
@@ -353,11 +353,11 @@ impl Run<'_> {
     /// Acts as an operator: wipes the servers whose logs ask for it, and restarts the others.
     fn operate(&mut self) {
         self.outcome.blocked = true;
-        let emptied = self.says("empty its data directory");
+        let emptied = self.logged("empty its data directory");
         assert!(
             !emptied.is_empty(),
             "{}",
-            self.failure("no cluster is founded, and nobody says what to wipe")
+            self.failure("no cluster formed, and no server asks to be wiped")
         );
         let until = self.sim.elapsed() + WIPED_FOR;
         for host in &emptied {
@@ -375,18 +375,18 @@ impl Run<'_> {
     }
 
     /// The hosts whose recent log lines contain `what`.
-    fn says(&self, what: &str) -> BTreeSet<&'static str> {
+    fn logged(&self, what: &str) -> BTreeSet<&'static str> {
         let lines = &lock(&self.log.0).lines;
         let recent = &lines[lines.len().saturating_sub(3 * HOSTS.len())..];
-        let says =
+        let logged =
             |host: &str, line: &String| line.contains(&format!("name={host:?}")) && line.contains(what);
-        HOSTS.into_iter().filter(|host| recent.iter().any(|line| says(host, line))).collect()
+        HOSTS.into_iter().filter(|host| recent.iter().any(|line| logged(host, line))).collect()
     }
 
     fn failure(&self, what: &str) -> String {
         let lines = lock(&self.log.0).lines.join("\n");
         format!(
-            "{lines}\nseed {}: {what}: {:?}, {:?}, after {:?}, lists {:?}\nagain: \
+            "{lines}\nseed {}: {what}: {:?}, {:?}, after {:?}, lists {:?}\nto reproduce: \
              tests/sim/run bootstrap --seeds 1 --from {}",
             self.seed,
             self.clusters,
@@ -399,7 +399,7 @@ impl Run<'_> {
 }
 
 fn disk_id(seed: u64, host: &str) -> String {
-    format!("founding-{seed}-{host}")
+    format!("bootstrap-{seed}-{host}")
 }
 
 /// The captured logs of all servers. Each line includes its host name.
@@ -427,11 +427,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn never_two_clusters_and_one_in_the_end() {
+    fn exactly_one_cluster_forms_despite_faults() {
         let mut all = Tally::default();
         (1..=4).for_each(|seed| all.merge(&run(seed).tally()));
         println!("{all}");
-        let happened = ["founding power cuts", "founding links cut"].map(|fault| all.get(fault));
-        assert!(happened.iter().all(|times| *times > 5), "the faults did not bite: {all}");
+        let happened = ["bootstrap power cuts", "bootstrap links cut"].map(|fault| all.get(fault));
+        assert!(happened.iter().all(|times| *times > 5), "too few faults occurred: {all}");
     }
 }

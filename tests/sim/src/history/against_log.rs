@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::checks::was_paused;
-use super::{Refusal, State, Violation};
+use super::{Rejection, State, Violation};
 
 /// The state of each lock over time, according to the Raft log. Each timeline lists its changes in order.
 #[derive(Clone, Debug, Default)]
@@ -15,7 +15,7 @@ pub struct Timelines {
     /// For each lock, whether it has waiters.
     queues: BTreeMap<String, Vec<(Duration, bool)>>,
     /// For each lock, the fencing token of the hold that marked it done, or `None` while it has no done mark.
-    closed: BTreeMap<String, Vec<(Duration, Option<u64>)>>,
+    done_marks: BTreeMap<String, Vec<(Duration, Option<u64>)>>,
     /// For each fencing token, when its hold ended.
     over: BTreeMap<u64, Duration>,
 }
@@ -27,8 +27,8 @@ impl Timelines {
     }
 
     /// Records a lock's done mark from time `at`: the fencing token of the hold that set it, or `None` for no mark.
-    pub fn closed(&mut self, at: Duration, lock: &str, token: Option<u64>) {
-        note(self.closed.entry(lock.to_owned()).or_default(), at, token);
+    pub fn marked_done(&mut self, at: Duration, lock: &str, token: Option<u64>) {
+        note(self.done_marks.entry(lock.to_owned()).or_default(), at, token);
     }
 
     /// Records whether a lock has waiters from time `at`.
@@ -44,19 +44,19 @@ impl Timelines {
         self.over.entry(token).or_insert(at);
     }
 
-    /// Whether the lock's holder satisfies `is_so` at some moment between `from` and `to`, inclusive.
-    fn ever(&self, lock: &str, from: Duration, to: Duration, is_so: impl Fn(Option<u64>) -> bool) -> bool {
-        ever(self.changes.get(lock), from, to, is_so)
+    /// Whether the lock's holder satisfies `predicate` at some moment between `from` and `to`, inclusive.
+    fn ever(&self, lock: &str, from: Duration, to: Duration, predicate: impl Fn(Option<u64>) -> bool) -> bool {
+        ever(self.changes.get(lock), from, to, predicate)
     }
 
     /// Whether the lock had a done mark with this fencing token at some moment between `from` and `to`.
-    fn ever_closed(&self, lock: &str, from: Duration, to: Duration, token: Option<u64>) -> bool {
-        ever(self.closed.get(lock), from, to, |closed| closed == token)
+    fn ever_done(&self, lock: &str, from: Duration, to: Duration, token: Option<u64>) -> bool {
+        ever(self.done_marks.get(lock), from, to, |mark| mark == token)
     }
 
     /// Whether the lock had a holder, a waiter or a done mark at some moment between `from` and `to`.
     fn ever_busy(&self, lock: &str, from: Duration, to: Duration) -> bool {
-        let tokens = [self.changes.get(lock), self.closed.get(lock)];
+        let tokens = [self.changes.get(lock), self.done_marks.get(lock)];
         tokens.into_iter().any(|tokens| ever(tokens, from, to, |token| token.is_some()))
             || ever(self.queues.get(lock), from, to, |any| any)
     }
@@ -69,24 +69,24 @@ fn note(changes: &mut Vec<(Duration, Option<u64>)>, at: Duration, token: Option<
     }
 }
 
-/// Whether a timeline satisfies `is_so` at some moment between `from` and `to`. A value that was replaced exactly at `from`
+/// Whether a timeline satisfies `predicate` at some moment between `from` and `to`. A value that was replaced exactly at `from`
 /// counts.
 fn ever<T: Copy + Default>(
     changes: Option<&Vec<(Duration, T)>>,
     from: Duration,
     to: Duration,
-    is_so: impl Fn(T) -> bool,
+    predicate: impl Fn(T) -> bool,
 ) -> bool {
     let changes = changes.map(Vec::as_slice).unwrap_or_default();
     let before = changes.partition_point(|(at, _)| *at < from);
     let at_first = before.checked_sub(1).map(|last| changes[last].1).unwrap_or_default();
-    is_so(at_first) || changes[before..].iter().take_while(|(at, _)| *at <= to).any(|(_, one)| is_so(*one))
+    predicate(at_first) || changes[before..].iter().take_while(|(at, _)| *at <= to).any(|(_, one)| predicate(*one))
 }
 
 pub(super) fn beliefs(state: &State, log: &Timelines) -> Result<(), Violation> {
     for hold in &state.holds {
         let Some(over) = log.over.get(&hold.token).copied() else { continue };
-        let is_excused = was_paused(state, &hold.client, over) || state.was_ended_at_once(hold.token, over);
+        let is_excused = was_paused(state, &hold.client, over) || state.was_revoked_immediately(hold.token, over);
         if hold.ended.is_none_or(|ended| ended > over) && !is_excused {
             let seen = format!("{hold:?} was believed to be held, and was over at {over:?}");
             return Err(Violation { check: "H1", seen });
@@ -98,7 +98,7 @@ pub(super) fn beliefs(state: &State, log: &Timelines) -> Result<(), Violation> {
 pub(super) fn leases(state: &State, log: &Timelines) -> Result<(), Violation> {
     for hold in state.holds.iter().filter(|hold| !hold.gave_back) {
         let Some(over) = log.over.get(&hold.token).copied() else { continue };
-        if over < state.relied_on_until(hold) && !state.was_ended_at_once(hold.token, over) {
+        if over < state.relied_on_until(hold) && !state.was_revoked_immediately(hold.token, over) {
             let seen = format!("the lease of {hold:?} ended at {over:?}");
             return Err(Violation { check: "H7", seen });
         }
@@ -106,49 +106,49 @@ pub(super) fn leases(state: &State, log: &Timelines) -> Result<(), Violation> {
     Ok(())
 }
 
-pub(super) fn answers(state: &State, log: &Timelines) -> Result<(), Violation> {
+pub(super) fn responses(state: &State, log: &Timelines) -> Result<(), Violation> {
     let wrong = |what: String| Err(Violation { check: "H4", seen: what });
     for read in &state.reads {
-        if !log.ever(&read.lock, read.asked, read.answered, |token| token == read.token) {
-            return wrong(format!("{read:?} was never so meanwhile"));
+        if !log.ever(&read.lock, read.asked, read.responded, |token| token == read.token) {
+            return wrong(format!("{read:?} was never true during the call"));
         }
     }
-    for refusal in &state.refusals {
-        let Refusal { lock, token, is_closed, asked, answered, .. } = refusal;
-        let was_so = match token {
-            Some(_) if *is_closed => log.ever_closed(lock, *asked, *answered, *token),
-            Some(_) => log.ever(lock, *asked, *answered, |holder| holder == *token),
-            None => log.ever_busy(lock, *asked, *answered),
+    for rejection in &state.rejections {
+        let Rejection { lock, token, is_done, asked, responded, .. } = rejection;
+        let was_true = match token {
+            Some(_) if *is_done => log.ever_done(lock, *asked, *responded, *token),
+            Some(_) => log.ever(lock, *asked, *responded, |holder| holder == *token),
+            None => log.ever_busy(lock, *asked, *responded),
         };
-        if !was_so {
-            return wrong(format!("{refusal:?} was never so meanwhile"));
+        if !was_true {
+            return wrong(format!("{rejection:?} was never true during the call"));
         }
     }
     for hold in &state.holds {
         if !log.ever(&hold.lock, hold.asked, hold.granted, |token| token == Some(hold.token)) {
-            return wrong(format!("{hold:?} was not granted meanwhile"));
+            return wrong(format!("{hold:?} was not granted during the call"));
         }
         let Some(released) = hold.released else { continue };
         let over = log.over.get(&hold.token).copied();
         let was_late = |over| {
             // A hold may end before its release only through an immediate revocation. The release can then still appear to
             // succeed: after a lost response, the client learns only that the hold has ended, not why.
-            hold.ended.is_some_and(|sent| over < sent) && !state.was_ended_at_once(hold.token, over)
+            hold.ended.is_some_and(|sent| over < sent) && !state.was_revoked_immediately(hold.token, over)
         };
         if over.is_none_or(|over| over > released || was_late(over)) {
-            return wrong(format!("{hold:?} was answered as released, and was over at {over:?}"));
+            return wrong(format!("{hold:?} was confirmed as released, but ended at {over:?}"));
         }
         let sent = hold.ended.unwrap_or(hold.granted);
-        if hold.closed_for.is_some() && !log.ever_closed(&hold.lock, sent, released, Some(hold.token)) {
+        if hold.done_for.is_some() && !log.ever_done(&hold.lock, sent, released, Some(hold.token)) {
             return wrong(format!(
-                "the work of {hold:?} was answered as finished, and its lock was not closed"
+                "{hold:?} was confirmed as marked done, but the log has no such done mark"
             ));
         }
     }
     for extension in &state.extensions {
-        let (hold, Some(answered)) = (&state.holds[extension.hold], extension.answered) else { continue };
-        if !log.ever(&hold.lock, extension.asked, answered, |token| token == Some(hold.token)) {
-            return wrong(format!("{extension:?} was answered, and {hold:?} was over"));
+        let (hold, Some(responded)) = (&state.holds[extension.hold], extension.responded) else { continue };
+        if !log.ever(&hold.lock, extension.asked, responded, |token| token == Some(hold.token)) {
+            return wrong(format!("{extension:?} was confirmed, but {hold:?} had ended"));
         }
     }
     Ok(())
@@ -191,37 +191,37 @@ mod tests {
     }
 
     #[test]
-    fn answers_that_were_true_at_some_moment_pass() {
+    fn responses_that_were_true_during_the_call_pass() {
         let (history, set) = history();
         let hold = grant(&history, &set, 1, 5, 12);
         set(18);
         history.releasing(hold);
         set(21);
         history.released(hold);
-        for (token, asked, answered) in
+        for (token, asked, responded) in
             [(None, 0, 10), (Some(1), 9, 10), (Some(1), 20, 30), (Some(2), 15, 20)]
         {
-            set(answered);
+            set(responded);
             history.read("b", "k", token, at(asked));
         }
         set(11);
-        history.refused("b", "k", None, at(10));
+        history.rejected("b", "k", None, at(10));
         assert_eq!(fired(&history), None);
     }
 
     #[test]
-    fn answers_that_never_were_true_are_seen() {
-        for (token, asked, answered) in [(Some(1), 0, 9), (Some(1), 21, 30), (None, 11, 19), (Some(3), 0, 30)]
+    fn responses_that_were_never_true_during_the_call_are_detected() {
+        for (token, asked, responded) in [(Some(1), 0, 9), (Some(1), 21, 30), (None, 11, 19), (Some(3), 0, 30)]
         {
             let (history, set) = history();
-            set(answered);
+            set(responded);
             history.read("b", "k", token, at(asked));
-            assert_eq!(fired(&history), Some("H4"), "{token:?} from {asked} to {answered}");
+            assert_eq!(fired(&history), Some("H4"), "{token:?} from {asked} to {responded}");
         }
-        let (refused, set) = history();
+        let (rejected, set) = history();
         set(9);
-        refused.refused("b", "k", None, at(0));
-        assert_eq!(fired(&refused), Some("H4"));
+        rejected.rejected("b", "k", None, at(0));
+        assert_eq!(fired(&rejected), Some("H4"));
 
         let (early, set) = history();
         grant(&early, &set, 2, 0, 15);
@@ -237,18 +237,18 @@ mod tests {
     }
 
     #[test]
-    fn refusals_and_extensions_are_true_at_some_moment() {
-        let refused = |token, queued| {
+    fn rejections_and_extensions_must_match_the_log() {
+        let rejected = |token, queued| {
             let (history, set) = history();
             set(9);
-            history.refused("b", "k", token, at(0));
+            history.rejected("b", "k", token, at(0));
             let mut log = log();
             log.waits(at(5), "k", queued);
             history.check_against(&log).err().map(|violation| violation.check)
         };
-        assert_eq!(refused(None, true), None, "another was before it");
-        assert_eq!(refused(None, false), Some("H4"), "it was free");
-        assert_eq!(refused(Some(1), true), Some("H4"), "nobody held it yet");
+        assert_eq!(rejected(None, true), None, "another client was waiting");
+        assert_eq!(rejected(None, false), Some("H4"), "it was free");
+        assert_eq!(rejected(Some(1), true), Some("H4"), "nobody held it yet");
 
         let extended_at = |ms| {
             let (history, set) = history();
@@ -264,8 +264,8 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_is_closed_where_an_answer_says_so() {
-        let finished = |closed: Option<u64>| {
+    fn a_reported_done_mark_must_be_in_the_log() {
+        let finished = |mark: Option<u64>| {
             let (history, set) = history();
             let hold = grant(&history, &set, 1, 5, 12);
             set(18);
@@ -273,7 +273,7 @@ mod tests {
             set(21);
             history.finished(hold, at(1_000));
             let mut log = log();
-            log.closed(at(20), "k", closed);
+            log.marked_done(at(20), "k", mark);
             history.check_against(&log).err().map(|violation| violation.check)
         };
         assert_eq!(finished(Some(1)), None);
@@ -281,20 +281,20 @@ mod tests {
 
         let (told, set) = history();
         set(21);
-        told.found_closed("b", "k", Some(1), at(15));
+        told.found_done("b", "k", Some(1), at(15));
         assert_eq!(fired(&told), Some("H4"), "it was held");
         let mut log = log();
-        log.closed(at(20), "k", Some(1));
+        log.marked_done(at(20), "k", Some(1));
         assert_eq!(told.check_against(&log), Ok(()));
     }
 
     #[test]
-    fn who_believes_longer_than_the_log_is_seen() {
+    fn a_client_that_relies_on_a_hold_after_it_ended_in_the_log_is_detected() {
         let (history, set) = history();
         grant(&history, &set, 1, 5, 12);
         assert_eq!(fired(&history), Some("H1"));
         history.paused_at("a", at(15));
-        assert_eq!(fired(&history), None, "it is excused");
+        assert_eq!(fired(&history), None, "a frozen client is exempt");
 
         let (ended, set) = self::history();
         let hold = grant(&ended, &set, 1, 5, 12);
@@ -302,11 +302,11 @@ mod tests {
         ended.revoking(1, false);
         assert_eq!(fired(&ended), Some("H1"));
         ended.revoking(1, true);
-        assert_eq!(fired(&ended), None, "only its token protects");
+        assert_eq!(fired(&ended), None, "an immediately revoked hold is exempt");
     }
 
     #[test]
-    fn a_lease_that_ends_early_is_seen_unless_it_was_given_back() {
+    fn a_lease_that_ends_early_is_detected_unless_it_was_released() {
         let (history, set) = history();
         let hold = grant(&history, &set, 1, 5, 12);
         history.promised(hold, at(9));

@@ -1,6 +1,6 @@
 //! The `bootstrap` suite: new servers bootstrap a cluster under faults, with one random fault schedule per seed.
 
-use raftlock_sim::founders;
+use raftlock_sim::bootstrap;
 
 use super::Tally;
 
@@ -17,8 +17,8 @@ pub struct Args {
 pub fn run(args: &Args) -> anyhow::Result<Tally> {
     let mut all = Tally::default();
     for seed in args.from..args.from.saturating_add(args.seeds) {
-        all.merge(&founders::run(seed).tally());
+        all.merge(&bootstrap::run(seed).tally());
     }
-    anyhow::ensure!(founders::has_bitten(&all), "the faults did not bite: {all}");
+    anyhow::ensure!(bootstrap::has_enough_faults(&all), "too few faults occurred: {all}");
     Ok(all)
 }
