@@ -6,7 +6,7 @@
 use criterion::{BenchmarkId, Criterion, SamplingMode, Throughput, criterion_group, criterion_main};
 use futures_util::future::join_all;
 use raftlock::Client;
-use raftlock_benches::folder_on_disk;
+use raftlock_benches::tempdir_on_disk;
 use raftlock_server::config::Config;
 use raftlock_testing::Cluster;
 use std::time::Duration;
@@ -16,10 +16,10 @@ const IN_FLIGHT: [usize; 4] = [1, 16, 64, 256];
 
 fn lock_throughput(c: &mut Criterion) {
     let runtime = Runtime::new().expect("a runtime");
-    for (title, nodes) in [("one_node", 1), ("three_nodes", 3)] {
-        let dir = folder_on_disk(env!("CARGO_TARGET_TMPDIR"));
+    for (title, servers) in [("one_node", 1), ("three_nodes", 3)] {
+        let dir = tempdir_on_disk(env!("CARGO_TARGET_TMPDIR"));
         let on_disk = |config: &mut Config| config.data_dir = dir.path().join(&config.node_name);
-        let cluster = runtime.block_on(Cluster::start_with(nodes, on_disk));
+        let cluster = runtime.block_on(Cluster::start_with(servers, on_disk));
         let client = runtime.block_on(Client::connect(cluster.endpoints())).expect("a leader");
         let mut group = c.benchmark_group(format!("lock_throughput/{title}"));
         group.sampling_mode(SamplingMode::Flat).sample_size(10);

@@ -22,21 +22,21 @@ fn session_codec(c: &mut Criterion) {
         group.throughput(Throughput::Elements(operations));
         let request = SessionRequest { ops: (0..operations).map(acquire).collect() };
         let response = SessionResponse { events: (0..operations).map(granted).collect() };
-        let (asked, answered) = (request.encode_to_vec(), response.encode_to_vec());
+        let (request_bytes, response_bytes) = (request.encode_to_vec(), response.encode_to_vec());
         group.bench_function(BenchmarkId::new("request_encode", operations), |bencher| {
             bencher.iter(|| black_box(&request).encode_to_vec());
         });
         group.bench_function(BenchmarkId::new("request_decode", operations), |bencher| {
-            bencher.iter(|| SessionRequest::decode(black_box(&asked[..])).expect("encoded just now"));
+            bencher.iter(|| SessionRequest::decode(black_box(&request_bytes[..])).expect("encoded just now"));
         });
         group.bench_function(BenchmarkId::new("response_encode", operations), |bencher| {
             bencher.iter(|| black_box(&response).encode_to_vec());
         });
         group.bench_function(BenchmarkId::new("response_decode", operations), |bencher| {
-            bencher.iter(|| SessionResponse::decode(black_box(&answered[..])).expect("encoded just now"));
+            bencher.iter(|| SessionResponse::decode(black_box(&response_bytes[..])).expect("encoded just now"));
         });
         group.bench_function(BenchmarkId::new("floor_copy", operations), |bencher| {
-            bencher.iter(|| black_box(&asked).clone());
+            bencher.iter(|| black_box(&request_bytes).clone());
         });
     }
     group.finish();

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use raftlock_benches::folder_on_disk;
+use raftlock_benches::tempdir_on_disk;
 use raftlock_server::store::{Store, StoreError, StoreOptions};
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
@@ -31,14 +31,14 @@ const PAGE_BYTES: usize = 4096;
 const PAGES: usize = 256;
 
 fn store_append(c: &mut Criterion) {
-    let dir = folder_on_disk(env!("CARGO_TARGET_TMPDIR"));
+    let dir = tempdir_on_disk(env!("CARGO_TARGET_TMPDIR"));
     let mut group = c.benchmark_group("store_append");
     group.sample_size(20).warm_up_time(Duration::from_millis(500));
     group.measurement_time(Duration::from_secs(4));
 
-    let others: Vec<Busy> = (0..2).map(|_| Busy::start(dir.path())).collect();
+    let others: Vec<BackgroundWriter> = (0..2).map(|_| BackgroundWriter::start(dir.path())).collect();
     let mut pages = Pages::new(dir.path());
-    group.bench_function("floor_4k_beside_two_others", |bencher| bencher.iter(|| pages.write_and_flush(1)));
+    group.bench_function("floor_4k_beside_two_others", |bencher| bencher.iter(|| pages.write_and_sync(1)));
     drop(others);
 
     let runtime = Runtime::new().expect("a runtime");
@@ -46,10 +46,10 @@ fn store_append(c: &mut Criterion) {
         let bytes = BATCH_BYTES + operations * OPERATION_BYTES;
         group.throughput(Throughput::Elements(operations as u64));
         group.bench_function(BenchmarkId::new("floor_write_fdatasync", operations), |bencher| {
-            bencher.iter(|| pages.write_and_flush(bytes.div_ceil(PAGE_BYTES)));
+            bencher.iter(|| pages.write_and_sync(bytes.div_ceil(PAGE_BYTES)));
         });
-        let folder = dir.path().join(format!("store-{operations}"));
-        let options = StoreOptions { allow_volatile: true, ..StoreOptions::new(folder) };
+        let store_dir = dir.path().join(format!("store-{operations}"));
+        let options = StoreOptions { allow_volatile: true, ..StoreOptions::new(store_dir) };
         let store = Store::open(options).expect("a new store");
         let row = Bytes::from(vec![7; bytes]);
         let mut index = 0;
@@ -74,39 +74,39 @@ impl Pages {
     fn new(dir: &Path) -> Pages {
         let file = tempfile::tempfile_in(dir).expect("a file");
         file.write_all_at(&[1; PAGE_BYTES * PAGES], 0).expect("written");
-        file.sync_all().expect("flushed");
+        file.sync_all().expect("synced");
         Pages { file, next: 0 }
     }
 
-    fn write_and_flush(&mut self, pages: usize) {
+    fn write_and_sync(&mut self, pages: usize) {
         let first = if self.next + pages > PAGES { 0 } else { self.next };
         self.file.write_all_at(&vec![2; pages * PAGE_BYTES], (first * PAGE_BYTES) as u64).expect("written");
-        self.file.sync_data().expect("flushed");
+        self.file.sync_data().expect("synced");
         self.next = first + pages;
     }
 }
 
 /// A thread that constantly writes and syncs to the same disk, until this is dropped.
-struct Busy {
+struct BackgroundWriter {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Busy {
-    fn start(dir: &Path) -> Busy {
+impl BackgroundWriter {
+    fn start(dir: &Path) -> BackgroundWriter {
         let stop = Arc::new(AtomicBool::new(false));
         let mut pages = Pages::new(dir);
         let stopped = stop.clone();
         let thread = std::thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
-                pages.write_and_flush(1);
+                pages.write_and_sync(1);
             }
         });
-        Busy { stop, thread: Some(thread) }
+        BackgroundWriter { stop, thread: Some(thread) }
     }
 }
 
-impl Drop for Busy {
+impl Drop for BackgroundWriter {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         let ended = self.thread.take().map(JoinHandle::join);
@@ -117,11 +117,11 @@ impl Drop for Busy {
 /// Returns when the rows are on disk.
 async fn append(store: &Store, rows: Vec<(u64, Bytes)>) -> Result<(), StoreError> {
     let (done, committed) = oneshot::channel();
-    let tell = move |result| {
+    let notify = move |result| {
         let _ = done.send(result);
     };
-    store.append(rows, Box::new(tell)).await?;
-    committed.await.expect("the store answers every append")
+    store.append(rows, Box::new(notify)).await?;
+    committed.await.expect("the store completes every append")
 }
 
 criterion_group!(benches, store_append);

@@ -16,7 +16,7 @@ use raftlock::{Client, FencingToken};
 
 /// Campaigns for leadership and returns when `work` completes. If the lock is lost first, `work` is dropped
 /// and the candidate rejoins the queue.
-async fn stand(endpoints: &str, address: &str) -> Result<()> {
+async fn campaign(endpoints: &str, address: &str) -> Result<()> {
     let client = Client::connect(endpoints).await?;
     let scheduler = client.lock("scheduler").metadata("addr", address);
     scheduler.lead(async |term| work(address, term.token()).await).await?;
@@ -51,9 +51,9 @@ async fn main() -> Result<()> {
     // for the TTL. If your leader runs indefinitely, pass it the returned cancellation token.
     raftlock::stop_on_sigterm()?;
     let servers = raftlock_examples::Servers::find().await;
-    let stand = |address| stand(&servers.endpoints, address);
+    let campaign = |address| campaign(&servers.endpoints, address);
     let candidates = async {
-        tokio::try_join!(stand("10.0.0.1:8080"), stand("10.0.0.2:8080"), stand("10.0.0.3:8080")).map(drop)
+        tokio::try_join!(campaign("10.0.0.1:8080"), campaign("10.0.0.2:8080"), campaign("10.0.0.3:8080")).map(drop)
     };
     tokio::select! {
         ended = candidates => ended?,

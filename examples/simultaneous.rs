@@ -165,8 +165,8 @@ async fn main() -> Result<()> {
     let temporary = tempfile::tempdir().context("failed to create a temporary directory")?;
     let data = args.data_dir.clone().unwrap_or_else(|| temporary.path().to_owned());
     let mut node = Node::builder().name(&args.bind).data_dir(data).allow_volatile_data(true).ballast_bytes(0);
-    if let Some(nodes) = args.bootstrap_expect {
-        node = node.bootstrap_expect(nodes);
+    if let Some(servers) = args.bootstrap_expect {
+        node = node.bootstrap_expect(servers);
     }
     let seeds = args.seeds.split(',').map(str::trim).filter(|seed| !seed.is_empty());
     let coordinator = Coordinator::new(&args.bind, seeds, node);

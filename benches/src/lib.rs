@@ -14,8 +14,8 @@ use std::path::Path;
 
 /// Creates a temporary directory on the same disk as the build directory. The system's temporary directory may be in memory,
 /// where fsync costs nothing. Pass `env!("CARGO_TARGET_TMPDIR")`, which Cargo sets for benches but not for this library.
-pub fn folder_on_disk(target_tmpdir: &str) -> tempfile::TempDir {
+pub fn tempdir_on_disk(target_tmpdir: &str) -> tempfile::TempDir {
     let parent = Path::new(target_tmpdir);
-    std::fs::create_dir_all(parent).expect("the target folder is writable");
-    tempfile::tempdir_in(parent).expect("the target folder is writable")
+    std::fs::create_dir_all(parent).expect("the target directory is writable");
+    tempfile::tempdir_in(parent).expect("the target directory is writable")
 }

@@ -42,7 +42,7 @@ impl Drop for Service {
 #[tokio::test]
 async fn payments_are_charged_once_and_settled_by_one_process_at_a_time() {
     let database =
-        PgPool::connect(&std::env::var("DATABASE_URL").expect("a database")).await.expect("it answers");
+        PgPool::connect(&std::env::var("DATABASE_URL").expect("a database")).await.expect("it responds");
     sqlx::raw_sql(include_str!("../tables.sql")).execute(&database).await.expect("the database is empty");
     sqlx::query("INSERT INTO payments SELECT generate_series(1, 20)").execute(&database).await.expect("done");
     let mut locks = Servers::start(3).await;
@@ -56,10 +56,10 @@ async fn payments_are_charged_once_and_settled_by_one_process_at_a_time() {
             locks.kill(leader);
         }
         let [one, two, three] = &services;
-        let asked = tokio::join!(one.charge(payment), two.charge(payment), three.charge(payment));
-        let mut answers = [asked.0, asked.1, asked.2].map(|answer| answer.expect("it answers"));
-        answers.sort();
-        assert_eq!(answers, [200, 409, 409], "payment {payment}");
+        let sent = tokio::join!(one.charge(payment), two.charge(payment), three.charge(payment));
+        let mut statuses = [sent.0, sent.1, sent.2].map(|response| response.expect("it responds"));
+        statuses.sort();
+        assert_eq!(statuses, [200, 409, 409], "payment {payment}");
     }
 
     // Shut down the instances gracefully, one at a time, while a settlement is in progress.

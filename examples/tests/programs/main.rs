@@ -3,7 +3,7 @@
 mod run;
 mod sigterm;
 
-mod alone;
+mod single_process;
 mod readme;
-mod sdk_pages;
+mod sdk_docs;
 mod simultaneous;

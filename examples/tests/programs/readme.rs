@@ -20,7 +20,7 @@ const COMPILED: [&str; 2] = [include_str!("../../first_lock.rs"), include_str!("
 
 type Outcome<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 
-async fn stand_for_leader<F>(
+async fn campaign<F>(
     client: &Client,
     my_addr: &str,
     run_scheduler: impl Fn(FencingToken) -> F,
@@ -68,12 +68,12 @@ fn all_rust_code_is_compiled() {
     let (readme, comparison) = (blocks(README, "rust"), blocks(COMPARISON, "rust"));
     assert_eq!((readme.len(), comparison.len()), (1, 2));
     for part in readme.iter().chain(&comparison).flat_map(|block| block.split("\n\n")) {
-        assert!(COMPILED.iter().any(|code| unindented(code).contains(part)), "nowhere compiled:\n{part}");
+        assert!(COMPILED.iter().any(|code| unindented(code).contains(part)), "this snippet is not compiled:\n{part}");
     }
 }
 
 #[test]
-fn the_sql_about_fencing_is_what_was_tried_on_databases() {
+fn the_fencing_guide_contains_the_tested_sql_statements() {
     let table = [sql::TABLE, sql::RAISE];
     let mysql_table = [sql::MYSQL_TABLE, sql::MYSQL_RAISE, sql::MYSQL_HIGHEST];
     for statement in [&table[..], &mysql_table, &[sql::ROW]].concat() {
@@ -85,7 +85,7 @@ fn the_sql_about_fencing_is_what_was_tried_on_databases() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_sql_for_one_row_refuses_an_earlier_holder() {
+async fn the_per_row_fencing_sql_rejects_an_earlier_holder() {
     let cluster = Cluster::start(1).await;
     let client = cluster.connect().await;
     let early = client.lock("payment:42").await.expect("it is free").token();
@@ -110,23 +110,23 @@ async fn the_next_candidate_leads_when_the_leader_is_gone() {
     let cluster = Cluster::start(1).await;
     let (leading, mut leads) = mpsc::unbounded_channel();
     let (route, mut followed) = watch::channel(None);
-    let follower = Client::connect(cluster.endpoints()).await.expect("it answers");
+    let follower = Client::connect(cluster.endpoints()).await.expect("it responds");
     let following = tokio::spawn(async move { follow(&follower, route).await });
     let mut candidates = Vec::new();
     for number in 0..2 {
-        let client = Client::connect(cluster.endpoints()).await.expect("it answers");
+        let client = Client::connect(cluster.endpoints()).await.expect("it responds");
         let leading = leading.clone();
         candidates.push(tokio::spawn(async move {
             let lead = |token| {
                 let _ = leading.send((number, token));
                 std::future::pending()
             };
-            stand_for_leader(&client, &number.to_string(), lead).await
+            campaign(&client, &number.to_string(), lead).await
         }));
     }
     let mut follows = async |leader: usize| {
         let found = followed.wait_for(|known| *known == Some(leader.to_string())).await;
-        drop(found.expect("the follower goes on"));
+        drop(found.expect("the watcher is running"));
     };
     let (first, token) = leads.recv().await.expect("one leads");
     follows(first).await;
@@ -143,7 +143,7 @@ async fn the_next_candidate_leads_when_the_leader_is_gone() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_report_is_sent_once() {
     let cluster = Cluster::start(1).await;
-    let client = Client::connect(cluster.endpoints()).await.expect("it answers");
+    let client = Client::connect(cluster.endpoints()).await.expect("it responds");
     assert_eq!(report(&client, async |_| Ok(7)).await.expect("sent"), Some(7));
     assert_eq!(report(&client, async |_| Ok(8)).await.expect("it was sent"), None);
     cluster.end().await;

@@ -13,55 +13,55 @@ use raftlock_testing::{Cluster, wait};
 use crate::run::built;
 
 /// Sends SIGTERM twice. This happens under systemd, which signals both the application and a wrapper that forwards signals.
-async fn terminate_twice(program: &Child) {
+async fn terminate_twice(child: &Child) {
     for _ in 0..2 {
         // SAFETY: `kill` touches no memory, and the child has not been reaped, so its PID is still valid.
-        assert_eq!(unsafe { libc::kill(program.id() as i32, libc::SIGTERM) }, 0);
+        assert_eq!(unsafe { libc::kill(child.id() as i32, libc::SIGTERM) }, 0);
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
 /// Waits until the child has printed `text`, and leaves the rest of its output unread. Polling the cluster would not be enough,
 /// because the cluster shows a grant before the holder has received it.
-async fn after_printing(mut program: Child, text: &'static str) -> Child {
+async fn after_printing(mut child: Child, text: &'static str) -> Child {
     let read = tokio::task::spawn_blocking(move || {
         let (mut printed, mut byte) = (Vec::new(), [0]);
         while !printed.ends_with(text.as_bytes()) {
-            program.stdout.as_mut().expect("piped").read_exact(&mut byte).expect("the program continues");
+            child.stdout.as_mut().expect("piped").read_exact(&mut byte).expect("the child is running");
             printed.extend(byte);
         }
-        program
+        child
     });
     wait::soon(text, read).await.expect("no panic")
 }
 
 /// Waits until SIGTERM has terminated the child, and returns its remaining output.
-async fn output(program: Child) -> String {
-    let ended = tokio::task::spawn_blocking(|| program.wait_with_output());
-    let ended = wait::soon("the program ends", ended).await.expect("no panic").expect("ours");
+async fn output(child: Child) -> String {
+    let ended = tokio::task::spawn_blocking(|| child.wait_with_output());
+    let ended = wait::soon("the child exits", ended).await.expect("no panic").expect("ours");
     assert_eq!(ended.status.signal(), Some(libc::SIGTERM), "{ended:?}");
     String::from_utf8(ended.stdout).expect("text")
 }
 
 /// The example runs three candidates in one process. After SIGTERM, neither of the waiting candidates may become the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_work_of_the_leader_ends_before_the_next_one_leads() {
+async fn the_leader_finishes_its_work_and_releases_the_lock() {
     let cluster =
         Cluster::start_with(1, |config| config.http_listen = HttpListen::At("127.0.0.1:0".to_owned())).await;
     let client = cluster.connect().await;
     let mut command = Command::new(built("leader_election"));
-    let program = command.arg(format!("--endpoints={}", cluster.endpoints())).stdout(Stdio::piped()).spawn();
-    let program = after_printing(program.expect("it was built"), " is the leader,").await;
+    let child = command.arg(format!("--endpoints={}", cluster.endpoints())).stdout(Stdio::piped()).spawn();
+    let child = after_printing(child.expect("it was built"), " is the leader,").await;
     let leads = async || client.get("scheduler").await.ok()?.holder().map(|leader| leader.token);
     let first = wait::eventually("one leads", leads).await;
-    terminate_twice(&program).await;
+    terminate_twice(&child).await;
 
     let next = wait::soon("the next one leads", client.lock("scheduler").acquire());
     assert!(next.await.expect("granted").token() > first);
     let expired = "raftlock_session_ends_total{cause=\"expired\"}";
     let port = cluster.node(0).http_address().expect("it has the port");
     assert_eq!(metric(port, expired).await, 0, "the lock was not released");
-    let output = output(program).await;
+    let output = output(child).await;
     assert_eq!(
         (output.matches(" is the leader,").count(), output.matches(" finished its work").count()),
         (0, 1),
@@ -71,30 +71,30 @@ async fn the_work_of_the_leader_ends_before_the_next_one_leads() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn work_that_asks_for_a_second_lock_goes_on_without_it() {
+async fn a_holder_keeps_running_but_acquires_no_further_locks() {
     let cluster = Cluster::start(1).await;
     let client = cluster.connect().await;
     let mut command = Command::new(std::env::current_exe().expect("a test has a path"));
     command.args(["--exact", "sigterm::holder", "--ignored", "--nocapture"]);
     command.env("RAFTLOCK_ENDPOINTS", cluster.endpoints()).stdout(Stdio::piped());
-    let program = after_printing(command.spawn().expect("it is this program"), "holds the first lock").await;
-    terminate_twice(&program).await;
-    let output = output(program).await;
+    let child = after_printing(command.spawn().expect("the test binary"), "holds the first lock").await;
+    terminate_twice(&child).await;
+    let output = output(child).await;
     assert!(output.contains("none: true, in time: true, stopped: true"), "{output}");
-    assert!(client.get("first").await.expect("an answer").is_free());
+    assert!(client.get("first").await.expect("a response").is_free());
     cluster.end().await;
 }
 
 #[tokio::test]
-#[ignore = "another test runs it, and the signal ends it"]
+#[ignore = "runs as a child process of another test, until SIGTERM"]
 async fn holder() {
     let stop = raftlock::stop_on_sigterm().expect("a handler");
-    let client = Client::from_env().await.expect("a server answers");
+    let client = Client::from_env().await.expect("a server responds");
     let first = client.lock("first").await.expect("granted");
     println!("holds the first lock");
     let itself = first.run(client.lock("first").until(first.cancellation_token()).acquire()).await;
     let stopped = matches!(itself, Ok(Err(Error::Stopped))) && stop.is_cancelled();
-    let none = client.lock("second").try_acquire().await.expect("an answer").is_none();
+    let none = client.lock("second").try_acquire().await.expect("a response").is_none();
     let waited = client.lock("second").wait(Duration::from_millis(100)).await;
     let in_time = matches!(waited, Err(Error::WaitTimeout(timeout)) if timeout.unreachable.is_empty());
     println!("none: {none}, in time: {in_time}, stopped: {stopped}");

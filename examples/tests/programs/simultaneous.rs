@@ -14,7 +14,7 @@ use raftlock_testing::wires::FreePorts;
 
 /// How the three servers form a cluster.
 #[derive(Clone, Copy, PartialEq)]
-enum How {
+enum Formation {
     /// The first server's only seed is itself. The others join it.
     Joining,
     /// All servers bootstrap the cluster together.
@@ -36,65 +36,65 @@ struct Terminals {
     start: DateTime<Local>,
     lines: Receiver<Line>,
     /// All lines so far, for the message of a failed test.
-    heard: Vec<String>,
+    transcript: Vec<String>,
     _ports: FreePorts,
 }
 
 impl Terminals {
     /// Starts the three processes in this order, with these additional flags.
-    fn start(how: How, order: [usize; 3], flags: &[&str]) -> Terminals {
+    fn start(how: Formation, order: [usize; 3], flags: &[&str]) -> Terminals {
         let ports = FreePorts::take(3);
         let names = ports.addresses.clone();
         let start = (Local::now() + Duration::from_secs(5)).trunc_subsecs(0);
-        let (hear, lines) = channel();
+        let (sender, lines) = channel();
         let mut terminals = Terminals {
             processes: vec![None, None, None],
             names,
             start,
             lines,
-            heard: Vec::new(),
+            transcript: Vec::new(),
             _ports: ports,
         };
         for who in order {
             let mut command = Command::new(run::built("simultaneous"));
             let seeds = match how {
-                How::Joining => terminals.names[0].clone(),
-                How::Together => terminals.names.join(","),
+                Formation::Joining => terminals.names[0].clone(),
+                Formation::Together => terminals.names.join(","),
             };
             command
                 .args([&terminals.names[who], &seeds, &start.format("%T").to_string()])
                 .args(flags)
                 .stdout(Stdio::piped());
-            if how == How::Together {
+            if how == Formation::Together {
                 command.arg("--bootstrap-expect=3");
             }
             let mut process = command.spawn().expect("the example is built");
             let output = BufReader::new(process.stdout.take().expect("it is piped"));
             terminals.processes[who] = Some(process);
-            read(who, output, hear.clone());
+            read(who, output, sender.clone());
         }
         terminals
     }
 
-    /// Waits for an output line for which `tells` returns a value.
-    #[allow(clippy::disallowed_methods, reason = "the test has patience of its own")]
-    fn wait_for<T>(&mut self, what: &str, mut tells: impl FnMut(&Line) -> Option<T>) -> T {
+    /// Waits for an output line for which `pick` returns a value.
+    #[allow(clippy::disallowed_methods, reason = "the test measures its own timeout")]
+    fn wait_for<T>(&mut self, what: &str, mut pick: impl FnMut(&Line) -> Option<T>) -> T {
         let begun = Instant::now();
         loop {
             let left = PATIENCE.saturating_sub(begun.elapsed());
             let Ok(line) = self.lines.recv_timeout(left) else {
-                panic!("timed out: {what}; heard\n{}", self.heard.join("\n"))
+                panic!("timed out: {what}; heard\n{}", self.transcript.join("\n"))
             };
-            self.heard.push(line.text.clone());
-            if let Some(told) = tells(&line) {
-                return told;
+            self.transcript.push(line.text.clone());
+            if let Some(picked) = pick(&line) {
+                return picked;
             }
         }
     }
 
     /// Waits until a process reports that it holds the lock. Returns the process and its token.
     fn winner(&mut self) -> (usize, u64) {
-        self.wait_for("somebody wins", |line| {
+        self.wait_for("a process acquires the lock", |line| {
             let token =
                 line.text.split("acquired example-key with fencing token ").nth(1)?.split(' ').next()?;
             Some((line.who, token.parse().expect("a token is a number")))
@@ -127,7 +127,7 @@ impl Terminals {
     fn leaves(&mut self, who: usize) {
         self.signal(who, libc::SIGINT);
         let ended = self.processes[who].take().expect("it runs").wait().expect("it ends");
-        assert!(ended.success(), "{ended}; heard\n{}", self.heard.join("\n"));
+        assert!(ended.success(), "{ended}; heard\n{}", self.transcript.join("\n"));
     }
 }
 
@@ -140,10 +140,10 @@ impl Drop for Terminals {
     }
 }
 
-fn read(who: usize, output: impl BufRead + Send + 'static, hear: Sender<Line>) {
+fn read(who: usize, output: impl BufRead + Send + 'static, sender: Sender<Line>) {
     std::thread::spawn(move || {
         for text in output.lines().map_while(Result::ok) {
-            if hear.send(Line { who, text }).is_err() {
+            if sender.send(Line { who, text }).is_err() {
                 return;
             }
         }
@@ -152,7 +152,7 @@ fn read(who: usize, output: impl BufRead + Send + 'static, hear: Sender<Line>) {
 
 /// One process acquires the lock, renews it, and exits. The TTL is longer than the test, so the next waiter can get the lock only
 /// if it was released.
-fn passes_on(how: How, order: [usize; 3]) {
+fn hands_over_on_exit(how: Formation, order: [usize; 3]) {
     let mut three = Terminals::start(how, order, &["--ttl=600", "--renew-after=3", "--every=1"]);
     let (winner, token) = three.winner();
     let others: Vec<usize> = (0..3).filter(|who| *who != winner).collect();
@@ -174,7 +174,7 @@ fn passes_on(how: How, order: [usize; 3]) {
 }
 
 /// One process acquires the lock and is killed. The next waiter gets the lock when the lease expires, and not earlier.
-fn is_followed_when_killed(how: How) {
+fn expires_after_a_kill(how: Formation) {
     let ttl = Duration::from_secs(6);
     let mut three = Terminals::start(how, [0, 1, 2], &["--ttl=6", "--renew-after=3600", "--every=1"]);
     let (winner, token) = three.winner();
@@ -189,32 +189,32 @@ fn is_followed_when_killed(how: How) {
 }
 
 #[test]
-fn founded_together_one_wins_and_its_lock_passes_on_when_it_leaves() {
-    passes_on(How::Together, [0, 1, 2]);
+fn after_a_joint_bootstrap_the_lock_is_handed_over_on_exit() {
+    hands_over_on_exit(Formation::Together, [0, 1, 2]);
 }
 
 #[test]
-fn founded_together_a_killed_winner_is_followed_when_its_ttl_is_over() {
-    is_followed_when_killed(How::Together);
+fn after_a_joint_bootstrap_a_killed_holders_lock_expires() {
+    expires_after_a_kill(Formation::Together);
 }
 
 #[test]
-fn joined_one_wins_and_its_lock_passes_on_when_it_leaves() {
-    passes_on(How::Joining, [0, 1, 2]);
+fn after_joining_a_seed_the_lock_is_handed_over_on_exit() {
+    hands_over_on_exit(Formation::Joining, [0, 1, 2]);
 }
 
 #[test]
-fn joined_the_order_of_starting_does_not_matter() {
-    passes_on(How::Joining, [1, 0, 2]);
+fn a_joining_server_may_start_before_its_seed() {
+    hands_over_on_exit(Formation::Joining, [1, 0, 2]);
 }
 
 #[test]
-fn joined_a_killed_winner_is_followed_when_its_ttl_is_over() {
-    is_followed_when_killed(How::Joining);
+fn after_joining_a_seed_a_killed_holders_lock_expires() {
+    expires_after_a_kill(Formation::Joining);
 }
 
 #[test]
-fn a_time_that_has_long_passed_means_tomorrow() {
+fn a_start_time_in_the_past_means_tomorrow() {
     let ports = FreePorts::take(1);
     let address = ports.addresses[0].as_str();
     let earlier = (Local::now() - Duration::from_secs(300)).format("%T").to_string();
@@ -229,7 +229,7 @@ fn a_time_that_has_long_passed_means_tomorrow() {
 }
 
 #[test]
-fn a_wrong_address_is_an_error_of_usage() {
+fn a_wrong_address_is_a_usage_error() {
     let ended = run::example("simultaneous", &["nowhere", "127.0.0.1:7946", "12:00"]);
     assert_eq!(ended.code, Some(2), "{}", ended.output);
     assert!(ended.output.contains("bind"), "{}", ended.output);

@@ -69,7 +69,7 @@ impl TestCluster {
 
     /// Connects a raw gRPC client to one server.
     pub async fn client(&self, at: usize) -> RaftLockClient<Channel> {
-        RaftLockClient::connect(format!("http://{}", self.address(at))).await.expect("the node listens")
+        RaftLockClient::connect(format!("http://{}", self.address(at))).await.expect("the server listens")
     }
 
     /// Stops every server abruptly, as in a crash. A graceful shutdown would wait seconds for the streams that a test left open.
@@ -114,8 +114,8 @@ pub const PAUSE: Duration = Duration::from_millis(5);
 
 /// Copies the files of one directory into another, like a backup of a data directory.
 pub fn copy_folder(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).expect("a folder");
-    for entry in std::fs::read_dir(from).expect("a folder") {
+    std::fs::create_dir_all(to).expect("a directory");
+    for entry in std::fs::read_dir(from).expect("a directory") {
         let file = entry.expect("an entry").path();
         std::fs::copy(&file, to.join(file.file_name().expect("a name"))).expect("it can be copied");
     }

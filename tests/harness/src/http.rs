@@ -12,9 +12,9 @@ pub async fn get(address: &str, path: &str) -> (u16, String) {
 pub async fn ask(mut stream: impl AsyncRead + AsyncWrite + Unpin, method: &str, path: &str) -> (u16, String) {
     let request = format!("{method} {path} HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.expect("it reads");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.expect("it answers");
-    let (head, text) = answer.split_once("\r\n\r\n").expect("an answer in HTTP/1");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.expect("it responds");
+    let (head, text) = response.split_once("\r\n\r\n").expect("an HTTP/1 response");
     let code = head.split(' ').nth(1).and_then(|code| code.parse().ok());
     (code.expect("a status code"), text.to_owned())
 }

@@ -59,7 +59,7 @@ impl Stream {
             if let Some(event) = self.waiting.pop_front() {
                 return Ok(event);
             }
-            let message = soon("a word", self.receive.message()).await?;
+            let message = soon("a message", self.receive.message()).await?;
             let message = message.ok_or_else(|| Status::cancelled("the stream is over"))?;
             self.waiting.extend(message.events.into_iter().filter_map(|event| event.event));
         }
@@ -67,7 +67,7 @@ impl Stream {
 
     /// The next event. Panics if the stream has ended.
     pub async fn hear(&mut self) -> Event {
-        self.next().await.expect("the stream goes on")
+        self.next().await.expect("the stream is open")
     }
 
     /// Reads events until `of` returns a value.

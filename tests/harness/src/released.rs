@@ -16,41 +16,41 @@ pub fn commits() -> impl Iterator<Item = &'static str> {
 }
 
 /// `tests/compat`, which has a subdirectory for each of [`commits`], with the release's interface lists and server data.
-pub fn folder() -> PathBuf {
+pub fn compat_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("compat")
 }
 
 /// The release that `tests/compat/make` is recording, if any. Tests then write that release's files before checking them.
-pub fn being_frozen() -> Option<String> {
+pub fn being_recorded() -> Option<String> {
     std::env::var("UPDATE_RELEASED").ok()
 }
 
 /// The binary of a release. `.ci/run upgrade` runs the tests that need it once for each release.
 pub fn program() -> PathBuf {
     std::env::var_os("RELEASED_PROGRAM")
-        .expect("RELEASED_PROGRAM has the path of the released program")
+        .expect("RELEASED_PROGRAM has the path of a released binary")
         .into()
 }
 
-/// Panics unless `today`, the lines that describe the current interface, includes every line of each release's file `list`.
-pub fn keeps(list: &str, today: impl IntoIterator<Item = impl Into<String>>) {
-    keeps_since("23e4108", list, today);
+/// Panics unless `current`, the lines that describe the current interface, includes every line of each release's file `list`.
+pub fn keeps(list: &str, current: impl IntoIterator<Item = impl Into<String>>) {
+    keeps_since("23e4108", list, current);
 }
 
 /// Like [`keeps`], for an interface that releases before `first` did not have.
-pub fn keeps_since(first: &str, list: &str, today: impl IntoIterator<Item = impl Into<String>>) {
+pub fn keeps_since(first: &str, list: &str, current: impl IntoIterator<Item = impl Into<String>>) {
     assert!(commits().any(|commit| commit == first), "{first} is not in tests/compat/commits");
-    let today: BTreeSet<String> = today.into_iter().map(Into::into).collect();
-    if let Some(commit) = being_frozen() {
-        let lines: String = today.iter().map(|line| format!("{line}\n")).collect();
-        std::fs::write(folder().join(commit).join(list), lines).expect("a writable directory");
+    let current: BTreeSet<String> = current.into_iter().map(Into::into).collect();
+    if let Some(commit) = being_recorded() {
+        let lines: String = current.iter().map(|line| format!("{line}\n")).collect();
+        std::fs::write(compat_dir().join(commit).join(list), lines).expect("a writable directory");
     }
     for commit in commits().skip_while(|commit| *commit != first) {
-        let path = folder().join(commit).join(list);
+        let path = compat_dir().join(commit).join(list);
         let released =
             std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         assert!(!released.is_empty(), "{} is empty", path.display());
-        let gone: Vec<&str> = released.lines().filter(|line| !today.contains(*line)).collect();
+        let gone: Vec<&str> = released.lines().filter(|line| !current.contains(*line)).collect();
         assert!(
             gone.is_empty(),
             "programs written for {commit} depend on this, and it is gone or different. Add the new beside the old:\n{}",
@@ -67,9 +67,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_wire_is_kept() {
+    fn the_wire_format_is_backward_compatible() {
         let read =
-            |file| std::fs::read_to_string(folder().join("../../proto/src").join(file)).expect("a file");
+            |file| std::fs::read_to_string(compat_dir().join("../../proto/src").join(file)).expect("a file");
         let (fields, errors) = (read("gen/wire"), read("reason.rs"));
         // Clients also depend on the error reasons, and both servers and clients depend on three gRPC metadata keys.
         let reasons =
@@ -113,7 +113,7 @@ mod tests {
     }
 
     fn rustdoc_json(crate_name: &str) -> PathBuf {
-        folder().join(format!("../../target/doc/{crate_name}.json"))
+        compat_dir().join(format!("../../target/doc/{crate_name}.json"))
     }
 
     /// A line for each struct that applications can construct with a literal. A new field, even a private one, would break them.

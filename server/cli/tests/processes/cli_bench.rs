@@ -7,8 +7,8 @@ use crate::cli_support::{finish, raftlock};
 use serde_json::Value;
 
 /// A temporary directory on a real disk, because `bench` rejects an in-memory data directory.
-fn folder() -> tempfile::TempDir {
-    tempfile::tempdir_in(Path::new(env!("CARGO_TARGET_TMPDIR"))).expect("a folder")
+fn tempdir_on_disk() -> tempfile::TempDir {
+    tempfile::tempdir_in(Path::new(env!("CARGO_TARGET_TMPDIR"))).expect("a directory")
 }
 
 fn lines(stdout: &str) -> Vec<Value> {
@@ -16,11 +16,11 @@ fn lines(stdout: &str) -> Vec<Value> {
 }
 
 #[test]
-fn pairs_are_measured_on_nodes_of_its_own_and_nothing_is_left() {
-    let folder = folder();
+fn the_pairs_workload_starts_its_own_servers_and_removes_their_data() {
+    let dir = tempdir_on_disk();
     let mut command = raftlock(["bench", "pairs", "--clients", "1,8", "--secs", "1", "--json"]);
     // These variables are meant for some other server. The servers that `bench` starts must ignore them.
-    command.current_dir(folder.path()).env("RAFTLOCK_BOOTSTRAP_EXPECT", "5").env("NODE_ID", "7");
+    command.current_dir(dir.path()).env("RAFTLOCK_BOOTSTRAP_EXPECT", "5").env("NODE_ID", "7");
     let rows = lines(&finish(command).exits(0).stdout);
     assert_eq!(rows.len(), 2);
     for (row, clients) in rows.iter().zip([1, 8]) {
@@ -28,39 +28,39 @@ fn pairs_are_measured_on_nodes_of_its_own_and_nothing_is_left() {
             (&row["workload"], &row["clients"], &row["nodes"]),
             (&"pairs".into(), &clients.into(), &3.into())
         );
-        for figure in
+        for field in
             ["ops", "per_s", "p50_us", "flush_us", "wal_bytes_per_op", "ops_per_batch", "cpu_s_server"]
         {
-            assert!(row[figure].as_f64().is_some_and(|figure| figure > 0.0), "{figure}: {row}");
+            assert!(row[field].as_f64().is_some_and(|value| value > 0.0), "{field}: {row}");
         }
     }
-    assert_eq!(fs::read_dir(folder.path()).expect("the folder").count(), 0, "the nodes' data is removed");
+    assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), 0, "the servers' data is removed");
 }
 
 #[test]
-fn a_killed_leader_is_a_gap_without_grants() {
-    let folder = folder();
+fn the_failover_workload_measures_the_gap_between_grants() {
+    let dir = tempdir_on_disk();
     let mut command = raftlock(["bench", "failover", "--clients", "4", "--kills", "1", "--json"]);
-    command.current_dir(folder.path());
+    command.current_dir(dir.path());
     let rows = lines(&finish(command).exits(0).stdout);
     assert!(rows[0]["elections"].as_u64() >= Some(1), "{}", rows[0]);
-    assert!(rows[0]["max_us"].as_u64() > Some(20_000), "nobody stands for election sooner: {}", rows[0]);
+    assert!(rows[0]["max_us"].as_u64() > Some(20_000), "no election starts sooner: {}", rows[0]);
 }
 
 #[test]
 fn a_mix_of_renewals_reads_and_pairs_is_measured() {
-    let folder = folder();
+    let dir = tempdir_on_disk();
     // The mix is a cycle of 100 operations, and each client starts at a different offset, so even a short run includes every
     // kind.
     let mut command =
         raftlock(["bench", "mixed", "--clients", "100", "--secs", "1", "--local", "1", "--json"]);
-    command.current_dir(folder.path());
+    command.current_dir(dir.path());
     let rows = lines(&finish(command).exits(0).stdout);
     assert!(rows[0]["ops"].as_u64() >= Some(100), "each kind of operation came up: {}", rows[0]);
 }
 
 #[test]
-fn what_does_not_fit_together_is_said() {
+fn incompatible_arguments_are_rejected() {
     for (arguments, text) in [
         (vec!["bench", "hot", "--rate", "5"], "--rate applies only to the pairs workload"),
         (vec!["bench", "hot", "--api", "unary"], "--api unary applies only to"),

@@ -22,7 +22,7 @@ impl FrozenPort {
 }
 
 #[test]
-fn a_lock_is_taken_refused_renewed_and_released() {
+fn a_lock_is_acquired_denied_to_others_renewed_and_released() {
     let server = Server::start();
     let taken = server.run(["lock", "job-123"]).exits(0);
     assert!(taken.stdout.starts_with("Lock acquired: job-123 by cli-client, token "), "{taken:?}");
@@ -61,7 +61,7 @@ fn renew_shortens_a_lease_unless_it_is_extend_only() {
 }
 
 #[test]
-fn flags_stand_before_or_after_the_command_and_the_lock() {
+fn flags_may_precede_or_follow_the_subcommand_and_the_lock_name() {
     let server = Server::start();
     let (host, port) = server.address.rsplit_once(':').expect("host and port");
     finish(raftlock(["--host", host, "--port", port, "lock", "a"])).exits(0);
@@ -87,7 +87,7 @@ fn flags_may_have_one_dash_as_in_programs_written_in_go() {
 }
 
 #[test]
-fn no_error_shows_the_token_of_a_client() {
+fn errors_never_reveal_an_auth_token() {
     const SECRET: &str = "0a1b2c3d";
     let token = format!("rlk_{SECRET}");
     let told = |variable: &str, value: &str, arguments: &[&str], what: &[&str]| {
@@ -111,7 +111,7 @@ fn no_error_shows_the_token_of_a_client() {
 }
 
 #[test]
-fn a_token_names_one_of_several_grants() {
+fn a_fencing_token_selects_one_of_several_grants() {
     let server = Server::start();
     let take = || server.run(["lock", "pool", "--permits", "1/2", "--json"]).exits(0).json();
     let (first, second) = (take()["fencing_token"].to_string(), take()["fencing_token"].to_string());
@@ -135,7 +135,7 @@ fn shared_holders_and_metadata_are_shown() {
 }
 
 #[test]
-fn a_wait_ends_in_time_and_is_granted_in_time() {
+fn a_wait_times_out_unless_the_lock_becomes_free() {
     let server = Server::start();
     server.run(["lock", "k", "--id", "a", "--ttl", "1h"]).exits(0);
     let start = Instant::now();
@@ -164,7 +164,7 @@ fn lists_are_complete_and_filtered() {
 }
 
 #[test]
-fn status_members_and_health_tell_of_the_node() {
+fn status_members_and_health_describe_the_server() {
     let server = Server::with(|serve| {
         serve.args(["--node-name", "n1"]);
     });
@@ -191,7 +191,7 @@ fn status_members_and_health_tell_of_the_node() {
 
 /// The client is pointed at the peer port, or at the HTTP port for probes and metrics.
 #[test]
-fn a_wrong_port_is_named() {
+fn connecting_to_the_wrong_port_gets_a_helpful_error() {
     let server = Server::start();
     let status = server.run(["status", "--json"]).exits(0).json();
     let lock = |address: &str| finish(raftlock(["lock", "k", "--endpoints", address]));
@@ -240,7 +240,7 @@ fn every_flag_can_be_set_by_the_environment() {
 }
 
 #[test]
-fn dead_and_frozen_endpoints_are_passed_over() {
+fn dead_and_frozen_endpoints_are_skipped() {
     let server = Server::start();
     let frozen = FrozenPort::new();
     let endpoints = format!("{},{},{}", dead_endpoint(), frozen.address(), server.address);
@@ -249,7 +249,7 @@ fn dead_and_frozen_endpoints_are_passed_over() {
 }
 
 #[test]
-fn without_any_server_it_is_69_and_nothing_was_done() {
+fn without_a_server_lock_exits_with_69_and_says_nothing_was_done() {
     let (dead, frozen) = (dead_endpoint(), FrozenPort::new());
     let both = format!("{dead},{}", frozen.address());
     let lock = finish(raftlock(["lock", "a", "--endpoints", &both])).exits(69);
@@ -258,14 +258,14 @@ fn without_any_server_it_is_69_and_nothing_was_done() {
 
 /// A membership change may wait a minute for a learner to catch up. Without a leader, it must fail as quickly as any other call.
 #[test]
-fn a_change_without_a_leader_is_69_in_seconds() {
+fn a_membership_change_without_a_leader_exits_with_69_within_seconds() {
     finish(raftlock(["members", "voters", "1", "--endpoints", &dead_endpoint()]))
         .exits(69)
         .complains(&["within 5s"]);
 }
 
 #[test]
-fn an_unlock_without_an_answer_is_unknown() {
+fn an_unlock_without_a_response_reports_an_unknown_outcome() {
     // The server sends an empty SETTINGS frame, and after that nothing.
     let port = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = port.local_addr().expect("bound").to_string();
@@ -289,7 +289,7 @@ fn accepted(port: &TcpListener, server: &str) -> (TcpStream, TcpStream) {
 
 /// Proxies to `address`, but closes the first connection when its response (an HTTP/2 HEADERS frame) arrives. Later connections
 /// are forwarded in full.
-fn lose_the_first_answer(port: &TcpListener, address: &str) {
+fn drop_first_response(port: &TcpListener, address: &str) {
     let (mut server, mut client) = accepted(port, address);
     loop {
         let mut head = [0; 9];
@@ -310,41 +310,41 @@ fn lose_the_first_answer(port: &TcpListener, address: &str) {
 }
 
 /// Starts a proxy that drops the server's first response, and returns the proxy's address.
-pub fn without_first_answer(server: &Server) -> String {
+pub fn dropping_first_response(server: &Server) -> String {
     let port = TcpListener::bind("127.0.0.1:0").expect("a port");
     let (address, behind) = (port.local_addr().expect("bound").to_string(), server.address.clone());
-    std::thread::spawn(move || lose_the_first_answer(&port, &behind));
+    std::thread::spawn(move || drop_first_response(&port, &behind));
     address
 }
 
 /// Runs a command through a proxy that drops the first response.
-fn run_without_first_answer(server: &Server, arguments: &[&str]) -> Done {
-    let address = without_first_answer(server);
+fn run_dropping_first_response(server: &Server, arguments: &[&str]) -> Done {
+    let address = dropping_first_response(server);
     finish(raftlock([arguments, &["--endpoints", &address]].concat()))
 }
 
 #[test]
-fn a_call_whose_answer_is_lost_is_repeated() {
+fn a_call_whose_response_is_lost_is_retried() {
     let server = Server::start();
     let take = || server.run(["lock", "a", "--json"]).exits(0).json()["fencing_token"].to_string();
     let token = take();
     let unlock =
-        |id: &str| run_without_first_answer(&server, &["unlock", "a", "--id", id, "--token", &token]);
+        |id: &str| run_dropping_first_response(&server, &["unlock", "a", "--id", id, "--token", &token]);
     unlock("another").exits(75).complains(&["held by cli-client"]);
     assert_eq!(unlock("cli-client").exits(0).stdout, "Lock released: a\n");
     assert_eq!(server.run(["get", "a"]).exits(0).stdout, "a is free\n");
 
     let revoke = ["revoke", "a", "--now", "--token", &take()];
-    run_without_first_answer(&server, &revoke).exits(0);
+    run_dropping_first_response(&server, &revoke).exits(0);
     assert_eq!(server.run(["get", "a"]).exits(0).stdout, "a is free\n");
 
     let finish = ["unlock", "a", "--keep", "1h", "--token", &take()];
-    assert_eq!(run_without_first_answer(&server, &finish).exits(0).stdout, "Work finished: a\n");
+    assert_eq!(run_dropping_first_response(&server, &finish).exits(0).stdout, "Work finished: a\n");
     server.run(["lock", "a"]).exits(75);
 }
 
 #[test]
-fn finished_work_keeps_its_lock_closed() {
+fn a_lock_that_is_marked_done_cannot_be_acquired() {
     let server = Server::start();
     server.run(["lock", "job", "--metadata", "result=ok"]).exits(0);
     for keep in ["999ms", "367d"] {
@@ -352,8 +352,8 @@ fn finished_work_keeps_its_lock_closed() {
     }
     assert_eq!(server.run(["unlock", "job", "--keep", "1h"]).exits(0).stdout, "Work finished: job\n");
 
-    let refused = server.run(["lock", "job", "--wait", "10m"]).exits(75);
-    refused.complains(&["job was marked done by cli-client; the mark expires in "]);
+    let rejected = server.run(["lock", "job", "--wait", "10m"]).exits(75);
+    rejected.complains(&["job was marked done by cli-client; the mark expires in "]);
     let said = server.run(["lock", "job", "--json"]).exits(75).json();
     assert_eq!((&said["done"], &said["metadata"]["result"]), (&true.into(), &"ok".into()));
     let shown = server.run(["get", "job"]).exits(0).stdout;
@@ -366,7 +366,7 @@ fn finished_work_keeps_its_lock_closed() {
 }
 
 #[test]
-fn only_an_exclusive_lock_can_be_closed() {
+fn only_an_exclusive_lock_can_be_marked_done() {
     let server = Server::start();
     server.run(["lock", "a", "--shared"]).exits(0);
     server.run(["unlock", "a", "--keep", "1h"]).exits(2).complains(&["--keep: ", "exclusively"]);
@@ -374,7 +374,7 @@ fn only_an_exclusive_lock_can_be_closed() {
 }
 
 #[test]
-fn get_tells_whether_a_token_holds_the_lock() {
+fn get_checks_whether_a_fencing_token_holds_the_lock() {
     let server = Server::start();
     let token = server.run(["lock", "a", "--json"]).exits(0).json()["fencing_token"].to_string();
     let get = |token: &str| server.run(["get", "a", "--token", token]);
@@ -385,7 +385,7 @@ fn get_tells_whether_a_token_holds_the_lock() {
 }
 
 #[test]
-fn a_wrong_command_line_is_2() {
+fn an_invalid_command_line_exits_with_2() {
     let wrong: [&[&str]; 17] = [
         &[],
         &["list", "--waiting", "--commands"],

@@ -4,16 +4,16 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
 
-use crate::cli_client::without_first_answer;
+use crate::cli_client::dropping_first_response;
 use crate::cli_support::{Running, Server};
 
-/// Starts `raftlock dashboard` for `server`. See [`with_page`].
+/// Starts `raftlock dashboard` for `server`. See [`start_dashboard`].
 fn start(server: &Server, flags: &[&str]) -> (Running, String, String) {
-    with_page(server.command([&["dashboard"], flags].concat()))
+    start_dashboard(server.command([&["dashboard"], flags].concat()))
 }
 
 /// Starts any command that serves the dashboard. Returns the process, the dashboard's address, and its access key.
-pub fn with_page(command: Command) -> (Running, String, String) {
+pub fn start_dashboard(command: Command) -> (Running, String, String) {
     let dashboard = Running::printing(command);
     let address = dashboard.line(|line| {
         Some(line.trim().strip_prefix("http://")?.split_once("/#key=")?)
@@ -39,15 +39,15 @@ pub fn call(address: &str, key: &str, path: &str, body: &str, other: &[(&str, &s
     }
     let mut stream = TcpStream::connect(address).expect("it listens");
     stream.write_all(format!("{request}\r\n{body}").as_bytes()).expect("it reads");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("it answers");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("an answer");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).expect("it responds");
+    let (head, body) = response.split_once("\r\n\r\n").expect("a response");
     assert!(head.contains("content-security-policy: default-src 'none'"), "{head}");
     (head[9..12].to_owned(), body.to_owned())
 }
 
 #[test]
-fn only_its_own_page_may_ask() {
+fn the_api_accepts_only_same_origin_requests_with_the_key() {
     let server = Server::start();
     server.run(["lock", "a", "--ttl=1h"]).exits(0);
     let (_running, address, key) = start(&server, &[]);
@@ -73,14 +73,14 @@ fn only_its_own_page_may_ask() {
         (("content-type", "text/plain"), "403"),
         (("sec-fetch-site", "cross-site"), "403"),
     ] {
-        let (status, answer) = list(&[other]);
-        assert!(status == wanted && !answer.contains(r#""a""#), "{other:?}: {status} {answer}");
+        let (status, response) = list(&[other]);
+        assert!(status == wanted && !response.contains(r#""a""#), "{other:?}: {status} {response}");
     }
     assert_eq!(call(&address, &key, "/api/list", &" ".repeat(20_000), &[]).0, "400");
 }
 
 #[test]
-fn it_revokes_unless_it_only_reads() {
+fn the_dashboard_can_revoke_unless_it_is_read_only() {
     let server = Server::start();
     let taken = server.run(["lock", "a", "--ttl=1h", "--json"]).exits(0).json();
     let revoke =
@@ -88,9 +88,9 @@ fn it_revokes_unless_it_only_reads() {
     let (_reader, address, key) = start(&server, &["--read-only"]);
     assert_eq!(call(&address, &key, "/api/revoke", &revoke, &[]).0, "403");
     // The response to the first attempt is lost. The retry finds the lock free, and must still report success.
-    let (_page, address, key) = start(&server, &["--endpoints", &without_first_answer(&server)]);
-    let (status, answer) = call(&address, &key, "/api/revoke", &revoke, &[]);
-    assert!(status == "200" && answer.contains(r#""success":true"#), "{status} {answer}");
+    let (_dashboard, address, key) = start(&server, &["--endpoints", &dropping_first_response(&server)]);
+    let (status, response) = call(&address, &key, "/api/revoke", &revoke, &[]);
+    assert!(status == "200" && response.contains(r#""success":true"#), "{status} {response}");
     server.run(["lock", "a"]).exits(0);
     let (_reader, address, key) = start(&server, &["--read-only"]);
     for (path, asked) in [("/api/lost", "{}"), ("/api/history", r#"{"name":"a"}"#)] {

@@ -5,32 +5,32 @@ use std::fs;
 use raftlock_harness::cluster::eventually;
 use serde_json::Value;
 
-use crate::cli_dashboard::{call, with_page};
+use crate::cli_dashboard::{call, start_dashboard};
 use crate::cli_support::{finish, raftlock};
 
 #[test]
 
-fn it_checks_itself_and_exits_with_0() {
-    let folder = tempfile::tempdir().expect("a folder");
-    fs::create_dir(folder.path().join("target")).expect("a folder");
+fn the_demo_passes_its_own_checks_and_exits_with_0() {
+    let dir = tempfile::tempdir().expect("a directory");
+    fs::create_dir(dir.path().join("target")).expect("a directory");
     let mut command = raftlock(["demo", "--seconds", "10", "--workers", "4"]);
-    command.current_dir(folder.path());
+    command.current_dir(dir.path());
     let done = finish(command).exits(0);
     for text in ["killing the leader", "is the new leader", "token", "no lock had two holders at once  ok"] {
         assert!(done.stdout.contains(text), "{done:?}");
     }
     assert!(done.stdout.ends_with("raftlock demo --page\n"), "{done:?}");
-    let left = fs::read_dir(folder.path().join("target")).expect("the folder").count();
-    assert_eq!(left, 0, "the nodes' data is removed");
+    let left = fs::read_dir(dir.path().join("target")).expect("a directory").count();
+    assert_eq!(left, 0, "the servers' data is removed");
 }
 
 #[tokio::test]
-async fn on_the_page_the_late_write_of_a_frozen_worker_is_refused() {
-    let folder = tempfile::tempdir().expect("a folder");
-    fs::create_dir(folder.path().join("target")).expect("a folder");
+async fn the_dashboard_demo_rejects_a_frozen_workers_late_write() {
+    let dir = tempfile::tempdir().expect("a directory");
+    fs::create_dir(dir.path().join("target")).expect("a directory");
     let mut command = raftlock(["demo", "--page"]);
-    command.current_dir(folder.path()).env("RAFTLOCK_TLS", "of-another-cluster");
-    let (mut demo, address, key) = with_page(command);
+    command.current_dir(dir.path()).env("RAFTLOCK_TLS", "of-another-cluster");
+    let (mut demo, address, key) = start_dashboard(command);
     let ask = |body: &str| -> Value {
         serde_json::from_str(&call(&address, &key, "/api/demo", body, &[]).1).expect("JSON")
     };
@@ -46,11 +46,11 @@ async fn on_the_page_the_late_write_of_a_frozen_worker_is_refused() {
     assert!(lost.contains("charge:account-42"), "the servers have ended its hold: {lost}");
     demo.signal(libc::SIGINT);
     assert!(demo.wait().success());
-    assert_eq!(fs::read_dir(folder.path().join("target")).expect("the folder").count(), 0);
+    assert_eq!(fs::read_dir(dir.path().join("target")).expect("a directory").count(), 0);
 }
 
 #[test]
-fn flags_of_the_other_demo_are_refused() {
+fn flags_of_the_terminal_and_dashboard_demos_cannot_be_mixed() {
     finish(raftlock(["demo", "--page", "--seconds=5"])).exits(2);
     finish(raftlock(["demo", "--page-port=29100"])).exits(2).complains(&["requires --page"]);
 }

@@ -7,7 +7,7 @@ use std::fs;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::cli_held::{Held, KILLED_BY_LEASE, PATIENT, STUBBORN, WHO_LIVES, kill, parent};
+use crate::cli_run_support::{Held, KILLED_BY_LEASE, RUN_FOREVER, STUBBORN, PRINT_ALIVE, kill, parent};
 use crate::cli_support::{Server, finish, raftlock, until};
 use crate::support::Processes;
 
@@ -26,16 +26,16 @@ fn until_one_waits(server: &Server) {
 }
 
 #[test]
-fn of_three_hosts_one_leads() {
+fn only_one_of_three_hosts_runs_the_command() {
     let server = Server::start();
-    let hosts = [(); 3].map(|()| Held::start(elect(&server, &[], PATIENT)));
+    let hosts = [(); 3].map(|()| Held::start(elect(&server, &[], RUN_FOREVER)));
     until("one leads and two wait", || lock(&server)["queue_length"] == 2);
     until("the command runs", || hosts.iter().any(|host| host.has("child")));
     assert_eq!(hosts.iter().filter(|host| host.has("child")).count(), 1);
 }
 
 #[test]
-fn when_its_command_dies_the_next_host_leads_at_once() {
+fn the_next_host_takes_over_immediately_when_the_leaders_command_dies() {
     kill_the_command();
 }
 
@@ -43,9 +43,9 @@ fn when_its_command_dies_the_next_host_leads_at_once() {
 /// so only a release can free the lock.
 pub fn kill_the_command() -> Duration {
     let server = Server::start();
-    let mut first = Held::start(elect(&server, &["--ttl", "1h"], PATIENT));
+    let mut first = Held::start(elect(&server, &["--ttl", "1h"], RUN_FOREVER));
     let leading = first.process("child");
-    let second = Held::start(elect(&server, &[], PATIENT));
+    let second = Held::start(elect(&server, &[], RUN_FOREVER));
     until_one_waits(&server);
     let killed = Instant::now();
     kill(leading);
@@ -57,18 +57,18 @@ pub fn kill_the_command() -> Duration {
 }
 
 #[test]
-fn a_frozen_leader_has_no_command_when_the_next_one_starts_and_stands_again() {
+fn a_frozen_leader_has_its_command_killed_in_time_and_later_campaigns_again() {
     let server = Server::start();
     let first = Held::start(elect(&server, KILLED_BY_LEASE, STUBBORN));
     let all = first.all_three().map(|process| process.to_string());
     first.run.signal(libc::SIGSTOP);
-    let mut second = elect(&server, &[], &format!("({WHO_LIVES}) > living; {PATIENT}"));
+    let mut second = elect(&server, &[], &format!("({PRINT_ALIVE}) > living; {RUN_FOREVER}"));
     second.arg("sh").args(all);
     let mut second = Held::start(second);
     second.process("child");
-    assert_eq!(fs::read_to_string(second.folder.path().join("living")).expect("written"), "");
+    assert_eq!(fs::read_to_string(second.dir.path().join("living")).expect("written"), "");
 
-    fs::remove_file(first.folder.path().join("child")).expect("it is there");
+    fs::remove_file(first.dir.path().join("child")).expect("it is there");
     first.run.signal(libc::SIGCONT);
     until_one_waits(&server);
     second.run.signal(libc::SIGTERM);
@@ -78,19 +78,19 @@ fn a_frozen_leader_has_no_command_when_the_next_one_starts_and_stands_again() {
 }
 
 #[test]
-fn a_leader_without_servers_ends_its_command_and_leads_again_later() {
+fn a_leader_that_reaches_no_server_stops_its_command_and_is_reelected_later() {
     let server = Server::start();
-    let first = Held::start(elect(&server, &["--ttl", "5s"], PATIENT));
+    let first = Held::start(elect(&server, &["--ttl", "5s"], RUN_FOREVER));
     let before = first.process("child");
     server.signal(libc::SIGSTOP);
     first.run.line(|line| line.contains("waiting for the lock again").then_some(()));
-    fs::remove_file(first.folder.path().join("child")).expect("it is there");
+    fs::remove_file(first.dir.path().join("child")).expect("it is there");
     server.signal(libc::SIGCONT);
     assert_ne!(first.process("child"), before);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_an_outage_longer_than_its_lease_it_leads_again() {
+async fn a_leader_is_reelected_after_an_outage_longer_than_its_lease() {
     outlast_an_outage().await;
 }
 
@@ -98,13 +98,13 @@ async fn after_an_outage_longer_than_its_lease_it_leads_again() {
 pub async fn outlast_an_outage() -> Duration {
     const TTL: Duration = Duration::from_secs(6);
     let mut processes = Processes::start(1, &[]).await;
-    let endpoint = processes.nodes[0].listen.clone();
-    let elect = ["elect", "k", "--ttl", "6s", "--endpoints", &endpoint, "--", "sh", "-c", PATIENT];
+    let endpoint = processes.servers[0].listen.clone();
+    let elect = ["elect", "k", "--ttl", "6s", "--endpoints", &endpoint, "--", "sh", "-c", RUN_FOREVER];
     let leader = Held::start(raftlock(elect));
     leader.process("child");
     processes.kill(0);
     leader.run.line(|line| line.contains("waiting for the lock again").then_some(()));
-    fs::remove_file(leader.folder.path().join("child")).expect("it is there");
+    fs::remove_file(leader.dir.path().join("child")).expect("it is there");
     // The lease expires on the client's clock, but not in the cluster: cluster time does not advance during an outage.
     tokio::time::sleep(TTL).await;
     processes.spawn(0);
@@ -115,9 +115,9 @@ pub async fn outlast_an_outage() -> Duration {
 }
 
 #[test]
-fn a_signal_ends_the_command_and_releases_the_lock() {
+fn sigterm_terminates_the_command_and_releases_the_lock() {
     let server = Server::start();
-    let mut held = Held::start(elect(&server, &["--ttl", "1h"], PATIENT));
+    let mut held = Held::start(elect(&server, &["--ttl", "1h"], RUN_FOREVER));
     held.process("child");
     held.run.signal(libc::SIGTERM);
     assert_eq!(held.run.wait().code(), Some(143));
@@ -125,9 +125,9 @@ fn a_signal_ends_the_command_and_releases_the_lock() {
 }
 
 #[test]
-fn a_signal_also_ends_a_host_that_is_losing_the_lock() {
+fn sigterm_during_a_revocation_makes_elect_exit() {
     let server = Server::start();
-    let script = format!("trap 'touch asked' TERM; {PATIENT}");
+    let script = format!("trap 'touch asked' TERM; {RUN_FOREVER}");
     let mut held = Held::start(elect(&server, &["--kill-after", "5s"], &script));
     held.process("child");
     server.run(["revoke", "k"]).exits(0);
@@ -138,26 +138,26 @@ fn a_signal_also_ends_a_host_that_is_losing_the_lock() {
 }
 
 #[test]
-fn a_host_stands_again_though_its_program_was_replaced() {
+fn a_host_campaigns_again_even_if_its_binary_was_deleted() {
     let server = Server::start();
-    let program = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
-    let path = program.path().join("raftlock");
+    let bin_dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
+    let path = bin_dir.path().join("raftlock");
     fs::hard_link(env!("CARGO_BIN_EXE_raftlock"), &path).expect("the same file system");
-    let usual = elect(&server, &[], PATIENT);
+    let usual = elect(&server, &[], RUN_FOREVER);
     let mut command = Command::new(&path);
     command.args(usual.get_args()).env("RAFTLOCK_ENDPOINTS", &server.address);
     let held = Held::start(command);
     let before = held.process("child");
-    drop(program);
-    fs::remove_file(held.folder.path().join("child")).expect("it is there");
+    drop(bin_dir);
+    fs::remove_file(held.dir.path().join("child")).expect("it is there");
     server.run(["revoke", "k"]).exits(0);
     assert_ne!(held.process("child"), before);
 }
 
 #[test]
-fn others_see_what_the_leader_says_of_itself() {
+fn other_clients_see_the_leaders_metadata() {
     let server = Server::start();
-    let held = Held::start(elect(&server, &["--metadata", "addr=10.0.0.7:8080"], PATIENT));
+    let held = Held::start(elect(&server, &["--metadata", "addr=10.0.0.7:8080"], RUN_FOREVER));
     held.process("child");
     assert_eq!(lock(&server)["holders"][0]["metadata"]["addr"], "10.0.0.7:8080");
     assert!(finish(server.command(["get", "k"])).exits(0).stdout.contains("addr=10.0.0.7:8080"));

@@ -20,7 +20,7 @@ fn every(server: &Server, flags: &str) -> Done {
 async fn an_outage_between_two_runs_skips_neither() {
     let mut processes = Processes::start(1, &[]).await;
     let line =
-        format!("once job --every 12s --min-gap 3s --endpoints {} -- echo ran", processes.nodes[0].listen);
+        format!("once job --every 12s --min-gap 3s --endpoints {} -- echo ran", processes.servers[0].listen);
     assert_eq!(finish(raftlock(line.split(' '))).exits(0).stdout, "ran\n");
     let due = Instant::now() + Duration::from_secs(3);
     // The server is down until the job is due. Cluster time stalls meanwhile, so the done mark has not expired after the restart.
@@ -42,7 +42,7 @@ fn a_skip_is_reported_only_if_the_last_run_is_more_than_half_a_period_old() {
 }
 
 #[test]
-fn a_shortened_period_replaces_a_periodic_mark_but_not_one_of_keep() {
+fn a_shorter_period_replaces_a_done_mark_unless_the_keep_flag_set_it() {
     let server = Server::start();
     assert_eq!(every(&server, "1d --started-at 1h").stdout, "ran\n");
     assert_eq!((every(&server, "1h").stdout, every(&server, "1h").stdout), ("ran\n".into(), String::new()));
@@ -69,7 +69,7 @@ fn the_restore_script_keeps_the_start_of_a_periodic_run() {
 }
 
 #[test]
-fn a_gap_that_cannot_work_is_rejected_before_anything_runs() {
+fn an_invalid_min_gap_is_rejected_before_anything_runs() {
     for (flags, complaint) in [
         ("--every 1d --min-gap 1d", "less than --every (1day), got 1day"),
         ("--every 1d --min-gap 30ms", "got 30ms"),

@@ -19,7 +19,7 @@ pub fn unix_ms() -> i64 {
 }
 
 fn ask(cluster: &Processes, at: usize, line: &str) -> Done {
-    finish(raftlock(["--endpoints", &cluster.nodes[at].listen].into_iter().chain(line.split(' '))))
+    finish(raftlock(["--endpoints", &cluster.servers[at].listen].into_iter().chain(line.split(' '))))
 }
 
 /// The history of `job` on one server, once the server has caught up with the leader.
@@ -34,7 +34,7 @@ async fn history(cluster: &Processes, at: usize, leader: usize) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_catches_up_from_the_log_has_the_leaders_times() {
+async fn a_server_that_catches_up_from_the_log_records_the_leaders_timestamps() {
     let mut cluster = Processes::start(3, &["--history=1MiB"]).await;
     let leader = cluster.leader().await;
     let late = (leader + 1) % 3;
@@ -52,7 +52,7 @@ async fn a_server_that_catches_up_from_the_log_has_the_leaders_times() {
 }
 
 #[test]
-fn a_completed_run_outlives_its_revoked_mark() {
+fn a_completed_run_stays_in_the_history_after_its_done_mark_is_revoked() {
     let server = Server::with(|serve| {
         serve.arg("--history=1MiB");
     });
@@ -66,7 +66,7 @@ fn a_completed_run_outlives_its_revoked_mark() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_file_that_cannot_be_opened_is_reported() {
     let mut cluster = Processes::of(1, &["--history=1MiB"]);
-    std::fs::create_dir_all(cluster.nodes[0].data.join("history.db")).expect("a directory");
+    std::fs::create_dir_all(cluster.servers[0].data.join("history.db")).expect("a directory");
     cluster.spawn(0);
     cluster.ready().await;
     eventually("the metric shows it", async || {
@@ -155,11 +155,11 @@ pub fn server_with_full_history(filled: i64, owner_bytes: usize) -> (Server, i64
 /// The two threads share SQLite's global mutexes, so a starved history writer would stall commits.
 #[tokio::test]
 async fn the_history_writer_has_the_priority_of_the_log_writer() {
-    let server = Processes::start(1, &["--history=64MiB"]).await;
-    eventually("the writer runs", async || server.nodes[0].data.join("history.db").exists().then_some(()))
+    let cluster = Processes::start(1, &["--history=64MiB"]).await;
+    eventually("the writer runs", async || cluster.servers[0].data.join("history.db").exists().then_some(()))
         .await;
     let nice = |name: &str| {
-        let threads = std::fs::read_dir(format!("/proc/{}/task", server.pid(0))).expect("the server runs");
+        let threads = std::fs::read_dir(format!("/proc/{}/task", cluster.pid(0))).expect("the server runs");
         let mut stats =
             threads.flatten().flat_map(|thread| std::fs::read_to_string(thread.path().join("stat")));
         let stat = stats.find(|stat| stat.contains(name)).expect("the thread exists");

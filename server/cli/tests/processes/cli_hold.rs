@@ -27,7 +27,7 @@ fn lock(server: &Server, name: &str) -> Value {
 }
 
 #[test]
-fn without_stdin_it_prints_one_line_and_releases() {
+fn without_stdin_hold_prints_one_line_and_releases() {
     let server = Server::start();
     let held = server.run(["hold", "x"]).exits(0);
     assert_eq!(held.stdout.lines().count(), 1, "{held:?}");
@@ -41,7 +41,7 @@ fn without_stdin_it_prints_one_line_and_releases() {
 }
 
 #[test]
-fn the_locks_are_held_until_stdin_ends() {
+fn the_locks_are_held_until_stdin_closes() {
     let server = Server::start();
     let mut held = hold(&server, &["a", "b", "--id", "me", "--metadata", "addr=n1"]);
     assert_eq!(next(&held)["names"], json!(["a", "b"]));
@@ -73,21 +73,21 @@ fn a_line_on_stdin_releases_the_lock_too() {
 }
 
 #[test]
-fn when_its_program_is_killed_the_lock_is_free() {
-    kill_the_program();
+fn killing_the_application_frees_the_lock() {
+    kill_the_application();
 }
 
 /// Kills the application, and returns how long `hold` took to release the lock and exit.
-pub fn kill_the_program() -> Duration {
+pub fn kill_the_application() -> Duration {
     let server = Server::start();
-    let mut program = Command::new("sleep").arg("600").stdout(Stdio::piped()).spawn().expect("sleep");
+    let mut application = Command::new("sleep").arg("600").stdout(Stdio::piped()).spawn().expect("sleep");
     let mut command = server.command(["hold", "x", "--ttl", "1h"]);
-    command.stdin(program.stdout.take().expect("a pipe"));
+    command.stdin(application.stdout.take().expect("a pipe"));
     let mut held = Running::printing(command);
     next(&held);
     let killed = Instant::now();
-    program.kill().expect("our child");
-    program.wait().expect("our child");
+    application.kill().expect("our child");
+    application.wait().expect("our child");
     assert_eq!(held.wait().code(), Some(0));
     let after = killed.elapsed();
     assert_eq!(lock(&server, "x")["free"], true);
@@ -95,7 +95,7 @@ pub fn kill_the_program() -> Duration {
 }
 
 #[test]
-fn it_tells_of_the_loss_before_the_next_holder_begins() {
+fn hold_reports_a_loss_before_the_next_holder_acquires_the_lock() {
     let (server, output) = (Server::start(), tempfile::NamedTempFile::new().expect("a file"));
     let proxy = Proxy::to(&server.address);
     let mut command = server.command(["hold", "x", "--ttl", "10s", "--endpoints", &proxy.address]);
@@ -114,7 +114,7 @@ fn it_tells_of_the_loss_before_the_next_holder_begins() {
 /// On resuming, `hold` sees both the expired lease and the closed stdin, and may handle either first. Ten processes cover both
 /// orders.
 #[test]
-fn who_stood_still_for_longer_than_the_lease_is_told_of_the_loss() {
+fn a_holder_frozen_for_longer_than_its_lease_reports_the_loss() {
     let server = Server::start();
     let names: Vec<String> = (0..10).map(|number| format!("x{number}")).collect();
     let mut all: Vec<Running> = names.iter().map(|name| hold(&server, &[name, "--ttl", "1s"])).collect();
@@ -135,7 +135,7 @@ fn who_stood_still_for_longer_than_the_lease_is_told_of_the_loss() {
 
 /// The lower fencing token lets the protected resource reject the frozen holder's writes after it resumes.
 #[test]
-fn who_stands_still_has_a_lower_token_than_the_next_holder() {
+fn a_frozen_holder_has_a_lower_fencing_token_than_the_next_holder() {
     let server = Server::start();
     let token = |held: &Running| next(held)["token"].as_str().and_then(|token| token.parse::<u64>().ok());
     let frozen = hold(&server, &["x", "--ttl", "1s"]);
@@ -147,7 +147,7 @@ fn who_stands_still_has_a_lower_token_than_the_next_holder() {
 }
 
 #[test]
-fn it_tells_of_a_revocation() {
+fn hold_reports_a_revocation() {
     let server = Server::start();
     let mut held = hold(&server, &["x"]);
     next(&held);
@@ -161,7 +161,7 @@ fn it_tells_of_a_revocation() {
 }
 
 #[test]
-fn bad_input_is_refused() {
+fn invalid_arguments_are_rejected() {
     let server = Server::start();
     server.run(["hold"]).exits(2).complains(&["<NAME>"]);
     server.run(["hold", "x", "--ttl", "0"]).exits(2).complains(&["between 1s and 24h"]);

@@ -6,14 +6,14 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::cli_dashboard::{call, with_page};
+use crate::cli_dashboard::{call, start_dashboard};
 use crate::cli_support::{Done, Running, Server, finish, raftlock, until};
 use crate::support::Processes;
 
 /// Runs `script` as an operator would, in a shell that has `raftlock` in its path.
 pub fn paste(script: &str, server: &Server) -> Done {
-    let programs = Path::new(env!("CARGO_BIN_EXE_raftlock")).parent().expect("a directory");
-    let path = format!("{}:{}", programs.display(), std::env::var("PATH").expect("a path"));
+    let bin_dir = Path::new(env!("CARGO_BIN_EXE_raftlock")).parent().expect("a directory");
+    let path = format!("{}:{}", bin_dir.display(), std::env::var("PATH").expect("a path"));
     let mut shell = Command::new("sh");
     shell.args(["-c", script]).env("PATH", path).env("RAFTLOCK_ENDPOINTS", &server.address);
     finish(shell)
@@ -34,7 +34,7 @@ pub fn list_stopped(server: &Server, flags: &[&str]) -> Done {
 }
 
 #[test]
-fn a_bulk_revocation_hits_only_what_was_named() {
+fn a_bulk_revocation_affects_only_the_selected_locks() {
     let server = Server::start();
     for (name, owner) in [("a", "vm-1"), ("b", "vm-17"), ("c", "other")] {
         server.run(["lock", name, "--id", owner, "--ttl=1h"]).exits(0);
@@ -102,7 +102,7 @@ fn the_longest_queue_comes_first_whatever_the_limit() {
 async fn history_needs_no_leader_and_says_what_is_missing() {
     let mut cluster = Processes::start(3, &["--history=1MiB"]).await;
     let leader = cluster.leader().await;
-    let endpoint = cluster.nodes[leader].listen.clone();
+    let endpoint = cluster.servers[leader].listen.clone();
     let ask = |line: &[&str]| finish(raftlock([&["--endpoints", &endpoint], line].concat())).exits(0);
     ask(&["run", "job", "--id", "ann", "--", "true"]);
     until("the grant is recorded", || ask(&["history", "job"]).stdout.contains("ann"));
@@ -140,7 +140,7 @@ fn the_restore_script_keeps_done_marks_under_any_limits() {
 }
 
 #[test]
-fn a_server_accepts_the_longest_delay_that_is_suggested() {
+fn the_longest_suggested_grant_after_is_a_valid_setting() {
     let mut old = Server::start();
     old.stop(libc::SIGTERM);
     let advice = list_stopped(&old, &[]).stderr;
@@ -158,7 +158,7 @@ fn the_dashboard_keeps_large_fencing_tokens_exact() {
         serve.arg(format!("--token-floor={}", 1_u64 << 60));
     });
     let token = server.run(["lock", "a", "--ttl=1h", "--json"]).exits(0).json()["fencing_token"].clone();
-    let (_dashboard, address, key) = with_page(server.command(["dashboard"]));
+    let (_dashboard, address, key) = start_dashboard(server.command(["dashboard"]));
     let (_, lock) = call(&address, &key, "/api/lock", r#"{"name":"a"}"#, &[]);
     assert!(lock.contains(&format!(r#""fencing_token":"{token}""#)), "{lock}");
     call(&address, &key, "/api/revoke", &format!(r#"{{"name":"a","token":"{token}","at_once":true}}"#), &[]);

@@ -9,17 +9,17 @@ use crate::cli_support::{Running, finish, raftlock};
 use crate::support::{CALM, Processes};
 
 #[tokio::test]
-async fn a_waiting_lock_command_leaves_a_frozen_follower_and_keeps_its_place() {
+async fn a_waiting_lock_command_leaves_a_frozen_follower_and_keeps_its_queue_position() {
     wait_through_a_frozen_follower().await;
 }
 
 /// Freezes the follower through which the first waiter is connected, and releases the lock. Returns how long the waiter then took
 /// to report its grant.
 pub async fn wait_through_a_frozen_follower() -> Duration {
-    let nodes = Processes::start(3, CALM).await;
-    let leader = nodes.leader().await;
+    let cluster = Processes::start(3, CALM).await;
+    let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
-    let (direct, relayed) = (&nodes.nodes[leader].listen, &nodes.nodes[follower].listen);
+    let (direct, relayed) = (&cluster.servers[leader].listen, &cluster.servers[follower].listen);
     let run = |words: &[&str]| finish(raftlock([words, &["--endpoints", direct]].concat())).exits(0);
     let waiter = |id: &str, endpoints: &str| {
         let mut command = raftlock(["lock", "k", "--wait=5m", "--id", id, "--endpoints", endpoints]);
@@ -36,7 +36,7 @@ pub async fn wait_through_a_frozen_follower() -> Duration {
     let _second = waiter("second", direct);
     queue_has(2).await;
 
-    nodes.signal(follower, libc::SIGSTOP);
+    cluster.signal(follower, libc::SIGSTOP);
     run(&["unlock", "k"]);
     let frozen = tokio::time::Instant::now();
     first.line(|line| line.starts_with("Lock acquired: k by first").then_some(()));

@@ -9,7 +9,7 @@ use std::process::Command;
 
 use raftlock_harness::proxy::Proxy;
 
-use crate::cli_held::{Held, PATIENT, STUBBORN, WHO_LIVES, is_dead, state};
+use crate::cli_run_support::{Held, RUN_FOREVER, STUBBORN, PRINT_ALIVE, is_dead, state};
 use crate::cli_support::{Running, Server, finish, raftlock, until};
 use crate::support::Processes;
 
@@ -28,37 +28,37 @@ fn waiting(server: &Server) -> Option<u64> {
 }
 
 /// How many times [`WORK`] has started in this directory.
-fn starts(folder: &Path) -> usize {
-    fs::read_to_string(folder.join("started")).unwrap_or_default().lines().count()
+fn starts(dir: &Path) -> usize {
+    fs::read_to_string(dir.join("started")).unwrap_or_default().lines().count()
 }
 
 #[test]
 fn one_host_runs_the_command_and_all_succeed() {
     let server = Server::start();
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let host = |name: &str| {
         let mut command = once(&server, &["--id", name], WORK);
-        command.current_dir(folder.path());
+        command.current_dir(dir.path());
         command
     };
     let mut hosts: Vec<Running> =
         (1..=5).map(|number| Running::start(host(&format!("host-{number}")))).collect();
     until("one runs it and the others wait", || waiting(&server) == Some(4));
-    fs::write(folder.path().join("end"), "").expect("a file");
+    fs::write(dir.path().join("end"), "").expect("a file");
     hosts.iter_mut().for_each(|host| assert_eq!(host.wait().code(), Some(0)));
 
     // No host may print anything, because cron would email the output.
     let late = finish(host("late")).exits(0);
     let printed = hosts.iter().map(Running::rest).collect::<String>() + &late.stdout + &late.stderr;
-    assert_eq!((starts(folder.path()), printed.as_str()), (1, ""));
+    assert_eq!((starts(dir.path()), printed.as_str()), (1, ""));
     assert_eq!(server.run(["list", "--json"]).exits(0).json()[0]["done"], true);
     assert!(server.run(["list"]).exits(0).stdout.contains(" done "));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_outage_neither_leaves_the_work_out_nor_repeats_it() {
+async fn an_outage_neither_skips_the_job_nor_runs_it_twice() {
     let mut processes = Processes::start(1, &[]).await;
-    let once = ["once", "job", "--keep", "1h", "--endpoints", &processes.nodes[0].listen.clone(), "--"];
+    let once = ["once", "job", "--keep", "1h", "--endpoints", &processes.servers[0].listen.clone(), "--"];
     processes.kill(0);
     let mut command = raftlock(once);
     command.args(["sh", "-c", WORK]);
@@ -68,7 +68,7 @@ async fn an_outage_neither_leaves_the_work_out_nor_repeats_it() {
     until("it runs", || first.has("started"));
 
     processes.kill(0);
-    fs::write(first.folder.path().join("end"), "").expect("a file");
+    fs::write(first.dir.path().join("end"), "").expect("a file");
     first.run.line(|line| line.contains("cannot mark job done yet").then_some(()));
     processes.spawn(0);
     assert_eq!(first.run.wait().code(), Some(0));
@@ -84,20 +84,20 @@ fn a_command_that_fails_is_run_by_the_next_host() {
     until("the first runs it", || first.has("started"));
     let mut second = Held::start(once(&server, &[], "echo > started"));
     until("the second waits", || waiting(&server) == Some(1));
-    fs::write(first.folder.path().join("end"), "").expect("a file");
+    fs::write(first.dir.path().join("end"), "").expect("a file");
     assert_eq!(first.run.wait().code(), Some(3));
     assert_eq!(second.run.wait().code(), Some(0));
     assert!(second.has("started"));
 }
 
 /// A command that exits with 0 when it is asked to stop.
-const POLITE: &str =
+const EXIT_0_ON_SIGTERM: &str =
     "trap 'exit 0' TERM; echo $$ > child.new; mv child.new child; while :; do sleep 0.05; done";
 
 #[test]
-fn a_command_that_was_asked_to_stop_is_not_done() {
+fn a_command_stopped_by_sigterm_is_not_marked_done() {
     let server = Server::start();
-    let mut first = Held::start(once(&server, &[], POLITE));
+    let mut first = Held::start(once(&server, &[], EXIT_0_ON_SIGTERM));
     first.process("child");
     first.run.signal(libc::SIGTERM);
     assert_eq!(first.run.wait().code(), Some(128 + libc::SIGTERM));
@@ -107,19 +107,19 @@ fn a_command_that_was_asked_to_stop_is_not_done() {
 /// A service manager signals all processes of a service, so `once` may see its command exit before it sees its own signal. Ten
 /// processes cover both orders.
 #[test]
-fn a_command_that_was_asked_to_stop_together_with_once_is_not_done() {
+fn a_command_is_not_marked_done_if_all_processes_get_sigterm_together() {
     let server = Server::start();
     let at = |name: &str| server.command(["once", name, "--keep", "1h", "--", "sh", "-c"]);
     let start = |name: String| {
         let mut command = at(&name);
-        command.arg(POLITE);
+        command.arg(EXIT_0_ON_SIGTERM);
         (name, Held::start(command))
     };
     let mut all: Vec<_> = (0..10).map(|number| start(format!("job{number}"))).collect();
     for (_, held) in &all {
         let child = held.process("child");
         held.run.signal(libc::SIGSTOP);
-        until("it stands still", || state(held.run.id()) == Some('T'));
+        until("it is stopped", || state(held.run.id()) == Some('T'));
         // SAFETY: sends a signal to a process that this test has seen alive, and touches no memory.
         assert_eq!(unsafe { libc::kill(child, libc::SIGTERM) }, 0);
         until("the command has ended", || is_dead(child));
@@ -135,22 +135,22 @@ fn a_command_that_was_asked_to_stop_together_with_once_is_not_done() {
 }
 
 #[test]
-fn the_command_of_a_killed_once_is_dead_before_the_next_host_runs_it() {
+fn if_raftlock_is_killed_its_command_dies_before_the_next_host_starts() {
     let server = Server::start();
     let mut first = Held::start(once(&server, &["--ttl", "5s"], STUBBORN));
     let all = first.all_three().map(|process| process.to_string());
     first.run.signal(libc::SIGKILL);
     first.run.wait();
-    let mut second = once(&server, &[], WHO_LIVES);
+    let mut second = once(&server, &[], PRINT_ALIVE);
     second.arg("sh").args(all);
     let second = finish(second).exits(0);
     assert_eq!((second.stdout.as_str(), second.stderr.as_str()), ("", ""));
 }
 
 #[test]
-fn who_does_not_want_to_wait_is_told_that_it_runs_elsewhere() {
+fn a_host_that_does_not_wait_reports_the_current_holder() {
     let server = Server::start();
-    let first = Held::start(once(&server, &["--id", "host-1"], PATIENT));
+    let first = Held::start(once(&server, &["--id", "host-1"], RUN_FOREVER));
     first.process("child");
     let second = finish(once(&server, &["--wait", "0"], "echo ran")).exits(75);
     assert_eq!(second.stdout, "");
@@ -158,7 +158,7 @@ fn who_does_not_want_to_wait_is_told_that_it_runs_elsewhere() {
 }
 
 #[test]
-fn a_time_outside_its_bounds_is_refused_before_anything_runs() {
+fn an_invalid_retention_period_is_rejected_before_anything_runs() {
     for keep in ["0", "999ms", "367d"] {
         let done = finish(raftlock(["once", "job", "--keep", keep, "--", "echo", "ran"])).exits(2);
         assert_eq!(done.stdout, "");
@@ -167,7 +167,7 @@ fn a_time_outside_its_bounds_is_refused_before_anything_runs() {
 }
 
 #[test]
-fn daily_work_stays_done_until_shortly_before_the_next_day() {
+fn a_daily_job_is_marked_done_for_20_hours() {
     let server = Server::start();
     let page = include_str!("../../../../docs/guides/cron-jobs.md");
     let line = page
@@ -189,14 +189,14 @@ fn daily_work_stays_done_until_shortly_before_the_next_day() {
 }
 
 #[test]
-fn months_are_not_taken_for_minutes_in_silence() {
+fn a_capital_m_gets_a_warning_that_it_means_months() {
     let server = Server::start();
     server.run(["once", "x", "--keep", "5M", "--", "true"]).exits(0).complains(&["5M: M means months"]);
     assert_eq!(server.run(["once", "y", "--keep", "5m", "--", "true"]).exits(0).stderr, "");
 }
 
 #[test]
-fn after_a_revocation_it_can_run_again() {
+fn revoking_the_done_mark_lets_the_job_run_again() {
     let server = Server::start();
     let run = || finish(once(&server, &[], "echo ran")).exits(0).stdout;
     assert_eq!((run().as_str(), run().as_str()), ("ran\n", ""));
@@ -205,11 +205,11 @@ fn after_a_revocation_it_can_run_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_dies_before_it_confirms_the_end_does_not_make_it_run_twice() {
+async fn a_job_runs_once_even_if_the_leader_dies_before_confirming_the_done_mark() {
     let mut processes = Processes::start(3, &[]).await;
     let leader = processes.leader().await;
-    let survivor = processes.nodes[(leader + 1) % 3].listen.clone();
-    let proxy = Proxy::to(&processes.nodes[leader].listen);
+    let survivor = processes.servers[(leader + 1) % 3].listen.clone();
+    let proxy = Proxy::to(&processes.servers[leader].listen);
     let at = |endpoint: &str| raftlock(["once", "job", "--keep", "1h", "--endpoints", endpoint, "--"]);
     let mut command = at(&proxy.address);
     command.args(["sh", "-c", WORK]);
@@ -217,7 +217,7 @@ async fn a_leader_that_dies_before_it_confirms_the_end_does_not_make_it_run_twic
     until("it runs", || first.has("started"));
 
     proxy.drop_responses();
-    fs::write(first.folder.path().join("end"), "").expect("a file");
+    fs::write(first.dir.path().join("end"), "").expect("a file");
     let get = || finish(raftlock(["get", "job", "--json", "--endpoints", &survivor])).exits(0).json();
     until("the cluster knows that it is done", || get()["holders"][0]["done"] == true);
     processes.kill(leader);
@@ -225,7 +225,7 @@ async fn a_leader_that_dies_before_it_confirms_the_end_does_not_make_it_run_twic
     proxy.heal();
 
     assert_eq!(first.run.wait().code(), Some(0));
-    assert_eq!(starts(first.folder.path()), 1);
+    assert_eq!(starts(first.dir.path()), 1);
     let mut second = at(&survivor);
     second.args(["echo", "ran"]);
     assert_eq!(finish(second).exits(0).stdout, "");
@@ -236,16 +236,16 @@ fn the_line_in_the_readme_runs_a_report_once() {
     let readme = include_str!("../../../../README.md");
     let line =
         readme.lines().find(|line| line.starts_with("raftlock once ")).expect("it is the second recipe");
-    let (server, folder) = (Server::start(), tempfile::tempdir().expect("a folder"));
-    let program = Path::new(env!("CARGO_BIN_EXE_raftlock")).parent().expect("a folder");
-    let report = folder.path().join("report.sh");
+    let (server, dir) = (Server::start(), tempfile::tempdir().expect("a directory"));
+    let bin_dir = Path::new(env!("CARGO_BIN_EXE_raftlock")).parent().expect("a directory");
+    let report = dir.path().join("report.sh");
     fs::write(&report, "#!/bin/sh\necho >> started\n").expect("a file");
     fs::set_permissions(&report, fs::Permissions::from_mode(0o755)).expect("ours");
     for _host in 0..2 {
         let mut shell = Command::new("sh");
-        shell.args(["-c", &format!("PATH={}:$PATH; {line}", program.display())]);
-        shell.env("RAFTLOCK_ENDPOINTS", &server.address).current_dir(folder.path());
+        shell.args(["-c", &format!("PATH={}:$PATH; {line}", bin_dir.display())]);
+        shell.env("RAFTLOCK_ENDPOINTS", &server.address).current_dir(dir.path());
         finish(shell).exits(0);
-        assert_eq!(starts(folder.path()), 1);
+        assert_eq!(starts(dir.path()), 1);
     }
 }

@@ -13,7 +13,7 @@ use raftlock_harness::proxy::Proxy;
 use raftlock_testing::wait::until;
 use tokio_rustls::rustls::{ClientConnection, StreamOwned};
 
-use crate::cli_dashboard::{call, with_page};
+use crate::cli_dashboard::{call, start_dashboard};
 use crate::cli_support::{Running, Server, dead_endpoint, finish, raftlock};
 use crate::jwt::IssuerFiles;
 
@@ -50,7 +50,7 @@ fn ask(stream: &mut (impl Read + Write), line: &str) -> String {
 }
 
 #[test]
-fn its_locks_appear_in_list_history_and_the_dashboard_and_can_be_revoked() {
+fn gateway_locks_appear_in_list_history_and_the_dashboard_and_can_be_revoked() {
     let server = Server::with(|serve| {
         serve.arg("--history=1MiB");
     });
@@ -64,8 +64,8 @@ fn its_locks_appear_in_list_history_and_the_dashboard_and_can_be_revoked() {
     assert!(server.run(["list"]).exits(0).stdout.contains("billing-1#"));
     let lock = server.run(["get", "job", "--json"]).exits(0).stdout;
     assert!(lock.contains(&token) && lock.contains("secret-1"), "{lock}");
-    let (_dashboard, page, key) = with_page(server.command(["dashboard"]));
-    let (status, locks) = call(&page, &key, "/api/list", "{}", &[]);
+    let (_dashboard, dashboard_address, key) = start_dashboard(server.command(["dashboard"]));
+    let (status, locks) = call(&dashboard_address, &key, "/api/list", "{}", &[]);
     assert!(status == "200" && locks.contains("billing-1#"), "{status} {locks}");
 
     server.run(["revoke", "job", "--token", &token, "--reason=stuck"]).exits(0);
@@ -104,7 +104,7 @@ fn a_public_gateway_waits_for_a_server_before_it_gives_up() {
 }
 
 #[test]
-fn it_refuses_to_start_with_invalid_or_unsafe_settings() {
+fn the_gateway_refuses_to_start_with_invalid_or_unsafe_settings() {
     let (server, directory) = (Server::start(), tempfile::tempdir().expect("a directory"));
     let file = directory.path().join("file").display().to_string();
     std::fs::write(&file, "data").expect("written");
@@ -123,7 +123,7 @@ fn it_refuses_to_start_with_invalid_or_unsafe_settings() {
 }
 
 #[test]
-fn with_tls_a_public_gateway_never_lends_its_certificate() {
+fn a_public_gateway_never_uses_its_own_certificate_on_behalf_of_clients() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = |name: &str| directory.path().join(name).display().to_string();
     finish(raftlock(["cert", &path(""), "--node=n1"])).exits(0);
@@ -179,11 +179,11 @@ fn with_tls_a_public_gateway_never_lends_its_certificate() {
 async fn an_expired_jwt_affects_only_the_client_that_sent_it() {
     let key = SigningKey::p256();
     let files = IssuerFiles::new(ISSUER, &[&key]);
-    let (nodes, file) = (files.start(1).await, files.path("token"));
+    let (cluster, file) = (files.start(1).await, files.path("token"));
     let exp = unix_now() + 8;
     let [short, lasting] = [exp, exp + 3_600].map(|exp| key.sign(&claims(ISSUER, exp)));
     replace_file(&file, &short);
-    let mut command = raftlock(["redis", "--listen=127.0.0.1:0", "--endpoints", &nodes.endpoints()]);
+    let mut command = raftlock(["redis", "--listen=127.0.0.1:0", "--endpoints", &cluster.endpoints()]);
     command.arg("--auth-token-file").arg(&file);
     let (_gateway, address) = gateway(command);
     let [mut own, mut expiring, mut other] = [(); 3].map(|()| connect(&address));
@@ -211,8 +211,8 @@ async fn an_expired_jwt_affects_only_the_client_that_sent_it() {
 async fn a_clients_expired_jwt_does_not_close_the_shared_connection() {
     let key = SigningKey::p256();
     let files = IssuerFiles::new(ISSUER, &[&key]);
-    let nodes = files.start(1).await;
-    let proxy = Proxy::to(&nodes.endpoints());
+    let cluster = files.start(1).await;
+    let proxy = Proxy::to(&cluster.endpoints());
     let (_gateway, address) =
         gateway(raftlock(["redis", "--listen=127.0.0.1:0", "--endpoints", &proxy.address]));
     let [mut expired, mut other] = [(); 2].map(|()| connect(&address));

@@ -6,7 +6,7 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::cli_held::{Held, KILLED_BY_LEASE, PATIENT, STUBBORN, WHO_LIVES};
+use crate::cli_run_support::{Held, KILLED_BY_LEASE, RUN_FOREVER, STUBBORN, PRINT_ALIVE};
 use crate::cli_support::{Server, finish, raftlock, until};
 use crate::support::{CALM, Processes};
 
@@ -27,27 +27,27 @@ fn is_free(server: &Server) -> bool {
 }
 
 #[test]
-fn a_command_that_ignores_it_is_dead_before_the_next_one_starts() {
+fn a_command_that_ignores_sigterm_is_killed_before_the_next_holder_starts() {
     let server = Server::start();
     let mut first = Held::start(run(&server, KILLED_BY_LEASE, STUBBORN));
     let all = first.all_three().map(|process| process.to_string());
     server.run(["revoke", "k"]).exits(0);
-    let mut second = run(&server, &[], WHO_LIVES);
+    let mut second = run(&server, &[], PRINT_ALIVE);
     second.arg("sh").args(all);
     assert_eq!(finish(second).exits(0).stdout, "");
     assert_eq!(first.run.wait().code(), Some(76));
 }
 
 #[test]
-fn a_polite_command_lets_go_at_once() {
-    revoke_a_polite_command();
+fn a_command_that_exits_on_sigterm_frees_the_lock_immediately() {
+    revoke_a_cooperative_command();
 }
 
 /// Revokes the lock of a command that exits on SIGTERM. Returns the time until the next holder's command has run. The lease is
 /// longer than the test, so only a release can free the lock.
-pub fn revoke_a_polite_command() -> Duration {
+pub fn revoke_a_cooperative_command() -> Duration {
     let server = Server::start();
-    let first = Held::start(run(&server, &["--ttl", "1h", "--id", "a"], PATIENT));
+    let first = Held::start(run(&server, &["--ttl", "1h", "--id", "a"], RUN_FOREVER));
     first.process("child");
     let asked = Instant::now();
     let told = server.run(["revoke", "k"]).exits(0).stdout;
@@ -61,7 +61,7 @@ pub fn revoke_a_polite_command() -> Duration {
 #[test]
 fn the_holder_says_who_revoked_its_lock_and_why() {
     let server = Server::start();
-    let mut held = Held::start(run(&server, &[], PATIENT));
+    let mut held = Held::start(run(&server, &[], RUN_FOREVER));
     held.process("child");
     server.run(["revoke", "k", "--id", "ann", "--reason", "stuck since 3:10"]).exits(0);
     assert_eq!(held.run.wait().code(), Some(76));
@@ -70,7 +70,7 @@ fn the_holder_says_who_revoked_its_lock_and_why() {
 }
 
 #[test]
-fn what_nobody_holds_is_75_and_without_effect() {
+fn revoking_a_free_lock_or_a_stale_token_exits_with_75_and_has_no_effect() {
     let server = Server::start();
     server.run(["revoke", "k"]).exits(75).complains(&["Nobody holds the lock: it is free"]);
     assert_eq!(server.run(["revoke", "k", "--json"]).exits(75).json()["success"], false);
@@ -83,7 +83,7 @@ fn what_nobody_holds_is_75_and_without_effect() {
 }
 
 #[test]
-fn of_several_holders_a_token_names_one() {
+fn a_fencing_token_selects_one_of_several_holders() {
     let server = Server::start();
     let first = take(&server, &["--shared"]);
     take(&server, &["--shared", "--id", "b"]);
@@ -104,7 +104,7 @@ fn a_reason_has_at_most_256_bytes() {
 }
 
 #[test]
-fn with_now_the_lock_is_free_before_its_lease_is_over() {
+fn the_now_flag_frees_the_lock_before_its_lease_expires() {
     let server = Server::start();
     take(&server, &["--ttl", "1h"]);
     assert_eq!(
@@ -127,19 +127,19 @@ fn a_revoked_lock_is_not_renewed_and_renew_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_node_of_a_cluster_revokes_and_logs_it() {
+async fn any_server_accepts_a_revocation_and_all_servers_log_it() {
     let processes = Processes::start(3, CALM).await;
-    for node in &processes.nodes {
-        let at = |arguments: &[&str]| finish(raftlock([&["--endpoints", &node.listen], arguments].concat()));
+    for server in &processes.servers {
+        let at = |arguments: &[&str]| finish(raftlock([&["--endpoints", &server.listen], arguments].concat()));
         at(&["lock", "k", "--id", "holder"]).exits(0);
-        at(&["revoke", "k", "--id", "ann", "--reason", &node.name]).exits(0);
+        at(&["revoke", "k", "--id", "ann", "--reason", &server.name]).exits(0);
         let seen = at(&["get", "k"]).exits(0).stdout;
-        let said = format!("holder's lease was revoked by ann: {}\n", node.name);
+        let said = format!("holder's lease was revoked by ann: {}\n", server.name);
         assert!(seen.contains(&said), "{seen}");
         at(&["revoke", "k", "--now"]).exits(0);
         for logs in 0..3 {
-            let said = format!("by=\"ann\" reason=\"{}\"", node.name);
-            until("the node logs it", || processes.log(logs).contains(&said));
+            let said = format!("by=\"ann\" reason=\"{}\"", server.name);
+            until("the server logs it", || processes.log(logs).contains(&said));
         }
     }
 }

@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 
 use raftlock_harness::proxy::Proxy;
 
-use crate::cli_held::{Held, KILLED_BY_LEASE, PATIENT, STUBBORN, WHO_LIVES, is_dead, kill, parent, state};
+use crate::cli_run_support::{Held, KILLED_BY_LEASE, RUN_FOREVER, STUBBORN, PRINT_ALIVE, is_dead, kill, parent, state};
 use crate::cli_support::{Running, Server, dead_endpoint, finish, raftlock, until};
 
 fn run_shell(server: &Server, flags: &[&str], script: &str) -> Command {
@@ -27,14 +27,14 @@ fn hold(server: &Server, flags: &[&str], script: &str) -> Held {
 }
 
 /// Prevents the command and all its children from sending signals, as if the receivers belonged to another user.
-fn with_signals_refused(command: &mut Command) {
+fn with_signals_denied(command: &mut Command) {
     use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_JUMP, BPF_K, BPF_LD, BPF_RET, BPF_STMT, BPF_W};
     let load = (BPF_LD | BPF_W | BPF_ABS) as u16;
     let (if_equal, give) = ((BPF_JMP | BPF_JEQ | BPF_K) as u16, (BPF_RET | BPF_K) as u16);
     // A seccomp filter that fails kill(2), except for signal 0, which only tests whether a process exists. The two loads read the
     // system call number and the second argument from `seccomp_data`.
     // SAFETY: these functions only build structs from integers.
-    let mut rules = unsafe {
+    let mut filter = unsafe {
         [
             BPF_STMT(load, 0),
             BPF_JUMP(if_equal, libc::SYS_kill as u32, 0, 3),
@@ -47,7 +47,7 @@ fn with_signals_refused(command: &mut Command) {
     // SAFETY: between fork and exec the closure makes system calls only. The kernel copies the filter, which the closure owns.
     unsafe {
         command.pre_exec(move || {
-            let program = libc::sock_fprog { len: rules.len() as u16, filter: rules.as_mut_ptr() };
+            let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
             let is_set = libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) == 0
                 && libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program) == 0;
             if is_set { Ok(()) } else { Err(io::Error::last_os_error()) }
@@ -65,7 +65,7 @@ fn the_exit_code_passes_through_and_the_lock_is_free_afterwards() {
 }
 
 #[test]
-fn the_command_may_stand_without_two_dashes() {
+fn the_double_dash_before_the_command_is_optional() {
     let server = Server::start();
     let ran = server.run(["run", "k", "--ttl", "9s", "sh", "-c", "echo $0 $RAFTLOCK_NAME", "--ttl"]).exits(0);
     assert_eq!(ran.stdout, "--ttl k\n");
@@ -73,7 +73,7 @@ fn the_command_may_stand_without_two_dashes() {
 }
 
 #[test]
-fn what_cannot_be_started_is_126_or_127() {
+fn run_exits_with_126_or_127_if_the_command_cannot_start() {
     let server = Server::start();
     server.run(["run", "k", "--", "/nonexistent/command"]).exits(127).complains(&["/nonexistent/command"]);
     server.run(["run", "k", "--", "./work.sh --flag"]).exits(127).complains(&["runs without a shell"]);
@@ -82,7 +82,7 @@ fn what_cannot_be_started_is_126_or_127() {
 }
 
 #[test]
-fn the_command_finds_token_and_name_and_holds_the_lock() {
+fn the_command_gets_the_fencing_token_and_lock_name_in_its_environment() {
     let server = Server::start();
     let script = r#"echo "$RAFTLOCK_FENCING_TOKEN $RAFTLOCK_NAME"; "$0" get k --json"#;
     let mut command = server.command(["run", "--id", "me", "k", "--", "sh", "-c", script]);
@@ -95,7 +95,7 @@ fn the_command_finds_token_and_name_and_holds_the_lock() {
 }
 
 #[test]
-fn a_lock_that_is_held_is_75() {
+fn run_exits_with_75_if_the_lock_stays_held() {
     let server = Server::start();
     server.run(["lock", "k", "--id", "other"]).exits(0);
     let done = finish(run_shell(&server, &["--wait", "3s"], "echo ran")).exits(75);
@@ -107,7 +107,7 @@ fn a_lock_that_is_held_is_75() {
 /// A lock that is granted after a wait starts with a lease of only 10 s. That is less than this `--kill-after`, but the command
 /// must still run.
 #[test]
-fn who_has_waited_runs_its_command() {
+fn a_waiter_with_a_long_kill_after_runs_its_command() {
     let server = Server::start();
     let held = hold(
         &server,
@@ -119,22 +119,22 @@ fn who_has_waited_runs_its_command() {
     let mut waiting = Running::start(run_shell(&server, &flags, "exit 3"));
     let queue = || server.run(["get", "k", "--json"]).exits(0).json()["queue_length"].as_u64();
     until("it waits", || queue() == Some(1));
-    fs::write(held.folder.path().join("end"), "").expect("a file");
+    fs::write(held.dir.path().join("end"), "").expect("a file");
     assert_eq!(waiting.wait().code(), Some(3));
 }
 
 /// `flock` detects any overlap: the kernel grants a file lock exclusively, and releases it when the last process that inherited
 /// it exits.
 #[test]
-fn commands_of_one_lock_never_run_at_once() {
-    const TWO_AT_ONCE: i32 = 99;
+fn commands_under_the_same_lock_never_overlap() {
+    const OVERLAP: i32 = 99;
     let server = Server::start();
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let start = |number: usize| {
         let mut command = server.command(["run", "k", "--ttl", "5s", "--wait", "10m", "--"]);
-        let refused = TWO_AT_ONCE.to_string();
-        command.args(["flock", "--nonblock", "--conflict-exit-code", &refused, "only-one", "sh", "-c"]);
-        command.arg(format!("echo {number} >> began; sleep 0.3")).current_dir(folder.path());
+        let conflict_code = OVERLAP.to_string();
+        command.args(["flock", "--nonblock", "--conflict-exit-code", &conflict_code, "only-one", "sh", "-c"]);
+        command.arg(format!("echo {number} >> began; sleep 0.3")).current_dir(dir.path());
         Running::start(command)
     };
     let mut all: Vec<Running> = (0..12).map(start).collect();
@@ -142,7 +142,7 @@ fn commands_of_one_lock_never_run_at_once() {
     for turn in 0..all.len() {
         let mut number = 0;
         until("the next command runs", || {
-            let began = fs::read_to_string(folder.path().join("began")).unwrap_or_default();
+            let began = fs::read_to_string(dir.path().join("began")).unwrap_or_default();
             let next = began.lines().nth(turn).map(|line| number = line.parse().expect("a number"));
             next.is_some()
         });
@@ -159,20 +159,20 @@ fn commands_of_one_lock_never_run_at_once() {
         all[number].signal(libc::SIGCONT);
     }
     for run in &mut all {
-        assert_ne!(run.wait().code(), Some(TWO_AT_ONCE));
+        assert_ne!(run.wait().code(), Some(OVERLAP));
     }
 }
 
 #[test]
-fn without_a_server_it_is_69_and_nothing_runs() {
+fn without_a_server_run_exits_with_69_and_starts_nothing() {
     let arguments = ["run", "k", "--endpoints", &dead_endpoint(), "--", "echo", "ran"];
     assert_eq!(finish(raftlock(arguments)).exits(69).stdout, "");
     let arguments = ["run", "k", "--wait", "1", "--endpoints", &dead_endpoint(), "--", "echo", "ran"];
-    assert_eq!(finish(raftlock(arguments)).exits(69).stdout, "", "nobody has it, as far as anybody knows");
+    assert_eq!(finish(raftlock(arguments)).exits(69).stdout, "", "69 even with --wait: no holder is known");
 }
 
 #[test]
-fn inside_a_run_of_the_same_lock_it_says_so() {
+fn a_nested_run_on_the_same_lock_is_rejected_as_a_deadlock() {
     let server = Server::start();
     let inner =
         format!("{} run k --endpoints {} -- echo ran", env!("CARGO_BIN_EXE_raftlock"), server.address);
@@ -190,20 +190,20 @@ fn signals_reach_the_command() {
         ("USR1", libc::SIGUSR1),
         ("ALRM", libc::SIGALRM),
     ] {
-        let script = format!("trap 'exit 9' {name}; {PATIENT}");
+        let script = format!("trap 'exit 9' {name}; {RUN_FOREVER}");
         let mut held = hold(&server, &[], &script);
         held.process("child");
         held.run.signal(number);
         assert_eq!(held.run.wait().code(), Some(9), "{name}");
     }
-    let mut held = hold(&server, &[], PATIENT);
+    let mut held = hold(&server, &[], RUN_FOREVER);
     held.process("child");
     held.run.signal(libc::SIGTERM);
     assert_eq!(held.run.wait().code(), Some(143));
 }
 
 #[test]
-fn a_signal_while_waiting_takes_the_request_back() {
+fn a_signal_while_waiting_cancels_the_request() {
     let server = Server::start();
     server.run(["lock", "k", "--id", "other"]).exits(0);
     let mut held = hold(&server, &[], "echo ran");
@@ -215,7 +215,7 @@ fn a_signal_while_waiting_takes_the_request_back() {
 }
 
 #[test]
-fn what_the_command_leaves_behind_is_ended_before_the_release() {
+fn leftover_processes_are_terminated_before_the_release() {
     let server = Server::start();
     let left = "sh -c 'echo $$ > left.new; mv left.new left; while [ -e left ]; do sleep 0.05; done'";
     for start in [format!("{left} &"), format!("(setsid {left} &)")] {
@@ -231,7 +231,7 @@ fn what_the_command_leaves_behind_is_ended_before_the_release() {
 }
 
 #[test]
-fn a_stderr_that_nobody_reads_delays_no_release() {
+fn a_blocked_stderr_does_not_delay_the_release() {
     let server = Server::start();
     let (_reader, stderr) = io::pipe().expect("a pipe");
     // The command fills the pipe, and leaves a process that `run` must report.
@@ -243,20 +243,20 @@ fn a_stderr_that_nobody_reads_delays_no_release() {
 
 /// The last process of a shell pipeline may still have a line to write.
 #[test]
-fn what_the_command_leaves_behind_gets_a_second_to_exit() {
+fn leftover_processes_get_one_second_to_exit() {
     let server = Server::start();
     let script = "(trap 'date +%s%3N; exit' TERM; touch ready; while :; do sleep 0.05; done) & \
                   until [ -e ready ]; do sleep 0.01; done; date +%s%3N";
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let mut command = run_shell(&server, &[], script);
-    command.current_dir(folder.path());
+    command.current_dir(dir.path());
     let printed = finish(command).exits(0).stdout;
     let times_ms: Vec<u64> = printed.lines().map(|line| line.parse().expect("a time")).collect();
     assert!(matches!(times_ms[..], [exit, sigterm] if sigterm >= exit + 1_000), "{times_ms:?}");
 }
 
 #[test]
-fn a_signal_ends_also_what_left_the_group() {
+fn a_signal_also_terminates_descendants_in_other_process_groups() {
     let server = Server::start();
     // `timeout` moves itself into its own process group.
     let script = "timeout 600 sh -c 'echo $$ > left.new; mv left.new left; while [ -e left ]; do sleep 0.05; done'; echo";
@@ -268,47 +268,47 @@ fn a_signal_ends_also_what_left_the_group() {
 }
 
 #[test]
-fn who_starts_another_one_before_it_dies_does_not_get_away() {
+fn a_process_that_keeps_respawning_is_still_killed() {
     let server = Server::start();
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     // Each process lives briefly, and starts the next one in another session.
     let again = "trap '' TERM; echo alive; sleep 0.02; setsid sh again &";
-    fs::write(folder.path().join("again"), again).expect("a file");
+    fs::write(dir.path().join("again"), again).expect("a file");
     let (mut output, its_output) = io::pipe().expect("a pipe");
     let mut command = run_shell(&server, &["--kill-after", "0"], "sh again; sleep 600");
-    command.current_dir(folder.path()).stdout(its_output);
+    command.current_dir(dir.path()).stdout(its_output);
     let mut run = Running::start(command);
-    output.read_exact(&mut [0; 5 * "alive\n".len()]).expect("five lived");
+    output.read_exact(&mut [0; 5 * "alive\n".len()]).expect("five processes ran");
     run.signal(libc::SIGTERM);
     assert_eq!(run.wait().code(), Some(143));
     // The pipe reaches EOF when its last writer exits. If a writer were still alive, the non-blocking read would fail.
     // SAFETY: this `fcntl` takes and returns only integers.
     assert_eq!(unsafe { libc::fcntl(output.as_raw_fd(), libc::F_SETFL, libc::O_NONBLOCK) }, 0);
-    output.read_to_end(&mut Vec::new()).expect("nobody is left");
+    output.read_to_end(&mut Vec::new()).expect("all writers have exited");
 }
 
 #[test]
-fn a_release_that_no_server_answers_is_said() {
+fn an_unconfirmed_release_gets_a_warning() {
     let server = Server::start();
     let script = "echo $$ > new; mv new child; while [ -e child ]; do sleep 0.01; done";
     let mut held = hold(&server, &["--ttl", "60s"], script);
     held.process("child");
     server.signal(libc::SIGKILL);
-    fs::remove_file(held.folder.path().join("child")).expect("it is there");
+    fs::remove_file(held.dir.path().join("child")).expect("it is there");
     held.run.line(|line| line.contains("may stay held until its lease expires").then_some(()));
     assert_eq!(held.run.wait().code(), Some(0), "the command has succeeded");
 }
 
 #[test]
-fn the_lock_stays_held_while_somebody_lives_who_cannot_be_killed() {
+fn the_lock_stays_held_while_an_unkillable_process_is_alive() {
     let server = Server::start();
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let script = "sh -c 'echo $$ > left.new; mv left.new left; while [ -e left ]; do sleep 0.05; done' & \
                   echo $$ > child.new; mv child.new child; while [ -e child ]; do sleep 0.01; done; exit 4";
     let mut command = run_shell(&server, &["--kill-after", "0", "--ttl", "5s"], script);
-    command.current_dir(folder.path());
-    with_signals_refused(&mut command);
-    let mut held = Held { run: Running::start(command), folder };
+    command.current_dir(dir.path());
+    with_signals_denied(&mut command);
+    let mut held = Held { run: Running::start(command), dir };
     let left = held.process("left");
     held.process("child");
     let says = |run: &Running, text: &str| run.line(|line| line.contains(text).then_some(()));
@@ -316,7 +316,7 @@ fn the_lock_stays_held_while_somebody_lives_who_cannot_be_killed() {
     held.run.signal(libc::SIGTERM);
     says(&held.run, "signal 15 did not reach the command");
     // The command exits by itself, and leaves a child process behind.
-    fs::remove_file(held.folder.path().join("child")).expect("it is there");
+    fs::remove_file(held.dir.path().join("child")).expect("it is there");
     says(&held.run, &format!("cannot kill {left} (sh)"));
     let is_free = || server.run(["get", "k", "--json"]).exits(0).json()["free"] == true;
     let held_ms = || server.run(["get", "k", "--json"]).exits(0).json()["holders"][0]["held_ms"].as_u64();
@@ -328,13 +328,13 @@ fn the_lock_stays_held_while_somebody_lives_who_cannot_be_killed() {
 }
 
 #[test]
-fn a_lost_lock_ends_run_though_somebody_lives_who_cannot_be_killed() {
+fn run_exits_after_losing_the_lock_even_if_its_command_is_unkillable() {
     let server = Server::start();
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut command = run_shell(&server, &["--ttl", "5s"], PATIENT);
-    command.current_dir(folder.path());
-    with_signals_refused(&mut command);
-    let mut held = Held { run: Running::start(command), folder };
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut command = run_shell(&server, &["--ttl", "5s"], RUN_FOREVER);
+    command.current_dir(dir.path());
+    with_signals_denied(&mut command);
+    let mut held = Held { run: Running::start(command), dir };
     held.process("child");
     server.signal(libc::SIGSTOP);
     assert_eq!(held.run.wait().code(), Some(76));
@@ -342,12 +342,12 @@ fn a_lost_lock_ends_run_though_somebody_lives_who_cannot_be_killed() {
     assert!(said.contains("cannot kill") && said.contains("The lock k is lost, but"), "{said}");
     assert!(
         !said.contains("`raftlock run` has exited"),
-        "the watchdog says that only if nobody else can: {said}"
+        "the watchdog reports the loss only if `run` cannot: {said}"
     );
 }
 
 #[test]
-fn without_its_watchdog_run_leaves_the_lock_to_its_lease() {
+fn if_the_watchdog_is_killed_the_lock_is_left_to_expire() {
     let server = Server::start();
     let mut held = hold(&server, &["--ttl", "60s"], STUBBORN);
     let [child, grandchild, daemon] = held.all_three();
@@ -378,10 +378,10 @@ fn a_watchdog_that_was_killed_during_the_wait_leaves_the_lock_free() {
 /// A frozen `run` resumes to find both a dead watchdog and a SIGTERM, and may handle either first. Twenty processes cover both
 /// orders.
 #[test]
-fn a_signal_at_the_same_time_does_not_free_that_lock() {
+fn if_the_watchdog_is_killed_a_simultaneous_signal_does_not_free_the_lock() {
     let server = Server::start();
     let start = |name: String| {
-        let mut command = server.command(["run", "--ttl", "1h", &name, "--", "sh", "-c", PATIENT]);
+        let mut command = server.command(["run", "--ttl", "1h", &name, "--", "sh", "-c", RUN_FOREVER]);
         command.stdin(Stdio::null());
         (name, Held::start(command))
     };
@@ -389,7 +389,7 @@ fn a_signal_at_the_same_time_does_not_free_that_lock() {
     for (_, held) in &all {
         let child = held.process("child");
         held.run.signal(libc::SIGSTOP);
-        until("it stands still", || state(held.run.id()) == Some('T'));
+        until("it is stopped", || state(held.run.id()) == Some('T'));
         kill(parent(child));
         until("the command is dead", || is_dead(child));
         held.run.signal(libc::SIGTERM);
@@ -402,7 +402,7 @@ fn a_signal_at_the_same_time_does_not_free_that_lock() {
 }
 
 #[test]
-fn killing_run_kills_all_that_the_command_started() {
+fn killing_run_kills_the_command_and_its_descendants() {
     let server = Server::start();
     let mut held = hold(&server, &[], STUBBORN);
     let all = held.all_three();
@@ -413,7 +413,7 @@ fn killing_run_kills_all_that_the_command_started() {
 
 /// Waits for the lock, and returns which of `processes` were still alive when the next holder's command started.
 fn alive_for_the_next_holder(server: &Server, processes: [i32; 3]) -> String {
-    let mut next = run_shell(server, &["--wait", "60s"], WHO_LIVES);
+    let mut next = run_shell(server, &["--wait", "60s"], PRINT_ALIVE);
     next.arg("sh").args(processes.map(|process| process.to_string()));
     finish(next).exits(0).stdout
 }
@@ -443,7 +443,7 @@ fn all_are_dead_before_the_next_holder_starts_though_run_is_frozen() {
 }
 
 #[test]
-fn a_suspended_run_suspends_its_command_and_both_go_on() {
+fn run_suspends_and_resumes_together_with_its_command() {
     let server = Server::start();
     // `exec` leaves a single process. A shell that has just forked a child that is also stopped would not appear as stopped.
     let mut held =
@@ -458,7 +458,7 @@ fn a_suspended_run_suspends_its_command_and_both_go_on() {
 }
 
 #[test]
-fn a_command_whose_lease_ended_while_suspended_is_not_continued() {
+fn a_command_whose_lease_expired_while_suspended_is_not_resumed() {
     let server = Server::start();
     let mut held = hold(
         &server,
@@ -469,9 +469,9 @@ fn a_command_whose_lease_ended_while_suspended_is_not_continued() {
     let (run, child) = (held.run.id(), held.process("child"));
     held.run.signal(libc::SIGTSTP);
     until("both are stopped", || state(run) == Some('T') && (state(child) == Some('T') || is_dead(child)));
-    let beat = fs::read(held.folder.path().join("beat")).unwrap_or_default();
+    let beat = fs::read(held.dir.path().join("beat")).unwrap_or_default();
     until("the lock is free again", || server.run(["get", "k", "--json"]).exits(0).json()["free"] == true);
     held.run.signal(libc::SIGCONT);
     assert_eq!(held.run.wait().code(), Some(76));
-    assert_eq!(fs::read(held.folder.path().join("beat")).unwrap_or_default(), beat);
+    assert_eq!(fs::read(held.dir.path().join("beat")).unwrap_or_default(), beat);
 }

@@ -12,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 use std::ptr::{null, null_mut};
 use std::sync::{Arc, Mutex};
 
-use crate::cli_support::{Server, until, with_usual_signals};
+use crate::cli_support::{Server, until, with_default_signals};
 use tempfile::TempDir;
 
 /// A shell script with its own pseudo-terminal and working directory.
@@ -20,20 +20,20 @@ struct Script {
     shell: Child,
     keyboard: File,
     screen: Arc<Mutex<Vec<u8>>>,
-    folder: TempDir,
+    dir: TempDir,
 }
 
 impl Script {
     /// Starts the script. `$RAFTLOCK` is the binary, and the environment names the server.
     fn start(server: &Server, script: &str) -> Script {
-        let folder = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let (master, slave) = pseudo_terminal();
         let mut command = Command::new("sh");
-        command.args(["-c", script]).current_dir(folder.path());
+        command.args(["-c", script]).current_dir(dir.path());
         command.env("RAFTLOCK", env!("CARGO_BIN_EXE_raftlock")).env("RAFTLOCK_ENDPOINTS", &server.address);
         let dup = || Stdio::from(slave.try_clone().expect("a descriptor"));
         command.stdin(dup()).stdout(dup()).stderr(dup());
-        with_usual_signals(&mut command);
+        with_default_signals(&mut command);
         // SAFETY: between fork and exec the closure makes system calls only, and allocates nothing.
         unsafe {
             command.pre_exec(|| match libc::setsid() != -1 && libc::ioctl(0, libc::TIOCSCTTY, 0) != -1 {
@@ -48,10 +48,10 @@ impl Script {
             // When the last process at the terminal has exited, the read returns an error.
             let mut bytes = [0; 1024];
             while let Ok(count @ 1..) = reader.read(&mut bytes) {
-                shown.lock().expect("no panic under it").extend_from_slice(&bytes[..count]);
+                shown.lock().expect("not poisoned").extend_from_slice(&bytes[..count]);
             }
         });
-        Script { shell, keyboard, screen, folder }
+        Script { shell, keyboard, screen, dir }
     }
 
     fn types(&mut self, text: &str) {
@@ -61,14 +61,14 @@ impl Script {
     #[track_caller]
     fn shows(&self, text: &str) {
         until(&format!("{text:?} is on the screen"), || {
-            let shown = self.screen.lock().expect("no panic under it");
+            let shown = self.screen.lock().expect("not poisoned");
             String::from_utf8_lossy(&shown).contains(text)
         });
     }
 
     /// Waits until the script has written a PID to the file `name`, and returns the PID.
     fn process(&self, name: &str) -> i32 {
-        let path = self.folder.path().join(name);
+        let path = self.dir.path().join(name);
         until("the command has started", || path.exists());
         fs::read_to_string(path).expect("readable").trim().parse().expect("a process id")
     }
@@ -77,7 +77,7 @@ impl Script {
 impl Drop for Script {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let shown = self.screen.lock().expect("no panic under it");
+            let shown = self.screen.lock().expect("not poisoned");
             eprintln!("--- screen\n{}", String::from_utf8_lossy(&shown));
         }
         let _ = self.shell.kill();
@@ -117,7 +117,7 @@ fn field(process: i32, at: usize) -> Option<i32> {
 }
 
 #[test]
-fn once_says_from_when_it_runs_again() {
+fn the_once_command_prints_when_the_job_can_run_again() {
     let server = Server::start();
     let once = "$RAFTLOCK once job --id me --every 1d -- true";
     let script = Script::start(&server, &format!("{once}; {once}"));
@@ -126,7 +126,7 @@ fn once_says_from_when_it_runs_again() {
 }
 
 #[test]
-fn the_command_may_read_the_terminal_and_afterwards_the_script_may() {
+fn the_terminal_passes_to_the_command_and_back_to_the_script() {
     let server = Server::start();
     let mut script = Script::start(
         &server,
@@ -150,7 +150,7 @@ fn a_command_that_cannot_be_started_leaves_the_terminal_to_the_script() {
 }
 
 #[test]
-fn a_job_that_was_suspended_goes_on_and_its_command_may_read() {
+fn a_resumed_job_gets_the_terminal_back() {
     let server = Server::start();
     // With job control, as at a prompt: the shell continues when the job is suspended, and `fg` resumes the job.
     const JOB: &str = r#"

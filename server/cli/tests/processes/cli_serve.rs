@@ -11,8 +11,8 @@ use raftlock_harness::cluster::PATIENCE;
 use raftlock_harness::wires::FreePorts;
 
 #[test]
-fn a_wrong_setting_is_named_and_nothing_starts() {
-    let data = tempfile::tempdir().expect("a folder");
+fn an_invalid_setting_is_reported_and_the_server_does_not_start() {
+    let data = tempfile::tempdir().expect("a directory");
     let path = data.path().join("data");
     for (flag, value) in [
         ("--voters", "2"),
@@ -36,9 +36,9 @@ fn a_wrong_setting_is_named_and_nothing_starts() {
 }
 
 #[test]
-fn flags_win_over_the_environment_and_that_over_the_file() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let file = folder.path().join("raftlock.toml");
+fn flags_override_the_environment_which_overrides_the_config_file() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("raftlock.toml");
     fs::write(&file, "node-name = 'file'\ncluster-name = 'file'\ndefault-ttl = '12s'\nseeds = []\n")
         .expect("written");
     let server = Server::with(|serve| {
@@ -55,7 +55,7 @@ fn flags_win_over_the_environment_and_that_over_the_file() {
 }
 
 #[test]
-fn node_id_and_cluster_nodes_are_understood_below_ours() {
+fn the_node_id_and_cluster_nodes_variables_are_fallbacks() {
     let port = cli_support::dead_endpoint();
     let server = Server::with(|serve| {
         serve.env("NODE_ID", "7").env("CLUSTER_NODES", "").args(["--cluster-name", "compose"]);
@@ -64,7 +64,7 @@ fn node_id_and_cluster_nodes_are_understood_below_ours() {
     assert_eq!(status[0]["node"]["name"], "node7");
 
     let told = |name: &str, value: &str| {
-        let data = tempfile::tempdir().expect("a folder");
+        let data = tempfile::tempdir().expect("a directory");
         let mut command = serve(data.path());
         command.env(name, value);
         finish(command).exits(2).complains(&[name, value]);
@@ -81,9 +81,9 @@ fn node_id_and_cluster_nodes_are_understood_below_ours() {
 }
 
 #[test]
-fn a_wrong_file_is_named() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let file = folder.path().join("raftlock.toml");
+fn errors_in_the_config_file_name_the_file_and_the_key() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("raftlock.toml");
     let told = |text: &str| {
         fs::write(&file, text).expect("written");
         finish({
@@ -102,10 +102,10 @@ fn a_wrong_file_is_named() {
 }
 
 #[test]
-fn what_would_found_another_cluster_stops_a_new_server_but_not_an_old_one() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn settings_that_risk_an_accidental_bootstrap_stop_only_a_new_server() {
+    let dir = tempfile::tempdir().expect("a directory");
     let (data, quoted, empty) =
-        (folder.path().join("data"), folder.path().join("data'"), folder.path().join("empty"));
+        (dir.path().join("data"), dir.path().join("data'"), dir.path().join("empty"));
     fs::write(&empty, "\n").expect("written");
     let with_empty_file = |data: &Path| {
         let mut serve = serve(data);
@@ -115,18 +115,18 @@ fn what_would_found_another_cluster_stops_a_new_server_but_not_an_old_one() {
     finish(with_empty_file(&data)).exits(2).complains(&["--config: ", "empty is empty"]);
     finish(serve(&quoted)).exits(2).complains(&["--data-dir: ", "data'\"", "; use ", "/data\n"]);
     let mut at_home = serve("~/locks".as_ref());
-    at_home.env("HOME", folder.path()).current_dir(folder.path());
-    finish(at_home).exits(2).complains(&["~/locks", &format!("use {}/locks", folder.path().display())]);
-    assert_eq!(fs::read_dir(folder.path()).expect("ours").count(), 1, "nothing was made");
+    at_home.env("HOME", dir.path()).current_dir(dir.path());
+    finish(at_home).exits(2).complains(&["~/locks", &format!("use {}/locks", dir.path().display())]);
+    assert_eq!(fs::read_dir(dir.path()).expect("ours").count(), 1, "nothing was made");
 
     // A server with existing data may have been running with these settings all along, so it only warns.
     let starts = |command: Command, doubt: Option<&str>| {
-        let mut node = Running::start(command);
+        let mut server = Running::start(command);
         for text in doubt.into_iter().chain(["\"listen\""]) {
-            node.line(|line| line.contains(text).then_some(()));
+            server.line(|line| line.contains(text).then_some(()));
         }
-        node.signal(libc::SIGTERM);
-        assert_eq!(node.wait().code(), Some(0));
+        server.signal(libc::SIGTERM);
+        assert_eq!(server.wait().code(), Some(0));
     };
     starts(serve(&data), None);
     starts(with_empty_file(&data), Some("empty is empty"));
@@ -135,17 +135,17 @@ fn what_would_found_another_cluster_stops_a_new_server_but_not_an_old_one() {
 }
 
 #[test]
-fn a_misspelled_variable_is_named_without_its_value() {
-    let data = tempfile::tempdir().expect("a folder");
+fn a_misspelled_variable_is_logged_without_its_value() {
+    let data = tempfile::tempdir().expect("a directory");
     let mut command = serve(data.path());
     command.env("RAFTLOCK_SEED", "n7").env("RAFTLOCK_SERVICE_HOST", "10.0.0.7").env("RAFTLOCK_VOTERS", "1");
-    let node = Running::start(command);
-    let line = node.line(|line| line.contains("misspelled").then(|| line.to_owned()));
+    let server = Running::start(command);
+    let line = server.line(|line| line.contains("misspelled").then(|| line.to_owned()));
     assert!(line.contains("\"RAFTLOCK_SEED\"") && !line.contains("n7"), "{line}");
 }
 
 #[test]
-fn flags_for_clients_are_refused() {
+fn serve_rejects_client_flags() {
     let help: String = finish(raftlock(["serve", "--help"])).exits(0).stdout;
     assert!(help.contains("--listen") && help.contains("--tls <"), "{help}");
     assert!(!["--port", "--host", "--endpoints"].iter().any(|flag| help.contains(flag)), "{help}");
@@ -156,7 +156,7 @@ fn flags_for_clients_are_refused() {
 }
 
 #[test]
-fn a_server_without_a_terminal_goes_on_after_sighup() {
+fn a_server_without_a_terminal_survives_sighup() {
     let mut server = Server::start();
     server.signal(libc::SIGHUP);
     let lock = raftlock(["lock", "after", "--endpoints", &server.address]);
@@ -165,7 +165,7 @@ fn a_server_without_a_terminal_goes_on_after_sighup() {
 }
 
 #[test]
-fn a_signal_ends_it_in_order_and_its_data_outlives_it() {
+fn a_signal_shuts_the_server_down_gracefully_and_its_locks_persist() {
     for signal in [libc::SIGTERM, libc::SIGINT] {
         let mut server = Server::start();
         let token =
@@ -181,9 +181,9 @@ fn a_signal_ends_it_in_order_and_its_data_outlives_it() {
 
 /// systemd's notification socket is either a file or an abstract socket, whose name is prefixed with `@`.
 #[test]
-fn systemd_learns_when_it_has_started_and_when_it_stops() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("notify").to_string_lossy().into_owned();
+fn systemd_is_notified_of_startup_and_shutdown() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("notify").to_string_lossy().into_owned();
     let file = SocketAddr::from_pathname(&path).expect("short");
     let abstract_name = SocketAddr::from_abstract_name(&path).expect("short");
     for (name, address) in [(path.clone(), file), (format!("@{path}"), abstract_name)] {
@@ -204,17 +204,17 @@ fn systemd_learns_when_it_has_started_and_when_it_stops() {
 }
 
 #[test]
-fn a_data_folder_in_use_is_refused() {
+fn a_data_directory_in_use_is_rejected() {
     let server = Server::start();
     finish(serve(&server.data)).exits(1).complains(&["error:", "in use by another process"]);
     server.run(["health"]).exits(0);
 }
 
 #[test]
-fn a_server_whose_data_somebody_deletes_takes_no_new_locks_and_says_so() {
+fn a_server_whose_data_is_deleted_logs_it_and_rejects_new_locks() {
     let server = Server::start();
     server.run(["lock", "a", "--ttl=1h"]).exits(0);
-    for file in fs::read_dir(&server.data).expect("its folder") {
+    for file in fs::read_dir(&server.data).expect("the data directory") {
         fs::remove_file(file.expect("a file").path()).expect("deleted");
     }
     server.logs("the data directory was emptied");
@@ -223,7 +223,7 @@ fn a_server_whose_data_somebody_deletes_takes_no_new_locks_and_says_so() {
 }
 
 #[test]
-fn a_disk_that_does_not_hold_what_it_was_given_is_74() {
+fn a_server_with_a_corrupt_log_exits_with_74() {
     let mut server = Server::start();
     server.run(["lock", "a"]).exits(0);
     server.stop(libc::SIGTERM);
@@ -235,9 +235,9 @@ fn a_disk_that_does_not_hold_what_it_was_given_is_74() {
 }
 
 #[test]
-fn what_cannot_be_listened_on_or_written_to_is_named() {
+fn an_unusable_port_or_data_directory_is_reported() {
     let server = Server::start();
-    let data = tempfile::tempdir().expect("a folder");
+    let data = tempfile::tempdir().expect("a directory");
     let mut taken = serve(data.path());
     taken.args(["--listen", &server.address]);
     finish(taken).exits(1).complains(&["cannot listen on", &server.address]);
@@ -247,12 +247,12 @@ fn what_cannot_be_listened_on_or_written_to_is_named() {
 }
 
 #[test]
-fn a_node_that_waits_for_others_is_ended_by_a_signal_too() {
-    let data = tempfile::tempdir().expect("a folder");
+fn a_server_that_is_waiting_for_peers_exits_on_sigterm() {
+    let data = tempfile::tempdir().expect("a directory");
     let mut command = serve(data.path());
     command.args(["--seeds", "127.0.0.1:1"]);
-    let mut node = Running::start(command);
-    let address = node.line(|line| {
+    let mut server = Running::start(command);
+    let address = server.line(|line| {
         let line: serde_json::Value = serde_json::from_str(line).ok()?;
         Some(line.get("listen")?.as_str()?.to_owned())
     });
@@ -260,49 +260,49 @@ fn a_node_that_waits_for_others_is_ended_by_a_signal_too() {
         .exits(69)
         .complains(&["is not ready", "waiting for other servers"]);
     finish(raftlock(["lock", "a", "--endpoints", &address])).exits(69).complains(&["nothing was done"]);
-    node.signal(libc::SIGTERM);
-    assert_eq!(node.wait().code(), Some(0));
+    server.signal(libc::SIGTERM);
+    assert_eq!(server.wait().code(), Some(0));
 }
 
 /// The process that reads the log has exited, or is frozen while its pipe is full.
 #[test]
-fn a_node_whose_log_nobody_reads_goes_on() {
+fn a_server_keeps_serving_if_its_log_output_is_not_read() {
     for has_ended in [true, false] {
-        let (data, ports) = (tempfile::tempdir().expect("a folder"), FreePorts::take(1));
+        let (data, ports) = (tempfile::tempdir().expect("a directory"), FreePorts::take(1));
         let (reader, stderr) = io::pipe().expect("a pipe");
         let reader = (!has_ended).then_some(reader);
         let address = &ports.addresses[0];
         let mut command = serve(data.path());
         command.args(["--listen", address]).env("RAFTLOCK_LOG", "trace");
-        let mut node = Running::unread(command, stderr);
+        let mut server = Running::unread(command, stderr);
         let run = |arguments: &[&str]| finish(raftlock(arguments.iter().chain(&["--endpoints", address])));
         until("it serves", || run(&["health"]).code == Some(0));
         for _ in 0..10 {
             run(&["lock", "k"]).exits(0);
             run(&["unlock", "k"]).exits(0);
         }
-        node.signal(libc::SIGTERM);
-        assert!(node.wait().success(), "its reader has ended: {has_ended}");
+        server.signal(libc::SIGTERM);
+        assert!(server.wait().success(), "its reader has ended: {has_ended}");
         drop(reader);
     }
 }
 
 /// `ulimit -f` makes writes fail, as a disk quota does. The `trap` keeps SIGXFSZ from terminating the server.
 #[test]
-fn a_quota_is_no_failed_disk() {
-    let (data, ports) = (tempfile::tempdir().expect("a folder"), FreePorts::take(1));
+fn an_exhausted_disk_quota_is_not_reported_as_a_disk_failure() {
+    let (data, ports) = (tempfile::tempdir().expect("a directory"), FreePorts::take(1));
     let address = &ports.addresses[0];
     let serve = serve(data.path());
     let mut command = std::process::Command::new("sh");
     command.args(["-c", "trap '' XFSZ; ulimit -f 1000; exec \"$0\" \"$@\""]).arg(serve.get_program());
     command.args(serve.get_args()).args(["--listen", address]);
-    let mut node = Running::start(command);
+    let mut server = Running::start(command);
     let run = |arguments: &[&str]| finish(raftlock(arguments.iter().chain(&["--endpoints", address])));
     until("it serves", || run(&["health"]).code == Some(0));
     let metadata = format!("k={}", "x".repeat(4_000));
     until("the file cannot grow", || {
         run(&["lock", &format!("l{}", rand::random::<u64>()), "--metadata", &metadata]).code != Some(0)
     });
-    assert_eq!(node.wait().code(), Some(1));
-    assert!(node.rest().contains("a quota is used up"));
+    assert_eq!(server.wait().code(), Some(1));
+    assert!(server.rest().contains("a quota is used up"));
 }

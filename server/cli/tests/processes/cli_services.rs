@@ -6,7 +6,7 @@ use std::fs;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use crate::cli_held::{Held, PATIENT, parent};
+use crate::cli_run_support::{Held, RUN_FOREVER, parent};
 use crate::cli_support::{Running, Server, finish, raftlock, until};
 use crate::support::{Processes, signal_process};
 
@@ -54,24 +54,24 @@ async fn ten_hosts_with_three_permits_run_three_at_a_time_through_a_leader_crash
         assert_eq!(host.wait().code(), Some(0), "{}", host.rest());
     }
     let (log, mut now) = (log(), 0);
-    let at_once = log.lines().map(|line| {
+    let concurrent = log.lines().map(|line| {
         now += if line == "+" { 1 } else { -1 };
         now
     });
-    assert_eq!((at_once.max(), log.lines().count()), (Some(3), 20), "{log}");
+    assert_eq!((concurrent.max(), log.lines().count()), (Some(3), 20), "{log}");
 }
 
 #[test]
 fn shared_commands_and_several_leaders_run_together() {
     for (flags, holders) in [(&["run", "k", "--shared"][..], 3), (&["elect", "k", "--permits", "1/2"], 2)] {
         let server = Server::start();
-        let _hosts = [(); 3].map(|()| Held::start(running(&server, flags, PATIENT)));
+        let _hosts = [(); 3].map(|()| Held::start(running(&server, flags, RUN_FOREVER)));
         until_counts(&server, holders, 3 - holders);
     }
 }
 
 #[test]
-fn variables_never_make_a_command_share_its_lock() {
+fn environment_variables_never_make_a_command_share_its_lock() {
     let server = Server::start();
     for (variable, value) in [("RAFTLOCK_SHARED", "1"), ("RAFTLOCK_PERMITS", "1/3")] {
         let mut run =
@@ -83,7 +83,7 @@ fn variables_never_make_a_command_share_its_lock() {
 }
 
 #[test]
-fn flags_of_other_lock_tools_get_our_equivalent() {
+fn flags_of_other_lock_tools_get_a_hint_with_the_equivalent() {
     for (line, tip) in [
         ("run -n job true", "--wait 0"),
         ("run -n=3 job true", "--permits 1/N"),
@@ -124,9 +124,9 @@ fn waiting_commands_survive_reload_signals() {
 fn a_reelected_command_still_receives_reload_signals() {
     let server = Server::start();
     let leader =
-        service(running(&server, &["elect", "k"], &format!("trap 'echo > reloaded' HUP; {PATIENT}")));
+        service(running(&server, &["elect", "k"], &format!("trap 'echo > reloaded' HUP; {RUN_FOREVER}")));
     leader.process("child");
-    fs::remove_file(leader.folder.path().join("child")).expect("it exists");
+    fs::remove_file(leader.dir.path().join("child")).expect("it exists");
     server.run(["revoke", "k"]).exits(0);
     leader.process("child");
     leader.run.signal(libc::SIGHUP);
@@ -173,7 +173,7 @@ fn stopping_an_example_unit_signals_the_command_once_and_frees_the_lock() {
         let mut held = service(running(&server, &flags, COUNTS_SIGTERM));
         let command = held.process("child");
         let signals =
-            || fs::read_to_string(held.folder.path().join("signals")).unwrap_or_default().lines().count();
+            || fs::read_to_string(held.dir.path().join("signals")).unwrap_or_default().lines().count();
         held.run.signal(libc::SIGTERM);
         until("the command gets SIGTERM", || signals() > 0);
         if setting("KillMode") != Some("mixed") {
@@ -181,7 +181,7 @@ fn stopping_an_example_unit_signals_the_command_once_and_frees_the_lock() {
                 .into_iter()
                 .for_each(|id| signal_process(id.cast_unsigned(), libc::SIGTERM));
         }
-        fs::write(held.folder.path().join("exit"), "").expect("a file");
+        fs::write(held.dir.path().join("exit"), "").expect("a file");
         assert_eq!(held.run.wait().code(), Some(code));
         assert_eq!(signals(), 1);
         assert_eq!(server.run(["get", flags[1], "--json"]).exits(0).json()["holder_count"], 0);

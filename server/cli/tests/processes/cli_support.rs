@@ -31,13 +31,13 @@ pub fn clean_command<I: AsRef<OsStr>>(program: &Path, arguments: impl IntoIterat
         }
     }
     command.args(arguments).stdin(Stdio::null());
-    with_usual_signals(&mut command);
+    with_default_signals(&mut command);
     command
 }
 
 /// Restores the default signal handling. A test run that was started by nohup, or as a background job, ignores SIGHUP or SIGINT.
 /// Child processes would inherit that, and `raftlock run` keeps ignored signals ignored.
-pub fn with_usual_signals(command: &mut Command) {
+pub fn with_default_signals(command: &mut Command) {
     // SAFETY: between fork and exec the closure calls only signal(2), which is async-signal-safe, and allocates nothing.
     unsafe {
         command.pre_exec(|| {
@@ -220,15 +220,15 @@ impl Server {
         Server::of(None, change)
     }
 
-    pub fn with_tls(folder: &Path) -> Server {
-        Server::of(Some(folder.to_owned()), |serve| {
-            serve.arg("--tls").arg(folder);
+    pub fn with_tls(dir: &Path) -> Server {
+        Server::of(Some(dir.to_owned()), |serve| {
+            serve.arg("--tls").arg(dir);
         })
     }
 
     pub fn of(tls: Option<PathBuf>, change: impl FnOnce(&mut Command)) -> Server {
         let processes = Processes::alone();
-        let (address, data) = (processes.nodes[0].listen.clone(), processes.nodes[0].data.clone());
+        let (address, data) = (processes.servers[0].listen.clone(), processes.servers[0].data.clone());
         let mut server = Server { processes, address, http: String::new(), data, tls };
         server.start_with(change);
         server
@@ -265,7 +265,7 @@ impl Server {
     pub fn command<I: AsRef<OsStr>>(&self, arguments: impl IntoIterator<Item = I>) -> Command {
         let mut command = raftlock(arguments);
         command.env("RAFTLOCK_ENDPOINTS", &self.address);
-        command.envs(self.tls.iter().map(|folder| ("RAFTLOCK_TLS", folder)));
+        command.envs(self.tls.iter().map(|dir| ("RAFTLOCK_TLS", dir)));
         command
     }
 

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use crate::cli_support::{Running, Server, finish};
 
 #[test]
-fn each_change_is_a_line() {
+fn each_change_prints_one_line() {
     let server = Server::start();
     let watch = Running::printing(server.command(["watch", "scheduler"]));
     let next = || watch.line(|line| Some(line.split_once("Z ")?.1.to_owned()));
@@ -18,7 +18,7 @@ fn each_change_is_a_line() {
 }
 
 #[test]
-fn it_ends_when_nobody_reads_it() {
+fn watch_exits_when_its_stdout_is_closed() {
     let server = Server::start();
     let mut first =
         Command::new("head").arg("-1").stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("head");
@@ -30,7 +30,7 @@ fn it_ends_when_nobody_reads_it() {
 }
 
 #[test]
-fn text_of_others_is_no_line_of_its_own() {
+fn newlines_in_metadata_are_escaped() {
     let server = Server::start();
     server.run(["lock", "k", "--metadata", "v=1\nscheduler  free"]).exits(0);
     let watch = Running::printing(server.command(["watch", "k"]));
@@ -38,7 +38,7 @@ fn text_of_others_is_no_line_of_its_own() {
 }
 
 #[test]
-fn what_to_watch_must_be_said() {
+fn watch_requires_exactly_one_valid_name_or_prefix() {
     let server = Server::start();
     server.run(["watch"]).exits(2);
     server.run(["watch", "k", "--prefix", "k"]).exits(2);

@@ -4,21 +4,21 @@
 
 use std::process::Command;
 
-use crate::cli_held::Held;
+use crate::cli_run_support::Held;
 use crate::cli_support::{Server, until};
 
-/// A command that acquires the first lock, runs the shell code `when`, and then acquires the second lock while holding the first.
-/// `when` waits until another process holds the second lock.
-fn nested(server: &Server, id: Option<&str>, names: [&str; 2], when: &str) -> Command {
-    let program = env!("CARGO_BIN_EXE_raftlock");
-    let inner = format!("{when}; exec {program} run {} -- true", names[1]);
+/// A command that acquires the first lock, runs the shell code `barrier`, and then acquires the second lock while holding the first.
+/// `barrier` waits until another process holds the second lock.
+fn nested(server: &Server, id: Option<&str>, names: [&str; 2], barrier: &str) -> Command {
+    let binary = env!("CARGO_BIN_EXE_raftlock");
+    let inner = format!("{barrier}; exec {binary} run {} -- true", names[1]);
     let mut command = server.command(["run", names[0]]);
     command.args(id.map(|id| ["--id", id]).into_iter().flatten()).args(["--", "sh", "-c", &inner]);
     command
 }
 
 #[test]
-fn rings_are_named_and_the_proposed_commands_free_them() {
+fn deadlocks_are_listed_and_the_suggested_commands_break_them() {
     let server = Server::start();
     let has = |name: &str| {
         format!(
@@ -26,9 +26,9 @@ fn rings_are_named_and_the_proposed_commands_free_them() {
             env!("CARGO_BIN_EXE_raftlock")
         )
     };
-    let mut ring_of_two = [("ledger", "audit"), ("audit", "ledger")]
+    let mut cycle_of_two = [("ledger", "audit"), ("audit", "ledger")]
         .map(|(own, other)| Held::start(nested(&server, None, [own, other], &has(other))));
-    let mut ring_of_three = [("a", "x", "y"), ("b", "y", "z"), ("c", "z", "x")]
+    let mut cycle_of_three = [("a", "x", "y"), ("b", "y", "z"), ("c", "z", "x")]
         .map(|(id, own, other)| Held::start(nested(&server, Some(id), [own, other], &has(other))));
     let waited_for = |name: &str| server.run(["get", name, "--json"]).exits(0).json()["queue_length"] == 1;
     until("all wait", || ["ledger", "audit", "x", "y", "z"].into_iter().all(waited_for));
@@ -49,8 +49,8 @@ fn rings_are_named_and_the_proposed_commands_free_them() {
         server.run(arguments.split(' ').chain(["--reason", reason.trim_matches('\'')])).exits(0);
     }
     let mut codes = [
-        ring_of_two.each_mut().map(|held| held.run.wait().code()).to_vec(),
-        ring_of_three.each_mut().map(|held| held.run.wait().code()).to_vec(),
+        cycle_of_two.each_mut().map(|held| held.run.wait().code()).to_vec(),
+        cycle_of_three.each_mut().map(|held| held.run.wait().code()).to_vec(),
     ];
     codes.iter_mut().for_each(|codes| codes.sort_unstable());
     assert_eq!(codes, [vec![Some(0), Some(76)], vec![Some(0), Some(0), Some(76)]]);

@@ -14,7 +14,7 @@ use raftlock_sim::history::History;
 const TTL: Duration = Duration::from_secs(10);
 
 async fn client(processes: &Processes, owner: &str) -> Client {
-    Client::builder().endpoints(processes.endpoints()).owner(owner).connect().await.expect("a server answers")
+    Client::builder().endpoints(processes.endpoints()).owner(owner).connect().await.expect("a server responds")
 }
 
 /// The name and fencing token of every held lock.
@@ -29,7 +29,7 @@ async fn held(client: &Client) -> BTreeSet<(String, u64)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leader_is_killed_under_a_held_guard_and_twenty_waiters() {
+async fn a_holder_and_twenty_waiters_keep_their_order_when_the_leader_is_killed() {
     let mut processes = Processes::start(3, &[]).await;
     let holder = client(&processes, "holder").await;
     let history = History::new();
@@ -47,12 +47,12 @@ async fn the_leader_is_killed_under_a_held_guard_and_twenty_waiters() {
             let asked = history.now();
             let guard = mine.lock("hot").ttl(TTL).await.expect("granted in the end");
             let hold = history.granted(&format!("w{at:02}"), "hot", guard.token().get(), asked);
-            let place = served.fetch_add(1, Ordering::SeqCst);
+            let position = served.fetch_add(1, Ordering::SeqCst);
             history.releasing(hold);
             guard.release().await.expect("released");
             history.released(hold);
             mine.close().await;
-            place
+            position
         });
         waiters.push(task);
         eventually("the waiter is queued", async || {
@@ -64,7 +64,7 @@ async fn the_leader_is_killed_under_a_held_guard_and_twenty_waiters() {
     let leader = processes.leader().await;
     processes.kill(leader);
     // The lock is still held, with the same token, and the queue is unchanged.
-    let info = eventually("a new leader answers", async || {
+    let info = eventually("a new leader responds", async || {
         let info = holder.get("hot").await.ok()?;
         (info.queue_length == 20).then_some(info)
     })
@@ -94,12 +94,12 @@ async fn the_leader_is_killed_under_a_held_guard_and_twenty_waiters() {
     survivors.iter().for_each(|at| processes.kill(*at));
     (0..3).for_each(|at| processes.spawn(at));
     processes.ready().await;
-    for node in &processes.nodes {
+    for server in &processes.servers {
         let alone = Client::builder()
-            .endpoints(format!("http://{}", node.listen))
+            .endpoints(format!("http://{}", server.listen))
             .connect()
             .await
-            .expect("it answers");
+            .expect("it responds");
         assert_eq!(held(&alone).await, BTreeSet::from([("after".to_owned(), last.token().get())]));
         alone.close().await;
     }
@@ -107,7 +107,7 @@ async fn the_leader_is_killed_under_a_held_guard_and_twenty_waiters() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_nodes_are_killed_under_load_and_nothing_acknowledged_is_lost() {
+async fn all_servers_are_killed_under_load_and_nothing_acknowledged_is_lost() {
     let mut processes = Processes::start(3, &[]).await;
     let history = History::new();
     let (tried, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
@@ -192,7 +192,7 @@ async fn take_and_keep(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_servers_stop_and_the_holder_knows_before_its_lease_can_be_over() {
+async fn if_all_servers_freeze_the_holder_knows_before_its_lease_can_expire() {
     let processes = Processes::start(3, &[]).await;
     let holder = client(&processes, "holder").await;
     let ttl = Duration::from_secs(3);

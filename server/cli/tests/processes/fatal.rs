@@ -13,7 +13,7 @@ use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use rusqlite::Connection;
 
 /// Replaces the last log entry with a batch that the lock table cannot decode, but whose checksum is correct. Returns its index.
-fn spoil_last_batch(data: &std::path::Path) -> i64 {
+fn corrupt_last_batch(data: &std::path::Path) -> i64 {
     let connection = Connection::open(data.join("raft.db")).expect("a SQLite file");
     let last = "SELECT idx, data FROM log ORDER BY idx DESC LIMIT 1";
     let (index, data): (i64, Vec<u8>) =
@@ -32,20 +32,20 @@ fn spoil_last_batch(data: &std::path::Path) -> i64 {
 /// Starts a server that will fail to apply its last log entry. Also returns the index of that entry.
 async fn about_to_fail() -> (Processes, i64) {
     let mut processes = Processes::start(1, &[]).await;
-    let address = format!("http://{}", processes.nodes[0].listen);
+    let address = format!("http://{}", processes.servers[0].listen);
     let mut client = RaftLockClient::connect(address).await.expect("it listens");
     let lock = LockRequest { resource_id: "k".into(), client_id: "a".into(), ..Default::default() };
     assert!(client.lock(lock).await.expect("granted").into_inner().success);
     // After the kill, the server does not know that the last entry is committed. So it starts normally, and applies the entry
     // only when it is the leader again.
     processes.kill(0);
-    let index = spoil_last_batch(&processes.nodes[0].data);
+    let index = corrupt_last_batch(&processes.servers[0].data);
     processes.spawn(0);
     (processes, index)
 }
 
 #[tokio::test]
-async fn a_node_whose_raft_stopped_ends_and_says_why() {
+async fn a_server_exits_with_the_cause_of_a_fatal_raft_error() {
     let (mut processes, index) = about_to_fail().await;
     let code = eventually("the process ends", async || processes.ended(0)).await;
     let log = processes.log(0);
@@ -56,7 +56,7 @@ async fn a_node_whose_raft_stopped_ends_and_says_why() {
 }
 
 #[tokio::test]
-async fn a_removed_server_ends_in_order_and_its_later_starts_fail() {
+async fn a_removed_server_exits_gracefully_and_cannot_restart() {
     let mut processes = Processes::start(1, &[]).await;
     let removed = processes.add(0);
     processes.ready().await;
@@ -75,9 +75,9 @@ async fn a_removed_server_ends_in_order_and_its_later_starts_fail() {
 }
 
 #[tokio::test]
-async fn a_server_that_must_not_restart_can_stay_for_its_probes() {
+async fn with_stay_when_failed_a_failed_server_keeps_serving_its_probes() {
     let mut processes = Processes::start(3, &["--stay-when-failed"]).await;
-    let data = processes.nodes[2].data.clone();
+    let data = processes.servers[2].data.clone();
     let backup = data.with_extension("backup");
     processes.terminate(2).await;
     copy_folder(&data, &backup);
@@ -95,7 +95,7 @@ async fn a_server_that_must_not_restart_can_stay_for_its_probes() {
     assert_eq!(get(&port, "/livez").await.0, 200);
     let (code, why) = get(&port, "/readyz").await;
     assert!(code == 503 && why.contains("restored from a copy"), "{code} {why}");
-    for closed in [&processes.nodes[2].listen, &processes.nodes[2].peer] {
+    for closed in [&processes.servers[2].listen, &processes.servers[2].peer] {
         assert!(tokio::net::TcpStream::connect(closed).await.is_err(), "{closed} is open");
     }
     assert_eq!(processes.terminate(2).await, Some(74), "the exit code says that it must not restart");

@@ -22,7 +22,7 @@ use tokio::time::timeout;
 
 const LOCK: &str = "/raftlock.v1.RaftLock/Lock";
 const SESSION: &str = "/raftlock.v1.RaftLock/Session";
-const HOME: [u8; 4] = [127, 0, 0, 1];
+const LOCALHOST: [u8; 4] = [127, 0, 0, 1];
 
 async fn dial(address: &str, from: [u8; 4]) -> TcpStream {
     let socket = TcpSocket::new_v4().expect("a socket");
@@ -36,7 +36,7 @@ async fn first_closed(streams: &mut [TcpStream], count: usize) -> Vec<usize> {
         let _ = stream.read_to_end(&mut Vec::new()).await;
         at
     });
-    soon("the node closes connections", FuturesUnordered::from_iter(closed).take(count).collect()).await
+    soon("the server closes them", FuturesUnordered::from_iter(closed).take(count).collect()).await
 }
 
 /// The memory limit for one open stream. An unoptimized build needs 8 kB for a unary call, and 14 kB for a session stream.
@@ -85,10 +85,10 @@ fn gzipped(message: &[u8]) -> Bytes {
 }
 
 /// The result of a call: the HTTP status, and the gRPC status if there was one.
-type Answer = Result<(u16, Option<String>), h2::Error>;
+type CallResult = Result<(u16, Option<String>), h2::Error>;
 
 /// Sends one well-formed HTTP/2 request with the given headers.
-async fn call(stream: TcpStream, path: &str, headers: &[(&str, &str)], body: Bytes) -> Answer {
+async fn call(stream: TcpStream, path: &str, headers: &[(&str, &str)], body: Bytes) -> CallResult {
     let (client, connection) = h2::client::handshake(stream).await?;
     let connection = tokio::spawn(connection);
     let mut request = http::Request::post(format!("http://node{path}"));
@@ -96,7 +96,7 @@ async fn call(stream: TcpStream, path: &str, headers: &[(&str, &str)], body: Byt
         request = request.header(*name, *value);
     }
     let request = request.body(()).expect("it is well-formed");
-    let answered = async {
+    let exchange = async {
         let (response, mut send) = client.ready().await?.send_request(request, false)?;
         send.send_data(body, true)?;
         let mut response = response.await?;
@@ -110,62 +110,62 @@ async fn call(stream: TcpStream, path: &str, headers: &[(&str, &str)], body: Byt
         }
         Ok((http, grpc.map(|status| status.to_str().expect("ASCII").to_owned())))
     };
-    let answer = soon("an answer, or an end", answered).await;
+    let result = soon("a response or an error", exchange).await;
     connection.abort();
-    answer
+    result
 }
 
 const GRPC: [(&str, &str); 2] = [("content-type", "application/grpc"), ("te", "trailers")];
 
 /// Asserts that a `Lock` call from the source address `from` succeeds.
 async fn serves(address: &str, from: [u8; 4], name: &str) {
-    let answer = call(dial(address, from).await, LOCK, &GRPC, lock_message(name, false)).await;
-    assert_eq!(answer.expect(name), (200, Some("0".to_owned())), "{name}");
+    let result = call(dial(address, from).await, LOCK, &GRPC, lock_message(name, false)).await;
+    assert_eq!(result.expect(name), (200, Some("0".to_owned())), "{name}");
 }
 
 #[tokio::test]
-async fn who_only_connects_takes_nobody_elses_place_and_is_shown_out() {
-    let mut node = Processes::start(1, &[]).await;
-    node.kill(0);
-    node.nodes[0].descriptors_max = Some(256);
-    node.spawn(0);
-    node.ready().await;
-    let address = node.nodes[0].listen.clone();
+async fn idle_connections_are_limited_per_address_and_time_out() {
+    let mut cluster = Processes::start(1, &[]).await;
+    cluster.kill(0);
+    cluster.servers[0].descriptors_max = Some(256);
+    cluster.spawn(0);
+    cluster.ready().await;
+    let address = cluster.servers[0].listen.clone();
     // The server may open 256 descriptors. 160 are for clients, and a single source address may use half of those.
     let mut crowd = Vec::new();
     for _ in 0..400 {
-        crowd.push(dial(&address, HOME).await);
+        crowd.push(dial(&address, LOCALHOST).await);
     }
     // Without that limit, the oldest connection would be the first to time out.
     assert!(!first_closed(&mut crowd, 320).await.contains(&0), "the newest ones are rejected");
     serves(&address, [127, 0, 0, 2], "meanwhile").await;
     first_closed(&mut crowd, 400).await;
-    serves(&address, HOME, "afterwards").await;
-    node.until_logged("rejecting connections from this address").await;
-    let told = node.log(0).matches("rejecting connections from this address").count();
-    assert_eq!(told, 1, "an operator reads of it once");
+    serves(&address, LOCALHOST, "afterwards").await;
+    cluster.until_logged("rejecting connections from this address").await;
+    let told = cluster.log(0).matches("rejecting connections from this address").count();
+    assert_eq!(told, 1, "the rejection is logged once");
 
-    let peer = node.nodes[0].peer.clone();
+    let peer = cluster.servers[0].peer.clone();
     let mut crowd = Vec::new();
     for _ in 0..100 {
-        crowd.push(dial(&peer, HOME).await);
+        crowd.push(dial(&peer, LOCALHOST).await);
     }
     assert!(!first_closed(&mut crowd, 68).await.contains(&0), "the newest ones are rejected");
-    serves(&address, HOME, "the other port is not theirs").await;
+    serves(&address, LOCALHOST, "the other port is not theirs").await;
 }
 
 #[tokio::test]
-async fn a_connection_whose_other_end_is_gone_is_closed() {
+async fn a_connection_that_ignores_pings_is_closed() {
     ignore_pings().await;
 }
 
 /// Opens a connection that ignores pings, and returns how long the server took to close it.
 pub async fn ignore_pings() -> Duration {
-    let node = Processes::start(1, &[]).await;
+    let cluster = Processes::start(1, &[]).await;
     let begun = tokio::time::Instant::now();
-    let mut raw = Raw::greet(&node.nodes[0].listen).await;
+    let mut raw = Raw::connect(&cluster.servers[0].listen).await;
     // The client reads every frame, but never acknowledges a ping.
-    soon("the node closes it", async { while raw.hear().await.is_some() {} }).await;
+    soon("the server closes it", async { while raw.read_frame().await.is_some() {} }).await;
     let took = begun.elapsed();
     // The first ping must not come before a renewal is due, at up to 11 s. The server then waits 10 s for the response.
     assert!(took > Duration::from_secs(21), "{took:?}");
@@ -173,60 +173,60 @@ pub async fn ignore_pings() -> Duration {
 }
 
 #[tokio::test]
-async fn what_is_no_call_of_ours_gets_an_answer_that_says_so() {
-    let node = Processes::start(1, &["--reflection"]).await;
-    let before = peak_memory(node.pid(0));
-    let address = node.nodes[0].listen.clone();
+async fn malformed_and_unsupported_requests_get_the_appropriate_status() {
+    let cluster = Processes::start(1, &["--reflection"]).await;
+    let before = peak_memory(cluster.pid(0));
+    let address = cluster.servers[0].listen.clone();
     let ask = async |path: &str, headers: &[(&str, &str)], body| {
-        call(dial(&address, HOME).await, path, headers, body).await
+        call(dial(&address, LOCALHOST).await, path, headers, body).await
     };
     let unimplemented = (200, Some("12".to_owned()));
     let compressed = |way| [GRPC[0], GRPC[1], ("grpc-encoding", way)];
-    let answer = ask(LOCK, &compressed("snappy"), lock_message("k", true)).await;
-    assert_eq!(answer.expect("an answer"), unimplemented, "compressed in a way that nobody knows");
+    let result = ask(LOCK, &compressed("snappy"), lock_message("k", true)).await;
+    assert_eq!(result.expect("a response"), unimplemented, "unsupported compression");
     let (gzip, message) = (compressed("gzip"), lock_message("k", false));
-    let answer = ask(LOCK, &gzip, gzipped(&message[5..])).await;
-    assert_eq!(answer.expect("an answer"), (200, Some("0".to_owned())), "compressed");
-    let answer = ask("/grpc.health.v1.Health/Check", &gzip, gzipped(&[])).await;
-    assert_eq!(answer.expect("an answer"), (200, Some("0".to_owned())), "a compressed health check");
-    let answer = ask(LOCK, &gzip, gzipped(&vec![0; 16 << 20])).await;
-    assert_eq!(answer.expect("an answer"), (200, Some("8".to_owned())), "far larger than it came");
-    let answer = ask(LOCK, &gzip, lock_message("k", true)).await;
-    assert_eq!(answer.expect("an answer"), (200, Some("3".to_owned())), "not compressed at all");
-    assert_grew_less(node.pid(0), before, FLOODS_BYTES);
+    let result = ask(LOCK, &gzip, gzipped(&message[5..])).await;
+    assert_eq!(result.expect("a response"), (200, Some("0".to_owned())), "compressed");
+    let result = ask("/grpc.health.v1.Health/Check", &gzip, gzipped(&[])).await;
+    assert_eq!(result.expect("a response"), (200, Some("0".to_owned())), "a compressed health check");
+    let result = ask(LOCK, &gzip, gzipped(&vec![0; 16 << 20])).await;
+    assert_eq!(result.expect("a response"), (200, Some("8".to_owned())), "a decompression bomb");
+    let result = ask(LOCK, &gzip, lock_message("k", true)).await;
+    assert_eq!(result.expect("a response"), (200, Some("3".to_owned())), "not compressed at all");
+    assert_grew_less(cluster.pid(0), before, FLOODS_BYTES);
 
     let long = "x".repeat(2_000);
     let names: Vec<String> = (0..10).map(|at| format!("x-{at}")).collect();
     let headers: Vec<(&str, &str)> =
         GRPC.into_iter().chain(names.iter().map(|name| (name.as_str(), long.as_str()))).collect();
-    let answer = ask(LOCK, &headers, lock_message("k", false)).await;
-    assert!(answer.is_err() || answer.is_ok_and(|(http, _)| http == 431), "headers of 20 kB");
+    let result = ask(LOCK, &headers, lock_message("k", false)).await;
+    assert!(result.is_err() || result.is_ok_and(|(http, _)| http == 431), "headers of 20 kB");
 
-    let answer = ask("/raftlock.v1.RaftLock/Nothing", &GRPC, Bytes::new()).await;
-    assert_eq!(answer.expect("an answer"), unimplemented, "no such method");
-    let answer = ask("/nothing.v1.Nothing/Lock", &GRPC, Bytes::new()).await;
-    assert_eq!(answer.expect("an answer"), unimplemented, "no such service");
+    let result = ask("/raftlock.v1.RaftLock/Nothing", &GRPC, Bytes::new()).await;
+    assert_eq!(result.expect("a response"), unimplemented, "no such method");
+    let result = ask("/nothing.v1.Nothing/Lock", &GRPC, Bytes::new()).await;
+    assert_eq!(result.expect("a response"), unimplemented, "no such service");
     for version in ["v1", "v1alpha"] {
         let path = format!("/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo");
-        let answer = ask(&path, &GRPC, Bytes::new()).await;
-        assert_eq!(answer.expect("an answer"), (200, Some("0".to_owned())), "tools ask in {version}");
+        let result = ask(&path, &GRPC, Bytes::new()).await;
+        assert_eq!(result.expect("a response"), (200, Some("0".to_owned())), "tools ask in {version}");
     }
     let html = [("content-type", "text/html")];
-    let answer = ask(LOCK, &html, Bytes::from_static(b"<html>")).await;
-    assert_eq!(answer.expect("an answer"), (415, None), "wrong content type");
+    let result = ask(LOCK, &html, Bytes::from_static(b"<html>")).await;
+    assert_eq!(result.expect("a response"), (415, None), "wrong content type");
     let invalid = (200, Some("3".to_owned()));
-    let answer = ask(LOCK, &GRPC, Bytes::from_static(b"<html>")).await;
-    assert_eq!(answer.expect("an answer"), invalid, "no gRPC message");
+    let result = ask(LOCK, &GRPC, Bytes::from_static(b"<html>")).await;
+    assert_eq!(result.expect("a response"), invalid, "no gRPC message");
 
-    let mut plain = dial(&address, HOME).await;
+    let mut plain = dial(&address, LOCALHOST).await;
     plain.write_all(b"GET / HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").await.expect("it is open");
-    let mut heard = Vec::new();
-    let _ = soon("the response ends", plain.read_to_end(&mut heard)).await;
-    let heard = String::from_utf8_lossy(&heard);
-    assert!(heard.starts_with("HTTP/1.1 405") && heard.contains("gRPC"), "{heard}");
+    let mut received = Vec::new();
+    let _ = soon("the response ends", plain.read_to_end(&mut received)).await;
+    let received = String::from_utf8_lossy(&received);
+    assert!(received.starts_with("HTTP/1.1 405") && received.contains("gRPC"), "{received}");
 
     // HTTP/1 has no flow control, so the server must close the connection instead of buffering an endless header.
-    let mut endless = dial(&address, HOME).await;
+    let mut endless = dial(&address, LOCALHOST).await;
     endless.write_all(b"POST / HTTP/1.1\r\nHost: node\r\nx: ").await.expect("it is open");
     let written = async {
         let mut written = 0;
@@ -237,7 +237,7 @@ async fn what_is_no_call_of_ours_gets_an_answer_that_says_so() {
     };
     let written = soon("endless headers", written).await;
     assert!(written < 10_000_000, "the server has read {written} bytes of headers");
-    serves(&address, HOME, "k").await;
+    serves(&address, LOCALHOST, "k").await;
 }
 
 /// An HTTP/2 connection that sends and receives raw frames (RFC 9113, section 4.1).
@@ -288,12 +288,12 @@ fn grpc_headers(path: &str) -> Vec<u8> {
 }
 
 impl Raw {
-    async fn greet(address: &str) -> Raw {
-        let mut stream = dial(address, HOME).await;
+    async fn connect(address: &str) -> Raw {
+        let mut stream = dial(address, LOCALHOST).await;
         stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.expect("it is open");
         stream.write_all(&frame(SETTINGS, 0, 0, &[])).await.expect("it is open");
-        let (kind, _, settings) = hear(&mut stream).await.expect("it greets back");
-        assert_eq!(kind, SETTINGS, "a node's first words");
+        let (kind, _, settings) = read_frame(&mut stream).await.expect("a frame");
+        assert_eq!(kind, SETTINGS, "the server's first frame");
         let number = |bytes: &[u8]| bytes.iter().fold(0, |sum, byte| sum << 8 | u32::from(*byte));
         let setting = settings.chunks(6).find(|setting| number(&setting[..2]) == MAX_CONCURRENT_STREAMS);
         let streams_max = number(&setting.expect("there is a bound")[2..]);
@@ -301,50 +301,50 @@ impl Raw {
     }
 
     /// The type, stream ID and payload of the next frame. `None` once the connection is closed.
-    async fn hear(&mut self) -> Option<(u8, u32, Vec<u8>)> {
-        hear(&mut self.stream).await
+    async fn read_frame(&mut self) -> Option<(u8, u32, Vec<u8>)> {
+        read_frame(&mut self.stream).await
     }
 
     /// Sends the frames and a final ping, unless the server closes the connection first. Concurrently reads the server's frames,
     /// until the server has acknowledged that ping and gone quiet.
-    async fn flood(self, words: impl Iterator<Item = Vec<u8>>) -> Heard {
+    async fn flood(self, frames: impl Iterator<Item = Vec<u8>>) -> Reaction {
         let (mut read, mut write) = self.stream.into_split();
         let listen = tokio::spawn(async move {
-            let mut heard = Heard::default();
+            let mut received = Reaction::default();
             let mut quiet = PATIENCE;
-            while let Ok(frame) = timeout(quiet, hear(&mut read)).await {
+            while let Ok(frame) = timeout(quiet, read_frame(&mut read)).await {
                 let Some((kind, stream, payload)) = frame else {
-                    heard.hung_up = true;
+                    received.hung_up = true;
                     break;
                 };
                 let code =
                     |at: usize| payload[at..at + 4].try_into().map(u32::from_be_bytes).expect("4 bytes");
                 match kind {
-                    GOAWAY => heard.goodbye = Some(code(4)),
-                    RST_STREAM => drop(heard.resets.insert(stream, code(0))),
+                    GOAWAY => received.goaway = Some(code(4)),
+                    RST_STREAM => drop(received.resets.insert(stream, code(0))),
                     PING if payload == LAST_PING => quiet = Duration::from_secs(2),
-                    _ => heard.others += 1,
+                    _ => received.others += 1,
                 }
             }
-            heard
+            received
         });
-        let mut said = 0;
-        let mut words = words.peekable();
-        while words.peek().is_some() {
-            let some: Vec<u8> = words.by_ref().take(64).flatten().collect();
+        let mut bytes_sent = 0;
+        let mut frames = frames.peekable();
+        while frames.peek().is_some() {
+            let some: Vec<u8> = frames.by_ref().take(64).flatten().collect();
             if write.write_all(&some).await.is_err() {
                 break;
             }
-            said += some.len();
+            bytes_sent += some.len();
         }
         let _ = write.write_all(&frame(PING, 0, 0, &LAST_PING)).await;
-        let mut heard = listen.await.expect("no panic");
-        heard.said = said;
-        heard
+        let mut received = listen.await.expect("no panic");
+        received.bytes_sent = bytes_sent;
+        received
     }
 }
 
-async fn hear(stream: &mut (impl AsyncReadExt + Unpin)) -> Option<(u8, u32, Vec<u8>)> {
+async fn read_frame(stream: &mut (impl AsyncReadExt + Unpin)) -> Option<(u8, u32, Vec<u8>)> {
     let mut head = [0; 9];
     stream.read_exact(&mut head).await.ok()?;
     let size = u32::from_be_bytes([0, head[0], head[1], head[2]]);
@@ -355,10 +355,10 @@ async fn hear(stream: &mut (impl AsyncReadExt + Unpin)) -> Option<(u8, u32, Vec<
 
 /// A summary of the server's reaction to a flood.
 #[derive(Debug, Default)]
-struct Heard {
-    said: usize,
+struct Reaction {
+    bytes_sent: usize,
     /// The error code of the server's GOAWAY frame.
-    goodbye: Option<u32>,
+    goaway: Option<u32>,
     hung_up: bool,
     /// The error code of each stream that was reset.
     resets: BTreeMap<u32, u32>,
@@ -379,80 +379,80 @@ fn canceled_calls(count: u32) -> impl Iterator<Item = Vec<u8>> {
 }
 
 #[tokio::test]
-async fn streams_above_the_bound_are_refused_one_by_one() {
-    let node = Processes::start(1, &[]).await;
-    let address = node.nodes[0].listen.clone();
-    let before = peak_memory(node.pid(0));
-    let raw = Raw::greet(&address).await;
+async fn streams_above_the_limit_are_rejected_individually() {
+    let cluster = Processes::start(1, &[]).await;
+    let address = cluster.servers[0].listen.clone();
+    let before = peak_memory(cluster.pid(0));
+    let raw = Raw::connect(&address).await;
     let (bound, more) = (raw.streams_max, 100);
     let begins = |at| frame(HEADERS, END_HEADERS, stream_number(at), &grpc_headers(LOCK));
-    let heard = raw.flood((0..bound + more).map(begins)).await;
-    let refused: Vec<u32> = heard.resets.keys().copied().collect();
-    assert_grew_less(node.pid(0), before, bound as usize * STREAM_BYTES);
-    assert_eq!(refused, (bound..bound + more).map(stream_number).collect::<Vec<_>>());
-    assert!(heard.resets.values().all(|code| *code == REFUSED_STREAM), "{heard:?}");
-    serves(&address, HOME, "k").await;
+    let received = raw.flood((0..bound + more).map(begins)).await;
+    let rejected: Vec<u32> = received.resets.keys().copied().collect();
+    assert_grew_less(cluster.pid(0), before, bound as usize * STREAM_BYTES);
+    assert_eq!(rejected, (bound..bound + more).map(stream_number).collect::<Vec<_>>());
+    assert!(received.resets.values().all(|code| *code == REFUSED_STREAM), "{received:?}");
+    serves(&address, LOCALHOST, "k").await;
 }
 
 #[tokio::test]
-async fn floods_end_the_connection_and_cost_little_memory() {
-    let node = Processes::start(1, &[]).await;
-    let address = node.nodes[0].listen.clone();
-    let pid = node.pid(0);
+async fn frame_floods_close_the_connection_and_cost_little_memory() {
+    let cluster = Processes::start(1, &[]).await;
+    let address = cluster.servers[0].listen.clone();
+    let pid = cluster.pid(0);
     let before = peak_memory(pid);
-    let calmed = |heard: &Heard| heard.hung_up && heard.goodbye.is_none_or(|code| code == ENHANCE_YOUR_CALM);
+    let calmed = |received: &Reaction| received.hung_up && received.goaway.is_none_or(|code| code == ENHANCE_YOUR_CALM);
     let headers = grpc_headers(LOCK);
 
-    let heard = Raw::greet(&address).await.flood(canceled_calls(100_000)).await;
-    assert!(calmed(&heard), "rapid reset: {heard:?}");
+    let received = Raw::connect(&address).await.flood(canceled_calls(100_000)).await;
+    assert!(calmed(&received), "rapid reset: {received:?}");
 
     let begin = frame(HEADERS, 0, 1, &headers);
     let more = [&[0x00, 1, b'x', 100][..], &[b'y'; 100]].concat().repeat(100);
     let endless = std::iter::once(begin).chain((0..100_000).map(|_| frame(CONTINUATION, 0, 1, &more)));
-    let heard = Raw::greet(&address).await.flood(endless).await;
-    assert!(calmed(&heard), "CONTINUATION: {heard:?}");
+    let received = Raw::connect(&address).await.flood(endless).await;
+    assert!(calmed(&received), "CONTINUATION: {received:?}");
 
     let begin = frame(HEADERS, END_HEADERS, 1, &grpc_headers(SESSION));
     let empty = std::iter::once(begin).chain((0..300_000).map(|_| frame(DATA, 0, 1, &[])));
-    let heard = Raw::greet(&address).await.flood(empty).await;
-    assert!(calmed(&heard), "empty DATA: {heard:?}");
+    let received = Raw::connect(&address).await.flood(empty).await;
+    assert!(calmed(&received), "empty DATA: {received:?}");
 
     // The server acknowledges each of these frames and keeps no state for them, so the connection can stay open.
-    for polite in [frame(SETTINGS, 0, 0, &[]), frame(PING, 0, 0, &[0; 8])] {
-        let heard = Raw::greet(&address).await.flood((0..100_000).map(|_| polite.clone())).await;
-        assert!(!heard.hung_up && heard.others >= 100_000, "{heard:?}");
+    for harmless in [frame(SETTINGS, 0, 0, &[]), frame(PING, 0, 0, &[0; 8])] {
+        let received = Raw::connect(&address).await.flood((0..100_000).map(|_| harmless.clone())).await;
+        assert!(!received.hung_up && received.others >= 100_000, "{received:?}");
     }
     assert_grew_less(pid, before, FLOODS_BYTES);
-    serves(&address, HOME, "k").await;
+    serves(&address, LOCALHOST, "k").await;
 }
 
 #[tokio::test]
 async fn callers_that_cancel_together_keep_their_connection() {
-    let node = Processes::start(1, &[]).await;
-    let heard = Raw::greet(&node.nodes[0].listen).await.flood(canceled_calls(200)).await;
-    assert!(!heard.hung_up && heard.goodbye.is_none(), "{heard:?}");
+    let cluster = Processes::start(1, &[]).await;
+    let received = Raw::connect(&cluster.servers[0].listen).await.flood(canceled_calls(200)).await;
+    assert!(!received.hung_up && received.goaway.is_none(), "{received:?}");
 }
 
 #[tokio::test]
-async fn streams_that_are_opened_and_say_nothing_cost_little_memory() {
-    let node = Processes::start(1, &[]).await;
-    let address = node.nodes[0].listen.clone();
-    let before = peak_memory(node.pid(0));
+async fn idle_streams_cost_little_memory() {
+    let cluster = Processes::start(1, &[]).await;
+    let address = cluster.servers[0].listen.clone();
+    let before = peak_memory(cluster.pid(0));
     let begins = |at| frame(HEADERS, END_HEADERS, stream_number(at), &grpc_headers(SESSION));
     let floods = (0..3).map(async |_| {
-        let raw = Raw::greet(&address).await;
+        let raw = Raw::connect(&address).await;
         let bound = raw.streams_max;
         (bound, raw.flood((0..bound).map(begins)).await)
     });
-    let heard = join_all(floods).await;
-    assert!(heard.iter().all(|(_, heard)| heard.resets.is_empty()), "{heard:?}");
-    let streams: u32 = heard.iter().map(|(bound, _)| bound).sum();
-    assert_grew_less(node.pid(0), before, streams as usize * STREAM_BYTES);
-    serves(&address, HOME, "k").await;
+    let received = join_all(floods).await;
+    assert!(received.iter().all(|(_, received)| received.resets.is_empty()), "{received:?}");
+    let streams: u32 = received.iter().map(|(bound, _)| bound).sum();
+    assert_grew_less(cluster.pid(0), before, streams as usize * STREAM_BYTES);
+    serves(&address, LOCALHOST, "k").await;
 }
 
 /// A large message full of invalid requests. Each rejection is longer than its request.
-fn many_refused() -> Bytes {
+fn invalid_requests() -> Bytes {
     let open = |key| SessionOp { op: Some(Op::Open(OpenSession { key, ..OpenSession::default() })) };
     let mut message = SessionRequest::default();
     for key in 1.. {
@@ -465,17 +465,17 @@ fn many_refused() -> Bytes {
 }
 
 #[tokio::test]
-async fn who_does_not_read_is_cut_off_and_holds_nobody_up() {
+async fn a_client_that_stops_reading_is_disconnected_without_blocking_others() {
     flood_without_reading().await;
 }
 
 /// Floods a session stream without reading from it. Returns the longest time that another client waited for a lock meanwhile.
 pub async fn flood_without_reading() -> Duration {
-    let node = Processes::start(1, &[]).await;
-    let address = node.nodes[0].listen.clone();
-    let before = peak_memory(node.pid(0));
+    let cluster = Processes::start(1, &[]).await;
+    let address = cluster.servers[0].listen.clone();
+    let before = peak_memory(cluster.pid(0));
     let (client, connection) =
-        h2::client::handshake(dial(&address, HOME).await).await.expect("it speaks HTTP/2");
+        h2::client::handshake(dial(&address, LOCALHOST).await).await.expect("it speaks HTTP/2");
     let connection = tokio::spawn(connection);
     let mut request = http::Request::post(format!("http://node{SESSION}"));
     for (name, value) in GRPC {
@@ -485,12 +485,12 @@ pub async fn flood_without_reading() -> Duration {
     let (response, mut send) =
         client.ready().await.expect("it is open").send_request(request, false).expect("a stream");
     // Provoke far more responses than the server queues for one client, and read none of them.
-    let (message, mut longest) = (many_refused(), Duration::ZERO);
+    let (message, mut longest) = (invalid_requests(), Duration::ZERO);
     for at in 0..100 {
         send.reserve_capacity(message.len());
         while send.capacity() < message.len() {
             let more = std::future::poll_fn(|cx| send.poll_capacity(cx));
-            if !matches!(soon("it goes on reading, or ends", more).await, Some(Ok(_))) {
+            if !matches!(soon("the server reads or closes", more).await, Some(Ok(_))) {
                 break;
             }
         }
@@ -499,23 +499,23 @@ pub async fn flood_without_reading() -> Duration {
         }
         if at % 10 == 0 {
             let begun = tokio::time::Instant::now();
-            serves(&address, HOME, &format!("lock-{at}")).await;
+            serves(&address, LOCALHOST, &format!("lock-{at}")).await;
             longest = longest.max(begun.elapsed());
         }
     }
-    assert_grew_less(node.pid(0), before, SLOW_CONSUMER_BYTES);
-    let mut body = soon("headers", response).await.expect("an answer").into_body();
+    assert_grew_less(cluster.pid(0), before, SLOW_CONSUMER_BYTES);
+    let mut body = soon("headers", response).await.expect("a response").into_body();
     while let Some(data) = soon("the end comes", body.data()).await {
         let Ok(data) = data else { break };
         body.flow_control().release_capacity(data.len()).expect("it was taken");
     }
-    let trailers = body.trailers().await.expect("an end in order").expect("with a status");
+    let trailers = body.trailers().await.expect("the stream closes gracefully").expect("with a status");
     assert_eq!(
         trailers.get("grpc-status").map(|code| code.as_bytes()),
         Some(&b"10"[..]),
         "ABORTED: {trailers:?}"
     );
-    assert_grew_less(node.pid(0), before, SLOW_CONSUMER_BYTES);
+    assert_grew_less(cluster.pid(0), before, SLOW_CONSUMER_BYTES);
     connection.abort();
     longest
 }

@@ -25,7 +25,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
-use crate::support::{CALM, Processes, chosen_program, largest_metadata, peak_memory};
+use crate::support::{CALM, Processes, chosen_binary, largest_metadata, peak_memory};
 
 const ACL: &str = "[anonymous]\nlock = [\"*\"]\nforce = [\"*\"]\nobserve = true\nlocks = 100_000\nmemory = \"256MiB\"\nstreams = 1_000\n";
 const CALLERS: u64 = 32;
@@ -270,7 +270,7 @@ async fn no_sequence_of_valid_calls_stops_the_leader_or_gets_an_unbounded_respon
     let acl = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(acl.path(), ACL).expect("written");
     let flags = [CALM, &["--auth", acl.path().to_str().expect("UTF-8")]].concat();
-    let mut servers = Processes::start_program(1, &flags, chosen_program()).await;
+    let mut servers = Processes::start_binary(1, &flags, chosen_binary()).await;
     let mut client = RaftLockClient::new(servers.channel(0).await.expect("it serves"));
     let lock = |owner: String| v1::LockRequest {
         resource_id: DONE.to_owned(),

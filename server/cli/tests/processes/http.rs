@@ -25,7 +25,7 @@ async fn ready() -> Server {
 }
 
 #[tokio::test]
-async fn thousands_of_names_add_no_series() {
+async fn lock_names_do_not_add_metric_series() {
     let server = ready().await;
     let before = get(&server.http, "/metrics").await.1;
     let client = Client::connect(&server.address).await.expect("it serves");
@@ -68,7 +68,7 @@ async fn alerts_and_dashboard_use_metrics_that_exist() {
 }
 
 #[tokio::test]
-async fn only_three_pages_can_be_read_and_nothing_written() {
+async fn the_port_serves_only_three_read_only_endpoints() {
     let server = ready().await;
     let request = async |method, path| {
         ask(TcpStream::connect(&server.http).await.expect("it listens"), method, path).await.0
@@ -81,9 +81,9 @@ async fn only_three_pages_can_be_read_and_nothing_written() {
 }
 
 #[tokio::test]
-async fn a_taken_port_is_an_error_only_if_it_was_asked_for() {
+async fn a_port_in_use_is_fatal_only_if_it_was_set_explicitly() {
     let server = ready().await;
-    let data = tempfile::tempdir().expect("a folder");
+    let data = tempfile::tempdir().expect("a directory");
     let mut taken = serve(data.path());
     taken.args(["--http-listen", &server.http]);
     finish(taken).exits(1).complains(&["--http-listen: cannot listen on", &server.http]);
@@ -92,13 +92,13 @@ async fn a_taken_port_is_an_error_only_if_it_was_asked_for() {
     let _taken = TcpListener::bind("127.0.0.1:50053").await;
     let mut command = raftlock(["serve", "--listen=127.0.0.1:0", "--peer-listen=127.0.0.1:0"]);
     command.args(["--allow-volatile-data", "--ballast=0", "--data-dir"]).arg(data.path());
-    let node = Running::start(command);
-    node.line(|line| line.contains("failed to open the HTTP port").then_some(()));
-    node.line(|line| line.contains("leader known").then_some(()));
+    let second = Running::start(command);
+    second.line(|line| line.contains("failed to open the HTTP port").then_some(()));
+    second.line(|line| line.contains("leader known").then_some(()));
 }
 
 #[tokio::test]
-async fn clients_that_send_nothing_or_too_slowly_are_closed() {
+async fn idle_and_slow_clients_are_disconnected() {
     send_too_slowly().await;
 }
 
@@ -108,7 +108,7 @@ pub async fn send_too_slowly() -> Duration {
     let closed_after = async |pause: Option<Duration>| {
         let began = Instant::now();
         let mut stream = TcpStream::connect(&server.http).await.expect("it listens");
-        let (mut answers, mut requests) = stream.split();
+        let (mut responses, mut requests) = stream.split();
         let writes = async {
             for byte in b"GET /livez HTTP/1.1\r\nHost: slow\r\n\r\n" {
                 match pause {
@@ -121,12 +121,12 @@ pub async fn send_too_slowly() -> Duration {
             }
             std::future::pending::<()>().await
         };
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         tokio::select! {
-            _ = soon("the server closes it", answers.read_to_end(&mut answer)) => {}
+            _ = soon("the server closes it", responses.read_to_end(&mut response)) => {}
             () = writes => {}
         }
-        assert_eq!(String::from_utf8_lossy(&answer), "");
+        assert_eq!(String::from_utf8_lossy(&response), "");
         began.elapsed()
     };
     let (silent, slow) = tokio::join!(closed_after(None), closed_after(Some(Duration::from_secs(1))));
@@ -135,10 +135,10 @@ pub async fn send_too_slowly() -> Duration {
 }
 
 #[tokio::test]
-async fn with_tls_a_reader_needs_only_the_ca() {
-    let nodes = Processes::start_with_tls(1, &[]).await;
-    eventually("it is ready", async || (nodes.get(0, "/readyz").await.0 == 200).then_some(())).await;
-    let page = nodes.get(0, "/metrics").await.1;
+async fn with_tls_probes_and_metrics_need_no_client_certificate() {
+    let cluster = Processes::start_with_tls(1, &[]).await;
+    eventually("it is ready", async || (cluster.get(0, "/readyz").await.0 == 200).then_some(())).await;
+    let page = cluster.get(0, "/metrics").await.1;
     let end = page.lines().find_map(|line| line.strip_prefix("raftlock_tls_not_after_timestamp_seconds "));
     let started = page.lines().find_map(|line| line.strip_prefix("process_start_time_seconds "));
     let seconds = |value: Option<&str>| value.and_then(|value| value.parse::<f64>().ok()).expect("a time");

@@ -28,7 +28,7 @@ impl Call {
 
     async fn next(&mut self) -> Value {
         loop {
-            let line = soon("an answer", self.0.next_line()).await.expect("it is open").expect("an answer");
+            let line = soon("a response", self.0.next_line()).await.expect("it is open").expect("a response");
             if line.starts_with('{') {
                 return serde_json::from_str(&line).expect("JSON");
             }
@@ -45,7 +45,7 @@ fn of(owner: &str) -> Value {
 }
 
 /// A long-polling `Lock` request. If it is still waiting after `answer_ms`, the server responds with `queued`.
-fn part(owner: &str, answer_ms: i64) -> Value {
+fn long_poll(owner: &str, answer_ms: i64) -> Value {
     json!({
         "resourceId": "k", "clientId": owner, "requestId": "1", "ttlSeconds": 600, "waitMs": 600_000,
         "answerMs": answer_ms,
@@ -57,11 +57,11 @@ async fn waiters(address: &str) -> Value {
 }
 
 #[tokio::test]
-async fn a_batch_is_answered_in_lines_as_its_results_become_known() {
+async fn a_batch_streams_its_results_as_they_become_known() {
     let processes = Processes::start(1, &[]).await;
-    let address = &processes.nodes[0].listen;
+    let address = &processes.servers[0].listen;
     call(address, "Lock", of("ann")).await;
-    let operations = json!([{ "lock": part("bob", 600_000) }, { "renew": { "resourceId": "k" } }]);
+    let operations = json!([{ "lock": long_poll("bob", 600_000) }, { "renew": { "resourceId": "k" } }]);
     let mut batch = Call::with(address, "Batch", "", json!({ "operations": operations })).await;
     let rejected = batch.next().await["results"][0].take();
     assert_eq!((&rejected["index"], &rejected["error"]["code"]), (&json!(1), &json!("invalid_argument")));
@@ -71,44 +71,44 @@ async fn a_batch_is_answered_in_lines_as_its_results_become_known() {
 }
 
 #[tokio::test]
-async fn a_wait_in_parts_keeps_its_place_on_every_server() {
-    let nodes = Processes::start(3, CALM).await;
-    let at = &nodes.nodes[0].listen;
-    assert_eq!(call(at, "Lock", part("holder", 1)).await["success"], true);
-    assert_eq!(call(at, "Lock", part("first", 1)).await["queued"], true);
-    for node in &nodes.nodes {
+async fn long_polls_keep_their_queue_position_through_any_server() {
+    let cluster = Processes::start(3, CALM).await;
+    let at = &cluster.servers[0].listen;
+    assert_eq!(call(at, "Lock", long_poll("holder", 1)).await["success"], true);
+    assert_eq!(call(at, "Lock", long_poll("first", 1)).await["queued"], true);
+    for server in &cluster.servers {
         for owner in ["second", "first"] {
             let began = Instant::now();
-            assert_eq!(call(&node.listen, "Lock", part(owner, 50)).await["queued"], true);
+            assert_eq!(call(&server.listen, "Lock", long_poll(owner, 50)).await["queued"], true);
             assert!(began.elapsed() >= Duration::from_millis(50));
         }
     }
     // The lock is granted to `first` between two of its polls.
     call(at, "Unlock", of("holder")).await;
-    assert_eq!(call(at, "Lock", part("second", 1)).await["queued"], true);
-    let granted = call(at, "Lock", part("first", 1)).await;
+    assert_eq!(call(at, "Lock", long_poll("second", 1)).await["queued"], true);
+    let granted = call(at, "Lock", long_poll("first", 1)).await;
     assert_eq!((&granted["success"], &granted["remainingMs"]), (&json!(true), &json!("600000")));
     call(at, "Unlock", of("second")).await;
     assert_eq!(waiters(at).await, json!([]));
 }
 
 #[tokio::test]
-async fn a_place_is_kept_for_ten_seconds_after_its_last_part() {
-    let nodes = Processes::start(1, &[]).await;
-    let at = &nodes.nodes[0].listen;
-    call(at, "Lock", part("holder", 1)).await;
+async fn a_queue_position_is_kept_for_ten_seconds_after_the_last_poll() {
+    let cluster = Processes::start(1, &[]).await;
+    let at = &cluster.servers[0].listen;
+    call(at, "Lock", long_poll("holder", 1)).await;
     let began = Instant::now();
-    assert_eq!(call(at, "Lock", part("gone", 2_000)).await["queued"], true);
-    eventually("it is forgotten", async || (nodes.status(0).await?.waiters == 0).then_some(())).await;
+    assert_eq!(call(at, "Lock", long_poll("gone", 2_000)).await["queued"], true);
+    eventually("it is forgotten", async || (cluster.status(0).await?.waiters == 0).then_some(())).await;
     assert!(began.elapsed() > Duration::from_millis(11_900), "{:?}", began.elapsed());
-    assert_eq!(nodes.expired_sessions(0).await, 1);
+    assert_eq!(cluster.expired_sessions(0).await, 1);
 }
 
 /// Starts a long poll that stays open, and waits until the only server has proposed it.
-async fn open_poll(nodes: &Processes, owner: &str, headers: &str) -> Call {
-    let commands = async || Some(nodes.status(0).await?.counters?.commands);
+async fn open_poll(cluster: &Processes, owner: &str, headers: &str) -> Call {
+    let commands = async || Some(cluster.status(0).await?.counters?.commands);
     let before = eventually("the server responds", async || commands().await).await;
-    let poll = Call::with(&nodes.nodes[0].listen, "Lock", headers, part(owner, 500_000)).await;
+    let poll = Call::with(&cluster.servers[0].listen, "Lock", headers, long_poll(owner, 500_000)).await;
     eventually("the poll is proposed", async || commands().await.filter(|now| *now > before)).await;
     poll
 }
@@ -116,73 +116,73 @@ async fn open_poll(nodes: &Processes, owner: &str, headers: &str) -> Call {
 /// Opens a live poll for a request and then a stale one, as a delayed follower could forward it. The stale poll has `headers`,
 /// and `end` ends it. The request must keep its queue position.
 async fn a_stale_poll_ends(headers: &str, end: impl AsyncFnOnce(Call)) {
-    let nodes = Processes::start(1, &[]).await;
-    let at = &nodes.nodes[0].listen;
-    call(at, "Lock", part("holder", 1)).await;
-    let live = open_poll(&nodes, "first", "").await;
-    let _second = open_poll(&nodes, "second", "").await;
-    end(open_poll(&nodes, "first", headers).await).await;
+    let cluster = Processes::start(1, &[]).await;
+    let at = &cluster.servers[0].listen;
+    call(at, "Lock", long_poll("holder", 1)).await;
+    let live = open_poll(&cluster, "first", "").await;
+    let _second = open_poll(&cluster, "second", "").await;
+    end(open_poll(&cluster, "first", headers).await).await;
     // This poll takes longer than the 2 s after which the leader would remove a canceled request from the queue.
-    assert_eq!(call(at, "Lock", part("third", 3_000)).await["queued"], true);
+    assert_eq!(call(at, "Lock", long_poll("third", 3_000)).await["queued"], true);
     assert_eq!(waiters(at).await[0]["owner"], "first");
 
     // The lock table identifies the request by its latest poll, which is the stale one. When the live poll is canceled, the
     // leader must therefore cancel the stale poll too. Otherwise the request would stay queued until it expires.
     let began = Instant::now();
     drop(live);
-    eventually("the place is free", async || (waiters(at).await[0]["owner"] == "second").then_some(())).await;
+    eventually("the first waiter has left", async || (waiters(at).await[0]["owner"] == "second").then_some(())).await;
     assert!(began.elapsed() >= Duration::from_secs(2), "the client has time for its next poll");
-    assert_eq!(nodes.expired_sessions(0).await, 0);
+    assert_eq!(cluster.expired_sessions(0).await, 0);
 }
 
 #[tokio::test]
-async fn the_cancellation_of_a_stale_poll_keeps_the_place() {
+async fn the_queue_position_survives_the_cancellation_of_a_stale_poll() {
     a_stale_poll_ends("", async |stale| drop(stale)).await;
 }
 
 #[tokio::test]
-async fn the_deadline_of_a_stale_poll_keeps_the_place() {
+async fn the_queue_position_survives_the_timeout_of_a_stale_poll() {
     let times_out = async |mut stale: Call| assert!(stale.next().await["code"].is_string());
     a_stale_poll_ends("connect-timeout-ms: 3000\r\n", times_out).await;
 }
 
 #[tokio::test]
-async fn parts_that_cannot_work_are_refused() {
-    let nodes = Processes::start(1, &[]).await;
+async fn invalid_and_unsupported_long_polls_are_rejected() {
+    let cluster = Processes::start(1, &[]).await;
     let without_id = json!({ "resourceId": "k", "clientId": "me", "waitMs": 9, "answerMs": 1 });
-    for wrong in [without_id, part("me", -1), part("me", i64::MAX)] {
-        let refusal = call(&nodes.nodes[0].listen, "Lock", wrong).await;
-        assert!(refusal["message"].to_string().contains("answer_ms"), "{refusal}");
+    for wrong in [without_id, long_poll("me", -1), long_poll("me", i64::MAX)] {
+        let rejection = call(&cluster.servers[0].listen, "Lock", wrong).await;
+        assert!(rejection["message"].to_string().contains("answer_ms"), "{rejection}");
     }
     // This data has state machine version 1, which does not support long polling.
-    let nodes =
-        Processes::start_from(&raftlock_harness::released::folder().join("23e4108/data.tar.gz")).await;
-    let refusal = call(&nodes.nodes[nodes.leader().await].listen, "Lock", part("me", 1)).await;
-    assert_eq!(refusal["code"], "invalid_argument");
-    assert!(refusal["message"].to_string().contains("answerMs"), "{refusal}");
+    let cluster =
+        Processes::start_from(&raftlock_harness::released::compat_dir().join("23e4108/data.tar.gz")).await;
+    let rejection = call(&cluster.servers[cluster.leader().await].listen, "Lock", long_poll("me", 1)).await;
+    assert_eq!(rejection["code"], "invalid_argument");
+    assert!(rejection["message"].to_string().contains("answerMs"), "{rejection}");
 }
 
 #[tokio::test]
-async fn later_parts_use_up_no_rate_and_a_refusal_says_when_to_ask_again() {
-    let rights = tempfile::NamedTempFile::new().expect("a file");
-    std::fs::write(&rights, "[anonymous]\nlock = [\"*\"]\nobserve = true\nrate = 4\n").expect("written");
-    let nodes = Processes::start(1, &[&format!("--auth={}", rights.path().display())]).await;
-    let at = &nodes.nodes[0].listen;
-    call(at, "Lock", part("holder", 1)).await;
+async fn the_rate_limit_exempts_later_polls_and_its_errors_include_a_retry_delay() {
+    let acl = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&acl, "[anonymous]\nlock = [\"*\"]\nobserve = true\nrate = 4\n").expect("written");
+    let cluster = Processes::start(1, &[&format!("--auth={}", acl.path().display())]).await;
+    let at = &cluster.servers[0].listen;
+    call(at, "Lock", long_poll("holder", 1)).await;
     for owner in ["first"; 20].into_iter().chain(["second", "third"]) {
-        assert_eq!(call(at, "Lock", part(owner, 1)).await["queued"], true, "{owner}");
+        assert_eq!(call(at, "Lock", long_poll(owner, 1)).await["queued"], true, "{owner}");
     }
-    let refused = async || call(at, "Lock", of("hasty")).await.get("details").cloned();
-    let details = eventually("it asks too fast", refused).await;
+    let rejected = async || call(at, "Lock", of("hasty")).await.get("details").cloned();
+    let details = eventually("it is rate limited", rejected).await;
     assert_eq!(details[0]["debug"]["reason"], "RATE_LIMITED");
     let delay = details[1]["debug"]["retryDelay"].as_str().and_then(|it| it.strip_suffix('s')?.parse().ok());
     assert!(delay.is_some_and(|seconds: f64| 0.0 < seconds && seconds < 0.26), "{details}");
 }
 
 #[tokio::test]
-async fn a_watch_is_lines_of_json_and_the_last_one_says_why_it_ends() {
-    let mut nodes = Processes::start(1, &[]).await;
-    let (at, lock) = (&nodes.nodes[0].listen.clone(), json!({ "resourceId": "k" }));
+async fn a_watch_streams_json_lines_and_the_last_one_has_the_error() {
+    let mut cluster = Processes::start(1, &[]).await;
+    let (at, lock) = (&cluster.servers[0].listen.clone(), json!({ "resourceId": "k" }));
     assert_eq!(call(at, "Watch", json!({})).await["code"], "invalid_argument");
     let mut watch = Call::with(at, "Watch", "", lock.clone()).await;
     let mut short = Call::with(at, "Watch", "connect-timeout-ms: 2000\r\n", lock).await;
@@ -198,27 +198,27 @@ async fn a_watch_is_lines_of_json_and_the_last_one_says_why_it_ends() {
     let end =
         async |call: &mut Call| eventually("it ends", async || call.next().await.get("error").cloned()).await;
     assert_eq!(end(&mut short).await["code"], "deadline_exceeded");
-    nodes.terminate(0).await;
+    cluster.terminate(0).await;
     assert_eq!(end(&mut watch).await["code"], "unavailable");
 }
 
 #[tokio::test]
-async fn headers_for_the_compression_of_grpc_stop_no_server() {
-    let nodes = Processes::start(1, &[]).await;
+async fn grpc_compression_headers_do_not_break_json_calls() {
+    let cluster = Processes::start(1, &[]).await;
     let headers = "grpc-encoding: gzip\r\ngrpc-accept-encoding: gzip\r\n";
     for (method, field) in [("GetLock", "holders"), ("Watch", "locks")] {
         let mut call =
-            Call::with(&nodes.nodes[0].listen, method, headers, json!({ "resourceId": "k" })).await;
+            Call::with(&cluster.servers[0].listen, method, headers, json!({ "resourceId": "k" })).await;
         assert!(call.next().await[field].is_array());
     }
 }
 
 #[tokio::test]
-async fn released_holds_hide_no_lost_one_from_who_asks_only_for_those() {
-    let nodes = Processes::start(1, &["--history=1MiB"]).await;
-    let at = &nodes.nodes[0].listen;
+async fn released_holds_do_not_count_against_the_limit_of_a_query_for_lost_holds() {
+    let cluster = Processes::start(1, &["--history=1MiB"]).await;
+    let at = &cluster.servers[0].listen;
     call(at, "Lock", json!({ "resourceId": "k", "clientId": "lost", "ttlSeconds": 1 })).await;
-    call(at, "Lock", part("released", 60_000)).await;
+    call(at, "Lock", long_poll("released", 60_000)).await;
     call(at, "Unlock", of("released")).await;
     let newest = async |only_lost: bool| {
         call(at, "History", json!({ "most": 1, "onlyLost": only_lost })).await["holds"][0]["owner"].clone()

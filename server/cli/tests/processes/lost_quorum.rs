@@ -17,22 +17,22 @@ fn times(file: &Path) -> Vec<u128> {
     text.lines().filter_map(|line| line.parse().ok()).collect()
 }
 
-/// A command that holds the lock `name` and keeps appending timestamps to `file`. It runs the shell code `again` after each one.
-fn worker(name: &str, file: &Path, again: &str, endpoints: &str) -> Command {
-    let script = format!("while :; do date +%s%N >> {}; {again}; done", file.display());
+/// A command that holds the lock `name` and keeps appending timestamps to `file`. It runs the shell code `after_write` after each one.
+fn worker(name: &str, file: &Path, after_write: &str, endpoints: &str) -> Command {
+    let script = format!("while :; do date +%s%N >> {}; {after_write}; done", file.display());
     let mut run = raftlock(["run", name, "--ttl=8s", "--endpoints", endpoints, "--", "sh", "-c", &script]);
     run.stderr(std::process::Stdio::null());
     run
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_cluster_grants_no_lock_while_its_old_holder_may_work() {
+async fn a_new_cluster_grants_no_lock_until_the_old_clusters_leases_have_expired() {
     let mut old = Processes::start(3, &[]).await;
     let endpoints = old.endpoints();
     finish(raftlock(["limits", "table_bytes_max", "2GiB", "--endpoints", &endpoints])).exits(0);
     let once = ["once", "--keep=1h", "--endpoints", &endpoints, "--", "-it's done", "true"];
     finish(raftlock(once)).exits(0);
-    let files = tempfile::tempdir().expect("a folder");
+    let files = tempfile::tempdir().expect("a directory");
     let file = |name: &str| -> PathBuf { files.path().join(name) };
     let mut workers = Vec::new();
     let mut work = async |name: &str| {
@@ -44,18 +44,18 @@ async fn a_new_cluster_grants_no_lock_while_its_old_holder_may_work() {
     };
     work("early").await;
     // Freeze the server that will survive, so that it never learns of the lock `late`.
-    let left = (old.leader().await + 1) % 3;
-    old.signal(left, libc::SIGSTOP);
+    let survivor = (old.leader().await + 1) % 3;
+    old.signal(survivor, libc::SIGSTOP);
     work("late").await;
-    for at in (0..3).filter(|at| *at != left) {
+    for at in (0..3).filter(|at| *at != survivor) {
         old.kill(at);
     }
-    old.signal(left, libc::SIGCONT);
+    old.signal(survivor, libc::SIGCONT);
 
-    let data = old.nodes[left].data.to_str().expect("ASCII").to_owned();
+    let data = old.servers[survivor].data.to_str().expect("ASCII").to_owned();
     let list = || finish(raftlock(["list", "--stopped", &data]));
     list().exits(1).complains(&["a server is using this data directory: stop it first"]);
-    old.terminate(left).await;
+    old.terminate(survivor).await;
     let known = list().exits(0);
     assert!(known.stdout.lines().any(|line| line.starts_with("early ")), "{known:?}");
     let told = finish(raftlock(["list", "--stopped", &data, "--commands"])).exits(0).stdout;
@@ -77,8 +77,8 @@ async fn a_new_cluster_grants_no_lock_while_its_old_holder_may_work() {
     });
     waiting.await.exits(69);
     new.ready().await;
-    let program = Path::new(env!("CARGO_BIN_EXE_raftlock")).parent().expect("a folder");
-    let path = format!("{}:{}", program.display(), std::env::var("PATH").expect("there is one"));
+    let bin_dir = Path::new(env!("CARGO_BIN_EXE_raftlock")).parent().expect("a directory");
+    let path = format!("{}:{}", bin_dir.display(), std::env::var("PATH").expect("there is one"));
     let mut restore = Command::new("sh");
     restore.args(["-c", &told]).env("PATH", path).env("RAFTLOCK_ENDPOINTS", &endpoints);
     finish(restore).exits(0);

@@ -1,8 +1,7 @@
 //! End-to-end tests of the `raftlock` binary: every command, and clusters of `serve` processes that are killed and frozen.
 
-mod cli_held;
+mod cli_run_support;
 mod cli_support;
-mod cli_teams;
 mod support;
 
 mod audit;
@@ -12,14 +11,15 @@ mod cli_dashboard;
 mod cli_demo;
 mod cli_elect;
 mod cli_every;
-mod cli_every_node;
-mod cli_first_process;
+mod cli_every_server;
+mod cli_pid_1;
 mod cli_history;
 mod cli_hold;
 mod cli_incidents;
 mod cli_log_level;
 mod cli_network;
 mod cli_once;
+mod cli_principals;
 mod cli_redis;
 mod cli_revoke;
 mod cli_run;
@@ -38,14 +38,14 @@ mod install;
 mod json;
 mod jwt;
 mod languages;
-mod life;
+mod lifecycle;
 mod lost_quorum;
-mod older_rules;
+mod mixed_versions;
 mod overload;
 mod performance;
 mod quotas;
 mod redis_faults;
 mod released;
-mod rights;
+mod authorization;
 mod threads;
 mod tls;

@@ -41,18 +41,18 @@ fn lock(name: &str, owner: &str, wait_ms: i64) -> v1::LockRequest {
 }
 
 #[tokio::test]
-async fn streams_counts_exactly_the_calls_that_wait() {
+async fn the_stream_quota_counts_only_calls_that_wait() {
     let (server, _acl) = with_acl("[anonymous]\nlock = [\"*\"]\nobserve = true\nstreams = 1\n");
     let client = connect(&server).await;
     let call = async |request: Request<v1::LockRequest>| {
-        client.clone().lock(request).await.map(|answer| answer.into_inner()).map_err(|status| status.code())
+        client.clone().lock(request).await.map(|response| response.into_inner()).map_err(|status| status.code())
     };
     let free = join_all((0..60).map(|n| call(Request::new(lock(&format!("k{n}"), "holder", 60_000))))).await;
-    assert!(free.iter().all(|answer| answer.as_ref().is_ok_and(|it| it.success)), "{free:?}");
+    assert!(free.iter().all(|response| response.as_ref().is_ok_and(|it| it.success)), "{free:?}");
 
     let waits = async {
         let poll = v1::LockRequest { answer_ms: 1, ..lock("k0", "waiter", 60_000) };
-        assert!(call(Request::new(poll)).await.expect("there is a place").queued);
+        assert!(call(Request::new(poll)).await.expect("a quota slot is free").queued);
         call(Request::new(lock("k0", "waiter", 60_000))).await
     };
     let others = async {
@@ -68,7 +68,7 @@ async fn streams_counts_exactly_the_calls_that_wait() {
         server.run(["unlock", "k0", "--id", "holder"]).exits(0);
     };
     let (granted, ()) = soon("both finish", async { tokio::join!(waits, others) }).await;
-    assert!(granted.expect("it has kept its place").success);
+    assert!(granted.expect("it has kept its quota slot").success);
 }
 
 #[tokio::test]

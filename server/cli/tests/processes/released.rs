@@ -7,10 +7,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use raftlock_harness::cluster::eventually;
-use raftlock_harness::released::{being_frozen, commits, folder};
+use raftlock_harness::released::{being_recorded, commits, compat_dir};
 use serde_json::{Value, json};
 
-use crate::cli_support::{Running, finish, with_usual_signals};
+use crate::cli_support::{Running, finish, with_default_signals};
 use crate::support::Processes;
 
 /// Command lines that create locks of every kind. The `hold` commands use sessions, and are killed while they hold or wait.
@@ -51,21 +51,21 @@ const IN_THE_LOG: &[&str] = &[
 const WITH_HISTORY: &str = "--history=16MiB";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_released_servers_stored_opens() {
-    if let Some(commit) = being_frozen() {
-        write(&folder().join(commit)).await;
+async fn data_written_by_released_servers_can_be_opened() {
+    if let Some(commit) = being_recorded() {
+        write(&compat_dir().join(commit)).await;
     }
     for commit in commits() {
         println!("the data of {commit}");
-        opens(&folder().join(commit)).await;
+        assert_opens(&compat_dir().join(commit)).await;
     }
 }
 
-async fn opens(release: &Path) {
+async fn assert_opens(release: &Path) {
     let before: Value =
         serde_json::from_slice(&std::fs::read(release.join("data.json")).expect("a file")).expect("JSON");
     let processes = Processes::start_from_with(&release.join("data.tar.gz"), &[WITH_HISTORY]).await;
-    keeps("", &before, &shown(&processes).await);
+    assert_preserved("", &before, &visible_state(&processes).await);
     let locks = before["list"].as_array().expect("an array");
     for at in 0..3 {
         eventually("each server has them all", async || {
@@ -84,14 +84,14 @@ async fn opens(release: &Path) {
 
 /// Asserts that `now` contains everything in `before`. Durations may have advanced, but history timestamps must be equal. `at` is
 /// the JSON path of both values.
-fn keeps(at: &str, before: &Value, now: &Value) {
+fn assert_preserved(at: &str, before: &Value, now: &Value) {
     match (before, now) {
         (Value::Object(fields), Value::Object(_)) => {
-            fields.iter().for_each(|(name, value)| keeps(&format!("{at}.{name}"), value, &now[name]));
+            fields.iter().for_each(|(name, value)| assert_preserved(&format!("{at}.{name}"), value, &now[name]));
         }
         (Value::Array(items), Value::Array(same)) if items.len() == same.len() => {
             let pairs = items.iter().zip(same).enumerate();
-            pairs.for_each(|(number, (item, same))| keeps(&format!("{at}[{number}]"), item, same));
+            pairs.for_each(|(number, (item, same))| assert_preserved(&format!("{at}[{number}]"), item, same));
         }
         (Value::Number(before), Value::Number(now)) if at.ends_with("_ms") && !at.starts_with(".history") => {
             let [before, now] = [before, now].map(|number| number.as_i64().expect("milliseconds"));
@@ -103,14 +103,14 @@ fn keeps(at: &str, before: &Value, now: &Value) {
 }
 
 /// What users see of the locks, the limits, the state machine version, and the history of each server.
-async fn shown(processes: &Processes) -> Value {
+async fn visible_state(processes: &Processes) -> Value {
     let list = run(processes, "list --json");
     let names = list.as_array().expect("an array").iter().map(|lock| lock["name"].as_str().expect("a name"));
     let locks: Vec<Value> = names.map(|name| run(processes, &format!("get {name} --json"))).collect();
-    let rules = eventually("a status", async || processes.status(0).await).await.rules;
+    let version = eventually("a status", async || processes.status(0).await).await.rules;
     let history: Vec<Value> =
-        processes.nodes.iter().map(|node| ended_holds(processes, &node.listen)).collect();
-    json!({ "list": list, "locks": locks, "limits": run(processes, "limits --json"), "rules": rules, "history": history })
+        processes.servers.iter().map(|server| ended_holds(processes, &server.listen)).collect();
+    json!({ "list": list, "locks": locks, "limits": run(processes, "limits --json"), "rules": version, "history": history })
 }
 
 fn ended_holds(processes: &Processes, server: &str) -> Value {
@@ -120,9 +120,9 @@ fn ended_holds(processes: &Processes, server: &str) -> Value {
 }
 
 fn command(processes: &Processes, line: &str) -> Command {
-    let mut command = Command::new(processes.nodes[0].binary());
+    let mut command = Command::new(processes.servers[0].binary());
     command.args(line.split(' ')).env("RAFTLOCK_ENDPOINTS", processes.endpoints());
-    with_usual_signals(&mut command);
+    with_default_signals(&mut command);
     command
 }
 
@@ -136,7 +136,7 @@ fn run(processes: &Processes, line: &str) -> Value {
 async fn write(release: &Path) {
     let mut processes = Processes::start_released(3, &["--snapshot-log-bytes=1", WITH_HISTORY]).await;
     let mut holders = Vec::new();
-    leave(&processes, &mut holders, IN_THE_SNAPSHOT).await;
+    create_locks(&processes, &mut holders, IN_THE_SNAPSHOT).await;
     let last = processes.status(processes.leader().await).await.expect("it serves").applied_index;
     for at in 0..3 {
         eventually("a snapshot of it all", async || {
@@ -145,14 +145,14 @@ async fn write(release: &Path) {
         .await;
     }
     // A query makes each server write its history before it is killed.
-    shown(&processes).await;
+    visible_state(&processes).await;
     restart(&mut processes).await;
-    leave(&processes, &mut holders, IN_THE_LOG).await;
+    create_locks(&processes, &mut holders, IN_THE_LOG).await;
     drop(holders);
-    shown(&processes).await;
+    visible_state(&processes).await;
     restart(&mut processes).await;
-    let text = serde_json::to_string_pretty(&shown(&processes).await).expect("JSON");
-    std::fs::write(release.join("data.json"), text + "\n").expect("a writable folder");
+    let text = serde_json::to_string_pretty(&visible_state(&processes).await).expect("JSON");
+    std::fs::write(release.join("data.json"), text + "\n").expect("a writable directory");
     (0..3).for_each(|at| processes.kill(at));
     processes.pack(&release.join("data.tar.gz"));
 }
@@ -161,13 +161,13 @@ async fn write(release: &Path) {
 async fn restart(processes: &mut Processes) {
     for at in 0..3 {
         processes.kill(at);
-        processes.nodes[at].args.push("--snapshot-log-bytes=64MiB".to_owned());
+        processes.servers[at].args.push("--snapshot-log-bytes=64MiB".to_owned());
     }
     (0..3).for_each(|at| processes.spawn(at));
     processes.ready().await;
 }
 
-async fn leave(processes: &Processes, holders: &mut Vec<Running>, lines: &[&str]) {
+async fn create_locks(processes: &Processes, holders: &mut Vec<Running>, lines: &[&str]) {
     for line in lines {
         let mut command = command(processes, line);
         if line.starts_with("lock ") || line.starts_with("hold ") {

@@ -24,7 +24,7 @@ use crate::cli_support::{clean_command, finish, raftlock};
 
 /// A cluster of server processes. Dropping it kills those that are still running.
 pub struct Processes {
-    pub nodes: Vec<NodeProcess>,
+    pub servers: Vec<NodeProcess>,
     dir: tempfile::TempDir,
     /// Keeps the ports reserved while a server is down.
     ports: Vec<FreePorts>,
@@ -37,7 +37,7 @@ pub struct NodeProcess {
     pub data: PathBuf,
     pub args: Vec<String>,
     /// The binary to run. `None` means the binary under test.
-    pub program: Option<PathBuf>,
+    pub binary: Option<PathBuf>,
     /// The server's file descriptor limit. `None` inherits the test's limit.
     pub descriptors_max: Option<u32>,
     /// Opens a connection to the server, with TLS if the server uses it.
@@ -66,13 +66,13 @@ impl Processes {
 
     /// Like [`Processes::start`], with the released binary.
     pub async fn start_released(count: usize, flags: &[&str]) -> Processes {
-        Processes::start_program(count, flags, released::program()).await
+        Processes::start_binary(count, flags, released::program()).await
     }
 
     /// Like [`Processes::start`], with another binary.
-    pub async fn start_program(count: usize, flags: &[&str], program: PathBuf) -> Processes {
+    pub async fn start_binary(count: usize, flags: &[&str], binary: PathBuf) -> Processes {
         let mut processes = Processes::of(count, flags);
-        processes.nodes.iter_mut().for_each(|node| node.program = Some(program.clone()));
+        processes.servers.iter_mut().for_each(|server| server.binary = Some(binary.clone()));
         processes.spawn_all().await;
         processes
     }
@@ -92,7 +92,7 @@ impl Processes {
 
     /// Archives the data directories of all servers, which must be stopped.
     pub fn pack(&self, archive: &Path) {
-        let names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
+        let names: Vec<&str> = self.servers.iter().map(|server| server.name.as_str()).collect();
         self.tar("-czf", archive, &names);
     }
 
@@ -115,30 +115,30 @@ impl Processes {
 
     /// Configures a cluster without starting its servers.
     pub fn of(count: usize, flags: &[&str]) -> Processes {
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let ports = FreePorts::take(count * 2);
         let (peers, listens) = ports.addresses.split_at(count);
         let expect = count.to_string();
-        let founders = ["--seeds", &peers.join(","), "--bootstrap-expect", &expect];
-        let flags = [&founders, flags].concat();
-        let nodes = (0..count).map(|at| {
+        let bootstrap = ["--seeds", &peers.join(","), "--bootstrap-expect", &expect];
+        let flags = [&bootstrap, flags].concat();
+        let servers = (0..count).map(|at| {
             let name = format!("n{}", at + 1);
             NodeProcess::new(name, &listens[at], &peers[at], dir.path(), &flags)
         });
-        Processes { nodes: nodes.collect(), dir, ports: vec![ports] }
+        Processes { servers: servers.collect(), dir, ports: vec![ports] }
     }
 
     /// Configures one server without starting it. It has no flags for its seeds or name, so that a test can set them by any
     /// means.
     pub fn alone() -> Processes {
         let mut processes = Processes::of(1, &[]);
-        let node = &mut processes.nodes[0];
-        node.args.truncate(node.args.iter().position(|arg| arg == "--node-name").expect("it has a name"));
+        let server = &mut processes.servers[0];
+        server.args.truncate(server.args.iter().position(|arg| arg == "--node-name").expect("it has a name"));
         processes
     }
 
     async fn spawn_all(&mut self) {
-        for at in 0..self.nodes.len() {
+        for at in 0..self.servers.len() {
             self.spawn(at);
         }
         self.ready().await;
@@ -146,7 +146,7 @@ impl Processes {
 
     /// Creates certificates for all servers and one client. They and their CA go into the directory `self.tls(ca)`.
     pub fn certify(&self, ca: &str) {
-        let names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
+        let names: Vec<&str> = self.servers.iter().map(|server| server.name.as_str()).collect();
         let mut cert = raftlock(["cert", "--node", &names.join(","), "--client", "client"]);
         cert.arg(self.tls(ca));
         let is_first = !self.tls(ca).join("ca.crt").exists();
@@ -160,21 +160,21 @@ impl Processes {
 
     /// Enables TLS and adds `flags`, effective from the server's next start.
     pub fn use_tls(&mut self, at: usize, flags: &[&str]) {
-        let own = self.tls(&self.nodes[at].name);
-        let node = &mut self.nodes[at];
-        node.args.retain(|arg| !arg.starts_with("--tls"));
-        node.args.push(format!("--tls={}", own.display()));
-        node.args.extend(flags.iter().map(ToString::to_string));
+        let own = self.tls(&self.servers[at].name);
+        let server = &mut self.servers[at];
+        server.args.retain(|arg| !arg.starts_with("--tls"));
+        server.args.push(format!("--tls={}", own.display()));
+        server.args.extend(flags.iter().map(ToString::to_string));
         // Connect with the server's own certificate, because only server certificates may change the cluster.
-        let folder = TlsDirectory::open(&own, TlsFiles::client_config).expect("it was made");
-        node.dial = tls::over(ClientEnvironment::production().dial, folder);
+        let dir = TlsDirectory::open(&own, TlsFiles::client_config).expect("it was made");
+        server.dial = tls::over(ClientEnvironment::production().dial, dir);
     }
 
     /// Connects to a server. Returns `None` if it is unreachable.
     pub async fn channel(&self, at: usize) -> Option<ServerChannel> {
-        let node = &self.nodes[at];
-        let connection = (node.dial)(ConnectTarget::named(&node.listen)).await.ok()?;
-        raftlock::channel(connection, &ConnectTarget::named(&node.listen), None, Duration::from_secs(10))
+        let server = &self.servers[at];
+        let connection = (server.dial)(ConnectTarget::named(&server.listen)).await.ok()?;
+        raftlock::channel(connection, &ConnectTarget::named(&server.listen), None, Duration::from_secs(10))
             .await
             .ok()
     }
@@ -182,11 +182,11 @@ impl Processes {
     /// Starts an additional server, which joins through the server `seed`. Returns its index.
     pub fn add(&mut self, seed: usize) -> usize {
         let ports = FreePorts::take(2);
-        let at = self.nodes.len();
-        let flags = ["--seeds", &self.nodes[seed].peer.clone()];
+        let at = self.servers.len();
+        let flags = ["--seeds", &self.servers[seed].peer.clone()];
         let (peer, listen) = (&ports.addresses[0], &ports.addresses[1]);
-        let node = NodeProcess::new(format!("n{}", at + 1), listen, peer, self.dir.path(), &flags);
-        self.nodes.push(node);
+        let server = NodeProcess::new(format!("n{}", at + 1), listen, peer, self.dir.path(), &flags);
+        self.servers.push(server);
         self.ports.push(ports);
         self.spawn(at);
         at
@@ -200,23 +200,23 @@ impl Processes {
     /// Like [`Processes::spawn`], but `change` adds flags or environment variables for this start.
     pub fn spawn_with(&mut self, at: usize, change: impl FnOnce(&mut Command)) {
         let dir = self.dir.path().to_owned();
-        let node = &mut self.nodes[at];
-        assert!(node.child.is_none(), "{} is up", node.name);
-        node.starts += 1;
-        let log = File::create(dir.join(format!("{}.{}.log", node.name, node.starts))).expect("a log file");
-        let mut command = match node.descriptors_max {
-            None => clean_command(node.binary(), &node.args),
+        let server = &mut self.servers[at];
+        assert!(server.child.is_none(), "{} is up", server.name);
+        server.starts += 1;
+        let log = File::create(dir.join(format!("{}.{}.log", server.name, server.starts))).expect("a log file");
+        let mut command = match server.descriptors_max {
+            None => clean_command(server.binary(), &server.args),
             Some(most) => {
                 let mut shell = clean_command(
                     "sh".as_ref(),
                     ["-c", "ulimit -n \"$0\" && exec \"$@\"", &most.to_string()],
                 );
-                shell.arg(node.binary()).args(&node.args);
+                shell.arg(server.binary()).args(&server.args);
                 shell
             }
         };
         // Fix the thread count, whose default depends on the machine. Released binaries do not have this setting.
-        if node.program.is_none() || node.program == Some(chosen_program()) {
+        if server.binary.is_none() || server.binary == Some(chosen_binary()) {
             command.env("RAFTLOCK_THREADS", std::env::var_os("SERVER_THREADS").unwrap_or("3".into()));
         }
         change(&mut command);
@@ -225,12 +225,12 @@ impl Processes {
             .stderr(log)
             .spawn()
             .expect("raftlock starts");
-        node.child = Some(child);
+        server.child = Some(child);
     }
 
     /// Kills a server with SIGKILL, and waits for it to exit.
     pub fn kill(&mut self, at: usize) {
-        let mut child = self.nodes[at].child.take().expect("it is up");
+        let mut child = self.servers[at].child.take().expect("it is up");
         child.kill().expect("ours");
         child.wait().expect("ours");
     }
@@ -242,34 +242,34 @@ impl Processes {
     /// Sends SIGTERM, and returns the exit code.
     pub async fn terminate(&mut self, at: usize) -> Option<i32> {
         self.signal(at, libc::SIGTERM);
-        let mut child = self.nodes[at].child.take().expect("it is up");
-        eventually("the node ends", async || child.try_wait().expect("ours")).await.code()
+        let mut child = self.servers[at].child.take().expect("it is up");
+        eventually("the server exits", async || child.try_wait().expect("ours")).await.code()
     }
 
     /// One step of a rolling upgrade or downgrade: restarts a server gracefully with another binary. `None` is the binary under
     /// test.
-    pub async fn restart_with(&mut self, at: usize, program: Option<PathBuf>) {
+    pub async fn restart_with(&mut self, at: usize, binary: Option<PathBuf>) {
         assert_eq!(self.terminate(at).await, Some(0));
-        self.nodes[at].program = program;
+        self.servers[at].binary = binary;
         self.spawn(at);
         self.ready().await;
     }
 
     /// The exit code of a server, or `None` while it is running. `Some(None)` means that a signal terminated it.
     pub fn ended(&mut self, at: usize) -> Option<Option<i32>> {
-        let child = self.nodes[at].child.as_mut().expect("it was started");
+        let child = self.servers[at].child.as_mut().expect("it was started");
         child.try_wait().expect("ours").map(|status| status.code())
     }
 
     pub fn pid(&self, at: usize) -> u32 {
-        self.nodes[at].child.as_ref().expect("it is up").id()
+        self.servers[at].child.as_ref().expect("it is up").id()
     }
 
     /// Waits until every running server is ready.
     pub async fn ready(&self) {
-        for (at, _) in self.nodes.iter().enumerate().filter(|(_, node)| node.child.is_some()) {
+        for (at, _) in self.servers.iter().enumerate().filter(|(_, server)| server.child.is_some()) {
             let ready =
-                eventually("the node serves", async || self.status(at).await.filter(|status| status.ready));
+                eventually("the server is ready", async || self.status(at).await.filter(|status| status.ready));
             ready.await;
         }
     }
@@ -285,13 +285,13 @@ impl Processes {
 
     /// Waits until a server is ready and reports itself as the leader, and returns its index.
     pub async fn leader(&self) -> usize {
-        eventually("somebody leads", async || {
-            for at in 0..self.nodes.len() {
-                if self.nodes[at].child.is_none() {
+        eventually("there is a leader", async || {
+            for at in 0..self.servers.len() {
+                if self.servers[at].child.is_none() {
                     continue;
                 }
                 let Some(status) = self.status(at).await else { continue };
-                if status.ready && status.node.is_some_and(|node| node.role == "leader") {
+                if status.ready && status.node.is_some_and(|server| server.role == "leader") {
                     return Some(at);
                 }
             }
@@ -308,17 +308,17 @@ impl Processes {
     }
 
     pub fn endpoints(&self) -> String {
-        let endpoints: Vec<&str> = self.nodes.iter().map(|node| node.listen.as_str()).collect();
+        let endpoints: Vec<&str> = self.servers.iter().map(|server| server.listen.as_str()).collect();
         endpoints.join(",")
     }
 
     /// Waits until the server `seen_by` reports exactly `voters` voters, including a live one called `name`.
-    pub async fn votes(&self, seen_by: usize, name: &str, voters: usize) {
+    pub async fn until_voter(&self, seen_by: usize, name: &str, voters: usize) {
         eventually(&format!("{name} votes, one of {voters}"), async || {
             let members = self.status(seen_by).await?.members;
-            let votes = |member: &&MemberStatus| member.role == "voter";
-            let is_there = members.iter().filter(votes).any(|m| m.name == name && m.state == "alive");
-            (is_there && members.iter().filter(votes).count() == voters).then_some(())
+            let is_voter = |member: &&MemberStatus| member.role == "voter";
+            let is_there = members.iter().filter(is_voter).any(|m| m.name == name && m.state == "alive");
+            (is_there && members.iter().filter(is_voter).count() == voters).then_some(())
         })
         .await;
     }
@@ -332,8 +332,8 @@ impl Processes {
 
     /// Sends a GET request to a server's HTTP port over TLS, without a client certificate.
     pub async fn get(&self, at: usize, path: &str) -> (u16, String) {
-        let folder = self.ca_only();
-        let config = TlsDirectory::open(folder.path(), TlsFiles::client_config).expect("a CA is enough");
+        let dir = self.ca_only();
+        let config = TlsDirectory::open(dir.path(), TlsFiles::client_config).expect("a CA is enough");
         let mut config = (*config.current().await).clone();
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         let stream = Box::new(TcpStream::connect(self.http(at)).await.expect("it listens"));
@@ -349,32 +349,32 @@ impl Processes {
 
     /// A certificate directory that contains only `ca.crt`.
     pub fn ca_only(&self) -> tempfile::TempDir {
-        let folder = tempfile::tempdir().expect("a folder");
-        std::fs::copy(self.tls("client").join("ca.crt"), folder.path().join("ca.crt")).expect("copied");
-        folder
+        let dir = tempfile::tempdir().expect("a directory");
+        std::fs::copy(self.tls("client").join("ca.crt"), dir.path().join("ca.crt")).expect("copied");
+        dir
     }
 
     /// The log output of a server since its last start.
     pub fn log(&self, at: usize) -> String {
-        let node = &self.nodes[at];
-        let path = self.dir.path().join(format!("{}.{}.log", node.name, node.starts));
+        let server = &self.servers[at];
+        let path = self.dir.path().join(format!("{}.{}.log", server.name, server.starts));
         std::fs::read_to_string(path).unwrap_or_default()
     }
 
     /// Waits until some server has logged `text`. A separate thread writes the log, so a line can appear after the response.
     pub async fn until_logged(&self, text: &str) {
-        let is_logged = || (0..self.nodes.len()).any(|at| self.log(at).contains(text));
+        let is_logged = || (0..self.servers.len()).any(|at| self.log(at).contains(text));
         eventually(&format!("a server logs {text:?}"), async || is_logged().then_some(())).await;
     }
 }
 
 impl NodeProcess {
     pub fn binary(&self) -> &Path {
-        self.program.as_deref().unwrap_or(Path::new(env!("CARGO_BIN_EXE_raftlock")))
+        self.binary.as_deref().unwrap_or(Path::new(env!("CARGO_BIN_EXE_raftlock")))
     }
 
-    fn new(name: String, listen: &str, peer: &str, folder: &Path, flags: &[&str]) -> NodeProcess {
-        let data = folder.join(&name);
+    fn new(name: String, listen: &str, peer: &str, dir: &Path, flags: &[&str]) -> NodeProcess {
+        let data = dir.join(&name);
         let own = [
             ("--listen", listen),
             ("--peer-listen", peer),
@@ -392,7 +392,7 @@ impl NodeProcess {
             peer,
             data,
             args,
-            program: None,
+            binary: None,
             descriptors_max: None,
             dial,
             child: None,
@@ -403,11 +403,11 @@ impl NodeProcess {
 
 impl Drop for Processes {
     fn drop(&mut self) {
-        for at in 0..self.nodes.len() {
+        for at in 0..self.servers.len() {
             if std::thread::panicking() {
-                eprintln!("--- log of {}\n{}", self.nodes[at].name, self.log(at));
+                eprintln!("--- log of {}\n{}", self.servers[at].name, self.log(at));
             }
-            if let Some(mut child) = self.nodes[at].child.take() {
+            if let Some(mut child) = self.servers[at].child.take() {
                 let _ = child.kill();
                 let _ = child.wait();
             }
@@ -446,12 +446,12 @@ pub fn cpu_seconds(pid: u32) -> f64 {
 /// The peak memory of the process, in bytes.
 pub fn peak_memory(pid: u32) -> usize {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("Linux tells");
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("a VmHWM line");
     line.trim().trim_end_matches(" kB").parse::<usize>().expect("a number") * 1024
 }
 
 /// The binary in `RAFTLOCK_PROGRAM`, or else the one under test.
-pub fn chosen_program() -> PathBuf {
+pub fn chosen_binary() -> PathBuf {
     std::env::var_os("RAFTLOCK_PROGRAM").map_or(env!("CARGO_BIN_EXE_raftlock").into(), PathBuf::from)
 }
 

@@ -28,20 +28,20 @@ use crate::cli_support::{Done, Server, finish, raftlock};
 use crate::support::{PATIENT, Processes};
 
 /// Connects an SDK client that uses this certificate directory.
-pub async fn client(nodes: &Processes, folder: &Path) -> Result<Client, raftlock::Error> {
-    Client::builder().endpoints(nodes.endpoints()).tls(folder).connect().await
+pub async fn client(cluster: &Processes, dir: &Path) -> Result<Client, raftlock::Error> {
+    Client::builder().endpoints(cluster.endpoints()).tls(dir).connect().await
 }
 
 #[tokio::test]
-async fn a_cluster_with_tls_serves_and_survives_its_leader() {
+async fn a_cluster_with_tls_serves_and_survives_a_leader_crash() {
     // The certificates contain the cluster name in lowercase, so this also checks that case is ignored.
-    let mut nodes = Processes::start_with_tls(3, &["--cluster-name=RaftLock"]).await;
-    let client = client(&nodes, &nodes.tls("client")).await.expect("it has a certificate");
+    let mut cluster = Processes::start_with_tls(3, &["--cluster-name=RaftLock"]).await;
+    let client = client(&cluster, &cluster.tls("client")).await.expect("it has a certificate");
     let guard = client.lock("a").await.expect("granted");
-    let leader = nodes.leader().await;
-    nodes.kill(leader);
-    nodes.leader().await;
-    let next = client.lock("b").await.expect("another node leads");
+    let leader = cluster.leader().await;
+    cluster.kill(leader);
+    cluster.leader().await;
+    let next = client.lock("b").await.expect("there is a new leader");
     assert!(next.token() > guard.token());
     guard.release().await.expect("it was held all the time");
 }
@@ -66,7 +66,7 @@ impl TestCa {
     /// Returns a certificate and its key. It is valid for both servers and clients, unless `change` alters that.
     fn certify(&self, change: impl FnOnce(&mut CertificateParams)) -> (String, String) {
         let names = ["localhost", "127.0.0.1", "peer.raftlock.raftlock"].map(str::to_owned);
-        let mut params = CertificateParams::new(names).expect("sound names");
+        let mut params = CertificateParams::new(names).expect("valid names");
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         change(&mut params);
@@ -93,13 +93,13 @@ impl TestCa {
     }
 }
 
-fn folder(of: &Path, name: &str, ca: &str, (certificate, key): &(String, String)) -> PathBuf {
-    let folder = of.join(name);
-    fs::create_dir_all(&folder).expect("a folder");
+fn cert_dir(of: &Path, name: &str, ca: &str, (certificate, key): &(String, String)) -> PathBuf {
+    let dir = of.join(name);
+    fs::create_dir_all(&dir).expect("a directory");
     for (file, content) in [("ca.crt", ca), ("tls.crt", certificate), ("tls.key", key)] {
-        fs::write(folder.join(file), content).expect("written");
+        fs::write(dir.join(file), content).expect("written");
     }
-    folder
+    dir
 }
 
 /// Runs `raftlock status` against `address` with this certificate directory.
@@ -110,14 +110,14 @@ fn status(address: &str, tls: &Path) -> Done {
 }
 
 /// Presents a client certificate without validating it first. Returns `accepted`, or the TLS alert or other error.
-async fn refusal(address: &str, ca: &str, (certificate, key): &(String, String)) -> String {
+async fn try_certificate(address: &str, ca: &str, (certificate, key): &(String, String)) -> String {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca.as_bytes()).expect("a CA")).expect("a CA");
     let config = ClientConfig::builder_with_provider(raftlock::tls::provider());
     let config = config.with_protocol_versions(&[&TLS13]).expect("TLS 1.3").with_root_certificates(roots);
     let chain = vec![CertificateDer::from_pem_slice(certificate.as_bytes()).expect("a certificate")];
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).expect("a key");
-    let mut config = config.with_client_auth_cert(chain, key).expect("they fit");
+    let mut config = config.with_client_auth_cert(chain, key).expect("the key matches");
     config.alpn_protocols = vec![b"h2".to_vec()];
     let stream = TcpStream::connect(address).await.expect("it listens");
     let name = ServerName::try_from("localhost").expect("a name");
@@ -139,7 +139,7 @@ async fn wrong_server((certificate, key): &(String, String)) -> String {
     let config = config.with_protocol_versions(&[&TLS13]).expect("TLS 1.3").with_no_client_auth();
     let chain = vec![CertificateDer::from_pem_slice(certificate.as_bytes()).expect("a certificate")];
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).expect("a key");
-    let acceptor = TlsAcceptor::from(Arc::new(config.with_single_cert(chain, key).expect("they fit")));
+    let acceptor = TlsAcceptor::from(Arc::new(config.with_single_cert(chain, key).expect("the key matches")));
     let port = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = port.local_addr().expect("bound").to_string();
     tokio::spawn(async move {
@@ -151,15 +151,15 @@ async fn wrong_server((certificate, key): &(String, String)) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_wrong_certificate_is_refused_on_both_sides_in_its_own_words() {
+async fn clients_and_servers_reject_each_invalid_certificate_with_a_specific_error() {
     let (ca, foreign) = (TestCa::new("ours"), TestCa::new("foreign"));
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let good = ca.certify(|_| {});
     let revoked = ca.certify(|params| params.serial_number = Some(SerialNumber::from(7)));
-    let node = folder(dir.path(), "node", &ca.pem, &good);
-    fs::write(node.join("crl.pem"), ca.revocation_list(SerialNumber::from(7))).expect("written");
-    let server = Server::with_tls(&node);
-    assert_eq!(refusal(&server.address, &ca.pem, &good).await, "accepted");
+    let server_tls = cert_dir(dir.path(), "node", &ca.pem, &good);
+    fs::write(server_tls.join("crl.pem"), ca.revocation_list(SerialNumber::from(7))).expect("written");
+    let server = Server::with_tls(&server_tls);
+    assert_eq!(try_certificate(&server.address, &ca.pem, &good).await, "accepted");
 
     let ended = ca.certify(|params| params.not_after = date_time_ymd(2020, 1, 1));
     let early = ca.certify(|params| params.not_before = date_time_ymd(2100, 1, 1));
@@ -194,20 +194,20 @@ async fn every_wrong_certificate_is_refused_on_both_sides_in_its_own_words() {
         ),
     ];
     for (what, certificate, by_server, by_client, by_owner) in table {
-        let told = refusal(&server.address, &ca.pem, certificate).await;
+        let told = try_certificate(&server.address, &ca.pem, certificate).await;
         assert!(told.contains(by_server), "{what}: {told}");
         if !by_client.is_empty() {
-            let told = status(&wrong_server(certificate).await, &node).exits(69);
+            let told = status(&wrong_server(certificate).await, &server_tls).exits(69);
             assert!(told.stderr.contains(&format!("remote certificate {by_client}")), "{what}: {told:?}");
         }
-        let own = folder(dir.path(), what, &ca.pem, certificate);
-        fs::copy(node.join("crl.pem"), own.join("crl.pem")).expect("copied");
+        let own = cert_dir(dir.path(), what, &ca.pem, certificate);
+        fs::copy(server_tls.join("crl.pem"), own.join("crl.pem")).expect("copied");
         let mut serve = raftlock(["serve", "--listen=127.0.0.1:0", "--peer-listen=127.0.0.1:0", "--tls"]);
         serve.arg(&own).arg("--data-dir").arg(dir.path().join("none"));
         finish(serve).exits(2).complains(&["--tls: ", "tls.crt: ", by_owner]);
     }
     // A client cannot know that the server distrusts its CA. It must report the server's alert immediately.
-    let stranger = folder(dir.path(), "stranger", &ca.pem, &foreign.certify(|_| {}));
+    let stranger = cert_dir(dir.path(), "stranger", &ca.pem, &foreign.certify(|_| {}));
     status(&server.address, &stranger)
         .exits(69)
         .complains(&["remote host rejected our certificate: unknown CA"]);
@@ -234,8 +234,8 @@ async fn every_wrong_certificate_is_refused_on_both_sides_in_its_own_words() {
 }
 
 #[test]
-fn cert_refuses_the_ca_of_another_program() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn the_cert_command_rejects_a_ca_created_by_another_tool() {
+    let dir = tempfile::tempdir().expect("a directory");
     let ca = TestCa::new("foreign");
     fs::write(dir.path().join("ca.crt"), &ca.pem).expect("written");
     fs::write(dir.path().join("ca.key"), ca.issuer.key().serialize_pem()).expect("written");
@@ -247,41 +247,41 @@ fn cert_refuses_the_ca_of_another_program() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_nodes_of_the_cluster_are_let_in_at_the_peer_port() {
-    let nodes = Processes::start_with_tls(1, &[]).await;
-    let read = |folder: &Path| {
-        let read = |file| fs::read_to_string(folder.join(file)).expect("it was made");
+async fn the_peer_port_accepts_only_servers_of_the_same_cluster() {
+    let cluster = Processes::start_with_tls(1, &[]).await;
+    let read = |dir: &Path| {
+        let read = |file| fs::read_to_string(dir.join(file)).expect("it was made");
         (read("ca.crt"), (read("tls.crt"), read("tls.key")))
     };
-    let (ca, of_node) = read(&nodes.tls("n1"));
-    let (_, of_client) = read(&nodes.tls("client"));
+    let (ca, of_server) = read(&cluster.tls("n1"));
+    let (_, of_client) = read(&cluster.tls("client"));
     let mut cert = raftlock(["cert", "--cluster-name=other", "--node=stranger"]);
     finish({
-        cert.arg(nodes.tls(""));
+        cert.arg(cluster.tls(""));
         cert
     })
     .exits(0);
-    let (_, of_stranger) = read(&nodes.tls("stranger"));
-    assert_eq!(refusal(&nodes.nodes[0].peer, &ca, &of_node).await, "accepted");
-    assert_eq!(refusal(&nodes.nodes[0].listen, &ca, &of_client).await, "accepted");
+    let (_, of_stranger) = read(&cluster.tls("stranger"));
+    assert_eq!(try_certificate(&cluster.servers[0].peer, &ca, &of_server).await, "accepted");
+    assert_eq!(try_certificate(&cluster.servers[0].listen, &ca, &of_client).await, "accepted");
     for certificate in [of_client, of_stranger] {
-        assert_ne!(refusal(&nodes.nodes[0].peer, &ca, &certificate).await, "accepted");
+        assert_ne!(try_certificate(&cluster.servers[0].peer, &ca, &certificate).await, "accepted");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_without_a_certificate_does_not_join() {
-    let nodes = Processes::start_with_tls(1, &[]).await;
-    let dir = tempfile::tempdir().expect("a folder");
-    let node = |name: &str| {
-        let node = Node::builder().bind("127.0.0.1:0").seeds([&nodes.nodes[0].peer]).name(name);
-        node.data_dir(dir.path().join(name)).allow_volatile_data(true).ballast_bytes(0)
+async fn a_server_without_a_certificate_cannot_join() {
+    let cluster = Processes::start_with_tls(1, &[]).await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let server = |name: &str| {
+        let server = Node::builder().bind("127.0.0.1:0").seeds([&cluster.servers[0].peer]).name(name);
+        server.data_dir(dir.path().join(name)).allow_volatile_data(true).ballast_bytes(0)
     };
-    let stranger = node("stranger").start().await.expect("it starts");
-    let member = node("member").tls(nodes.tls("n1")).start().await.expect("it starts");
+    let stranger = server("stranger").start().await.expect("it starts");
+    let member = server("member").tls(cluster.tls("n1")).start().await.expect("it starts");
     member.ready().await;
     member.client().lock("a").await.expect("granted").release().await.expect("released");
-    let members = nodes.status(0).await.expect("it serves").members;
+    let members = cluster.status(0).await.expect("it serves").members;
     let names: BTreeSet<&str> = members.iter().map(|member| &*member.name).collect();
     assert_eq!(names, BTreeSet::from(["member", "n1"]));
     assert!(!stranger.status().ready);
@@ -290,67 +290,67 @@ async fn a_node_without_a_certificate_does_not_join() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_wrong_about_tls_is_told_at_once() {
-    let nodes = Processes::start_with_tls(1, &[]).await;
+async fn a_mismatch_between_tls_and_plaintext_is_reported_immediately() {
+    let cluster = Processes::start_with_tls(1, &[]).await;
     let plain = Server::start();
     // The commands must not retry. If they did, their errors would contain "within 5s".
     let mut lock = raftlock(["lock", "x", "--endpoints", &plain.address, "--tls"]);
-    lock.arg(nodes.tls("client"));
+    lock.arg(cluster.tls("client"));
     let told = finish(lock).exits(69).complains(&["remote host is not using TLS", "nothing was done"]);
     assert!(!told.stderr.contains("unknown") && !told.stderr.contains("within"), "{told:?}");
-    let lock = raftlock(["lock", "x", "--endpoints", &nodes.nodes[0].listen]);
+    let lock = raftlock(["lock", "x", "--endpoints", &cluster.servers[0].listen]);
     let told = finish(lock).exits(69).complains(&["the server requires TLS", "nothing was done"]);
     assert!(!told.stderr.contains("unknown") && !told.stderr.contains("within"), "{told:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn handshakes_are_counted_by_what_to_do_about_them() {
-    let nodes = Processes::start_with_tls(1, &[]).await;
-    let address = &nodes.nodes[0].listen;
+async fn handshakes_are_counted_by_result_and_rejections_are_logged() {
+    let cluster = Processes::start_with_tls(1, &[]).await;
+    let address = &cluster.servers[0].listen;
     finish(raftlock(["status", "--endpoints", address])).exits(69);
-    status(address, nodes.ca_only().path()).exits(69);
-    let (dir, foreign) = (tempfile::tempdir().expect("a folder"), TestCa::new("foreign"));
-    status(address, &folder(dir.path(), "stranger", &foreign.pem, &foreign.certify(|_| {}))).exits(69);
+    status(address, cluster.ca_only().path()).exits(69);
+    let (dir, foreign) = (tempfile::tempdir().expect("a directory"), TestCa::new("foreign"));
+    status(address, &cert_dir(dir.path(), "stranger", &foreign.pem, &foreign.certify(|_| {}))).exits(69);
     // The server closes the connection of a client that sends nothing.
     let _silent = TcpStream::connect(address).await.expect("it listens");
     for result in ["ok", "no_tls", "certificate", "refused", "broken"] {
         let start = format!("raftlock_tls_handshakes_total{{port=\"public\",result=\"{result}\"}} ");
         eventually(&start, async || {
-            let page = nodes.get(0, "/metrics").await.1;
+            let page = cluster.get(0, "/metrics").await.1;
             let count = page.lines().find_map(|line| line.strip_prefix(&start)).expect("it is there");
             (count != "0").then_some(())
         })
         .await;
     }
     // The log identifies a rejected client by its address and certificate names, but is limited to one such line per second.
-    let ours = fs::read_to_string(nodes.ca_only().path().join("ca.crt")).expect("a CA");
-    let stranger = folder(dir.path(), "refused", &ours, &foreign.certify(|_| {}));
+    let ours = fs::read_to_string(cluster.ca_only().path().join("ca.crt")).expect("a CA");
+    let stranger = cert_dir(dir.path(), "refused", &ours, &foreign.certify(|_| {}));
     eventually("the log names it", async || {
         status(address, &stranger).exits(69);
-        let log = nodes.log(0);
-        let refused = log.lines().find(|line| line.contains("names=\"localhost"))?;
-        assert!(refused.contains("WARN audit: a TLS handshake failed address=127.0.0.1"), "{refused}");
+        let log = cluster.log(0);
+        let rejected = log.lines().find(|line| line.contains("names=\"localhost"))?;
+        assert!(rejected.contains("WARN audit: a TLS handshake failed address=127.0.0.1"), "{rejected}");
         Some(())
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_end_of_a_clients_certificate_is_told_before_it_comes() {
-    let rights = tempfile::NamedTempFile::new().expect("a file");
-    fs::write(rights.path(), "[client]\nobserve = true\n[late]\n").expect("written");
-    let path = rights.path().to_str().expect("ASCII");
-    let nodes = Processes::start_with_tls(1, &["--auth", path]).await;
-    status(&nodes.nodes[0].listen, &nodes.tls("client")).exits(0);
-    let mut teams = raftlock(["teams", "--endpoints", &nodes.nodes[0].listen, "--tls"]);
-    teams.arg(nodes.tls("client"));
-    let table = finish(teams).exits(0).stdout;
+async fn the_expiry_time_of_a_client_certificate_is_reported() {
+    let acl = tempfile::NamedTempFile::new().expect("a file");
+    fs::write(acl.path(), "[client]\nobserve = true\n[late]\n").expect("written");
+    let path = acl.path().to_str().expect("ASCII");
+    let cluster = Processes::start_with_tls(1, &["--auth", path]).await;
+    status(&cluster.servers[0].listen, &cluster.tls("client")).exits(0);
+    let mut usage = raftlock(["teams", "--endpoints", &cluster.servers[0].listen, "--tls"]);
+    usage.arg(cluster.tls("client"));
+    let table = finish(usage).exits(0).stdout;
     let ends = |name: &str| {
         table.lines().any(|line| line.starts_with(&format!("{name} ")) && line.trim_end().ends_with(" days"))
     };
     assert!(ends("client") && !ends("late"), "{table}");
     let metric = "raftlock_principal_tls_not_after_timestamp_seconds{principal=";
-    let page = nodes.get(0, "/metrics").await.1;
+    let page = cluster.get(0, "/metrics").await.1;
     assert_eq!(page.lines().filter(|line| line.starts_with(metric)).count(), 1, "{page}");
 }
 
@@ -361,8 +361,8 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    pub fn new(folder: &Path, address: &str) -> Dialer {
-        let config = TlsFiles::read(folder).and_then(|files| files.client_config()).expect("sound files");
+    pub fn new(dir: &Path, address: &str) -> Dialer {
+        let config = TlsFiles::read(dir).and_then(|files| files.client_config()).expect("valid files");
         Dialer { config, address: address.to_owned() }
     }
 
@@ -389,16 +389,16 @@ impl Dialer {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn connections_that_stop_before_a_call_are_closed_and_delay_nobody() {
-    stop_before_a_call().await;
+async fn stalled_connections_are_closed_and_do_not_delay_other_clients() {
+    stall_connections().await;
 }
 
 /// Stalls connections before, during and after their handshakes. Returns how long another client then took to connect, and how
 /// much longer the server took to close the stalled connections.
-pub async fn stop_before_a_call() -> (Duration, Duration) {
+pub async fn stall_connections() -> (Duration, Duration) {
     const OF_EACH_KIND: usize = 100;
-    let nodes = Processes::start_with_tls(1, &[]).await;
-    let dialer = Dialer::new(&nodes.tls("client"), &nodes.nodes[0].listen);
+    let cluster = Processes::start_with_tls(1, &[]).await;
+    let dialer = Dialer::new(&cluster.tls("client"), &cluster.servers[0].listen);
     let hello = dialer.hello();
     let mut silent = Vec::new();
     // A server that waited for each handshake to time out would take 25 minutes.
@@ -414,7 +414,7 @@ pub async fn stop_before_a_call() -> (Duration, Duration) {
     };
     soon("all are accepted", open).await;
     let began = tokio::time::Instant::now();
-    let connected = client(&nodes, &nodes.tls("client")).await;
+    let connected = client(&cluster, &cluster.tls("client")).await;
     let connecting = began.elapsed();
     let guard = connected.expect("accepted").lock("a").await.expect("granted");
     let closed = silent.iter_mut().map(|connection| async {
@@ -442,48 +442,48 @@ async fn hold(client: &Client, name: &str) -> LockGuard {
 }
 
 /// Writes the CAs in `cas` into the `ca.crt` of each server and client.
-fn trust(nodes: &Processes, cas: &[&str]) {
+fn trust(cluster: &Processes, cas: &[&str]) {
     let all: String =
-        cas.iter().map(|ca| fs::read_to_string(nodes.tls(ca).join("ca.crt")).expect("it was made")).collect();
+        cas.iter().map(|ca| fs::read_to_string(cluster.tls(ca).join("ca.crt")).expect("it was made")).collect();
     for name in ["n1", "n2", "n3", "client"] {
-        fs::write(nodes.tls(name).join("ca.crt"), &all).expect("written");
+        fs::write(cluster.tls(name).join("ca.crt"), &all).expect("written");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_ca_takes_over_without_a_restart() {
-    let nodes = Processes::start_with_tls(3, PATIENT).await;
-    let old = nodes.tls("old-client");
-    fs::create_dir(&old).expect("a folder");
+    let cluster = Processes::start_with_tls(3, PATIENT).await;
+    let old = cluster.tls("old-client");
+    fs::create_dir(&old).expect("a directory");
     for file in ["ca.crt", "tls.crt", "tls.key"] {
-        fs::copy(nodes.tls("client").join(file), old.join(file)).expect("copied");
+        fs::copy(cluster.tls("client").join(file), old.join(file)).expect("copied");
     }
-    let connected = client(&nodes, &nodes.tls("client")).await.expect("it has a certificate");
+    let connected = client(&cluster, &cluster.tls("client")).await.expect("it has a certificate");
     let (guard, load) = (hold(&connected, "held").await, load(connected.clone()));
 
-    nodes.certify("new");
-    trust(&nodes, &["", "new"]);
-    eventually("all nodes use the new file", async || {
+    cluster.certify("new");
+    trust(&cluster, &["", "new"]);
+    eventually("all servers use the new file", async || {
         for at in 0..3 {
             // A server checks for new files when it accepts a connection.
-            nodes.status(at).await?;
+            cluster.status(at).await?;
         }
-        (0..3).all(|at| nodes.log(at).contains("reloaded TLS certificates")).then_some(())
+        (0..3).all(|at| cluster.log(at).contains("reloaded TLS certificates")).then_some(())
     })
     .await;
     for name in ["n1", "n2", "n3", "client"] {
         for file in ["tls.crt", "tls.key"] {
-            fs::copy(nodes.tls("new").join(name).join(file), nodes.tls(name).join(file)).expect("copied");
+            fs::copy(cluster.tls("new").join(name).join(file), cluster.tls(name).join(file)).expect("copied");
         }
     }
-    trust(&nodes, &["new"]);
-    eventually("the old CA is refused", async || {
-        let refused = client(&nodes, &old).await.err()?;
-        refused.to_string().contains("certificate").then_some(())
+    trust(&cluster, &["new"]);
+    eventually("the old CA is rejected", async || {
+        let rejected = client(&cluster, &old).await.err()?;
+        rejected.to_string().contains("certificate").then_some(())
     })
     .await;
-    nodes.hand_over(nodes.leader().await).await;
-    client(&nodes, &nodes.tls("client")).await.expect("it has a new certificate");
+    cluster.hand_over(cluster.leader().await).await;
+    client(&cluster, &cluster.tls("client")).await.expect("it has a new certificate");
     assert!(guard.is_held() && !load.is_finished());
     guard.release().await.expect("it was held all the time");
     load.abort();
@@ -491,66 +491,66 @@ async fn a_new_ca_takes_over_without_a_restart() {
 
 /// Kubernetes updates the files of a Secret by swapping a symlink.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_folder_is_replaced_at_once_and_files_that_do_not_fit_change_nothing() {
-    let nodes = Processes::start_with_tls(1, &[]).await;
-    let (folder, first) = (nodes.tls("n1"), nodes.tls("first"));
-    let lead_to = |target: &Path| {
-        let link = nodes.tls("link");
+async fn a_swapped_certificate_directory_is_reloaded_unless_its_files_are_invalid() {
+    let cluster = Processes::start_with_tls(1, &[]).await;
+    let (dir, first) = (cluster.tls("n1"), cluster.tls("first"));
+    let link_to = |target: &Path| {
+        let link = cluster.tls("link");
         symlink(target, &link).expect("a link");
-        fs::rename(link, &folder).expect("replaced");
+        fs::rename(link, &dir).expect("replaced");
     };
-    fs::rename(&folder, &first).expect("moved");
-    lead_to(&first);
+    fs::rename(&dir, &first).expect("moved");
+    link_to(&first);
     let metric = async |name: &str| {
-        let page = nodes.get(0, "/metrics").await.1;
+        let page = cluster.get(0, "/metrics").await.1;
         page.lines().find_map(|line| line.strip_prefix(name)).expect("it is there").trim().to_owned()
     };
     let (end, failed) = ("raftlock_tls_not_after_timestamp_seconds", "raftlock_reload_failed{file=\"tls\"}");
     let before = (metric(end).await, metric(failed).await);
     assert_eq!(before.1, "0");
 
-    let wrong = nodes.tls("wrong");
-    fs::create_dir(&wrong).expect("a folder");
+    let wrong = cluster.tls("wrong");
+    fs::create_dir(&wrong).expect("a directory");
     for (file, from) in [("ca.crt", "first"), ("tls.crt", "first"), ("tls.key", "client")] {
-        fs::copy(nodes.tls(from).join(file), wrong.join(file)).expect("copied");
+        fs::copy(cluster.tls(from).join(file), wrong.join(file)).expect("copied");
     }
-    lead_to(&wrong);
+    link_to(&wrong);
     eventually("the metric says so", async || (metric(failed).await == "1").then_some(())).await;
     assert_eq!(metric(end).await, before.0, "the old certificate is in use");
 
     // The new certificate is issued at least a second after the old one, so its expiry time differs.
-    fs::remove_file(&folder).expect("a link");
-    nodes.certify("");
+    fs::remove_file(&dir).expect("a link");
+    cluster.certify("");
     eventually("the new certificate is in use", async || (metric(end).await != before.0).then_some(())).await;
     assert_eq!(metric(failed).await, "0");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_running_cluster_changes_over_to_tls() {
-    let mut nodes = Processes::start(3, &[]).await;
-    let plain = Client::connect(nodes.endpoints()).await.expect("it serves");
+async fn a_running_cluster_migrates_to_tls() {
+    let mut cluster = Processes::start(3, &[]).await;
+    let plain = Client::connect(cluster.endpoints()).await.expect("it serves");
     let (guard, plain_load) = (hold(&plain, "plain").await, load(plain.clone()));
-    nodes.certify("");
+    cluster.certify("");
     for at in 0..3 {
-        nodes.terminate(at).await;
-        nodes.use_tls(at, &["--tls-optional"]);
-        nodes.spawn(at);
-        nodes.ready().await;
+        cluster.terminate(at).await;
+        cluster.use_tls(at, &["--tls-optional"]);
+        cluster.spawn(at);
+        cluster.ready().await;
     }
-    let secure = client(&nodes, &nodes.tls("client")).await.expect("it has a certificate");
+    let secure = client(&cluster, &cluster.tls("client")).await.expect("it has a certificate");
     assert!(guard.is_held() && !plain_load.is_finished());
     guard.release().await.expect("it was held all the time");
     plain_load.abort();
 
     let (guard, load) = (hold(&secure, "secure").await, load(secure.clone()));
     for at in 0..3 {
-        nodes.terminate(at).await;
-        nodes.use_tls(at, &[]);
-        nodes.spawn(at);
-        nodes.ready().await;
+        cluster.terminate(at).await;
+        cluster.use_tls(at, &[]);
+        cluster.spawn(at);
+        cluster.ready().await;
     }
     assert!(guard.is_held() && !load.is_finished());
     guard.release().await.expect("it was held all the time");
     load.abort();
-    assert!(Client::connect(nodes.endpoints()).await.is_err(), "there is no way in without TLS");
+    assert!(Client::connect(cluster.endpoints()).await.is_err(), "there is no way in without TLS");
 }

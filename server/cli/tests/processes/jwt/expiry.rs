@@ -43,9 +43,9 @@ async fn has_waiters(sdk: &Client, name: &str, count: usize) {
 async fn streams_end_with_unavailable_and_their_connection_closes() {
     let key = SigningKey::p256();
     let files = IssuerFiles::new(ISSUER, &[&key]);
-    let nodes = files.start(1).await;
+    let cluster = files.start(1).await;
     let exp = unix_now() + LIFETIME_SECONDS;
-    let mut client = connect(&nodes.endpoints(), &key.sign(&claims(ISSUER, exp))).await;
+    let mut client = connect(&cluster.endpoints(), &key.sign(&claims(ISSUER, exp))).await;
     let watch = client.watch(WatchRequest { what: Some(What::ResourceId("job".to_owned())) }).await;
     let session = client.session(stream::pending::<SessionRequest>()).await;
 
@@ -68,10 +68,10 @@ async fn the_sdk_sends_no_expired_token_on_its_standby_connection() {
 async fn verifications_of_a_reconnect() -> u64 {
     let key = SigningKey::p256();
     let files = IssuerFiles::new(ISSUER, &[&key]);
-    let (nodes, token_file) = (files.start(3).await, files.path("token"));
-    let (leader, exp) = (nodes.leader().await, unix_now() + LIFETIME_SECONDS);
+    let (cluster, token_file) = (files.start(3).await, files.path("token"));
+    let (leader, exp) = (cluster.leader().await, unix_now() + LIFETIME_SECONDS);
     replace_file(&token_file, &key.sign(&claims(ISSUER, exp)));
-    let endpoints = [leader, (leader + 1) % 3].map(|at| nodes.nodes[at].listen.clone()).join(",");
+    let endpoints = [leader, (leader + 1) % 3].map(|at| cluster.servers[at].listen.clone()).join(",");
     let sdk = Client::builder()
         .endpoints(endpoints)
         .auth_token_file(&token_file)
@@ -81,22 +81,22 @@ async fn verifications_of_a_reconnect() -> u64 {
     let held = sdk.lock("job").await.expect("free");
     sleep_until_unix(exp - 2).await;
     replace_file(&token_file, &lasting_token(&key));
-    let before = verifications(&nodes).await;
+    let before = verifications(&cluster).await;
 
-    eventually("the SDK reconnects", async || (verifications(&nodes).await > before).then_some(())).await;
+    eventually("the SDK reconnects", async || (verifications(&cluster).await > before).then_some(())).await;
     assert!(sdk.holds("job", held.token()).await.expect("it serves"));
-    verifications(&nodes).await - before
+    verifications(&cluster).await - before
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_waiting_call_keeps_its_place_for_a_retry_with_a_new_token() {
+async fn a_waiting_call_keeps_its_queue_position_for_a_retry_with_a_new_token() {
     let key = SigningKey::p256();
     let files = IssuerFiles::new(ISSUER, &[&key]);
-    let nodes = files.start(3).await;
-    let (leader, sdk) = (nodes.leader().await, Client::connect(nodes.endpoints()).await.expect("it serves"));
+    let cluster = files.start(3).await;
+    let (leader, sdk) = (cluster.leader().await, Client::connect(cluster.endpoints()).await.expect("it serves"));
     let cases = [leader, (leader + 1) % 3].into_iter().flat_map(|at| [(at, 0), (at, 300_000)]);
     join_all(cases.map(async |(at, answer_ms)| {
-        let (name, address) = (format!("job-{at}-{answer_ms}"), &nodes.nodes[at].listen);
+        let (name, address) = (format!("job-{at}-{answer_ms}"), &cluster.servers[at].listen);
         let held = sdk.lock(&name).await.expect("free");
         let request = LockRequest {
             resource_id: name.clone(),

@@ -17,22 +17,22 @@ async fn a_server_starts_without_keys_and_an_invalid_file_keeps_the_previous_one
     let (key, next) = (SigningKey::rsa(), SigningKey::p256());
     let files = IssuerFiles::new(ISSUER, &[]);
     std::fs::remove_file(files.jwks()).expect("removed");
-    let nodes = files.start(1).await;
-    let address = nodes.endpoints();
+    let cluster = files.start(1).await;
+    let address = cluster.endpoints();
     let rejection =
         get(&mut connect(&address, &lasting_token(&key)).await, "job").await.expect_err("no keys");
     assert_eq!(rejection.code(), Code::Unavailable, "another server may have them: {rejection}");
     assert!(rejection.message().contains("failed to load the JWKS file"), "{rejection}");
-    assert_eq!(metric(&nodes, 0, RELOAD_FAILED).await, 1);
+    assert_eq!(metric(&cluster, 0, RELOAD_FAILED).await, 1);
 
     publish(&files.jwks(), &[&key]);
     let mut client = connect(&address, &lasting_token(&key)).await;
     reloading(async || get(&mut client, "job").await).await.expect("the unknown key causes a reload");
-    assert_eq!(metric(&nodes, 0, RELOAD_FAILED).await, 0);
+    assert_eq!(metric(&cluster, 0, RELOAD_FAILED).await, 0);
 
     replace_file(&files.jwks(), "{\"keys\": [");
-    eventually("the alert fires", async || (metric(&nodes, 0, RELOAD_FAILED).await == 1).then_some(())).await;
-    eventually("it is logged", async || nodes.log(0).contains("the previous keys stay in use").then_some(()))
+    eventually("the alert fires", async || (metric(&cluster, 0, RELOAD_FAILED).await == 1).then_some(())).await;
+    eventually("it is logged", async || cluster.log(0).contains("the previous keys stay in use").then_some(()))
         .await;
     get(&mut client, "job").await.expect("a cached token");
     let uncached = key.sign(&claims(ISSUER, u32::MAX.into()));
@@ -47,14 +47,14 @@ async fn a_server_starts_without_keys_and_an_invalid_file_keeps_the_previous_one
 async fn a_token_is_verified_once_for_all_calls_and_connections() {
     let key = SigningKey::rsa();
     let files = IssuerFiles::new(ISSUER, &[&key]);
-    let (nodes, token) = (files.start(1).await, lasting_token(&key));
+    let (cluster, token) = (files.start(1).await, lasting_token(&key));
     for _ in 0..3 {
-        let mut client = connect(&nodes.endpoints(), &token).await;
+        let mut client = connect(&cluster.endpoints(), &token).await;
         for _ in 0..10 {
             get(&mut client, "job").await.expect("accepted");
         }
     }
-    assert_eq!(verifications(&nodes).await, 1);
+    assert_eq!(verifications(&cluster).await, 1);
 }
 
 #[test]
@@ -87,9 +87,9 @@ async fn a_wildcard_subject_grants_nothing_and_gets_a_warning() {
     finish(raftlock(["check".into(), files.path("auth.toml")]))
         .exits(0)
         .complains(&["[all] subject", warning]);
-    let nodes = files.start(1).await;
-    eventually("the server warns", async || nodes.log(0).contains(warning).then_some(())).await;
-    let rejection = get(&mut connect(&nodes.endpoints(), &lasting_token(&key)).await, "job").await;
+    let cluster = files.start(1).await;
+    eventually("the server warns", async || cluster.log(0).contains(warning).then_some(())).await;
+    let rejection = get(&mut connect(&cluster.endpoints(), &lasting_token(&key)).await, "job").await;
     assert_eq!(rejection.expect_err("no principal matches").code(), Code::Unauthenticated);
 }
 
@@ -97,13 +97,13 @@ async fn a_wildcard_subject_grants_nothing_and_gets_a_warning() {
 async fn elect_waits_for_a_key_that_is_not_in_the_file_yet() {
     let (old, new) = (SigningKey::p256(), SigningKey::p256());
     let files = IssuerFiles::new(ISSUER, &[&old]);
-    let nodes = files.start(1).await;
-    let mut elect = raftlock(["elect", "job", "--endpoints", &nodes.endpoints(), "--", "echo", "elected"]);
+    let cluster = files.start(1).await;
+    let mut elect = raftlock(["elect", "job", "--endpoints", &cluster.endpoints(), "--", "echo", "elected"]);
     elect.env("RAFTLOCK_AUTH_TOKEN", lasting_token(&new));
     let elect = Running::printing(elect);
     // Longer than any timeout for a client's first connection.
     tokio::time::sleep(Duration::from_secs(12)).await;
-    nodes.until_logged("is not in the JWKS file").await;
+    cluster.until_logged("is not in the JWKS file").await;
     publish(&files.jwks(), &[&old, &new]);
     elect.line(|line| (line == "elected").then_some(()));
 }

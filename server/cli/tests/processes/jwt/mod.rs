@@ -61,10 +61,10 @@ impl IssuerFiles {
     }
 
     pub async fn start(&self, count: usize) -> Processes {
-        let mut nodes = self.servers(count);
-        (0..count).for_each(|at| nodes.spawn(at));
-        nodes.ready().await;
-        nodes
+        let mut cluster = self.servers(count);
+        (0..count).for_each(|at| cluster.spawn(at));
+        cluster.ready().await;
+        cluster
     }
 }
 
@@ -99,12 +99,12 @@ async fn reloading<T: Debug>(mut call: impl AsyncFnMut() -> T) -> T {
     .await
 }
 
-async fn metric(nodes: &Processes, at: usize, name: &str) -> u64 {
-    http::metric(&nodes.http(at), name).await
+async fn metric(cluster: &Processes, at: usize, name: &str) -> u64 {
+    http::metric(&cluster.http(at), name).await
 }
 
 /// How many signatures all servers have checked.
-async fn verifications(nodes: &Processes) -> u64 {
-    let each = (0..nodes.nodes.len()).map(|at| metric(nodes, at, "raftlock_jwt_verifications_total"));
+async fn verifications(cluster: &Processes) -> u64 {
+    let each = (0..cluster.servers.len()).map(|at| metric(cluster, at, "raftlock_jwt_verifications_total"));
     join_all(each).await.into_iter().sum()
 }

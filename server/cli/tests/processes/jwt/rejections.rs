@@ -91,15 +91,15 @@ async fn invalid_tokens_are_rejected_with_their_cause_and_no_token_is_logged() {
     let (key, foreign) = (SigningKey::rsa(), SigningKey::rsa());
     let files = IssuerFiles::new(ISSUER, &[&key]);
     publish(&files.path("other.json"), &[&foreign]);
-    let mut nodes = files.servers(1);
-    let node = &mut nodes.nodes[0];
-    node.args.push(format!("--jwks={OTHER_ISSUER}={}", files.path("other.json").display()));
-    nodes.spawn_with(0, |serve| {
+    let mut cluster = files.servers(1);
+    let server = &mut cluster.servers[0];
+    server.args.push(format!("--jwks={OTHER_ISSUER}={}", files.path("other.json").display()));
+    cluster.spawn_with(0, |serve| {
         serve.env("RAFTLOCK_LOG", "trace,openraft=warn");
     });
-    nodes.ready().await;
+    cluster.ready().await;
 
-    let (address, bait) = (nodes.endpoints(), TcpListener::bind("127.0.0.1:0").expect("a free port"));
+    let (address, bait) = (cluster.endpoints(), TcpListener::bind("127.0.0.1:0").expect("a free port"));
     let invalid =
         invalid_tokens(&key, &foreign, &format!("http://{}/keys", bait.local_addr().expect("bound")));
     for (token, cause) in &invalid {
@@ -131,14 +131,14 @@ async fn invalid_tokens_are_rejected_with_their_cause_and_no_token_is_logged() {
     // Go and Node.js clients do not mark the header as sensitive. It must not appear in the log even then.
     let mut plain = tonic::Request::new(ListLocksRequest::default());
     plain.metadata_mut().insert("authorization", format!("Bearer {valid}").parse().expect("ASCII"));
-    let channel = nodes.channel(0).await.expect("it serves");
+    let channel = cluster.channel(0).await.expect("it serves");
     RaftLockClient::new(channel).list_locks(plain).await.expect("accepted");
     let mut run = raftlock(["run", "job", "--endpoints", &address, "--", "true"]);
     run.env("RAFTLOCK_AUTH_TOKEN", &valid).env("RAFTLOCK_LOG", "trace");
     assert_not_logged(&finish(run).exits(0).stderr, &valid);
 
-    assert_eq!(nodes.terminate(0).await, Some(0));
+    assert_eq!(cluster.terminate(0).await, Some(0));
     let has_all = |log: &String| log.contains("TRACE") && log.contains("h2::") && log.contains("refused");
-    let log = eventually("the log has trace lines", async || Some(nodes.log(0)).filter(has_all)).await;
+    let log = eventually("the log has trace lines", async || Some(cluster.log(0)).filter(has_all)).await;
     invalid.iter().map(|(token, _)| token).chain([&valid]).for_each(|token| assert_not_logged(&log, token));
 }

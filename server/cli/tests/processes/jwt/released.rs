@@ -13,19 +13,19 @@ use super::rotation::TokenRotation;
 use crate::cli_support::Running;
 
 /// Waits for a line that contains `text`, without blocking the task that refreshes the token file.
-async fn line_with(program: Running, text: String) -> (Running, String) {
+async fn line_with(process: Running, text: String) -> (Running, String) {
     let read = move || {
-        let line = program.line(|line| line.contains(&text).then(|| line.to_owned()));
-        (program, line)
+        let line = process.line(|line| line.contains(&text).then(|| line.to_owned()));
+        (process, line)
     };
     spawn_blocking(read).await.expect("the line is printed")
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a released binary: .ci/run upgrade"]
-async fn a_released_sdk_keeps_its_lock_its_place_and_its_watch() {
+async fn a_released_sdk_keeps_its_lock_queue_position_and_watch() {
     let mut rotation = TokenRotation::start().await;
-    let sdk = Client::connect(rotation.nodes.endpoints()).await.expect("it serves");
+    let sdk = Client::connect(rotation.cluster.endpoints()).await.expect("it serves");
     let has = async |name: &str, holders: usize, waiters: usize| {
         let state = async || {
             sdk.get(name).await.ok().filter(|it| (it.holders.len(), it.waiters.len()) == (holders, waiters))
@@ -66,7 +66,7 @@ async fn a_released_sdk_keeps_its_lock_its_place_and_its_watch() {
             );
             holder.close_stdin();
             let (_waiter, granted) = line_with(waiter, "token".to_owned()).await;
-            assert!(!second.is_finished(), "{name}: the waiter lost its place");
+            assert!(!second.is_finished(), "{name}: the waiter lost its queue position");
             let granted: Value = serde_json::from_str(&granted).expect("JSON");
             line_with(watch, granted["token"].as_str().expect("a fencing token").to_owned()).await;
             assert!(spawn_blocking(move || holder.wait()).await.expect("it exits").success(), "{name}");

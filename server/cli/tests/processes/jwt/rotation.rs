@@ -22,7 +22,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Three servers, and the token file for their clients.
 pub struct TokenRotation {
-    pub nodes: Processes,
+    pub cluster: Processes,
     pub token_file: PathBuf,
     files: IssuerFiles,
     key: SigningKey,
@@ -37,15 +37,15 @@ impl TokenRotation {
         });
         let files =
             IssuerFiles::new(&std::env::var("JWT_ISSUER").unwrap_or_else(|_| ISSUER.to_owned()), &[&key]);
-        let (nodes, token_file) = (files.start(3).await, files.path("token"));
-        TokenRotation { nodes, token_file, files, key, exp: Cell::new(0) }
+        let (cluster, token_file) = (files.start(3).await, files.path("token"));
+        TokenRotation { cluster, token_file, files, key, exp: Cell::new(0) }
     }
 
     /// Endpoints for three clients: only the leader, only a follower, and all servers.
     pub async fn endpoint_choices(&self) -> [String; 3] {
-        let leader = self.nodes.leader().await;
-        let only = |at: usize| self.nodes.nodes[at % 3].listen.clone();
-        [only(leader), only(leader + 1), self.nodes.endpoints()]
+        let leader = self.cluster.leader().await;
+        let only = |at: usize| self.cluster.servers[at % 3].listen.clone();
+        [only(leader), only(leader + 1), self.cluster.endpoints()]
     }
 
     /// Keeps the token file current until `work` is done.
@@ -99,7 +99,7 @@ impl TokenRotation {
     /// Waits until each server has loaded this many versions of the JWKS file.
     async fn wait_for_loads(&self, count: usize) {
         for at in 0..3 {
-            let loads = || self.nodes.log(at).matches("loaded the JWKS file").count();
+            let loads = || self.cluster.log(at).matches("loaded the JWKS file").count();
             eventually("the server loads the keys", async || (loads() == count).then_some(())).await;
         }
     }

@@ -136,18 +136,18 @@ impl Drop for Driver {
 
 /// Starts a cluster, a driver, and a Rust SDK client.
 pub async fn start(servers: usize) -> (Processes, Driver, Client) {
-    let nodes = Processes::start(servers, &[]).await;
-    let (driver, sdk) = (Driver::start(&nodes.endpoints()).await, sdk(&nodes).await);
-    (nodes, driver, sdk)
+    let cluster = Processes::start(servers, &[]).await;
+    let (driver, sdk) = (Driver::start(&cluster.endpoints()).await, sdk(&cluster).await);
+    (cluster, driver, sdk)
 }
 
-pub async fn sdk(nodes: &Processes) -> Client {
-    Client::connect(nodes.endpoints()).await.expect("it serves")
+pub async fn sdk(cluster: &Processes) -> Client {
+    Client::connect(cluster.endpoints()).await.expect("it serves")
 }
 
 /// Waits until the cluster has exactly `count` waiters.
-pub async fn waiters(nodes: &Processes, count: usize) {
-    let leader = nodes.leader().await;
-    let are_there = async || (nodes.status(leader).await?.waiters == count as u64).then_some(());
+pub async fn waiters(cluster: &Processes, count: usize) {
+    let leader = cluster.leader().await;
+    let are_there = async || (cluster.status(leader).await?.waiters == count as u64).then_some(());
     eventually(&format!("{count} wait"), are_there).await;
 }

@@ -19,11 +19,11 @@ async fn duration(driver: &mut Driver, words: &str) -> u128 {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn the_hook_gets_wait_times_hold_times_and_skipped_jobs() {
-    let nodes = Processes::start(1, &[]).await;
-    let (mut driver, sdk) = (observed(&nodes.endpoints()).await, sdk(&nodes).await);
+    let cluster = Processes::start(1, &[]).await;
+    let (mut driver, sdk) = (observed(&cluster.endpoints()).await, sdk(&cluster).await);
     let (began, busy) = (tokio::time::Instant::now(), sdk.lock("job").await.expect("free"));
     driver.tell("1", "lock job");
-    waiters(&nodes, 1).await;
+    waiters(&cluster, 1).await;
     // This attempt times out without an event, and makes the first command wait at least 300 ms.
     driver.ask("2", "lock job wait=300", "busy").await;
     busy.release().await.expect("released");
@@ -47,13 +47,13 @@ async fn the_hook_gets_wait_times_hold_times_and_skipped_jobs() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn a_loss_is_reported_once_and_logged_with_its_cause() {
-    let nodes = Processes::start(1, &[]).await;
-    let mut driver = observed(&nodes.endpoints()).await;
+    let cluster = Processes::start(1, &[]).await;
+    let mut driver = observed(&cluster.endpoints()).await;
     for (cause, options) in [("revoked", ""), ("max_hold", "max=300"), ("expired", "renew=0")] {
         let name = format!("job-{cause}");
         let token = driver.number(cause, format!("lock {name} ttl=3000 {options}").trim_end(), "held").await;
         if cause == "revoked" {
-            finish(raftlock(["revoke", &name, "--endpoints", &nodes.endpoints()])).exits(0);
+            finish(raftlock(["revoke", &name, "--endpoints", &cluster.endpoints()])).exits(0);
         }
         assert_eq!(driver.eventually_says(cause, "lost").await, cause);
         driver.ask(cause, "release", "released").await;
@@ -81,19 +81,19 @@ async fn a_loss_names_the_rejected_auth_token_without_revealing_it() {
         .and_then(|()| std::fs::rename(&new, &acl))
         .expect("written");
     };
-    let (token, hash) = raftlock_server::rights::new_token();
+    let (token, hash) = raftlock_server::auth::new_token();
     // The last renewal before expiry has a short deadline. If it times out before it is rejected, the client rightly reports the
     // timeout as the cause, and the test tries again.
     eventually("a loss names the auth token", async || {
         admit(&hash);
-        let nodes = Processes::start(1, &[&format!("--auth={}", acl.display())]).await;
+        let cluster = Processes::start(1, &[&format!("--auth={}", acl.display())]).await;
         let variables = [("DRIVER_EVENTS", "print"), ("RAFTLOCK_AUTH_TOKEN", &token)];
-        let mut driver = Driver::configured(&nodes.endpoints(), &variables).await;
+        let mut driver = Driver::configured(&cluster.endpoints(), &variables).await;
         driver.ask("1", "lock job ttl=4000", "held").await;
-        admit(&raftlock_server::rights::new_token().1);
+        admit(&raftlock_server::auth::new_token().1);
         driver.says("1", "lost expired").await;
         let why = driver.eventually_says("event", "lost job").await;
-        assert!(why.contains(&nodes.endpoints()) && !why.contains(&token), "{why}");
+        assert!(why.contains(&cluster.endpoints()) && !why.contains(&token), "{why}");
         println!("{why}");
         why.contains("token").then_some(())
     })
@@ -103,25 +103,25 @@ async fn a_loss_names_the_rejected_auth_token_without_revealing_it() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn a_failover_names_the_server_that_failed() {
-    let mut nodes = Processes::start(3, &[]).await;
-    let leader = nodes.leader().await;
-    let endpoints = [0, 1, 2].map(|after| nodes.nodes[(leader + after) % 3].listen.clone());
+    let mut cluster = Processes::start(3, &[]).await;
+    let leader = cluster.leader().await;
+    let endpoints = [0, 1, 2].map(|after| cluster.servers[(leader + after) % 3].listen.clone());
     let mut driver = observed(&endpoints.join(",")).await;
     let held = driver.hold(1, "ttl=10000").await;
     driver.says("event", "acquired").await;
-    nodes.kill(leader);
+    cluster.kill(leader);
     driver.eventually_says("event", &format!("failover {}", endpoints[0])).await;
-    are_renewed(&sdk(&nodes).await, &held).await;
+    are_renewed(&sdk(&cluster).await, &held).await;
     driver.still_holds(&held).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn a_hook_that_fails_or_blocks_delays_no_renewal_and_no_loss_signal() {
-    let nodes = Processes::start(1, &[]).await;
-    let sdk = sdk(&nodes).await;
+    let cluster = Processes::start(1, &[]).await;
+    let sdk = sdk(&cluster).await;
     for hook in ["throw", "block"] {
-        let mut driver = Driver::configured(&nodes.endpoints(), &[("DRIVER_EVENTS", hook)]).await;
+        let mut driver = Driver::configured(&cluster.endpoints(), &[("DRIVER_EVENTS", hook)]).await;
         let held = driver.hold(2, "ttl=5000").await;
         driver.ask("1", &format!("lock {hook} max=300"), "held").await;
         driver.says("1", "lost max_hold").await;

@@ -12,7 +12,7 @@ use crate::support::{Processes, cpu_seconds};
 /// Waits until each lock has been renewed, and asserts that its fencing token is unchanged.
 pub async fn are_renewed(sdk: &Client, held: &[(String, u64)]) {
     let remaining = async |(name, token): &(String, u64)| {
-        let holders = eventually("it answers", async || sdk.get(name).await.ok()).await.holders;
+        let holders = eventually("it responds", async || sdk.get(name).await.ok()).await.holders;
         assert_eq!(holders.first().map(|holder| holder.token.get()), Some(*token), "{name}");
         holders[0].remaining
     };
@@ -31,19 +31,19 @@ pub async fn are_renewed(sdk: &Client, held: &[(String, u64)]) {
 
 /// Injects `failure` into the leader, which is the driver's first endpoint. The driver holds 20 locks, and both watches and waits
 /// for another lock, ahead of a second waiter. Its locks, its watch and its queue position must survive.
-async fn outlasts(mut nodes: Processes, failure: impl AsyncFnOnce(&mut Processes, usize)) {
-    let (leader, sdk) = (nodes.leader().await, sdk(&nodes).await);
-    let endpoints = [0, 1, 2].map(|after| nodes.nodes[(leader + after) % 3].listen.clone());
+async fn survives(mut cluster: Processes, failure: impl AsyncFnOnce(&mut Processes, usize)) {
+    let (leader, sdk) = (cluster.leader().await, sdk(&cluster).await);
+    let endpoints = [0, 1, 2].map(|after| cluster.servers[(leader + after) % 3].listen.clone());
     let mut driver = Driver::start(&endpoints.join(",")).await;
     let held = driver.hold(20, "ttl=10000").await;
     let busy = sdk.lock("busy").await.expect("free");
     driver.ask("watch", "watch busy", "state").await;
     driver.tell("first", "lock busy");
-    waiters(&nodes, 1).await;
+    waiters(&cluster, 1).await;
     let second = tokio::spawn(sdk.lock("busy").acquire());
-    waiters(&nodes, 2).await;
+    waiters(&cluster, 2).await;
 
-    failure(&mut nodes, leader).await;
+    failure(&mut cluster, leader).await;
     are_renewed(&sdk, &held).await;
     busy.release().await.expect("released");
     let token = driver.token("first", "held").await;
@@ -55,24 +55,24 @@ async fn outlasts(mut nodes: Processes, failure: impl AsyncFnOnce(&mut Processes
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
-async fn locks_and_places_outlast_a_killed_leader() {
-    outlasts(Processes::start(3, &[]).await, async |nodes, leader| nodes.kill(leader)).await;
+async fn locks_and_queue_positions_survive_a_killed_leader() {
+    survives(Processes::start(3, &[]).await, async |cluster, leader| cluster.kill(leader)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
-async fn locks_and_places_outlast_a_frozen_leader() {
-    outlasts(Processes::start(3, &[]).await, async |nodes, leader| nodes.signal(leader, libc::SIGSTOP)).await;
+async fn locks_and_queue_positions_survive_a_frozen_leader() {
+    survives(Processes::start(3, &[]).await, async |cluster, leader| cluster.signal(leader, libc::SIGSTOP)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
-async fn locks_and_places_outlast_a_server_that_is_replaced() {
-    outlasts(Processes::start(3, &[]).await, async |nodes, old| {
-        assert_eq!(nodes.terminate(old).await, Some(0));
-        std::fs::remove_dir_all(&nodes.nodes[old].data).expect("it was there");
-        nodes.spawn(old);
-        nodes.ready().await;
+async fn locks_and_queue_positions_survive_a_server_replacement() {
+    survives(Processes::start(3, &[]).await, async |cluster, old| {
+        assert_eq!(cluster.terminate(old).await, Some(0));
+        std::fs::remove_dir_all(&cluster.servers[old].data).expect("it was there");
+        cluster.spawn(old);
+        cluster.ready().await;
     })
     .await;
 }
@@ -80,15 +80,15 @@ async fn locks_and_places_outlast_a_server_that_is_replaced() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn a_ttl_of_30_seconds_survives_an_outage_of_16_seconds() {
-    let (nodes, mut driver, sdk) = start(1).await;
+    let (cluster, mut driver, sdk) = start(1).await;
     let asked = Instant::now();
     let held = driver.hold(3, "ttl=30000").await;
     // The outage begins at the worst moment: shortly before the first renewal, when the remaining lease is shortest.
     let outage = asked + Duration::from_secs(9);
     sleep_until(outage).await;
-    nodes.signal(0, libc::SIGSTOP);
+    cluster.signal(0, libc::SIGSTOP);
     sleep_until(outage + Duration::from_secs(16)).await;
-    nodes.signal(0, libc::SIGCONT);
+    cluster.signal(0, libc::SIGCONT);
     // Without a renewal, the locks would be lost by now.
     sleep_until(asked + Duration::from_secs(31)).await;
     driver.still_holds(&held).await;
@@ -99,33 +99,33 @@ async fn a_ttl_of_30_seconds_survives_an_outage_of_16_seconds() {
 /// The oldest released servers support neither long polling (`answer_ms`) nor `Watch` over JSON.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
-async fn released_servers_serve_it_too() {
-    outlasts(Processes::start_released(3, &[]).await, async |nodes, leader| nodes.kill(leader)).await;
+async fn locks_and_queue_positions_survive_a_failover_of_released_servers() {
+    survives(Processes::start_released(3, &[]).await, async |cluster, leader| cluster.kill(leader)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
-async fn sixteen_workers_are_never_two_inside_while_ten_leaders_die() {
-    let (mut nodes, one, _) = start(3).await;
-    let mut drivers = [one, Driver::start(&nodes.endpoints()).await];
+async fn sixteen_workers_keep_mutual_exclusion_through_ten_leader_crashes() {
+    let (mut cluster, one, _) = start(3).await;
+    let mut drivers = [one, Driver::start(&cluster.endpoints()).await];
     let file = tempfile::NamedTempFile::new().expect("a file");
     let written = || std::fs::read_to_string(file.path()).expect("it is there");
     for worker in 0..16 {
         drivers[worker % 2]
             .tell(&worker.to_string(), &format!("work account {} ttl=10000", file.path().display()));
     }
-    let goes_on = async || {
+    let await_progress = async || {
         let before = written().lines().count();
-        eventually("the work goes on", async || (written().lines().count() > before + 64).then_some(()))
+        eventually("the workers make progress", async || (written().lines().count() > before + 64).then_some(()))
             .await;
     };
     for _ in 0..10 {
-        goes_on().await;
-        let leader = nodes.leader().await;
-        nodes.kill(leader);
-        goes_on().await;
-        nodes.spawn(leader);
-        nodes.ready().await;
+        await_progress().await;
+        let leader = cluster.leader().await;
+        cluster.kill(leader);
+        await_progress().await;
+        cluster.spawn(leader);
+        cluster.ready().await;
     }
     for worker in 0..16 {
         drivers[worker % 2].ask(&worker.to_string(), "finish", "ran").await;
@@ -133,7 +133,7 @@ async fn sixteen_workers_are_never_two_inside_while_ten_leaders_die() {
     let (written, mut last) = (written(), 0);
     for turn in written.lines().collect::<Vec<_>>().chunks(2) {
         let token: u64 = turn[0].trim_start_matches("in ").parse().expect("a token");
-        assert_eq!(turn[1], format!("out {token}"), "two are inside");
+        assert_eq!(turn[1], format!("out {token}"), "two workers held the lock");
         assert!(token > last, "{token} after {last}");
         last = token;
     }
@@ -145,11 +145,11 @@ async fn sixteen_workers_are_never_two_inside_while_ten_leaders_die() {
 #[ignore = "needs a client: tests/conformance/run"]
 async fn ten_thousand_locks_take_less_than_a_fifth_of_a_core() {
     const TTL: Duration = Duration::from_secs(30);
-    let (nodes, mut driver, _) = start(1).await;
+    let (cluster, mut driver, _) = start(1).await;
     let held = driver.hold(10_000, "ttl=30000").await;
     // Warm up: JIT compilers are still busy during the first rounds of renewals.
     sleep(TTL).await;
-    let cpu_times = || [driver.pid(), nodes.pid(0)].map(|pid| Duration::from_secs_f64(cpu_seconds(pid)));
+    let cpu_times = || [driver.pid(), cluster.pid(0)].map(|pid| Duration::from_secs_f64(cpu_seconds(pid)));
     let (began, before) = (Instant::now(), cpu_times());
     sleep(TTL).await;
     let (took, after) = (began.elapsed(), cpu_times());
@@ -157,7 +157,7 @@ async fn ten_thousand_locks_take_less_than_a_fifth_of_a_core() {
     let percent = |time: Duration| 100.0 * time.div_duration_f64(took);
     println!("10,000 locks: {:.1} % of a core, and {:.1} % in the server", percent(used), percent(server));
     driver.still_holds(&held).await;
-    assert_eq!(eventually("it answers", async || nodes.status(0).await).await.locks, 10_000);
+    assert_eq!(eventually("it responds", async || cluster.status(0).await).await.locks, 10_000);
     // On a slow machine, even the released clients need more than a fifth of a core. The limit is then relative to the server's
     // CPU time for the same renewals.
     at_most("CPU time of the client", used, (took / 5).max(server * 2 / 3));

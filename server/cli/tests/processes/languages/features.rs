@@ -26,7 +26,7 @@ async fn acquired_at(sdk: &Client, name: &str) -> Instant {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn locks_are_listed_checked_and_revoked() {
-    let (_nodes, mut driver, sdk) = start(1).await;
+    let (_cluster, mut driver, sdk) = start(1).await;
     // More locks than fit in one page of `ListLocks`.
     let names: Vec<_> = (0..1_100).map(|number| format!("job/{number:04}")).collect();
     let guards = futures_util::future::try_join_all(names.iter().map(|name| sdk.lock(name).acquire()));
@@ -46,19 +46,19 @@ async fn locks_are_listed_checked_and_revoked() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn a_prefix_watch_reports_a_release_that_it_missed() {
-    let nodes = Processes::start(3, &[]).await;
-    let (leader, sdk) = (nodes.leader().await, sdk(&nodes).await);
+    let cluster = Processes::start(3, &[]).await;
+    let (leader, sdk) = (cluster.leader().await, sdk(&cluster).await);
     let watched = (leader + 1) % 3;
-    let endpoints = [watched, leader].map(|at| nodes.nodes[at].listen.clone()).join(",");
+    let endpoints = [watched, leader].map(|at| cluster.servers[at].listen.clone()).join(",");
     let mut driver = Driver::start(&endpoints).await;
     let a = sdk.lock("job/a").await.expect("free");
     driver.ask("w", "watchall job/", &format!("change job/a {}", a.token())).await;
     let (_other, b) = (sdk.lock("other").await.expect("free"), sdk.lock("job/b").await.expect("free"));
     driver.says("w", &format!("change job/b {}", b.token())).await;
 
-    nodes.signal(watched, libc::SIGSTOP);
+    cluster.signal(watched, libc::SIGSTOP);
     a.release().await.expect("released");
-    nodes.signal(watched, libc::SIGKILL);
+    cluster.signal(watched, libc::SIGKILL);
     driver.says("w", "change job/a -").await;
     b.release().await.expect("released");
     driver.says("w", "change job/b -").await;
@@ -67,7 +67,7 @@ async fn a_prefix_watch_reports_a_release_that_it_missed() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn a_lease_is_extended_and_its_remaining_time_is_known() {
-    let (_nodes, mut driver, sdk) = start(1).await;
+    let (_cluster, mut driver, sdk) = start(1).await;
     for (name, options) in [("renewed", "ttl=10000"), ("manual", "ttl=10000 renew=0")] {
         driver.ask(name, &format!("lock {name} {options}"), "held").await;
         assert!((1..=10_000).contains(&driver.number(name, "remaining", "remaining").await));
@@ -84,7 +84,7 @@ async fn a_lease_is_extended_and_its_remaining_time_is_known() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn a_lock_without_renewal_expires_and_is_never_reacquired() {
-    let (_nodes, mut driver, sdk) = start(1).await;
+    let (_cluster, mut driver, sdk) = start(1).await;
     // The lock delay gives the driver time to report the loss: the Rust and Python clients expire this lease only 50 ms before
     // the cluster does.
     driver.ask("1", "lock job ttl=5000 renew=0 delay=2000", "held").await;
@@ -100,7 +100,7 @@ async fn a_lock_without_renewal_expires_and_is_never_reacquired() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn metadata_is_replaced_and_work_is_marked_done() {
-    let (_nodes, mut driver, sdk) = start(1).await;
+    let (_cluster, mut driver, sdk) = start(1).await;
     driver.ask("1", "lock job meta=file:a.csv", "held").await;
     for rows in ["500", "1000"] {
         driver.ask("1", &format!("annotate rows:{rows}"), "annotated").await;
@@ -116,7 +116,7 @@ async fn metadata_is_replaced_and_work_is_marked_done() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn a_lock_delay_follows_a_loss_but_not_a_release() {
-    let (_nodes, mut driver, sdk) = start(1).await;
+    let (_cluster, mut driver, sdk) = start(1).await;
     driver.ask("0", "lock job delay=61000", "error invalid").await;
     driver.ask("1", "lock job ttl=10000 delay=60000", "held").await;
     assert!(driver.number("1", "remaining", "remaining").await <= 10_000);
@@ -134,9 +134,9 @@ async fn a_lock_delay_follows_a_loss_but_not_a_release() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn client_wide_defaults_apply() {
-    let nodes = Processes::start(1, &[]).await;
+    let cluster = Processes::start(1, &[]).await;
     let defaults = [("DRIVER_TTL", "600000"), ("DRIVER_MAX_HOLD", "1000")];
-    let (mut driver, sdk) = (Driver::configured(&nodes.endpoints(), &defaults).await, sdk(&nodes).await);
+    let (mut driver, sdk) = (Driver::configured(&cluster.endpoints(), &defaults).await, sdk(&cluster).await);
     driver.ask("own", "lock own ttl=60000 max=600000", "held").await;
     driver.ask("default", "lock default", "held").await;
     assert!(lease(&sdk, "default").await > Duration::from_secs(500));
@@ -157,16 +157,16 @@ async fn client_wide_defaults_apply() {
 #[ignore = "needs a client: tests/conformance/run"]
 async fn certificates_come_from_memory_or_from_the_system() {
     let directory = tempfile::tempdir().expect("a directory");
-    let (acl, (token, hash)) = (directory.path().join("auth.toml"), raftlock_server::rights::new_token());
+    let (acl, (token, hash)) = (directory.path().join("auth.toml"), raftlock_server::auth::new_token());
     let principals = format!("[client]\nlock = [\"a\"]\n[script]\ntokens = [\"{hash}\"]\nlock = [\"b\"]\n");
     std::fs::write(&acl, principals).expect("written");
-    let nodes = Processes::start_with_tls(1, &[&format!("--auth={}", acl.display())]).await;
-    let mut driver = Driver::with(&nodes.endpoints(), &[("DRIVER_TLS_PEM", &nodes.tls("client"))]).await;
+    let cluster = Processes::start_with_tls(1, &[&format!("--auth={}", acl.display())]).await;
+    let mut driver = Driver::with(&cluster.endpoints(), &[("DRIVER_TLS_PEM", &cluster.tls("client"))]).await;
     driver.ask("1", "lock a", "held").await;
 
-    nodes.certify("other");
+    cluster.certify("other");
     for (ca, response) in [("other/client/ca.crt", "error"), ("client/ca.crt", "held")] {
-        let ca = nodes.tls(ca).display().to_string();
+        let ca = cluster.tls(ca).display().to_string();
         let variables = [
             ("DRIVER_TLS_SYSTEM", "1"),
             ("DRIVER_CONNECT_TIMEOUT", "3000"),
@@ -174,14 +174,14 @@ async fn certificates_come_from_memory_or_from_the_system() {
             ("NODE_EXTRA_CA_CERTS", &ca),
             ("RAFTLOCK_AUTH_TOKEN", &token),
         ];
-        Driver::configured(&nodes.endpoints(), &variables).await.ask("1", "lock b", response).await;
+        Driver::configured(&cluster.endpoints(), &variables).await.ask("1", "lock b", response).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn work_that_ignores_its_maximum_hold_time_keeps_others_out_until_the_lease_expires() {
-    let (_nodes, mut driver, sdk) = start(1).await;
+    let (_cluster, mut driver, sdk) = start(1).await;
     let other = driver.hold(1, "ttl=6000").await;
     let asked = Instant::now();
     // The maximum hold time exceeds the TTL, so the client must renew the lease to reach it.
@@ -198,12 +198,12 @@ async fn work_that_ignores_its_maximum_hold_time_keeps_others_out_until_the_leas
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn a_release_after_the_maximum_hold_time_frees_the_lock() {
-    let (nodes, mut driver, sdk) = start(1).await;
+    let (cluster, mut driver, sdk) = start(1).await;
     driver.ask("1", "lock job ttl=600000 max=300", "held").await;
     driver.says("1", "lost max_hold").await;
     driver.ask("1", "extend 900000", "error lost").await;
     let next = tokio::spawn(sdk.lock("job").acquire());
-    waiters(&nodes, 1).await;
+    waiters(&cluster, 1).await;
     driver.ask("1", "release", "released").await;
     drop(soon("the next holder does not wait for the TTL", next).await.expect("no panic").expect("granted"));
 }
@@ -211,8 +211,8 @@ async fn a_release_after_the_maximum_hold_time_frees_the_lock() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn the_maximum_hold_time_fails_a_job_and_ends_a_term() {
-    let nodes = Processes::start(1, &[]).await;
-    let mut driver = Driver::configured(&nodes.endpoints(), &[("DRIVER_EVENTS", "print")]).await;
+    let cluster = Processes::start(1, &[]).await;
+    let mut driver = Driver::configured(&cluster.endpoints(), &[("DRIVER_EVENTS", "print")]).await;
     driver.ask("1", "once report keep=600000 ttl=3000 max=500", "working").await;
     assert!(driver.eventually_says("event", "lost report").await.contains("max_hold"));
     driver.ask("1", "finish", "unsure").await;

@@ -15,8 +15,8 @@ use crate::support::Processes;
 async fn a_periodic_job_runs_once_in_each_period() {
     const PERIOD: Duration = Duration::from_millis(4500);
     const JOB: Duration = Duration::from_millis(900);
-    let (nodes, mut a, _) = start(1).await;
-    let mut b = Driver::start(&nodes.endpoints()).await;
+    let (cluster, mut a, _) = start(1).await;
+    let mut b = Driver::start(&cluster.endpoints()).await;
     for host in [&mut a, &mut b] {
         host.ask("connect", "get report", "state").await;
     }
@@ -30,7 +30,7 @@ async fn a_periodic_job_runs_once_in_each_period() {
             (_, at) = b.says(&id, "working") => (false, at),
         };
         let (runner, standby) = if a_runs { (&mut a, &mut b) } else { (&mut b, &mut a) };
-        waiters(&nodes, 1).await;
+        waiters(&cluster, 1).await;
         sleep_until(started + JOB).await;
         runner.ask(&id, "finish", "ran").await;
         standby.says(&id, "done").await;
@@ -42,7 +42,7 @@ async fn a_periodic_job_runs_once_in_each_period() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn a_periodic_job_runs_as_soon_as_its_period_is_shortened() {
-    let (_nodes, mut driver, _) = start(1).await;
+    let (_cluster, mut driver, _) = start(1).await;
     for invalid in ["period=999", "period=5000 gap=5000"] {
         driver.ask("0", &format!("every report {invalid}"), "error invalid").await;
     }
@@ -61,23 +61,23 @@ async fn a_periodic_job_runs_as_soon_as_its_period_is_shortened() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client and a released binary: .ci/run upgrade"]
 async fn released_servers_run_jobs_with_or_without_their_schedule() {
-    let nodes = Processes::start_released(1, &[]).await;
-    let mut driver = Driver::start(&nodes.endpoints()).await;
+    let cluster = Processes::start_released(1, &[]).await;
+    let mut driver = Driver::start(&cluster.endpoints()).await;
     driver.ask("1", "every report period=3600000", "working").await;
     driver.ask("1", "finish", "ran").await;
     let since_ms = driver.ask("2", "every report period=3600000", "done").await;
-    let rules = eventually("a status", async || nodes.status(0).await).await.rules;
-    assert!(rules >= 3 || since_ms == "0", "{since_ms}");
+    let version = eventually("a status", async || cluster.status(0).await).await.rules;
+    assert!(version >= 3 || since_ms == "0", "{since_ms}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
-async fn a_candidate_outlasts_a_full_quota() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let acl = folder.path().join("auth.toml");
+async fn a_candidate_keeps_campaigning_while_its_quota_is_full() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let acl = dir.path().join("auth.toml");
     std::fs::write(&acl, "[anonymous]\nlock = [\"*\"]\nobserve = true\nlocks = 1\n").expect("written");
-    let nodes = Processes::start(1, &[&format!("--auth={}", acl.display())]).await;
-    let mut driver = Driver::start(&nodes.endpoints()).await;
+    let cluster = Processes::start(1, &[&format!("--auth={}", acl.display())]).await;
+    let mut driver = Driver::start(&cluster.endpoints()).await;
     driver.ask("other", "lock other", "held").await;
     driver.ask("plain", "lock scheduler", "error limit").await;
     driver.tell("endless", "lead scheduler");

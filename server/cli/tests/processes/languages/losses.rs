@@ -18,7 +18,7 @@ const TTL: &str = "ttl=10000";
 
 /// Queues a Rust SDK waiter for each lock. Each task checks that it gets a higher fencing token, and returns the time of its
 /// grant.
-pub async fn successors(nodes: &Processes, sdk: &Client, held: &[(String, u64)]) -> Vec<JoinHandle<Instant>> {
+pub async fn successors(cluster: &Processes, sdk: &Client, held: &[(String, u64)]) -> Vec<JoinHandle<Instant>> {
     let wait = |(name, token): (String, u64)| {
         let sdk = sdk.clone();
         tokio::spawn(async move {
@@ -28,11 +28,11 @@ pub async fn successors(nodes: &Processes, sdk: &Client, held: &[(String, u64)])
         })
     };
     let waiting = held.iter().cloned().map(wait).collect();
-    waiters(nodes, held.len()).await;
+    waiters(cluster, held.len()).await;
     waiting
 }
 
-async fn is_told_first(driver: &mut Driver, held: &[(String, u64)], successors: Vec<JoinHandle<Instant>>) {
+async fn is_notified_in_time(driver: &mut Driver, held: &[(String, u64)], successors: Vec<JoinHandle<Instant>>) {
     let mut least = Duration::MAX;
     for ((name, _), successor) in held.iter().zip(successors) {
         let (told, began) = (driver.says(name, "lost").await.1, successor.await.expect("no panic"));
@@ -45,16 +45,16 @@ async fn is_told_first(driver: &mut Driver, held: &[(String, u64)], successors: 
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
-async fn a_holder_that_is_cut_off_is_told_first_and_its_release_does_not_block() {
-    let nodes = Processes::start(3, &[]).await;
-    let proxies = [0, 1, 2].map(|at| Proxy::to(&nodes.nodes[at].listen));
+async fn a_partitioned_holder_is_notified_in_time_and_its_release_does_not_block() {
+    let cluster = Processes::start(3, &[]).await;
+    let proxies = [0, 1, 2].map(|at| Proxy::to(&cluster.servers[at].listen));
     let endpoints = proxies.each_ref().map(|proxy| proxy.address.as_str()).join(",");
-    let (mut driver, sdk) = (Driver::start(&endpoints).await, sdk(&nodes).await);
+    let (mut driver, sdk) = (Driver::start(&endpoints).await, sdk(&cluster).await);
     let held = driver.hold(200, TTL).await;
-    let next = successors(&nodes, &sdk, &held).await;
+    let next = successors(&cluster, &sdk, &held).await;
     driver.still_holds(&held).await;
     proxies.iter().for_each(Proxy::cut);
-    is_told_first(&mut driver, &held, next).await;
+    is_notified_in_time(&mut driver, &held, next).await;
     // If each release waited for a server, these would take many minutes.
     let releases = async {
         for (name, _) in &held {
@@ -68,15 +68,15 @@ async fn a_holder_that_is_cut_off_is_told_first_and_its_release_does_not_block()
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
-async fn a_holder_is_told_while_all_servers_are_frozen() {
-    let (nodes, mut driver, sdk) = start(3).await;
+async fn a_holder_is_notified_even_while_all_servers_are_frozen() {
+    let (cluster, mut driver, sdk) = start(3).await;
     let held = driver.hold(50, TTL).await;
-    let next = successors(&nodes, &sdk, &held).await;
-    (0..3).for_each(|at| nodes.signal(at, libc::SIGSTOP));
+    let next = successors(&cluster, &sdk, &held).await;
+    (0..3).for_each(|at| cluster.signal(at, libc::SIGSTOP));
     for (name, _) in &held {
         driver.says(name, "lost").await;
     }
-    (0..3).for_each(|at| nodes.signal(at, libc::SIGCONT));
+    (0..3).for_each(|at| cluster.signal(at, libc::SIGCONT));
     // The responses to the pending renewals arrive now. They must not make a lost lock valid again.
     for ((name, _), next) in held.iter().zip(next) {
         driver.ask(name, "check", "invalid").await;
@@ -86,25 +86,25 @@ async fn a_holder_is_told_while_all_servers_are_frozen() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
-async fn a_revoked_holder_learns_why_and_is_told_first() {
-    let (nodes, mut driver, sdk) = start(1).await;
+async fn a_revoked_holder_learns_the_reason_and_is_notified_in_time() {
+    let (cluster, mut driver, sdk) = start(1).await;
     let held = driver.hold(50, TTL).await;
-    let next = successors(&nodes, &sdk, &held).await;
+    let next = successors(&cluster, &sdk, &held).await;
     let revoke =
-        format!("revoke --prefix lock- --yes --id ann --reason stuck --endpoints {}", nodes.endpoints());
+        format!("revoke --prefix lock- --yes --id ann --reason stuck --endpoints {}", cluster.endpoints());
     finish(raftlock(revoke.split(' '))).exits(0);
     for (name, _) in &held {
         driver.says(name, "revoked ann stuck").await;
     }
-    is_told_first(&mut driver, &held, next).await;
+    is_notified_in_time(&mut driver, &held, next).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
-async fn a_program_that_was_frozen_knows_at_its_first_check() {
-    let (nodes, mut driver, sdk) = start(1).await;
+async fn a_frozen_client_sees_the_loss_at_its_first_check_after_resuming() {
+    let (cluster, mut driver, sdk) = start(1).await;
     let held = driver.hold(50, TTL).await;
-    let next = successors(&nodes, &sdk, &held).await;
+    let next = successors(&cluster, &sdk, &held).await;
     signal_process(driver.pid(), libc::SIGSTOP);
     for ((name, _), next) in held.iter().zip(next) {
         next.await.expect("no panic");
@@ -120,20 +120,20 @@ async fn a_program_that_was_frozen_knows_at_its_first_check() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
-async fn a_program_that_ends_leaves_nothing_and_one_that_is_killed_only_its_leases() {
-    let (nodes, mut driver, sdk) = start(1).await;
+async fn an_exiting_client_frees_its_locks_and_a_killed_clients_leases_expire() {
+    let (cluster, mut driver, sdk) = start(1).await;
     let _busy = sdk.lock("busy").await.expect("free");
     let held = driver.hold(20, "ttl=600000").await;
     driver.tell("waits", "lock busy");
-    waiters(&nodes, 1).await;
+    waiters(&cluster, 1).await;
     driver.end().await;
     assert!(sdk.get("busy").await.expect("it serves").waiters.is_empty());
     for (name, _) in held {
         assert!(sdk.get(name).await.expect("it serves").holders.is_empty());
     }
 
-    let mut driver = Driver::start(&nodes.endpoints()).await;
-    let next = successors(&nodes, &sdk, &driver.hold(20, "ttl=5000").await).await;
+    let mut driver = Driver::start(&cluster.endpoints()).await;
+    let next = successors(&cluster, &sdk, &driver.hold(20, "ttl=5000").await).await;
     drop(driver);
     for next in next {
         next.await.expect("no panic");

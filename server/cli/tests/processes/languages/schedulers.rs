@@ -8,11 +8,11 @@ use super::losses::successors;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
-async fn a_starved_holder_keeps_its_lock_or_knows_at_its_first_check() {
-    let (nodes, mut driver, sdk) = start(1).await;
+async fn a_starved_holder_keeps_its_lock_or_sees_the_loss_at_its_first_check() {
+    let (cluster, mut driver, sdk) = start(1).await;
     let held = driver.hold(1, "ttl=5000").await;
     let (name, token) = &held[0];
-    let next = successors(&nodes, &sdk, &held).await.remove(0);
+    let next = successors(&cluster, &sdk, &held).await.remove(0);
     let renews = driver.ask("load", "starve 6500", "starving").await == "renews";
     let is_taken = tokio::select! {
         _ = next => true,
@@ -40,9 +40,9 @@ async fn virtual_threads_do_not_delay_the_interrupt_of_a_leader() {
     let runs: u32 = std::env::var("STARVED_RUNS").map_or(2, |runs| runs.parse().expect("a number"));
     let mut least = Duration::MAX;
     for run in 1..=runs {
-        let (nodes, mut driver, sdk) = start(1).await;
+        let (cluster, mut driver, sdk) = start(1).await;
         let token = driver.number("leader", "lead leader ttl=5000", "working").await;
-        let next = successors(&nodes, &sdk, &[("leader".into(), token)]).await.remove(0);
+        let next = successors(&cluster, &sdk, &[("leader".into(), token)]).await.remove(0);
         driver.ask("load", "starve 60000", "starving").await;
         sdk.revoke("leader", token.into(), "test").await.expect("it serves");
         let (told, began) = (driver.says("leader", "lost").await.1, next.await.expect("no panic"));

@@ -83,14 +83,14 @@ async fn works_again(driver: &mut Driver) {
     driver.ask("watch", "watch again", "state").await;
 }
 
-async fn holders_are_told_first(resource: Resource) {
-    let nodes = Processes::start(1, &[]).await;
-    let (proxy, sdk) = (Proxy::to(&nodes.endpoints()), sdk(&nodes).await);
+async fn holders_are_notified_in_time(resource: Resource) {
+    let cluster = Processes::start(1, &[]).await;
+    let (proxy, sdk) = (Proxy::to(&cluster.endpoints()), sdk(&cluster).await);
     let (shortage, mut driver) = Shortage::start_driver(resource, &proxy.address).await;
     let _busy = sdk.lock("busy").await.expect("free");
     let mut held = driver.hold(1, LEASE).await;
     held.push(("leader".into(), driver.number("leader", &format!("lead leader {LEASE}"), "working").await));
-    let next = successors(&nodes, &sdk, &held).await;
+    let next = successors(&cluster, &sdk, &held).await;
 
     shortage.begin();
     // These calls occupy any idle threads and connections, and then ask for more. They may fail.
@@ -115,8 +115,8 @@ async fn holders_are_told_first(resource: Resource) {
 }
 
 async fn a_client_outlasts_a_shortage_at_its_first_call(resource: Resource) {
-    let nodes = Processes::start(1, &[]).await;
-    let (shortage, mut driver) = Shortage::start_driver(resource, &nodes.endpoints()).await;
+    let cluster = Processes::start(1, &[]).await;
+    let (shortage, mut driver) = Shortage::start_driver(resource, &cluster.endpoints()).await;
     shortage.begin();
     driver.ask("first", "lock first wait=0", "").await;
     shortage.end();
@@ -125,14 +125,14 @@ async fn a_client_outlasts_a_shortage_at_its_first_call(resource: Resource) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
-async fn holders_without_threads_renew_and_are_told_first() {
-    holders_are_told_first(Resource::Threads).await;
+async fn holders_without_threads_renew_and_learn_of_a_loss_in_time() {
+    holders_are_notified_in_time(Resource::Threads).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
-async fn holders_without_descriptors_are_told_first() {
-    holders_are_told_first(Resource::Descriptors).await;
+async fn holders_without_descriptors_learn_of_a_loss_in_time() {
+    holders_are_notified_in_time(Resource::Descriptors).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

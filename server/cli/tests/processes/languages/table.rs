@@ -1,13 +1,13 @@
 //! Every row of the feature table in `docs/guides/clients.md` has a test that runs in all five languages.
 
 const TESTS: [(&str, &str); 20] = [
-    ("Lock, try-lock", "locks_are_tried_shared_counted_and_read"),
-    ("Read-write lock, semaphore", "locks_are_tried_shared_counted_and_read"),
-    ("Several locks", "who_waits_for_several_locks_holds_none_of_them"),
+    ("Lock, try-lock", "try_locks_shared_locks_semaphores_and_reads_work"),
+    ("Read-write lock, semaphore", "try_locks_shared_locks_semaphores_and_reads_work"),
+    ("Several locks", "a_waiter_for_several_locks_holds_none_of_them"),
     ("One-off job", "work_runs_once_unless_it_fails"),
     ("Periodic job", "a_periodic_job_runs_once_in_each_period"),
     ("Leader election", "a_leader_that_has_lost_its_lock_leads_again"),
-    ("Read or watch a lock", "locks_are_tried_shared_counted_and_read"),
+    ("Read or watch a lock", "try_locks_shared_locks_semaphores_and_reads_work"),
     ("Watch a prefix", "a_prefix_watch_reports_a_release_that_it_missed"),
     ("List, revoke, check a fencing token", "locks_are_listed_checked_and_revoked"),
     ("Extend a lease, time remaining", "a_lease_is_extended_and_its_remaining_time_is_known"),

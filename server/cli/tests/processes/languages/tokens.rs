@@ -17,7 +17,7 @@ use crate::jwt::rotation::TokenRotation;
 #[ignore = "needs a client: tests/conformance/run"]
 async fn expiry_and_key_rotation_interrupt_no_lock_wait_or_watch() {
     let mut rotation = TokenRotation::start().await;
-    let sdk = sdk(&rotation.nodes).await;
+    let sdk = sdk(&rotation.cluster).await;
     let open = async {
         let mut clients = Vec::new();
         for (number, endpoints) in rotation.endpoint_choices().await.iter().enumerate() {
@@ -28,9 +28,9 @@ async fn expiry_and_key_rotation_interrupt_no_lock_wait_or_watch() {
             assert!(sdk.get(&own).await.expect("it serves").holders[0].owner.starts_with("payments/"));
             let blocker = sdk.lock(&busy).await.expect("free");
             driver.tell("wait", &format!("lock {busy}"));
-            waiters(&rotation.nodes, 2 * number + 1).await;
+            waiters(&rotation.cluster, 2 * number + 1).await;
             let second = tokio::spawn(sdk.lock(&busy).into_future());
-            waiters(&rotation.nodes, 2 * number + 2).await;
+            waiters(&rotation.cluster, 2 * number + 2).await;
             driver.tell("watch", &format!("watch {busy}"));
             driver.eventually_says("watch", &format!("state 2 {}", blocker.token())).await;
             clients.push((driver, (own, token), blocker, second));
@@ -48,7 +48,7 @@ async fn expiry_and_key_rotation_interrupt_no_lock_wait_or_watch() {
             driver.still_holds(&[held]).await;
             blocker.release().await.expect("released");
             let token = driver.token("wait", "held").await;
-            assert!(!second.is_finished(), "the waiter lost its place");
+            assert!(!second.is_finished(), "the waiter lost its queue position");
             // This must be the very next line, which proves that the watch has reported no error and no shorter queue meanwhile.
             driver.says("watch", &format!("state 1 {token}")).await;
             driver.end().await;
@@ -62,7 +62,7 @@ async fn expiry_and_key_rotation_interrupt_no_lock_wait_or_watch() {
 async fn invalid_tokens_are_denied_with_their_cause() {
     let (key, untrusted) = (SigningKey::p256(), SigningKey::p256());
     let files = IssuerFiles::new(ISSUER, &[&key]);
-    let (nodes, exp) = (files.start(1).await, unix_now() + 3_600);
+    let (cluster, exp) = (files.start(1).await, unix_now() + 3_600);
     let header = serde_json::json!({ "alg": "ES256", "kid": key.id() });
     // As large as Entra ID's tokens. The error shows that the server has read all of it.
     let mut large = claims(ISSUER, exp);
@@ -73,7 +73,7 @@ async fn invalid_tokens_are_denied_with_their_cause() {
         (key.sign(&claims("https://other.example.com", exp)), "no keys for the auth token's issuer"),
         (key.sign(&large), "matches no principal"),
     ] {
-        let mut driver = Driver::configured(&nodes.endpoints(), &[("RAFTLOCK_AUTH_TOKEN", &token)]).await;
+        let mut driver = Driver::configured(&cluster.endpoints(), &[("RAFTLOCK_AUTH_TOKEN", &token)]).await;
         let error = driver.ask("1", "lock job", "error denied").await;
         assert!(error.contains(cause) && !error.contains(&token), "{error}");
     }
@@ -84,11 +84,11 @@ async fn invalid_tokens_are_denied_with_their_cause() {
 async fn a_new_client_waits_for_a_key_that_is_not_in_the_file_yet() {
     let (old, new) = (SigningKey::p256(), SigningKey::p256());
     let files = IssuerFiles::new(ISSUER, &[&old]);
-    let (nodes, token) = (files.start(1).await, new.sign(&claims(ISSUER, unix_now() + 3_600)));
-    let mut driver = Driver::configured(&nodes.endpoints(), &[("RAFTLOCK_AUTH_TOKEN", &token)]).await;
+    let (cluster, token) = (files.start(1).await, new.sign(&claims(ISSUER, unix_now() + 3_600)));
+    let mut driver = Driver::configured(&cluster.endpoints(), &[("RAFTLOCK_AUTH_TOKEN", &token)]).await;
     let publish_late = async {
         eventually("the client has tried", async || {
-            nodes.log(0).contains("not in the JWKS file").then_some(())
+            cluster.log(0).contains("not in the JWKS file").then_some(())
         })
         .await;
         // Longer than a new client's connect timeout.
@@ -104,12 +104,12 @@ async fn a_new_client_waits_for_a_key_that_is_not_in_the_file_yet() {
 #[ignore = "needs a client: tests/conformance/run"]
 async fn the_client_rejects_a_token_that_exceeds_the_header_limit() {
     let files = IssuerFiles::new(ISSUER, &[&SigningKey::p256()]);
-    let nodes = files.start(1).await;
+    let cluster = files.start(1).await;
     let output = File::create(files.path("output")).expect("a file");
     // `Driver` cannot be used here, because some drivers fail before they print `ready`.
     let mut command = Command::new("sh");
     command.args(["-c", &format!("exec {} 2>&1", std::env::var("DRIVER").expect("a driver"))]);
-    command.env("RAFTLOCK_ENDPOINTS", nodes.endpoints()).env("RAFTLOCK_AUTH_TOKEN", "x".repeat(20_000));
+    command.env("RAFTLOCK_ENDPOINTS", cluster.endpoints()).env("RAFTLOCK_AUTH_TOKEN", "x".repeat(20_000));
     let mut driver = command.stdin(Stdio::piped()).stdout(output).spawn().expect("it starts");
     let _ = writeln!(driver.stdin.as_mut().expect("piped"), "1 lock job");
     let read = || std::fs::read_to_string(files.path("output")).expect("a file");

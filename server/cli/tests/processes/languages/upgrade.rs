@@ -10,17 +10,17 @@ use crate::support::{PATIENT, Processes};
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client and a released binary: .ci/run upgrade"]
 async fn released_servers_are_upgraded_and_downgraded() {
-    let mut nodes = Processes::start_released(3, PATIENT).await;
-    let (mut driver, sdk) = (Driver::start(&nodes.endpoints()).await, sdk(&nodes).await);
+    let mut cluster = Processes::start_released(3, PATIENT).await;
+    let (mut driver, sdk) = (Driver::start(&cluster.endpoints()).await, sdk(&cluster).await);
     let held = driver.hold(5, "ttl=10000").await;
     driver.ask("watch", "watch busy", "state").await;
 
-    for (id, program) in [("upgrade", None), ("downgrade", Some(released::program()))] {
+    for (id, binary) in [("upgrade", None), ("downgrade", Some(released::program()))] {
         let busy = sdk.lock("busy").await.expect("free");
         driver.tell(id, "lock busy");
-        waiters(&nodes, 1).await;
+        waiters(&cluster, 1).await;
         for at in 0..3 {
-            nodes.restart_with(at, program.clone()).await;
+            cluster.restart_with(at, binary.clone()).await;
             let name = format!("{id}-{at}");
             driver.ask(&name, &format!("lock {name}"), "held").await;
             driver.ask(&name, "release", "released").await;

@@ -8,8 +8,8 @@ use crate::support::Processes;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
-async fn locks_are_tried_shared_counted_and_read() {
-    let (_nodes, mut driver, sdk) = start(1).await;
+async fn try_locks_shared_locks_semaphores_and_reads_work() {
+    let (_cluster, mut driver, sdk) = start(1).await;
     let name = r#"zahlung:"ä\🔒""#;
     let token = driver.ask("1", &format!("lock {name} meta=addr:here"), "held").await;
     let holder = sdk.get(name).await.expect("it serves").holders.remove(0);
@@ -30,8 +30,8 @@ async fn locks_are_tried_shared_counted_and_read() {
         ("short ttl=5", "error invalid"),
         ("twice,twice", "error invalid"),
     ];
-    for (step, (lock, answer)) in steps.into_iter().enumerate() {
-        driver.ask(&format!("step-{step}"), &format!("lock {lock}"), answer).await;
+    for (step, (lock, response)) in steps.into_iter().enumerate() {
+        driver.ask(&format!("step-{step}"), &format!("lock {lock}"), response).await;
     }
     assert_ne!(driver.says("6", "state 0").await.0, "-");
     driver.end().await;
@@ -39,23 +39,23 @@ async fn locks_are_tried_shared_counted_and_read() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
-async fn a_cancelled_wait_leaves_the_queue() {
-    let (nodes, mut driver, sdk) = start(1).await;
+async fn a_canceled_waiter_leaves_the_queue() {
+    let (cluster, mut driver, sdk) = start(1).await;
     let _busy = sdk.lock("busy").await.expect("free");
     driver.tell("1", "lock busy");
-    waiters(&nodes, 1).await;
+    waiters(&cluster, 1).await;
     driver.ask("1", "cancel", "cancelled").await;
-    waiters(&nodes, 0).await;
-    assert_eq!(nodes.expired_sessions(0).await, 0, "the waiter expired instead of leaving");
+    waiters(&cluster, 0).await;
+    assert_eq!(cluster.expired_sessions(0).await, 0, "the waiter expired instead of leaving");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
-async fn who_waits_for_several_locks_holds_none_of_them() {
-    let (nodes, mut driver, sdk) = start(1).await;
+async fn a_waiter_for_several_locks_holds_none_of_them() {
+    let (cluster, mut driver, sdk) = start(1).await;
     let b = sdk.lock("b").await.expect("free");
     driver.tell("1", "lock a,b");
-    waiters(&nodes, 1).await;
+    waiters(&cluster, 1).await;
     // Rust and Python queue for both locks in one request. The other clients queue for one, and leave the other free.
     let a = sdk.get("a").await.expect("it serves");
     let a = match a.queue_length {
@@ -73,29 +73,29 @@ async fn who_waits_for_several_locks_holds_none_of_them() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn work_runs_once_unless_it_fails() {
-    let (nodes, mut driver, _) = start(1).await;
+    let (cluster, mut driver, _) = start(1).await;
     driver.ask("0", "once report keep=1", "error invalid").await;
     driver.ask("1", "once report keep=600000", "working").await;
     driver.ask("1", "fail", "failed").await;
     driver.ask("2", "once report keep=600000", "working").await;
     driver.tell("3", "once report keep=600000");
-    waiters(&nodes, 1).await;
+    waiters(&cluster, 1).await;
     driver.ask("2", "finish", "ran").await;
     driver.says("3", "done").await;
     driver.ask("4", "lock report", "done").await;
 
     driver.ask("5", "once untold keep=600000 ttl=3000", "working").await;
-    nodes.signal(0, libc::SIGSTOP);
+    cluster.signal(0, libc::SIGSTOP);
     driver.ask("5", "finish", "unsure").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn a_leader_that_has_lost_its_lock_leads_again() {
-    let (nodes, mut driver, sdk) = start(1).await;
+    let (cluster, mut driver, sdk) = start(1).await;
     driver.tell("1", "lead scheduler ttl=3000");
     let first = driver.token("1", "working").await;
-    finish(raftlock(["revoke", "scheduler", "--now", "--endpoints", &nodes.endpoints()])).exits(0);
+    finish(raftlock(["revoke", "scheduler", "--now", "--endpoints", &cluster.endpoints()])).exits(0);
     driver.says("1", "lost").await;
     assert!(driver.token("1", "working").await > first);
     driver.ask("1", "finish", "ran").await;
@@ -104,7 +104,7 @@ async fn a_leader_that_has_lost_its_lock_leads_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
-async fn a_wrong_address_is_named() {
+async fn a_wrong_address_appears_in_the_error() {
     let address = dead_endpoint();
     let why = Driver::start(&address).await.ask("1", "lock job", "error unavailable").await;
     assert!(why.contains(&address), "{why}");
@@ -112,39 +112,39 @@ async fn a_wrong_address_is_named() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
-async fn certificates_and_tokens_give_their_rights_at_their_rate() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let (rights, token_file) = (folder.path().join("auth.toml"), folder.path().join("token"));
-    let (token, hash) = raftlock_server::rights::new_token();
-    let rules = "lock = [\"lock-*\"]\nrate = 5";
-    std::fs::write(&rights, format!("[client]\n{rules}\n[script]\ntokens = [\"{hash}\"]\n{rules}\n"))
+async fn certificates_and_auth_tokens_get_their_permissions_and_rate_limits() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (acl, token_file) = (dir.path().join("auth.toml"), dir.path().join("token"));
+    let (token, hash) = raftlock_server::auth::new_token();
+    let permissions = "lock = [\"lock-*\"]\nrate = 5";
+    std::fs::write(&acl, format!("[client]\n{permissions}\n[script]\ntokens = [\"{hash}\"]\n{permissions}\n"))
         .expect("written");
     std::fs::write(&token_file, format!("{token}\r\n")).expect("written");
-    let nodes = Processes::start_with_tls(1, &[&format!("--auth={}", rights.display())]).await;
-    let (certificate, ca) = (nodes.tls("client"), nodes.ca_only());
+    let cluster = Processes::start_with_tls(1, &[&format!("--auth={}", acl.display())]).await;
+    let (certificate, ca) = (cluster.tls("client"), cluster.ca_only());
     let by_token = [("RAFTLOCK_TLS", ca.path()), ("RAFTLOCK_AUTH_TOKEN_FILE", &token_file)];
     for credentials in [&[("RAFTLOCK_TLS", &*certificate)][..], &by_token] {
-        let mut driver = Driver::with(&nodes.endpoints(), credentials).await;
+        let mut driver = Driver::with(&cluster.endpoints(), credentials).await;
         driver.hold(10, "ttl=600000").await;
         driver.ask("1", "lock foreign", "error denied").await;
         driver.end().await;
     }
-    Driver::with(&nodes.endpoints(), &by_token[..1]).await.ask("1", "lock lock-1", "error denied").await;
+    Driver::with(&cluster.endpoints(), &by_token[..1]).await.ask("1", "lock lock-1", "error denied").await;
 
     // The client must not send its auth token to a server whose certificate is signed by an untrusted CA.
-    nodes.certify("other");
-    std::fs::copy(nodes.tls("other/client/ca.crt"), ca.path().join("ca.crt")).expect("copied");
-    Driver::with(&nodes.endpoints(), &by_token).await.ask("1", "lock lock-1", "error").await;
+    cluster.certify("other");
+    std::fs::copy(cluster.tls("other/client/ca.crt"), ca.path().join("ca.crt")).expect("copied");
+    Driver::with(&cluster.endpoints(), &by_token).await.ask("1", "lock lock-1", "error").await;
 }
 
 /// Clients parse the maximum wait from the server's error message.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
-async fn narrower_limits_end_no_lock_and_no_endless_wait() {
-    let (nodes, mut driver, _) = start(1).await;
+async fn lowering_the_limits_breaks_neither_held_locks_nor_unbounded_waits() {
+    let (cluster, mut driver, _) = start(1).await;
     let held = driver.hold(1, "ttl=5000").await;
     for limit in ["ttl_ms_max", "wait_ms_max"] {
-        finish(raftlock(["limits", limit, "4000", "--endpoints", &nodes.endpoints()])).exits(0);
+        finish(raftlock(["limits", limit, "4000", "--endpoints", &cluster.endpoints()])).exits(0);
     }
     driver.tell("endless", "lock lock-0 ttl=4000");
     driver.ask("longer", "lock lock-0 ttl=4000 wait=6000", "busy").await;

@@ -46,11 +46,11 @@ fn name(kind: &str) -> String {
 pub async fn acquire(deployment: &Deployment) -> Holders {
     let (mut manual, mut guards) = (Vec::new(), Vec::new());
     for at in 0..3 {
-        let place = ["leader", "follower", "other-follower"][at];
+        let role = ["leader", "follower", "other-follower"][at];
         for (kind, transport) in [("unary", Transport::Unary as fn(_) -> _), ("batch", Transport::Batch)] {
-            let channel = deployment.servers.channel((deployment.leader + at) % 3).await;
+            let channel = deployment.cluster.channel((deployment.leader + at) % 3).await;
             let (mut client, name) =
-                (RaftLockClient::new(channel.expect("it serves")), name(&format!("{kind}-{place}")));
+                (RaftLockClient::new(channel.expect("it serves")), name(&format!("{kind}-{role}")));
             let lock = LockRequest {
                 resource_id: name.clone(),
                 client_id: name.clone(),
@@ -62,7 +62,7 @@ pub async fn acquire(deployment: &Deployment) -> Holders {
             manual.push(ManualHolder { name, transport: transport(client), renewed });
         }
         let client = Client::connect(deployment.address(at)).await.expect("it serves");
-        let guard = client.lock(name(&format!("sdk-{place}"))).ttl(TTL).await.expect("granted");
+        let guard = client.lock(name(&format!("sdk-{role}"))).ttl(TTL).await.expect("granted");
         guards.push((client, guard));
     }
     let (mut redis, name) =

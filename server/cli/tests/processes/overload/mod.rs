@@ -25,7 +25,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::time::{Instant, sleep};
 
 use crate::cli_support::Running;
-use crate::support::{Processes, chosen_program, largest_metadata, peak_memory};
+use crate::support::{Processes, chosen_binary, largest_metadata, peak_memory};
 use floods::{DONE, Flood, FloodKind};
 
 /// Long enough for a lock to expire twice.
@@ -33,7 +33,7 @@ const DURATION: Duration = Duration::from_secs(10);
 const MEMORY_BYTES_MAX: usize = 1 << 30;
 
 struct Deployment {
-    servers: Processes,
+    cluster: Processes,
     leader: usize,
     term: u64,
     gateway: String,
@@ -41,34 +41,34 @@ struct Deployment {
 }
 
 impl Deployment {
-    async fn start(program: PathBuf) -> Deployment {
+    async fn start(binary: PathBuf) -> Deployment {
         let files = getrlimit(Resource::Nofile);
         setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })
             .expect("within the hard limit");
         let all = affinity();
         set_affinity(&first_core(&all));
-        let servers = Processes::start_program(3, &[], program.clone()).await;
+        let cluster = Processes::start_binary(3, &[], binary.clone()).await;
         set_affinity(&all);
-        let mut command = Command::new(program);
-        command.args(["redis", "--listen=127.0.0.1:0", "--endpoints", &servers.endpoints()]);
+        let mut command = Command::new(binary);
+        command.args(["redis", "--listen=127.0.0.1:0", "--endpoints", &cluster.endpoints()]);
         let process = Running::printing(command);
         let gateway = process.line(|line| Some(line.strip_prefix("listening on ")?.to_owned()));
-        let leader = servers.leader().await;
-        let mut deployment = Deployment { servers, leader, term: 0, gateway, _gateway: process };
+        let leader = cluster.leader().await;
+        let mut deployment = Deployment { cluster, leader, term: 0, gateway, _gateway: process };
         deployment.term = deployment.status().await.term;
         deployment
     }
 
     async fn status(&self) -> StatusResponse {
-        eventually("the leader's status", async || self.servers.status(self.leader).await).await
+        eventually("the leader's status", async || self.cluster.status(self.leader).await).await
     }
 
     fn address(&self, after_leader: usize) -> &str {
-        &self.servers.nodes[(self.leader + after_leader) % 3].listen
+        &self.cluster.servers[(self.leader + after_leader) % 3].listen
     }
 
     async fn client(&self) -> RaftLockClient<raftlock::ServerChannel> {
-        RaftLockClient::new(self.servers.channel(self.leader).await.expect("it serves"))
+        RaftLockClient::new(self.cluster.channel(self.leader).await.expect("it serves"))
     }
 
     /// Runs a flood, and checks that no lock is lost, no election happens, and memory stays bounded. Returns the number of
@@ -79,7 +79,7 @@ impl Deployment {
         let slowest = holders.keep_until(Instant::now() + DURATION).await;
         let rejected = flood.stop();
         let after = self.status().await;
-        let memory = (0..3).map(|at| peak_memory(self.servers.pid(at))).max().expect("three servers");
+        let memory = (0..3).map(|at| peak_memory(self.cluster.pid(at))).max().expect("three servers");
         let grants = (after.last_token - before) / DURATION.as_secs();
         println!(
             "{kind:?}: {grants} grants/s, {rejected} rejections, slowest renewal {slowest:.0?}, peak memory {} MiB",
@@ -119,42 +119,42 @@ fn first_core(cores: &libc::cpu_set_t) -> libc::cpu_set_t {
 #[tokio::test]
 #[ignore = "saturates the machine: .ci/run overload"]
 async fn large_acquires() {
-    let deployment = Deployment::start(chosen_program()).await;
+    let deployment = Deployment::start(chosen_binary()).await;
     deployment.survives(FloodKind::LargeAcquires, deployment.address(0)).await;
 }
 
 #[tokio::test]
 #[ignore = "saturates the machine: .ci/run overload"]
 async fn large_acquires_through_a_follower() {
-    let deployment = Deployment::start(chosen_program()).await;
+    let deployment = Deployment::start(chosen_binary()).await;
     deployment.survives(FloodKind::LargeAcquires, deployment.address(1)).await;
 }
 
 #[tokio::test]
 #[ignore = "saturates the machine: .ci/run overload"]
 async fn small_acquires() {
-    let deployment = Deployment::start(chosen_program()).await;
+    let deployment = Deployment::start(chosen_binary()).await;
     deployment.survives(FloodKind::SmallAcquires, deployment.address(0)).await;
 }
 
 #[tokio::test]
 #[ignore = "saturates the machine: .ci/run overload"]
 async fn acquires_on_streams_get_a_retryable_error() {
-    let deployment = Deployment::start(chosen_program()).await;
+    let deployment = Deployment::start(chosen_binary()).await;
     assert!(deployment.survives(FloodKind::StreamAcquires, deployment.address(0)).await > 0);
 }
 
 #[tokio::test]
 #[ignore = "saturates the machine: .ci/run overload"]
 async fn acquires_through_the_gateway() {
-    let deployment = Deployment::start(chosen_program()).await;
+    let deployment = Deployment::start(chosen_binary()).await;
     deployment.survives(FloodKind::RedisAcquires, &deployment.gateway).await;
 }
 
 #[tokio::test]
 #[ignore = "saturates the machine: .ci/run overload"]
 async fn small_requests_with_large_responses() {
-    let deployment = Deployment::start(chosen_program()).await;
+    let deployment = Deployment::start(chosen_binary()).await;
     let (mut client, resource_id, client_id) = (deployment.client().await, DONE.to_owned(), "job".to_owned());
     let lock = LockRequest {
         resource_id: resource_id.clone(),
@@ -173,7 +173,7 @@ async fn small_requests_with_large_responses() {
 #[tokio::test]
 #[ignore = "saturates the machine: .ci/run overload"]
 async fn during_a_flood_of_renewals_a_dead_holders_lock_expires_and_is_acquired() {
-    let deployment = Deployment::start(chosen_program()).await;
+    let deployment = Deployment::start(chosen_binary()).await;
     let mut client = deployment.client().await;
     let lock = |name: &str, owner: &str, ttl_ms| LockRequest {
         resource_id: name.into(),
@@ -208,8 +208,8 @@ async fn benchmark_throughput_is_at_least_half_of_the_release() {
     for kind in [FloodKind::LargeAcquires, FloodKind::SmallAcquires] {
         let mut rates = [Vec::new(), Vec::new()];
         for _ in 0..3 {
-            for (rates, program) in rates.iter_mut().zip([released::program(), chosen_program()]) {
-                let deployment = Deployment::start(program).await;
+            for (rates, binary) in rates.iter_mut().zip([released::program(), chosen_binary()]) {
+                let deployment = Deployment::start(binary).await;
                 let (before, flood) =
                     (deployment.status().await.last_token, Flood::start(kind, deployment.address(0)));
                 let began = Instant::now();

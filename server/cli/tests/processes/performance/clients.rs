@@ -13,10 +13,10 @@ use crate::{cli_elect, cli_hold, cli_network, cli_revoke};
 
 #[test]
 #[ignore = "performance suite"]
-fn commands_hand_their_lock_on_within_a_second() {
+fn commands_hand_over_their_lock_within_a_second() {
     at_most("elect", cli_elect::kill_the_command(), Duration::from_secs(1));
-    at_most("hold", cli_hold::kill_the_program(), Duration::from_secs(1));
-    at_most("revoke", cli_revoke::revoke_a_polite_command(), Duration::from_secs(1));
+    at_most("hold", cli_hold::kill_the_application(), Duration::from_secs(1));
+    at_most("revoke", cli_revoke::revoke_a_cooperative_command(), Duration::from_secs(1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -7,23 +7,23 @@ use raftlock_harness::cluster::{TestCluster, eventually};
 use raftlock_testing::wait::at_most;
 
 use crate::cli_support::dead_endpoint;
-use crate::life::{self, Load, client};
+use crate::lifecycle::{self, Load, client};
 use crate::support::{Processes, cpu_seconds};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "performance suite"]
 async fn a_killed_member_is_reported_within_two_seconds() {
-    at_most("the report", life::kill_members().await, Duration::from_secs(2));
+    at_most("the report", lifecycle::kill_members().await, Duration::from_secs(2));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "performance suite"]
-async fn stopping_the_leader_delays_no_call_by_half_a_second() {
+async fn stopping_the_leader_delays_calls_by_at_most_half_a_second() {
     let mut processes = Processes::start(3, &[]).await;
     let load = Load::start(&processes, 4).await;
-    load.goes_on().await;
+    load.await_progress().await;
     assert_eq!(processes.terminate(processes.leader().await).await, Some(0));
-    load.goes_on().await;
+    load.await_progress().await;
     at_most("the longest gap", load.end().await, Duration::from_millis(500));
 }
 
@@ -31,15 +31,15 @@ async fn stopping_the_leader_delays_no_call_by_half_a_second() {
 /// retry after 50 ms. Taking the best of several transfers shows the difference even on a slow machine.
 #[ignore = "performance suite"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_planned_hand_over_is_hardly_noticed() {
+async fn a_leadership_transfer_can_take_less_than_50_ms() {
     let processes = Processes::start(3, &[]).await;
     let mut best = Duration::MAX;
     for _ in 0..6 {
         let load = Load::start(&processes, 1).await;
-        load.goes_on().await;
+        load.await_progress().await;
         let leader = processes.leader().await;
         processes.hand_over(leader).await;
-        load.goes_on().await;
+        load.await_progress().await;
         let gap = load.end().await;
         println!("n{} hands over: a client went {gap:?} without a grant", leader + 1);
         best = best.min(gap);
@@ -49,7 +49,7 @@ async fn a_planned_hand_over_is_hardly_noticed() {
 
 #[ignore = "performance suite"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dead_peer_costs_the_leader_next_to_nothing() {
+async fn a_dead_peer_costs_the_leader_almost_no_cpu_time() {
     let mut processes = Processes::start(3, &[]).await;
     let leader = processes.leader().await;
     let used = async |processes: &Processes| {
@@ -69,7 +69,7 @@ async fn a_dead_peer_costs_the_leader_next_to_nothing() {
 /// A ping is due after the minimum election timeout, here 2 s, and times out after the same time again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "performance suite"]
-async fn a_link_that_is_silent_one_way_is_replaced_within_nine_seconds() {
+async fn a_peer_connection_with_a_one_way_partition_is_replaced_within_nine_seconds() {
     let cluster = TestCluster::start(3).await;
     let (leader, follower, peers) = (cluster.leader().await, cluster.follower().await, cluster.peers());
     let dials = || cluster.switchboard.dials(&peers[leader], &peers[follower]);
@@ -91,15 +91,15 @@ async fn a_link_that_is_silent_one_way_is_replaced_within_nine_seconds() {
 }
 
 /// Restarts the only server of a cluster, with itself and `seed` as its seeds.
-async fn restart_with_seed(server: &mut Processes, seed: &str) {
-    assert_eq!(server.terminate(0).await, Some(0));
-    let node = &mut server.nodes[0];
-    if let Some(seeds) = node.args.iter().position(|arg| arg.starts_with("--seeds")) {
+async fn restart_with_seed(cluster: &mut Processes, seed: &str) {
+    assert_eq!(cluster.terminate(0).await, Some(0));
+    let server = &mut cluster.servers[0];
+    if let Some(seeds) = server.args.iter().position(|arg| arg.starts_with("--seeds")) {
         // This also removes `--bootstrap-expect`, which follows `--seeds`.
-        node.args.truncate(seeds);
+        server.args.truncate(seeds);
     }
-    node.args.push(format!("--seeds={},{seed}", node.peer));
-    server.spawn(0);
+    server.args.push(format!("--seeds={},{seed}", server.peer));
+    cluster.spawn(0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -109,7 +109,7 @@ async fn a_server_that_ran_alone_serves_within_ten_seconds_whatever_its_seeds_do
     let stranger = Processes::start(1, &["--cluster-name=another"]).await;
     let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
     for (what, seed, seconds) in [
-        ("another cluster", stranger.nodes[0].peer.clone(), 4),
+        ("another cluster", stranger.servers[0].peer.clone(), 4),
         ("a closed port", dead_endpoint(), 10),
         ("a silent port", silent.local_addr().expect("bound").to_string(), 10),
     ] {
@@ -119,10 +119,10 @@ async fn a_server_that_ran_alone_serves_within_ten_seconds_whatever_its_seeds_do
         at_most(what, began.elapsed(), Duration::from_secs(seconds));
     }
 
-    restart_with_seed(&mut one, &other.nodes[0].peer).await;
-    restart_with_seed(&mut other, &one.nodes[0].peer).await;
+    restart_with_seed(&mut one, &other.servers[0].peer).await;
+    restart_with_seed(&mut other, &one.servers[0].peer).await;
     let began = Instant::now();
-    let serves = async |server: &Processes| server.status(0).await.filter(|status| status.ready);
+    let serves = async |cluster: &Processes| cluster.status(0).await.filter(|status| status.ready);
     eventually("one serves", async || serves(&one).await.or(serves(&other).await)).await;
     at_most("another server that ran alone", began.elapsed(), Duration::from_secs(10));
 }
@@ -152,15 +152,15 @@ pub async fn hold_many(processes: &Processes, locks: usize) -> (Vec<LockGuard>, 
 
 #[ignore = "performance suite"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_joins_a_cluster_of_a_million_locks_under_load() {
+async fn a_server_joins_a_cluster_with_a_million_locks_under_load() {
     const LOCKS: usize = 1_000_000;
     let mut processes = Processes::start(2, &[]).await;
     let (guards, _holders) = hold_many(&processes, LOCKS).await;
     let load = Load::start(&processes, 4).await;
-    load.goes_on().await;
+    load.await_progress().await;
     let begun = Instant::now();
     let new = processes.add(0);
-    processes.votes(0, "n3", 3).await;
+    processes.until_voter(0, "n3", 3).await;
     let took = begun.elapsed();
     processes.ready().await;
     let longest = load.end().await;

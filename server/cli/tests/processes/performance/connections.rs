@@ -21,31 +21,31 @@ async fn dead_and_slow_connections_are_closed_in_time() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "performance suite"]
-async fn a_client_that_does_not_read_delays_no_other_by_two_seconds() {
+async fn a_client_that_stops_reading_delays_others_by_at_most_two_seconds() {
     at_most("another client", floods::flood_without_reading().await, Duration::from_secs(2));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "performance suite"]
-async fn stalled_handshakes_delay_no_client_by_a_second() {
-    let (connecting, closing) = tls::stop_before_a_call().await;
+async fn stalled_handshakes_delay_other_clients_by_at_most_a_second() {
+    let (connecting, closing) = tls::stall_connections().await;
     at_most("connecting", connecting, Duration::from_secs(1));
     at_most("closing them", closing, Duration::from_secs(10));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "performance suite"]
-async fn a_crowd_of_handshakes_costs_no_election() {
+async fn a_burst_of_handshakes_causes_no_election() {
     const CROWD: usize = 2_000;
-    let nodes = Processes::start_with_tls(3, &[]).await;
-    let leader = nodes.leader().await;
-    let term = nodes.status(leader).await.expect("it serves").term;
+    let cluster = Processes::start_with_tls(3, &[]).await;
+    let leader = cluster.leader().await;
+    let term = cluster.status(leader).await.expect("it serves").term;
     let guard =
-        client(&nodes, &nodes.tls("client")).await.expect("accepted").lock("a").await.expect("granted");
-    let dialer = Dialer::new(&nodes.tls("client"), &nodes.nodes[leader].listen);
+        client(&cluster, &cluster.tls("client")).await.expect("accepted").lock("a").await.expect("granted");
+    let dialer = Dialer::new(&cluster.tls("client"), &cluster.servers[leader].listen);
     let connected = join_all((0..CROWD).map(|_| dialer.secure())).await;
     assert!(connected.iter().any(Result::is_ok));
-    assert_eq!(nodes.status(leader).await.expect("it serves").term, term);
+    assert_eq!(cluster.status(leader).await.expect("it serves").term, term);
     assert!(guard.is_held());
 }
 

@@ -23,20 +23,20 @@ async fn call(server: &SendRequest<Bytes>, method: &str, kind: &str, mut body: V
     }
     let request = http::Request::post(format!("http://localhost/{method}")).header("content-type", kind);
     let mut server = server.clone().ready().await.expect("it is up");
-    let (answer, mut sending) =
+    let (response, mut sending) =
         server.send_request(request.body(()).expect("a request"), false).expect("sent");
     sending.send_data(body.into(), true).expect("sent");
-    let (mut answer, mut all) = (answer.await.expect("an answer").into_body(), Vec::new());
-    while let Some(data) = answer.data().await.transpose().expect("an answer") {
-        answer.flow_control().release_capacity(data.len()).expect("it was received");
+    let (mut response, mut all) = (response.await.expect("a response").into_body(), Vec::new());
+    while let Some(data) = response.data().await.transpose().expect("a response") {
+        response.flow_control().release_capacity(data.len()).expect("it was received");
         all.extend_from_slice(&data);
     }
     assert!(all.windows(word.len()).any(|it| it == word), "{method}: {}", String::from_utf8_lossy(&all));
 }
 
 /// The CPU time that all servers together spend on one call of `pair`, in microseconds.
-async fn cost(nodes: &Processes, pair: impl AsyncFn(&str)) -> f64 {
-    let used = || (0..3).map(|at| cpu_seconds(nodes.pid(at))).sum::<f64>();
+async fn cost(cluster: &Processes, pair: impl AsyncFn(&str)) -> f64 {
+    let used = || (0..3).map(|at| cpu_seconds(cluster.pid(at))).sum::<f64>();
     let (before, end) = (used(), Instant::now() + Duration::from_secs(1));
     let clients = (0..64).map(async |client| {
         let (name, mut pairs) = (format!("lock-{client}"), 0);
@@ -53,8 +53,8 @@ async fn cost(nodes: &Processes, pair: impl AsyncFn(&str)) -> f64 {
 #[tokio::test]
 #[ignore = "performance suite"]
 async fn unary_calls_cost_little_more_than_empty_ones() {
-    let nodes = Processes::start(3, CALM).await;
-    let leader = &nodes.nodes[nodes.leader().await].listen;
+    let cluster = Processes::start(3, CALM).await;
+    let leader = &cluster.servers[cluster.leader().await].listen;
     let client = raftlock::Client::connect(leader.as_str()).await.expect("it serves");
     let stream = TcpStream::connect(leader).await.expect("it listens");
     stream.set_nodelay(true).expect("it is TCP");
@@ -82,8 +82,8 @@ async fn unary_calls_cost_little_more_than_empty_ones() {
     };
     let mut rounds = Vec::new();
     for _ in 0..9 {
-        let (sdk, empty) = (cost(&nodes, &sdk).await, cost(&nodes, &empty).await);
-        rounds.push([sdk, empty, cost(&nodes, &grpc).await, cost(&nodes, &json).await]);
+        let (sdk, empty) = (cost(&cluster, &sdk).await, cost(&cluster, &empty).await);
+        rounds.push([sdk, empty, cost(&cluster, &grpc).await, cost(&cluster, &json).await]);
     }
     // The machine's speed can vary by 50% within seconds, so only costs from the same round are compared.
     let mut middle = |ratio: fn(&[f64; 4]) -> f64| {

@@ -12,5 +12,5 @@ mod clients;
 mod cluster;
 mod connections;
 mod costs;
-mod crowded;
+mod shared_cluster;
 mod storm;

@@ -23,7 +23,7 @@ use raftlock_harness::cluster::eventually;
 use tokio::net::TcpSocket;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use crate::support::{Processes, chosen_program, cpu_seconds, peak_memory};
+use crate::support::{Processes, chosen_binary, cpu_seconds, peak_memory};
 
 const TEST: &str = "performance::storm::a_fleet_keeps_its_locks_through_a_leader_crash_and_a_rolling_restart";
 const FLEET_PROCESSES: usize = 4;
@@ -44,11 +44,11 @@ struct FleetProcess {
 }
 
 impl FleetProcess {
-    fn start(number: usize, clients: usize, servers: &Processes) -> FleetProcess {
-        let tls = servers.tls("client");
+    fn start(number: usize, clients: usize, cluster: &Processes) -> FleetProcess {
+        let tls = cluster.tls("client");
         let mut command = Command::new(std::env::current_exe().expect("the test binary"));
         command.args(["--ignored", "--exact", "--nocapture", TEST]);
-        command.env("STORM_FLEET", format!("{number} {clients} {} {}", servers.endpoints(), tls.display()));
+        command.env("STORM_FLEET", format!("{number} {clients} {} {}", cluster.endpoints(), tls.display()));
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it starts");
         let reports = BufReader::new(child.stdout.take().expect("a pipe")).lines();
         FleetProcess { child, reports }
@@ -136,8 +136,8 @@ async fn settle(fleet: &[FleetProcess], size: usize) {
     }
 }
 
-async fn term(servers: &Processes) -> u64 {
-    eventually("the leader's status", async || servers.status(servers.leader().await).await).await.term
+async fn term(cluster: &Processes) -> u64 {
+    eventually("the leader's status", async || cluster.status(cluster.leader().await).await).await.term
 }
 
 #[tokio::test]
@@ -147,16 +147,16 @@ async fn a_fleet_keeps_its_locks_through_a_leader_crash_and_a_rolling_restart() 
         return run_fleet(&settings).await;
     }
     let size: usize = std::env::var("STORM_CLIENTS").map_or(10_000, |size| size.parse().expect("a number"));
-    let mut servers = Processes::of(3, &[]);
-    servers.certify("");
+    let mut cluster = Processes::of(3, &[]);
+    cluster.certify("");
     for at in 0..3 {
-        servers.nodes[at].program = Some(chosen_program());
-        servers.use_tls(at, &[]);
-        servers.spawn(at);
+        cluster.servers[at].binary = Some(chosen_binary());
+        cluster.use_tls(at, &[]);
+        cluster.spawn(at);
     }
-    servers.ready().await;
-    let (began, first_term) = (Instant::now(), term(&servers).await);
-    let start = |number| FleetProcess::start(number, (size + number) / FLEET_PROCESSES, &servers);
+    cluster.ready().await;
+    let (began, first_term) = (Instant::now(), term(&cluster).await);
+    let start = |number| FleetProcess::start(number, (size + number) / FLEET_PROCESSES, &cluster);
     let mut fleet: Vec<FleetProcess> = (0..FLEET_PROCESSES).map(start).collect();
     assert_eq!(fleet.iter_mut().map(FleetProcess::report).sum::<usize>(), size);
     let check = |fleet: &mut [FleetProcess], step: &str| {
@@ -170,23 +170,23 @@ async fn a_fleet_keeps_its_locks_through_a_leader_crash_and_a_rolling_restart() 
     };
     check(&mut fleet, "started");
     settle(&fleet, size).await;
-    assert_eq!(term(&servers).await, first_term, "there was an election while the fleet started");
+    assert_eq!(term(&cluster).await, first_term, "there was an election while the fleet started");
 
-    let crashed = servers.leader().await;
-    println!("the leader's peak memory: {} MiB", peak_memory(servers.pid(crashed)) >> 20);
-    servers.kill(crashed);
-    let mut expected_term = term(&servers).await;
+    let crashed = cluster.leader().await;
+    println!("the leader's peak memory: {} MiB", peak_memory(cluster.pid(crashed)) >> 20);
+    cluster.kill(crashed);
+    let mut expected_term = term(&cluster).await;
     check(&mut fleet, "leader killed");
-    servers.spawn(crashed);
-    servers.ready().await;
-    assert_eq!(term(&servers).await, expected_term, "there was a further election");
+    cluster.spawn(crashed);
+    cluster.ready().await;
+    assert_eq!(term(&cluster).await, expected_term, "there was a further election");
 
     for at in (1..=3).map(|step| (crashed + step) % 3) {
         settle(&fleet, size).await;
         // A leader that shuts down transfers its leadership, which increments the term.
-        expected_term += u64::from(servers.leader().await == at);
-        servers.restart_with(at, Some(chosen_program())).await;
-        check(&mut fleet, &format!("{} restarted", servers.nodes[at].name));
-        assert_eq!(term(&servers).await, expected_term, "there was a further election");
+        expected_term += u64::from(cluster.leader().await == at);
+        cluster.restart_with(at, Some(chosen_binary())).await;
+        check(&mut fleet, &format!("{} restarted", cluster.servers[at].name));
+        assert_eq!(term(&cluster).await, expected_term, "there was a further election");
     }
 }

@@ -27,73 +27,73 @@ fn assert_too_late(reply: Reply) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_release_with_a_slow_read_does_not_free_the_next_try() {
+async fn a_release_with_a_slow_read_does_not_free_the_reacquired_lock() {
     let mut rig = Rig::start().await;
     let releases = RELEASES.into_iter().chain([&["PEXPIRE", "job", "0"][..]]);
     for (release, (closes, gateway)) in releases.zip([(false, 0), (true, 1), (true, 0), (false, 1)]) {
-        let mut leaver = connect(&rig.gateways[0]).await;
+        let mut impatient = connect(&rig.gateways[0]).await;
         let mut trap = rig.interceptor.trap("GetLock");
-        send(&mut leaver, &[release]).await;
+        send(&mut impatient, &[release]).await;
         let mut read = trap.next().await;
         sleep(TIMEOUT).await;
         if closes {
-            leaver.hang_up().await.expect("the gateway is up");
+            impatient.hang_up().await.expect("the gateway is up");
         }
         assert_eq!(call(&mut connect(&rig.gateways[gateway]).await, SET_NX).await, Reply::Okay);
         drop(trap);
         read.fail();
-        assert_too_late(receive(&mut leaver).await);
+        assert_too_late(receive(&mut impatient).await);
         assert!(rig.holder().await.is_some(), "the holder lost its lock");
         assert_eq!(rig.bob(DEL).await, Reply::Integer(1));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_release_behind_a_slow_command_does_not_free_the_next_try() {
+async fn a_release_behind_a_slow_command_does_not_free_the_reacquired_lock() {
     let mut rig = Rig::start().await;
     let filler = "x".repeat(40_000);
     // Behind two filler commands, the release does not fit into the gateway's buffer.
     for fillers in [0, 2] {
-        let mut leaver = connect(&rig.gateways[0]).await;
+        let mut impatient = connect(&rig.gateways[0]).await;
         let mut trap = rig.interceptor.trap("GetLock");
-        send(&mut leaver, &[SLOW_READ]).await;
+        send(&mut impatient, &[SLOW_READ]).await;
         let mut read = trap.next().await;
-        send(&mut leaver, &vec![&["ECHO", &filler][..]; fillers]).await;
-        send(&mut leaver, &[RELEASES[0]]).await;
+        send(&mut impatient, &vec![&["ECHO", &filler][..]; fillers]).await;
+        send(&mut impatient, &[RELEASES[0]]).await;
         sleep(TIMEOUT).await;
         assert_eq!(rig.ann(SET_NX).await, Reply::Okay);
         drop(trap);
         read.fail();
         for _ in 0..=fillers {
-            receive(&mut leaver).await;
+            receive(&mut impatient).await;
         }
-        assert_too_late(receive(&mut leaver).await);
+        assert_too_late(receive(&mut impatient).await);
         assert_eq!(rig.ann(DEL).await, Reply::Integer(1));
     }
 }
 
 #[cfg(unix)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn releases_that_waited_for_a_frozen_gateway_do_not_free_the_next_try() {
+async fn releases_that_waited_for_a_frozen_gateway_do_not_free_the_reacquired_lock() {
     let mut rig = Rig::start().await;
-    let mut leavers = join_all((0..20).map(|_| connect(&rig.gateways[0]))).await;
+    let mut clients = join_all((0..20).map(|_| connect(&rig.gateways[0]))).await;
     assert_eq!(rig.ann(SLOW_READ).await, Reply::Nil);
     rig.gateways[0].process().signal(libc::SIGSTOP);
     for _ in 0..20 {
-        leavers.push(RedisConnection::open(rig.gateways[0].address()).await.expect("the kernel accepts"));
+        clients.push(RedisConnection::open(rig.gateways[0].address()).await.expect("the kernel accepts"));
     }
-    for leaver in &mut leavers {
-        send(leaver, &[RELEASES[0]]).await;
+    for impatient in &mut clients {
+        send(impatient, &[RELEASES[0]]).await;
     }
     sleep(TIMEOUT).await;
     assert_eq!(rig.bob(SET_NX).await, Reply::Okay);
     rig.gateways[0].process().signal(libc::SIGCONT);
-    join_all(leavers.iter_mut().map(receive)).await.into_iter().for_each(assert_too_late);
+    join_all(clients.iter_mut().map(receive)).await.into_iter().for_each(assert_too_late);
     assert_eq!(rig.ann(RELEASES[0]).await, Reply::Integer(1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_slow_release_frees_an_older_hold_and_one_of_its_own_pipeline() {
+async fn a_slow_release_frees_locks_acquired_before_it_or_in_the_same_pipeline() {
     let (mut rig, long_value) = (Rig::start().await, "v".repeat(1_000));
     assert_eq!(rig.bob(SET_NX).await, Reply::Okay);
     sleep(TIMEOUT).await;
@@ -117,9 +117,9 @@ async fn an_abandoned_shorter_ttl_does_not_undo_a_later_renewal() {
         [("GetLock", 0, 0), ("GetLock", 0, 1), ("GetLock", 1, 1), ("Renew", 0, 1), ("Renew", 1, 1)]
     {
         assert_eq!(call(&mut connect(&rig.gateways[acquirer]).await, SET_NX).await, Reply::Okay);
-        let mut leaver = connect(&rig.gateways[0]).await;
+        let mut impatient = connect(&rig.gateways[0]).await;
         let mut trap = rig.interceptor.trap(slow);
-        send(&mut leaver, &[&["PEXPIRE", "job", "60000"]]).await;
+        send(&mut impatient, &[&["PEXPIRE", "job", "60000"]]).await;
         let mut caught = trap.next().await;
         // Let later calls through, while the caught call is still held back.
         drop(trap);
@@ -129,7 +129,7 @@ async fn an_abandoned_shorter_ttl_does_not_undo_a_later_renewal() {
         let response = caught.execute().await;
         caught.respond(response);
         // After a stall, the gateway's retry can be executed before the renewal, and succeed.
-        let reply = receive(&mut leaver).await;
+        let reply = receive(&mut impatient).await;
         let remaining = rig.holder().await.expect("held").remaining;
         assert!(remaining > Duration::from_secs(3_000), "{slow}: {reply:?}, and {remaining:?} is left");
         assert_eq!(rig.bob(DEL).await, Reply::Integer(1));
@@ -137,7 +137,7 @@ async fn an_abandoned_shorter_ttl_does_not_undo_a_later_renewal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_slow_cluster_shortens_this_gateways_hold_and_any_other_at_the_second_try() {
+async fn shortening_a_lease_on_a_slow_cluster_needs_a_retry_only_for_another_gateways_lock() {
     let mut rig = Rig::start().await;
     for acquirer in [0, 1] {
         assert_eq!(call(&mut connect(&rig.gateways[acquirer]).await, SET_NX).await, Reply::Okay);
@@ -169,13 +169,13 @@ async fn a_closed_connections_release_is_executed_and_its_acquires_are_not() {
     let mut rig = Rig::start().await;
     assert_eq!(rig.ann(SET_NX).await, Reply::Okay);
     let token = rig.holder().await.expect("held").token.get();
-    let mut leaver = connect(&rig.gateways[0]).await;
+    let mut impatient = connect(&rig.gateways[0]).await;
     let mut trap = rig.interceptor.trap("GetLock");
     // This acquire has the same key as the slow read, so it is still queued behind that read when the client disconnects.
     let acquire: &[&str] = &["SET", "other", "1", "NX", "EX", "600"];
-    send(&mut leaver, &[SLOW_READ, acquire, SLOW_READ, acquire, RELEASES[0]]).await;
+    send(&mut impatient, &[SLOW_READ, acquire, SLOW_READ, acquire, RELEASES[0]]).await;
     let mut read = trap.next().await;
-    drop((leaver, trap));
+    drop((impatient, trap));
     read.fail();
     eventually("the lock is released", async || rig.holder().await.is_none().then_some(())).await;
     assert_eq!(rig.bob(SET_NX).await, Reply::Okay);

@@ -216,17 +216,17 @@ async fn excess_acquires_wait_in_the_gateway_while_a_release_passes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn an_unlock_that_a_proxy_repeats_never_frees_the_next_holders_lock() {
+async fn an_unlock_that_a_proxy_duplicates_never_frees_the_next_holders_lock() {
     let mut rig = Rig::start().await;
     for release in RELEASES {
         assert_eq!(rig.ann(SET_NX).await, Reply::Okay);
-        let repeat = async |rig: &mut Rig, unlock: &mut CaughtCall| {
+        let duplicate = async |rig: &mut Rig, unlock: &mut CaughtCall| {
             unlock.execute().await;
             assert_eq!(rig.bob(SET_NX).await, Reply::Okay);
             let response = unlock.execute().await;
             unlock.respond(response);
         };
-        rig.intercept(release, "Unlock", repeat).await;
+        rig.intercept(release, "Unlock", duplicate).await;
         rig.assert_held().await;
         assert_eq!(rig.bob(DEL).await, Reply::Integer(1));
     }
@@ -369,10 +369,10 @@ async fn a_lost_renew_response_does_not_confirm_a_hold_that_has_ended() {
 async fn a_lock_is_released_if_its_client_hung_up_before_the_grant() {
     let mut rig = Rig::start().await;
     let mut trap = rig.interceptor.trap("Lock");
-    let mut leaver = connect(&rig.gateways[0]).await;
-    leaver.send(SET_NX).await.expect("the gateway is up");
+    let mut impatient = connect(&rig.gateways[0]).await;
+    impatient.send(SET_NX).await.expect("the gateway is up");
     let mut lock = trap.next().await;
-    drop(leaver);
+    drop(impatient);
     let response = lock.execute().await;
     assert!(rig.holder().await.is_some());
     lock.respond(response);

@@ -70,7 +70,7 @@ impl Run {
         }
         for at in 0..NATIVE_CLIENTS {
             let contender = run.contender(format!("native{at}"));
-            run.clients.spawn(contender.run_native(run.deployment.servers.endpoints()));
+            run.clients.spawn(contender.run_native(run.deployment.cluster.endpoints()));
         }
         run
     }
@@ -96,7 +96,7 @@ impl Run {
         of_leaders.shuffle(&mut self.rng);
         for (of_gateway, of_leader) in of_gateways.into_iter().zip(of_leaders) {
             let (gateway, leader) =
-                (self.rng.random_range(0..GATEWAYS), self.deployment.servers.leader().await);
+                (self.rng.random_range(0..GATEWAYS), self.deployment.cluster.leader().await);
             println!("gateway {}: {of_gateway:?}; leader n{}: {of_leader:?}", gateway + 1, leader + 1);
             self.break_gateway(gateway, of_gateway);
             sleep(Duration::from_millis(self.rng.random_range(GATEWAY_ALONE_MS))).await;
@@ -105,7 +105,7 @@ impl Run {
             self.deployment.links.heal();
             match of_leader {
                 Fault::Kill => self.deployment.start_server(leader),
-                Fault::Freeze => self.deployment.servers.signal(leader, libc::SIGCONT),
+                Fault::Freeze => self.deployment.cluster.signal(leader, libc::SIGCONT),
                 _ => {}
             }
             match of_gateway {
@@ -137,8 +137,8 @@ impl Run {
         let (links, server) = (&self.deployment.links, Host::node(at));
         let peers: Vec<Host> = (0..SERVERS).map(Host::node).filter(|peer| *peer != server).collect();
         match fault {
-            Fault::Kill => self.deployment.servers.kill(at),
-            Fault::Freeze => self.deployment.servers.signal(at, libc::SIGSTOP),
+            Fault::Kill => self.deployment.cluster.kill(at),
+            Fault::Freeze => self.deployment.cluster.signal(at, libc::SIGSTOP),
             // The gateways and the native clients still reach the old leader.
             Fault::Partition => links.part(&[server], &peers),
             Fault::Delay => peers.iter().for_each(|peer| links.set_both(server, *peer, &delays())),
@@ -162,7 +162,7 @@ impl Run {
             ended.expect("no client panics");
         }
         self.check_observations();
-        let servers = &self.deployment.servers;
+        let servers = &self.deployment.cluster;
         let is_empty =
             async || servers.status(servers.leader().await).await.filter(|status| status.locks == 0);
         eventually("H9: no lock is left", is_empty).await;

@@ -126,7 +126,7 @@ impl Contender {
     /// Records the start of an acquire, whose outcome stays unknown unless the returned function is called.
     fn asks(&self, lock: &str, asked: Instant) -> impl FnOnce(&Contender, Instant, Answer) + use<> {
         let acquire = self.observations().at(asked).asks(&self.name, &[lock.to_owned()]);
-        move |contender, time, answer| contender.observations().at(time).answered(acquire, answer)
+        move |contender, time, outcome| contender.observations().at(time).answered(acquire, outcome)
     }
 
     fn record(&self, tenure: &Tenure) {
@@ -140,10 +140,10 @@ impl Contender {
         seen.at(tenure.granted).promised(hold, tenure.deadline - tenure.granted);
         match tenure.ending {
             Ending::Expired => seen.at(tenure.believed).lost(hold),
-            Ending::Released(answered) => {
+            Ending::Released(responded) => {
                 seen.at(tenure.believed).releasing(hold);
-                if let Some(answered) = answered {
-                    seen.at(answered).released(hold);
+                if let Some(responded) = responded {
+                    seen.at(responded).released(hold);
                 }
             }
         }
@@ -174,7 +174,7 @@ impl Contender {
 
     async fn hold_natively(&mut self, client: &Client, lock: String) {
         let (asked, ttl) = (Instant::now(), self.any_duration(TTL_MS));
-        let answered = self.asks(&lock, asked);
+        let responded = self.asks(&lock, asked);
         let Ok(guard) = client.lock(&lock).ttl(ttl).wait(NATIVE_WAIT).await else { return };
         let (granted, token) = (Instant::now(), guard.token().get());
         // `granted` was read before `remaining`, so the lease lasts at least until this deadline.
@@ -182,7 +182,7 @@ impl Contender {
         if deadline == granted {
             return;
         }
-        answered(self, granted, Answer::Granted(token));
+        responded(self, granted, Answer::Granted(token));
         let mut tenure =
             Tenure { lock, token, asked, granted, deadline, believed: granted, ending: Ending::Expired };
         sleep(self.any_duration(WORK_MS)).await;
@@ -224,7 +224,7 @@ impl RedisContender {
         let forms =
             [["SET", &lock, value, "NX", "PX", &ttl_ms], ["EVAL", ACQUIRE, "1", &lock, value, &ttl_ms]];
         let (asked, form) = (Instant::now(), self.contender.rng.random_range(0..forms.len()));
-        let answered = self.contender.asks(&lock, asked);
+        let responded = self.contender.asks(&lock, asked);
         match self.call(home, &forms[form]).await {
             Some(Reply::Okay) => {}
             Some(Reply::Nil) => return self.contender.count("Redis clients excluded"),
@@ -237,7 +237,7 @@ impl RedisContender {
             self.release(home, &lock, value).await;
             return;
         };
-        answered(&self.contender, granted, Answer::Granted(token));
+        responded(&self.contender, granted, Answer::Granted(token));
         let mut tenure =
             Tenure { lock, token, asked, granted, deadline, believed: granted, ending: Ending::Expired };
         self.work(home, &mut tenure, value).await;
@@ -275,11 +275,11 @@ impl RedisContender {
     async fn work(&mut self, home: usize, tenure: &mut Tenure, value: &str) {
         sleep(self.contender.any_duration(WORK_MS)).await;
         // As in Redis, a command without a reply may still be on its way to a gateway, and shorten the lease later.
-        let mut shortest_unanswered = Duration::MAX;
+        let mut shortest_unconfirmed = Duration::MAX;
         while self.contender.rng.random_ratio(1, 3) {
             let longer = self.contender.rng.random_range(1..=2);
             let (sent, ttl) = (Instant::now(), longer * self.contender.any_duration(TTL_MS));
-            let reliable = ttl.min(shortest_unanswered).mul_f64(self.reliance);
+            let reliable = ttl.min(shortest_unconfirmed).mul_f64(self.reliance);
             tenure.deadline = tenure.deadline.min(sent + reliable);
             let command = ["EVAL", EXTEND, "1", &tenure.lock, value, &ttl.as_millis().to_string()];
             let gateway = self.any_gateway(home);
@@ -293,7 +293,7 @@ impl RedisContender {
                     self.wrong("an extension within the lease", &tenure.lock, &reply);
                 }
                 Some(_) => {}
-                None => shortest_unanswered = shortest_unanswered.min(ttl),
+                None => shortest_unconfirmed = shortest_unconfirmed.min(ttl),
             }
             sleep(self.contender.any_duration(WORK_MS)).await;
         }

@@ -32,7 +32,7 @@ pub fn clients_host() -> Host {
 }
 
 pub struct Deployment {
-    pub servers: Processes,
+    pub cluster: Processes,
     pub gateways: Vec<GatewayProcess>,
     /// The addresses of the proxies in front of the gateways.
     pub gateway_addresses: Vec<String>,
@@ -43,20 +43,20 @@ pub struct Deployment {
 impl Deployment {
     pub async fn start(seed: u64) -> Deployment {
         let (links, pids) = (Links::new(seed), Pids::default());
-        let mut servers = Processes::of(SERVERS, TIMEOUTS);
+        let mut cluster = Processes::of(SERVERS, TIMEOUTS);
         let mut seeds = Vec::new();
-        for (at, server) in servers.nodes.iter_mut().enumerate() {
+        for (at, server) in cluster.servers.iter_mut().enumerate() {
             seeds.push(open_proxy(&links, Sender::Peer(pids.clone()), Host::node(at), &server.peer).await);
             server.args.push(format!("--peer-advertise={}", seeds[at]));
         }
-        for server in &mut servers.nodes {
+        for server in &mut cluster.servers {
             let flag = server.args.iter().position(|arg| arg == "--seeds").expect("servers have seeds");
             server.args[flag + 1] = seeds.join(",");
         }
         let (mut gateways, mut gateway_addresses) = (Vec::new(), Vec::new());
         for at in 0..GATEWAYS {
             let (host, mut endpoints) = (gateway_host(at), Vec::new());
-            for (to, server) in servers.nodes.iter().enumerate() {
+            for (to, server) in cluster.servers.iter().enumerate() {
                 endpoints.push(open_proxy(&links, Sender::Known(host), Host::node(to), &server.listen).await);
             }
             let gateway = GatewayProcess::new(&endpoints.join(","));
@@ -64,16 +64,16 @@ impl Deployment {
                 .push(open_proxy(&links, Sender::Known(clients_host()), host, gateway.address()).await);
             gateways.push(gateway);
         }
-        let mut deployment = Deployment { servers, gateways, gateway_addresses, links, pids };
+        let mut deployment = Deployment { cluster, gateways, gateway_addresses, links, pids };
         (0..SERVERS).for_each(|at| deployment.start_server(at));
-        deployment.servers.ready().await;
+        deployment.cluster.ready().await;
         (0..GATEWAYS).for_each(|at| deployment.start_gateway(at));
         deployment
     }
 
     pub fn start_server(&mut self, at: usize) {
-        self.servers.spawn(at);
-        self.pids.set(Host::node(at), self.servers.pid(at));
+        self.cluster.spawn(at);
+        self.pids.set(Host::node(at), self.cluster.pid(at));
     }
 
     pub fn start_gateway(&mut self, at: usize) {

@@ -6,7 +6,7 @@ use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 use std::process::Command;
 
-use raftlock_harness::released::{being_frozen, keeps_since};
+use raftlock_harness::released::{being_recorded, keeps_since};
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{GetLockRequest, LockRequest};
 
@@ -61,14 +61,14 @@ const READ: &[&str] = &[
 
 /// Starts a server and a gateway. Uses the released binary while a release is being recorded, and the current binary otherwise.
 async fn start() -> (Processes, Running, String) {
-    let nodes = match being_frozen() {
+    let cluster = match being_recorded() {
         Some(_) => Processes::start_released(1, &[]).await,
         None => Processes::start(1, &[]).await,
     };
-    let mut command = Command::new(nodes.nodes[0].binary());
-    command.args(["redis", "--listen=127.0.0.1:0", "--ttl-if-missing=1h", "--endpoints", &nodes.endpoints()]);
+    let mut command = Command::new(cluster.servers[0].binary());
+    command.args(["redis", "--listen=127.0.0.1:0", "--ttl-if-missing=1h", "--endpoints", &cluster.endpoints()]);
     let (running, address) = gateway(command);
-    (nodes, running, address)
+    (cluster, running, address)
 }
 
 /// Sends the commands of a case one by one, and returns their replies.
@@ -109,16 +109,16 @@ fn reply(redis: &mut BufReader<TcpStream>) -> String {
 }
 
 #[tokio::test]
-async fn the_commands_are_kept() {
-    let (_nodes, _gateway, address) = start().await;
+async fn the_replies_match_every_release() {
+    let (_cluster, _gateway, address) = start().await;
     let lines = COMMANDS.iter().map(|case| format!("{case} => {}", replies(&address, case)));
     keeps_since(FIRST_RELEASE, "redis-commands", lines);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_lock_metadata_is_kept() {
-    let (nodes, _gateway, address) = start().await;
-    let mut client = RaftLockClient::new(nodes.channel(0).await.expect("it listens"));
+async fn the_lock_metadata_matches_every_release() {
+    let (cluster, _gateway, address) = start().await;
+    let mut client = RaftLockClient::new(cluster.channel(0).await.expect("it listens"));
     let as_gateway = |name: &str, client_id: &str| LockRequest {
         resource_id: name.to_owned(),
         client_id: client_id.to_owned(),

@@ -10,17 +10,17 @@ fn read(file: &str) -> String {
 }
 
 /// The source files of the modules that `lib.rs` exports, or re-exports items from.
-fn shown_files(lib: &str) -> BTreeSet<String> {
-    let shown = lib.lines().zip(lib.lines().skip(1)).filter(|(above, _)| *above != "#[doc(hidden)]");
-    let paths = shown.filter_map(|(_, line)| line.strip_prefix("pub use ").or(line.strip_prefix("pub mod ")));
+fn exported_files(lib: &str) -> BTreeSet<String> {
+    let exported = lib.lines().zip(lib.lines().skip(1)).filter(|(above, _)| *above != "#[doc(hidden)]");
+    let paths = exported.filter_map(|(_, line)| line.strip_prefix("pub use ").or(line.strip_prefix("pub mod ")));
     let modules = paths.filter_map(|path| path.split([':', ';']).next());
     modules.filter(|module| *module != "tokio_util").map(|module| format!("client/src/{module}.rs")).collect()
 }
 
 /// Returns a message for each doc example in a source file that is missing, does not run, or asserts nothing.
-fn faults(text: &str) -> Vec<String> {
+fn problems(text: &str) -> Vec<String> {
     let lines: Vec<&str> = text.lines().map(str::trim).collect();
-    let mut faults: Vec<String> = Vec::new();
+    let mut problems: Vec<String> = Vec::new();
     // The comment and the attributes of the next item.
     let mut above = String::new();
     for (at, line) in lines.iter().enumerate() {
@@ -33,15 +33,15 @@ fn faults(text: &str) -> Vec<String> {
             blocks.filter(|(tag, _)| !["text", "toml", "sh"].contains(tag)).collect();
         for (tag, code) in &examples {
             if !["", "rust", "standalone_crate"].contains(tag) || !code.contains("assert") {
-                faults.push(format!("{}: the example must run, and assert something: {line}", at + 1));
+                problems.push(format!("{}: the example must run, and assert something: {line}", at + 1));
             }
         }
         if examples.is_empty() && needs_example(&lines[at..]) && !above.contains("#[doc(hidden)]") {
-            faults.push(format!("{}: no example: {line}", at + 1));
+            problems.push(format!("{}: no example: {line}", at + 1));
         }
         above.clear();
     }
-    faults
+    problems
 }
 
 /// Whether these lines begin with a public type, or with a public function that returns a future.
@@ -54,23 +54,23 @@ fn needs_example(lines: &[&str]) -> bool {
 
 #[test]
 fn each_type_and_each_future_has_an_example_that_runs() {
-    let mut files: BTreeSet<String> = shown_files(&read("client/src/lib.rs"));
+    let mut files: BTreeSet<String> = exported_files(&read("client/src/lib.rs"));
     assert!(files.contains("client/src/guard.rs"), "{files:?}");
     files.extend(["client/src/lib.rs", "fence/src/token.rs"].map(str::to_owned));
     let mut wrong: Vec<String> = Vec::new();
     for file in files {
-        wrong.extend(faults(&read(&file)).iter().map(|fault| format!("{file}:{fault}")));
+        wrong.extend(problems(&read(&file)).iter().map(|problem| format!("{file}:{problem}")));
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
 #[test]
-fn an_example_that_is_missing_or_does_not_run_is_seen() {
+fn an_example_that_is_missing_or_does_not_run_is_detected() {
     for item in ["pub struct A;", "pub enum A {}", "pub async fn a() {}", "pub fn a(\n) -> impl Future {\n}"]
     {
         let with =
-            |tag: &str, code: &str| faults(&format!("/// ```{tag}\n/// {code}\n/// ```\n#[a]\n{item}")).len();
-        assert_eq!(faults(item).len(), 1, "{item}");
+            |tag: &str, code: &str| problems(&format!("/// ```{tag}\n/// {code}\n/// ```\n#[a]\n{item}")).len();
+        assert_eq!(problems(item).len(), 1, "{item}");
         assert_eq!(with("", "assert!(a());"), 0, "{item}");
         assert_eq!(with("", "a();"), 1, "{item}");
         for tag in ["no_run", "rust,ignore", "text"] {

@@ -21,7 +21,7 @@ fn run(processes: &Processes, line: &str) -> Done {
 }
 
 /// Acquires and renews a new lock through one server. The version 3 fields must have no effect, and `lease_version` must stay 0.
-async fn ignores_rules_3(processes: &Processes, at: usize, name: &str) {
+async fn ignores_version_3(processes: &Processes, at: usize, name: &str) {
     let mut client = RaftLockClient::new(processes.channel(at).await.expect("it listens"));
     let (resource_id, client_id) = (name.to_owned(), "cli-client".to_owned());
     let hold =
@@ -45,7 +45,7 @@ async fn ignores_rules_3(processes: &Processes, at: usize, name: &str) {
 }
 
 /// Acquires and renews a new lock through one server. The version 3 fields must take effect.
-async fn uses_rules_3(processes: &Processes, at: usize, name: &str) {
+async fn uses_version_3(processes: &Processes, at: usize, name: &str) {
     let mut client = RaftLockClient::new(processes.channel(at).await.expect("it listens"));
     let (resource_id, client_id) = (name.to_owned(), "cli-client".to_owned());
     let hold =
@@ -85,32 +85,32 @@ async fn batches(processes: &Processes, at: usize, name: &str, has_batch: bool) 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released program: .ci/run upgrade"]
-async fn servers_of_two_versions_use_rules_3_only_if_both_have_them() {
+#[ignore = "needs a released binary: .ci/run upgrade"]
+async fn servers_of_two_versions_use_state_machine_version_3_only_if_both_support_it() {
     let mut processes = Processes::start_released(3, PATIENT).await;
     // The release that added state machine version 3 also added `Batch`.
-    let has_rules_3 = eventually("a status", async || processes.status(0).await).await.rules >= 3;
-    processes.nodes[0].args.push(format!("--token-floor={FLOOR}"));
+    let has_version_3 = eventually("a status", async || processes.status(0).await).await.rules >= 3;
+    processes.servers[0].args.push(format!("--token-floor={FLOOR}"));
     // An upgrade of the first server, then its downgrade.
-    for (step, program) in [("upgraded", None), ("downgraded", Some(released::program()))] {
-        processes.restart_with(0, program).await;
+    for (step, binary) in [("upgraded", None), ("downgraded", Some(released::program()))] {
+        processes.restart_with(0, binary).await;
         for leader in [0, 1] {
             // A released leader cannot transfer leadership to a restarted server until it has reconnected, so retry.
-            let transfer = format!("transfer-leader {}", processes.nodes[leader].name);
+            let transfer = format!("transfer-leader {}", processes.servers[leader].name);
             let leads =
                 async || processes.leader().await == leader || run(&processes, &transfer).code == Some(0);
             eventually("that server leads", async || leads().await.then_some(())).await;
             // These reads complete only when every server routes calls to the new leader.
-            for node in &processes.nodes {
-                run(&processes, &format!("get any --endpoints {}", node.listen)).exits(0);
+            for server in &processes.servers {
+                run(&processes, &format!("get any --endpoints {}", server.listen)).exits(0);
             }
             for at in 0..3 {
                 let name = format!("{step}-{leader}-{at}");
-                match has_rules_3 {
-                    true => uses_rules_3(&processes, at, &name).await,
-                    false => ignores_rules_3(&processes, at, &name).await,
+                match has_version_3 {
+                    true => uses_version_3(&processes, at, &name).await,
+                    false => ignores_version_3(&processes, at, &name).await,
                 }
-                batches(&processes, at, &name, has_rules_3 || (step == "upgraded" && at == 0)).await;
+                batches(&processes, at, &name, has_version_3 || (step == "upgraded" && at == 0)).await;
             }
         }
         // A server exits if the hash of its lock table differs from the leader's, so this proves that all servers agree.

@@ -17,7 +17,7 @@ use raftlock_sim::history::History;
 const ROUNDS: usize = 3;
 
 pub async fn client(processes: &Processes, owner: &str) -> Client {
-    Client::builder().endpoints(processes.endpoints()).owner(owner).connect().await.expect("a server answers")
+    Client::builder().endpoints(processes.endpoints()).owner(owner).connect().await.expect("a server responds")
 }
 
 /// Clients that constantly acquire and release locks. They panic if a call fails.
@@ -57,9 +57,9 @@ impl Load {
     }
 
     /// Waits until the clients have been granted more locks.
-    pub async fn goes_on(&self) {
+    pub async fn await_progress(&self) {
         let before = self.history.check().expect("H1 to H3").grants;
-        eventually("the load goes on", async || {
+        eventually("the load makes progress", async || {
             (self.history.check().expect("H1 to H3").grants > before + 20).then_some(())
         })
         .await;
@@ -81,7 +81,7 @@ impl Load {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rolling_restarts_fail_no_call() {
+async fn no_call_fails_during_rolling_restarts() {
     let mut processes = Processes::start(3, PATIENT).await;
     let load = Load::start(&processes, 4).await;
     for round in 0..ROUNDS {
@@ -91,7 +91,7 @@ async fn rolling_restarts_fail_no_call() {
             processes.ready().await;
         }
     }
-    load.goes_on().await;
+    load.await_progress().await;
     println!("{ROUNDS} rolling restarts: longest gap between two grants of a client {:?}", load.end().await);
 }
 
@@ -103,7 +103,7 @@ async fn leader_has_reconnected(processes: &Processes, at: usize) {
     eventually("the leader reaches the restarted server", async || {
         let since_restart = restarted.elapsed().as_millis() as u64;
         let members = processes.status(processes.leader().await).await?.members;
-        let member = members.into_iter().find(|member| member.name == processes.nodes[at].name)?;
+        let member = members.into_iter().find(|member| member.name == processes.servers[at].name)?;
         (member.leader || (member.matched_index? > index && member.last_contact_ms? < since_restart))
             .then_some(())
     })
@@ -113,8 +113,8 @@ async fn leader_has_reconnected(processes: &Processes, at: usize) {
 /// A rolling upgrade of a released cluster, then a downgrade. Clients of both versions hold, renew and take locks all the time. In each
 /// mixed cluster both versions lead once, and each version starts from a snapshot and a `history.db` that the other has written.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released program: .ci/run upgrade"]
-async fn servers_of_two_versions_are_one_cluster() {
+#[ignore = "needs a released binary: .ci/run upgrade"]
+async fn servers_of_two_versions_work_together_through_an_upgrade_and_a_downgrade() {
     let mut help = Command::new(released::program());
     help.args(["serve", "--help"]);
     let has_history = finish(help).exits(0).stdout.contains("--history");
@@ -122,33 +122,33 @@ async fn servers_of_two_versions_are_one_cluster() {
     let mut flags = [PATIENT, &["--snapshot-log-bytes=4096", "--token-floor=1000"]].concat();
     flags.extend(has_history.then_some("--history=64MiB"));
     let mut processes = Processes::start_released(3, &flags).await;
-    let programs = [None, Some(released::program())];
+    let binaries = [None, Some(released::program())];
     let endpoints = processes.endpoints();
-    let command = |program: &Option<PathBuf>, line: &str| {
-        let program = program.as_deref().unwrap_or(Path::new(env!("CARGO_BIN_EXE_raftlock")));
-        let mut command = Command::new(program);
+    let command = |binary: &Option<PathBuf>, line: &str| {
+        let binary = binary.as_deref().unwrap_or(Path::new(env!("CARGO_BIN_EXE_raftlock")));
+        let mut command = Command::new(binary);
         command.args(line.split(' ')).env("RAFTLOCK_ENDPOINTS", &endpoints);
         command
     };
-    let holders = programs.each_ref().map(|program| {
-        let mut hold = command(program, "hold held --shared --ttl 10s");
+    let holders = binaries.each_ref().map(|binary| {
+        let mut hold = command(binary, "hold held --shared --ttl 10s");
         hold.stdin(Stdio::piped());
         let holder = Running::printing(hold);
         holder.line(|line| line.contains("token").then_some(()));
         holder
     });
     let succeeds = |client, line: &str| finish(command(client, line)).exits(0);
-    let [today, old] = &programs;
+    let [current, old] = &binaries;
     succeeds(old, "lock renewed --ttl 1h");
     succeeds(old, "run before --id ann -- true");
     let status =
         async |processes: &Processes, at| eventually("a status", async || processes.status(at).await).await;
-    let rules = status(&processes, 0).await.rules;
+    let version = status(&processes, 0).await.rules;
     let load = Load::start(&processes, 4).await;
-    for next in &programs {
+    for next in &binaries {
         for at in 0..3 {
             let applied = status(&processes, at).await.applied_index;
-            load.goes_on().await;
+            load.await_progress().await;
             eventually("a new snapshot", async || {
                 (processes.status(at).await?.snapshot_index > applied).then_some(())
             })
@@ -157,9 +157,9 @@ async fn servers_of_two_versions_are_one_cluster() {
             leader_has_reconnected(&processes, at).await;
             for leader in [at, (at + 1) % 3] {
                 if processes.leader().await != leader {
-                    succeeds(today, &format!("transfer-leader {}", processes.nodes[leader].name));
+                    succeeds(current, &format!("transfer-leader {}", processes.servers[leader].name));
                 }
-                for client in &programs {
+                for client in &binaries {
                     succeeds(client, "run job --ttl 10s -- true");
                     succeeds(client, "renew renewed --ttl 2h");
                     succeeds(client, "renew renewed --ttl 1h");
@@ -167,15 +167,15 @@ async fn servers_of_two_versions_are_one_cluster() {
                     assert_eq!(held["holder_count"], 2, "{held}");
                 }
             }
-            assert_eq!(status(&processes, at).await.rules, rules, "a downgrade must remain possible");
+            assert_eq!(status(&processes, at).await.rules, version, "a downgrade must remain possible");
             if has_history {
-                let line = format!("history before --json --endpoints {}", processes.nodes[at].listen);
-                let history = succeeds(today, &line).json();
+                let line = format!("history before --json --endpoints {}", processes.servers[at].listen);
+                let history = succeeds(current, &line).json();
                 assert_eq!(history["holds"][0]["owner"], "ann", "{history}");
             }
         }
     }
-    load.goes_on().await;
+    load.await_progress().await;
     load.end().await;
     for mut holder in holders {
         holder.close_stdin();
@@ -187,7 +187,7 @@ async fn servers_of_two_versions_are_one_cluster() {
 /// The kernel closes a killed leader's connections, so the followers need not wait for the election timeout, which is longer than
 /// this test. In later rounds, one of the followers has just restarted, and may have received only heartbeats from the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_leader_is_followed_at_once() {
+async fn a_killed_leader_is_replaced_before_the_election_timeout() {
     let mut processes =
         Processes::start(3, &["--heartbeat=1s", "--election-min=5m", "--election-max=6m"]).await;
     for _ in 0..ROUNDS {
@@ -198,7 +198,7 @@ async fn a_killed_leader_is_followed_at_once() {
         let client = client(&processes, "after").await;
         client.lock("free").await.expect("granted").release().await.expect("released");
         processes.spawn(victim);
-        processes.votes(next, &format!("n{}", victim + 1), 3).await;
+        processes.until_voter(next, &format!("n{}", victim + 1), 3).await;
         processes.ready().await;
     }
 }
@@ -212,7 +212,7 @@ async fn every_other_server_reports_a_killed_member_as_dead() {
 #[allow(clippy::disallowed_methods, reason = "the harness measures with its own clock")]
 pub async fn kill_members() -> Duration {
     let mut processes = Processes::start(3, &[]).await;
-    processes.votes(0, "n3", 3).await;
+    processes.until_voter(0, "n3", 3).await;
     let mut longest = Duration::ZERO;
     for victim in [processes.leader().await, (processes.leader().await + 1) % 3] {
         let name = format!("n{}", victim + 1);
@@ -228,7 +228,7 @@ pub async fn kill_members() -> Duration {
         }
         processes.spawn(victim);
         processes.ready().await;
-        processes.votes((victim + 1) % 3, &name, 3).await;
+        processes.until_voter((victim + 1) % 3, &name, 3).await;
     }
     longest
 }

@@ -13,12 +13,12 @@ use raftlock_testing::wait::at_most;
 
 use super::cluster::hold_many;
 use crate::cli_support::{finish, raftlock};
-use crate::life::Load;
+use crate::lifecycle::Load;
 use crate::support::Processes;
 
 #[ignore = "performance suite"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_locks_that_hang_are_found_among_a_million() {
+async fn stuck_locks_are_found_among_a_million_within_100_ms() {
     const WANTED: usize = 300;
     let processes = Processes::start(3, &["--history=64MiB"]).await;
     let (held, _holders) = hold_many(&processes, 1_000_000).await;
@@ -47,7 +47,7 @@ async fn the_locks_that_hang_are_found_among_a_million() {
     })
     .await;
     let load = Load::start(&processes, 64).await;
-    load.goes_on().await;
+    load.await_progress().await;
     for line in [&["list", "--waiting"][..], &["why", "held-0-7"], &["history", "held-0-7"]] {
         let mut times = Vec::new();
         for _ in 0..21 {
@@ -64,7 +64,7 @@ async fn the_locks_that_hang_are_found_among_a_million() {
 }
 
 /// A principal that makes calls at a steady rate until it is stopped.
-struct Team {
+struct PrincipalLoad {
     stop: Arc<AtomicBool>,
     calls: Arc<AtomicU64>,
     task: tokio::task::JoinHandle<()>,
@@ -73,19 +73,19 @@ struct Team {
 /// The interval between a principal's calls.
 const EVERY: Duration = Duration::from_millis(2);
 
-impl Team {
-    /// A `wild` principal takes as many locks, watches and connections as it can. Any other principal acquires and releases
+impl PrincipalLoad {
+    /// A `greedy` principal takes as many locks, watches and connections as it can. Any other principal acquires and releases
     /// locks.
-    fn start(endpoints: &str, token: PathBuf, wild: bool) -> Team {
+    fn start(endpoints: &str, token: PathBuf, greedy: bool) -> PrincipalLoad {
         let (stop, calls) = (Arc::<AtomicBool>::default(), Arc::<AtomicU64>::default());
         let (endpoints, until, count) = (endpoints.to_owned(), stop.clone(), calls.clone());
         let task = tokio::spawn(async move {
             let connect = async || {
                 let client = Client::builder().endpoints(&*endpoints).auth_token_file(&token);
-                client.connect().await.expect("a server answers")
+                client.connect().await.expect("a server responds")
             };
             let client = connect().await;
-            // The locks and watches that a `wild` principal never gives up, and its most recent idle clients.
+            // The locks and watches that a `greedy` principal never gives up, and its most recent idle clients.
             let held = Arc::new(std::sync::Mutex::new(Vec::<LockGuard>::new()));
             let (mut watches, mut clients) = (Vec::new(), VecDeque::new());
             let mut tick = tokio::time::interval(EVERY);
@@ -96,8 +96,8 @@ impl Team {
                 }
                 count.fetch_add(1, Ordering::Relaxed);
                 let (client, held) = (client.clone(), held.clone());
-                let keep = move |guard: Result<LockGuard, _>| held.lock().expect("whole").extend(guard.ok());
-                match (wild, number % 20) {
+                let keep = move |guard: Result<LockGuard, _>| held.lock().expect("not poisoned").extend(guard.ok());
+                match (greedy, number % 20) {
                     (false, _) => {
                         tokio::spawn(async move { client.lock(format!("tame-{number}")).await.map(drop) });
                     }
@@ -127,13 +127,13 @@ impl Team {
             }
             watches.iter().for_each(tokio::task::JoinHandle::abort);
         });
-        Team { stop, calls, task }
+        PrincipalLoad { stop, calls, task }
     }
 
     /// Stops the load, and returns the number of calls.
     async fn end(self) -> u64 {
         self.stop.store(true, Ordering::Relaxed);
-        self.task.await.expect("it goes on");
+        self.task.await.expect("no panic");
         self.calls.load(Ordering::Relaxed)
     }
 }
@@ -150,44 +150,44 @@ fn use_one_core() {
 
 #[ignore = "performance suite"]
 #[tokio::test]
-async fn a_team_that_takes_all_it_can_is_stopped_and_slows_no_other_one() {
-    let files = tempfile::tempdir().expect("a folder");
-    let mut rights = "[anonymous]\nobserve = true\n".to_owned();
-    for team in ["billing", "wild", "tame"] {
-        let made = finish(raftlock(["token", team])).exits(0);
-        std::fs::write(files.path().join(team), &made.stdout).expect("written");
+async fn quotas_keep_a_greedy_principal_from_slowing_down_others() {
+    let files = tempfile::tempdir().expect("a directory");
+    let mut acl = "[anonymous]\nobserve = true\n".to_owned();
+    for principal in ["billing", "wild", "tame"] {
+        let made = finish(raftlock(["token", principal])).exits(0);
+        std::fs::write(files.path().join(principal), &made.stdout).expect("written");
         let entry =
             made.stderr.lines().find(|line| line.starts_with("tokens")).expect("its entry").to_owned();
         let quota = "locks = 1000\nmemory = \"1MiB\"\nstreams = 30";
-        rights += &format!("[{team}]\n{entry}\nlock = [\"*\"]\nobserve = true\n{quota}\n");
+        acl += &format!("[{principal}]\n{entry}\nlock = [\"*\"]\nobserve = true\n{quota}\n");
     }
     let path = files.path().join("auth.toml");
-    std::fs::write(&path, rights).expect("written");
+    std::fs::write(&path, acl).expect("written");
     let processes = Processes::start(3, &["--auth", path.to_str().expect("ASCII")]).await;
     use_one_core();
     let endpoints = processes.endpoints();
-    let token = |team: &str| files.path().join(team);
+    let token = |principal: &str| files.path().join(principal);
     let mut times = [Vec::new(), Vec::new()];
     for round in 0..10 {
-        let wild = round % 2 == 1;
-        let team = Team::start(&endpoints, token(if wild { "wild" } else { "tame" }), wild);
+        let greedy = round % 2 == 1;
+        let principal = PrincipalLoad::start(&endpoints, token(if greedy { "wild" } else { "tame" }), greedy);
         let p99 = percentile(&endpoints, &token("billing")).await;
-        let calls = team.end().await;
-        println!("wild: {wild}, {calls} calls, the 99th percentile of the other team: {p99} us");
-        times[usize::from(wild)].push(p99);
+        let calls = principal.end().await;
+        println!("greedy: {greedy}, {calls} calls, p99 of the other principal: {p99} us");
+        times[usize::from(greedy)].push(p99);
     }
-    let mut teams = raftlock(["teams", "--json", "--endpoints", &endpoints, "--auth-token-file"]);
-    teams.arg(token("billing"));
-    let teams = finish(teams).exits(0).json();
-    let wild =
-        teams.as_array().expect("a list").iter().find(|team| team["name"] == "wild").expect("it is there");
-    assert!(wild["refused"].as_u64() > Some(100), "{wild}");
-    let [beside_tame, beside_wild] = times.map(|mut times| {
+    let mut usage = raftlock(["teams", "--json", "--endpoints", &endpoints, "--auth-token-file"]);
+    usage.arg(token("billing"));
+    let usage = finish(usage).exits(0).json();
+    let greedy =
+        usage.as_array().expect("a list").iter().find(|principal| principal["name"] == "wild").expect("it is there");
+    assert!(greedy["refused"].as_u64() > Some(100), "{greedy}");
+    let [beside_normal, beside_greedy] = times.map(|mut times| {
         times.sort_unstable();
         times[times.len() / 2]
     });
-    let limit = Duration::from_micros(2 * beside_tame);
-    at_most("the other team", Duration::from_micros(beside_wild), limit);
+    let limit = Duration::from_micros(2 * beside_normal);
+    at_most("the other principal", Duration::from_micros(beside_greedy), limit);
 }
 
 /// The 99th percentile latency of an acquire/release pair, in microseconds.
@@ -196,5 +196,5 @@ async fn percentile(endpoints: &str, token: &Path) -> u64 {
         raftlock(["bench", "pairs", "--clients=16", "--secs=3", "--json", "--endpoints", endpoints]);
     bench.arg("--auth-token-file").arg(token);
     let done = tokio::task::spawn_blocking(move || finish(bench)).await.expect("it ends").exits(0);
-    done.json()["p99_us"].as_u64().expect("a figure")
+    done.json()["p99_us"].as_u64().expect("a number")
 }

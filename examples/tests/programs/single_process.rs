@@ -6,7 +6,7 @@ use raftlock_testing::{Cluster, wait};
 
 use crate::run::{Ended, example};
 
-fn ended_well(name: &str) -> Ended {
+fn run_successfully(name: &str) -> Ended {
     let ended = example(name, &[]);
     assert_eq!(ended.code, Some(0), "{}", ended.output);
     ended
@@ -14,7 +14,7 @@ fn ended_well(name: &str) -> Ended {
 
 #[test]
 fn each_payment_is_charged_once() {
-    let ended = ended_well("payment_processor");
+    let ended = run_successfully("payment_processor");
     let mut charged = ended.all(" is charging payment ");
     charged.sort_by_key(|payment| payment.parse::<u32>().expect("a number"));
     let all: Vec<String> = (1..=20).map(|payment| payment.to_string()).collect();
@@ -23,15 +23,15 @@ fn each_payment_is_charged_once() {
 
 #[test]
 fn the_job_runs_once_each_time_it_is_due() {
-    let ended = ended_well("job_scheduler");
+    let ended = run_successfully("job_scheduler");
     let ran = ended.all(" is running the report of ");
     assert_eq!(ran.iter().collect::<BTreeSet<_>>().len(), 4, "{}", ended.output);
     assert_eq!(ran.len(), 4, "{}", ended.output);
 }
 
 #[test]
-fn one_candidate_leads_after_the_other() {
-    let ended = ended_well("leader_election");
+fn candidates_become_the_leader_in_turn() {
+    let ended = run_successfully("leader_election");
     let leaders = ["10.0.0.1:8080", "10.0.0.2:8080", "10.0.0.3:8080"];
     for leader in leaders {
         assert_eq!(ended.all(&format!("{leader} is the leader")).len(), 1, "{}", ended.output);
@@ -40,7 +40,7 @@ fn one_candidate_leads_after_the_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn given_servers_are_used() {
+async fn an_example_uses_the_servers_given_with_endpoints() {
     let cluster = Cluster::start(1).await;
     let client = cluster.connect().await;
     let guard = client.lock("payment:1").await.expect("granted");
@@ -55,7 +55,7 @@ async fn given_servers_are_used() {
 }
 
 #[test]
-fn an_unknown_argument_is_an_error_of_usage() {
+fn an_unknown_argument_is_a_usage_error() {
     let ended = example("job_scheduler", &["--workers=1"]);
     assert_eq!(ended.code, Some(2), "{}", ended.output);
 }

@@ -25,17 +25,17 @@ use crate::cli_support::{finish, raftlock};
 use crate::support::{CALM, Processes};
 
 /// Starts three servers with TLS and this ACL file, and creates certificates for the principals `billing` and `reports`.
-async fn start(rights: &str) -> (Processes, AclFile) {
-    let file = AclFile::new(rights);
+async fn start(acl: &str) -> (Processes, AclFile) {
+    let file = AclFile::new(acl);
     // `CALM` prevents elections, which would fail the calls of a client that does not retry.
-    let nodes = Processes::start_with_tls(3, &[CALM, &[&file.flag()]].concat()).await;
-    certify(&nodes, "billing,reports");
-    (nodes, file)
+    let cluster = Processes::start_with_tls(3, &[CALM, &[&file.flag()]].concat()).await;
+    certify(&cluster, "billing,reports");
+    (cluster, file)
 }
 
-fn certify(nodes: &Processes, clients: &str) {
+fn certify(cluster: &Processes, clients: &str) {
     let mut cert = raftlock(["cert", "--client", clients]);
-    cert.arg(nodes.tls(""));
+    cert.arg(cluster.tls(""));
     finish(cert).exits(0).complains(&["for cluster raftlock, signed by the existing CA in"]);
 }
 
@@ -44,7 +44,7 @@ struct AclFile(TempDir);
 
 impl AclFile {
     fn new(content: &str) -> AclFile {
-        let file = AclFile(tempfile::tempdir().expect("a folder"));
+        let file = AclFile(tempfile::tempdir().expect("a directory"));
         file.write(content);
         file
     }
@@ -62,9 +62,9 @@ impl AclFile {
 }
 
 async fn connect(address: &str, tls: &Path) -> ServerChannel {
-    let folder = TlsDirectory::open(tls, TlsFiles::client_config).expect("it was made");
+    let dir = TlsDirectory::open(tls, TlsFiles::client_config).expect("it was made");
     let (dial, target) =
-        (tls::over(ClientEnvironment::production().dial, folder), ConnectTarget::named(address));
+        (tls::over(ClientEnvironment::production().dial, dir), ConnectTarget::named(address));
     let connection = dial(target.clone()).await.expect("it listens");
     raftlock::channel(connection, &target, None, Duration::from_secs(10)).await.expect("it serves")
 }
@@ -78,8 +78,8 @@ struct RawClient {
 }
 
 impl RawClient {
-    async fn new(nodes: &Processes, at: usize, name: &str) -> RawClient {
-        let channel = connect(&nodes.nodes[at].listen, &nodes.tls(name)).await;
+    async fn new(cluster: &Processes, at: usize, name: &str) -> RawClient {
+        let channel = connect(&cluster.servers[at].listen, &cluster.tls(name)).await;
         let mut locks = RaftLockClient::new(channel.clone());
         let (requests, receiver) = mpsc::channel(4);
         let events = locks.session(ReceiverStream::new(receiver)).await.expect("it serves").into_inner();
@@ -89,8 +89,8 @@ impl RawClient {
     /// Sends an operation on the session stream, and returns the first event of the response.
     async fn ask(&mut self, op: Op) -> Event {
         self.requests.send(SessionRequest { ops: vec![SessionOp { op: Some(op) }] }).await.expect("open");
-        let answer = self.events.message().await.expect("open").expect("an answer");
-        answer.events.into_iter().next().and_then(|event| event.event).expect("an event")
+        let response = self.events.message().await.expect("open").expect("a response");
+        response.events.into_iter().next().and_then(|event| event.event).expect("an event")
     }
 
     async fn open(&mut self, secret: &[u8]) -> u64 {
@@ -139,41 +139,41 @@ impl RawClient {
             ttl_seconds: 600,
             ..Default::default()
         };
-        self.locks.lock(request).await.map(|answer| answer.into_inner())
+        self.locks.lock(request).await.map(|response| response.into_inner())
     }
 
     async fn list(&mut self, prefix: &str, page_token: &str) -> Result<v1::ListLocksResponse, Status> {
         let (prefix, page_token) = (prefix.to_owned(), page_token.to_owned());
         let request = v1::ListLocksRequest { prefix, page_size: 1, page_token, ..Default::default() };
-        self.locks.list_locks(request).await.map(|answer| answer.into_inner())
+        self.locks.list_locks(request).await.map(|response| response.into_inner())
     }
 }
 
-fn denied<T: std::fmt::Debug>(answer: Result<T, Status>) -> String {
-    let status = answer.expect_err("it is not allowed");
+fn denied<T: std::fmt::Debug>(response: Result<T, Status>) -> String {
+    let status = response.expect_err("it is not allowed");
     assert_eq!(status.code(), Code::PermissionDenied, "{status:?}");
     status.message().to_owned()
 }
 
-const TWO_TEAMS: &str = "[billing]\nlock = [\"payment:*\"]\n[reports]\nlock = [\"report:*\"]\n";
+const TWO_PRINCIPALS: &str = "[billing]\nlock = [\"payment:*\"]\n[reports]\nlock = [\"report:*\"]\n";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_reaches_only_its_own_locks_on_every_node_and_after_a_fail_over() {
-    let (mut nodes, _file) = start(TWO_TEAMS).await;
-    let mut billing = RawClient::new(&nodes, 0, "billing").await;
-    let token = billing.lock("payment:1", "w").await.expect("its own").fencing_token;
-    billing.lock("payment:2", "w").await.expect("its own");
+async fn a_principal_can_access_only_its_own_locks_on_every_server_and_after_a_failover() {
+    let (mut cluster, _file) = start(TWO_PRINCIPALS).await;
+    let mut billing = RawClient::new(&cluster, 0, "billing").await;
+    let token = billing.lock("payment:1", "w").await.expect("permitted").fencing_token;
+    billing.lock("payment:2", "w").await.expect("permitted");
     let secret = [7; 16];
     let session = billing.open(&secret).await;
-    let held = billing.acquire(session, 1, &["payment:3"]).await.expect("its own");
-    let next_page = billing.list("payment:", "").await.expect("its own").next_page_token;
+    let held = billing.acquire(session, 1, &["payment:3"]).await.expect("permitted");
+    let next_page = billing.list("payment:", "").await.expect("permitted").next_page_token;
     assert!(!next_page.is_empty(), "there are three locks");
-    let on_disk = bound_secret(&nodes.nodes[0].data);
+    let on_disk = bound_secret(&cluster.servers[0].data);
 
-    let leader = nodes.leader().await;
+    let leader = cluster.leader().await;
     for has_failed_over in [false, true] {
         for at in (0..3).filter(|at| !has_failed_over || *at != leader) {
-            let mut reports = RawClient::new(&nodes, at, "reports").await;
+            let mut reports = RawClient::new(&cluster, at, "reports").await;
             // The response must not reveal whether the lock is held, free, or has never existed.
             for name in ["payment:1", "payment:4", "payment:", "report", "x"] {
                 let text = denied(reports.lock(name, "w").await);
@@ -200,34 +200,34 @@ async fn a_client_reaches_only_its_own_locks_on_every_node_and_after_a_fail_over
             // Another principal's session cannot be resumed, either with its secret or with the form of it that is stored on
             // disk.
             for stolen in [&secret[..], &on_disk] {
-                let answer = reports.resume(session, stolen).await;
+                let response = reports.resume(session, stolen).await;
                 assert!(
-                    matches!(&answer, Event::Lost(lost) if lost.reason() == Reason::Expired),
-                    "{answer:?}"
+                    matches!(&response, Event::Lost(lost) if lost.reason() == Reason::Expired),
+                    "{response:?}"
                 );
             }
             let own = reports.open(&secret).await;
-            assert_ne!(own, session, "the same secret is another one for another principal");
+            assert_ne!(own, session, "secrets are scoped to their principal");
             let both = ["report:1", "payment:4"];
             assert_eq!(reports.acquire(own, 1, &both).await, Err("PERMISSION_DENIED".to_owned()));
         }
         if !has_failed_over {
-            nodes.kill(leader);
-            nodes.leader().await;
-            nodes.ready().await;
+            cluster.kill(leader);
+            cluster.leader().await;
+            cluster.ready().await;
         }
     }
-    let mut billing = RawClient::new(&nodes, (leader + 1) % 3, "billing").await;
+    let mut billing = RawClient::new(&cluster, (leader + 1) % 3, "billing").await;
     match billing.resume(session, &secret).await {
         Event::Resumed(resumed) => assert_eq!(resumed.held, [v1::HeldTicket { ticket: 1, token: held }]),
         other => panic!("the session is gone: {other:?}"),
     }
-    assert_eq!(billing.lock("payment:1", "w").await.expect("its own").fencing_token, token);
+    assert_eq!(billing.lock("payment:1", "w").await.expect("permitted").fencing_token, token);
 }
 
 /// The secret of the only session, in the form that is stored in the data directory.
 fn bound_secret(data: &Path) -> Vec<u8> {
-    let files = std::fs::read_dir(data).expect("a folder").map(|entry| entry.expect("a file").path());
+    let files = std::fs::read_dir(data).expect("a directory").map(|entry| entry.expect("a file").path());
     let found = files.filter(|path| path.is_file()).find_map(|path| {
         let bytes = std::fs::read(path).expect("readable");
         let at = bytes.windows(4).position(|window| window == b"RLK1")?;
@@ -237,25 +237,25 @@ fn bound_secret(data: &Path) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_clients_with_the_same_locks_cannot_end_each_others() {
-    let (nodes, _file) = start("[billing]\nlock = [\"*\"]\n[reports]\nlock = [\"*\"]\n").await;
-    let mut billing = RawClient::new(&nodes, 0, "billing").await;
+async fn principals_with_the_same_permissions_cannot_release_each_others_locks() {
+    let (cluster, _file) = start("[billing]\nlock = [\"*\"]\n[reports]\nlock = [\"*\"]\n").await;
+    let mut billing = RawClient::new(&cluster, 0, "billing").await;
     let token = billing.lock("a", "w").await.expect("it is free").fencing_token;
     for at in 0..3 {
-        let mut reports = RawClient::new(&nodes, at, "reports").await;
+        let mut reports = RawClient::new(&cluster, at, "reports").await;
         assert!(
-            !reports.lock("a", "w").await.expect("an answer").success,
+            !reports.lock("a", "w").await.expect("a response").success,
             "the same client_id is another owner"
         );
         for client_id in ["w", "billing/w"] {
             let (unlock, renew) = unlock_and_renew("a", client_id, token);
-            assert!(!reports.locks.unlock(unlock).await.expect("an answer").into_inner().success);
-            assert!(!reports.locks.renew(renew).await.expect("an answer").into_inner().success);
+            assert!(!reports.locks.unlock(unlock).await.expect("a response").into_inner().success);
+            assert!(!reports.locks.renew(renew).await.expect("a response").into_inner().success);
         }
     }
     let unlock = |client: &str| {
-        let mut unlock = raftlock(["unlock", "a", "--id", "w", "--endpoints", &nodes.endpoints(), "--tls"]);
-        unlock.arg(nodes.tls(client));
+        let mut unlock = raftlock(["unlock", "a", "--id", "w", "--endpoints", &cluster.endpoints(), "--tls"]);
+        unlock.arg(cluster.tls(client));
         finish(unlock)
     };
     unlock("reports").exits(75);
@@ -278,18 +278,18 @@ fn unlock_and_renew(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_who_may_force_ends_the_hold_of_another() {
-    let (nodes, _file) = start("[billing]\nlock = [\"*\"]\n[reports]\nforce = [\"a\"]\n").await;
+async fn revoking_requires_the_force_permission() {
+    let (cluster, _file) = start("[billing]\nlock = [\"*\"]\n[reports]\nforce = [\"a\"]\n").await;
     let run = |client: &str, arguments: &[&str]| {
         let mut command = raftlock(arguments);
-        command.args(["--endpoints", &nodes.endpoints(), "--tls"]).arg(nodes.tls(client));
+        command.args(["--endpoints", &cluster.endpoints(), "--tls"]).arg(cluster.tls(client));
         finish(command)
     };
     for name in ["a", "b"] {
         run("billing", &["lock", name]).exits(0);
     }
-    let refused = run("billing", &["revoke", "a"]).exits(77);
-    refused.complains(&["billing does not have permission to revoke \"a\" (force)"]);
+    let rejected = run("billing", &["revoke", "a"]).exits(77);
+    rejected.complains(&["billing does not have permission to revoke \"a\" (force)"]);
     run("reports", &["revoke", "b", "--token", "1"]).exits(77);
     run("reports", &["revoke", "a"]).exits(0);
     assert!(run("billing", &["get", "a"]).exits(0).stdout.contains("revoked by reports/cli-client"));
@@ -297,9 +297,9 @@ async fn only_who_may_force_ends_the_hold_of_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_without_rights_can_call_nothing() {
-    let (nodes, _file) = start("[reports]\n").await;
-    let channel = connect(&nodes.nodes[0].listen, &nodes.tls("reports")).await;
+async fn a_principal_without_permissions_is_denied_every_method() {
+    let (cluster, _file) = start("[reports]\n").await;
+    let channel = connect(&cluster.servers[0].listen, &cluster.tls("reports")).await;
     let described: prost_types::FileDescriptorSet =
         prost::Message::decode(raftlock_proto::DESCRIPTOR).expect("a descriptor");
     let mut calls = 0;
@@ -351,15 +351,15 @@ async fn call(channel: ServerChannel, path: &str) -> Code {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_that_is_taken_out_of_the_file_ends_its_clients() {
+async fn removing_an_auth_token_from_the_acl_file_locks_out_its_clients() {
     let made = finish(raftlock(["token", "worker"])).exits(0);
     let token = made.stdout.trim();
-    let rights = |lines: &str| format!("{lines}\nlock = [\"a\"]\n");
-    let (nodes, file) = start(&rights(&made.stderr)).await;
+    let acl = |lines: &str| format!("{lines}\nlock = [\"a\"]\n");
+    let (cluster, file) = start(&acl(&made.stderr)).await;
     // The client has no certificate of its own, only the CA's.
-    let ca = nodes.ca_only();
+    let ca = cluster.ca_only();
     let builder =
-        Client::builder().endpoints(nodes.endpoints()).tls(ca.path()).default_ttl(Duration::from_secs(5));
+        Client::builder().endpoints(cluster.endpoints()).tls(ca.path()).default_ttl(Duration::from_secs(5));
     let client = builder.clone().auth_token(token).connect().await.expect("it has the token");
     let guard = client.lock("a").await.expect("granted");
     let info = client.get("a").await.expect("it may read it");
@@ -371,34 +371,34 @@ async fn a_token_that_is_taken_out_of_the_file_ends_its_clients() {
     piped
         .args(["-c", line, env!("CARGO_BIN_EXE_raftlock")])
         .arg(ca.path())
-        .arg(nodes.endpoints())
+        .arg(cluster.endpoints())
         .env("TOKEN", token);
     finish(piped).exits(0);
 
     let replaced = finish(raftlock(["token", "worker"])).exits(0);
-    file.write(&rights(&replaced.stderr));
+    file.write(&acl(&replaced.stderr));
     soon("the holder loses its lock", guard.lost()).await;
-    let refused = builder.clone().auth_token(token).connect().await.expect_err("it is old");
+    let rejected = builder.clone().auth_token(token).connect().await.expect_err("it is old");
     assert_eq!(
-        (refused.kind(), refused.to_string()),
+        (rejected.kind(), rejected.to_string()),
         (ErrorKind::PermissionDenied, "the auth token matches no principal in the ACL file".into())
     );
     let new = builder.auth_token(replaced.stdout.trim()).connect().await.expect("it has the new token");
     let next = new.lock("a").await.expect("the lock ended with its TTL");
     assert!(next.token() > guard.token());
     for at in 0..3 {
-        let reloaded = async || Some(nodes.log(at)).filter(|log| log.contains("a new rights file is in use"));
+        let reloaded = async || Some(cluster.log(at)).filter(|log| log.contains("a new rights file is in use"));
         let log = eventually("the server reloads the ACL file", reloaded).await;
         assert!(!log.contains("rlk_"), "{log}");
     }
-    nodes.until_logged("refused address=127.0.0.1").await;
+    cluster.until_logged("refused address=127.0.0.1").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_is_locked_out_waits_for_no_lock_any_more() {
+async fn removing_a_principal_cancels_its_waiting_calls() {
     let both = "[billing]\nlock = [\"a\"]\n[reports]\nlock = [\"a\"]\n";
-    let (nodes, file) = start(both).await;
-    let mut billing = RawClient::new(&nodes, 0, "billing").await;
+    let (cluster, file) = start(both).await;
+    let mut billing = RawClient::new(&cluster, 0, "billing").await;
     billing.lock("a", "w").await.expect("it is free");
     let waiting = (0..3).map(async |at| {
         let request = v1::LockRequest {
@@ -408,102 +408,102 @@ async fn a_client_that_is_locked_out_waits_for_no_lock_any_more() {
             wait_ms: 600_000,
             ..Default::default()
         };
-        let mut reports = RawClient::new(&nodes, at, "reports").await;
+        let mut reports = RawClient::new(&cluster, at, "reports").await;
         reports.locks.lock(request).await.expect_err("it is locked out").code()
     });
     let lock_out = async {
-        eventually("they wait", async || (nodes.status(0).await?.waiters == 3).then_some(())).await;
+        eventually("they wait", async || (cluster.status(0).await?.waiters == 3).then_some(())).await;
         file.write("[billing]\nlock = [\"a\"]\n");
     };
     let (ends, ()) = tokio::join!(join_all(waiting), lock_out);
     assert_eq!(ends, [Code::Unauthenticated; 3]);
-    eventually("nobody waits", async || (nodes.status(0).await?.waiters == 0).then_some(())).await;
+    eventually("no waiters remain", async || (cluster.status(0).await?.waiters == 0).then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_running_cluster_gets_rights_and_no_lock_is_lost() {
-    let mut nodes = Processes::start_with_tls(3, &[]).await;
-    certify(&nodes, "billing");
-    let client = Client::builder().endpoints(nodes.endpoints()).tls(nodes.tls("billing")).owner("w");
+async fn enabling_authorization_on_a_running_cluster_loses_no_lock() {
+    let mut cluster = Processes::start_with_tls(3, &[]).await;
+    certify(&cluster, "billing");
+    let client = Client::builder().endpoints(cluster.endpoints()).tls(cluster.tls("billing")).owner("w");
     let client = client.connect().await.expect("it has a certificate");
     let guard = client.lock("payment:1").await.expect("granted");
 
     let everything = "[anonymous]\nlock = [\"*\"]\nforce = [\"*\"]\nobserve = true\n";
     let file = AclFile::new(everything);
     for at in 0..3 {
-        assert_eq!(nodes.terminate(at).await, Some(0));
-        nodes.use_tls(at, &[&file.flag()]);
-        nodes.spawn(at);
-        nodes.ready().await;
+        assert_eq!(cluster.terminate(at).await, Some(0));
+        cluster.use_tls(at, &[&file.flag()]);
+        cluster.spawn(at);
+        cluster.ready().await;
     }
-    for (content, principals) in [(format!("{everything}{TWO_TEAMS}"), 3), (TWO_TEAMS.to_owned(), 2)] {
+    for (content, principals) in [(format!("{everything}{TWO_PRINCIPALS}"), 3), (TWO_PRINCIPALS.to_owned(), 2)] {
         file.write(&content);
         for at in 0..3 {
-            eventually("the node uses the new file", async || {
-                let page = nodes.get(at, "/metrics").await.1;
+            eventually("the server uses the new file", async || {
+                let page = cluster.get(at, "/metrics").await.1;
                 (page.matches("raftlock_principal_calls_total{").count() == principals).then_some(())
             })
             .await;
         }
         // Force the client to reconnect to another server, which must resume a session that predates the ACL file.
-        let leader = nodes.leader().await;
-        nodes.kill(leader);
-        nodes.leader().await;
-        let next = client.lock("payment:2").await.expect("its own");
+        let leader = cluster.leader().await;
+        cluster.kill(leader);
+        cluster.leader().await;
+        let next = client.lock("payment:2").await.expect("permitted");
         next.release().await.expect("held");
         assert!(guard.is_held(), "{:?}", guard.state());
-        nodes.spawn(leader);
-        nodes.ready().await;
+        cluster.spawn(leader);
+        cluster.ready().await;
     }
-    let holder = client.get("payment:1").await.expect("its own").holders.remove(0);
+    let holder = client.get("payment:1").await.expect("permitted").holders.remove(0);
     assert_eq!((holder.token, &*holder.owner), (guard.token(), "w"));
     guard.release().await.expect("it was held all the time");
-    let refused = client.lock("report:1").await.expect_err("of others");
-    assert_eq!(refused.kind(), ErrorKind::PermissionDenied);
+    let rejected = client.lock("report:1").await.expect_err("not permitted");
+    assert_eq!(rejected.kind(), ErrorKind::PermissionDenied);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_without_a_rights_file_passes_nothing_on() {
-    let mut nodes = Processes::start_with_tls(3, &[]).await;
-    let file = AclFile::new(TWO_TEAMS);
-    let open = (nodes.leader().await + 1) % 3;
+async fn a_follower_without_an_acl_file_cannot_forward_requests() {
+    let mut cluster = Processes::start_with_tls(3, &[]).await;
+    let file = AclFile::new(TWO_PRINCIPALS);
+    let open = (cluster.leader().await + 1) % 3;
     for at in (0..3).filter(|at| *at != open) {
-        nodes.terminate(at).await;
-        nodes.use_tls(at, &[&file.flag()]);
-        nodes.spawn(at);
+        cluster.terminate(at).await;
+        cluster.use_tls(at, &[&file.flag()]);
+        cluster.spawn(at);
     }
     // If the server without an ACL file has become the leader, restart it so that another server takes over.
-    if nodes.leader().await == open {
-        nodes.kill(open);
-        nodes.leader().await;
-        nodes.spawn(open);
+    if cluster.leader().await == open {
+        cluster.kill(open);
+        cluster.leader().await;
+        cluster.spawn(open);
     }
-    eventually("it says what is wrong", async || {
-        nodes.log(open).contains("start this server with --auth").then_some(())
+    eventually("the follower logs the cause", async || {
+        cluster.log(open).contains("start this server with --auth").then_some(())
     })
     .await;
-    let mut client = RaftLockClient::new(connect(&nodes.nodes[open].listen, &nodes.tls("client")).await);
+    let mut client = RaftLockClient::new(connect(&cluster.servers[open].listen, &cluster.tls("client")).await);
     let request = v1::GetLockRequest { resource_id: "payment:1".into(), ..Default::default() };
-    assert_eq!(client.get_lock(request).await.expect_err("it is not passed on").code(), Code::Unavailable);
+    assert_eq!(client.get_lock(request).await.expect_err("not forwarded").code(), Code::Unavailable);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_asks_too_fast_keeps_its_locks_and_delays_nobody() {
-    let (nodes, _file) = start(&format!("{TWO_TEAMS}[slow]\nlock = [\"*\"]\nrate = 2\n")).await;
-    certify(&nodes, "slow");
+async fn a_rate_limited_principal_keeps_its_locks_and_does_not_delay_others() {
+    let (cluster, _file) = start(&format!("{TWO_PRINCIPALS}[slow]\nlock = [\"*\"]\nrate = 2\n")).await;
+    certify(&cluster, "slow");
     let connect = async |name: &str| {
-        Client::builder().endpoints(&nodes.nodes[0].listen).tls(nodes.tls(name)).connect().await
+        Client::builder().endpoints(&cluster.servers[0].listen).tls(cluster.tls(name)).connect().await
     };
     let (slow, billing) = (connect("slow").await.expect("known"), connect("billing").await.expect("known"));
     let guard = slow.lock("a").await.expect("the first");
-    let mut raw = RawClient::new(&nodes, 0, "slow").await;
+    let mut raw = RawClient::new(&cluster, 0, "slow").await;
     let mut count = 0;
-    let refused = eventually("it is too fast", async || {
+    let rejected = eventually("it is rate limited", async || {
         count += 1;
         raw.lock(&format!("b{count}"), "w").await.err()
     })
     .await;
-    assert_eq!(refused.code(), Code::ResourceExhausted, "{refused:?}");
+    assert_eq!(rejected.code(), Code::ResourceExhausted, "{rejected:?}");
     guard.extend(Duration::from_secs(60)).await.expect("renewals are free");
     for name in ["payment:1", "payment:2", "payment:3", "payment:4"] {
         billing.lock(name).await.expect("another client has no rate").release().await.expect("held");
@@ -515,12 +515,12 @@ async fn whoever_asks_too_fast_keeps_its_locks_and_delays_nobody() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_holder_can_retry_renew_and_release_whatever_its_rate_and_permissions() {
     let oncall = "[billing]\nread = [\"*\"]\n";
-    let (nodes, file) = start(&format!("{oncall}[slow]\nlock = [\"*\"]\nrate = 1\n")).await;
-    certify(&nodes, "slow");
+    let (cluster, file) = start(&format!("{oncall}[slow]\nlock = [\"*\"]\nrate = 1\n")).await;
+    certify(&cluster, "slow");
     let mut clients = Vec::new();
     for at in 0..3 {
         let (mut slow, secret, name) =
-            (RawClient::new(&nodes, at, "slow").await, [at as u8; 16], format!("a{at}"));
+            (RawClient::new(&cluster, at, "slow").await, [at as u8; 16], format!("a{at}"));
         let session = slow.open(&secret).await;
         let token =
             eventually("it has waited for its turn", async || slow.acquire(session, 1, &[&name]).await.ok())
@@ -528,24 +528,24 @@ async fn a_holder_can_retry_renew_and_release_whatever_its_rate_and_permissions(
         assert_eq!(slow.acquire(session, 1, &[&name]).await, Ok(token), "the same grant");
         assert_eq!(slow.open(&secret).await, session, "the same session");
         let mut ticket = 1;
-        let refused = eventually("something new comes too fast", async || {
+        let rejected = eventually("a new acquire is rate limited", async || {
             ticket += 1;
             slow.acquire(session, ticket, &[&format!("b{at}-{ticket}")]).await.err()
         });
-        assert_eq!(refused.await, "RATE_LIMITED");
+        assert_eq!(rejected.await, "RATE_LIMITED");
 
         let unary = format!("c{at}");
         let granted = eventually("its turn again", async || slow.lock(&unary, "w").await.ok()).await;
-        let again = slow.lock(&unary, "w").await.expect("a repeat");
+        let again = slow.lock(&unary, "w").await.expect("a retry");
         assert_eq!((again.success, again.fencing_token), (true, granted.fencing_token));
         clients.push((slow, session, name, token, granted.fencing_token));
     }
 
     file.write(&format!("{oncall}[slow]\nlock = [\"z\"]\n"));
-    let mut billing = RawClient::new(&nodes, 0, "billing").await;
+    let mut billing = RawClient::new(&cluster, 0, "billing").await;
     for (at, (mut slow, session, name, token, unary_token)) in clients.into_iter().enumerate() {
-        eventually("the new file counts", async || {
-            nodes.log(at).contains("a new rights file is in use").then_some(())
+        eventually("the new file applies", async || {
+            cluster.log(at).contains("a new rights file is in use").then_some(())
         })
         .await;
         assert_eq!(slow.acquire(session, 1, &[&name]).await, Ok(token), "a retry");
@@ -555,8 +555,8 @@ async fn a_holder_can_retry_renew_and_release_whatever_its_rate_and_permissions(
         assert_eq!(slow.lock(&resource_id, "w").await.expect("a retry").fencing_token, unary_token);
         denied(slow.lock(&resource_id, "other").await);
         let (unlock, renew) = unlock_and_renew(&resource_id, "w", unary_token);
-        assert!(slow.locks.renew(renew.clone()).await.expect("its own").into_inner().success);
-        assert!(slow.locks.unlock(unlock).await.expect("its own").into_inner().success);
+        assert!(slow.locks.renew(renew.clone()).await.expect("permitted").into_inner().success);
+        assert!(slow.locks.unlock(unlock).await.expect("permitted").into_inner().success);
         denied(slow.locks.renew(renew).await);
         denied(slow.lock(&resource_id, "w").await);
         let seen = billing.locks.get_lock(v1::GetLockRequest { resource_id, ..Default::default() }).await;
@@ -565,21 +565,21 @@ async fn a_holder_can_retry_renew_and_release_whatever_its_rate_and_permissions(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wrong_file_is_refused_at_the_start_and_without_effect_later() {
-    let (nodes, file) = start(TWO_TEAMS).await;
+async fn an_invalid_acl_file_is_rejected_at_startup_and_ignored_on_reload() {
+    let (cluster, file) = start(TWO_PRINCIPALS).await;
     let wrong = AclFile::new("[billing]\nlokc = [\"a\"]\n");
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let mut serve = raftlock(["serve", &wrong.flag(), "--allow-volatile-data", "--data-dir"]);
     serve.arg(dir.path());
     finish(serve).exits(2).complains(&["--auth: ", "auth.toml: line 2, column 1: unknown field `lokc`"]);
 
     file.write("[billing]\nlock = [\"*\"]\n[");
     eventually("the metric says so", async || {
-        nodes.get(0, "/metrics").await.1.contains("raftlock_reload_failed{file=\"auth\"} 1").then_some(())
+        cluster.get(0, "/metrics").await.1.contains("raftlock_reload_failed{file=\"auth\"} 1").then_some(())
     })
     .await;
-    let mut billing = RawClient::new(&nodes, 0, "billing").await;
+    let mut billing = RawClient::new(&cluster, 0, "billing").await;
     denied(billing.lock("x", "w").await);
-    billing.lock("payment:1", "w").await.expect("the old file counts");
-    nodes.until_logged("the rights file is wrong").await;
+    billing.lock("payment:1", "w").await.expect("the old file applies");
+    cluster.until_logged("the rights file is wrong").await;
 }

@@ -8,11 +8,11 @@ use raftlock_testing::wait::eventually;
 use serde_json::Value;
 
 /// The flags that direct a command to one server.
-struct At<'a> {
+struct Target<'a> {
     flags: &'a [&'a str],
 }
 
-impl At<'_> {
+impl Target<'_> {
     /// Runs a command, with the flags placed before the subcommand.
     fn run(&self, arguments: &[&str]) -> Done {
         finish(raftlock(self.flags.iter().chain(arguments)))
@@ -24,26 +24,26 @@ impl At<'_> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_command_has_the_same_answers_on_every_node() {
+async fn every_command_gets_the_same_response_from_every_server() {
     let processes = Processes::start(3, CALM).await;
-    let leader = processes.nodes[processes.leader().await].name.clone();
+    let leader = processes.servers[processes.leader().await].name.clone();
     let mut tokens = Vec::new();
-    for node in &processes.nodes {
-        let (host, port) = node.listen.rsplit_once(':').expect("host and port");
-        for flags in [&["--host", host, "--port", port][..], &["--endpoints", &node.listen]] {
-            let at = At { flags };
-            tokens.push(the_life_of_a_lock(&at));
-            what_the_node_says(&at, &node.name, &leader);
+    for server in &processes.servers {
+        let (host, port) = server.listen.rsplit_once(':').expect("host and port");
+        for flags in [&["--host", host, "--port", port][..], &["--endpoints", &server.listen]] {
+            let at = Target { flags };
+            tokens.push(check_lock_lifecycle(&at));
+            check_status_commands(&at, &server.name, &leader);
         }
     }
-    assert!(tokens.is_sorted_by(|a, b| a < b), "tokens rise over all nodes: {tokens:?}");
+    assert!(tokens.is_sorted_by(|a, b| a < b), "fencing tokens increase across servers: {tokens:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn health_passes_without_a_dead_voter_and_names_it() {
+async fn health_succeeds_but_warns_if_a_voter_is_down() {
     let mut processes = Processes::start(3, CALM).await;
     let leader = processes.leader().await;
-    let (dead, address) = ((leader + 1) % 3, processes.nodes[leader].listen.clone());
+    let (dead, address) = ((leader + 1) % 3, processes.servers[leader].listen.clone());
     let health = || finish(raftlock(["health", "--endpoints", &address])).exits(0).stderr;
     processes.kill(dead);
     let warning = format!("warning: voter n{} is down", dead + 1);
@@ -52,15 +52,15 @@ async fn health_passes_without_a_dead_voter_and_names_it() {
 
 /// Acquires a lock, checks that neither another client nor the holder can acquire it again, and then renews, reads and releases
 /// it. Returns its fencing token.
-fn the_life_of_a_lock(at: &At<'_>) -> u64 {
+fn check_lock_lifecycle(at: &Target<'_>) -> u64 {
     let taken = at.run(&["lock", "job", "--ttl", "60"]).exits(0).stdout;
     let token =
-        taken.strip_prefix("Lock acquired: job by cli-client, token ").expect("the answer of a grant");
+        taken.strip_prefix("Lock acquired: job by cli-client, token ").expect("a grant");
     let token = token.strip_suffix(", for 1m\n").expect("the lease that was asked for").to_owned();
 
     let twice = at.run(&["lock", "job"]).exits(75).complains(&["raftlock renew job"]);
-    says_who_has_it(&twice, &token);
-    says_who_has_it(&at.run(&["lock", "job", "--id", "b"]).exits(75), &token);
+    assert_names_holder(&twice, &token);
+    assert_names_holder(&at.run(&["lock", "job", "--id", "b"]).exits(75), &token);
     at.run(&["unlock", "job", "--id", "b"]).exits(75).complains(&["not held by you"]);
     at.run(&["renew", "job", "--id", "b"]).exits(75).complains(&["held by cli-client"]);
 
@@ -82,15 +82,15 @@ fn the_life_of_a_lock(at: &At<'_>) -> u64 {
 }
 
 /// Asserts that a rejection names the holder, its fencing token, and its remaining lease.
-fn says_who_has_it(refused: &Done, token: &str) {
-    let said = refused.stderr.lines().next().unwrap_or_default();
+fn assert_names_holder(rejected: &Done, token: &str) {
+    let said = rejected.stderr.lines().next().unwrap_or_default();
     let left = said.strip_prefix("error: Lock not acquired: job is held by cli-client for another ");
     let left = left.and_then(|left| left.strip_suffix(&format!(" (token {token})")));
     let left = humantime::parse_duration(left.expect(said)).expect(said);
     assert!(Duration::ZERO < left && left <= Duration::from_secs(60), "{said}");
 }
 
-fn what_the_node_says(at: &At<'_>, name: &str, leader: &str) {
+fn check_status_commands(at: &Target<'_>, name: &str, leader: &str) {
     let status = at.json(&["status"]);
     let role = if name == leader { "leader" } else { "follower" };
     assert_eq!((&status[0]["node"]["name"], &status[0]["node"]["role"]), (&name.into(), &role.into()));
@@ -109,19 +109,19 @@ fn what_the_node_says(at: &At<'_>, name: &str, leader: &str) {
 /// The simplest command lines, with the server selected by host and port. A test in `server/cli/src/args/target.rs` checks the
 /// defaults of `--host` and `--port`, which are `localhost` and 50051.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_seeds_examples_work_on_every_node() {
+async fn basic_commands_with_host_and_port_work_on_every_server() {
     let processes = Processes::start(3, CALM).await;
-    for node in &processes.nodes {
-        let (host, port) = node.listen.rsplit_once(':').expect("host and port");
-        let seeds = |line: &str| {
+    for server in &processes.servers {
+        let (host, port) = server.listen.rsplit_once(':').expect("host and port");
+        let run = |line: &str| {
             let mut command = raftlock(line.split(' ').skip(1));
             command.env("RAFTLOCK_HOST", host).env("RAFTLOCK_PORT", port);
             finish(command).exits(0).stdout
         };
-        assert!(seeds("raftlock lock my-resource").starts_with("Lock acquired: my-resource by cli-client"));
-        assert_eq!(seeds("raftlock unlock my-resource"), "Lock released: my-resource\n");
-        assert!(seeds("raftlock lock my-resource --ttl 60").ends_with(", for 1m\n"));
-        seeds("raftlock unlock my-resource");
+        assert!(run("raftlock lock my-resource").starts_with("Lock acquired: my-resource by cli-client"));
+        assert_eq!(run("raftlock unlock my-resource"), "Lock released: my-resource\n");
+        assert!(run("raftlock lock my-resource --ttl 60").ends_with(", for 1m\n"));
+        run("raftlock unlock my-resource");
         let elsewhere = [
             format!("raftlock --host {host} --port {port} lock my-resource"),
             format!("raftlock lock --host {host} my-resource --port {port}"),
@@ -131,7 +131,7 @@ async fn the_seeds_examples_work_on_every_node() {
             // Flags have priority over the environment.
             command.env("RAFTLOCK_ENDPOINTS", cli_support::dead_endpoint());
             assert!(finish(command).exits(0).stdout.starts_with("Lock acquired"), "{line}");
-            seeds("raftlock unlock my-resource");
+            run("raftlock unlock my-resource");
         }
     }
     let nowhere = ["--host", "example.invalid", "--port", "8080", "lock", "my-resource"];

@@ -17,67 +17,67 @@ use tempfile::TempDir;
 use crate::cli_support::{Done, Running, Server, finish, raftlock, until};
 
 /// A server whose ACL file defines several principals, each with an auth token.
-struct Teams {
+struct AclServer {
     server: Server,
     tokens: TempDir,
 }
 
-impl Teams {
-    /// `tables` has the name of each principal, and additional lines for its section of the ACL file.
-    fn start(tables: &[(&str, &str)], flags: &[&str]) -> Teams {
-        let tokens = tempfile::tempdir().expect("a folder");
+impl AclServer {
+    /// `principals` has the name of each principal, and additional lines for its section of the ACL file.
+    fn start(principals: &[(&str, &str)], flags: &[&str]) -> AclServer {
+        let tokens = tempfile::tempdir().expect("a directory");
         let mut file = "[anonymous]\nlock = [\"*\"]\nforce = [\"*\"]\noperate = true\n".to_owned();
-        for (team, rest) in tables {
-            let made = finish(raftlock(["token", team])).exits(0);
-            std::fs::write(tokens.path().join(team), &made.stdout).expect("written");
+        for (principal, rest) in principals {
+            let made = finish(raftlock(["token", principal])).exits(0);
+            std::fs::write(tokens.path().join(principal), &made.stdout).expect("written");
             let entry = made.stderr.lines().find(|line| line.starts_with("tokens")).expect("its entry");
-            file += &format!("[{team}]\n{entry}\nlock = [\"*\"]\n{rest}\n");
+            file += &format!("[{principal}]\n{entry}\nlock = [\"*\"]\n{rest}\n");
         }
         let path = tokens.path().join("auth.toml");
         std::fs::write(&path, file).expect("written");
         let server = Server::with(|serve| {
             serve.arg("--auth").arg(&path).args(flags);
         });
-        Teams { server, tokens }
+        AclServer { server, tokens }
     }
 
-    fn token(&self, team: &str) -> PathBuf {
-        self.tokens.path().join(team)
+    fn token(&self, principal: &str) -> PathBuf {
+        self.tokens.path().join(principal)
     }
 
-    fn command(&self, team: &str, arguments: &[&str]) -> Command {
-        let token = format!("--auth-token-file={}", self.token(team).display());
+    fn command(&self, principal: &str, arguments: &[&str]) -> Command {
+        let token = format!("--auth-token-file={}", self.token(principal).display());
         self.server.command([&[&*token], arguments].concat())
     }
 
-    fn run(&self, team: &str, arguments: &[&str]) -> Done {
-        finish(self.command(team, arguments))
+    fn run(&self, principal: &str, arguments: &[&str]) -> Done {
+        finish(self.command(principal, arguments))
     }
 
-    fn team(&self, name: &str) -> serde_json::Value {
-        let teams = self.server.run(["teams", "--json"]).exits(0).json();
-        let team = teams.as_array().expect("a list").iter().find(|team| team["name"] == name);
-        team.expect("it is listed").clone()
+    fn principal(&self, name: &str) -> serde_json::Value {
+        let all = self.server.run(["teams", "--json"]).exits(0).json();
+        let principal = all.as_array().expect("a list").iter().find(|principal| principal["name"] == name);
+        principal.expect("it is listed").clone()
     }
 }
 
 #[test]
-fn a_file_is_checked_before_a_server_reads_it() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn check_validates_acl_and_config_files_without_a_server() {
+    let dir = tempfile::tempdir().expect("a directory");
     let file = |name: &str, text: &str| {
-        let path = folder.path().join(name);
+        let path = dir.path().join(name);
         std::fs::write(&path, text).expect("written");
         path.into_os_string().into_string().expect("ASCII")
     };
     let check = |arguments: &[&str]| finish(raftlock([&["check"], arguments].concat()));
-    let rights = file("auth.toml", "[billing]\nlock = [\"payment:*\"]\nlocks = 10_000\nmemory = \"64MiB\"\n");
-    check(&[&rights]).exits(0).complains(&["older servers reject"]);
-    check(&[&rights, "--may", "billing", "lock", "payment:1"]).exits(0);
-    check(&[&rights, "--may", "billing", "lock", "invoice"])
+    let acl = file("auth.toml", "[billing]\nlock = [\"payment:*\"]\nlocks = 10_000\nmemory = \"64MiB\"\n");
+    check(&[&acl]).exits(0).complains(&["older servers reject"]);
+    check(&[&acl, "--may", "billing", "lock", "payment:1"]).exits(0);
+    check(&[&acl, "--may", "billing", "lock", "invoice"])
         .exits(77)
         .complains(&["does not have permission to lock"]);
-    check(&[&rights, "--may", "billing", "operate"]).exits(77);
-    check(&[&rights, "--may", "reports", "lock", "a"])
+    check(&[&acl, "--may", "billing", "operate"]).exits(77);
+    check(&[&acl, "--may", "reports", "lock", "a"])
         .exits(2)
         .complains(&["the ACL file has no principal [reports]"]);
     let typo = file("typo.toml", "[billing]\nlock = [\"a\"]\nlcoks = 3\n");
@@ -88,68 +88,68 @@ fn a_file_is_checked_before_a_server_reads_it() {
 }
 
 #[test]
-fn a_team_gets_no_more_than_its_quota_and_keeps_what_it_has() {
-    let teams = Teams::start(&[("wild", "locks = 3"), ("billing", "")], &[]);
+fn a_principal_at_its_quota_keeps_its_locks_but_gets_no_more() {
+    let fixture = AclServer::start(&[("wild", "locks = 3"), ("billing", "")], &[]);
     for name in ["a", "b", "c"] {
-        teams.run("wild", &["lock", name, "--ttl", "1h"]).exits(0);
+        fixture.run("wild", &["lock", name, "--ttl", "1h"]).exits(0);
     }
-    teams
+    fixture
         .run("wild", &["lock", "d"])
         .exits(1)
         .complains(&["wild has reached its lock quota: 3 in use, limit 3"]);
-    teams.run("wild", &["run", "d", "--", "true"]).exits(1).complains(&["in use, limit 3"]);
+    fixture.run("wild", &["run", "d", "--", "true"]).exits(1).complains(&["in use, limit 3"]);
     // The quota does not affect requests that add no lock: a renewal, or a try-lock of a lock that is already held.
-    teams.run("wild", &["renew", "a"]).exits(0);
-    teams.run("wild", &["lock", "a", "--id", "another"]).exits(75).complains(&["held by wild/cli-client"]);
-    teams.run("billing", &["lock", "d"]).exits(0);
+    fixture.run("wild", &["renew", "a"]).exits(0);
+    fixture.run("wild", &["lock", "a", "--id", "another"]).exits(75).complains(&["held by wild/cli-client"]);
+    fixture.run("billing", &["lock", "d"]).exits(0);
 
-    let wild = teams.team("wild");
+    let wild = fixture.principal("wild");
     assert_eq!((&wild["locks"], &wild["locks_max"], &wild["waiters"]), (&3.into(), &3.into(), &0.into()));
     assert!(wild["refused"].as_u64() >= Some(2), "{wild}");
-    let table = teams.server.run(["teams"]).exits(0).stdout;
+    let table = fixture.server.run(["teams"]).exits(0).stdout;
     assert!(table.lines().any(|line| line.starts_with("wild ") && line.contains("3 of 3")), "{table}");
 
-    teams.run("wild", &["unlock", "a"]).exits(0);
-    teams.run("wild", &["lock", "e"]).exits(0);
+    fixture.run("wild", &["unlock", "a"]).exits(0);
+    fixture.run("wild", &["lock", "e"]).exits(0);
 }
 
 #[test]
-fn memory_and_streams_are_limited_too() {
-    let teams = Teams::start(&[("wild", "memory = \"16KiB\"\nstreams = 2")], &[]);
+fn memory_and_stream_quotas_are_enforced() {
+    let fixture = AclServer::start(&[("wild", "memory = \"16KiB\"\nstreams = 2")], &[]);
     let metadata = format!("about={}", "x".repeat(4_000));
-    let takes = |name: &str| teams.run("wild", &["lock", name, "--metadata", &metadata]);
+    let takes = |name: &str| fixture.run("wild", &["lock", name, "--metadata", &metadata]);
     let taken = (0..10).take_while(|n| takes(&n.to_string()).code == Some(0)).count();
     assert!((2..=3).contains(&taken), "{taken}");
     takes("more")
         .exits(1)
         .complains(&["wild has reached its memory quota in the lock table", "KiB in use, limit 16.0 KiB"]);
 
-    let watch = |name: &str| Running::printing(teams.command("wild", &["watch", name]));
+    let watch = |name: &str| Running::printing(fixture.command("wild", &["watch", name]));
     let watches = [watch("a"), watch("b")];
     watches.iter().for_each(|watch| watch.line(|line| line.ends_with("  free").then_some(())));
-    teams
+    fixture
         .run("wild", &["lock", "0", "--id", "x", "--wait", "1s"])
         .exits(1)
         .complains(&["wild has reached its limit of 2 streams"]);
-    assert_eq!(teams.team("wild")["streams"], 2);
+    assert_eq!(fixture.principal("wild")["streams"], 2);
     drop(watches);
-    until("their places are free", || teams.team("wild")["streams"] == 0);
+    until("their quota slots are free", || fixture.principal("wild")["streams"] == 0);
 }
 
 /// A rejected client stays connected, and must not occupy a slot of the `streams` quota. A retried call needs no second slot.
 #[tokio::test]
-async fn only_who_got_something_takes_a_place() {
-    let teams = Teams::start(&[("wild", "streams = 1")], &[]);
+async fn rejected_clients_and_retries_do_not_count_against_the_stream_quota() {
+    let fixture = AclServer::start(&[("wild", "streams = 1")], &[]);
     let client = async || {
-        let client = Client::builder().endpoints(&*teams.server.address).auth_token_file(teams.token("wild"));
+        let client = Client::builder().endpoints(&*fixture.server.address).auth_token_file(fixture.token("wild"));
         client.connect().await.expect("it serves")
     };
-    let (first, refused) = (client().await, client().await);
-    let held = first.lock("a").await.expect("there is a place");
-    refused.lock("b").await.expect_err("there is none");
+    let (first, rejected) = (client().await, client().await);
+    let held = first.lock("a").await.expect("a quota slot is free");
+    rejected.lock("b").await.expect_err("the quota is full");
     drop(held);
     first.close().await;
-    eventually("the refused one is not counted", async || {
+    eventually("the rejected client is not counted", async || {
         let next = client().await;
         let lock = next.lock("c").await.ok().map(drop);
         next.close().await;
@@ -157,9 +157,9 @@ async fn only_who_got_something_takes_a_place() {
     })
     .await;
 
-    teams.server.run(["lock", "d", "--ttl=1h"]).exits(0);
-    let address = ConnectTarget::named(&teams.server.address);
-    let token = AuthToken::new(TokenSource::File(teams.token("wild")), false);
+    fixture.server.run(["lock", "d", "--ttl=1h"]).exits(0);
+    let address = ConnectTarget::named(&fixture.server.address);
+    let token = AuthToken::new(TokenSource::File(fixture.token("wild")), false);
     let wait = |id: &'static str| {
         let (address, token) = (address.clone(), token.clone());
         tokio::spawn(async move {
@@ -173,24 +173,24 @@ async fn only_who_got_something_takes_a_place() {
                 wait_ms: 60_000,
                 ..Default::default()
             };
-            let answer = RaftLockClient::new(channel).lock(request).await;
+            let response = RaftLockClient::new(channel).lock(request).await;
             std::io::Result::Ok(
-                answer.map(|answer| answer.into_inner().success).map_err(|status| status.code()),
+                response.map(|response| response.into_inner().success).map_err(|status| status.code()),
             )
         })
     };
     let first = wait("1");
-    eventually("it waits", async || (teams.team("wild")["waiters"] == 1).then_some(())).await;
+    eventually("it waits", async || (fixture.principal("wild")["waiters"] == 1).then_some(())).await;
     let again = wait("1");
     let other = wait("2").await.expect("it ends").expect("it serves");
     assert_eq!(other, Err(tonic::Code::ResourceExhausted));
-    teams.server.run(["unlock", "d"]).exits(0);
+    fixture.server.run(["unlock", "d"]).exits(0);
     assert_eq!(again.await.expect("it ends").expect("it serves"), Ok(true));
     first.abort();
 }
 
 #[test]
-fn a_holder_among_very_many_is_found() {
+fn the_holder_filter_finds_one_of_many_shared_holders() {
     let server = Server::start();
     let share = |id: &str| server.run(["lock", "s", "--shared", "--ttl=1h", "--id", id]).exits(0);
     share("old/1");
@@ -210,53 +210,53 @@ fn a_holder_among_very_many_is_found() {
 }
 
 #[test]
-fn the_lock_that_hangs_is_found_and_freed() {
-    let teams = Teams::start(&[("reports", ""), ("web", "")], &["--history=1MiB"]);
+fn a_stuck_lock_is_found_and_revoked() {
+    let fixture = AclServer::start(&[("reports", ""), ("web", "")], &["--history=1MiB"]);
     for n in 0..30 {
-        teams
+        fixture
             .run("web", &["lock", &format!("web:{n}"), "--ttl", "1h", "--id", &format!("w{}", n % 3)])
             .exits(0);
     }
-    teams.run("reports", &["lock", "deploy", "--ttl", "1h"]).exits(0);
+    fixture.run("reports", &["lock", "deploy", "--ttl", "1h"]).exits(0);
     let waits = ["deploy", "deploy", "deploy", "web:7"];
-    let waiting = waits.map(|name| Running::start(teams.command("web", &["run", name, "--", "true"])));
-    let listed = || teams.server.run(["list", "--waiting", "--json"]).exits(0).json();
+    let waiting = waits.map(|name| Running::start(fixture.command("web", &["run", name, "--", "true"])));
+    let listed = || fixture.server.run(["list", "--waiting", "--json"]).exits(0).json();
     until("all wait", || listed()[0]["queue_length"] == 3 && listed()[1]["queue_length"] == 1);
 
-    let table = teams.server.run(["list", "--waiting"]).exits(0).stdout;
+    let table = fixture.server.run(["list", "--waiting"]).exits(0).stdout;
     let lines: Vec<&str> = table.lines().collect();
     assert!(lines[1].starts_with("deploy ") && lines[1].contains("reports/cli-client"), "{table}");
     assert!(lines[2].starts_with("web:7 ") && lines.len() == 3, "{table}");
-    let held = teams.server.run(["list", "--holder", "web/w1", "--json"]).exits(0).json();
+    let held = fixture.server.run(["list", "--holder", "web/w1", "--json"]).exits(0).json();
     assert_eq!(held.as_array().map(Vec::len), Some(10));
 
-    teams.server.run(["revoke", "deploy", "--now", "--reason", "stuck", "--id", "ann"]).exits(0);
+    fixture.server.run(["revoke", "deploy", "--now", "--reason", "stuck", "--id", "ann"]).exits(0);
     let [mut first, mut second, mut third, fourth] = waiting;
     for run in [&mut first, &mut second, &mut third] {
         assert!(run.wait().success());
     }
 
-    let history = teams.server.run(["history", "deploy"]).exits(0).stdout;
+    let history = fixture.server.run(["history", "deploy"]).exits(0).stdout;
     let ends = ["revoked by ann: stuck", "released", "released", "released"];
     let rows: Vec<&str> = history.lines().skip(1).take(4).collect();
     assert!(rows.iter().zip(ends).all(|(row, end)| row.ends_with(end)), "{history}");
     assert!(rows[0].contains("reports/cli-client") && rows[1].contains(" web/"), "{history}");
-    let now = teams.server.run(["history", "web:7"]).exits(0).stdout;
+    let now = fixture.server.run(["history", "web:7"]).exits(0).stdout;
     assert!(now.contains("now") && now.contains("still held"), "{now}");
 
     // A bulk revocation first reports how many locks match. With `--yes`, it revokes exactly those.
     let revoke = ["revoke", "--holder", "web/w", "--now"];
-    teams.server.run(revoke).exits(2).complains(&["30 locks from 3 holders", "add --yes to confirm"]);
-    let all = teams.server.run([&revoke[..], &["--yes"]].concat()).exits(0).stdout;
+    fixture.server.run(revoke).exits(2).complains(&["30 locks from 3 holders", "add --yes to confirm"]);
+    let all = fixture.server.run([&revoke[..], &["--yes"]].concat()).exits(0).stdout;
     assert_eq!(all, "revoked 30 locks from 3 holders, effective immediately\n");
     let mut fourth = fourth;
     assert!(fourth.wait().success());
-    assert_eq!(teams.server.run(["list"]).exits(0).stdout, "No locks\n");
-    teams.server.run(revoke).exits(75).complains(&["no matching locks are held"]);
+    assert_eq!(fixture.server.run(["list"]).exits(0).stdout, "No locks\n");
+    fixture.server.run(revoke).exits(75).complains(&["no matching locks are held"]);
 }
 
 #[test]
-fn finished_work_is_not_done_again_because_many_are_revoked() {
+fn a_bulk_revocation_keeps_done_marks_by_default() {
     let server = Server::start();
     server.run(["once", "report", "--keep", "1h", "--", "true"]).exits(0);
     server.run(["lock", "r2", "--ttl", "1h"]).exits(0);
@@ -274,7 +274,7 @@ fn finished_work_is_not_done_again_because_many_are_revoked() {
 }
 
 #[test]
-fn whoever_asks_is_told_when_nobody_gets_a_lock() {
+fn health_reports_that_new_locks_are_being_rejected() {
     let server = Server::start();
     server.run(["health", "--new-locks"]).exits(0);
     server.run(["limits", "locks_max", "2"]).exits(0);

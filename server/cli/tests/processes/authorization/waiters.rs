@@ -21,11 +21,11 @@ impl RawClient {
         let wait = Some(v1::acquire::Wait::WaitForever(true));
         let acquire =
             v1::Acquire { session, ticket, names: vec![name.to_owned()], wait, ..Default::default() };
-        let answer = self.ask(Op::Acquire(acquire)).await;
+        let response = self.ask(Op::Acquire(acquire)).await;
         let Event::Outcome(v1::TicketOutcome { outcome: Some(ticket_outcome::Outcome::Queued(_)), .. }) =
-            answer
+            response
         else {
-            panic!("{answer:?}")
+            panic!("{response:?}")
         };
     }
 
@@ -61,14 +61,14 @@ impl RawClient {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_stops_waiting_when_it_loses_the_permission() {
-    let (nodes, file) = start(BEFORE).await;
-    let mut billing = RawClient::new(&nodes, 0, "billing").await;
+    let (cluster, file) = start(BEFORE).await;
+    let mut billing = RawClient::new(&cluster, 0, "billing").await;
     for name in ["lost", "kept"] {
-        assert!(billing.lock(name, "w").await.expect("its own").success);
+        assert!(billing.lock(name, "w").await.expect("permitted").success);
     }
     let (mut streams, mut absent, mut sdks) = (Vec::new(), Vec::new(), Vec::new());
     for at in 0..3 {
-        let mut reports = RawClient::new(&nodes, at, "reports").await;
+        let mut reports = RawClient::new(&cluster, at, "reports").await;
         let session = reports.open(&[at as u8; 16]).await;
         reports.acquire(session, 1, &[&format!("held{at}")]).await.expect("it is free");
         reports.queue(session, 2, "lost").await;
@@ -76,12 +76,12 @@ async fn a_stream_stops_waiting_when_it_loses_the_permission() {
         streams.push(reports);
 
         // This client is disconnected while the ACL file changes.
-        let (mut reports, secret) = (RawClient::new(&nodes, at, "reports").await, [10 + at as u8; 16]);
+        let (mut reports, secret) = (RawClient::new(&cluster, at, "reports").await, [10 + at as u8; 16]);
         let session = reports.open(&secret).await;
         reports.queue(session, 1, "lost").await;
         absent.push((session, secret));
 
-        let sdk = Client::builder().endpoints(&nodes.nodes[at].listen).tls(nodes.tls("reports"));
+        let sdk = Client::builder().endpoints(&cluster.servers[at].listen).tls(cluster.tls("reports"));
         let sdk = sdk.connect().await.expect("it serves");
         sdks.push((tokio::spawn(sdk.lock("lost").into_future()), sdk));
     }
@@ -96,7 +96,7 @@ async fn a_stream_stops_waiting_when_it_loses_the_permission() {
         assert_eq!(ended.expect_err("it is denied").kind(), ErrorKind::PermissionDenied);
     }
     for (at, (session, secret)) in absent.into_iter().enumerate() {
-        let mut reports = RawClient::new(&nodes, at, "reports").await;
+        let mut reports = RawClient::new(&cluster, at, "reports").await;
         assert!(matches!(reports.resume(session, &secret).await, Event::Resumed(_)));
         reports.is_denied(1).await;
     }
@@ -109,14 +109,14 @@ async fn a_stream_stops_waiting_when_it_loses_the_permission() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_call_stops_waiting_when_it_loses_the_permission() {
-    let (nodes, file) = start(BEFORE).await;
-    let mut billing = RawClient::new(&nodes, 0, "billing").await;
+    let (cluster, file) = start(BEFORE).await;
+    let mut billing = RawClient::new(&cluster, 0, "billing").await;
     for name in ["lost", "shared"] {
-        assert!(billing.lock(name, "w").await.expect("its own").success);
+        assert!(billing.lock(name, "w").await.expect("permitted").success);
     }
     let (mut calls, mut batches) = (Vec::new(), Vec::new());
     for at in 0..3 {
-        let locks = RawClient::new(&nodes, at, "reports").await.locks;
+        let locks = RawClient::new(&cluster, at, "reports").await.locks;
         let whole = waiting("lost", &format!("whole{at}"));
         let poll = waiting("lost", &format!("poll{at}"));
         for request in [whole, v1::LockRequest { request_id: "1".to_owned(), answer_ms: 300_000, ..poll }] {
@@ -135,7 +135,7 @@ async fn a_call_stops_waiting_when_it_loses_the_permission() {
         file.write(AFTER);
         billing.sees_waiters("lost", 0).await;
         billing.sees_waiters("shared", 3).await;
-        billing.locks.unlock(unlock_and_renew("shared", "w", 0).0).await.expect("its own");
+        billing.locks.unlock(unlock_and_renew("shared", "w", 0).0).await.expect("permitted");
     };
     let all = async { tokio::join!(join_all(calls), join_all(batches), change) };
     let (denials, results, ()) = soon("all calls end", all).await;
@@ -152,14 +152,14 @@ async fn a_wait_survives_the_rotation_of_an_auth_token() {
     let [old, new] = [(); 2].map(|()| finish(raftlock(["token", "worker"])).exits(0));
     let acl = |principal: &str| format!("{BEFORE}{principal}\nlock = [\"a\"]\n");
     let file = AclFile::new(&acl(&old.stderr));
-    let nodes = Processes::start_with_tls(1, &[&file.flag()]).await;
-    certify(&nodes, "billing");
-    let mut billing = RawClient::new(&nodes, 0, "billing").await;
-    assert!(billing.lock("a", "w").await.expect("its own").success);
-    let ca = nodes.ca_only();
+    let cluster = Processes::start_with_tls(1, &[&file.flag()]).await;
+    certify(&cluster, "billing");
+    let mut billing = RawClient::new(&cluster, 0, "billing").await;
+    assert!(billing.lock("a", "w").await.expect("permitted").success);
+    let ca = cluster.ca_only();
     let token_file = ca.path().join("token");
     std::fs::write(&token_file, old.stdout.trim()).expect("written");
-    let worker = Client::builder().endpoints(nodes.endpoints()).tls(ca.path()).auth_token_file(&token_file);
+    let worker = Client::builder().endpoints(cluster.endpoints()).tls(ca.path()).auth_token_file(&token_file);
     let worker = worker.connect().await.expect("it has the token");
     let waiter = tokio::spawn(worker.lock("a").into_future());
     billing.sees_waiters("a", 1).await;
@@ -167,10 +167,10 @@ async fn a_wait_survives_the_rotation_of_an_auth_token() {
     std::fs::write(&token_file, new.stdout.trim()).expect("written");
     file.write(&acl(&new.stderr));
     eventually("the new file applies", async || {
-        nodes.log(0).contains("a new rights file is in use").then_some(())
+        cluster.log(0).contains("a new rights file is in use").then_some(())
     })
     .await;
-    billing.locks.unlock(unlock_and_renew("a", "w", 0).0).await.expect("its own");
+    billing.locks.unlock(unlock_and_renew("a", "w", 0).0).await.expect("permitted");
     let guard = soon("the wait ends", waiter).await.expect("no panic").expect("granted");
     guard.release().await.expect("held");
 }

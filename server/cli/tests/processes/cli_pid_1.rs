@@ -6,7 +6,7 @@
 use std::fs;
 use std::process::{Command, Stdio};
 
-use crate::cli_support::{Running, Server, until, with_usual_signals};
+use crate::cli_support::{Running, Server, until, with_default_signals};
 
 /// A command in its own PID namespace. `start` returns `None` if the user may not create one, except in CI, where it panics.
 struct Container {
@@ -20,11 +20,11 @@ impl Container {
         let flags = ["--pid", "--fork", "--kill-child", "--mount-proc"];
         if !Command::new("unshare").args(flags).arg("true").status().is_ok_and(|status| status.success()) {
             assert!(std::env::var_os("CI").is_none(), "CI must be allowed to create PID namespaces");
-            eprintln!("this user may make no PID namespace: nothing is tested");
+            eprintln!("skipped: this user may not create PID namespaces");
             return None;
         }
         let mut unshare = Command::new("unshare");
-        with_usual_signals(&mut unshare);
+        with_default_signals(&mut unshare);
         unshare.args(flags).arg(command.get_program()).args(command.get_args());
         for (name, value) in command.get_envs() {
             match value {
@@ -54,7 +54,7 @@ impl Container {
 }
 
 #[test]
-fn a_signal_ends_the_wait_for_a_lock() {
+fn a_signal_cancels_the_wait_for_a_lock() {
     let server = Server::start();
     let get = || server.run(["get", "a", "--json"]).exits(0).json();
     for signal in [libc::SIGINT, libc::SIGTERM] {
@@ -64,12 +64,12 @@ fn a_signal_ends_the_wait_for_a_lock() {
         assert_eq!(waiting.ends_on(signal), Some(128 + signal));
         until("its request is withdrawn", || get()["queue_length"] == 0);
         server.run(["unlock", "a", "--id", "other"]).exits(0);
-        assert_eq!(get()["free"], true, "nobody has it");
+        assert_eq!(get()["free"], true, "the canceled waiter did not get the lock");
     }
 }
 
 #[test]
-fn a_signal_ends_watch_and_hold() {
+fn a_signal_terminates_watch_and_hold() {
     let server = Server::start();
     for signal in [libc::SIGINT, libc::SIGTERM] {
         let Some(watch) = Container::start(&server.command(["watch", "a"])) else { return };

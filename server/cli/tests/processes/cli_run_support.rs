@@ -21,10 +21,10 @@ pub const STUBBORN: &str = r#"
 "#;
 
 /// A command that writes its PID to the file `child`, and runs until a signal terminates it.
-pub const PATIENT: &str = "echo $$ > child.new; mv child.new child; while :; do sleep 0.05; done";
+pub const RUN_FOREVER: &str = "echo $$ > child.new; mv child.new child; while :; do sleep 0.05; done";
 
 /// A command that prints which of the processes in its arguments are alive.
-pub const WHO_LIVES: &str = r#"for process; do grep -Hs "^State:.[^ZX]" /proc/$process/status; done; exit 0"#;
+pub const PRINT_ALIVE: &str = r#"for process; do grep -Hs "^State:.[^ZX]" /proc/$process/status; done; exit 0"#;
 
 /// With these flags, `raftlock` kills [`STUBBORN`] only because the lease is about to expire. The safety margin grows with the
 /// TTL, and is at its maximum here: SIGKILL is sent 1 s before the lease expires, or 0.5 s before if the watchdog has to send it.
@@ -33,14 +33,14 @@ pub const KILLED_BY_LEASE: &[&str] = &["--ttl=20s", "--kill-after=1h"];
 /// A `raftlock` process that runs a script under a lock, in its own working directory.
 pub struct Held {
     pub run: Running,
-    pub folder: TempDir,
+    pub dir: TempDir,
 }
 
 impl Held {
     pub fn start(mut command: Command) -> Held {
-        let folder = tempfile::tempdir().expect("a folder");
-        command.current_dir(folder.path());
-        Held { run: Running::start(command), folder }
+        let dir = tempfile::tempdir().expect("a directory");
+        command.current_dir(dir.path());
+        Held { run: Running::start(command), dir }
     }
 
     /// The process ids of [`STUBBORN`].
@@ -51,13 +51,13 @@ impl Held {
     /// Waits until the script has written a PID to the file `name`, and returns the PID.
     pub fn process(&self, name: &str) -> i32 {
         until("the command has started", || self.has(name));
-        let path = self.folder.path().join(name);
+        let path = self.dir.path().join(name);
         fs::read_to_string(path).expect("readable").trim().parse().expect("a process id")
     }
 
     /// Whether the script has created the file `name`.
     pub fn has(&self, name: &str) -> bool {
-        self.folder.path().join(name).exists()
+        self.dir.path().join(name).exists()
     }
 }
 
