@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use raftlock::{CancellationToken, Client};
-use raftlock_sim::history::{Answer, History};
+use raftlock_sim::history::{AcquireOutcome, History};
 use raftlock_sim::tally::Tally;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -124,9 +124,9 @@ impl Contender {
     }
 
     /// Records the start of an acquire, whose outcome stays unknown unless the returned function is called.
-    fn asks(&self, lock: &str, asked: Instant) -> impl FnOnce(&Contender, Instant, Answer) + use<> {
+    fn asks(&self, lock: &str, asked: Instant) -> impl FnOnce(&Contender, Instant, AcquireOutcome) + use<> {
         let acquire = self.observations().at(asked).asks(&self.name, &[lock.to_owned()]);
-        move |contender, time, outcome| contender.observations().at(time).answered(acquire, outcome)
+        move |contender, time, outcome| contender.observations().at(time).responded(acquire, outcome)
     }
 
     fn record(&self, tenure: &Tenure) {
@@ -182,7 +182,7 @@ impl Contender {
         if deadline == granted {
             return;
         }
-        responded(self, granted, Answer::Granted(token));
+        responded(self, granted, AcquireOutcome::Granted(token));
         let mut tenure =
             Tenure { lock, token, asked, granted, deadline, believed: granted, ending: Ending::Expired };
         sleep(self.any_duration(WORK_MS)).await;
@@ -237,7 +237,7 @@ impl RedisContender {
             self.release(home, &lock, value).await;
             return;
         };
-        responded(&self.contender, granted, Answer::Granted(token));
+        responded(&self.contender, granted, AcquireOutcome::Granted(token));
         let mut tenure =
             Tenure { lock, token, asked, granted, deadline, believed: granted, ending: Ending::Expired };
         self.work(home, &mut tenure, value).await;
