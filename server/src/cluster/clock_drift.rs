@@ -130,15 +130,15 @@ mod tests {
     }
 
     #[test]
-    fn cluster_time_that_is_far_off_this_nodes_clock_is_told() {
+    fn a_large_drift_from_the_local_clock_is_reported() {
         assert_eq!(pace(100), [Pace::Steady]);
-        assert_eq!(pace(90), [Pace::Steady], "a late batch is no fault");
+        assert_eq!(pace(90), [Pace::Steady], "a late batch is tolerated");
         assert_eq!((pace(0), pace(50)), (vec![Pace::Slow], vec![Pace::Slow]));
-        assert_eq!(pace(200), [], "it may have missed something");
+        assert_eq!(pace(200), [], "one fast span may be a server catching up");
     }
 
     #[test]
-    fn a_node_that_applies_what_it_has_missed_does_not_blame_a_clock() {
+    fn catching_up_is_not_reported_as_a_fast_clock() {
         let (mut gauge, seconds) = (PaceGauge::default(), Duration::from_secs);
         assert_eq!(gauge.observe(seconds(0), Some(seconds(0))), None);
         assert_eq!(gauge.observe(seconds(5), Some(seconds(900))), None);
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_span_without_a_leader_says_nothing() {
+    fn a_span_without_a_leader_has_no_result() {
         let mut gauge = PaceGauge::default();
         let seconds = Duration::from_secs;
         assert_eq!(gauge.observe(seconds(0), Some(seconds(0))), None);

@@ -1,8 +1,9 @@
 //! Warns when the election timeouts are too short for this server's network and disk, and suggests longer ones. Advisory only.
 //!
-//! A leader accepts writes only while a quorum has acknowledged a heartbeat that was sent less than `election_max` ago. One heartbeat
-//! is in flight per follower, so that age reaches two round trips plus a heartbeat interval. A follower acknowledges only after its
-//! pending fsync, which adds up to two fsyncs. Every server checks this for itself, because every voter may become the leader.
+//! A leader accepts writes only while a quorum has acknowledged a heartbeat that was sent less than `election_max` ago. One
+//! heartbeat is in flight per follower, so that age reaches two round trips plus a heartbeat interval. A follower acknowledges
+//! only after its pending fsync, which adds up to two fsyncs. Every server checks this for itself, because every voter may become
+//! the leader.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -33,13 +34,13 @@ impl TimingReport {
 /// Updates `report` after each round of pings. Never returns.
 pub async fn run(report: &TimingReport, roster: &Roster, store: &Store, config: &Config) {
     let (mut ping_rounds, log) = (roster.views(), LogThrottle::new(LOG_EVERY));
-    let (flush_times, mut fsyncs) = (store.flush_times(), RecentDurations::default());
-    let mut flushed = (flush_times.count(), flush_times.sum());
+    let (fsync_times, mut fsyncs) = (store.fsync_times(), RecentDurations::default());
+    let mut totals = (fsync_times.count(), fsync_times.sum());
     // The sender lives as long as `roster`.
     while ping_rounds.changed().await.is_ok() {
-        let (count, sum) = std::mem::replace(&mut flushed, (flush_times.count(), flush_times.sum()));
-        if flushed.0 > count {
-            fsyncs.record((flushed.1 - sum).div_f64((flushed.0 - count) as f64));
+        let (count, sum) = std::mem::replace(&mut totals, (fsync_times.count(), fsync_times.sum()));
+        if totals.0 > count {
+            fsyncs.record((totals.1 - sum).div_f64((totals.0 - count) as f64));
         }
         let voters: Vec<u64> =
             ping_rounds.borrow().iter().filter(|view| view.voter).map(|view| view.id).collect();

@@ -86,8 +86,8 @@ impl NodeBuilder {
 
     /// Sets the directory for the Raft log and votes. Required. It must be on a local disk and used by this server only. It
     /// contains the server's identity: never copy it or restore it from a backup.
-    pub fn data_dir(mut self, folder: impl Into<PathBuf>) -> NodeBuilder {
-        self.config.data_dir = folder.into();
+    pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> NodeBuilder {
+        self.config.data_dir = dir.into();
         self
     }
 
@@ -121,8 +121,8 @@ impl NodeBuilder {
     /// without a restart.
     ///
     /// A server certificate grants full access to the cluster, so the embedding application has full access too.
-    pub fn tls(mut self, folder: impl Into<PathBuf>) -> NodeBuilder {
-        self.config.tls = Some(folder.into());
+    pub fn tls(mut self, dir: impl Into<PathBuf>) -> NodeBuilder {
+        self.config.tls = Some(dir.into());
         self
     }
 
@@ -168,8 +168,8 @@ impl NodeBuilder {
 
     /// Bootstraps the cluster together with the seeds once this many new servers are running. By default, the first server
     /// bootstraps the cluster alone.
-    pub fn bootstrap_expect(mut self, nodes: usize) -> NodeBuilder {
-        self.config.bootstrap_expect = Some(nodes);
+    pub fn bootstrap_expect(mut self, servers: usize) -> NodeBuilder {
+        self.config.bootstrap_expect = Some(servers);
         self
     }
 
@@ -330,22 +330,22 @@ mod tests {
     }
 
     fn field(builder: NodeBuilder) -> &'static str {
-        builder.config().expect_err("it is wrong").field
+        builder.config().expect_err("invalid").field
     }
 
     #[test]
-    fn what_is_left_out_has_a_default() {
-        let config = good().config().expect("it is whole");
+    fn omitted_settings_have_defaults() {
+        let config = good().config().expect("valid");
         assert_eq!(config.node_name, format!("{}-7946", host_name()));
         assert_eq!((config.peer_listen.as_str(), config.peer_advertise), ("127.0.0.1:7946", None));
         assert!(!config.public_port, "there is no port for clients unless one is asked for");
-        let config = good().listen("127.0.0.1:0").config().expect("it is whole");
+        let config = good().listen("127.0.0.1:0").config().expect("valid");
         assert!(config.public_port);
     }
 
     #[test]
-    fn two_nodes_on_one_host_differ_in_name() {
-        let name = |bind| good().bind(bind).config().expect("it is whole").node_name;
+    fn two_servers_on_one_host_get_different_default_names() {
+        let name = |bind| good().bind(bind).config().expect("valid").node_name;
         assert_ne!(name("127.0.0.1:7946"), name("127.0.0.1:7947"));
     }
 
@@ -376,9 +376,9 @@ mod tests {
     }
 
     #[test]
-    fn behind_a_wildcard_others_are_told_the_host() {
+    fn a_wildcard_address_is_advertised_with_the_host_name() {
         let config =
-            good().insecure().bind("0.0.0.0:7946").listen("0.0.0.0:50051").config().expect("it is whole");
+            good().insecure().bind("0.0.0.0:7946").listen("0.0.0.0:50051").config().expect("valid");
         assert_eq!(config.peer_advertise, Some(format!("{}:7946", host_name())));
         assert_eq!(config.advertise, Some(format!("{}:50051", host_name())));
     }

@@ -17,7 +17,7 @@ use crate::store::{FreeSpace, Space, SpaceGauge, Store, Watermarks};
 use crate::system::log_throttle::LogThrottle;
 
 /// The minimum interval between errors about an emptied data directory.
-const SAY_EVERY: Duration = Duration::from_secs(60);
+const LOG_EVERY: Duration = Duration::from_secs(60);
 
 /// Measures the free space before each round of `placement`, and acts on it. Never returns. At full load a server writes about ten
 /// megabytes in a round; the low watermark is far above that.
@@ -29,7 +29,7 @@ pub async fn run(
     config: &Config,
 ) {
     let mut gauge = SpaceGauge::default();
-    let emptied = LogThrottle::new(SAY_EVERY);
+    let emptied = LogThrottle::new(LOG_EVERY);
     let mut failing = false;
     let mut ballast_gone = false;
     loop {

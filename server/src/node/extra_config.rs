@@ -19,8 +19,8 @@ pub struct ExtraConfig {
     pub last_resort_leader: bool,
     /// Lets `raftlock log-level` change this process's log level. With `None`, the server rejects such requests.
     pub log_control: Option<Arc<dyn LogControl>>,
-    /// The number of threads for Raft and client connections, from 1 to 256. The runtime that starts the server counts as the first one,
-    /// and runs Raft. The others serve client connections. With `None` or 1, that runtime also serves the clients.
+    /// The number of threads for Raft and client connections, from 1 to 256. The runtime that starts the server counts as the
+    /// first one, and runs Raft. The others serve client connections. With `None` or 1, that runtime also serves the clients.
     pub threads: Option<usize>,
 }
 

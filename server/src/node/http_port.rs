@@ -53,9 +53,9 @@ pub async fn open(net: &dyn Net, address: &HttpListen) -> Result<Option<Box<dyn 
 
 /// The state behind the HTTP endpoints.
 #[derive(Clone)]
-pub struct HttpPages {
+pub struct HttpEndpoints {
     pub admin: AdminService,
-    pub flush_times: Arc<Histogram>,
+    pub fsync_times: Arc<Histogram>,
     /// The server's fatal error, if any.
     pub failed: watch::Receiver<Option<NodeError>>,
     /// Canceled when this server stops.
@@ -66,14 +66,14 @@ pub struct HttpPages {
     pub connection_threads: Vec<Handle>,
 }
 
-impl HttpPages {
+impl HttpEndpoints {
     /// Serves requests until the future is dropped.
     pub async fn serve(self, port: Box<dyn Listen>) {
         let gate = self.gates[2].clone();
-        serve::run_http(port, gate, move |request| self.clone().answer(request)).await;
+        serve::run_http(port, gate, move |request| self.clone().respond(request)).await;
     }
 
-    async fn answer(self, request: Parts) -> Response<String> {
+    async fn respond(self, request: Parts) -> Response<String> {
         if serve::is_grpc(&request.headers) {
             return status::no_client_port().into_http();
         }
@@ -116,7 +116,7 @@ impl HttpPages {
             status: self.admin.status_now(),
             has_failed: self.failed.borrow().is_some(),
             batch_times: self.admin.proposer.batch_times(),
-            flush_times: self.flush_times.clone(),
+            fsync_times: self.fsync_times.clone(),
             activity: self.admin.raft.get().map(|raft| raft.machine().activity()).unwrap_or_default(),
             history_failures: self.admin.raft.get().map_or(0, |raft| raft.machine().past().write_failures()),
             calls: self.calls.clone(),
@@ -148,7 +148,7 @@ impl HttpPages {
             biased;
             // Raft must not be queried once it is shutting down. A failed server may stay in this state for a long time.
             () = self.stop.cancelled() => true,
-            is_live = raft.answers_within(LIVE_LIMIT) => is_live,
+            is_live = raft.responds_within(LIVE_LIMIT) => is_live,
         }
     }
 

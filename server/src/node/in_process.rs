@@ -60,11 +60,11 @@ impl InProcessClient {
         endpoint: &str,
         default_ttl: Duration,
     ) -> (Arc<InProcessClient>, Box<dyn Listen>) {
-        let (dialler, port) = mpsc::channel(DIALS_WAITING_MAX);
+        let (dialer, port) = mpsc::channel(DIALS_WAITING_MAX);
         let mut environment = ClientEnvironment::production();
         // Every dial reaches this server, even if the cluster tells the client about other addresses.
         environment.resolve = None;
-        environment.dial = Arc::new(move |_| Box::pin(dial(dialler.clone())));
+        environment.dial = Arc::new(move |_| Box::pin(dial(dialer.clone())));
         let builder = Client::builder().endpoints(endpoint).owner(owner).default_ttl(default_ttl);
         let builder = builder.environment(environment);
         (Arc::new(InProcessClient { builder, client: OnceLock::new() }), Box::new(InProcessPort(port)))

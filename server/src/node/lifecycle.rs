@@ -62,9 +62,9 @@ impl NodeTask {
         let links = PeerLinks::new(environment.net.clone(), config.election_min);
         let links = Arc::new(links.forwarding_on(self.connection_threads.clone()));
         let plan = self.plan();
-        let founded = admin.founding.find(&plan, &links, &*environment.clock).await?;
+        let outcome = admin.founding.find(&plan, &links, &*environment.clock).await?;
         let (me, member) = admin.founding.me();
-        let identity = Identity { cluster: founded.cluster, me: *me, boot: self.boot };
+        let identity = Identity { cluster: outcome.cluster, me: *me, boot: self.boot };
         let links = ClusterLinks { links, guard: Arc::new(PeerGuard::open(identity, self.store.clone())) };
 
         let streams = Arc::new(Streams::default());
@@ -113,18 +113,18 @@ impl NodeTask {
             edge: admin.edge.clone(),
         });
         admin.founding.takes_part();
-        admin.edge.joined(founded.cluster);
-        let is_founder = match founded.initialise {
+        admin.edge.joined(outcome.cluster);
+        let is_bootstrapper = match outcome.initial_members {
             Some(members) => {
                 raft.initialize(members).await.map_err(|error| NodeError::Raft(error.to_string()))?
             }
             None => false,
         };
-        if is_founder {
+        if is_bootstrapper {
             match plan.seeds.is_empty() {
-                false => tracing::info!(cluster = %founded.cluster, "bootstrapped a new cluster"),
+                false => tracing::info!(cluster = %outcome.cluster, "bootstrapped a new cluster"),
                 true => {
-                    tracing::info!(cluster = %founded.cluster, "bootstrapped a new cluster with one member: no seeds are configured")
+                    tracing::info!(cluster = %outcome.cluster, "bootstrapped a new cluster with one member: no seeds are configured")
                 }
             }
         }
@@ -138,7 +138,7 @@ impl NodeTask {
             waits: OpenWaits::default(),
             ledgers: Default::default(),
         };
-        self.take_part(Arc::new(local), &links, &plan.seeds, is_founder).await
+        self.take_part(Arc::new(local), &links, &plan.seeds, is_bootstrapper).await
     }
 
     /// Participates in Raft and serves requests, until a fatal error occurs.
@@ -147,21 +147,21 @@ impl NodeTask {
         local: Arc<LocalLeader>,
         links: &ClusterLinks,
         seeds: &[String],
-        is_founder: bool,
+        is_bootstrapper: bool,
     ) -> Result<(), NodeError> {
         let (admin, config, environment) = (&self.admin, &self.config, &self.environment);
         let (raft, store) = (&local.raft, &self.store);
         let elect_first_leader = async {
-            if is_founder {
+            if is_bootstrapper {
                 raft.elect_first_leader().await;
             }
         };
-        let be_let_in = async {
+        let join_cluster = async {
             if let Err(error) = join::run(raft, &links.links, &admin.founding, store, seeds).await {
                 tracing::error!(%error, "failed to persist this server's membership");
             }
         };
-        let count_rules = async {
+        let upgrade_countdown = async {
             if let Err(error) = admin.rules.run(raft, store, &*environment.clock).await {
                 tracing::error!(%error, "failed to persist the timer for the state machine version upgrade");
             }
@@ -181,8 +181,8 @@ impl NodeTask {
                 admin.founding.report_unheard(raft),
                 admin.founding.look_for_other_clusters(seeds, &links.links, raft),
                 local.members.run(),
-                count_rules,
-                be_let_in,
+                upgrade_countdown,
+                join_cluster,
                 elect_first_leader
             )
         };

@@ -24,7 +24,7 @@ pub struct Observed {
     /// The server has stopped serving after a fatal error.
     pub has_failed: bool,
     pub batch_times: Arc<Histogram>,
-    pub flush_times: Arc<Histogram>,
+    pub fsync_times: Arc<Histogram>,
     pub activity: Arc<LockActivity>,
     pub calls: Arc<CallCounts>,
     /// TLS handshakes, as (port, result, count).
@@ -205,12 +205,12 @@ pub fn page(observed: &Observed) -> String {
          servers.",
         count(&activity.grants),
     );
-    let refused = activity.refused().map(|(reason, count)| (vec![("reason", reason)], count as f64));
+    let rejected = activity.rejected().map(|(reason, count)| (vec![("reason", reason)], count as f64));
     let help = "Requests for new locks and sessions that this server rejected as the leader. Label `reason`: \
          `disk` (low disk space) or `table` (the lock table is full), which affect all clients; `quota` \
          (a principal reached its quota); `queue` (a lock has too many waiters); `other` (any other \
          limit).";
-    page.family("counter", "raftlock_refused_total", help, refused);
+    page.family("counter", "raftlock_refused_total", help, rejected);
     let waits = [("granted", activity.granted_waits.count() as f64), ("timeout", count(&activity.timed_out))];
     let waits = waits.map(|(end, count)| (vec![("end", end)], count));
     page.family(
@@ -275,7 +275,7 @@ pub fn page(observed: &Observed) -> String {
          only by the leader.";
     page.histogram("raftlock_batch_seconds", help, of_all(&*observed.batch_times));
     let help = "Latency of committing the Raft log to this server's disk, including fsync.";
-    page.histogram("raftlock_log_flush_seconds", help, of_all(&*observed.flush_times));
+    page.histogram("raftlock_log_flush_seconds", help, of_all(&*observed.fsync_times));
     page.counter(
         "raftlock_wal_bytes_total",
         "Bytes written to the write-ahead log (WAL) by commits of the Raft log on this server.",
@@ -380,13 +380,13 @@ pub fn page(observed: &Observed) -> String {
          metrics, the first 100 principals are reported individually and the rest as one sum.",
         calls,
     );
-    let refused = of_principals(|usage| usage.refused);
+    let denied = of_principals(|usage| usage.refused);
     page.family(
         "counter",
         "raftlock_principal_refused_total",
         "Requests by a principal that were denied by its permissions or quotas. Label `principal`: its \
          name in the ACL file.",
-        refused,
+        denied,
     );
     let locks = of_principals(|usage| usage.locks);
     page.family(
@@ -508,7 +508,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_members_name_cannot_end_its_label() {
+    fn member_names_are_escaped_in_labels() {
         let member = |name: &str| MemberStatus { name: name.to_owned(), lag: Some(7), ..Default::default() };
         let status = StatusResponse { members: vec![member("a\"} 1\n\\")], ..Default::default() };
         let page = page(&Observed { status, ..Default::default() });
@@ -517,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_has_no_cluster_yet_names_none() {
+    fn cluster_info_is_absent_until_the_server_has_a_cluster() {
         let info = |id: &str| {
             let status = StatusResponse { cluster_id: id.to_owned(), ..Default::default() };
             let page = page(&Observed { status, ..Default::default() });
@@ -528,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn a_histogram_ends_with_all() {
+    fn histogram_buckets_are_cumulative_and_end_with_infinity() {
         let observed = Observed::default();
         [1, 3, 60_000].into_iter().for_each(|ms| observed.batch_times.record(Duration::from_millis(ms)));
         let page = page(&observed);
@@ -543,7 +543,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_without_a_quorum_tolerates_less_than_nothing() {
+    fn failures_tolerated_is_negative_without_a_quorum() {
         let voter =
             |state: &str| MemberStatus { role: "voter".into(), state: state.into(), ..Default::default() };
         let tolerated = |states: [&str; 3]| {

@@ -62,7 +62,7 @@ use crate::system::connection_threads::ConnectionThreads;
 use crate::system::threads::DedicatedRuntime;
 use disk::{REMOVED, STALE, check_cluster_name, next_boot, open_store};
 pub use extra_config::ExtraConfig;
-use http_port::HttpPages;
+use http_port::HttpEndpoints;
 use in_process::InProcessClient;
 use lifecycle::NodeTask;
 use ports::{advertised, listen, serve_peers, serve_public};
@@ -318,17 +318,17 @@ impl Node {
         tasks.spawn(serve_peers(peers.clone(), admin.clone(), peer_port, threads.runtimes(), ports.clone()));
         let http = http_port.map(|port| {
             let (admin, failed, stop) = (admin.clone(), failed.clone(), stop.clone());
-            let flush_times = store.flush_times();
-            let page = HttpPages {
+            let fsync_times = store.fsync_times();
+            let endpoints = HttpEndpoints {
                 admin,
-                flush_times,
+                fsync_times,
                 failed,
                 stop,
                 gates,
                 calls,
                 connection_threads: threads.runtimes(),
             };
-            (port.address(), AbortOnDropHandle::new(tokio::spawn(page.serve(port))))
+            (port.address(), AbortOnDropHandle::new(tokio::spawn(endpoints.serve(port))))
         });
         let election_max = config.election_max;
         let life = NodeTask {

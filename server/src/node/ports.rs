@@ -58,8 +58,8 @@ pub fn advertised(given: Option<&str>, listening: &str, node_name: &str) -> Stri
     }
 }
 
-/// How much of a client's stream an overloaded server buffers: four of the largest requests. That allows 40,000 acquires per second at a
-/// round trip of 100 ms.
+/// How much of a client's stream an overloaded server buffers: four of the largest requests. That allows 40,000 acquires per
+/// second at a round trip of 100 ms.
 const STREAM_WINDOW_BYTES: u32 = 4 * SESSION_REQUEST_BYTES_MAX as u32;
 
 /// Serves clients until `stop`. Without an ACL, everything is allowed. The health service reports whether this server is ready.

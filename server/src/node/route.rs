@@ -70,7 +70,8 @@ async fn follow(
             moved = leadership.wait_for(has_moved) => if moved.is_err() { return },
             () = route_ended => {}
         }
-        // Connecting to the next leader can take seconds. Meanwhile, the old route would reject requests while the server reports ready.
+        // Connecting to the next leader can take seconds. Meanwhile, the old route would reject requests while the server reports
+        // ready.
         if destination(&leadership.borrow()) != destination(&now) {
             edge.set_route(Route::Nowhere(NoRouteReason::NoLeader));
         }

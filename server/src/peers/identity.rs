@@ -85,8 +85,8 @@ pub enum Refusal {
     /// The message is for a server that previously had this address. The sender does not know its new address yet.
     #[error("the message is for server {meant}, which previously had this address, but this is server {me}")]
     WrongNode { meant: u64, me: u64 },
-    #[error("expected a response from server {asked}, got one from server {answered}")]
-    WrongSender { asked: u64, answered: u64 },
+    #[error("expected a response from server {asked}, got one from server {responder}")]
+    WrongSender { asked: u64, responder: u64 },
     /// The sender's disk is older than one that we have seen: it was restored from a copy.
     #[error(
         "server {sender} reports boot count {}, but {} was already seen: its data directory was rolled \
@@ -154,7 +154,7 @@ impl PeerGuard {
             let envelope = self.check_cluster_and_target(envelope)?;
             self.check_boot(envelope).await
         };
-        checked.await.inspect_err(|refusal| self.log_once(envelope, refusal))
+        checked.await.inspect_err(|rejection| self.log_once(envelope, rejection))
     }
 
     /// Checks a client's call that another server has forwarded. It is neither a vote nor an acknowledgement, so the sender's
@@ -162,8 +162,8 @@ impl PeerGuard {
     pub fn check_passed_on(&self, envelope: Option<&Envelope>) -> Result<(), Refusal> {
         let checked = self
             .check_cluster_and_target(envelope)
-            .and_then(|envelope| self.is_news(envelope.sender, boot_of(envelope)).map(drop));
-        checked.inspect_err(|refusal| self.log_once(envelope, refusal))
+            .and_then(|envelope| self.is_newer(envelope.sender, boot_of(envelope)).map(drop));
+        checked.inspect_err(|rejection| self.log_once(envelope, rejection))
     }
 
     /// Checks the reply to a request that was sent to the server `asked`. Cancel safe.
@@ -171,11 +171,11 @@ impl PeerGuard {
         let checked = async {
             let envelope = self.check_cluster_and_target(envelope)?;
             if envelope.sender != asked {
-                return Err(Refusal::WrongSender { asked, answered: envelope.sender });
+                return Err(Refusal::WrongSender { asked, responder: envelope.sender });
             }
             self.check_boot(envelope).await
         };
-        checked.await.inspect_err(|refusal| self.log_once(envelope, refusal))
+        checked.await.inspect_err(|rejection| self.log_once(envelope, rejection))
     }
 
     fn check_cluster_and_target<'a>(&self, envelope: Option<&'a Envelope>) -> Result<&'a Envelope, Refusal> {
@@ -193,12 +193,12 @@ impl PeerGuard {
 
     async fn check_boot(&self, envelope: &Envelope) -> Result<(), Refusal> {
         let (sender, shown) = (envelope.sender, boot_of(envelope));
-        if !self.is_news(sender, shown)? {
+        if !self.is_newer(sender, shown)? {
             return Ok(());
         }
         let _one_at_a_time = self.writing.lock().await;
         // Check again, because the boot of a clone may have been stored in the meantime.
-        if !self.is_news(sender, shown)? {
+        if !self.is_newer(sender, shown)? {
             return Ok(());
         }
         let mut next = lock(&self.boots).clone();
@@ -214,7 +214,7 @@ impl PeerGuard {
 
     /// Rejects all further messages from the sender's current boot, as if it were the second of two clones. Call this when its
     /// disk lacks entries that it had acknowledged.
-    pub async fn refuse_start(&self, envelope: &Envelope, why: &str) {
+    pub async fn reject_boot(&self, envelope: &Envelope, why: &str) {
         let _one_at_a_time = self.writing.lock().await;
         let (sender, shown) = (envelope.sender, boot_of(envelope));
         tracing::error!(sender, "a member's data directory was restored from a copy: {why}");
@@ -228,7 +228,7 @@ impl PeerGuard {
     }
 
     /// Whether `shown` is newer than the sender's latest known boot. Fails if it comes from a rolled-back or cloned disk.
-    fn is_news(&self, sender: u64, shown: Boot) -> Result<bool, Refusal> {
+    fn is_newer(&self, sender: u64, shown: Boot) -> Result<bool, Refusal> {
         if shown.count > BOOT_COUNT_MAX {
             return Err(Refusal::AbsurdBoot { sender, count: shown.count });
         }
@@ -243,20 +243,20 @@ impl PeerGuard {
     }
 
     /// Logs the first rejection of each sender.
-    fn log_once(&self, envelope: Option<&Envelope>, refusal: &Refusal) {
-        if matches!(refusal, Refusal::WrongNode { .. }) {
+    fn log_once(&self, envelope: Option<&Envelope>, rejection: &Refusal) {
+        if matches!(rejection, Refusal::WrongNode { .. }) {
             return; // Not a fault: the sender has not learned the target's new address yet.
         }
         let sender = envelope.map_or(0, |envelope| envelope.sender);
         let mut logged = lock(&self.logged);
         if logged.len() < LOGGED_MAX && logged.insert(sender) {
-            tracing::error!(sender, "rejected a message from a peer: {refusal}");
+            tracing::error!(sender, "rejected a message from a peer: {rejection}");
         }
     }
 
     /// Builds the proof that tells a rejected sender that its data directory is stale.
-    pub fn stale_proof(&self, refusal: &Refusal) -> Option<StaleStorage> {
-        let (Refusal::RolledBack { sender, seen, .. } | Refusal::Cloned { sender, seen, .. }) = refusal
+    pub fn stale_proof(&self, rejection: &Refusal) -> Option<StaleStorage> {
+        let (Refusal::RolledBack { sender, seen, .. } | Refusal::Cloned { sender, seen, .. }) = rejection
         else {
             return None;
         };
@@ -275,11 +275,11 @@ impl PeerGuard {
     /// the right sender, cluster and target, and must not come from a stale disk itself. The claim must also name a boot of this
     /// directory that is neither the current one nor an earlier one, which an honest member can know only from that boot's
     /// messages. A confused or corrupted member cannot produce this proof, and a malicious one can control the cluster anyway.
-    pub async fn stop_if_storage_is_stale(&self, asked: u64, told: &StaleStorage) {
-        if self.check_reply(asked, told.envelope.as_ref()).await.is_err() {
+    pub async fn stop_if_storage_is_stale(&self, asked: u64, claim: &StaleStorage) {
+        if self.check_reply(asked, claim.envelope.as_ref()).await.is_err() {
             return;
         }
-        let (ours, seen) = (self.identity.boot, Boot { count: told.boot_seen, nonce: told.nonce_seen });
+        let (ours, seen) = (self.identity.boot, Boot { count: claim.boot_seen, nonce: claim.nonce_seen });
         let later = seen.count > ours.count && seen.count <= BOOT_COUNT_MAX;
         let other = seen.count == ours.count && seen.nonce != ours.nonce;
         if !later && !other {
@@ -336,13 +336,13 @@ mod tests {
         PeerGuard::open(US, crate::store::test_store(dir))
     }
 
-    fn folder() -> tempfile::TempDir {
-        tempfile::tempdir().expect("a temporary folder")
+    fn temp_dir() -> tempfile::TempDir {
+        tempfile::tempdir().expect("a temporary directory")
     }
 
     #[tokio::test]
-    async fn a_message_of_another_cluster_or_for_another_node_is_refused() {
-        let dir = folder();
+    async fn a_message_from_another_cluster_or_for_another_server_is_rejected() {
+        let dir = temp_dir();
         let guard = guard(&dir);
         let foreign = Identity { cluster: ClusterId([8; 16]), me: 2, ..US }.envelope(1);
         assert!(matches!(guard.check_request(foreign.as_ref()).await, Err(Refusal::WrongCluster { .. })));
@@ -351,12 +351,12 @@ mod tests {
         assert!(matches!(guard.check_request(None).await, Err(Refusal::NoEnvelope)));
         let absurd = guard.check_request(from(2, u64::MAX, 0, 1).as_ref()).await;
         assert!(matches!(absurd, Err(Refusal::AbsurdBoot { sender: 2, .. })));
-        guard.check_request(from(2, 1, 0, 1).as_ref()).await.expect("it was not taken down");
+        guard.check_request(from(2, 1, 0, 1).as_ref()).await.expect("the absurd boot was not stored");
     }
 
     #[tokio::test]
-    async fn a_disk_that_was_rolled_back_is_refused_by_request_and_reply() {
-        let dir = folder();
+    async fn requests_and_replies_from_a_rolled_back_disk_are_rejected() {
+        let dir = temp_dir();
         let guard = guard(&dir);
         guard.check_request(from(2, 5, 50, 1).as_ref()).await.expect("the first start seen");
         guard.check_request(from(2, 5, 50, 1).as_ref()).await.expect("the same");
@@ -367,19 +367,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_second_of_two_clones_is_refused_and_told_what_to_do() {
-        let dir = folder();
+    async fn the_second_of_two_clones_is_rejected_and_told_what_to_do() {
+        let dir = temp_dir();
         let guard = guard(&dir);
         guard.check_request(from(2, 5, 50, 1).as_ref()).await.expect("the first");
-        let refused = guard.check_request(from(2, 5, 51, 1).as_ref()).await.expect_err("the copy");
-        assert!(matches!(refused, Refusal::Cloned { sender: 2, .. }), "{refused}");
-        assert!(refused.to_string().contains("Empty the copy"), "{refused}");
-        guard.check_request(from(2, 5, 50, 1).as_ref()).await.expect("the first goes on");
+        let rejected = guard.check_request(from(2, 5, 51, 1).as_ref()).await.expect_err("the copy");
+        assert!(matches!(rejected, Refusal::Cloned { sender: 2, .. }), "{rejected}");
+        assert!(rejected.to_string().contains("Empty the copy"), "{rejected}");
+        guard.check_request(from(2, 5, 50, 1).as_ref()).await.expect("the first is still accepted");
     }
 
     #[tokio::test]
-    async fn what_replies_showed_is_known_after_a_restart() {
-        let dir = folder();
+    async fn boots_seen_in_replies_are_remembered_after_a_restart() {
+        let dir = temp_dir();
         let first = guard(&dir);
         first.check_reply(2, from(2, 5, 50, 1).as_ref()).await.expect("a reply");
         // Simulate a crash, so that nothing more is written.
@@ -393,8 +393,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn replies_write_only_when_a_peer_has_started_again() {
-        let dir = folder();
+    async fn a_reply_causes_a_disk_write_only_if_the_peer_has_restarted() {
+        let dir = temp_dir();
         let guard = guard(&dir);
         guard.check_reply(2, from(2, 5, 50, 1).as_ref()).await.expect("a reply");
         let commits = guard.store.stats().log.commits;
@@ -407,19 +407,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reply_counts_only_from_the_one_who_was_asked() {
-        let dir = folder();
+    async fn a_reply_from_an_unexpected_server_is_rejected() {
+        let dir = temp_dir();
         let guard = guard(&dir);
-        guard.check_reply(2, from(2, 1, 0, 1).as_ref()).await.expect("node 2 was asked");
+        guard.check_reply(2, from(2, 1, 0, 1).as_ref()).await.expect("server 2 was asked");
         let swapped = guard.check_reply(2, from(3, 1, 0, 1).as_ref()).await;
-        assert!(matches!(swapped, Err(Refusal::WrongSender { asked: 2, answered: 3 })));
+        assert!(matches!(swapped, Err(Refusal::WrongSender { asked: 2, responder: 3 })));
     }
 
     #[tokio::test]
-    async fn only_a_proof_makes_a_node_call_itself_stale() {
-        let dir = folder();
+    async fn a_server_considers_its_data_stale_only_after_a_valid_proof() {
+        let dir = temp_dir();
         let guard = guard(&dir);
-        let told = |envelope: Option<Envelope>, boot_seen, nonce_seen| StaleStorage {
+        let claim = |envelope: Option<Envelope>, boot_seen, nonce_seen| StaleStorage {
             envelope,
             boot_seen,
             nonce_seen,
@@ -427,16 +427,16 @@ mod tests {
         let good = from(2, 3, 30, 1);
         // Invalid claims: the wrong cluster, target or sender, and then an earlier, the current and an implausible boot.
         let foreign = Identity { cluster: ClusterId([8; 16]), me: 2, ..US }.envelope(1);
-        guard.stop_if_storage_is_stale(2, &told(foreign, 9, 0)).await;
-        guard.stop_if_storage_is_stale(2, &told(from(2, 3, 30, 7), 9, 0)).await;
-        guard.stop_if_storage_is_stale(2, &told(from(3, 3, 30, 1), 9, 0)).await;
-        guard.stop_if_storage_is_stale(2, &told(good.clone(), 3, 0)).await;
-        guard.stop_if_storage_is_stale(2, &told(good.clone(), US.boot.count, US.boot.nonce)).await;
-        guard.stop_if_storage_is_stale(2, &told(good.clone(), u64::MAX, 0)).await;
+        guard.stop_if_storage_is_stale(2, &claim(foreign, 9, 0)).await;
+        guard.stop_if_storage_is_stale(2, &claim(from(2, 3, 30, 7), 9, 0)).await;
+        guard.stop_if_storage_is_stale(2, &claim(from(3, 3, 30, 1), 9, 0)).await;
+        guard.stop_if_storage_is_stale(2, &claim(good.clone(), 3, 0)).await;
+        guard.stop_if_storage_is_stale(2, &claim(good.clone(), US.boot.count, US.boot.nonce)).await;
+        guard.stop_if_storage_is_stale(2, &claim(good.clone(), u64::MAX, 0)).await;
         // The sender of this claim is stale itself.
-        guard.stop_if_storage_is_stale(2, &told(from(2, 2, 20, 1), 9, 0)).await;
+        guard.stop_if_storage_is_stale(2, &claim(from(2, 2, 20, 1), 9, 0)).await;
         assert_eq!(*guard.stale().borrow(), None);
-        guard.stop_if_storage_is_stale(2, &told(good, US.boot.count, US.boot.nonce + 1)).await;
+        guard.stop_if_storage_is_stale(2, &claim(good, US.boot.count, US.boot.nonce + 1)).await;
         let why = guard.stale().borrow().clone().expect("the same start with another nonce is a clone");
         assert!(why.contains("Empty the directory and let this server rejoin"), "{why}");
     }

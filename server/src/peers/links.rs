@@ -36,7 +36,8 @@ pub const PEER_MESSAGE_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// is the protocol's default.
 const STREAM_WINDOW_BYTES: u32 = 65_535;
 
-/// HTTP/2 flow-control window of a forwarded call. Its response is read immediately, and a large one should not take many round trips.
+/// HTTP/2 flow-control window of a forwarded call. Its response is read immediately, and a large one should not take many round
+/// trips.
 const FORWARD_WINDOW_BYTES: u32 = 1 << 20;
 
 /// Timeout of a dial. TCP and TLS take three round trips, and packets may be lost. A DNS lookup that
@@ -91,12 +92,12 @@ pub enum PeerCallError {
     /// No response in time. Whether the peer acted on the call is unknown.
     #[error("{address} did not respond within {limit:?}")]
     Timeout { address: String, limit: Duration },
-    /// An response that [`PeerGuard`] rejected.
-    #[error("rejected the response from {address}: {refusal}")]
-    Refused {
+    /// A response that [`PeerGuard`] rejected.
+    #[error("rejected the response from {address}: {rejection}")]
+    Rejected {
         address: String,
         #[source]
-        refusal: Refusal,
+        rejection: Refusal,
     },
 }
 
@@ -171,8 +172,8 @@ impl PeerLinks {
 
     /// Returns the connection to `address`, and dials if there is none. Cancel safe: the dial continues for other callers.
     pub async fn peer(&self, lane: Lane, address: &str) -> Result<Peer, PeerCallError> {
-        let dialled = self.newest_dial(lane, address).await;
-        dialled
+        let dialed = self.newest_dial(lane, address).await;
+        dialed
             .map_err(|Unreachable { source, .. }| PeerCallError::Dial { address: address.to_owned(), source })
     }
 
@@ -232,7 +233,7 @@ impl PeerLinks {
         let peer =
             tokio::time::timeout_at(until, self.peer(lane, address)).await.map_err(|_| timeout())??;
         match tokio::time::timeout_at(until, call(peer.clone())).await {
-            Ok(Ok(answer)) => Ok(answer.into_inner()),
+            Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(self.failed(lane, address, &peer, status)),
             Err(_) => Err(timeout()),
         }
@@ -253,9 +254,9 @@ impl PeerLinks {
         let (net, keepalive) = (self.net.clone(), self.keepalive);
         let connection = self.dial_count.fetch_add(1, Ordering::Relaxed);
         let dial = async move {
-            let dialled = connect(net, lane, keepalive, &address).await;
+            let dialed = connect(net, lane, keepalive, &address).await;
             if lane == Lane::Control {
-                match (&dialled, was_down) {
+                match (&dialed, was_down) {
                     (Ok(_), true) => tracing::info!(address, "peer is reachable again"),
                     (Err(error), false) => {
                         let reason = raftlock::innermost_text(error);
@@ -265,7 +266,7 @@ impl PeerLinks {
                     _ => {}
                 }
             }
-            match dialled {
+            match dialed {
                 Ok(channel) => Ok(Peer { client: sized(channel.clone()), channel, connection }),
                 Err(source) => {
                     Err(Unreachable { until: Instant::now() + REDIAL_AFTER, source: Arc::new(source) })
@@ -275,14 +276,14 @@ impl PeerLinks {
         let Some(runtime) = self.runtime(lane) else { return dial.boxed().shared() };
         // A connection's socket and tasks belong to the runtime that dials.
         let task = runtime.spawn(dial);
-        let dialled = async move {
+        let dialed = async move {
             match task.await {
-                Ok(dialled) => dialled,
+                Ok(dialed) => dialed,
                 // The server has been dropped, and the caller will be too.
                 Err(_) => std::future::pending().await,
             }
         };
-        dialled.boxed().shared()
+        dialed.boxed().shared()
     }
 }
 
@@ -338,18 +339,18 @@ impl ClusterLinks {
         envelope: Option<&Envelope>,
     ) -> Result<(), PeerCallError> {
         let checked = self.guard.check_reply(target, envelope).await;
-        checked.map_err(|refusal| PeerCallError::Refused { address: address.to_owned(), refusal })
+        checked.map_err(|rejection| PeerCallError::Rejected { address: address.to_owned(), rejection })
     }
 
     /// Stops this server if `target` has proved that this server's data directory is stale. Call it after each failed call to a
     /// member: a server that all its peers reject must not keep running as if they were merely unreachable.
     pub async fn stop_if_storage_is_stale(&self, target: u64, error: &PeerCallError) {
         if let PeerCallError::Status { status, .. } = error
-            && let Some(told) = status.metadata().get_bin(STALE_STORAGE_METADATA)
-            && let Ok(bytes) = told.to_bytes()
-            && let Ok(told) = StaleStorage::decode(bytes)
+            && let Some(claim) = status.metadata().get_bin(STALE_STORAGE_METADATA)
+            && let Ok(bytes) = claim.to_bytes()
+            && let Ok(claim) = StaleStorage::decode(bytes)
         {
-            self.guard.stop_if_storage_is_stale(target, &told).await;
+            self.guard.stop_if_storage_is_stale(target, &claim).await;
         }
     }
 }
@@ -395,7 +396,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn all_who_want_a_connection_share_one_dial() {
+    async fn concurrent_callers_share_one_dial() {
         let (net, links) = links();
         let (_port, address) = port().await;
         // One caller gives up before the dial is over. The others still get the connection.
@@ -428,7 +429,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_late_response_does_not_cost_the_connection() {
+    async fn a_timeout_does_not_close_the_connection() {
         let (net, links) = links();
         let (_port, address) = port().await;
         links.peer(Lane::Control, &address).await.expect("connected");
@@ -442,13 +443,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_address_that_is_down_is_left_alone_for_a_moment() {
+    async fn an_unreachable_address_is_not_redialed_immediately() {
         let (net, links) = links();
         let (port, address) = port().await;
         drop(port);
         for _ in 0..3 {
-            let refused = links.peer(Lane::Control, &address).await;
-            assert!(matches!(refused, Err(PeerCallError::Dial { .. })), "{refused:?}");
+            let result = links.peer(Lane::Control, &address).await;
+            assert!(matches!(result, Err(PeerCallError::Dial { .. })), "{result:?}");
         }
         assert_eq!(net.0.load(Ordering::Relaxed), 1);
     }

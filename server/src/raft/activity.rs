@@ -56,7 +56,7 @@ impl Shortage {
 pub struct LockActivity {
     pub grants: AtomicU64,
     /// The number of rejected requests for new locks and sessions, indexed by [`Shortage`].
-    refused: [AtomicU64; Shortage::ALL.len()],
+    rejected: [AtomicU64; Shortage::ALL.len()],
     full: LogThrottle,
     /// The wait times of requests that were queued and then granted, in cluster time.
     pub granted_waits: Histogram,
@@ -73,7 +73,7 @@ impl Default for LockActivity {
     fn default() -> Self {
         LockActivity {
             grants: AtomicU64::default(),
-            refused: Default::default(),
+            rejected: Default::default(),
             full: LogThrottle::new(FULL_PAUSE),
             // The largest bucket bound is two minutes.
             granted_waits: Histogram::new(Duration::from_millis(16)),
@@ -96,7 +96,7 @@ impl LockActivity {
 
     /// Counts a rejection, and logs a warning if the shortage affects all clients.
     pub fn refuse(&self, shortage: Shortage) {
-        self.refused[shortage as usize].fetch_add(1, Ordering::Relaxed);
+        self.rejected[shortage as usize].fetch_add(1, Ordering::Relaxed);
         let why = match shortage {
             Shortage::Disk => "the leader is low on disk space",
             Shortage::Table => "the lock table is full; run `raftlock teams` to see usage by principal",
@@ -108,8 +108,8 @@ impl LockActivity {
     }
 
     /// The number of rejected requests for each metric label.
-    pub fn refused(&self) -> [(&'static str, u64); Shortage::ALL.len()] {
-        Shortage::ALL.map(|(shortage, name)| (name, self.refused[shortage as usize].load(Ordering::Relaxed)))
+    pub fn rejected(&self) -> [(&'static str, u64); Shortage::ALL.len()] {
+        Shortage::ALL.map(|(shortage, name)| (name, self.rejected[shortage as usize].load(Ordering::Relaxed)))
     }
 
     /// Counts the outputs of a batch that advanced the fencing token by `grants`.

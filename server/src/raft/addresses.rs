@@ -21,7 +21,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_latest_start_of_a_member_says_where_it_is() {
+    fn the_address_from_the_latest_boot_wins() {
         let at = |boot, address: &str| Member { boot, peer_address: address.to_owned(), ..Member::default() };
         let listed = at(3, "old:1");
         assert_eq!(newest(&AddressBook::new(), 7, &listed), &listed);

@@ -251,11 +251,11 @@ mod tests {
             vec![BTreeSet::from([1, 2]), BTreeSet::from([2, 7])],
             BTreeMap::from([(1, node("a")), (2, node("b")), (7, node("c")), (9, node("learner"))]),
         )
-        .expect("every voter has a node")
+        .expect("every voter is a member")
     }
 
     #[test]
-    fn every_kind_of_entry_survives_the_way_to_the_log_and_back() {
+    fn every_kind_of_entry_round_trips() {
         let payloads = [
             Payload::Blank,
             Payload::Normal(EncodedBatch(Bytes::from_static(b"batch"))),
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_leave_a_gap_are_refused() {
+    fn entries_that_leave_a_gap_are_rejected() {
         let at =
             |index| entry(&Entry::new(LogId::new(LeaderId { term: 3, node_id: 1 }, index), Payload::Blank));
         let prev = Some(LogId::new(LeaderId { term: 3, node_id: 1 }, 9));
@@ -280,14 +280,14 @@ mod tests {
     }
 
     #[test]
-    fn votes_keep_whether_a_quorum_granted_them() {
+    fn a_vote_round_trips_with_its_committed_flag() {
         for one in [Vote::new(4, 1), Vote::new_committed(4, 1)] {
             assert_eq!(vote_from_bytes(&vote_bytes(one)), Ok(one));
         }
     }
 
     #[test]
-    fn an_absurd_term_or_index_is_refused() {
+    fn an_implausible_term_or_index_is_rejected() {
         let absurd_vote = peer::Vote { term: u64::MAX, node: 1, committed: true };
         assert_eq!(vote_back(Some(absurd_vote)), Err(Malformed::Absurd("vote.term")));
         let absurd_id = peer::LogId { term: 1, node: 1, index: u64::MAX };
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_that_is_cut_short_is_an_error_and_no_panic() {
+    fn decoding_a_truncated_row_does_not_panic() {
         let whole = entry_bytes(&Entry::new(some_log_id(), Payload::Membership(some_membership())));
         for end in 0..whole.len() {
             let _ = entry_from_bytes(whole.slice(..end));

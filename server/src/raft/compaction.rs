@@ -10,13 +10,13 @@ use std::time::Duration;
 use super::handle::RaftHandle;
 
 /// How often the server checks whether a snapshot is due. A busy leader writes 64 MiB of log in a few seconds.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// Runs until Raft stops.
 pub async fn run(raft: &RaftHandle, log_bytes: u64) {
     let mut covered = raft.positions().snapshot;
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(CHECK_EVERY).await;
         let Some(none_under_way) = raft.machine().transfers().none() else { continue };
         let now = raft.positions();
         if now.snapshot > covered {
@@ -29,7 +29,7 @@ pub async fn run(raft: &RaftHandle, log_bytes: u64) {
             }
         }
         drop(none_under_way);
-        let due = with_share(log_bytes.max(raft.snapshot_bytes() / 2), raft.me());
+        let due = with_jitter(log_bytes.max(raft.snapshot_bytes() / 2), raft.me());
         let is_due = now.applied > now.snapshot && raft.machine().bytes_since_snapshot() >= due;
         if is_due && raft.raft.trigger().snapshot().await.is_err() {
             return;
@@ -38,17 +38,17 @@ pub async fn run(raft: &RaftHandle, log_bytes: u64) {
 }
 
 /// Adds up to 25% to `bytes`. The jitter is derived from the server ID, so it is stable across restarts.
-fn with_share(bytes: u64, node: u64) -> u64 {
-    bytes.saturating_add(bytes / 4 / 255 * (node >> 56))
+fn with_jitter(bytes: u64, server_id: u64) -> u64 {
+    bytes.saturating_add(bytes / 4 / 255 * (server_id >> 56))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::with_share;
+    use super::with_jitter;
 
     #[test]
-    fn nodes_take_their_snapshots_at_different_times() {
-        let due = |node: u64| with_share(64 << 20, node);
+    fn servers_take_their_snapshots_at_different_times() {
+        let due = |server_id: u64| with_jitter(64 << 20, server_id);
         assert_eq!(due(0), 64 << 20);
         assert!(due(u64::MAX) > due(1 << 60) && due(1 << 60) > due(0));
         assert!(due(u64::MAX) <= 80 << 20, "at most a quarter more");

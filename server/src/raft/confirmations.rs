@@ -80,7 +80,7 @@ mod tests {
         confirmations.note(2, LEADER, sent_after);
         assert_eq!(confirmed(), [true, true, false]);
         confirmations.note(2, LEADER, sent_before);
-        assert_eq!(confirmed(), [true, true, false], "a late response takes nothing back");
+        assert_eq!(confirmed(), [true, true, false], "a late response does not undo a confirmation");
     }
 
     #[test]

@@ -53,7 +53,7 @@ pub mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_commit_index_waits_a_little_for_entries_to_travel_with() {
+    async fn an_empty_append_is_delayed_and_replaced_by_the_next_append() {
         let (send, receive) = tokio::sync::mpsc::unbounded_channel();
         let wanted = tokio_stream::wrappers::UnboundedReceiverStream::new(receive);
         let mut sent = std::pin::pin!(merge_empty_appends(wanted));

@@ -185,7 +185,7 @@ impl RaftHandle {
 
     /// Whether Raft's main loop responds within `limit`. Also true if a failure has stopped Raft, because the call then fails
     /// fast.
-    pub async fn answers_within(&self, limit: Duration) -> bool {
+    pub async fn responds_within(&self, limit: Duration) -> bool {
         tokio::time::timeout(limit, self.raft.is_initialized()).await.is_ok()
     }
 
@@ -418,7 +418,8 @@ fn publish(
 
 /// The time since a quorum last responded to this leader. Heartbeats count too, so this also works in an idle cluster.
 ///
-/// openraft may date a delayed acknowledgement as late as its arrival (see `read_index.rs`), so only availability may depend on this.
+/// openraft may date a delayed acknowledgement as late as its arrival (see `read_index.rs`), so only availability may depend on
+/// this.
 fn quorum_silence(me: u64, now: &RaftMetrics<Types>) -> Option<Duration> {
     match now.membership_config.membership().voter_ids().all(|voter| voter == me) {
         true => Some(Duration::ZERO),

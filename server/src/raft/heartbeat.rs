@@ -27,7 +27,7 @@ const PAUSE_ELECTIONS: u32 = 4;
 /// The heartbeat timing of one server.
 #[derive(Debug)]
 pub struct Heartbeats {
-    repeat_after: Duration,
+    resend_after: Duration,
     election_max: Duration,
     quorum_lost_at: Mutex<Option<Instant>>,
 }
@@ -35,7 +35,7 @@ pub struct Heartbeats {
 impl Heartbeats {
     pub fn new(config: &Config) -> Heartbeats {
         Heartbeats {
-            repeat_after: config.election_min,
+            resend_after: config.election_min,
             election_max: config.election_max,
             quorum_lost_at: Mutex::default(),
         }
@@ -56,13 +56,13 @@ impl Heartbeats {
 
     /// Calls `send` periodically until any call completes, and returns that result. The timeout of `send` bounds the number of
     /// calls.
-    pub async fn repeat_while_late<F: Future>(&self, send: impl Fn() -> F) -> F::Output {
+    pub async fn resend_while_late<F: Future>(&self, send: impl Fn() -> F) -> F::Output {
         let mut in_flight = FuturesUnordered::from_iter([send()]);
         loop {
             tokio::select! {
                 biased;
                 Some(result) = in_flight.next() => return result,
-                () = sleep(self.repeat_after) => if !self.are_paused() {
+                () = sleep(self.resend_after) => if !self.are_paused() {
                     in_flight.push(send());
                 },
             }
@@ -87,12 +87,12 @@ mod tests {
             count.set(count.get() + 1);
             sleep(Duration::from_millis(delay_ms))
         };
-        heartbeats.repeat_while_late(send).await;
+        heartbeats.resend_while_late(send).await;
         count.get()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_late_heartbeat_is_repeated_and_not_during_a_pause() {
+    async fn only_a_late_heartbeat_is_resent_and_not_during_a_pause() {
         let heartbeats = heartbeats();
         assert_eq!(sent(&heartbeats, 200).await, 1);
         assert_eq!(sent(&heartbeats, 1_600).await, 6);

@@ -32,10 +32,10 @@ const READERS_MAX: usize = 1;
 const SEARCH_LIMIT: Duration = Duration::from_secs(1);
 
 /// The maximum number of clock offsets to keep. Cluster time stalls during an outage, so each outage adds a new offset.
-const PACES_MAX: usize = 1_000;
+const OFFSETS_MAX: usize = 1_000;
 
 /// A change in the offset between cluster time and the wall clock is ignored up to this size.
-const PACE_MS: u64 = 250;
+const OFFSET_TOLERANCE_MS: u64 = 250;
 
 /// If a lagging server's last batch is older than this, the server reports the time since that batch as a gap.
 const LAG_MS: i64 = 2_000;
@@ -90,8 +90,8 @@ struct PastState {
     is_paused: bool,
     /// Ordered by fencing token. Cluster time would be an ambiguous key, because it stalls during an outage and in an idle
     /// cluster.
-    paces: VecDeque<ClockPace>,
-    /// The last fencing token that `paces` covers.
+    offsets: VecDeque<ClockOffset>,
+    /// The last fencing token that `offsets` covers.
     last_token: u64,
     /// No batch was applied since the table was restored from a snapshot.
     is_after_snapshot: bool,
@@ -99,43 +99,43 @@ struct PastState {
 
 /// How far the wall clock was ahead of cluster time for the grants from `first_token` on.
 #[derive(Clone, Copy, Debug)]
-struct ClockPace {
+struct ClockOffset {
     first_token: u64,
     ahead_ms: i64,
     is_estimated: bool,
 }
 
 impl PastState {
-    fn note_pace(&mut self, batch: &AppliedBatch, at_ms: i64) {
+    fn note_offset(&mut self, batch: &AppliedBatch, at_ms: i64) {
         let ahead_ms = at_ms.saturating_sub(batch.now.get().cast_signed());
         let (before, after) = batch.tokens;
         // These grants came from a snapshot. Their offset is only an estimate, because there may have been an outage since.
         if before > self.last_token {
-            self.push_pace(ClockPace { first_token: self.last_token + 1, ahead_ms, is_estimated: true });
+            self.push_offset(ClockOffset { first_token: self.last_token + 1, ahead_ms, is_estimated: true });
         }
         if after > before {
-            self.push_pace(ClockPace { first_token: before + 1, ahead_ms, is_estimated: batch.wall_ms == 0 });
+            self.push_offset(ClockOffset { first_token: before + 1, ahead_ms, is_estimated: batch.wall_ms == 0 });
         }
         self.last_token = after;
     }
 
-    fn push_pace(&mut self, pace: ClockPace) {
-        let is_same = |last: &ClockPace| {
-            last.is_estimated == pace.is_estimated && last.ahead_ms.abs_diff(pace.ahead_ms) <= PACE_MS
+    fn push_offset(&mut self, offset: ClockOffset) {
+        let is_same = |last: &ClockOffset| {
+            last.is_estimated == offset.is_estimated && last.ahead_ms.abs_diff(offset.ahead_ms) <= OFFSET_TOLERANCE_MS
         };
-        if !self.paces.back().is_some_and(is_same) {
-            self.paces.push_back(pace);
+        if !self.offsets.back().is_some_and(is_same) {
+            self.offsets.push_back(offset);
         }
-        if self.paces.len() > PACES_MAX {
-            self.paces.pop_front();
+        if self.offsets.len() > OFFSETS_MAX {
+            self.offsets.pop_front();
         }
     }
 
     /// Converts the cluster time `at` of a grant to Unix time. Also returns whether the result is only an estimate.
     fn granted_ms(&self, token: Token, at: u64) -> (i64, bool) {
-        let later = self.paces.partition_point(|pace| pace.first_token <= token.get());
-        let Some(pace) = self.paces.get(later.saturating_sub(1)) else { return (i64::MAX, true) };
-        (at.cast_signed().saturating_add(pace.ahead_ms), pace.is_estimated || later == 0)
+        let later = self.offsets.partition_point(|offset| offset.first_token <= token.get());
+        let Some(offset) = self.offsets.get(later.saturating_sub(1)) else { return (i64::MAX, true) };
+        (at.cast_signed().saturating_add(offset.ahead_ms), offset.is_estimated || later == 0)
     }
 
     fn add_gap(&mut self, to_ms: i64) {
@@ -168,7 +168,7 @@ impl Past {
         let wall_ms = i64::try_from(batch.wall_ms).ok().filter(|wall_ms| *wall_ms > 0);
         let at_ms = wall_ms.unwrap_or_else(|| self.clock.unix_ms());
         let mut state = lock(&self.state);
-        state.note_pace(batch, at_ms);
+        state.note_offset(batch, at_ms);
         if std::mem::take(&mut state.is_after_snapshot) {
             let until_ms = at_ms.min(state.since_ms);
             self.add_gap(&mut state, until_ms);
@@ -214,7 +214,7 @@ impl Past {
     }
 
     /// Records the commit index that a leader reported.
-    pub fn heard_of_commit(&self, index: u64) {
+    pub fn note_commit_index(&self, index: u64) {
         let mut state = lock(&self.state);
         state.committed = state.committed.max(index);
     }
@@ -257,13 +257,13 @@ impl Past {
         }
         let (clock, awaited) = (self.clock.clone(), Arc::new(()));
         let (deadline, waits) = (clock.monotonic() + SEARCH_LIMIT, Arc::downgrade(&awaited));
-        let may_go_on = move || waits.strong_count() > 0 && clock.monotonic() < deadline;
+        let may_continue = move || waits.strong_count() > 0 && clock.monotonic() < deadline;
         let turn = self.readers.clone().acquire_owned().await;
         let (past, asked) = (self.clone(), filter.clone());
         let read = move || {
             // Holds the permit until the file is closed, even if the caller has canceled.
             let _turn = turn;
-            past.file.as_ref().map(|file| file.read(&asked, past.clock.unix_ms(), may_go_on))
+            past.file.as_ref().map(|file| file.read(&asked, past.clock.unix_ms(), may_continue))
         };
         match tokio::task::spawn_blocking(read).await {
             Ok(Some(Ok(mut found))) => {
@@ -354,9 +354,9 @@ mod tests {
     use super::*;
 
     #[derive(Debug)]
-    struct Hands(AtomicI64);
+    struct ManualClock(AtomicI64);
 
-    impl Clock for Hands {
+    impl Clock for ManualClock {
         fn monotonic(&self) -> Duration {
             Duration::ZERO
         }
@@ -382,7 +382,7 @@ mod tests {
 
     /// A server that started at 1,000,000 and applies everything at 9,000,000.
     fn late_server() -> Past {
-        let clock = Arc::new(Hands(AtomicI64::new(1_000_000)));
+        let clock = Arc::new(ManualClock(AtomicI64::new(1_000_000)));
         let past = Past::new(clock.clone(), None);
         clock.0.store(9_000_000, Ordering::Relaxed);
         past
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_the_leaders_also_across_an_outage() {
+    fn timestamps_follow_the_leaders_clock_across_an_outage() {
         let past = late_server();
         past.note(&batch(1_001_000, 10_000, (0, 1), Vec::new()));
         // The cluster had no leader for ten minutes, so cluster time did not advance.
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn a_released_leaders_batches_have_estimated_times_within_a_gap() {
+    fn batches_without_a_timestamp_get_estimated_times_and_a_gap() {
         let past = late_server();
         past.note(&batch(1_001_000, 10_000, (0, 1), Vec::new()));
         past.note(&batch(0, 11_000, (1, 2), vec![expired(1, 1_000)]));
@@ -435,15 +435,15 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_is_still_catching_up_says_so() {
+    fn a_server_that_is_catching_up_reports_its_lag() {
         let past = late_server();
         past.note(&batch(1_001_000, 10_000, (0, 1), Vec::new()));
-        past.heard_of_commit(8);
+        past.note_commit_index(8);
         assert_eq!((past.lag(7), past.lag(8)), (Some((1_001_000, 9_000_000)), None));
     }
 
     #[test]
-    fn so_many_that_were_lost_are_remembered() {
+    fn the_number_of_lost_holds_in_memory_is_bounded() {
         let past = late_server();
         past.note(&batch(1_001_000, 0, (0, 1), vec![expired(1, 0); LOST_MAX + 5]));
         assert_eq!(all(&past).holds.len(), LOST_MAX);

@@ -62,15 +62,15 @@ impl RaftHandle {
         &self,
         requests: impl Stream<Item = peer::AppendRequest> + Send + 'static,
     ) -> BoxStream<'static, Result<append_reply::Result, MessageRejected>> {
-        let refused: Arc<OnceLock<MessageRejected>> = Arc::default();
-        let (this, first_refused) = (self.clone(), refused.clone());
+        let rejected: Arc<OnceLock<MessageRejected>> = Arc::default();
+        let (this, first_rejected) = (self.clone(), rejected.clone());
         let wanted = requests.scan((), move |_, request| {
-            let converted = this.append_from_wire(request).map_err(|why| first_refused.set(why));
+            let converted = this.append_from_wire(request).map_err(|why| first_rejected.set(why));
             ready(converted.ok())
         });
         let results = self.raft.stream_append(wanted);
         let results = results.map(|result| result.map(append_to_wire).map_err(stopped));
-        let last = stream::once(async move { refused.get().cloned().map(Err) });
+        let last = stream::once(async move { rejected.get().cloned().map(Err) });
         results.chain(last.filter_map(ready)).boxed()
     }
 
@@ -88,7 +88,7 @@ impl RaftHandle {
             return Err(stopped("the lock table differs from the leader's"));
         }
         let leader_commit = codec::log_id_maybe(request.commit)?;
-        self.machine().heard_of_commit(leader_commit.map_or(0, |id| id.index));
+        self.machine().note_commit_index(leader_commit.map_or(0, |id| id.index));
         let prev_log_id = codec::log_id_maybe(request.prev)?;
         Ok(AppendEntriesRequest {
             vote,
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_snapshot_of_a_deposed_leader_is_answered_with_the_newer_vote() {
+    async fn a_snapshot_from_a_deposed_leader_gets_the_newer_vote_in_response() {
         let follower = Follower::start().await;
         follower.append(SECOND, 0..2, None).await;
         let response = follower.install(FIRST, 8).await;

@@ -22,7 +22,7 @@ use crate::peers::links::PeerLinks;
 const PORT_CHECK_DELAYS_MS: [u64; 6] = [0, 5, 10, 20, 40, 80];
 
 /// The time limit for all port probes together. A probe that gets no response does not show whether the process is alive.
-const ASKED_AT_MOST: Duration = Duration::from_secs(1);
+const PORT_CHECK_LIMIT: Duration = Duration::from_secs(1);
 
 /// Voters take turns starting an election, in ID order, to avoid a split vote. This is the length of a turn on a fast network
 /// with fast disks.
@@ -40,7 +40,7 @@ const TRIES: u32 = 5;
 
 /// A new leader counts as stable once it has led for this long. Until then, a concurrent candidate can depose it without winning,
 /// so the voters keep watching. Otherwise none of them would start another election before the election timeout.
-const LASTING: Duration = Duration::from_millis(500);
+const STABLE_AFTER: Duration = Duration::from_millis(500);
 
 impl RaftHandle {
     /// Call this when `leader` closed an append stream. Returns when a new leader is stable, when the old leader turns
@@ -80,20 +80,20 @@ impl RaftHandle {
         let Some(position) = voters.iter().filter(|id| **id != leader).position(|id| *id == self.me()) else {
             return;
         };
-        let somebody_leads =
+        let has_new_leader =
             |now: &Leadership| now.leader.as_ref().is_some_and(|(id, _)| (*id, now.term) != (leader, term));
         // A last-resort server takes its turn after all the others.
         let skipped = if self.ranks.is_last_resort() { voters.len() - 1 } else { 0 };
-        let place = u32::try_from(position + skipped).unwrap_or(u32::MAX).saturating_add(1);
-        let fsync = self.machine().store().flush_times().mean();
+        let turn_number = u32::try_from(position + skipped).unwrap_or(u32::MAX).saturating_add(1);
+        let fsync = self.machine().store().fsync_times().mean();
         let turn = ELECTION_STAGGER + (round_trip + fsync) * STEPS_PER_ELECTION;
-        let mut wait = ELECTION_STAGGER / 2 + turn.saturating_mul(place - 1);
+        let mut wait = ELECTION_STAGGER / 2 + turn.saturating_mul(turn_number - 1);
         for tried in 0..TRIES {
-            if tokio::time::timeout(wait, leadership.wait_for(somebody_leads)).await.is_ok() {
+            if tokio::time::timeout(wait, leadership.wait_for(has_new_leader)).await.is_ok() {
                 // Release the mutex, so that another call can check the new leader if it dies too.
                 drop(checking);
                 let lost = leadership.wait_for(|now| now.leader.is_none());
-                if tokio::time::timeout(LASTING, lost).await.is_err() {
+                if tokio::time::timeout(STABLE_AFTER, lost).await.is_err() {
                     return;
                 }
                 let Ok(again) = self.leader_check.try_lock() else { return };
@@ -101,7 +101,7 @@ impl RaftHandle {
             } else if self.disk_is_low() || self.raft.trigger().elect(true).await.is_err() {
                 return;
             }
-            wait = turn.saturating_mul(place.saturating_add(1)).saturating_mul(1 << tried);
+            wait = turn.saturating_mul(turn_number.saturating_add(1)).saturating_mul(1 << tried);
         }
     }
 }
@@ -111,12 +111,12 @@ async fn time_to_refusal(address: &str, links: &PeerLinks) -> Option<Duration> {
     let asked = async {
         for wait in PORT_CHECK_DELAYS_MS {
             tokio::time::sleep(Duration::from_millis(wait)).await;
-            let dialled = Instant::now();
+            let dialed = Instant::now();
             if links.is_refused(address).await {
-                return Some(dialled.elapsed());
+                return Some(dialed.elapsed());
             }
         }
         None
     };
-    tokio::time::timeout(ASKED_AT_MOST, asked).await.ok().flatten()
+    tokio::time::timeout(PORT_CHECK_LIMIT, asked).await.ok().flatten()
 }

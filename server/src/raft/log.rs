@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_committed_index_costs_a_page_once_in_many_commits() {
+    async fn the_committed_index_is_saved_only_periodically() {
         const DISK: &str = "log-committed";
         simdisk::mount(DISK, simdisk::Disk::new());
         let store = Store::open(StoreOptions::simulated(simdisk::VFS, DISK)).expect("a fresh disk");
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_follows_a_purge_is_not_read_as_if_it_followed_what_was_purged() {
+    async fn a_read_that_starts_at_a_purged_entry_returns_nothing() {
         const DISK: &str = "log-purged-reads";
         simdisk::mount(DISK, simdisk::Disk::new());
         let store = Store::open(StoreOptions::simulated(simdisk::VFS, DISK)).expect("a fresh disk");

@@ -85,7 +85,7 @@ impl RaftHandle {
 
     /// This server's current name and addresses.
     pub fn member(&self) -> Member {
-        self.addresses.borrow().get(&self.me()).cloned().expect("it is there from the start, and stays")
+        self.addresses.borrow().get(&self.me()).cloned().expect("this server is always in the book")
     }
 
     /// Records the addresses that member `id` reported. `member.boot` must be the boot counter of a message that the `PeerGuard`
@@ -101,13 +101,13 @@ impl RaftHandle {
             return; // A new member resends its report several times per second.
         }
         self.addresses.send_if_modified(|book| {
-            let is_news = !is_known(book);
-            if is_news {
+            let is_newer = !is_known(book);
+            if is_newer {
                 // Removes servers that are no longer members, so the book is never larger than the membership.
                 book.retain(|known, _| listed.contains_key(known) || *known == self.me());
                 book.insert(id, member.clone());
             }
-            is_news
+            is_newer
         });
     }
 

@@ -55,7 +55,7 @@ mod runtime;
 pub(crate) mod snapshot;
 pub mod state_hash;
 #[cfg(test)]
-mod suite;
+mod storage_suite;
 mod transfer;
 mod watches;
 mod witness;

@@ -167,12 +167,12 @@ impl PeerNetwork {
     ) -> RpcResult<StreamAppendResult<Types>> {
         self.check(reply.envelope.as_ref()).await?;
         self.factory.ranks.note_peer(self.target, &reply);
-        let result = append_result(reply.result, ours.leader_id.term).map_err(refused)?;
+        let result = append_result(reply.result, ours.leader_id.term).map_err(rejected)?;
         match &result {
             Ok(Some(matched)) => self.factory.acknowledged.note(self.target, ours, matched.index),
             Err(StreamAppendError::Conflict(at)) if Some(at.index) <= floor => {
                 let why = format!("it has lost entry {} of the log, which it had acknowledged", at.index);
-                self.links().guard.refuse_start(&reply.envelope.unwrap_or_default(), &why).await;
+                self.links().guard.reject_boot(&reply.envelope.unwrap_or_default(), &why).await;
                 return Err(RPCError::Unreachable(Unreachable::from_string(why)));
             }
             _ => {}
@@ -203,11 +203,11 @@ impl PeerNetwork {
             let call = |mut peer: Peer| async move { peer.client.append_once(request).await };
             self.call(Lane::Control, RPCTypes::AppendEntries, limit, call)
         };
-        let reply = self.factory.heartbeats.repeat_while_late(send).await?;
+        let reply = self.factory.heartbeats.resend_while_late(send).await?;
         match self.appended(reply, ours, floor, read).await? {
             // A request without a previous log id cannot conflict. openraft would panic on such a reply.
             Err(StreamAppendError::Conflict(_)) if prev.is_none() => {
-                Err(refused(Malformed::Missing("conflict")))
+                Err(rejected(Malformed::Missing("conflict")))
             }
             result => Ok(result),
         }
@@ -268,7 +268,7 @@ impl PeerNetwork {
         let call = |mut peer: Peer| async move { peer.client.vote(request).await };
         let reply = self.call(Lane::Control, RPCTypes::Vote, limit, call).await?;
         self.check(reply.envelope.as_ref()).await?;
-        vote_response(reply, rpc.vote.leader_id.term).map_err(refused)
+        vote_response(reply, rpc.vote.leader_id.term).map_err(rejected)
     }
 }
 
@@ -357,14 +357,14 @@ impl NetTransferLeader<Types> for PeerNetwork {
         match reply.result {
             Some(transfer_reply::Result::Accepted(_)) => Ok(Ok(())),
             Some(transfer_reply::Result::VoteChanged(actual)) => {
-                let actual = checked_vote(Some(actual), term).map_err(refused)?;
+                let actual = checked_vote(Some(actual), term).map_err(rejected)?;
                 Ok(Err(TransferLeaderError::VoteChanged { expected: from, actual }))
             }
             Some(transfer_reply::Result::NotFlushed(at)) => {
-                let actual = checked_log_id(at.actual, term).map_err(refused)?;
+                let actual = checked_log_id(at.actual, term).map_err(rejected)?;
                 Ok(Err(TransferLeaderError::LogNotFlushed { expected: last_log, actual }))
             }
-            None => Err(refused(Malformed::Missing("result"))),
+            None => Err(rejected(Malformed::Missing("result"))),
         }
     }
 }
@@ -419,7 +419,7 @@ impl Replies<'_> {
             Ok(Some(reply)) => {
                 let mut oldest = None;
                 self.pending.send_modify(|pending| oldest = pending.pop_front());
-                let read = oldest.ok_or_else(|| refused(Malformed::Missing("request")))?;
+                let read = oldest.ok_or_else(|| rejected(Malformed::Missing("request")))?;
                 self.has_replied = true;
                 let result = network.appended(reply, self.ours, self.floor, read).await?;
                 Ok(Some((result, self)))
@@ -480,7 +480,7 @@ fn vote_response(reply: peer::VoteReply, our_term: u64) -> Result<VoteResponse<T
     Ok(VoteResponse::new(vote, checked_log_id(reply.last_log, our_term)?, reply.granted))
 }
 
-fn refused(why: Malformed) -> RPCError<Types> {
+fn rejected(why: Malformed) -> RPCError<Types> {
     if matches!(why, Malformed::AbsurdTerm { .. } | Malformed::Absurd(_)) {
         tracing::error!("rejected a response from a peer: {why}");
     }
@@ -523,19 +523,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_is_asked_of_requests_whose_replies_nobody_waits_for() {
-        let (dir, limit) = (tempfile::tempdir().expect("a temporary folder"), Duration::from_millis(200));
+    async fn a_timed_out_append_stream_stops_consuming_requests() {
+        let (dir, limit) = (tempfile::tempdir().expect("a temporary directory"), Duration::from_millis(200));
         // This peer accepts requests and never replies.
         let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = silent.local_addr().expect("it is bound").to_string();
         tokio::spawn(async move {
-            let (socket, _) = silent.accept().await.expect("dialled");
+            let (socket, _) = silent.accept().await.expect("a connection");
             let mut connection = h2::server::handshake(socket).await.expect("HTTP/2");
             let mut streams = Vec::new();
             while let Some(Ok((requests, mut respond))) = connection.accept().await {
                 let headers = http::Response::builder().header("content-type", "application/grpc");
                 let open = respond.send_response(headers.body(()).expect("a response"), false);
-                streams.push((requests, open.expect("it still waits")));
+                streams.push((requests, open.expect("the stream is open")));
             }
         });
         let mut network = network(address, dir.path(), limit);
@@ -550,7 +550,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_with_an_absurd_term_is_refused_whatever_it_answers() {
+    fn every_kind_of_reply_with_an_implausible_term_is_rejected() {
         let vote = |term| peer::Vote { term, node: 2, committed: false };
         let log = |term| peer::LogId { term, node: 2, index: 3 };
         let appended = |result| append_result(Some(result), 7);
@@ -568,7 +568,7 @@ mod tests {
         };
         assert!(matches!(voted(vote(ABSURD), None), Err(Malformed::AbsurdTerm { .. })));
         assert!(matches!(voted(vote(9), Some(log(ABSURD))), Err(Malformed::AbsurdTerm { .. })));
-        let good = voted(vote(9), Some(log(8))).expect("terms rise by one an election");
+        let good = voted(vote(9), Some(log(8))).expect("a plausible term");
         assert_eq!(good.vote.leader_id, LeaderId { term: 9, node_id: 2 });
     }
 }

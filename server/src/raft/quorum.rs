@@ -4,8 +4,8 @@
 //! that it has already appended stay uncommitted. Clients must not hang on those entries, so such a leader stops serving. It
 //! begins a new [`ServingTerm`](super::ServingTerm) if the quorum is restored.
 //!
-//! A leader counts itself in its quorum, but cannot vouch for an entry that its own disk has not stored. So a leader whose stalled disk
-//! blocks the commits has lost its quorum too, although its heartbeats are acknowledged.
+//! A leader counts itself in its quorum, but cannot vouch for an entry that its own disk has not stored. So a leader whose
+//! stalled disk blocks the commits has lost its quorum too, although its heartbeats are acknowledged.
 //!
 //! Safety does not depend on any of this: a write needs its commit, and a read needs its own confirmation (`read_index.rs`).
 
@@ -86,14 +86,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_leader_that_hears_nothing_leaves_and_one_that_does_stays() {
+    async fn a_leader_serves_only_while_a_quorum_responds() {
         let mut quorum = QuorumContact::new(ELECTION);
         assert_eq!(quorum.left(leader(1), Some(Duration::ZERO)), 3 * ELECTION);
         assert_eq!(quorum.left(leader(1), Some(ELECTION)), 2 * ELECTION);
         assert_eq!(quorum.losses(), 0);
         for _ in 0..2 {
             assert_eq!(quorum.left(leader(1), Some(4 * ELECTION)), Duration::ZERO);
-            assert_eq!(quorum.losses(), 1, "one silence is one loss");
+            assert_eq!(quorum.losses(), 1, "one outage counts as one loss");
         }
         assert_eq!(quorum.left(leader(1), Some(Duration::ZERO)), 3 * ELECTION);
         assert_eq!(quorum.left(leader(1), Some(3 * ELECTION)), Duration::ZERO);
@@ -101,18 +101,18 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_leader_that_was_never_answered_has_no_more_time_than_others() {
+    async fn a_leader_that_never_got_a_response_has_the_same_timeout() {
         let mut quorum = QuorumContact::new(ELECTION);
         assert_eq!(quorum.left(leader(1), None), 3 * ELECTION);
         tokio::time::advance(ELECTION).await;
         assert_eq!(quorum.left(leader(1), None), 2 * ELECTION);
         tokio::time::advance(2 * ELECTION).await;
         assert_eq!(quorum.left(leader(1), None), Duration::ZERO);
-        assert_eq!(quorum.left(leader(2), None), 3 * ELECTION, "another term begins anew");
+        assert_eq!(quorum.left(leader(2), None), 3 * ELECTION, "a new term resets the timeout");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_leader_whose_disk_blocks_the_commits_leaves_although_its_heartbeats_are_acknowledged() {
+    async fn a_leader_with_a_stalled_disk_stops_serving_despite_acknowledged_heartbeats() {
         let mut quorum = QuorumContact::new(ELECTION);
         let mut after_five_elections = async |committed, is_behind| {
             tokio::time::advance(5 * ELECTION).await;

@@ -5,8 +5,8 @@
 //! ID, which may have been sent much later. Delayed acknowledgements would then confirm a deposed leader.
 //!
 //! So a read also waits until a quorum has accepted a heartbeat or an append that was sent after the read began, in the same term
-//! (`confirmations`). Concurrent reads share those requests. This check sends no messages of its own, so it adds no round trip and no
-//! load on a slow follower.
+//! (`confirmations`). Concurrent reads share those requests. This check sends no messages of its own, so it adds no round trip
+//! and no load on a slow follower.
 
 use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver;

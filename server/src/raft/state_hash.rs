@@ -118,11 +118,11 @@ impl Marks {
     }
 }
 
-fn bounded_push<T>(ring: &mut VecDeque<T>, value: T) {
-    if ring.len() == MARKS_KEPT {
-        ring.pop_front();
+fn bounded_push<T>(marks: &mut VecDeque<T>, value: T) {
+    if marks.len() == MARKS_KEPT {
+        marks.pop_front();
     }
-    ring.push_back(value);
+    marks.push_back(value);
 }
 
 #[cfg(test)]
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_tables_are_not_reported_whoever_is_first() {
+    fn equal_marks_are_accepted_in_either_arrival_order() {
         let marks = Marks::default();
         marks.applied(256, 7);
         marks.announced(1, mark(256, 7));
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_is_found_whoever_is_first() {
+    fn a_divergence_is_detected_in_either_arrival_order() {
         let ahead = Marks::default();
         ahead.applied(256, 7);
         ahead.announced(1, mark(256, 6));
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_is_bounded_and_what_is_forgotten_is_not_compared() {
+    fn old_marks_are_evicted_and_no_longer_compared() {
         let marks = Marks::default();
         for at in 1..=100 {
             marks.announced(1, mark(at * MARK_EVERY, at));
@@ -169,7 +169,7 @@ mod tests {
         }
         assert_eq!(lock(&marks.kept).announced.len(), MARKS_KEPT);
         marks.applied(MARK_EVERY, 0);
-        assert_eq!(found(&marks), None, "that announcement made way for newer ones");
+        assert_eq!(found(&marks), None, "that announcement was evicted");
         marks.forget_own();
         marks.announced(1, mark(MARK_EVERY, 1));
         assert_eq!(found(&marks), None);

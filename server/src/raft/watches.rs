@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn who_reads_nothing_costs_little() {
+    fn a_watcher_that_never_reads_uses_bounded_memory() {
         let watches = Watches::default();
         let (few, all) = (WatchedLocks::Prefix("k1".to_owned()), WatchedLocks::Prefix("k".to_owned()));
         let (mut few, all) = (watches.add(&few).expect("room"), watches.add(&all).expect("room"));
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_does_not_read_holds_up_nobody_for_long() {
+    async fn an_unused_read_slot_delays_other_watchers_only_briefly() {
         let (watches, began) = (Watches::default(), Instant::now());
         assert_eq!(watches.reserve(100), began);
         assert_eq!(watches.reserve(1), began + 100 * READ_TIME);

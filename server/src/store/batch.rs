@@ -48,7 +48,7 @@ pub(super) trait FileOps: Send + 'static {
     /// Whether the work changes the file, and so needs a transaction.
     fn writes(work: &Self::Work) -> bool;
 
-    /// Executes one request. A rejection (see `StoreError::is_refusal`) changes nothing and is returned only to that caller. Any
+    /// Executes one request. A rejection (see `StoreError::is_rejection`) changes nothing and is returned only to that caller. Any
     /// other error stops the store.
     fn perform(&mut self, db: &Connection, work: Self::Work) -> Result<Self::Reply, StoreError>;
 
@@ -130,11 +130,11 @@ impl<F: FileOps> Core<F> {
     /// Runs all jobs and sends the replies. `piggyback` is `Some` if any job writes, and all jobs then share one transaction.
     pub(super) fn batch(&mut self, jobs: Vec<Job<F>>, piggyback: Option<F::Piggyback>) {
         let wrote = piggyback.is_some();
-        let (works, answers): (Vec<_>, Vec<_>) = jobs.into_iter().map(|job| (job.work, job.done)).unzip();
+        let (works, callbacks): (Vec<_>, Vec<_>) = jobs.into_iter().map(|job| (job.work, job.done)).unzip();
         match self.transact(works, piggyback) {
             Ok(replies) => {
                 lock(&self.stats).jobs += replies.len() as u64;
-                for (done, reply) in answers.into_iter().zip(replies) {
+                for (done, reply) in callbacks.into_iter().zip(replies) {
                     done(reply);
                 }
                 if wrote && let Err(cause) = self.checkpoint_if_due() {
@@ -143,7 +143,7 @@ impl<F: FileOps> Core<F> {
             }
             Err(cause) => {
                 let error = self.fail(cause);
-                for done in answers {
+                for done in callbacks {
                     done(Err(error.clone()));
                 }
             }
@@ -183,7 +183,7 @@ impl<F: FileOps> Core<F> {
         let mut replies = Vec::with_capacity(works.len());
         for work in works {
             match self.file.perform(&self.db, work) {
-                Err(cause) if !cause.is_refusal() => return Err(cause),
+                Err(cause) if !cause.is_rejection() => return Err(cause),
                 reply => replies.push(reply),
             }
         }
@@ -268,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_wal_is_overwritten_and_cut_only_when_huge() {
+    fn the_wal_is_truncated_only_when_it_is_huge() {
         assert_eq!(checkpoint_mode(CHECKPOINT_FRAMES - 1), None);
         assert_eq!(checkpoint_mode(CHECKPOINT_FRAMES), Some("RESTART"));
         assert_eq!(checkpoint_mode(TRUNCATE_FRAMES - 1), Some("RESTART"));

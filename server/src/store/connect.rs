@@ -86,20 +86,20 @@ pub(super) fn restart_wal(db: &Connection, file: &'static str) -> Result<(), Sto
 /// Runs `PRAGMA wal_checkpoint(mode)`, and returns whether another connection kept it from completing. If the file is
 /// not in WAL mode, this is an error.
 pub(super) fn checkpoint(db: &Connection, file: &'static str, mode: &str) -> Result<bool, StoreError> {
-    let answer = pragma(db, file, &format!("PRAGMA wal_checkpoint({mode})"))?;
-    match answer.first().map(Vec::as_slice) {
+    let result = pragma(db, file, &format!("PRAGMA wal_checkpoint({mode})"))?;
+    match result.first().map(Vec::as_slice) {
         Some([Value::Integer(busy), Value::Integer(frames), _]) if *frames >= 0 => Ok(*busy != 0),
         _ => Err(StoreError::Unfit {
             file,
-            what: format!("not in WAL mode: a checkpoint returned {answer:?}"),
+            what: format!("not in WAL mode: a checkpoint returned {result:?}"),
         }),
     }
 }
 
 fn switch_to_wal(db: &Connection, file: &'static str) -> Result<(), StoreError> {
-    let answer = pragma(db, file, "PRAGMA journal_mode=WAL")?;
-    if answer != [[text("wal")]] {
-        return Err(StoreError::Unfit { file, what: format!("journal_mode=WAL returned {answer:?}") });
+    let result = pragma(db, file, "PRAGMA journal_mode=WAL")?;
+    if result != [[text("wal")]] {
+        return Err(StoreError::Unfit { file, what: format!("journal_mode=WAL returned {result:?}") });
     }
     if checkpoint(db, file, "PASSIVE")? {
         return Err(StoreError::InUse { file });
@@ -110,11 +110,11 @@ fn switch_to_wal(db: &Connection, file: &'static str) -> Result<(), StoreError> 
 /// Sets a PRAGMA and reads it back.
 fn set(db: &Connection, file: &'static str, name: &str, to: &str, reads: &Value) -> Result<(), StoreError> {
     pragma(db, file, &format!("PRAGMA {name}={to}"))?;
-    let answer = pragma(db, file, &format!("PRAGMA {name}"))?;
-    if answer.first().and_then(|row| row.first()) == Some(reads) {
+    let result = pragma(db, file, &format!("PRAGMA {name}"))?;
+    if result.first().and_then(|row| row.first()) == Some(reads) {
         Ok(())
     } else {
-        Err(StoreError::Unfit { file, what: format!("{name} is {answer:?} after it was set to {to}") })
+        Err(StoreError::Unfit { file, what: format!("{name} is {result:?} after it was set to {to}") })
     }
 }
 
@@ -138,7 +138,7 @@ mod tests {
     use raftlock_sim::simdisk::{self, Disk, Fault};
 
     #[test]
-    fn every_setting_is_taken() {
+    fn every_setting_takes_effect() {
         simdisk::mount("connect-1", Disk::new());
         let db = connect(&schema::RAFT, &StoreOptions::simulated(simdisk::VFS, "connect-1")).unwrap().0;
         let settings = [
@@ -163,9 +163,9 @@ mod tests {
         let db = Connection::open_with_flags_and_vfs(path, flags, simdisk::VFS).unwrap();
         pragma(&db, "x.db", "PRAGMA locking_mode=EXCLUSIVE").unwrap();
         disk.lock().unwrap().fail_at(call, Fault::Eio);
-        let answer = switch(&db);
+        let result = switch(&db);
         disk.lock().unwrap().fail_at(0, Fault::Eio);
-        (db, answer)
+        (db, result)
     }
 
     fn is_in_wal_mode(db: &Connection) -> bool {
@@ -173,36 +173,36 @@ mod tests {
     }
 
     #[test]
-    fn a_drained_pragma_shows_every_error_of_the_wal_switch() {
+    fn a_pragma_stepped_to_completion_reports_every_error_of_the_wal_switch() {
         let drained = |db: &Connection| pragma(db, "x.db", "PRAGMA journal_mode=WAL");
-        let mut refused = 0;
+        let mut failures = 0;
         for call in 1..20 {
-            let (db, answer) = switched("connect-2", call, drained);
-            if answer.is_ok_and(|mode| mode == [[text("wal")]]) {
+            let (db, result) = switched("connect-2", call, drained);
+            if result.is_ok_and(|mode| mode == [[text("wal")]]) {
                 assert!(is_in_wal_mode(&db), "an error at call {call} was lost");
             } else {
-                refused += 1;
+                failures += 1;
             }
         }
-        assert!(refused > 3, "{refused}: the faults have not bitten");
+        assert!(failures > 3, "only {failures} injected faults caused an error");
     }
 
     #[test]
-    fn a_connection_that_only_says_wal_is_not_believed() {
+    fn a_connection_that_falsely_reports_wal_mode_is_detected() {
         // `query_row` steps once and then finalizes, which loses the error of the PRAGMA's internal commit.
         let stepped =
             |db: &Connection| db.query_row("PRAGMA journal_mode=WAL", [], |r| r.get::<_, String>(0));
-        let mut liars = 0;
+        let mut false_reports = 0;
         for call in 1..20 {
-            let (db, answer) = switched("connect-4", call, stepped);
-            if answer.is_ok_and(|mode| mode == "wal") && !is_in_wal_mode(&db) {
-                liars += 1;
+            let (db, result) = switched("connect-4", call, stepped);
+            if result.is_ok_and(|mode| mode == "wal") && !is_in_wal_mode(&db) {
+                false_reports += 1;
                 // Our function either returns an error or leaves the database in WAL mode.
                 let switched = switch_to_wal(&db, "x.db");
                 assert!(switched.is_err() || is_in_wal_mode(&db), "call {call}");
             }
         }
-        assert!(liars > 0, "SQLite no longer loses that error");
+        assert!(false_reports > 0, "SQLite no longer loses that error");
     }
 
     #[test]
@@ -223,14 +223,14 @@ mod tests {
     }
 
     #[test]
-    fn a_sqlite_with_the_wal_bug_is_refused() {
+    fn a_sqlite_version_with_the_wal_bug_is_rejected() {
         assert!(version_is_fit("raft.db", 3_051_002).is_err());
         assert!(version_is_fit("raft.db", 3_051_003).is_ok());
         assert!(version_is_fit("raft.db", rusqlite::version_number()).is_ok());
     }
 
     #[test]
-    fn a_set_that_is_not_taken_is_an_error() {
+    fn a_setting_that_does_not_take_effect_is_an_error() {
         let db = Connection::open_in_memory().unwrap();
         // A database in memory has no WAL.
         assert!(set(&db, "raft.db", "journal_mode", "WAL", &text("wal")).is_err());

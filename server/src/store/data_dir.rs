@@ -64,7 +64,7 @@ pub(super) fn check_unused(_: &Path) -> io::Result<()> {
 #[derive(Debug)]
 pub(super) enum FileLocation {
     /// A directory on a real file system.
-    Folder(PathBuf),
+    Directory(PathBuf),
     /// A simulated disk, behind its own VFS.
     Simulated,
 }
@@ -95,15 +95,15 @@ impl FileLocation {
             Suitability::Remote(kind) => return Err(StoreError::Remote { dir, kind }),
         }
         #[cfg(unix)]
-        check_rights(&dir)?;
-        Ok(Self::Folder(dir))
+        check_permissions(&dir)?;
+        Ok(Self::Directory(dir))
     }
 
     /// Syncs a file that was just created. Call this only while no connection to it is open: closing any descriptor of
     /// a file releases the locks that this process holds on it.
     pub(super) fn sync_new_file(&self, name: &str) -> Result<(), StoreError> {
         match self {
-            Self::Folder(dir) => sync(&dir.join(name)).map_err(failed("syncing a new file")),
+            Self::Directory(dir) => sync(&dir.join(name)).map_err(failed("syncing a new file")),
             Self::Simulated => Ok(()),
         }
     }
@@ -112,7 +112,7 @@ impl FileLocation {
     /// journal, and ignores errors there. This runs at every start, because the process that created the files may have crashed
     /// before this point.
     pub(super) fn sync_names(&self) -> Result<(), StoreError> {
-        let Self::Folder(dir) = self else {
+        let Self::Directory(dir) = self else {
             return Ok(());
         };
         sync(dir).map_err(failed("syncing the data directory"))?;
@@ -125,7 +125,7 @@ impl FileLocation {
     /// Creates the ballast file, a reserve that is deleted when the disk fills up, if twice its size is free. The file is
     /// optional, so an error is only logged.
     pub(super) fn make_ballast(&self, bytes: u64) {
-        let Self::Folder(dir) = self else { return };
+        let Self::Directory(dir) = self else { return };
         let path = dir.join(BALLAST);
         if cfg!(windows) || bytes == 0 || fs::metadata(&path).is_ok_and(|m| m.len() == bytes) {
             return;
@@ -140,12 +140,12 @@ impl FileLocation {
 
     /// Whether `raft.db` has been deleted. The process can still write to the open file, but the next start would not find it.
     pub(super) fn is_emptied(&self) -> bool {
-        matches!(self, Self::Folder(dir) if !dir.join(schema::RAFT.name).exists())
+        matches!(self, Self::Directory(dir) if !dir.join(schema::RAFT.name).exists())
     }
 
     /// Deletes the ballast file, so that a full disk has room for a last checkpoint. `false`: there is none.
     pub(super) fn drop_ballast(&self) -> Result<bool, StoreError> {
-        let Self::Folder(dir) = self else {
+        let Self::Directory(dir) = self else {
             return Ok(false);
         };
         match fs::remove_file(dir.join(BALLAST)) {
@@ -158,7 +158,7 @@ impl FileLocation {
     /// The space of the directory's file system; a simulated one always has plenty.
     pub(super) fn space(&self) -> Result<Space, StoreError> {
         match self {
-            Self::Folder(dir) => space(dir).map_err(failed("checking free space")),
+            Self::Directory(dir) => space(dir).map_err(failed("checking free space")),
             Self::Simulated => Ok(Space { free_bytes: u64::MAX, total_bytes: u64::MAX }),
         }
     }
@@ -167,7 +167,7 @@ impl FileLocation {
 /// Rejects a directory or a store file that this process may not write. SQLite would open such a file read-only, and then
 /// report that it cannot lock it, as if the disk had failed.
 #[cfg(unix)]
-fn check_rights(dir: &Path) -> Result<(), StoreError> {
+fn check_permissions(dir: &Path) -> Result<(), StoreError> {
     let files = [schema::RAFT.name, schema::SNAPSHOTS.name];
     let files = files.into_iter().flat_map(|name| [dir.join(name), dir.join(format!("{name}-wal"))]);
     for path in std::iter::once(dir.to_owned()).chain(files) {
@@ -250,9 +250,9 @@ fn file_system(_: &Path) -> io::Result<i64> {
 
 #[cfg(unix)]
 fn space(dir: &Path) -> io::Result<Space> {
-    let answer = statvfs(dir)?;
-    let bytes = |blocks: u64| blocks.saturating_mul(answer.f_frsize);
-    Ok(Space { free_bytes: bytes(answer.f_bavail), total_bytes: bytes(answer.f_blocks) })
+    let stats = statvfs(dir)?;
+    let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
+    Ok(Space { free_bytes: bytes(stats.f_bavail), total_bytes: bytes(stats.f_blocks) })
 }
 
 /// Windows is for development only, so the server checks neither free space nor directory permissions there. A total size of zero
@@ -267,19 +267,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn file_systems_are_judged_by_what_they_forget() {
+    fn file_systems_are_classified_by_durability() {
         assert_eq!(classify(0xEF53, false, false), Suitability::Fit, "ext4");
         assert_eq!(classify(0x0102_1994, false, false), Suitability::Volatile("tmpfs"));
-        assert_eq!(classify(0x0102_1994, true, false), Suitability::Fit, "tmpfs by permission");
-        assert_eq!(classify(0x6969, true, false), Suitability::Remote("NFS"), "no permission helps there");
+        assert_eq!(classify(0x0102_1994, true, false), Suitability::Fit, "tmpfs, explicitly allowed");
+        assert_eq!(classify(0x6969, true, false), Suitability::Remote("NFS"), "NFS cannot be allowed");
         assert_eq!(classify(0x0102_1997, true, false), Suitability::Remote("9p"));
         assert_eq!(classify(0x794C_7630, false, false), Suitability::Overlay);
         for (magic, kind) in [(0x6573_5546, "FUSE"), (0x00C3_6400, "Ceph")] {
-            assert_eq!(classify(magic, false, false), Suitability::Remote(kind), "a new folder");
+            assert_eq!(classify(magic, false, false), Suitability::Remote(kind), "a new directory");
             assert_eq!(
                 classify(magic, false, true),
                 Suitability::Doubtful(kind),
-                "an update must not stop a server"
+                "an upgrade must not stop a server"
             );
         }
     }

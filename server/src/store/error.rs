@@ -162,7 +162,7 @@ impl StoreError {
     }
 
     /// Whether the call was rejected before anything was changed, so that the store continues to work.
-    pub(super) fn is_refusal(&self) -> bool {
+    pub(super) fn is_rejection(&self) -> bool {
         matches!(self, Self::Missing { .. } | Self::Misuse(_))
     }
 }

@@ -32,7 +32,7 @@ const WRITE_EVERY: Duration = Duration::from_secs(1);
 const CHECK_EVERY: u32 = 10;
 
 /// The minimum interval between warnings that the file cannot be written.
-const SAY_EVERY: Duration = Duration::from_secs(60);
+const LOG_EVERY: Duration = Duration::from_secs(60);
 
 /// The history file and its writer thread. On drop, the thread writes the queued holds and exits.
 #[derive(Debug)]
@@ -67,9 +67,9 @@ struct Queued {
 }
 
 impl HistoryFile {
-    /// Opens or creates the file in `folder`. Its size is limited to about `bytes_max`. `now_ms` reads the wall clock.
-    pub fn open(folder: &Path, bytes_max: u64, now_ms: impl Fn() -> i64 + Send + 'static) -> HistoryFile {
-        let path = folder.join(FILE);
+    /// Opens or creates the file in `dir`. Its size is limited to about `bytes_max`. `now_ms` reads the wall clock.
+    pub fn open(dir: &Path, bytes_max: u64, now_ms: impl Fn() -> i64 + Send + 'static) -> HistoryFile {
+        let path = dir.join(FILE);
         let queue = Arc::<Queue>::default();
         let (file, jobs) = (path.clone(), queue.clone());
         let write = move || jobs.run(&file, bytes_max, now_ms);
@@ -128,7 +128,8 @@ impl HistoryFile {
         self.queue.failures.load(Ordering::Relaxed)
     }
 
-    /// Reads holds, including those that are not written yet. Blocks on the disk. The search stops early once `may_go_on` is false.
+    /// Reads holds, including those that are not written yet. Blocks on the disk. The search stops early once `may_continue` is
+    /// false.
     ///
     /// # Errors
     /// Fails if the file cannot be read.
@@ -136,7 +137,7 @@ impl HistoryFile {
         &self,
         filter: &HoldFilter,
         now_ms: i64,
-        may_go_on: impl FnMut() -> bool + Send + 'static,
+        may_continue: impl FnMut() -> bool + Send + 'static,
     ) -> Result<PastHolds, String> {
         let newest = |update: &HistoryUpdate| -> Vec<PastHold> {
             update.holds.iter().rev().filter(|hold| filter.wants(hold)).take(filter.most).cloned().collect()
@@ -150,7 +151,7 @@ impl HistoryFile {
         self.queue.wake.notify_all();
         holds.extend(newest(&writing));
         gaps.extend(&writing.gaps);
-        let mut found = match read(&self.path, filter, &gaps, may_go_on) {
+        let mut found = match read(&self.path, filter, &gaps, may_continue) {
             Ok(found) => found,
             // The thread may still have to create the file.
             Err(_) if !has_started => PastHolds { reaches_back_ms: now_ms, ..Default::default() },
@@ -169,10 +170,10 @@ impl Drop for HistoryFile {
 }
 
 impl Queue {
-    /// The writer thread. Do not lower its priority: the thread takes SQLite's global mutexes, and on a busy machine, commits would wait
-    /// for hundreds of milliseconds until the thread is scheduled again.
+    /// The writer thread. Do not lower its priority: the thread takes SQLite's global mutexes, and on a busy machine, commits
+    /// would wait for hundreds of milliseconds until the thread is scheduled again.
     fn run(&self, path: &Path, bytes_max: u64, now_ms: impl Fn() -> i64) {
-        let (mut writer, mut turns, warnings) = (None, 0, LogThrottle::new(SAY_EVERY));
+        let (mut writer, mut turns, warnings) = (None, 0, LogThrottle::new(LOG_EVERY));
         let report = |error: rusqlite::Error| {
             self.failures.fetch_add(1, Ordering::Relaxed);
             if warnings.pass().is_some() {
@@ -262,9 +263,9 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_are_dropped_and_the_file_stays_small() {
-        let folder = tempfile::tempdir().expect("a new folder");
-        let path = folder.path().join(FILE);
+    fn the_oldest_holds_are_dropped_and_the_file_stays_small() {
+        let dir = tempfile::tempdir().expect("a new directory");
+        let path = dir.path().join(FILE);
         let bytes_max = 1 << 20;
         let mut writer = HistoryWriter::open(&path, bytes_max, 0).expect("a new file");
         for second in 1..=60 {
@@ -284,9 +285,9 @@ mod tests {
     }
 
     #[test]
-    fn holds_are_found_by_name_beginning_holder_and_time() {
-        let folder = tempfile::tempdir().expect("a new folder");
-        let path = folder.path().join(FILE);
+    fn holds_can_be_filtered_by_name_prefix_holder_and_time() {
+        let dir = tempfile::tempdir().expect("a new directory");
+        let path = dir.path().join(FILE);
         let mut writer = HistoryWriter::open(&path, 1 << 20, 0).expect("a new file");
         let revoked = PastHold {
             by: Some("ops".to_owned()),
@@ -300,7 +301,7 @@ mod tests {
         let times = |filter: HoldFilter| -> Vec<i64> {
             let found = read_now(&path, &filter).expect("readable");
             let expected: Vec<_> = found.holds.iter().filter(|hold| filter.wants(hold)).collect();
-            assert_eq!(expected.len(), found.holds.len(), "the ring in memory wants the same");
+            assert_eq!(expected.len(), found.holds.len(), "the in-memory filter agrees");
             found.holds.iter().map(|hold| hold.to_ms).collect()
         };
         assert_eq!(times(all(10)), [30_000, 20_000, 10_000]);
@@ -312,14 +313,14 @@ mod tests {
         assert_eq!(
             times(HoldFilter { since_ms: 15_500, until_ms: 16_000, ..all(10) }),
             [20_000],
-            "it held at that time"
+            "the lock was held at that time"
         );
         assert_eq!(read_now(&path, &all(1)).expect("readable").holds, [revoked]);
         assert_eq!(read_now(&path, &all(1)).expect("readable").gaps, [(1, 2)]);
 
         // After a restart, only entries later than the last recorded one make a gap.
         drop(writer);
-        let file = HistoryFile::open(folder.path(), 1 << 20, || 70_000);
+        let file = HistoryFile::open(dir.path(), 1 << 20, || 70_000);
         let gaps = || file.read(&all(1), 70_000, || true).expect("readable").gaps;
         file.add_gap(40_000);
         assert_eq!(gaps(), [(1, 2)]);
@@ -330,9 +331,9 @@ mod tests {
     }
 
     #[test]
-    fn a_search_takes_little_work_or_says_that_it_stopped() {
-        let folder = tempfile::tempdir().expect("a new folder");
-        let path = folder.path().join(FILE);
+    fn a_search_is_cheap_or_reports_that_it_was_cut_short() {
+        let dir = tempfile::tempdir().expect("a new directory");
+        let path = dir.path().join(FILE);
         let mut writer = HistoryWriter::open(&path, 32 << 20, 0).expect("a new file");
         for round in 0..10 {
             let times = (round * 5_000..(round + 1) * 5_000).map(|n| n * 1_000);
@@ -359,9 +360,9 @@ mod tests {
     }
 
     #[test]
-    fn released_servers_and_this_one_share_a_file() {
-        let folder = tempfile::tempdir().expect("a new folder");
-        let path = folder.path().join(FILE);
+    fn older_releases_can_write_the_same_file() {
+        let dir = tempfile::tempdir().expect("a new directory");
+        let path = dir.path().join(FILE);
         // The SQL statements of an older release (commit 31d5096).
         let released = Connection::open(&path).expect("a new file");
         let schema = "PRAGMA journal_mode=WAL;
@@ -389,18 +390,18 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_somebody_uses_is_kept_and_goes_on_with_a_gap() {
-        let folder = tempfile::tempdir().expect("a new folder");
-        let path = folder.path().join(FILE);
+    fn a_locked_file_is_kept_and_writing_resumes_with_a_gap() {
+        let dir = tempfile::tempdir().expect("a new directory");
+        let path = dir.path().join(FILE);
         let mut writer = HistoryWriter::open(&path, 1 << 20, 1_000).expect("a new file");
         writer.write(&update(&[hold("before", 9_000)], 10_000), 10_000).expect("room");
         drop(writer);
         let other = Connection::open(&path).expect("it is there");
-        other.execute_batch("BEGIN IMMEDIATE").expect("nobody writes");
-        let file = HistoryFile::open(folder.path(), 1 << 20, || 100_000);
+        other.execute_batch("BEGIN IMMEDIATE").expect("no other writer");
+        let file = HistoryFile::open(dir.path(), 1 << 20, || 100_000);
         file.add(Some(50_000), [hold("dropped", 50_000)]);
         raftlock_testing::wait::until("two attempts have failed", || file.failures() >= 2);
-        other.execute_batch("ROLLBACK").expect("it is ours");
+        other.execute_batch("ROLLBACK").expect("the transaction is open");
         let written = || read_now(&path, &all(10)).expect("readable");
         raftlock_testing::wait::until("it is written again", || !written().gaps.is_empty());
         assert_eq!((written().holds, written().gaps), (vec![hold("before", 9_000)], vec![(10_000, 50_000)]));
@@ -408,9 +409,9 @@ mod tests {
 
     #[test]
     fn a_damaged_file_is_replaced_and_short_holds_are_left_out_first() {
-        let folder = tempfile::tempdir().expect("a new folder");
-        std::fs::write(folder.path().join(FILE), [7; 10_000]).expect("room");
-        let file = HistoryFile::open(folder.path(), 4 << 20, || 100_000);
+        let dir = tempfile::tempdir().expect("a new directory");
+        std::fs::write(dir.path().join(FILE), [7; 10_000]).expect("room");
+        let file = HistoryFile::open(dir.path(), 4 << 20, || 100_000);
         let short = |at| PastHold { from_ms: at - 1, ..hold("short", at) };
         file.add(None, (0..SHORT_PER_WRITE_MAX as i64 * 2).map(short));
         file.add(None, [hold("long", 90_000)]);

@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_leaves_only_when_it_is_on_disk() {
+    fn an_entry_is_evicted_only_when_it_is_on_disk() {
         let mut tail = Tail::new(None, 20);
         let cut = tail.append(&rows(0..5)).unwrap();
         assert_eq!(tail.read(0..9, 1000), RangeLocation::Memory(rows(0..5)), "50 bytes, and none on disk");
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_from_before_a_cut_says_nothing_about_what_came_after_it() {
+    fn the_completion_of_an_append_from_before_a_truncation_is_ignored() {
         let mut tail = Tail::new(None, 0);
         let old = tail.append(&rows(0..5)).unwrap();
         tail.truncate(2);
@@ -363,14 +363,14 @@ mod tests {
         assert_eq!(
             tail.read(0..9, 1000),
             RangeLocation::Memory(rows(0..4)),
-            "2 and 3 are others than the committed ones"
+            "entries 2 and 3 were replaced after the old append"
         );
         tail.committed(new, 4);
         assert_eq!(tail.read(0..9, 1000), RangeLocation::Disk(0..4));
     }
 
     #[test]
-    fn a_cut_below_the_memory_leaves_the_rest_on_disk() {
+    fn truncating_below_the_cache_keeps_earlier_entries_readable_from_disk() {
         let mut tail = Tail::new(None, 0);
         let cut = tail.append(&rows(0..5)).unwrap();
         tail.committed(cut, 5);
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_or_an_overlap_is_refused_and_changes_nothing() {
+    fn a_gap_or_an_overlap_is_rejected_and_changes_nothing() {
         let mut tail = Tail::new(Some(floor(4)), 1000);
         assert!(tail.append(&rows(6..7)).is_err());
         assert!(tail.append(&rows(4..5)).is_err());
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_gives_at_least_one_entry_and_stops_at_its_bytes() {
+    fn a_read_returns_at_least_one_entry_and_stops_at_its_byte_limit() {
         let mut tail = Tail::new(None, 1000);
         tail.append(&rows(7..12)).unwrap();
         assert_eq!(tail.read(7..12, 1), RangeLocation::Memory(rows(7..8)));

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_deletes_a_bounded_slice_from_the_head() {
+    fn a_transaction_deletes_a_bounded_number_of_the_oldest_purged_rows() {
         let (db, mut file) = file_with_purged_rows(1000, 10);
         file.delete_purged_rows(&db).unwrap();
         assert_eq!(rows_left(&db), 1000 - PURGE_ROWS);
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slice_is_bounded_in_bytes_and_has_one_row_at_least() {
+    fn a_transaction_deletes_a_bounded_number_of_bytes_but_at_least_one_row() {
         let (db, mut file) = file_with_purged_rows(8, 1 << 20);
         file.delete_purged_rows(&db).unwrap();
         assert_eq!(rows_left(&db), 4);

@@ -172,7 +172,7 @@ struct StoreShared {
     /// Permits for appends that wait for the disk, in bytes.
     room: Arc<Semaphore>,
     poison: Arc<Poison>,
-    place: FileLocation,
+    location: FileLocation,
 }
 
 /// Copies the data of a stopped server into the directory `to`, and returns when the server last wrote.
@@ -207,14 +207,14 @@ impl Store {
     /// This blocks while it reads the whole log, so call it before starting the runtime or on a blocking thread. After an
     /// error, the files are either unchanged or in the state that a crash during this call would leave.
     pub fn open(options: StoreOptions) -> Result<Self, StoreError> {
-        let place = FileLocation::prepare(&options)?;
-        let log_db = open_file(&schema::RAFT, &options, &place)?;
+        let location = FileLocation::prepare(&options)?;
+        let log_db = open_file(&schema::RAFT, &options, &location)?;
         let (memory, log) = scan::scan(&log_db, options.cache_bytes)?;
-        let snapshot_db = open_file(&schema::SNAPSHOTS, &options, &place)?;
+        let snapshot_db = open_file(&schema::SNAPSHOTS, &options, &location)?;
         let snapshots = SnapshotFile::open(&snapshot_db, memory.pointer.as_ref().map(|p| p.id.as_str()))?;
 
-        place.sync_names()?;
-        place.make_ballast(options.ballast_bytes);
+        location.sync_names()?;
+        location.make_ballast(options.ballast_bytes);
         let poison = Arc::default();
         let inner = StoreShared {
             memory: Arc::new(Mutex::new(memory)),
@@ -222,7 +222,7 @@ impl Store {
             snapshots: FileWriter::start(snapshot_db, snapshots, &poison, options.writer)?,
             room: Arc::new(Semaphore::new(log::WAITING_BYTES_MAX)),
             poison,
-            place,
+            location,
         };
         Ok(Self { inner: Arc::new(inner) })
     }
@@ -234,18 +234,18 @@ impl Store {
 
     /// Measures the data directory's file system, for a [`SpaceGauge`].
     pub fn space(&self) -> Result<Space, StoreError> {
-        self.inner.place.space()
+        self.inner.location.space()
     }
 
     /// Returns whether the data directory was emptied while the store was open.
     pub fn is_emptied(&self) -> bool {
-        self.inner.place.is_emptied()
+        self.inner.location.is_emptied()
     }
 
     /// Deletes the ballast file, so that a full disk has room for a final checkpoint. Returns `false` if there is no ballast
     /// file.
     pub fn drop_ballast(&self) -> Result<bool, StoreError> {
-        self.inner.place.drop_ballast()
+        self.inner.location.drop_ballast()
     }
 
     /// Returns statistics since the store was opened.
@@ -254,7 +254,7 @@ impl Store {
     }
 
     /// The durations of the log's commits, including their fsyncs.
-    pub(crate) fn flush_times(&self) -> Arc<Histogram> {
+    pub(crate) fn fsync_times(&self) -> Arc<Histogram> {
         self.inner.log.commit_times()
     }
 
@@ -289,14 +289,14 @@ impl std::fmt::Debug for Store {
 fn open_file(
     file: &schema::DatabaseFile,
     options: &StoreOptions,
-    place: &FileLocation,
+    location: &FileLocation,
 ) -> Result<Connection, StoreError> {
     let (db, is_new) = connect(file, options)?;
     if !is_new {
         return Ok(db);
     }
     drop(db);
-    place.sync_new_file(file.name)?;
+    location.sync_new_file(file.name)?;
     connect(file, options).map(|(db, _)| db)
 }
 

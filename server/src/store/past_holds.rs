@@ -10,7 +10,7 @@ use rusqlite::{Connection, ErrorCode, OptionalExtension, Row, named_params};
 const SHORT_HOLD_MS: i64 = 10_000;
 
 /// The number of SQLite VM steps between checks of whether a query may continue: a few tens of microseconds.
-const STEPS_UNASKED: i32 = 10_000;
+const STEPS_PER_CHECK: i32 = 10_000;
 
 /// A hold that has ended. Timestamps are Unix time in milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -127,12 +127,12 @@ struct HistoryPart {
     ends_ms: Option<i64>,
 }
 
-/// Searches the file, and stops early once `may_go_on` returns false. `queued_gaps` are gaps that are not in the file yet.
+/// Searches the file, and stops early once `may_continue` returns false. `queued_gaps` are gaps that are not in the file yet.
 pub(super) fn read(
     path: &Path,
     filter: &HoldFilter,
     queued_gaps: &[(Option<i64>, i64)],
-    mut may_go_on: impl FnMut() -> bool + Send + 'static,
+    mut may_continue: impl FnMut() -> bool + Send + 'static,
 ) -> rusqlite::Result<PastHolds> {
     let mut db = Connection::open_with_flags(path, rusqlite::OpenFlags::SQLITE_OPEN_READ_ONLY)?;
     db.busy_timeout(Duration::from_millis(500))?;
@@ -152,7 +152,7 @@ pub(super) fn read(
     if filter.since_ms != filter.until_ms {
         parts.reverse();
     }
-    db.progress_handler(STEPS_UNASKED, Some(move || !may_go_on()))?;
+    db.progress_handler(STEPS_PER_CHECK, Some(move || !may_continue()))?;
     match parts.iter().try_for_each(|part| search(&db, part, filter, &mut found)) {
         Err(error) if error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted) => {
             found.is_cut_short = true

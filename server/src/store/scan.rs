@@ -120,13 +120,13 @@ mod tests {
 
     fn now<T>(future: impl Future<Output = T>) -> T {
         match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(answer) => answer,
-            Poll::Pending => panic!("an inline writer answers at once"),
+            Poll::Ready(result) => result,
+            Poll::Pending => panic!("an inline writer responds immediately"),
         }
     }
 
     /// Writes rows 0 to 9, purges up to 2 if `purged`, runs `sql`, and returns the error text of the next start.
-    fn refused_after(disk: &str, purged: bool, sql: &str) -> String {
+    fn open_error_after(disk: &str, purged: bool, sql: &str) -> String {
         simdisk::mount(disk, Disk::new());
         let store = Store::open(StoreOptions::simulated(simdisk::VFS, disk)).unwrap();
         let rows = (0..10).map(|i| (i, Bytes::from_static(b"entry"))).collect();
@@ -138,7 +138,7 @@ mod tests {
             now(store.switch_snapshot(pointer, Some(Floor { index: 2, data: Bytes::new() }))).unwrap();
         }
         now(store.close()).unwrap();
-        Store::open(StoreOptions::simulated(simdisk::VFS, disk)).expect("it is well before").abandon();
+        Store::open(StoreOptions::simulated(simdisk::VFS, disk)).expect("valid before the edit").abandon();
 
         let db = Connection::open_with_flags_and_vfs(
             format!("{disk}/raft.db"),
@@ -148,15 +148,15 @@ mod tests {
         .unwrap();
         db.execute_batch(&format!("PRAGMA locking_mode=EXCLUSIVE; {sql}")).unwrap();
         drop(db);
-        let refusal = Store::open(StoreOptions::simulated(simdisk::VFS, disk))
+        let error = Store::open(StoreOptions::simulated(simdisk::VFS, disk))
             .expect_err("an edited store")
             .to_string();
         simdisk::unmount(disk);
-        refusal
+        error
     }
 
     #[test]
-    fn a_log_with_a_hole_or_without_its_head_is_refused() {
+    fn a_log_with_missing_or_corrupt_rows_is_rejected() {
         let cases = [
             ("scan-1", false, "DELETE FROM log WHERE idx = 4", "row 4: is missing, the next row is 5"),
             ("scan-2", false, "DELETE FROM log WHERE idx = 0", "row 0: is missing, the next row is 1"),
@@ -169,8 +169,8 @@ mod tests {
             ("scan-9", false, "UPDATE log SET data = x'00' WHERE idx = 9", "checksum mismatch"),
         ];
         for (disk, purged, sql, words) in cases {
-            let refusal = refused_after(disk, purged, sql);
-            assert!(refusal.contains(words), "{sql}: {refusal}");
+            let error = open_error_after(disk, purged, sql);
+            assert!(error.contains(words), "{sql}: {error}");
         }
     }
 }

@@ -80,11 +80,11 @@ pub(super) fn pragma(db: &Connection, file: &'static str, sql: &str) -> Result<V
         let mut statement = db.prepare_cached(sql)?;
         let columns = statement.column_count();
         let mut rows = statement.query([])?;
-        let mut answer = Vec::new();
+        let mut result = Vec::new();
         while let Some(row) = rows.next()? {
-            answer.push((0..columns).map(|i| row.get(i)).collect::<rusqlite::Result<_>>()?);
+            result.push((0..columns).map(|i| row.get(i)).collect::<rusqlite::Result<_>>()?);
         }
-        Ok(answer)
+        Ok(result)
     };
     run().map_err(|e| StoreError::from_sqlite(file, "reading or changing a setting", e))
 }
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_survive_encoding_and_short_ones_are_refused() {
+    fn records_round_trip_and_truncated_ones_are_rejected() {
         let floor = Floor { index: 7, data: Bytes::from_static(b"log id") };
         assert_eq!(decode_floor(encode_floor(&floor)), Some(floor));
         assert_eq!(decode_floor(Bytes::from_static(b"short")), None);

@@ -7,7 +7,7 @@
 
 use super::batch::FileOps;
 use super::schema::{checksum_at, to_sql};
-use super::snapshot_rows::{PLACES, SnapshotHead, chunk, find_garbage, load, row_checksum};
+use super::snapshot_rows::{CHUNKS_MAX, SnapshotHead, chunk, find_garbage, load, row_checksum};
 use super::{CHUNK_BYTES_MAX, SnapshotInfo, StoreError, schema};
 use bytes::Bytes;
 use rusqlite::{Connection, params};
@@ -89,7 +89,7 @@ impl SnapshotFile {
         if seq > info.chunks {
             return Err(misuse(id, seq, "leaves a gap"));
         }
-        let at = *number * PLACES + seq;
+        let at = *number * CHUNKS_MAX + seq;
         let sql = "INSERT INTO chunk(at, crc, data) VALUES(?1, ?2, ?3)";
         Self::run(db, "appending to a snapshot", sql, params![to_sql(at)?, checksum_at(at, data), data])?;
         info.chunks += 1;
@@ -157,7 +157,7 @@ impl FileOps for SnapshotFile {
         let Some(number) = self.garbage.front() else {
             return Ok(());
         };
-        let (from, until) = (to_sql(number * PLACES)?, to_sql((number + 1) * PLACES)?);
+        let (from, until) = (to_sql(number * CHUNKS_MAX)?, to_sql((number + 1) * CHUNKS_MAX)?);
         let sql = "DELETE FROM chunk WHERE at IN
                    (SELECT at FROM chunk WHERE at >= ?1 AND at < ?2 ORDER BY at LIMIT ?3)";
         if Self::run(db, "sweeping", sql, params![from, until, SLICE_ROWS])? == 0 {
@@ -180,7 +180,7 @@ pub(super) fn check_chunk(id: &str, seq: u64, data: &[u8]) -> Result<(), StoreEr
     if data.len() > CHUNK_BYTES_MAX {
         return Err(misuse(id, seq, "exceeds the maximum chunk size"));
     }
-    if seq >= PLACES {
+    if seq >= CHUNKS_MAX {
         return Err(misuse(id, seq, "exceeds the maximum number of chunks"));
     }
     Ok(())

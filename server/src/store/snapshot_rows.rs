@@ -10,7 +10,7 @@ use rusqlite::{Connection, OptionalExtension as _, Row};
 use std::collections::{BTreeMap, VecDeque};
 
 /// The maximum number of chunks in a snapshot: at 1 MiB a chunk, 16 TiB.
-pub(super) const PLACES: u64 = 1 << 24;
+pub(super) const CHUNKS_MAX: u64 = 1 << 24;
 
 /// A snapshot's metadata, which is available without reading its chunks.
 pub(super) struct SnapshotHead {
@@ -28,11 +28,11 @@ pub(super) fn find_garbage(
     let (mut garbage, mut from) = (VecDeque::new(), 0);
     let first = |row: &Row<'_>| row.get::<_, Option<i64>>(0);
     while let Some(at) = next.query_row([to_sql(from)?], first).map_err(failed)? {
-        let number = from_sql(at) / PLACES;
+        let number = from_sql(at) / CHUNKS_MAX;
         if !snapshots.values().any(|s| s.number == number) {
             garbage.push_back(number);
         }
-        from = (number + 1) * PLACES;
+        from = (number + 1) * CHUNKS_MAX;
     }
     Ok(garbage)
 }
@@ -49,7 +49,7 @@ pub(super) fn load(db: &Connection) -> Result<BTreeMap<String, SnapshotHead>, St
     let mut snapshots = BTreeMap::new();
     while let Some(row) = rows.next().map_err(failed)? {
         let SnapshotHead { number, mut info } = checked_row(row)?;
-        let (from, until) = (to_sql(number * PLACES)?, to_sql((number + 1) * PLACES)?);
+        let (from, until) = (to_sql(number * CHUNKS_MAX)?, to_sql((number + 1) * CHUNKS_MAX)?);
         let (chunks, bytes): (i64, i64) =
             count.query_row([from, until], |r| Ok((r.get(0)?, r.get(1)?))).map_err(failed)?;
         if from_sql(chunks) != info.chunks {
@@ -80,7 +80,7 @@ fn checked_row(row: &Row<'_>) -> Result<SnapshotHead, StoreError> {
 }
 
 pub(super) fn chunk(db: &Connection, number: u64, seq: u64) -> Result<Bytes, StoreError> {
-    let at = number * PLACES + seq;
+    let at = number * CHUNKS_MAX + seq;
     let read = || -> rusqlite::Result<Option<(i64, Vec<u8>)>> {
         let mut select = db.prepare_cached("SELECT crc, data FROM chunk WHERE at = ?1")?;
         select.query_row([at.cast_signed()], |r| Ok((r.get(0)?, r.get(1)?))).optional()

@@ -37,7 +37,7 @@ impl Store {
     pub async fn read_chunk(&self, id: &str, seq: u64) -> Result<Bytes, StoreError> {
         match self.inner.snapshots.call(SnapshotWork::Read(id.to_owned(), seq)).await? {
             SnapshotReply::Chunk(data) => Ok(data),
-            _ => unreachable!("a read is answered with a chunk"),
+            _ => unreachable!("`Read` returns a chunk"),
         }
     }
 
@@ -45,7 +45,7 @@ impl Store {
     pub async fn snapshot(&self, id: &str) -> Result<Option<SnapshotInfo>, StoreError> {
         match self.inner.snapshots.call(SnapshotWork::Look(id.to_owned())).await? {
             SnapshotReply::Snapshot(info) => Ok(info),
-            _ => unreachable!("a look is answered with what there is"),
+            _ => unreachable!("`Look` returns the snapshot's state"),
         }
     }
 
@@ -99,7 +99,7 @@ impl Store {
     async fn call_for_info(&self, work: SnapshotWork) -> Result<SnapshotInfo, StoreError> {
         match self.inner.snapshots.call(work).await? {
             SnapshotReply::Snapshot(Some(info)) => Ok(info),
-            _ => unreachable!("to begin and to finish are answered with what there is"),
+            _ => unreachable!("`Begin` and `Finish` return the snapshot's state"),
         }
     }
 }

@@ -85,14 +85,14 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn low_is_what_a_node_writes_without_a_new_lock() {
+    fn the_low_watermark_covers_the_log_a_snapshot_and_checkpoints() {
         let marks = Watermarks::of(1 << 40, 64 * MIB, 100 * MIB);
         assert_eq!(marks.low_bytes, (32 + 64 + 100) * MIB);
         assert_eq!((marks.high_bytes, marks.critical_bytes), (2 * marks.low_bytes, 32 * MIB));
     }
 
     #[test]
-    fn a_small_disk_is_not_low_from_the_first_day() {
+    fn watermarks_are_capped_on_a_small_disk() {
         let marks = Watermarks::of(64 * MIB, 64 * MIB, 0);
         assert_eq!((marks.low_bytes, marks.high_bytes, marks.critical_bytes), (8 * MIB, 16 * MIB, 4 * MIB));
     }

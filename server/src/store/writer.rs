@@ -22,7 +22,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// The smallest bucket of the commit time histogram: the fsync time of a fast disk.
-const FLUSH_MIN: Duration = Duration::from_micros(250);
+const FSYNC_MIN: Duration = Duration::from_micros(250);
 
 /// The handle to a file's writer. If it is dropped without `close` or `abandon`, the writer thread finishes the pending jobs and
 /// exits.
@@ -92,7 +92,7 @@ impl<F: FileOps> Writer<F> {
         mode: WriterMode,
     ) -> Result<Self, StoreError> {
         let stats = Arc::default();
-        let commit_times = Arc::new(Histogram::new(FLUSH_MIN));
+        let commit_times = Arc::new(Histogram::new(FSYNC_MIN));
         let mut core =
             Core::new(db, file, Arc::clone(poison), Arc::clone(&stats), Arc::clone(&commit_times))?;
         let (threaded, inline, valve) = match mode {
@@ -209,9 +209,9 @@ impl<F: FileOps> Writer<F> {
         let mut queue = lock(&self.shared.queue);
         queue.shut = true;
         queue.end.get_or_insert(End::Leave);
-        let unanswered = std::mem::take(&mut queue.jobs);
+        let pending = std::mem::take(&mut queue.jobs);
         drop(queue);
-        drop(unanswered);
+        drop(pending);
         self.start_jobs();
         if let Some(thread) = lock(&self.thread).take() {
             // If the writer panicked, its callers already got closed channels.
@@ -261,11 +261,11 @@ pub(super) fn job<F: FileOps>(
 impl<F: FileOps> WriterShared<F> {
     /// The writer thread's main loop, which runs jobs until shutdown.
     fn serve(&self, core: Core<F>) {
-        let mut place = Some(core);
+        let mut slot = Some(core);
         let _shut = ShutOnExit(self);
-        while let Some(core) = &place {
+        while let Some(core) = &slot {
             let turn = self.wait_for_turn(core.has_idle_work());
-            Self::take_turn(turn, &mut place);
+            Self::take_turn(turn, &mut slot);
         }
     }
 
@@ -285,32 +285,32 @@ impl<F: FileOps> WriterShared<F> {
         if std::mem::replace(&mut lock(&self.queue).busy, true) {
             return;
         }
-        let mut place = lock(inline);
+        let mut slot = lock(inline);
         let mut may_idle = true;
         loop {
             let turn = {
                 let mut queue = lock(&self.queue);
-                let turn = queue.turn(may_idle && place.as_ref().is_some_and(Core::has_idle_work));
+                let turn = queue.turn(may_idle && slot.as_ref().is_some_and(Core::has_idle_work));
                 queue.busy = turn.is_some();
                 turn
             };
             let Some(turn) = turn else { return };
             may_idle &= !matches!(turn, Turn::Idle);
-            Self::take_turn(turn, &mut place);
+            Self::take_turn(turn, &mut slot);
         }
     }
 
-    /// Executes one turn. `Turn::End` removes the core from `place`.
-    fn take_turn(turn: Turn<F>, place: &mut Option<Core<F>>) {
-        match (turn, place) {
+    /// Executes one turn. `Turn::End` removes the core from `slot`.
+    fn take_turn(turn: Turn<F>, slot: &mut Option<Core<F>>) {
+        match (turn, slot) {
             (Turn::Batch(jobs, piggyback), Some(core)) => core.batch(jobs, piggyback),
             (Turn::Idle, Some(core)) => core.idle(),
-            (Turn::End(End::Close(done), piggyback), place) => {
-                let closed = place.take().map_or(Err(StoreError::Closed), |core| core.close(piggyback));
+            (Turn::End(End::Close(done), piggyback), slot) => {
+                let closed = slot.take().map_or(Err(StoreError::Closed), |core| core.close(piggyback));
                 // The caller of `close` may be gone; the file is closed anyway.
                 drop(done.send(closed));
             }
-            (Turn::End(End::Leave, _), place) => *place = None,
+            (Turn::End(End::Leave, _), slot) => *slot = None,
             // The writer has shut down. Dropping the jobs closes their reply channels, which notifies the callers.
             (Turn::Batch(..) | Turn::Idle, None) => {}
         }
@@ -349,8 +349,8 @@ impl<F: FileOps> Drop for ShutOnExit<'_, F> {
     fn drop(&mut self) {
         let mut queue = lock(&self.0.queue);
         queue.shut = true;
-        let unanswered = (std::mem::take(&mut queue.jobs), queue.end.take());
+        let pending = (std::mem::take(&mut queue.jobs), queue.end.take());
         drop(queue);
-        drop(unanswered);
+        drop(pending);
     }
 }

@@ -53,10 +53,10 @@
 //! proposer reconfirms all promises in one round, and gives up if any of those servers has a new storage id. If N is the number
 //! of seeds, the other servers' promises eliminate the risk.
 
-mod alone;
-mod ask;
+mod discovery;
 mod promise;
 mod search;
+mod sole_member;
 mod takeover;
 
 use std::collections::BTreeMap;
@@ -77,25 +77,25 @@ pub struct BootstrapPlan {
     /// The number of servers that bootstrap a new cluster. With `None`, the server waits for an existing cluster to join.
     pub expect: Option<usize>,
     /// How long after startup this server waits before it takes part in a bootstrap, because clients of a previous cluster may
-    /// still hold locks. Also the wait before a takeover after a split brain, see `alone.rs`.
+    /// still hold locks. Also the wait before a takeover after a split brain, see `sole_member.rs`.
     pub grant_after: Duration,
 }
 
 /// The outcome of finding or bootstrapping a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Founded {
+pub struct BootstrapOutcome {
     /// The cluster that this server now belongs to.
     pub cluster: ClusterId,
     /// The initial members. Present only on the proposer, which must initialize Raft unless it has already done so.
-    pub initialise: Option<BTreeMap<u64, Member>>,
+    pub initial_members: Option<BTreeMap<u64, Member>>,
 }
 
-fn wire_member((id, node): &(u64, Member)) -> peer::Member {
-    peer::Member { id: *id, node: Some(node.clone()) }
+fn wire_member((id, server): &(u64, Member)) -> peer::Member {
+    peer::Member { id: *id, node: Some(server.clone()) }
 }
 
 /// The server that made this proposal.
-fn maker(proposal: &Proposal) -> Member {
-    let maker = proposal.members.iter().find(|member| member.id == proposal.proposer);
-    maker.and_then(|maker| maker.node.clone()).unwrap_or_default()
+fn proposer_of(proposal: &Proposal) -> Member {
+    let proposer = proposal.members.iter().find(|member| member.id == proposal.proposer);
+    proposer.and_then(|proposer| proposer.node.clone()).unwrap_or_default()
 }

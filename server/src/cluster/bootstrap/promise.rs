@@ -61,7 +61,7 @@ struct PromiseState {
     /// A member of a running cluster has responded since startup. That cluster may still be serving even if it becomes
     /// unreachable.
     knows_cluster: bool,
-    stand: Stand,
+    disclosure: Disclosure,
     /// Where another cluster serves, if this server is the only member of its own.
     other_cluster: Option<String>,
     /// Why this server has not taken over yet, if `other_cluster` is gone.
@@ -71,14 +71,15 @@ struct PromiseState {
 /// How much a restarted member reveals about its cluster in `Hello` responses. It hides the cluster id until it is sure that it
 /// may participate, because new servers would join that cluster permanently, even if it never serves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Stand {
+pub(super) enum Disclosure {
     /// Reveals everything. Also the state of a server without a cluster.
     #[default]
     Open,
-    /// Reveals only its log length and that it intends to serve. It is still loading its data, or probing its seeds (`alone.rs`).
-    Asks,
+    /// Reveals only its log length and that it intends to serve. It is still loading its data, or probing its seeds
+    /// (`sole_member.rs`).
+    Probing,
     /// Reveals only that a cluster exists. The server has yielded to another cluster.
-    Waits,
+    Yielded,
 }
 
 impl Bootstrap {
@@ -92,12 +93,12 @@ impl Bootstrap {
         let abandoned = store.value(ABANDONED).unwrap_or_default();
         let abandoned: Vec<Bytes> = abandoned.chunks_exact(16).map(Bytes::copy_from_slice).collect();
         let promise = Proposal::decode(store.value(PROMISE).unwrap_or_default())?;
-        let stands = !promise.cluster_id.is_empty() && !abandoned.contains(&promise.cluster_id);
-        let promise = stands.then_some(promise);
-        let stand = if store.value(CLUSTER).is_some() { Stand::Asks } else { Stand::Open };
+        let is_active = !promise.cluster_id.is_empty() && !abandoned.contains(&promise.cluster_id);
+        let promise = is_active.then_some(promise);
+        let disclosure = if store.value(CLUSTER).is_some() { Disclosure::Probing } else { Disclosure::Open };
         let log = store.log_state();
         let last_log = log.last.max(log.floor.map(|floor| floor.index)).unwrap_or_default();
-        let state = Mutex::new(PromiseState { promise, abandoned, stand, ..PromiseState::default() });
+        let state = Mutex::new(PromiseState { promise, abandoned, disclosure, ..PromiseState::default() });
         let (writing, changed) = Default::default();
         Ok(Arc::new(Bootstrap { cluster_name, me, nonce, last_log, store, state, writing, changed }))
     }
@@ -112,13 +113,13 @@ impl Bootstrap {
         &self.me
     }
 
-    pub(super) fn stand(&self, stand: Stand) {
-        lock(&self.state).stand = stand;
+    pub(super) fn set_disclosure(&self, disclosure: Disclosure) {
+        lock(&self.state).disclosure = disclosure;
     }
 
     /// Records that this server now participates in its cluster, and reveals the cluster in `Hello` responses.
     pub fn takes_part(&self) {
-        self.stand(Stand::Open);
+        self.set_disclosure(Disclosure::Open);
     }
 
     pub(super) fn note_other_cluster(&self, other: Option<String>) {
@@ -140,13 +141,13 @@ impl Bootstrap {
     }
 
     /// This server's active promise, which may be for its own proposal.
-    pub(super) fn standing_promise(&self) -> Option<Proposal> {
+    pub(super) fn active_promise(&self) -> Option<Proposal> {
         lock(&self.state).promise.clone()
     }
 
     /// This server's active promise, if it is for another server's proposal.
     pub(super) fn promise_to_another(&self) -> Option<Proposal> {
-        self.standing_promise().filter(|promise| promise.proposer != self.me.0)
+        self.active_promise().filter(|promise| promise.proposer != self.me.0)
     }
 
     /// Builds the response to a `Hello`, after making the requested promise if possible. `members` is the membership if Raft is
@@ -161,25 +162,25 @@ impl Bootstrap {
             let given = self.promise_to_another().filter(|given| given.cluster_id == proposal.cluster_id);
             match given {
                 // Proposer 0 announces that the proposal was abandoned.
-                Some(given) if proposal.proposer == 0 => self.let_go(&given).await?,
+                Some(given) if proposal.proposer == 0 => self.drop_promise(&given).await?,
                 _ => self.promise(proposal).await?,
             }
         }
         let cluster = self.cluster();
-        let stands = |promise: &Proposal| cluster.is_none_or(|cluster| promise.cluster_id == cluster.0[..]);
+        let is_active = |promise: &Proposal| cluster.is_none_or(|cluster| promise.cluster_id == cluster.0[..]);
         let state = lock(&self.state);
-        let is_open = state.stand == Stand::Open;
+        let is_open = state.disclosure == Disclosure::Open;
         Ok(HelloReply {
             cluster_name: self.cluster_name.clone(),
             me: Some(wire_member(&self.me)),
             cluster_id: cluster.filter(|_| is_open).map(ClusterId::to_bytes).unwrap_or_default(),
             members,
-            promise: state.promise.clone().filter(stands),
+            promise: state.promise.clone().filter(is_active),
             abandoned: state.abandoned.clone(),
             knows_cluster: state.knows_cluster || !is_open,
             nonce: self.nonce,
             serves,
-            asks: (state.stand == Stand::Asks).then_some(self.last_log),
+            asks: (state.disclosure == Disclosure::Probing).then_some(self.last_log),
         })
     }
 
@@ -208,9 +209,9 @@ impl Bootstrap {
     }
 
     /// Drops a promise to another server that has become void, see point 2 in the parent module's documentation.
-    pub(super) async fn let_go(&self, void: &Proposal) -> Result<(), StoreError> {
+    pub(super) async fn drop_promise(&self, void: &Proposal) -> Result<(), StoreError> {
         let _one_at_a_time = self.writing.lock().await;
-        if self.cluster().is_none() && self.standing_promise().as_ref() == Some(void) {
+        if self.cluster().is_none() && self.active_promise().as_ref() == Some(void) {
             self.store.put_value(PROMISE, Bytes::new()).await?;
             lock(&self.state).promise = None;
         }
@@ -234,7 +235,7 @@ impl Bootstrap {
     /// for a different one.
     pub(super) async fn belong_to(&self, cluster: ClusterId) -> Result<(), StoreError> {
         let _one_at_a_time = self.writing.lock().await;
-        let is_free = self.standing_promise().is_none_or(|promise| promise.cluster_id == cluster.0[..]);
+        let is_free = self.active_promise().is_none_or(|promise| promise.cluster_id == cluster.0[..]);
         if is_free && self.cluster().is_none() {
             self.store.put_value(CLUSTER, cluster.to_bytes()).await?;
         }
@@ -287,10 +288,10 @@ impl Bootstrap {
 
     /// The initial members of `cluster`, if this server proposed it. Also returned after a restart, because the server may have
     /// crashed just before writing the first log entry.
-    pub(super) fn initialises(&self, cluster: ClusterId) -> Option<BTreeMap<u64, Member>> {
+    pub(super) fn initial_members(&self, cluster: ClusterId) -> Option<BTreeMap<u64, Member>> {
         let is_mine =
             |promise: &Proposal| promise.proposer == self.me.0 && promise.cluster_id == cluster.0[..];
-        let members = self.standing_promise().filter(is_mine)?.members;
+        let members = self.active_promise().filter(is_mine)?.members;
         Some(members.into_iter().map(|member| (member.id, member.node.unwrap_or_default())).collect())
     }
 }
@@ -307,16 +308,16 @@ mod tests {
 
     /// Starts server 1 from the data in `dir`.
     fn start(dir: &tempfile::TempDir) -> Arc<Bootstrap> {
-        let node = Bootstrap::open("c".into(), member(1), 1, test_store(dir)).expect("it can be read");
-        node.takes_part();
-        node.asked_around(false);
-        node
+        let server = Bootstrap::open("c".into(), member(1), 1, test_store(dir)).expect("a valid store");
+        server.takes_part();
+        server.asked_around(false);
+        server
     }
 
     /// Simulates a power failure right after the last response, and restarts the server.
-    fn crash(node: Arc<Bootstrap>, dir: &tempfile::TempDir) -> Arc<Bootstrap> {
-        node.store.abandon();
-        drop(node);
+    fn crash(server: Arc<Bootstrap>, dir: &tempfile::TempDir) -> Arc<Bootstrap> {
+        server.store.abandon();
+        drop(server);
         start(dir)
     }
 
@@ -329,97 +330,97 @@ mod tests {
         }
     }
 
-    async fn ask(node: &Bootstrap, proposal: Option<Proposal>) -> HelloReply {
-        node.hello(proposal, Vec::new(), false).await.expect("the disk is well")
+    async fn ask(server: &Bootstrap, proposal: Option<Proposal>) -> HelloReply {
+        server.hello(proposal, Vec::new(), false).await.expect("no disk error")
     }
 
-    async fn promises(node: &Bootstrap, proposal: Proposal) -> bool {
-        ask(node, Some(proposal.clone())).await.promise == Some(proposal)
+    async fn promises(server: &Bootstrap, proposal: Proposal) -> bool {
+        ask(server, Some(proposal.clone())).await.promise == Some(proposal)
     }
 
-    fn folder() -> tempfile::TempDir {
-        tempfile::tempdir().expect("a temporary folder")
+    fn temp_dir() -> tempfile::TempDir {
+        tempfile::tempdir().expect("a temporary directory")
     }
 
     #[tokio::test]
-    async fn one_promise_stands_and_is_given_again_after_a_crash() {
-        let dir = folder();
-        let node = start(&dir);
-        assert!(promises(&node, proposal(1, 2)).await);
-        let node = crash(node, &dir);
-        let refused = ask(&node, Some(proposal(2, 3))).await;
-        assert_eq!(refused.promise, Some(proposal(1, 2)), "it says to whom");
-        assert!(promises(&node, proposal(1, 2)).await, "its answer was lost: asked again, it is given again");
+    async fn only_one_promise_is_active_and_it_survives_a_crash() {
+        let dir = temp_dir();
+        let server = start(&dir);
+        assert!(promises(&server, proposal(1, 2)).await);
+        let server = crash(server, &dir);
+        let rejected = ask(&server, Some(proposal(2, 3))).await;
+        assert_eq!(rejected.promise, Some(proposal(1, 2)), "the response names the active promise");
+        assert!(promises(&server, proposal(1, 2)).await, "a retry gets the same promise");
         let fewer = Proposal { members: proposal(1, 2).members[..2].to_vec(), ..proposal(1, 2) };
-        assert!(!promises(&node, fewer).await, "other members are another promise");
+        assert!(!promises(&server, fewer).await, "different members make a different proposal");
         // The proposer abandons its proposal. The promise stays void after a crash.
         let abandoned = |proposal| Some(Proposal { proposer: 0, ..proposal });
-        assert!(ask(&node, abandoned(proposal(2, 2))).await.promise.is_some(), "that was another one");
-        assert_eq!(ask(&node, abandoned(proposal(1, 2))).await.promise, None);
-        let node = crash(node, &dir);
-        assert!(promises(&node, proposal(2, 3)).await);
+        assert!(ask(&server, abandoned(proposal(2, 2))).await.promise.is_some(), "a different proposal");
+        assert_eq!(ask(&server, abandoned(proposal(1, 2))).await.promise, None);
+        let server = crash(server, &dir);
+        assert!(promises(&server, proposal(2, 3)).await);
     }
 
     #[tokio::test]
-    async fn nothing_is_promised_before_the_seeds_were_asked_or_beside_a_running_cluster() {
-        let dir = folder();
-        let node = Bootstrap::open("c".into(), member(1), 1, test_store(&dir)).expect("it can be read");
-        assert!(!promises(&node, proposal(1, 2)).await);
-        node.asked_around(true);
+    async fn nothing_is_promised_before_asking_the_seeds_or_after_seeing_a_cluster() {
+        let dir = temp_dir();
+        let server = Bootstrap::open("c".into(), member(1), 1, test_store(&dir)).expect("a valid store");
+        assert!(!promises(&server, proposal(1, 2)).await);
+        server.asked_around(true);
         // The cluster stops responding, but may still be serving behind a partition.
-        node.asked_around(false);
-        let refused = ask(&node, Some(proposal(1, 2))).await;
-        assert_eq!((refused.promise, refused.knows_cluster), (None, true));
+        server.asked_around(false);
+        let rejected = ask(&server, Some(proposal(1, 2))).await;
+        assert_eq!((rejected.promise, rejected.knows_cluster), (None, true));
     }
 
     #[tokio::test]
-    async fn what_is_abandoned_stays_abandoned() {
-        let dir = folder();
-        let node = start(&dir);
-        assert!(promises(&node, proposal(1, 1)).await);
-        node.abandon(&proposal(1, 1)).await.expect("the disk is well");
-        assert_eq!(node.standing_promise(), None);
-        let node = crash(node, &dir);
-        assert_eq!(node.standing_promise(), None);
-        assert_eq!(ask(&node, None).await.abandoned, [vec![1u8; 16]]);
+    async fn an_abandoned_proposal_stays_abandoned_after_a_crash() {
+        let dir = temp_dir();
+        let server = start(&dir);
+        assert!(promises(&server, proposal(1, 1)).await);
+        server.abandon(&proposal(1, 1)).await.expect("no disk error");
+        assert_eq!(server.active_promise(), None);
+        let server = crash(server, &dir);
+        assert_eq!(server.active_promise(), None);
+        assert_eq!(ask(&server, None).await.abandoned, [vec![1u8; 16]]);
     }
 
     #[tokio::test]
-    async fn a_cluster_is_joined_by_its_first_message_only_if_it_was_promised_to_another() {
-        let dir = folder();
-        let node = start(&dir);
-        node.contacted(ClusterId([1; 16])).await;
-        assert!(promises(&node, proposal(1, 2)).await);
-        node.contacted(ClusterId([2; 16])).await;
-        assert_eq!(node.cluster(), None);
-        node.contacted(ClusterId([1; 16])).await;
+    async fn a_raft_message_makes_a_server_a_member_only_if_it_promised_a_peer_to_join() {
+        let dir = temp_dir();
+        let server = start(&dir);
+        server.contacted(ClusterId([1; 16])).await;
+        assert!(promises(&server, proposal(1, 2)).await);
+        server.contacted(ClusterId([2; 16])).await;
+        assert_eq!(server.cluster(), None);
+        server.contacted(ClusterId([1; 16])).await;
         // The cluster id is stored by the time a waiter is notified.
-        node.changed.notified().await;
-        assert_eq!(node.cluster(), Some(ClusterId([1; 16])));
-        let node = crash(node, &dir);
-        assert_eq!(node.cluster(), Some(ClusterId([1; 16])));
-        let refused = ask(&node, Some(proposal(2, 3))).await;
-        assert_eq!((refused.promise, &refused.cluster_id[..]), (Some(proposal(1, 2)), &[1; 16][..]));
-        assert!(promises(&node, proposal(1, 2)).await, "the maker asks again after a crash");
-        node.let_go(&proposal(1, 2)).await.expect("the disk is well");
-        assert!(node.standing_promise().is_some(), "a member's promise stands for ever");
+        server.changed.notified().await;
+        assert_eq!(server.cluster(), Some(ClusterId([1; 16])));
+        let server = crash(server, &dir);
+        assert_eq!(server.cluster(), Some(ClusterId([1; 16])));
+        let rejected = ask(&server, Some(proposal(2, 3))).await;
+        assert_eq!((rejected.promise, &rejected.cluster_id[..]), (Some(proposal(1, 2)), &[1; 16][..]));
+        assert!(promises(&server, proposal(1, 2)).await, "the proposer retries after a crash");
+        server.drop_promise(&proposal(1, 2)).await.expect("no disk error");
+        assert!(server.active_promise().is_some(), "a member's promise stays active forever");
 
-        let dir = folder();
-        let maker = start(&dir);
-        assert!(promises(&maker, proposal(1, 1)).await);
-        maker.contacted(ClusterId([1; 16])).await;
-        assert_eq!(maker.cluster(), None, "a maker founds its cluster when it holds every promise");
+        let dir = temp_dir();
+        let proposer = start(&dir);
+        assert!(promises(&proposer, proposal(1, 1)).await);
+        proposer.contacted(ClusterId([1; 16])).await;
+        assert_eq!(proposer.cluster(), None, "a proposer needs every promise first");
     }
 
     #[tokio::test]
-    async fn a_maker_that_crashes_right_after_founding_still_initialises() {
-        let dir = folder();
-        let maker = start(&dir);
-        assert!(promises(&maker, proposal(1, 1)).await);
-        maker.belong_to(ClusterId([1; 16])).await.expect("the disk is well");
-        let maker = crash(maker, &dir);
-        let cluster = maker.cluster().expect("it is on disk");
-        let members = maker.initialises(cluster).expect("it may have come just before the first entry");
+    async fn a_proposer_that_crashes_after_storing_the_cluster_id_still_initializes_raft() {
+        let dir = temp_dir();
+        let proposer = start(&dir);
+        assert!(promises(&proposer, proposal(1, 1)).await);
+        proposer.belong_to(ClusterId([1; 16])).await.expect("no disk error");
+        let proposer = crash(proposer, &dir);
+        let cluster = proposer.cluster().expect("it is on disk");
+        let members = proposer.initial_members(cluster).expect("the proposal is on disk");
         assert_eq!(members.into_keys().collect::<Vec<_>>(), [1, 2, 3]);
     }
 }

@@ -1,13 +1,13 @@
-//! Searches for an existing cluster, and bootstraps a new one if there is none. Each round contacts every seed once (`ask.rs`),
-//! and `promise.rs` persists the resulting decisions. The parent module describes the protocol.
+//! Searches for an existing cluster, and bootstraps a new one if there is none. Each round contacts every seed once
+//! (`discovery.rs`), and `promise.rs` persists the resulting decisions. The parent module describes the protocol.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use raftlock_proto::peer::{HelloReply, Proposal};
 
-use super::ask::{ANSWER_LIMIT, MemberSeen, Seen, hello};
-use super::{Bootstrap, BootstrapPlan, Founded, maker, wire_member};
+use super::discovery::{RESPONSE_LIMIT, MemberSeen, Seen, hello};
+use super::{Bootstrap, BootstrapPlan, BootstrapOutcome, proposer_of, wire_member};
 use crate::peers::identity::ClusterId;
 use crate::peers::links::PeerLinks;
 use crate::raft::{RaftHandle, random_u64};
@@ -18,7 +18,7 @@ use crate::system::clock::Clock;
 pub(super) const ASK_EVERY: Duration = Duration::from_millis(250);
 
 /// How often a server that is waiting for a cluster logs the reason.
-const SAY_EVERY: Duration = Duration::from_secs(5);
+const LOG_EVERY: Duration = Duration::from_secs(5);
 
 /// The number of rounds after which a proposal is abandoned: at least ten seconds. A server that fails permanently before it
 /// promises therefore cannot block the others.
@@ -31,14 +31,14 @@ impl Bootstrap {
         plan: &BootstrapPlan,
         links: &PeerLinks,
         clock: &dyn Clock,
-    ) -> Result<Founded, StoreError> {
-        let mut say = tokio::time::interval(SAY_EVERY);
-        say.reset();
+    ) -> Result<BootstrapOutcome, StoreError> {
+        let mut log_timer = tokio::time::interval(LOG_EVERY);
+        log_timer.reset();
         let (mut began, mut rounds) = (clock.monotonic(), 0);
         self.waits_for(plan.grant_after, None);
         loop {
             if let Some(cluster) = self.cluster() {
-                return Ok(Founded { cluster, initialise: self.initialises(cluster) });
+                return Ok(BootstrapOutcome { cluster, initial_members: self.initial_members(cluster) });
             }
             let mut seen = self.ask(plan, links).await;
             let lost = if plan.grant_after.is_zero() { None } else { seen.leave_out_lost_cluster() };
@@ -55,7 +55,7 @@ impl Bootstrap {
                 biased;
                 () = self.changed.notified() => {}
                 () = tokio::time::sleep(ASK_EVERY) => {}
-                _ = say.tick() => self.say_what_is_missing(plan, &seen),
+                _ = log_timer.tick() => self.log_wait_reason(plan, &seen),
             }
         }
     }
@@ -72,9 +72,9 @@ impl Bootstrap {
         let Some(promise) = seen.promise.as_ref().filter(|promise| promise.proposer != self.me().0) else {
             return Ok(());
         };
-        let lists_a_founder =
-            |member: &&MemberSeen| promise.members.iter().any(|founder| member.ids.contains(&founder.id));
-        let elsewhere = seen.members.iter().find(lists_a_founder);
+        let lists_a_proposed_member =
+            |member: &&MemberSeen| promise.members.iter().any(|proposed| member.ids.contains(&proposed.id));
+        let elsewhere = seen.members.iter().find(lists_a_proposed_member);
         if let Some(member) = elsewhere {
             tracing::info!(
                 member = member.name, cluster = %member.cluster,
@@ -82,7 +82,7 @@ impl Bootstrap {
             );
         }
         if elsewhere.is_some() || seen.is_abandoned {
-            self.let_go(promise).await?;
+            self.drop_promise(promise).await?;
         }
         Ok(())
     }
@@ -95,13 +95,13 @@ impl Bootstrap {
         seen: &Seen,
         rounds: &mut u32,
     ) -> Result<(), StoreError> {
-        if self.standing_promise().is_none()
+        if self.active_promise().is_none()
             && let Some(proposal) = self.proposal(plan, seen)
         {
             *rounds = 0;
             self.promise(proposal).await?;
         }
-        let ours = self.standing_promise().filter(|promise| promise.proposer == self.me().0);
+        let ours = self.active_promise().filter(|promise| promise.proposer == self.me().0);
         let Some(proposal) = ours else { return Ok(()) };
         *rounds += 1;
         let round = match seen.members.first() {
@@ -110,7 +110,7 @@ impl Bootstrap {
         };
         let why = match round {
             Round::All => {
-                let cluster = ClusterId::from_slice(&proposal.cluster_id).expect("this node made it");
+                let cluster = ClusterId::from_slice(&proposal.cluster_id).expect("this server created it");
                 return self.belong_to(cluster).await;
             }
             Round::NotYet if *rounds < ROUNDS_MAX => return Ok(()),
@@ -128,9 +128,9 @@ impl Bootstrap {
     /// the smallest (name, storage id) among them.
     fn proposal(&self, plan: &BootstrapPlan, seen: &Seen) -> Option<Proposal> {
         let expect = plan.expect?;
-        let (me, node) = self.me();
+        let (me, server) = self.me();
         let mut pristine = seen.pristine.clone();
-        pristine.insert((node.name.clone(), *me), node.clone());
+        pristine.insert((server.name.clone(), *me), server.clone());
         let smallest_is_me = pristine.keys().next().is_some_and(|(_, id)| id == me);
         let is_cluster_known = !seen.members.is_empty() || !seen.knowing.is_empty() || self.knows_cluster();
         if is_cluster_known || !smallest_is_me || pristine.len() < expect || !seen.is_majority(expect) {
@@ -141,7 +141,7 @@ impl Bootstrap {
             cluster_name: self.cluster_name.clone(),
             cluster_id: [random_u64().to_be_bytes(), random_u64().to_be_bytes()].concat().into(),
             proposer: *me,
-            members: members.map(|((_, id), node)| wire_member(&(id, node))).collect(),
+            members: members.map(|((_, id), server)| wire_member(&(id, server))).collect(),
         })
     }
 
@@ -152,11 +152,11 @@ impl Bootstrap {
             others.map(|member| (member.id, member.node.clone().unwrap_or_default())).collect();
         let replies = others
             .iter()
-            .map(|(_, node)| hello(links, &node.peer_address, Some(proposal.clone()), ANSWER_LIMIT));
+            .map(|(_, server)| hello(links, &server.peer_address, Some(proposal.clone()), RESPONSE_LIMIT));
         let replies = join_all(replies).await;
         let mut all = true;
-        for ((id, node), reply) in others.iter().zip(replies) {
-            let name = &node.name;
+        for ((id, server), reply) in others.iter().zip(replies) {
+            let name = &server.name;
             match reply {
                 Ok(reply) if reply.me.as_ref().is_none_or(|me| me.id != *id) => {
                     return Round::Hopeless(format!("{name} has lost its data directory"));
@@ -180,35 +180,35 @@ impl Bootstrap {
     /// none does, the cluster has never acknowledged anything.
     pub async fn report_unheard(&self, raft: &RaftHandle) {
         loop {
-            tokio::time::sleep(SAY_EVERY).await;
+            tokio::time::sleep(LOG_EVERY).await;
             if !raft.positions().members.is_empty() {
                 return;
             }
             let Some(promise) = self.promise_to_another() else { return };
-            let maker = maker(&promise).name;
+            let proposer = proposer_of(&promise).name;
             tracing::warn!(
-                maker,
-                "{maker} bootstrapped this server's cluster, but this server has not heard from the \
-                 cluster since. If {maker} is permanently gone and this persists with all other servers \
+                maker = proposer,
+                "{proposer} bootstrapped this server's cluster, but this server has not heard from the \
+                 cluster since. If {proposer} is permanently gone and this persists with all other servers \
                  running, stop this server and empty its data directory"
             );
         }
     }
 
-    fn say_what_is_missing(&self, plan: &BootstrapPlan, seen: &Seen) {
+    fn log_wait_reason(&self, plan: &BootstrapPlan, seen: &Seen) {
         if let Some(promise) = self.promise_to_another() {
-            let maker = maker(&promise).name;
-            if seen.maker_is_gone {
+            let proposer = proposer_of(&promise).name;
+            if seen.proposer_is_gone {
                 tracing::warn!(
-                    maker,
-                    "this server agreed to join the cluster that {maker} was bootstrapping, but {maker} \
+                    maker = proposer,
+                    "this server agreed to join the cluster that {proposer} was bootstrapping, but {proposer} \
                      has lost its data directory: stop this server and empty its data directory"
                 );
             } else {
                 tracing::info!(
-                    maker,
-                    "waiting for {maker} to bootstrap the cluster that this server agreed to join. If \
-                     {maker} is permanently gone, stop this server and empty its data directory"
+                    maker = proposer,
+                    "waiting for {proposer} to bootstrap the cluster that this server agreed to join. If \
+                     {proposer} is permanently gone, stop this server and empty its data directory"
                 );
             }
         } else if let Some(member) = seen.members.first() {
@@ -260,7 +260,7 @@ enum Round {
 
 /// Whether `theirs` takes precedence over `ours`, because its proposer has the smaller (name, storage id).
 fn yields_to(theirs: &Proposal, ours: &Proposal) -> bool {
-    let key = |proposal: &Proposal| (maker(proposal).name, proposal.proposer);
+    let key = |proposal: &Proposal| (proposer_of(proposal).name, proposal.proposer);
     key(ours) > key(theirs)
 }
 
@@ -284,22 +284,22 @@ mod tests {
     use crate::system::clock::SystemClock;
 
     /// A server that runs only the bootstrap protocol: it has a store and a peer port, but no Raft.
-    struct Founder {
-        founding: Arc<Bootstrap>,
+    struct TestServer {
+        bootstrap: Arc<Bootstrap>,
         _dir: tempfile::TempDir,
         port: JoinSet<()>,
     }
 
-    impl Founder {
-        async fn start(name: &str, id: u64, address: &str) -> Founder {
-            let dir = tempfile::tempdir().expect("a temporary folder");
+    impl TestServer {
+        async fn start(name: &str, id: u64, address: &str) -> TestServer {
+            let dir = tempfile::tempdir().expect("a temporary directory");
             let store = test_store(&dir);
             let listener = TcpNet.listen(address).await.expect("a port");
             let peer_address = listener.address();
             let member = Member { name: name.into(), peer_address, ..Member::default() };
-            let founding = Bootstrap::open("c".into(), (id, member), id, store).expect("an empty store");
+            let bootstrap = Bootstrap::open("c".into(), (id, member), id, store).expect("an empty store");
             let routes =
-                tonic::service::Routes::new(PeerServer::new(PeerService::new(founding.clone(), None)));
+                tonic::service::Routes::new(PeerServer::new(PeerService::new(bootstrap.clone(), None)));
             let mut port = JoinSet::new();
             let listener = (listener, crate::api::ports::connection_limits::Gate::peers());
             let threads = crate::api::ports::port_threads::PortThreads::new(&[]);
@@ -310,11 +310,11 @@ mod tests {
                 threads,
                 CancellationToken::new(),
             ));
-            Founder { founding, _dir: dir, port }
+            TestServer { bootstrap, _dir: dir, port }
         }
 
         fn address(&self) -> String {
-            self.founding.me().1.peer_address.clone()
+            self.bootstrap.me().1.peer_address.clone()
         }
 
         /// Stops the server and frees its port.
@@ -323,46 +323,46 @@ mod tests {
         }
 
         /// Marks the server as having contacted its seeds without finding a cluster.
-        fn asked(self) -> Founder {
-            self.founding.asked_around(false);
+        fn asked(self) -> TestServer {
+            self.bootstrap.asked_around(false);
             self
         }
 
-        fn proposal(&self, cluster: u8, with: &[&Founder]) -> Proposal {
-            let others = with.iter().map(|other| wire_member(other.founding.me()));
+        fn proposal(&self, cluster: u8, with: &[&TestServer]) -> Proposal {
+            let others = with.iter().map(|other| wire_member(other.bootstrap.me()));
             Proposal {
                 cluster_name: "c".into(),
                 cluster_id: vec![cluster; 16].into(),
-                proposer: self.founding.me().0,
-                members: others.chain([wire_member(self.founding.me())]).collect(),
+                proposer: self.bootstrap.me().0,
+                members: others.chain([wire_member(self.bootstrap.me())]).collect(),
             }
         }
 
         async fn promises(&self, proposal: &Proposal) {
-            self.founding.promise(proposal.clone()).await.expect("the disk is well");
-            assert_eq!(self.founding.standing_promise().as_ref(), Some(proposal));
+            self.bootstrap.promise(proposal.clone()).await.expect("no disk error");
+            assert_eq!(self.bootstrap.active_promise().as_ref(), Some(proposal));
         }
 
         /// Runs the search until `done` returns true.
-        async fn search(&self, seeds: &[&Founder], expect: usize, done: impl Fn(&Bootstrap) -> bool) {
+        async fn search(&self, seeds: &[&TestServer], expect: usize, done: impl Fn(&Bootstrap) -> bool) {
             let seeds = seeds.iter().map(|seed| seed.address()).collect();
             let plan = BootstrapPlan { seeds, expect: Some(expect), ..Default::default() };
             let links = links();
             let search = async {
                 // Poll `done` concurrently, because the search itself may never finish.
                 let clock = SystemClock::shared();
-                let found = self.founding.find(&plan, &links, &*clock);
+                let found = self.bootstrap.find(&plan, &links, &*clock);
                 tokio::select! {
                     _ = found => {}
                     () = async {
-                        while !done(&self.founding) {
+                        while !done(&self.bootstrap) {
                             tokio::time::sleep(Duration::from_millis(5)).await;
                         }
                     } => {}
                 }
             };
             soon("the search ends", search).await;
-            assert!(done(&self.founding), "it found {:?}", self.founding.cluster());
+            assert!(done(&self.bootstrap), "it found {:?}", self.bootstrap.cluster());
         }
     }
 
@@ -374,123 +374,123 @@ mod tests {
         ClusterId([byte; 16])
     }
 
-    async fn three() -> [Founder; 3] {
-        let start = async |name, id| Founder::start(name, id, "127.0.0.1:0").await.asked();
+    async fn three() -> [TestServer; 3] {
+        let start = async |name, id| TestServer::start(name, id, "127.0.0.1:0").await.asked();
         [start("a", 1).await, start("b", 2).await, start("c", 3).await]
     }
 
     #[tokio::test]
-    async fn in_place_of_a_lost_cluster_a_new_one_begins_when_its_last_server_is_gone_and_its_leases_are_over()
+    async fn a_lost_cluster_is_replaced_after_its_last_server_stops_and_its_leases_expire()
      {
         const LEASES: Duration = Duration::from_secs(1);
-        let start = async |name, id| Founder::start(name, id, "127.0.0.1:0").await;
+        let start = async |name, id| TestServer::start(name, id, "127.0.0.1:0").await;
         let [one, other, lost] = [start("a", 1).await, start("b", 2).await, start("c", 3).await];
-        lost.founding.belong_to(cluster(9)).await.expect("the disk is well");
+        lost.bootstrap.belong_to(cluster(9)).await.expect("no disk error");
         let plan = BootstrapPlan {
-            seeds: [&one, &other, &lost].map(Founder::address).to_vec(),
+            seeds: [&one, &other, &lost].map(TestServer::address).to_vec(),
             expect: Some(2),
             grant_after: LEASES,
         };
         let (links, clock) = (links(), SystemClock::shared());
-        let founded = async {
-            let found = [&one, &other].map(|node| node.founding.find(&plan, &links, &*clock));
-            let found = soon("they found one", join_all(found)).await;
-            found.into_iter().map(|founded| founded.expect("the disk is well").cluster).collect::<Vec<_>>()
+        let bootstrapped = async {
+            let found = [&one, &other].map(|server| server.bootstrap.find(&plan, &links, &*clock));
+            let found = soon("they bootstrap a cluster", join_all(found)).await;
+            found.into_iter().map(|outcome| outcome.expect("no disk error").cluster).collect::<Vec<_>>()
         };
         let gone = async {
             tokio::time::sleep(2 * LEASES).await;
-            assert_eq!([&one, &other].map(|node| node.founding.cluster()), [None; 2], "they do not join it");
+            assert_eq!([&one, &other].map(|server| server.bootstrap.cluster()), [None; 2], "they do not join it");
             let gone = clock.monotonic();
             lost.end().await;
             gone
         };
-        let (clusters, gone) = tokio::join!(founded, gone);
+        let (clusters, gone) = tokio::join!(bootstrapped, gone);
         assert!(clock.monotonic() - gone >= LEASES);
         assert!(clusters[0] == clusters[1] && clusters[0] != cluster(9), "{clusters:?}");
     }
 
     #[tokio::test]
-    async fn a_maker_gives_up_when_one_that_it_asked_belongs_to_another_cluster() {
-        let maker = Founder::start("a", 1, "127.0.0.1:0").await.asked();
-        let member = Founder::start("b", 2, "127.0.0.1:0").await;
-        let free = Founder::start("c", 3, "127.0.0.1:0").await.asked();
-        let proposal = maker.proposal(1, &[&member, &free]);
-        maker.promises(&proposal).await;
+    async fn a_proposer_gives_up_when_a_proposed_member_belongs_to_another_cluster() {
+        let proposer = TestServer::start("a", 1, "127.0.0.1:0").await.asked();
+        let member = TestServer::start("b", 2, "127.0.0.1:0").await;
+        let free = TestServer::start("c", 3, "127.0.0.1:0").await.asked();
+        let proposal = proposer.proposal(1, &[&member, &free]);
+        proposer.promises(&proposal).await;
         free.promises(&proposal).await;
-        member.founding.belong_to(cluster(9)).await.expect("the disk is well");
+        member.bootstrap.belong_to(cluster(9)).await.expect("no disk error");
         // The conflict shows both in a single round of promise requests and in the full search.
-        let round = maker.founding.ask_for_promises(&proposal, &links()).await;
+        let round = proposer.bootstrap.ask_for_promises(&proposal, &links()).await;
         assert!(matches!(round, Round::Hopeless(_)));
-        maker.search(&[&maker, &free], 3, |node| node.standing_promise().is_none()).await;
-        free.search(&[], 3, |node| node.standing_promise().is_none()).await;
+        proposer.search(&[&proposer, &free], 3, |server| server.active_promise().is_none()).await;
+        free.search(&[], 3, |server| server.active_promise().is_none()).await;
     }
 
     #[tokio::test]
-    async fn a_maker_gives_up_when_one_that_it_asked_has_lost_its_disk() {
-        let maker = Founder::start("a", 1, "127.0.0.1:0").await.asked();
-        let before = Founder::start("b", 2, "127.0.0.1:0").await.asked();
-        let proposal = maker.proposal(1, &[&before]);
-        maker.promises(&proposal).await;
+    async fn a_proposer_gives_up_when_a_proposed_member_has_lost_its_disk() {
+        let proposer = TestServer::start("a", 1, "127.0.0.1:0").await.asked();
+        let before = TestServer::start("b", 2, "127.0.0.1:0").await.asked();
+        let proposal = proposer.proposal(1, &[&before]);
+        proposer.promises(&proposal).await;
         before.promises(&proposal).await;
         let address = before.address();
         before.end().await;
-        let wiped = Founder::start("b", 22, &address).await.asked();
+        let wiped = TestServer::start("b", 22, &address).await.asked();
         // The first round detects this, without waiting for the proposal to time out.
-        let round = maker.founding.ask_for_promises(&proposal, &links()).await;
+        let round = proposer.bootstrap.ask_for_promises(&proposal, &links()).await;
         assert!(matches!(round, Round::Hopeless(_)));
-        maker.search(&[&maker, &wiped], 2, |node| node.cluster().is_some()).await;
-        let hello = maker.founding.hello(None, Vec::new(), false).await.expect("the disk is well");
+        proposer.search(&[&proposer, &wiped], 2, |server| server.cluster().is_some()).await;
+        let hello = proposer.bootstrap.hello(None, Vec::new(), false).await.expect("no disk error");
         assert_eq!(hello.abandoned, [proposal.cluster_id]);
-        let cluster = maker.founding.cluster().expect("founded");
-        let members = maker.founding.initialises(cluster).expect("it is the maker");
+        let cluster = proposer.bootstrap.cluster().expect("bootstrapped");
+        let members = proposer.bootstrap.initial_members(cluster).expect("it is the proposer");
         assert_eq!(members.into_keys().collect::<Vec<_>>(), [1, 22]);
     }
 
     #[tokio::test]
-    async fn a_promise_is_void_once_its_maker_and_nobody_else_has_abandoned_the_proposal() {
-        let [maker, one, other] = three().await;
-        let proposal = maker.proposal(1, &[&one, &other]);
+    async fn only_the_proposer_can_void_a_promise_by_abandoning_the_proposal() {
+        let [proposer, one, other] = three().await;
+        let proposal = proposer.proposal(1, &[&one, &other]);
         one.promises(&proposal).await;
-        other.founding.abandon(&proposal).await.expect("the disk is well");
+        other.bootstrap.abandon(&proposal).await.expect("no disk error");
         let plan = BootstrapPlan { seeds: Vec::new(), expect: None, ..Default::default() };
-        let seen = one.founding.ask(&plan, &links()).await;
-        one.founding.learn(&seen).await.expect("the disk is well");
-        assert_eq!(one.founding.standing_promise().as_ref(), Some(&proposal));
-        maker.founding.abandon(&proposal).await.expect("the disk is well");
-        one.search(&[], 3, |node| node.standing_promise().is_none()).await;
+        let seen = one.bootstrap.ask(&plan, &links()).await;
+        one.bootstrap.learn(&seen).await.expect("no disk error");
+        assert_eq!(one.bootstrap.active_promise().as_ref(), Some(&proposal));
+        proposer.bootstrap.abandon(&proposal).await.expect("no disk error");
+        one.search(&[], 3, |server| server.active_promise().is_none()).await;
     }
 
     #[tokio::test]
-    async fn a_promise_is_void_once_a_founder_belongs_to_another_cluster() {
-        let [maker, one, other] = three().await;
-        let proposal = maker.proposal(1, &[&one, &other]);
+    async fn a_promise_is_void_once_a_proposed_member_belongs_to_another_cluster() {
+        let [proposer, one, other] = three().await;
+        let proposal = proposer.proposal(1, &[&one, &other]);
         one.promises(&proposal).await;
-        other.founding.belong_to(cluster(9)).await.expect("the disk is well");
-        maker.end().await; // permanently, so it never reports the proposal as abandoned
-        one.search(&[], 3, |node| node.standing_promise().is_none()).await;
-        one.search(&[&other], 3, |node| node.cluster() == Some(cluster(9))).await;
+        other.bootstrap.belong_to(cluster(9)).await.expect("no disk error");
+        proposer.end().await; // permanently, so it never reports the proposal as abandoned
+        one.search(&[], 3, |server| server.active_promise().is_none()).await;
+        one.search(&[&other], 3, |server| server.cluster() == Some(cluster(9))).await;
     }
 
     #[tokio::test]
-    async fn a_node_that_is_listed_belongs_to_that_cluster() {
-        let one = Founder::start("b", 2, "127.0.0.1:0").await.asked();
+    async fn a_server_joins_the_cluster_whose_membership_lists_it() {
+        let one = TestServer::start("b", 2, "127.0.0.1:0").await.asked();
         let listed = BTreeSet::from([2, 5]);
         let member = MemberSeen { name: "a".into(), cluster: cluster(9), ids: listed, serves: true };
         let seen = Seen { members: vec![member], ..Seen::default() };
-        one.founding.learn(&seen).await.expect("the disk is well");
-        assert_eq!(one.founding.cluster(), Some(cluster(9)));
+        one.bootstrap.learn(&seen).await.expect("no disk error");
+        assert_eq!(one.bootstrap.cluster(), Some(cluster(9)));
     }
 
     #[tokio::test]
-    async fn a_promise_is_kept_when_its_founder_exists() {
-        let maker = Founder::start("a", 1, "127.0.0.1:0").await.asked();
-        let one = Founder::start("b", 2, "127.0.0.1:0").await.asked();
-        let proposal = maker.proposal(1, &[&one]);
-        maker.promises(&proposal).await;
+    async fn a_server_joins_the_promised_cluster_once_the_proposer_has_created_it() {
+        let proposer = TestServer::start("a", 1, "127.0.0.1:0").await.asked();
+        let one = TestServer::start("b", 2, "127.0.0.1:0").await.asked();
+        let proposal = proposer.proposal(1, &[&one]);
+        proposer.promises(&proposal).await;
         one.promises(&proposal).await;
-        maker.founding.belong_to(cluster(1)).await.expect("the disk is well");
+        proposer.bootstrap.belong_to(cluster(1)).await.expect("no disk error");
         // No Raft message has arrived yet, and the proposer is not even a seed.
-        one.search(&[], 2, |node| node.cluster() == Some(cluster(1))).await;
+        one.search(&[], 2, |server| server.cluster() == Some(cluster(1))).await;
     }
 
     /// TCP in which a name resolves to several addresses, like the DNS name of a service with several servers.
@@ -512,27 +512,27 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nodes_that_have_one_name_between_them_found_a_cluster() {
-        let maker = Founder::start("a", 1, "127.0.0.1:0").await;
+    async fn servers_behind_one_dns_name_bootstrap_a_cluster() {
+        let proposer = TestServer::start("a", 1, "127.0.0.1:0").await;
         let (one, other) = (
-            Founder::start("b", 2, "127.0.0.1:0").await.asked(),
-            Founder::start("c", 3, "127.0.0.1:0").await.asked(),
+            TestServer::start("b", 2, "127.0.0.1:0").await.asked(),
+            TestServer::start("c", 3, "127.0.0.1:0").await.asked(),
         );
         // A black hole, which accepts connections and never responds.
         let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let silent = silent.local_addr().map(|at| at.to_string()).expect("it is bound");
-        let addresses = vec![silent, maker.address(), one.address(), other.address()];
+        let addresses = vec![silent, proposer.address(), one.address(), other.address()];
         let plan = BootstrapPlan { seeds: vec!["all:1".to_owned()], expect: Some(3), ..Default::default() };
         let links = PeerLinks::new(Arc::new(OneName(addresses)), Duration::from_secs(1));
         let found =
-            soon("it finds the others", maker.founding.find(&plan, &links, &*SystemClock::shared())).await;
-        let founded = found.expect("the disk is well");
-        assert_eq!(founded.initialise.map(|members| members.into_keys().collect()), Some(vec![1, 2, 3]));
+            soon("it finds the others", proposer.bootstrap.find(&plan, &links, &*SystemClock::shared())).await;
+        let outcome = found.expect("no disk error");
+        assert_eq!(outcome.initial_members.map(|members| members.into_keys().collect()), Some(vec![1, 2, 3]));
     }
 
     #[tokio::test]
-    async fn nobody_proposes_with_less_than_a_majority_or_beside_a_cluster() {
-        let me = Founder::start("a", 1, "127.0.0.1:0").await.asked();
+    async fn a_server_does_not_propose_without_a_majority_or_if_a_cluster_is_known() {
+        let me = TestServer::start("a", 1, "127.0.0.1:0").await.asked();
         let plan = |seeds: usize, expect| BootstrapPlan {
             seeds: (0..seeds).map(|at| format!("n{at}:1")).collect(),
             expect: Some(expect),
@@ -548,7 +548,7 @@ mod tests {
         };
         let proposes = |plan: BootstrapPlan, seen: Seen| {
             let seeds = plan.seeds.len();
-            me.founding.proposal(&plan, &Seen { seeds, ..seen }).is_some()
+            me.bootstrap.proposal(&plan, &Seen { seeds, ..seen }).is_some()
         };
         assert!(proposes(plan(3, 2), pristine(&["b", "c"])));
         assert!(proposes(plan(5, 3), pristine(&["b", "c"])), "silent seeds are no obstacle");
@@ -559,7 +559,7 @@ mod tests {
         assert!(!proposes(plan(3, 2), outside));
         assert!(!proposes(plan(4, 2), pristine(&["b"])));
         assert!(!proposes(plan(3, 2), Seen { knowing: vec!["b".into()], ..pristine(&["b"]) }));
-        me.founding.asked_around(true);
+        me.bootstrap.asked_around(true);
         assert!(!proposes(plan(3, 2), pristine(&["b"])), "a cluster was running");
     }
 }

@@ -1,15 +1,15 @@
 //! The entries that the only member of a cluster commits before it serves: a floor for fencing tokens and, when it takes over
 //! after a split brain, the time that it has waited.
 //!
-//! `alone.rs` decides when the server may serve. No requests or new members are accepted during these steps, so no grant precedes
-//! the floor, and no older server joins while the state machine version is being upgraded. The record of the split brain is
-//! erased last, so after a crash at any step the takeover runs again.
+//! `sole_member.rs` decides when the server may serve. No requests or new members are accepted during these steps, so no grant
+//! precedes the floor, and no older server joins while the state machine version is being upgraded. The record of the split brain
+//! is erased last, so after a crash at any step the takeover runs again.
 
 use std::time::Duration;
 
 use lock_table::{Batch, RULES_OF_TOKEN_FLOOR, Token};
 
-use super::alone::Start;
+use super::sole_member::Start;
 use super::{Bootstrap, BootstrapPlan};
 use crate::peers::links::PeerLinks;
 use crate::proposer::{next_serving_term, token_floor};
@@ -30,7 +30,7 @@ impl Bootstrap {
         // False only where `Environment::rules` simulates an older server.
         let has_floor = self.me().1.rules >= RULES_OF_TOKEN_FLOOR;
         let grant_after = if has_floor { plan.grant_after } else { Duration::ZERO };
-        match self.give_way(&plan.seeds, grant_after, links).await? {
+        match self.wait_until_may_serve(&plan.seeds, grant_after, links).await? {
             Start::Ordinary if has_floor && token_floor > 0 => {
                 raise_floor(raft, Token::new(token_floor)).await
             }
@@ -59,8 +59,8 @@ async fn raise_floor(raft: &RaftHandle, floor: Token) {
     }
 }
 
-/// Adds the wait to cluster time, which has stalled since this server last served. Otherwise a retried `Lock` would find a hold from before
-/// the split brain, whose fencing token may be below the other cluster's.
+/// Adds the wait to cluster time, which has stalled since this server last served. Otherwise a retried `Lock` would find a hold
+/// from before the split brain, whose fencing token may be below the other cluster's.
 async fn expire_own_leases(raft: &RaftHandle, waited: Duration) {
     let machine = raft.machine();
     lead(raft).await;

@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wiped_node_and_its_old_self_are_told_apart_by_who_is_alive() {
+    fn two_members_with_the_same_name_are_distinguished_by_liveness() {
         let membership = membership(&[(11, "a"), (12, "b"), (13, "b")]);
         let pair = find_pair(&membership, "b", "b", |id| id == 13).expect("one is dead, one alive");
         assert_eq!((pair.0.0, pair.1.0), (12, 13));
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_joiner_with_a_bad_name_or_address_is_refused() {
+    fn a_joining_server_with_an_invalid_name_is_rejected() {
         let good = membership(&[(1, "a")]).members[&1].clone();
         assert_eq!(check_member(&good), Ok(()));
         for bad in ["", "a\nb", &"x".repeat(256)] {

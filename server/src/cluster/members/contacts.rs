@@ -62,7 +62,7 @@ impl Contacts {
     }
 
     /// Records that a member has just responded.
-    pub fn answered(&mut self, id: u64, last_log: u64, round_trip: Duration) {
+    pub fn responded(&mut self, id: u64, last_log: u64, round_trip: Duration) {
         if let Some(contact) = self.members.get_mut(&id) {
             (contact.at, contact.last_log) = (self.now, Some(last_log));
             contact.round_trips.record(round_trip);
@@ -96,36 +96,36 @@ mod tests {
         for ms in (from_ms..=to_ms).step_by(PING_EVERY.as_millis() as usize) {
             contacts.look(Duration::from_millis(ms), [PEER]);
         }
-        contacts.of(PEER).expect("it is looked for").liveness
+        contacts.of(PEER).expect("it is tracked").liveness
     }
 
     #[test]
-    fn a_silent_member_is_suspect_and_then_dead_and_an_answer_brings_it_back() {
+    fn a_silent_member_is_suspect_then_dead_and_alive_again_after_a_response() {
         let mut contacts = Contacts::default();
         assert_eq!(watched(&mut contacts, 0, 0), Liveness::Alive);
-        contacts.answered(PEER, 7, Duration::ZERO);
+        contacts.responded(PEER, 7, Duration::ZERO);
         assert_eq!(watched(&mut contacts, 250, 500), Liveness::Alive);
         assert_eq!(watched(&mut contacts, 750, 1_250), Liveness::Suspect);
         assert_eq!(watched(&mut contacts, 1_500, 1_500), Liveness::Dead);
-        contacts.answered(PEER, 9, Duration::ZERO);
-        let back = contacts.of(PEER).expect("it is looked for");
+        contacts.responded(PEER, 9, Duration::ZERO);
+        let back = contacts.of(PEER).expect("it is tracked");
         assert_eq!((back.liveness, back.last_log), (Liveness::Alive, Some(9)));
     }
 
     #[test]
-    fn a_frozen_observer_accuses_nobody() {
+    fn a_frozen_observer_does_not_report_members_as_dead() {
         let mut contacts = Contacts::default();
         watched(&mut contacts, 0, 0);
-        contacts.answered(PEER, 7, Duration::ZERO);
+        contacts.responded(PEER, 7, Duration::ZERO);
         contacts.look(Duration::from_secs(3_600), [PEER]);
-        assert_eq!(contacts.of(PEER).expect("it is looked for").liveness, Liveness::Alive);
+        assert_eq!(contacts.of(PEER).expect("it is tracked").liveness, Liveness::Alive);
     }
 
     #[test]
-    fn who_never_answered_dies_as_well_and_who_left_is_forgotten() {
+    fn a_member_that_never_responds_is_dead_and_a_removed_one_is_forgotten() {
         let mut contacts = Contacts::default();
         assert_eq!(watched(&mut contacts, 0, 2_000), Liveness::Dead);
-        assert_eq!(contacts.of(PEER).expect("it is looked for").last_log, None);
+        assert_eq!(contacts.of(PEER).expect("it is tracked").last_log, None);
         contacts.look(Duration::from_millis(2_250), []);
         assert_eq!(contacts.of(PEER), None);
     }

@@ -34,7 +34,7 @@ use crate::system::clock::{Clock, ticker};
 use crate::system::mutex::lock;
 
 /// How often the leader checks whether a change is due.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const CHECK_EVERY: Duration = Duration::from_millis(200);
 
 /// A member's log is near the leader's if it is at most this many entries behind.
 const NEAR_ENTRIES: u64 = 100;
@@ -110,12 +110,12 @@ impl Controller {
 
     /// Makes the automatic changes while this server leads. Never returns.
     pub async fn run(&self) {
-        let mut tick = ticker(LOOK_EVERY);
+        let mut tick = ticker(CHECK_EVERY);
         loop {
             tick.tick().await;
             lock(&self.0.recent_voters).note(&self.0.raft.membership().voters);
             let Some(serving) = self.serving() else { continue };
-            self.note_who_is_near(serving);
+            self.note_near_members(serving);
             let Ok(_turn) = self.0.turn.try_lock() else { continue };
             let membership = self.0.raft.membership();
             if !membership.settled {
@@ -124,14 +124,14 @@ impl Controller {
             match self.view(&membership).due() {
                 // If the change is rejected, the next iteration decides again.
                 Some(change) => drop(self.apply_change(serving, &membership, change).await),
-                None => drop(self.raise_rules(&membership).await),
+                None => drop(self.upgrade_version(&membership).await),
             }
         }
     }
 
     /// Upgrades the state machine version once all members have supported a newer one for a day. All must be alive, because an
     /// unreachable member may come back downgraded. The caller holds `turn`, so no older server can join in the meantime.
-    async fn raise_rules(&self, membership: &MembershipState) -> Result<(), ChangeRejected> {
+    async fn upgrade_version(&self, membership: &MembershipState) -> Result<(), ChangeRejected> {
         let used = self.0.raft.machine().read_unsynchronized(|table| table.rules());
         let Some(rules) = membership.rules().filter(|rules| *rules > used) else { return Ok(()) };
         let is_here = |id: &u64| *id == self.me() || self.liveness(*id) == Liveness::Alive;
@@ -243,7 +243,7 @@ impl Controller {
                     ChangeProgress::Done(done) => return Ok(done),
                     ChangeProgress::Blocked(obstacle) => obstacle.check_wait(began.elapsed(), limit)?,
                 }
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(CHECK_EVERY).await;
             }
         };
         tokio::time::timeout(limit, done).await.unwrap_or(Err(ChangeRejected::Unknown))
@@ -279,7 +279,8 @@ impl Controller {
     }
 
     /// If this server is to be removed, transfers the leadership and returns `NotLeader`: the next leader removes it. Otherwise
-    /// this server would have to commit its own removal, and a crash in between leaves no server that may lead (openraft issue 2091).
+    /// this server would have to commit its own removal, and a crash in between leaves no server that may lead (openraft issue
+    /// 2091).
     async fn hand_over_before_removal(
         &self,
         removed: u64,
@@ -517,7 +518,7 @@ impl Controller {
 
     /// Records whose logs are near the leader's. Starts over in each serving term, because a member's log may have been truncated
     /// since.
-    fn note_who_is_near(&self, serving: ServingTerm) {
+    fn note_near_members(&self, serving: ServingTerm) {
         let (positions, now) = (self.0.raft.positions(), self.0.clock.monotonic());
         let mut near = lock(&self.0.near);
         if near.serving != Some(serving) {

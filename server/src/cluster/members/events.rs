@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn those_who_come_and_go_are_told_once() {
+    fn joins_and_removals_are_reported_once() {
         assert_eq!(
             between([], [member(1), member(2)]),
             [MemberEvent::Joined(member(1)), MemberEvent::Joined(member(2))]
@@ -178,13 +178,13 @@ mod tests {
     }
 
     #[test]
-    fn positions_alone_are_no_event() {
+    fn a_change_of_log_position_is_not_an_event() {
         let moved = with(1, |member| (member.matched, member.lag) = (Some(7), Some(0)));
         assert_eq!(between([member(1)], [moved]), []);
     }
 
     #[tokio::test]
-    async fn a_stream_begins_with_what_is_there_and_ends_with_the_node() {
+    async fn the_stream_starts_with_the_current_members_and_closes_when_the_server_stops() {
         let (views, watched) = watch::channel(vec![member(1)]);
         let mut stream = MemberEvents::new(watched);
         assert_eq!(stream.next().await, Some(MemberEvent::Joined(member(1))));

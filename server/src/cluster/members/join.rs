@@ -16,7 +16,7 @@ use crate::raft::RaftHandle;
 use crate::store::{Store, StoreError};
 
 /// The timeout of one request. The leader responds only once the new membership is committed.
-const ANSWER_LIMIT: Duration = Duration::from_secs(12);
+const RESPONSE_LIMIT: Duration = Duration::from_secs(12);
 
 /// How long a round waits for a connection before it asks the next seed. The dial continues, for the next round.
 const DIAL_WAIT: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ const HOPS_MAX: usize = 3;
 const ASK_EVERY: Duration = Duration::from_millis(250);
 
 /// Rounds between two warnings that the server has not joined yet: at least five seconds.
-const SAY_EVERY_ROUNDS: u32 = 20;
+const LOG_EVERY_ROUNDS: u32 = 20;
 
 /// An older leader does not confirm the cluster id, so the server waits this long for its log entries before asking again. A
 /// snapshot of a large table takes seconds.
@@ -49,16 +49,16 @@ pub fn was_member(store: &Store) -> bool {
 pub async fn run(
     raft: &RaftHandle,
     links: &PeerLinks,
-    founding: &Bootstrap,
+    bootstrap: &Bootstrap,
     store: &Store,
     seeds: &[String],
 ) -> Result<(), StoreError> {
     if was_member(store) {
         return Ok(());
     }
-    let (id, member) = founding.me();
+    let (id, member) = bootstrap.me();
     let me = peer::Member { id: *id, node: Some(member.clone()) };
-    let request = JoinRequest { cluster_name: founding.cluster_name.clone(), member: Some(me) };
+    let request = JoinRequest { cluster_name: bootstrap.cluster_name.clone(), member: Some(me) };
     let others = seeds.iter().filter(|seed| **seed != member.peer_address).cloned().collect::<Vec<_>>();
     for round in 1_u32.. {
         if raft.machine().lists(*id) {
@@ -69,7 +69,7 @@ pub async fn run(
         for address in links.resolve_all(&others).await {
             match ask(links, &request, address).await {
                 // Store this without waiting for the first log entry, because the server may be removed before that arrives.
-                Ok(cluster) if cluster == founding.cluster() => {
+                Ok(cluster) if cluster == bootstrap.cluster() => {
                     return store.put_value(MEMBER, vec![1].into()).await;
                 }
                 Ok(None) => {
@@ -81,7 +81,7 @@ pub async fn run(
                 Err(because) => why = because,
             }
         }
-        if round % SAY_EVERY_ROUNDS == 0 {
+        if round % LOG_EVERY_ROUNDS == 0 {
             tracing::warn!(
                 why,
                 "this server has not been admitted to its cluster yet. If that cluster is permanently \
@@ -103,12 +103,12 @@ async fn ask(
     mut address: String,
 ) -> Result<Option<ClusterId>, String> {
     for _ in 0..HOPS_MAX {
-        let dialled = tokio::time::timeout(DIAL_WAIT, links.peer(Lane::Control, &address)).await;
-        dialled
+        let dialed = tokio::time::timeout(DIAL_WAIT, links.peer(Lane::Control, &address)).await;
+        dialed
             .map_err(|_| format!("timed out connecting to {address}"))?
             .map_err(|error| error.to_string())?;
         let request = request.clone();
-        let call = links.call(Lane::Control, &address, ANSWER_LIMIT, |mut peer| async move {
+        let call = links.call(Lane::Control, &address, RESPONSE_LIMIT, |mut peer| async move {
             peer.client.join(request).await
         });
         match call.await.map_err(|error| error.to_string())? {

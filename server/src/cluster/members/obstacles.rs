@@ -41,8 +41,9 @@ impl ChangeObstacle {
 
 /// The last two sets of voters that this server has seen.
 ///
-/// If the leader fails during a replacement, the next one finishes it but keeps the old member as a learner. The retried request then looks
-/// like one with swapped names, and only the previous voters tell them apart. After a restart they are unknown, and the retry is rejected.
+/// If the leader fails during a replacement, the next one finishes it but keeps the old member as a learner. The retried request
+/// then looks like one with swapped names, and only the previous voters tell them apart. After a restart they are unknown, and
+/// the retry is rejected.
 #[derive(Debug, Default)]
 pub struct RecentVoters {
     previous: BTreeSet<u64>,
@@ -133,7 +134,7 @@ mod tests {
 
     fn replace(old: &str, new: &str, force: bool) -> Result<Option<ChangeObstacle>, String> {
         let checked = check_replacement(&member(old), &member(new), &RecentVoters::default(), force);
-        checked.map_err(|refused| refused.to_string())
+        checked.map_err(|rejected| rejected.to_string())
     }
 
     #[test]
@@ -145,8 +146,8 @@ mod tests {
             }
         }
         let odd = KnownMember { name: "a $(b)".to_owned(), ..member("l4") };
-        let refused = check_replacement(&odd, &member("v3"), &RecentVoters::default(), false);
-        assert!(refused.expect_err("swapped").to_string().contains("`members replace n3 4`"));
+        let rejected = check_replacement(&odd, &member("v3"), &RecentVoters::default(), false);
+        assert!(rejected.expect_err("swapped").to_string().contains("`members replace n3 4`"));
     }
 
     #[test]
@@ -184,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_count_that_is_out_of_reach_says_why() {
+    fn an_unreachable_voter_count_is_explained() {
         let delay = |voters_wanted, members: &str| {
             let (members, moved) = (members.split(' ').map(member).collect(), BTreeMap::new());
             let view =

@@ -127,7 +127,7 @@ impl ClusterView {
         let voters = self.voters();
         let within_reach = odd((voters.len() + self.candidates().count()).min(self.voters_wanted));
         let next: BTreeSet<u64> = if voters.len() > self.voters_wanted {
-            self.by_worth().take(self.voters_wanted).collect()
+            self.by_preference().take(self.voters_wanted).collect()
         } else if within_reach > voters.len() {
             let candidates = self.candidates().map(|member| member.id);
             voters.iter().copied().chain(candidates).take(within_reach).collect()
@@ -138,7 +138,7 @@ impl ClusterView {
     }
 
     /// The voters in order of preference for keeping them: the leader, then live voters, then by name.
-    fn by_worth(&self) -> impl Iterator<Item = u64> {
+    fn by_preference(&self) -> impl Iterator<Item = u64> {
         let mut voters: Vec<&KnownMember> = self.members.iter().filter(|member| member.voter).collect();
         voters.sort_by_key(|member| {
             (member.id != self.me, member.dead_for.is_some(), member.name.clone(), member.id)
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn while_a_voter_is_dead_nobody_is_promoted_for_the_number() {
+    fn the_number_of_voters_is_not_adjusted_while_a_voter_is_dead() {
         assert_eq!(view(5, "v1 v2 v3! l4+ l5+").due(), None);
         assert_eq!(view(1, "v1 v2 v3!").due(), None);
     }
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_moved_is_listed_before_anything_depends_on_it() {
+    fn a_new_address_is_recorded_before_the_voters_change() {
         let moved = BTreeMap::from([(2, Member { peer_address: "new:1".to_owned(), ..Member::default() })]);
         let view = ClusterView { moved: moved.clone(), ..view(3, "v1 l2+ l3+") };
         assert_eq!(view.due(), Some(Change::Listed(moved)));
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wiped_node_takes_its_own_place_when_it_is_caught_up() {
+    fn a_wiped_server_replaces_its_former_member_once_it_is_caught_up() {
         let wiped = |text: &str| {
             let mut view = view(3, text);
             for member in &mut view.members {
@@ -252,13 +252,13 @@ mod tests {
         assert_eq!(
             wiped("v1 v3! v13"),
             None,
-            "a voter that has moved to the address of another one of its name"
+            "a voter that moved to the address of a member with the same name"
         );
         assert_eq!((voters(wiped("v1 l3! l13+")), out(wiped("v1 l3! l13+"))), (Some(vec![1]), vec![3]));
     }
 
     #[test]
-    fn the_long_dead_go_only_if_the_operator_said_so_and_only_for_an_heir() {
+    fn dead_members_are_removed_only_if_configured_and_voters_need_a_successor() {
         let patient = |text: &str| {
             let mut view = view(3, text);
             view.remove_dead_after = Some(Duration::from_secs(30));
@@ -267,13 +267,13 @@ mod tests {
         assert_eq!(view(3, "v1 v2 v3! l4+").due(), None);
         assert_eq!(voters(patient("v1 v2 v3! l4+")), Some(vec![1, 2, 4]));
         assert_eq!(out(patient("v1 v2 v3! l4+")), [3]);
-        assert_eq!(patient("v1 v2 v3!"), None, "nobody to take its place");
-        assert_eq!(patient("v1 v2 v3! l4"), None, "nobody who is caught up");
+        assert_eq!(patient("v1 v2 v3!"), None, "no successor");
+        assert_eq!(patient("v1 v2 v3! l4"), None, "no learner is caught up");
         assert_eq!(out(patient("v1 v2 v3 l4!")), [4]);
     }
 
     #[test]
-    fn who_is_removed_leaves_all_others_as_they_are_or_is_replaced() {
+    fn removing_a_voter_promotes_a_caught_up_learner_and_demotes_no_voter() {
         let without = |text: &str, id| Some(view(3, text).without(id));
         assert_eq!(voters(without("v1 v2 v3", 3)), Some(vec![1, 2]));
         assert_eq!(voters(without("v1 v2 l3", 2)), Some(vec![1]));

@@ -30,7 +30,7 @@ use crate::system::clock::{Clock, ticker};
 use crate::system::mutex::lock;
 
 /// While a member is unresponsive, its address is searched for once per this many ping rounds: every second.
-const SEARCH_EVERY_LOOKS: usize = 4;
+const SEARCH_EVERY_ROUNDS: usize = 4;
 
 /// How long a search waits for a seed or member. A slower DNS lookup or dial continues, and the next search uses its result.
 const SEARCH_LIMIT: Duration = Duration::from_secs(1);
@@ -59,12 +59,12 @@ impl Roster {
     }
 
     /// Adds one ping to each of these servers in the next round. An address is accepted only if the server responds there.
-    pub(crate) fn ask_at(&self, nodes: impl IntoIterator<Item = (u64, Member)>) {
+    pub(crate) fn ask_at(&self, servers: impl IntoIterator<Item = (u64, Member)>) {
         let mut hints = lock(&self.0.hints);
-        for (id, node) in nodes {
-            let is_newer = hints.get(&id).is_none_or(|known| known.boot < node.boot);
+        for (id, server) in servers {
+            let is_newer = hints.get(&id).is_none_or(|known| known.boot < server.boot);
             if is_newer && (hints.len() < MEMBERS_MAX || hints.contains_key(&id)) {
-                hints.insert(id, node);
+                hints.insert(id, server);
             }
         }
     }
@@ -83,14 +83,14 @@ impl Roster {
         let me = links.identity().me;
         let mut tick = ticker(PING_EVERY);
         let mut asked = BTreeSet::<(u64, String)>::new();
-        let (mut answers, mut searches) = (FuturesUnordered::new(), FuturesUnordered::new());
-        let (mut looks, mut search_at) = (0, 0);
+        let (mut responses, mut searches) = (FuturesUnordered::new(), FuturesUnordered::new());
+        let (mut rounds, mut search_at) = (0, 0);
         loop {
             tokio::select! {
                 biased;
-                Some((was_member, (at, answer))) = answers.next() => {
+                Some((was_member, (at, response))) = responses.next() => {
                     asked.remove(&at);
-                    let Some((reply, round_trip)) = answer else { continue };
+                    let Some((reply, round_trip)) = response else { continue };
                     let peer::PingReply { envelope, last_log_index, removed, leader, me } = reply;
                     if removed && was_member {
                         return;
@@ -100,7 +100,7 @@ impl Roster {
                         elsewhere => self.ask_at(elsewhere),
                     }
                     self.ask_at(leader.and_then(named));
-                    lock(&self.0.contacts).answered(at.0, last_log_index, round_trip);
+                    lock(&self.0.contacts).responded(at.0, last_log_index, round_trip);
                 }
                 Some(found) = searches.next() => self.ask_at(found),
                 _ = tick.tick() => {
@@ -109,21 +109,21 @@ impl Roster {
                     // This server has joined, but has received no log entry yet. It may have moved or been removed since.
                     let is_lost = was_member && others.is_empty();
                     others.retain(|view| view.id != me);
-                    looks += 1;
+                    rounds += 1;
                     if searches.is_empty()
-                        && looks >= search_at
-                        && let Some(names) = whom_to_ask(seeds, &others, is_lost, looks)
+                        && rounds >= search_at
+                        && let Some(names) = servers_to_ask(seeds, &others, is_lost, rounds)
                     {
-                        search_at = looks + SEARCH_EVERY_LOOKS;
+                        search_at = rounds + SEARCH_EVERY_ROUNDS;
                         searches.push(ask_around(links, names));
                     }
                     let others = others.into_iter().map(|view| (view.id, view.peer_address));
                     let hints = std::mem::take(&mut *lock(&self.0.hints));
-                    let hints = hints.into_iter().map(|(id, node)| (id, node.peer_address));
+                    let hints = hints.into_iter().map(|(id, server)| (id, server.peer_address));
                     for at in others.chain(hints) {
                         if at.0 != me && asked.insert(at.clone()) {
                             let ping = ping(links.clone(), raft.member(), at);
-                            answers.push(ping.map(move |answer| (was_member, answer)));
+                            responses.push(ping.map(move |response| (was_member, response)));
                         }
                     }
                 }
@@ -183,9 +183,9 @@ impl Roster {
 /// The servers to ask for the addresses of unresponsive members: the seeds, and one live member in rotation. Asking all live
 /// members would cost too much in a large cluster. `None` if all members respond, unless this server knows no members
 /// (`is_lost`).
-fn whom_to_ask(seeds: &[String], others: &[MemberView], is_lost: bool, turn: usize) -> Option<Vec<String>> {
-    let answers = |view: &&MemberView| view.last_contact.is_some() && view.liveness == Liveness::Alive;
-    let there: Vec<&MemberView> = others.iter().filter(answers).collect();
+fn servers_to_ask(seeds: &[String], others: &[MemberView], is_lost: bool, turn: usize) -> Option<Vec<String>> {
+    let responds = |view: &&MemberView| view.last_contact.is_some() && view.liveness == Liveness::Alive;
+    let there: Vec<&MemberView> = others.iter().filter(responds).collect();
     let other = there.get(turn % there.len().max(1)).map(|view| view.peer_address.clone());
     (is_lost || there.len() < others.len()).then(|| seeds.iter().cloned().chain(other).collect())
 }
@@ -209,7 +209,8 @@ async fn ask_around(links: &ClusterLinks, names: Vec<String>) -> Vec<(u64, Membe
     ours.flat_map(|hello| hello.me.into_iter().chain(hello.members)).filter_map(named).collect()
 }
 
-/// Pings server `id` at `address`, and tells it the addresses of this server, `me`. Also returns the round-trip time, without the dial.
+/// Pings server `id` at `address`, and tells it the addresses of this server, `me`. Also returns the round-trip time, without the
+/// dial.
 async fn ping(
     links: ClusterLinks,
     me: Member,
@@ -220,12 +221,12 @@ async fn ping(
         let sent = Instant::now();
         Ok(peer.client.ping(request).await?.map(|reply| (reply, sent.elapsed())))
     };
-    let answer = match links.links.call(Lane::Control, &address, RESPONSE_LIMIT_MIN, timed_ping).await {
+    let response = match links.links.call(Lane::Control, &address, RESPONSE_LIMIT_MIN, timed_ping).await {
         Ok(timed) => links.check(&address, id, timed.0.envelope.as_ref()).await.is_ok().then_some(timed),
         Err(error) => {
             links.stop_if_storage_is_stale(id, &error).await;
             None
         }
     };
-    ((id, address), answer)
+    ((id, address), response)
 }

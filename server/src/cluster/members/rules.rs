@@ -16,16 +16,16 @@ use crate::system::clock::Clock;
 use crate::system::mutex::lock;
 
 /// How long all members must have supported the newer version: long enough to observe a release under a full day's workload.
-const KNOWN_FOR: Duration = Duration::from_secs(24 * 60 * 60);
+const UPGRADE_DELAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How often the membership is checked.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// How often the progress is stored, which is also the most that a restart can lose.
 const STORE_EVERY: Duration = Duration::from_secs(10 * 60);
 
 /// The store key for the progress: a membership's log index, and the milliseconds for which it has supported a newer version.
-const KNOWN: &str = "rules_known";
+const PROGRESS_KEY: &str = "rules_known";
 
 /// How long a leader must have served before it upgrades the version. During a rolling downgrade, the servers stop one by one,
 /// and each may briefly become the leader.
@@ -34,7 +34,7 @@ pub const SERVED_FOR: Duration = Duration::from_secs(10 * 60);
 /// How long one membership has supported a newer version than the lock table uses. Any membership change restarts the countdown,
 /// because a member may have been downgraded and upgraded again while this server was down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Known {
+struct UpgradeProgress {
     /// The index of the membership's log entry.
     membership: u64,
     time: Duration,
@@ -42,24 +42,24 @@ struct Known {
 
 /// This server's upgrade countdown.
 #[derive(Debug, Default)]
-pub struct RulesCount(Mutex<Known>);
+pub struct RulesCount(Mutex<UpgradeProgress>);
 
 impl RulesCount {
     /// The minimum time until the cluster can switch to the newest version that these members support.
     pub fn left(&self, membership: &MembershipState) -> Duration {
-        let known = *lock(&self.0);
-        match membership.index() == Some(known.membership) {
-            true => KNOWN_FOR.saturating_sub(known.time),
-            false => KNOWN_FOR,
+        let progress = *lock(&self.0);
+        match membership.index() == Some(progress.membership) {
+            true => UPGRADE_DELAY.saturating_sub(progress.time),
+            false => UPGRADE_DELAY,
         }
     }
 
     /// Runs the countdown. Returns only if the disk fails.
     pub async fn run(&self, raft: &RaftHandle, store: &Store, clock: &dyn Clock) -> Result<(), StoreError> {
-        *lock(&self.0) = store.value(KNOWN).and_then(|bytes| Known::decode(&bytes)).unwrap_or_default();
+        *lock(&self.0) = store.value(PROGRESS_KEY).and_then(|bytes| UpgradeProgress::decode(&bytes)).unwrap_or_default();
         let (mut looked, mut stored) = (clock.monotonic(), *lock(&self.0));
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(CHECK_EVERY).await;
             let now = clock.monotonic();
             let passed = now.saturating_sub(std::mem::replace(&mut looked, now));
             let members = raft.membership();
@@ -67,26 +67,26 @@ impl RulesCount {
             // The index is also `None` after a restart, until the server learns what is committed.
             let Some(index) = members.index() else { continue };
             let newer = (members.rules() > Some(used)).then_some(index);
-            let known = lock(&self.0).after(passed, newer);
+            let progress = lock(&self.0).after(passed, newer);
             // Store before publishing, so that a restart cannot lose a countdown that has already been observed.
-            if known.membership != stored.membership || known.time >= stored.time + STORE_EVERY {
-                store.put_value(KNOWN, known.encode()).await?;
-                stored = known;
+            if progress.membership != stored.membership || progress.time >= stored.time + STORE_EVERY {
+                store.put_value(PROGRESS_KEY, progress.encode()).await?;
+                stored = progress;
             }
-            *lock(&self.0) = known;
+            *lock(&self.0) = progress;
         }
     }
 }
 
-impl Known {
+impl UpgradeProgress {
     /// Advances the countdown by `passed`. `newer` is the membership's log index, if all its members support a newer version.
-    fn after(self, passed: Duration, newer: Option<u64>) -> Known {
+    fn after(self, passed: Duration, newer: Option<u64>) -> UpgradeProgress {
         match newer {
-            None => Known::default(),
+            None => UpgradeProgress::default(),
             Some(membership) if membership == self.membership => {
-                Known { membership, time: self.time + passed }
+                UpgradeProgress { membership, time: self.time + passed }
             }
-            Some(membership) => Known { membership, time: Duration::ZERO },
+            Some(membership) => UpgradeProgress { membership, time: Duration::ZERO },
         }
     }
 
@@ -95,10 +95,10 @@ impl Known {
     }
 
     /// Returns `None` for a malformed value, which restarts the countdown.
-    fn decode(bytes: &[u8]) -> Option<Known> {
+    fn decode(bytes: &[u8]) -> Option<UpgradeProgress> {
         let (membership, time) = bytes.split_first_chunk()?;
         let time = Duration::from_millis(u64::from_be_bytes(time.try_into().ok()?));
-        Some(Known { membership: u64::from_be_bytes(*membership), time })
+        Some(UpgradeProgress { membership: u64::from_be_bytes(*membership), time })
     }
 }
 
@@ -107,13 +107,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_membership_makes_the_day_begin_anew() {
+    fn a_membership_change_restarts_the_countdown() {
         const HOUR: Duration = Duration::from_secs(3_600);
-        let known = Known::default().after(HOUR, Some(7));
-        assert_eq!(known, Known { membership: 7, time: Duration::ZERO }, "it just became known");
-        let known = known.after(20 * HOUR, Some(7));
-        assert_eq!(Known::decode(&known.encode()), Some(known), "a restart keeps it");
-        assert_eq!(known.after(HOUR, Some(9)), Known { membership: 9, time: Duration::ZERO });
-        assert_eq!(known.after(HOUR, None), Known::default(), "a member knows less, or they are in use");
+        let progress = UpgradeProgress::default().after(HOUR, Some(7));
+        assert_eq!(progress, UpgradeProgress { membership: 7, time: Duration::ZERO }, "just started");
+        let progress = progress.after(20 * HOUR, Some(7));
+        assert_eq!(UpgradeProgress::decode(&progress.encode()), Some(progress), "a restart keeps it");
+        assert_eq!(progress.after(HOUR, Some(9)), UpgradeProgress { membership: 9, time: Duration::ZERO });
+        assert_eq!(progress.after(HOUR, None), UpgradeProgress::default(), "no upgrade is pending");
     }
 }

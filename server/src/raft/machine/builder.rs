@@ -16,10 +16,10 @@ use crate::raft::{Types, codec};
 /// While entries are being applied, the builder pauses after each chunk for this multiple of the time that the chunk took. That
 /// leaves the lock table, the disk and the CPU free for requests. All servers may be taking snapshots concurrently, and no client
 /// waits for a snapshot.
-const REST: u32 = 12;
+const PAUSE_FACTOR: u32 = 12;
 
 /// The maximum pause after a chunk, in case the disk was slow to write it.
-const REST_MAX: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// Takes a snapshot of the table as it was when the builder was made.
 pub struct SnapshotBuilder {
@@ -64,7 +64,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
             tokio::task::yield_now().await;
             if applied.has_changed().is_ok_and(|changed| changed) {
                 applied.mark_unchanged();
-                tokio::time::sleep((began.elapsed() * REST).min(REST_MAX)).await;
+                tokio::time::sleep((began.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)).await;
             }
         }
         self.finished = true;

@@ -187,14 +187,14 @@ impl Machine {
     }
 
     /// Records the commit index that a leader reported.
-    pub(super) fn heard_of_commit(&self, index: u64) {
-        self.0.past.heard_of_commit(index);
+    pub(super) fn note_commit_index(&self, index: u64) {
+        self.0.past.note_commit_index(index);
         // Only the first report is kept.
         self.0.committed_before.get_or_init(|| index);
     }
 
     /// Whether the entry at `index` was committed after this server started.
-    fn is_news(&self, index: u64) -> bool {
+    fn is_committed_since_start(&self, index: u64) -> bool {
         index > self.0.logged_before.max(self.0.committed_before.get().copied().unwrap_or(0))
     }
 
@@ -311,7 +311,7 @@ impl Machine {
         self.check_rules(batch.rules)?;
         let (stamp, wall_ms) = (batch.stamp, batch.wall_ms);
         // The history also records the entries that this server catches up on, provided that they have a timestamp.
-        let is_recorded = self.is_news(id.index) || (wall_ms > 0 && id.index > self.0.logged_before);
+        let is_recorded = self.is_committed_since_start(id.index) || (wall_ms > 0 && id.index > self.0.logged_before);
         let awaited = self.0.streams.expects(stamp);
         let (budget, mut yields) = if awaited { (STEP_BUDGET, false) } else { (STEP_BUDGET_UNAWAITED, true) };
         // Each command has one outcome; events are few.
@@ -329,7 +329,7 @@ impl Machine {
                 let mut state = self.lock();
                 if state.table.step(budget, &mut outputs) {
                     let early_runs = state.table.take_early_runs();
-                    if self.is_news(id.index) {
+                    if self.is_committed_since_start(id.index) {
                         log_revocations(id.index, &outputs);
                         log_early_runs(id.index, &early_runs);
                     }
@@ -527,7 +527,7 @@ mod tests {
     #[tokio::test]
     async fn a_snapshot_that_arrives_while_one_is_taken_wins() {
         let (ours_dir, theirs_dir) =
-            (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("one"));
+            (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
         let theirs = machine(theirs_dir.path(), "leader", 3, 90);
         let received = snapshot_of(&theirs).await;
         for steps in [0, 1, 2, 5] {
@@ -546,7 +546,7 @@ mod tests {
             let built = build.await.expect("no error");
             drop(builder);
 
-            assert_eq!(built.meta, received.meta, "after {steps} steps the newer one is the answer");
+            assert_eq!(built.meta, received.meta, "after {steps} steps the newer snapshot wins");
             let current = ours.clone().get_current_snapshot().await.expect("readable").expect("there");
             assert_eq!((current.meta, current.snapshot.info), (built.meta, built.snapshot.info));
             assert!(ours.read(|table| *table == theirs.lock().table).await, "the table is the leader's");
@@ -556,9 +556,9 @@ mod tests {
         }
     }
     #[tokio::test]
-    async fn watchers_begin_anew_when_a_snapshot_replaces_the_table() {
+    async fn watchers_resynchronize_when_a_snapshot_replaces_the_table() {
         let (ours_dir, theirs_dir) =
-            (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("one"));
+            (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
         let (ours, theirs) =
             (machine(ours_dir.path(), "old", 1, 10), machine(theirs_dir.path(), "new", 2, 90));
         let all = WatchedLocks::Prefix(String::new());

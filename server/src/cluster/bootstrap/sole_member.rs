@@ -34,8 +34,8 @@ use raftlock_proto::peer::HelloReply;
 use tokio::time::Instant;
 
 use super::Bootstrap;
-use super::ask::hello_all;
-use super::promise::Stand;
+use super::discovery::hello_all;
+use super::promise::Disclosure;
 use super::search::ASK_EVERY;
 use crate::peers::identity::ClusterId;
 use crate::peers::links::PeerLinks;
@@ -47,28 +47,28 @@ use crate::store::StoreError;
 const SILENCE_MAX: Duration = Duration::from_secs(4);
 
 /// The timeout for one probe. Each seed is probed several times.
-const ANSWER_LIMIT: Duration = Duration::from_secs(1);
+const RESPONSE_LIMIT: Duration = Duration::from_secs(1);
 
 /// How often a server that has yielded logs a warning.
-const SAY_EVERY: Duration = Duration::from_secs(60);
+const LOG_EVERY: Duration = Duration::from_secs(60);
 
 /// How often a serving sole member probes its seeds. It logs a warning each time that it finds another cluster.
-const LOOK_EVERY: Duration = Duration::from_secs(15);
+const PROBE_EVERY: Duration = Duration::from_secs(15);
 
 /// The last log index, with the server's nonce as a tiebreaker. Of several probing servers, the one with the highest rank serves.
 type Rank = (u64, Reverse<u64>);
 
 /// The store key for the cluster to which this server has yielded. The value has two lines, the seed and the name of the member
 /// there, or is empty if the server has not yielded. Older releases read this format after a downgrade.
-const GIVES_WAY_TO: &str = "gives_way_to";
+const YIELDS_TO: &str = "gives_way_to";
 
 /// The result of probing one seed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Found {
+enum ProbeResult {
     /// Another cluster is serving there. Contains the name of the member that responded.
     Serves(String),
     /// Another server is probing its seeds before it serves.
-    Asks(Rank),
+    Probing(Rank),
     /// The seed is unresponsive or has no leader, so another cluster may be about to serve there.
     Unclear,
     /// The server with this name has an empty data directory.
@@ -87,10 +87,10 @@ pub(super) enum Start {
 
 /// The state of a sole member that is waiting to serve.
 #[derive(Clone, Debug)]
-struct Alone {
+struct SoleMember {
     rank: Rank,
     /// Since when this server has been the only one probing. `None` while it yields.
-    asks_since: Option<Instant>,
+    probing_since: Option<Instant>,
     /// The seed at which another cluster was last seen serving, and the name of the member there. Only a takeover erases it.
     other: Option<(String, String)>,
     /// Since when that cluster is known to grant and renew nothing.
@@ -99,26 +99,26 @@ struct Alone {
     grant_after: Duration,
 }
 
-impl Alone {
-    fn new(rank: Rank, other: Option<(String, String)>, grant_after: Duration, now: Instant) -> Alone {
-        Alone { rank, asks_since: other.is_none().then_some(now), other, gone_since: None, grant_after }
+impl SoleMember {
+    fn new(rank: Rank, other: Option<(String, String)>, grant_after: Duration, now: Instant) -> SoleMember {
+        SoleMember { rank, probing_since: other.is_none().then_some(now), other, gone_since: None, grant_after }
     }
 
     /// Records the results of a round, and returns whether this server may serve. `round` is when the round began and ended.
-    fn take(&mut self, round: Range<Instant>, found: impl IntoIterator<Item = (String, Found)>) -> bool {
-        let (mut gives_way, mut is_unclear, mut others_ask) = (false, false, false);
+    fn take(&mut self, round: Range<Instant>, found: impl IntoIterator<Item = (String, ProbeResult)>) -> bool {
+        let (mut yields, mut is_unclear, mut others_probe) = (false, false, false);
         let (mut serves, mut is_gone) = (None, false);
         for (seed, found) in found {
             match found {
-                Found::Serves(name) => serves = Some((seed, name)),
-                Found::Empty(name) => is_gone |= self.other == Some((seed, name)),
-                Found::Asks(theirs) => {
-                    gives_way |= theirs > self.rank;
+                ProbeResult::Serves(name) => serves = Some((seed, name)),
+                ProbeResult::Empty(name) => is_gone |= self.other == Some((seed, name)),
+                ProbeResult::Probing(theirs) => {
+                    yields |= theirs > self.rank;
                     // A server with a lower rank will find this one in its next round, and yield.
-                    others_ask = true;
+                    others_probe = true;
                 }
-                Found::Unclear => is_unclear = true,
-                Found::Nobody => {}
+                ProbeResult::Unclear => is_unclear = true,
+                ProbeResult::Nobody => {}
             }
         }
         if serves.is_some() {
@@ -128,15 +128,15 @@ impl Alone {
         }
         // A takeover announces its probe only after the wait, so that only one of several waiting servers takes over.
         let has_leases = self.other.is_some() && self.wait_left(round.end) != Some(Duration::ZERO);
-        let asked_since = self.asks_since;
-        self.asks_since = match gives_way || has_leases {
+        let probed_since = self.probing_since;
+        self.probing_since = match yields || has_leases {
             true => None,
-            false => asked_since.filter(|_| !others_ask).or(Some(round.end)),
+            false => probed_since.filter(|_| !others_probe).or(Some(round.end)),
         };
         // A slow DNS lookup of one seed prolongs the round, but the other seeds were probed at its start.
-        let heard_until = round.end.min(round.start + ANSWER_LIMIT);
-        let is_patient = asked_since.is_none_or(|since| heard_until - since < SILENCE_MAX);
-        asked_since.is_some() && self.asks_since.is_some() && !others_ask && !(is_unclear && is_patient)
+        let heard_until = round.end.min(round.start + RESPONSE_LIMIT);
+        let is_patient = probed_since.is_none_or(|since| heard_until - since < SILENCE_MAX);
+        probed_since.is_some() && self.probing_since.is_some() && !others_probe && !(is_unclear && is_patient)
     }
 
     /// How long the leases of the other cluster may still last. `None` if there is no known bound.
@@ -164,7 +164,7 @@ impl Alone {
 
 impl Bootstrap {
     /// Waits until this server may serve as a sole member. Cancel safe.
-    pub(super) async fn give_way(
+    pub(super) async fn wait_until_may_serve(
         &self,
         seeds: &[String],
         grant_after: Duration,
@@ -174,34 +174,34 @@ impl Bootstrap {
         self.note_other_cluster(noted.as_ref().map(described));
         // Resolve first, so that a slow initial DNS lookup does not count as an unresponsive seed.
         links.resolve_all(seeds).await;
-        let mut alone = Alone::new((self.last_log, Reverse(self.nonce)), noted, grant_after, Instant::now());
+        let mut sole_member = SoleMember::new((self.last_log, Reverse(self.nonce)), noted, grant_after, Instant::now());
         // By removing the seed, the operator declares that the other cluster was gone before this start.
-        if alone.other.as_ref().is_some_and(|(seed, _)| !seeds.contains(seed)) {
-            alone.gone_since = Some(Instant::now());
+        if sole_member.other.as_ref().is_some_and(|(seed, _)| !seeds.contains(seed)) {
+            sole_member.gone_since = Some(Instant::now());
         }
         // When the last warning was logged, and whether the other cluster was gone then.
-        let mut said: Option<(Instant, bool)> = None;
+        let mut warned: Option<(Instant, bool)> = None;
         loop {
-            let takeover = alone.pending_takeover(Instant::now());
-            self.note_other_cluster(alone.other.as_ref().map(described));
+            let takeover = sole_member.pending_takeover(Instant::now());
+            self.note_other_cluster(sole_member.other.as_ref().map(described));
             self.note_takeover(takeover.clone());
-            self.stand(alone.asks_since.map_or(Stand::Waits, |_| Stand::Asks));
-            if let Some(other) = &alone.other
-                && said
-                    .is_none_or(|(at, was_gone)| at.elapsed() >= SAY_EVERY || was_gone != takeover.is_some())
+            self.set_disclosure(sole_member.probing_since.map_or(Disclosure::Yielded, |_| Disclosure::Probing));
+            if let Some(other) = &sole_member.other
+                && warned
+                    .is_none_or(|(at, was_gone)| at.elapsed() >= LOG_EVERY || was_gone != takeover.is_some())
             {
-                said = Some((Instant::now(), takeover.is_some()));
+                warned = Some((Instant::now(), takeover.is_some()));
                 let advice = takeover.unwrap_or_else(|| split_brain_advice(other));
                 tracing::warn!("{advice}");
             }
-            let (before, began) = (alone.other.clone(), Instant::now());
-            let found = self.look(seeds, links).await;
-            let may_serve = alone.take(began..Instant::now(), found);
-            if let Some((seed, name)) = alone.other.as_ref().filter(|_| alone.other != before) {
-                self.store.put_value(GIVES_WAY_TO, format!("{seed}\n{name}").into()).await?;
+            let (before, began) = (sole_member.other.clone(), Instant::now());
+            let found = self.probe(seeds, links).await;
+            let may_serve = sole_member.take(began..Instant::now(), found);
+            if let Some((seed, name)) = sole_member.other.as_ref().filter(|_| sole_member.other != before) {
+                self.store.put_value(YIELDS_TO, format!("{seed}\n{name}").into()).await?;
             }
             if may_serve {
-                return Ok(alone.other.map_or(Start::Ordinary, |_| Start::Takeover));
+                return Ok(sole_member.other.map_or(Start::Ordinary, |_| Start::Takeover));
             }
             tokio::time::sleep(ASK_EVERY).await;
         }
@@ -209,14 +209,14 @@ impl Bootstrap {
 
     /// The seed and the member to which this server has yielded, as recorded on its disk.
     fn split_brain(&self) -> Option<(String, String)> {
-        let noted = self.store.value(GIVES_WAY_TO)?;
+        let noted = self.store.value(YIELDS_TO)?;
         let noted = String::from_utf8_lossy(&noted);
         noted.split_once('\n').map(|(seed, name)| (seed.to_owned(), name.to_owned()))
     }
 
     /// Erases the record of the split brain, so that later starts are ordinary.
     pub(super) async fn forget_split_brain(&self) -> Result<(), StoreError> {
-        self.store.put_value(GIVES_WAY_TO, Bytes::new()).await?;
+        self.store.put_value(YIELDS_TO, Bytes::new()).await?;
         self.note_other_cluster(None);
         self.note_takeover(None);
         Ok(())
@@ -225,12 +225,12 @@ impl Bootstrap {
     /// Probes the seeds periodically while this server is serving as a sole member. Never returns.
     pub async fn look_for_other_clusters(&self, seeds: &[String], links: &PeerLinks, raft: &RaftHandle) {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(PROBE_EVERY).await;
             let (mut other, members) = (None, raft.membership().members.len());
             if members == 1 {
-                let found = self.look(seeds, links).await;
+                let found = self.probe(seeds, links).await;
                 other = found.into_iter().find_map(|(seed, found)| match found {
-                    Found::Serves(name) => Some(described(&(seed, name))),
+                    ProbeResult::Serves(name) => Some(described(&(seed, name))),
                     _ => None,
                 });
             } else if members > 1 && self.split_brain().is_some() {
@@ -251,26 +251,26 @@ impl Bootstrap {
     }
 
     /// Probes every address of the seeds once.
-    async fn look(&self, seeds: &[String], links: &PeerLinks) -> Vec<(String, Found)> {
+    async fn probe(&self, seeds: &[String], links: &PeerLinks) -> Vec<(String, ProbeResult)> {
         let rounds = seeds.iter().map(|seed| async move {
-            let answers = hello_all(links, seed, ANSWER_LIMIT).await.into_iter();
-            let found = answers.map(|(_, answer)| answer.map_or(Found::Unclear, |hello| self.read(hello)));
+            let responses = hello_all(links, seed, RESPONSE_LIMIT).await.into_iter();
+            let found = responses.map(|(_, response)| response.map_or(ProbeResult::Unclear, |hello| self.read(hello)));
             found.map(|found| (seed.clone(), found)).collect::<Vec<_>>()
         });
         join_all(rounds).await.concat()
     }
 
-    fn read(&self, hello: HelloReply) -> Found {
+    fn read(&self, hello: HelloReply) -> ProbeResult {
         if hello.cluster_name != self.cluster_name || hello.nonce == self.nonce {
-            return Found::Nobody;
+            return ProbeResult::Nobody;
         }
         if let Some(last_log) = hello.asks {
-            return Found::Asks((last_log, Reverse(hello.nonce)));
+            return ProbeResult::Probing((last_log, Reverse(hello.nonce)));
         }
         let me = hello.me.unwrap_or_default();
         let name = me.node.unwrap_or_default().name;
         let Some(cluster) = ClusterId::from_slice(&hello.cluster_id) else {
-            return if hello.knows_cluster { Found::Nobody } else { Found::Empty(name) };
+            return if hello.knows_cluster { ProbeResult::Nobody } else { ProbeResult::Empty(name) };
         };
         // An older server sends no nonce, and does not report whether it serves. If it is another server of this cluster, it
         // cannot be serving without this one: it was removed, or is waiting to join.
@@ -278,12 +278,12 @@ impl Bootstrap {
         let is_other = Some(cluster) != self.cluster() || me.id == self.me().0;
         let serves = hello.serves || (says_nothing && is_other && !hello.members.is_empty());
         if !serves {
-            return Found::Unclear;
+            return ProbeResult::Unclear;
         }
         match hello.members.iter().filter(|member| member.id != me.id).count() {
-            0 => Found::Serves(name),
-            // The others keep serving if this member loses its data, so use a name that `Found::Empty` can never match.
-            others => Found::Serves(format!("{name} and {others} more")),
+            0 => ProbeResult::Serves(name),
+            // The others keep serving if this member loses its data, so use a name that `ProbeResult::Empty` can never match.
+            others => ProbeResult::Serves(format!("{name} and {others} more")),
         }
     }
 }
@@ -315,103 +315,103 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
     const GRANT_AFTER: Duration = Duration::from_secs(1);
 
-    impl Alone {
+    impl SoleMember {
         /// A round that takes no time.
-        fn round(&mut self, now: Instant, found: impl IntoIterator<Item = (String, Found)>) -> bool {
+        fn round(&mut self, now: Instant, found: impl IntoIterator<Item = (String, ProbeResult)>) -> bool {
             self.take(now..now, found)
         }
     }
 
-    fn at(seed: &str, found: Found) -> Option<(String, Found)> {
+    fn at(seed: &str, found: ProbeResult) -> Option<(String, ProbeResult)> {
         Some((seed.to_owned(), found))
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silent_seeds_count_for_some_seconds() {
+    async fn an_unresponsive_seed_delays_serving_for_a_few_seconds() {
         let (start, better, worse) = (Instant::now(), (9, Reverse(1)), (5, Reverse(1)));
-        let mut node = Alone::new((7, Reverse(1)), None, Duration::ZERO, start);
-        assert!(!node.round(start, at("a:1", Found::Unclear)));
-        assert!(!node.round(start + SILENCE_MAX - MS, at("a:1", Found::Unclear)));
-        assert!(node.clone().round(start + SILENCE_MAX, at("a:1", Found::Unclear)));
+        let mut server = SoleMember::new((7, Reverse(1)), None, Duration::ZERO, start);
+        assert!(!server.round(start, at("a:1", ProbeResult::Unclear)));
+        assert!(!server.round(start + SILENCE_MAX - MS, at("a:1", ProbeResult::Unclear)));
+        assert!(server.clone().round(start + SILENCE_MAX, at("a:1", ProbeResult::Unclear)));
         // The other server has only just loaded its data, and then holds an election. The timeout starts over.
         let later = start + 2 * SILENCE_MAX;
-        assert!(!node.round(later, at("a:1", Found::Asks(worse))));
-        assert!(!node.round(later + SILENCE_MAX - MS, at("a:1", Found::Unclear)));
-        assert!(node.clone().round(later + SILENCE_MAX, at("a:1", Found::Unclear)));
+        assert!(!server.round(later, at("a:1", ProbeResult::Probing(worse))));
+        assert!(!server.round(later + SILENCE_MAX - MS, at("a:1", ProbeResult::Unclear)));
+        assert!(server.clone().round(later + SILENCE_MAX, at("a:1", ProbeResult::Unclear)));
         // After yielding to a higher rank, this server probes for another full round, so it finds whatever made that server
         // yield.
-        assert!(!node.round(later, at("a:1", Found::Asks(better))));
-        assert_eq!(node.asks_since, None);
-        assert!(!node.round(later, at("a:1", Found::Nobody)));
-        assert!(node.round(later, at("a:1", Found::Nobody)));
+        assert!(!server.round(later, at("a:1", ProbeResult::Probing(better))));
+        assert_eq!(server.probing_since, None);
+        assert!(!server.round(later, at("a:1", ProbeResult::Nobody)));
+        assert!(server.round(later, at("a:1", ProbeResult::Nobody)));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_round_does_not_use_up_the_patience() {
+    async fn one_slow_round_does_not_exhaust_the_timeout_for_unresponsive_seeds() {
         let start = Instant::now();
-        let mut node = Alone::new((7, Reverse(1)), None, Duration::ZERO, start);
-        assert!(!node.take(start..start + 3 * SILENCE_MAX, at("a:1", Found::Unclear)));
+        let mut server = SoleMember::new((7, Reverse(1)), None, Duration::ZERO, start);
+        assert!(!server.take(start..start + 3 * SILENCE_MAX, at("a:1", ProbeResult::Unclear)));
     }
 
     /// A server that has yielded to n1 at the seed `a:1`, and has restarted since.
-    fn gave_way(grant_after: Duration, now: Instant) -> Alone {
-        let mut node = Alone::new((7, Reverse(1)), None, grant_after, now);
-        assert!(!node.round(now, at("a:1", Found::Serves("n1".to_owned()))));
-        assert_eq!(node.other, Some(("a:1".to_owned(), "n1".to_owned())));
-        Alone::new(node.rank, node.other, grant_after, now)
+    fn yielded(grant_after: Duration, now: Instant) -> SoleMember {
+        let mut server = SoleMember::new((7, Reverse(1)), None, grant_after, now);
+        assert!(!server.round(now, at("a:1", ProbeResult::Serves("n1".to_owned()))));
+        assert_eq!(server.other, Some(("a:1".to_owned(), "n1".to_owned())));
+        SoleMember::new(server.rank, server.other, grant_after, now)
     }
 
-    fn emptied() -> Option<(String, Found)> {
-        at("a:1", Found::Empty("n1".to_owned()))
+    fn emptied() -> Option<(String, ProbeResult)> {
+        at("a:1", ProbeResult::Empty("n1".to_owned()))
     }
 
     #[tokio::test(start_paused = true)]
     async fn silence_never_starts_a_takeover() {
         let mut now = Instant::now();
-        let mut node = gave_way(GRANT_AFTER, now);
+        let mut server = yielded(GRANT_AFTER, now);
         for found in
-            [Found::Unclear, Found::Asks((1, Reverse(1))), Found::Nobody, Found::Empty("n3".to_owned())]
+            [ProbeResult::Unclear, ProbeResult::Probing((1, Reverse(1))), ProbeResult::Nobody, ProbeResult::Empty("n3".to_owned())]
         {
             now += 1_000 * GRANT_AFTER;
-            assert!(!node.round(now, at("a:1", found)));
-            assert_eq!((node.asks_since, node.pending_takeover(now)), (None, None));
+            assert!(!server.round(now, at("a:1", found)));
+            assert_eq!((server.probing_since, server.pending_takeover(now)), (None, None));
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn without_grant_after_there_is_no_takeover() {
         let now = Instant::now();
-        let mut node = gave_way(Duration::ZERO, now);
+        let mut server = yielded(Duration::ZERO, now);
         for days in 0..3 {
-            assert!(!node.round(now + days * Duration::from_secs(86_400), emptied()));
+            assert!(!server.round(now + days * Duration::from_secs(86_400), emptied()));
         }
-        assert!(node.pending_takeover(now).is_some_and(|why| why.contains("with --grant-after")));
+        assert!(server.pending_takeover(now).is_some_and(|why| why.contains("with --grant-after")));
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_wait_counts_from_when_the_other_cluster_was_last_found_gone() {
         let start = Instant::now();
-        let mut node = gave_way(GRANT_AFTER, start);
-        assert!(!node.round(start, emptied()));
+        let mut server = yielded(GRANT_AFTER, start);
+        assert!(!server.round(start, emptied()));
         // n1 has its volume back. Another server with the same name, behind the same seed, is still empty.
         let later = start + 10 * GRANT_AFTER;
-        let serves = at("a:1", Found::Serves("n1".to_owned()));
-        assert!(!node.round(later, serves.into_iter().chain(emptied())));
+        let serves = at("a:1", ProbeResult::Serves("n1".to_owned()));
+        assert!(!server.round(later, serves.into_iter().chain(emptied())));
         let gone = later + 10 * GRANT_AFTER;
-        assert!(!node.take(later..gone, emptied()));
-        assert!(!node.round(gone + GRANT_AFTER - MS, emptied()));
-        assert_eq!(node.asks_since, None);
-        assert!(!node.round(gone + GRANT_AFTER, emptied()), "it asks for a whole round first");
-        assert!(node.round(gone + GRANT_AFTER, emptied()));
+        assert!(!server.take(later..gone, emptied()));
+        assert!(!server.round(gone + GRANT_AFTER - MS, emptied()));
+        assert_eq!(server.probing_since, None);
+        assert!(!server.round(gone + GRANT_AFTER, emptied()), "it probes for a round first");
+        assert!(server.round(gone + GRANT_AFTER, emptied()));
     }
 
     #[tokio::test]
-    async fn a_seed_is_another_cluster_if_it_serves_and_is_not_this_node() {
-        let dir = tempfile::tempdir().expect("a temporary folder");
+    async fn a_seed_is_another_cluster_if_it_serves_and_is_not_this_server() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let store = test_store(&dir);
         let (ours, theirs) = (ClusterId([1; 16]), ClusterId([2; 16]));
-        store.put_value("cluster_id", ours.to_bytes()).await.expect("the disk is well");
-        let node = Bootstrap::open("c".into(), (7, Member::default()), 70, store).expect("it can be read");
+        store.put_value("cluster_id", ours.to_bytes()).await.expect("no disk error");
+        let server = Bootstrap::open("c".into(), (7, Member::default()), 70, store).expect("a valid store");
         let member =
             |id: u64| peer::Member { id, node: Some(Member { name: "n1".into(), ..Member::default() }) };
         let hello = |id, nonce, cluster: Option<ClusterId>| HelloReply {
@@ -421,54 +421,54 @@ mod tests {
             cluster_id: cluster.map(ClusterId::to_bytes).unwrap_or_default(),
             ..HelloReply::default()
         };
-        let serves = || Found::Serves("n1".to_owned());
-        let read = |hello| node.read(hello);
-        assert_eq!(read(HelloReply { serves: true, ..hello(7, 70, Some(ours)) }), Found::Nobody, "itself");
+        let serves = || ProbeResult::Serves("n1".to_owned());
+        let read = |hello| server.read(hello);
+        assert_eq!(read(HelloReply { serves: true, ..hello(7, 70, Some(ours)) }), ProbeResult::Nobody, "itself");
         assert_eq!(read(HelloReply { serves: true, ..hello(7, 71, Some(ours)) }), serves(), "a copy");
         assert_eq!(read(HelloReply { serves: true, ..hello(8, 80, Some(theirs)) }), serves());
         let members = [8, 9, 10].map(member).into();
         let several = HelloReply { serves: true, members, ..hello(8, 80, Some(theirs)) };
         assert_eq!(
             read(several),
-            Found::Serves("n1 and 2 more".to_owned()),
-            "they outlast the loss of its data"
+            ProbeResult::Serves("n1 and 2 more".to_owned()),
+            "the cluster survives the loss of one member's data"
         );
-        assert_eq!(read(hello(8, 80, Some(theirs))), Found::Unclear, "it has no leader");
-        assert_eq!(read(hello(8, 80, None)), Found::Empty("n1".to_owned()));
+        assert_eq!(read(hello(8, 80, Some(theirs))), ProbeResult::Unclear, "it has no leader");
+        assert_eq!(read(hello(8, 80, None)), ProbeResult::Empty("n1".to_owned()));
         assert_eq!(
             read(HelloReply { knows_cluster: true, ..hello(8, 80, None) }),
-            Found::Nobody,
-            "it gives way"
+            ProbeResult::Nobody,
+            "it has yielded"
         );
-        assert_eq!(read(HelloReply { asks: Some(5), ..hello(8, 80, None) }), Found::Asks((5, Reverse(80))));
+        assert_eq!(read(HelloReply { asks: Some(5), ..hello(8, 80, None) }), ProbeResult::Probing((5, Reverse(80))));
         let another = HelloReply { cluster_name: "d".into(), serves: true, ..hello(8, 80, Some(theirs)) };
-        assert_eq!(read(another), Found::Nobody);
+        assert_eq!(read(another), ProbeResult::Nobody);
         // An older server sends none of these fields, and lists members only if its cluster is running.
         let older = |id, cluster| HelloReply { members: vec![member(id)], ..hello(id, 0, Some(cluster)) };
         assert_eq!(read(older(8, theirs)), serves());
         assert_eq!(read(older(7, ours)), serves(), "a copy");
-        assert_eq!(read(older(8, ours)), Found::Unclear, "it was removed, and does not know it yet");
-        assert_eq!(read(hello(8, 0, Some(theirs))), Found::Unclear, "it starts");
+        assert_eq!(read(older(8, ours)), ProbeResult::Unclear, "it was removed, and does not know it yet");
+        assert_eq!(read(hello(8, 0, Some(theirs))), ProbeResult::Unclear, "it is starting");
     }
 
     /// The state that a simulated server reports to the others.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-    enum Says {
+    enum Reported {
         #[default]
         Nothing,
         /// The server has an empty data directory.
         Empty,
-        Waits,
-        Asks,
+        Yielded,
+        Probing,
         Serves,
     }
 
     #[derive(Clone, Debug, Default)]
     struct Host {
-        says: Says,
-        node: Option<Alone>,
+        reported: Reported,
+        server: Option<SoleMember>,
         /// The probe results of the current round.
-        round: BTreeMap<usize, Found>,
+        round: BTreeMap<usize, ProbeResult>,
         noted: Option<(String, String)>,
         log: u64,
     }
@@ -476,7 +476,7 @@ mod tests {
     /// Simulates servers whose rounds overlap arbitrarily: they start late, restart, lose their data, and probe at random
     /// moments.
     #[tokio::test(start_paused = true)]
-    async fn no_two_serve_and_one_does_whatever_the_order_of_their_steps() {
+    async fn at_most_one_server_serves_and_one_eventually_does_in_any_interleaving() {
         const HOSTS: usize = 4;
         for seed in 0..2_000_u64 {
             let mut random = seed * 2 + 1;
@@ -501,33 +501,33 @@ mod tests {
                     hosts[me] = Host { log, noted, ..Host::default() };
                     // One host keeps its data.
                     if me > 0 && below(4) == 0 {
-                        hosts[me].says = Says::Empty;
+                        hosts[me].reported = Reported::Empty;
                     }
                     continue;
                 }
-                if matches!(hosts[me].says, Says::Serves | Says::Empty) {
+                if matches!(hosts[me].reported, Reported::Serves | Reported::Empty) {
                     continue;
                 }
                 // Probe one host per step, so that each result reflects a different moment.
                 let missing = |at: &usize| *at != me && !hosts[me].round.contains_key(at);
                 let missing: Vec<usize> = (0..HOSTS).filter(missing).collect();
-                if hosts[me].node.is_some() && !missing.is_empty() {
+                if hosts[me].server.is_some() && !missing.is_empty() {
                     let other = missing[below(missing.len())];
-                    let found = match hosts[other].says {
-                        Says::Nothing => Found::Unclear,
-                        Says::Empty => Found::Empty(String::new()),
-                        Says::Waits => Found::Nobody,
-                        Says::Asks => Found::Asks((hosts[other].log, Reverse(other as u64))),
-                        Says::Serves => Found::Serves(String::new()),
+                    let found = match hosts[other].reported {
+                        Reported::Nothing => ProbeResult::Unclear,
+                        Reported::Empty => ProbeResult::Empty(String::new()),
+                        Reported::Yielded => ProbeResult::Nobody,
+                        Reported::Probing => ProbeResult::Probing((hosts[other].log, Reverse(other as u64))),
+                        Reported::Serves => ProbeResult::Serves(String::new()),
                     };
                     hosts[me].round.insert(other, found);
                     continue;
                 }
                 let host = &mut hosts[me];
-                let Some(node) = &mut host.node else {
+                let Some(server) = &mut host.server else {
                     // A starting server reports that it is probing while it loads its data, even if it had yielded before.
-                    host.says = Says::Asks;
-                    host.node = Some(Alone::new(
+                    host.reported = Reported::Probing;
+                    host.server = Some(SoleMember::new(
                         (host.log, Reverse(me as u64)),
                         host.noted.clone(),
                         GRANT_AFTER,
@@ -536,17 +536,17 @@ mod tests {
                     continue;
                 };
                 let found = std::mem::take(&mut host.round).into_iter();
-                let may_serve = node.round(now, found.map(|(at, found)| (at.to_string(), found)));
-                host.noted = node.other.clone().filter(|_| !may_serve);
-                host.says = match (may_serve, node.asks_since) {
-                    (true, _) => Says::Serves,
-                    (false, Some(_)) => Says::Asks,
-                    (false, None) => Says::Waits,
+                let may_serve = server.round(now, found.map(|(at, found)| (at.to_string(), found)));
+                host.noted = server.other.clone().filter(|_| !may_serve);
+                host.reported = match (may_serve, server.probing_since) {
+                    (true, _) => Reported::Serves,
+                    (false, Some(_)) => Reported::Probing,
+                    (false, None) => Reported::Yielded,
                 };
-                let serving = hosts.iter().filter(|host| host.says == Says::Serves).count();
+                let serving = hosts.iter().filter(|host| host.reported == Reported::Serves).count();
                 assert!(serving <= 1, "seed {seed}: {hosts:#?}");
             }
-            assert!(hosts.iter().any(|host| host.says == Says::Serves), "seed {seed}: {hosts:#?}");
+            assert!(hosts.iter().any(|host| host.reported == Reported::Serves), "seed {seed}: {hosts:#?}");
         }
     }
 }

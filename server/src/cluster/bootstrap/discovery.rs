@@ -7,13 +7,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use raftlock_proto::peer::{self, HelloReply, HelloRequest, Proposal};
 
-use super::{Bootstrap, BootstrapPlan, maker};
+use super::{Bootstrap, BootstrapPlan, proposer_of};
 use crate::peers::identity::ClusterId;
 use crate::peers::links::{Lane, PeerCallError, PeerLinks};
 use crate::raft::Member;
 
 /// The timeout for a `Hello` call. It also bounds how old the first promise of a round can be when the last one arrives.
-pub(super) const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+pub(super) const RESPONSE_LIMIT: Duration = Duration::from_secs(2);
 
 /// The result of one round of `Hello` calls.
 #[derive(Debug, Default)]
@@ -23,7 +23,7 @@ pub struct Seen {
     /// The proposer of `promise` reports that it has abandoned the proposal.
     pub is_abandoned: bool,
     /// A different server responds at the proposer's address.
-    pub maker_is_gone: bool,
+    pub proposer_is_gone: bool,
     /// Seeds without a cluster that have made no promise, or the same promise as this server.
     pub pristine: BTreeMap<(String, u64), Member>,
     /// Seeds that have made a different promise.
@@ -72,22 +72,22 @@ impl Bootstrap {
     /// Sends `Hello` to the seeds, and to the members of the proposal that this server has promised to join, which know its
     /// outcome.
     pub(super) async fn ask(&self, plan: &BootstrapPlan, links: &PeerLinks) -> Seen {
-        let mut seen = Seen { promise: self.standing_promise(), ..Seen::default() };
+        let mut seen = Seen { promise: self.active_promise(), ..Seen::default() };
         let mut names = plan.seeds.clone();
-        for founder in seen.promise.iter().flat_map(|promise| &promise.members) {
-            let address = founder.node.clone().unwrap_or_default().peer_address;
-            if founder.id != self.me().0 && !names.contains(&address) {
+        for proposed in seen.promise.iter().flat_map(|promise| &promise.members) {
+            let address = proposed.node.clone().unwrap_or_default().peer_address;
+            if proposed.id != self.me().0 && !names.contains(&address) {
                 names.push(address);
             }
         }
-        let answers = join_all(names.iter().map(|name| hello_all(links, name, ANSWER_LIMIT))).await;
-        for (at, (name, answers)) in names.iter().zip(answers).enumerate() {
+        let responses = join_all(names.iter().map(|name| hello_all(links, name, RESPONSE_LIMIT))).await;
+        for (at, (name, responses)) in names.iter().zip(responses).enumerate() {
             let is_seed = at < plan.seeds.len();
             if is_seed {
-                seen.seeds += count_nodes(&answers);
+                seen.seeds += count_servers(&responses);
             }
-            for (address, answer) in answers {
-                self.note(&mut seen, is_seed, name, &address, answer);
+            for (address, response) in responses {
+                self.note(&mut seen, is_seed, name, &address, response);
             }
         }
         seen
@@ -100,17 +100,17 @@ impl Bootstrap {
         is_seed: bool,
         name: &str,
         address: &str,
-        answer: Result<HelloReply, PeerCallError>,
+        response: Result<HelloReply, PeerCallError>,
     ) {
         let seed = if name == address { name.to_owned() } else { format!("{name} ({address})") };
-        let hello = match answer {
+        let hello = match response {
             Ok(hello) if hello.cluster_name == self.cluster_name => hello,
             Ok(HelloReply { cluster_name: theirs, .. }) => {
                 return seen.silent.push(format!("{seed} belongs to a different cluster, {theirs:?}"));
             }
             Err(error) => return seen.silent.push(format!("{name}: {error}")),
         };
-        let Some(peer::Member { id, node: Some(node) }) = hello.me else {
+        let Some(peer::Member { id, node: Some(server) }) = hello.me else {
             return seen.silent.push(format!("{seed} did not identify itself"));
         };
         if id == self.me().0 {
@@ -122,18 +122,18 @@ impl Bootstrap {
             return;
         }
         if let Some(promise) = &seen.promise {
-            let is_maker = promise.proposer == id;
-            seen.is_abandoned |= is_maker && hello.abandoned.contains(&promise.cluster_id);
-            seen.maker_is_gone |= !is_maker && [name, address].contains(&&*maker(promise).peer_address);
+            let is_proposer = promise.proposer == id;
+            seen.is_abandoned |= is_proposer && hello.abandoned.contains(&promise.cluster_id);
+            seen.proposer_is_gone |= !is_proposer && [name, address].contains(&&*proposer_of(promise).peer_address);
         }
         if let Some(cluster) = ClusterId::from_slice(&hello.cluster_id) {
             let ids = hello.members.iter().map(|member| member.id).chain([id]).collect();
             let serves = hello.serves || hello.nonce == 0;
-            seen.members.push(MemberSeen { name: node.name, cluster, ids, serves });
+            seen.members.push(MemberSeen { name: server.name, cluster, ids, serves });
             return;
         }
         if hello.knows_cluster {
-            seen.knowing.push(node.name.clone());
+            seen.knowing.push(server.name.clone());
         }
         if !is_seed {
             return;
@@ -141,21 +141,21 @@ impl Bootstrap {
         match hello.promise {
             // The seed has promised to join another proposal, so there is no point in asking it for a promise.
             Some(given) if seen.promise.as_ref() != Some(&given) => {
-                seen.bound.push(format!("{} (to {})", node.name, maker(&given).name));
+                seen.bound.push(format!("{} (to {})", server.name, proposer_of(&given).name));
             }
-            _ => drop(seen.pristine.insert((node.name.clone(), id), node)),
+            _ => drop(seen.pristine.insert((server.name.clone(), id), server)),
         }
     }
 }
 
 /// An address, and the result of calling it.
-pub(super) type SeedAnswer = (String, Result<HelloReply, PeerCallError>);
+pub(super) type SeedResponse = (String, Result<HelloReply, PeerCallError>);
 
 /// Sends `Hello` to every address that `name` currently resolves to.
-pub(super) async fn hello_all(links: &PeerLinks, name: &str, limit: Duration) -> Vec<SeedAnswer> {
+pub(super) async fn hello_all(links: &PeerLinks, name: &str, limit: Duration) -> Vec<SeedResponse> {
     let hellos = links.resolve(name).await.into_iter().map(|address| async move {
-        let answer = hello(links, &address, None, limit).await;
-        (address, answer)
+        let response = hello(links, &address, None, limit).await;
+        (address, response)
     });
     join_all(hellos).await
 }
@@ -175,14 +175,14 @@ pub async fn hello(
 
 /// The number of servers behind one seed. An unresponsive address counts as a server. IPv4 and IPv6 addresses are counted
 /// separately, because a server that has both may listen on only one.
-fn count_nodes(answers: &[SeedAnswer]) -> usize {
-    let (mut ids, mut nodes) = (BTreeSet::new(), [BTreeSet::new(), BTreeSet::new()]);
-    for (address, answer) in answers {
-        let id = answer.as_ref().ok().and_then(|hello| Some(hello.me.as_ref()?.id));
+fn count_servers(responses: &[SeedResponse]) -> usize {
+    let (mut ids, mut servers) = (BTreeSet::new(), [BTreeSet::new(), BTreeSet::new()]);
+    for (address, response) in responses {
+        let id = response.as_ref().ok().and_then(|hello| Some(hello.me.as_ref()?.id));
         ids.extend(id);
-        nodes[usize::from(address.starts_with('['))].insert(id.ok_or(address));
+        servers[usize::from(address.starts_with('['))].insert(id.ok_or(address));
     }
-    ids.len().max(nodes[0].len()).max(nodes[1].len())
+    ids.len().max(servers[0].len()).max(servers[1].len())
 }
 
 #[cfg(test)]
@@ -191,15 +191,15 @@ mod tests {
     use crate::store::test_store;
 
     #[test]
-    fn a_node_on_a_copy_of_the_data_directory_is_not_taken_for_this_one() {
-        let dir = tempfile::tempdir().expect("a temporary folder");
-        let node = Bootstrap::open("c".into(), (7, Member::default()), 70, test_store(&dir));
-        let node = node.expect("it can be read");
+    fn a_server_on_a_copy_of_the_data_directory_is_not_mistaken_for_this_one() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let server = Bootstrap::open("c".into(), (7, Member::default()), 70, test_store(&dir));
+        let server = server.expect("a valid store");
         let says = |nonce| {
             let me = Some(peer::Member { id: 7, node: Some(Member::default()) });
             let hello = HelloReply { cluster_name: "c".into(), me, nonce, ..HelloReply::default() };
             let mut seen = Seen::default();
-            node.note(&mut seen, true, "a:1", "a:1", Ok(hello));
+            server.note(&mut seen, true, "a:1", "a:1", Ok(hello));
             seen.silent
         };
         assert!(says(70).is_empty());
@@ -207,25 +207,25 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_stands_for_as_many_nodes_as_answer_or_may_be_there() {
-        let silent = || Err(PeerCallError::Timeout { address: String::new(), limit: ANSWER_LIMIT });
-        let node = |id| Ok(HelloReply { me: Some(peer::Member { id, node: None }), ..Default::default() });
-        let count = |answers: Vec<(&str, Result<HelloReply, PeerCallError>)>| {
-            let answers = answers.into_iter().map(|(address, answer)| (address.to_owned(), answer));
-            count_nodes(&answers.collect::<Vec<_>>())
+    fn the_servers_behind_a_seed_are_counted_by_id_and_by_unresponsive_address() {
+        let silent = || Err(PeerCallError::Timeout { address: String::new(), limit: RESPONSE_LIMIT });
+        let server = |id| Ok(HelloReply { me: Some(peer::Member { id, node: None }), ..Default::default() });
+        let count = |responses: Vec<(&str, Result<HelloReply, PeerCallError>)>| {
+            let responses = responses.into_iter().map(|(address, response)| (address.to_owned(), response));
+            count_servers(&responses.collect::<Vec<_>>())
         };
         assert_eq!(count(vec![("n1:1", silent())]), 1);
         assert_eq!(
-            count(vec![("10.0.0.1:1", node(1)), ("10.0.0.2:1", node(2)), ("10.0.0.3:1", silent())]),
+            count(vec![("10.0.0.1:1", server(1)), ("10.0.0.2:1", server(2)), ("10.0.0.3:1", silent())]),
             3
         );
         assert_eq!(
-            count(vec![("10.0.0.1:1", node(1)), ("10.1.0.1:1", node(1))]),
+            count(vec![("10.0.0.1:1", server(1)), ("10.1.0.1:1", server(1))]),
             1,
-            "one node on two networks"
+            "one server on two networks"
         );
         assert_eq!(
-            count(vec![("127.0.0.1:1", node(1)), ("[::1]:1", silent())]),
+            count(vec![("127.0.0.1:1", server(1)), ("[::1]:1", silent())]),
             1,
             "it listens on IPv4 only"
         );

@@ -12,7 +12,7 @@ struct RealStore;
 
 impl StoreBuilder<Types, LogStore, Machine, tempfile::TempDir> for RealStore {
     async fn build(&self) -> Result<(tempfile::TempDir, LogStore, Machine), StorageError<Types>> {
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let options = StoreOptions { allow_volatile: true, ..StoreOptions::new(dir.path()) };
         let store = Store::open(options).expect("a fresh store opens");
         let machine = Machine::new(
