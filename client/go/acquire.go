@@ -13,28 +13,29 @@ import (
 )
 
 const (
-	waitMax      = 10 * time.Minute // the most that one request may ask for
-	waitPart     = 3 * time.Second  // a server answers a wait so often; it keeps the place for 10 s
-	noPartsPause = time.Minute      // then a server that refused parts may have been upgraded
-	// burstMax is how many tries are under way. Thousands at once would time out, be repeated, and leave the servers
-	// no time for renewals.
+	waitMax      = 10 * time.Minute // the longest wait that one request may ask for
+	waitPart     = 3 * time.Second  // the long-poll interval; a server keeps the queue position for 10 s
+	noPartsPause = time.Minute      // how long to avoid long polling on a server that rejected it; it may be upgraded
+	// burstMax limits the concurrent Lock requests that do not wait. Thousands of them would time out, be retried, and leave the
+	// servers no time for renewals.
 	burstMax = 128
 )
 
-// errAgain says that a request came to nothing, and that a new one may succeed.
+// errAgain means that a request left no lock held, and that a retry with a new request ID may succeed.
 var errAgain = errors.New("retry with a new request ID")
 
-// lowerWaitMax matches the refusal of a cluster whose limit wait_ms_max was lowered. With 0, nobody can wait.
+// lowerWaitMax matches the error from a cluster whose wait_ms_max limit was lowered. It does not match a limit of 0, which
+// forbids waiting.
 var lowerWaitMax = regexp.MustCompile(`wait_ms.* at most ([1-9]\d{0,5}) `)
 
-// acquisition is one call's way to its leases.
+// acquisition is the state of one call that acquires one or more locks.
 type acquisition struct {
 	*Client
 	terms
 	deadline time.Duration
 }
 
-// acquire returns a fresh lease for each name, or leaves nothing behind.
+// acquire returns a new lease for each lock name. On failure, it releases whatever it has acquired.
 func (c *Client) acquire(ctx context.Context, t terms, began time.Duration) ([]*lease, error) {
 	q := &acquisition{c, t, began + t.wait}
 	c.cluster.awaitAddress(ctx)
@@ -48,7 +49,7 @@ func (c *Client) acquire(ctx context.Context, t terms, began time.Duration) ([]*
 		defer cancel()
 	}
 	c.releases.await(ctx, t.names)
-	first := slices.Min(t.names) // callers with the same names meet in one queue
+	first := slices.Min(t.names) // so that callers with the same lock names wait in the same queue
 	for round := time.Duration(1); ; round++ {
 		leases, err := q.takeAll(ctx, first)
 		if err == nil {
@@ -76,8 +77,8 @@ func (c *Client) acquire(ctx context.Context, t terms, began time.Duration) ([]*
 	}
 }
 
-// takeAll waits for the first name, and only tries the others: who waits while he holds can deadlock.
-// With an error, it returns the leases that must be given back.
+// takeAll waits for the lock named first, and only tries the others, because waiting while holding a lock can deadlock. On error,
+// it returns the leases that the caller must release.
 func (q *acquisition) takeAll(ctx context.Context, first string) ([]*lease, error) {
 	one, err := q.take(ctx, first, q.wait > 0)
 	if err != nil {
@@ -96,7 +97,7 @@ func (q *acquisition) takeAll(ctx context.Context, first string) ([]*lease, erro
 	leases = slices.DeleteFunc(leases, func(l *lease) bool { return l == nil })
 	for _, failure := range errs {
 		if failure != nil && failure != errAgain && !errors.Is(failure, ErrNotAcquired) {
-			return leases, failure // no wait for another name would help
+			return leases, failure // waiting for another lock would not help
 		}
 	}
 	if err := cmp.Or(errs...); err != nil {
@@ -105,8 +106,8 @@ func (q *acquisition) takeAll(ctx context.Context, first string) ([]*lease, erro
 	return leases, q.confirm(ctx, leases)
 }
 
-// confirm renews new leases. After a late answer, nobody knows when a lease began. And of several names, all must
-// have been held when the highest token was granted.
+// confirm renews new leases, for two reasons. After a slow response, the client cannot tell when a lease began. And with several
+// locks, a renewal proves that all of them were still held when the highest fencing token was granted.
 func (q *acquisition) confirm(ctx context.Context, leases []*lease) error {
 	ctx, cancel := withPatience(ctx, q.ttl)
 	defer cancel()
@@ -124,7 +125,8 @@ func (q *acquisition) confirm(ctx context.Context, leases []*lease) error {
 	return cmp.Or(errs...)
 }
 
-// take gets one name. Waits cannot be limited, because each needs its place in a queue. So in a burst a try comes first.
+// take acquires one lock. Waiting requests cannot be throttled, because each needs its queue position. So during a burst, take
+// first makes a throttled attempt that does not wait.
 func (q *acquisition) take(ctx context.Context, name string, waits bool) (*lease, error) {
 	isBurst := q.taking.Add(1) > burstMax
 	defer q.taking.Add(-1)
@@ -140,18 +142,18 @@ func (q *acquisition) try(ctx context.Context, name string) (*lease, error) {
 	select {
 	case q.tries <- struct{}{}:
 		defer func() { <-q.tries }()
-	case <-ctx.Done(): // request sends nothing then, and says why
+	case <-ctx.Done(): // request then sends nothing, and returns the context's error
 	}
 	return q.request(ctx, name, false)
 }
 
-// request asks for one name, under one request id.
+// request acquires one lock, using the same request ID for all attempts.
 func (q *acquisition) request(ctx context.Context, name string, waits bool) (*lease, error) {
 	l := q.newLease(name, rand.Text())
 	e := q.cluster.newExchange(ctx, "Lock")
 	defer e.close()
-	var mayBeKnown bool    // the cluster may have a place or a grant for this id
-	var strayedFrom string // the client's cluster when a foreign server got this id
+	var mayBeKnown bool    // the cluster may have a queue position or a grant for this request ID
+	var strayedFrom string // the client's cluster ID when a server of another cluster received this request
 	attempt := func(conn *connection) (answer, error) {
 		home := q.cluster.identity()
 		a, err := q.askForLock(e, conn, l, waits)
@@ -173,7 +175,7 @@ func (q *acquisition) request(ctx context.Context, name string, waits bool) (*le
 	}
 	switch {
 	case strayedFrom != "" && strayedFrom != q.cluster.identity():
-		err = errAgain // that cluster is ours now, and the Unlock that is on its way there would end this grant
+		err = errAgain // the client has switched to that cluster, where the pending Unlock would release this grant
 	case refusal(err).Reason == "REQUEST_ID_FINISHED":
 		err = errAgain
 	case err != nil:
@@ -185,7 +187,7 @@ func (q *acquisition) request(ctx context.Context, name string, waits bool) (*le
 	case a.Done:
 		err = &BusyError{Name: name, Holder: a.Holder, kind: ErrDone, sinceLastRun: time.Duration(a.LastRunMs) * time.Millisecond}
 	default:
-		mayBeKnown = mayBeKnown || waits // it may have been granted and revoked
+		mayBeKnown = mayBeKnown || waits // the lock may have been granted and revoked during the wait
 		err = NewBusyError(name, a.Holder)
 	}
 	if mayBeKnown {
@@ -195,7 +197,7 @@ func (q *acquisition) request(ctx context.Context, name string, waits bool) (*le
 	return nil, err
 }
 
-// askForLock makes one attempt, which is a part of the wait if the server can do that.
+// askForLock makes one attempt. An attempt that waits uses long polling if the server supports it.
 func (q *acquisition) askForLock(e *exchange, conn *connection, l *lease, waits bool) (answer, error) {
 	r := request{
 		Name: l.name, Owner: q.owner, ID: l.id, TTLMs: (l.ttl + l.delay).Milliseconds(),
@@ -216,7 +218,7 @@ func (q *acquisition) askForLock(e *exchange, conn *connection, l *lease, waits 
 	}
 }
 
-// allowedWait returns the limit that err names, or 0.
+// allowedWait returns the maximum wait stated in err, or 0 if there is none.
 func allowedWait(err error) time.Duration {
 	if err == nil {
 		return 0
@@ -232,13 +234,13 @@ func allowedWait(err error) time.Duration {
 func (q *acquisition) askToWait(e *exchange, conn *connection, r request, most time.Duration) (answer, error) {
 	s, rest := conn.server, most
 	if q.wait < endless {
-		// Rounded up, and never 0: that would leave an earlier part in the queue.
+		// Round up, and never send 0, which would leave the waiter from an earlier poll in the queue.
 		rest = min(max(q.deadline-now(), 0)+time.Millisecond, most)
 	}
 	r.WaitMs = rest.Milliseconds()
 	if hasPassed(&s.noPartsUntil) {
 		part := r
-		part.AnswerMs = min(waitPart, most/2).Milliseconds() // the next part must come before the wait ends
+		part.AnswerMs = min(waitPart, most/2).Milliseconds() // the next poll must arrive before the wait expires
 		a, err := q.ask(e, conn, min(rest, waitPart)+e.attemptLimit, part)
 		if !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "answerMs") {
 			return a, err
@@ -259,7 +261,7 @@ func (q *acquisition) ask(e *exchange, conn *connection, limit time.Duration, r 
 	return e.ask(conn, limit, r)
 }
 
-// mayHaveRun reports whether an attempt failed so that its outcome is unknown.
+// mayHaveRun reports whether a failed attempt may still have been executed.
 func mayHaveRun(err error) bool {
 	refused := refusal(err)
 	return err != nil && !errors.As(err, new(unsentError)) && refused.Unwrap() == nil

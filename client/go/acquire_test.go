@@ -179,7 +179,7 @@ func TestLoweredLimitOfWaitsIsKept(t *testing.T) {
 	client := connect(t, f)
 	mustLock(t, client, Wait(endless))
 	_, err := client.Lock(t.Context(), "b")
-	wantError(t, err, ErrInvalid) // a refusal that names nothing lower is final
+	wantError(t, err, ErrInvalid) // the error is final, because it does not state a lower limit
 	for _, times := range [][2]int64{{600_000, 3000}, {2000, 1000}, {2000, 1000}} {
 		c := next(t, f.seen["Lock"])
 		want(t, [2]int64{c.WaitMs, c.AnswerMs}, times)

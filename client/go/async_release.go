@@ -57,7 +57,7 @@ func (r *asyncReleases) remove(leases []*lease, done chan struct{}) {
 	close(done)
 }
 
-// await waits until the releases of names that are pending now have ended, or ctx has.
+// await waits until the currently pending releases of names have finished, or until ctx is done.
 func (r *asyncReleases) await(ctx context.Context, names []string) {
 	var pending []chan struct{}
 	r.mu.Lock()

@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// slowReleases serves a cluster that answers Unlock only after proceed is closed.
+// slowReleases starts a fake server that responds to Unlock only after proceed is closed.
 func slowReleases(t *testing.T) (_ *fake, proceed chan struct{}) {
 	proceed = make(chan struct{})
 	return serve(t, script{"Unlock": func(call) string { <-proceed; return success }}), proceed

@@ -8,8 +8,8 @@ import (
 	"raftlock/internal/seam"
 )
 
-// backend is what a client's locks need from a cluster. [Client] implements it with calls to the servers, and stubBackend
-// without any.
+// backend is what a client's locks need from a cluster. [Client] implements it by calling the servers, and stubBackend implements
+// it in memory for tests.
 type backend interface {
 	acquire(ctx context.Context, t terms, began time.Duration) ([]*lease, error)
 	// track is called for each new lock, under the lock's mutex.

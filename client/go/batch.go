@@ -17,11 +17,12 @@ import (
 const (
 	batchOperationsMax = 256      // the servers' limit
 	batchBytesMax      = 60 << 10 // servers accept 64 KiB
-	// Operations are queued only while freshMax calls are fresh: younger than freshLimit, and without a result. So a lone
-	// operation leaves immediately, and a call that waits for a lock delays no other by more than freshLimit.
+	// A Batch call is "fresh" while it is younger than freshLimit and has no result. Operations are queued only while freshMax calls
+	// are fresh. So a single operation is sent immediately, and a call that waits for a lock delays other operations by at most
+	// freshLimit.
 	freshMax     = 2
 	freshLimit   = 2 * time.Millisecond
-	noBatchPause = time.Minute // then a server without Batch may have been upgraded
+	noBatchPause = time.Minute // how long to avoid Batch on a server that lacks it; it may be upgraded
 )
 
 // batcher packs the operations of one method on one connection into Batch calls. Methods never share a call, so that a
@@ -30,7 +31,7 @@ type batcher struct {
 	cluster *cluster
 	conn    *connection
 	method  string
-	prefix  string // of each operation's JSON
+	prefix  string // the JSON that precedes each operation
 
 	mu           sync.Mutex
 	queue        []*operation
@@ -72,7 +73,7 @@ func (b *batcher) submit(op *operation) {
 	b.dispatch()
 }
 
-// dispatch starts a call for the queue, now or when a call stops being fresh. It needs the mutex.
+// dispatch starts a call for the queue, now or when a call stops being fresh. The caller must hold b.mu.
 func (b *batcher) dispatch() {
 	if len(b.queue) == 0 || b.isCollecting {
 		return
@@ -97,9 +98,9 @@ func (b *batcher) dispatch() {
 	})
 }
 
-// collect sends the whole queue, as the call that is fresh until the given time.
+// collect sends all queued operations. Its call occupies freshUntil[place] until it gets a response or stops being fresh.
 func (b *batcher) collect(place int, until time.Duration) {
-	runtime.Gosched() // callers that one response has woken together get to share the next call
+	runtime.Gosched() // lets the callers that were woken by the same response join this call
 	b.mu.Lock()
 	ops := b.queue
 	b.queue, b.isCollecting = nil, false
@@ -170,15 +171,15 @@ func (b *batcher) encode(ops []*operation) []byte {
 	return append(content[:len(content)-1], "]}"...)
 }
 
-// lacksBatch recognizes an older server, and a proxy that allows only the paths that it knows.
+// lacksBatch reports whether Batch is unavailable, because the server is too old or a proxy blocks unknown paths.
 func lacksBatch(status int, err error) bool {
 	code := refusal(err).Code
 	isBlocked := code == "" && (status == http.StatusForbidden || status == http.StatusMethodNotAllowed)
 	return isBlocked || status == http.StatusNotFound || code == "unimplemented"
 }
 
-// receive settles operations as their results arrive, and replaces them with nil. It returns the error for the others.
-// Their outcome is unknown, so that error is never a [ServerError].
+// receive settles operations as their results arrive, and replaces them with nil in ops. It returns the error for the remaining
+// operations. Their outcome is unknown, so that error is never a [ServerError].
 func (b *batcher) receive(f *flight, body io.Reader, ops []*operation) error {
 	unanswered := len(ops)
 	lines := bufio.NewScanner(body)
@@ -206,7 +207,7 @@ func (b *batcher) receive(f *flight, body io.Reader, ops []*operation) error {
 	return cmp.Or(lines.Err(), io.ErrUnexpectedEOF)
 }
 
-// deliver reports whether result fits op.
+// deliver settles op with result. It returns false if result is for a different method.
 func (b *batcher) deliver(op *operation, result batchResult) bool {
 	if e := result.Error; e != nil {
 		delay := time.Duration(min(e.RetryAfterMs, uint64(retryDelayMax.Milliseconds()))) * time.Millisecond
@@ -224,7 +225,8 @@ func (b *batcher) deliver(op *operation, result batchResult) bool {
 		return false
 	}
 	if !op.settle(*a, nil) && a.Success && op.exchange.isOrphan(a.Token) {
-		// The caller's own Unlock, if there is one, may have failed or named an earlier grant.
+		// Release a grant that arrived too late to be used. The caller's own Unlock, if there is one, may have failed or may have been
+		// for an earlier grant.
 		release := request{Name: op.Name, Owner: op.Owner, ID: op.ID, Token: a.Token}
 		b.conn.use()
 		go func() {

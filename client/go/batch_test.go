@@ -18,7 +18,7 @@ type outcome struct {
 	err  error
 }
 
-// caller starts a Lock in the background.
+// caller returns a function that starts a Lock call in the background.
 func caller(ctx context.Context, client *Client, name string, options ...Option) func() <-chan outcome {
 	return func() <-chan outcome {
 		result := make(chan outcome, 1)
@@ -27,7 +27,7 @@ func caller(ctx context.Context, client *Client, name string, options ...Option)
 	}
 }
 
-// inOneBatch queues the callers' first operations in order, and then lets them leave together.
+// inOneBatch queues the callers' first operations in order, and then sends them in one Batch call.
 func inOneBatch(t *testing.T, client *Client, callers ...func() <-chan outcome) (results []<-chan outcome) {
 	conn, err := client.cluster.connect(t.Context(), calls, 0)
 	wantError(t, err, nil)
@@ -107,7 +107,7 @@ func TestResultsArriveOutOfOrderInPiecesAndWithoutDefaults(t *testing.T) {
 	}, call.split)})
 	results := lockInOneBatch(t, connect(t, f), "a", "b", "c")
 	wantToken(t, results[2], 2)
-	want(t, next(t, f.seen["Unlock"]).Name, "b") // it was not granted, and asks again
+	want(t, next(t, f.seen["Unlock"]).Name, "b") // b was not granted, so its caller cleans up and retries
 	wantToken(t, results[1], math.MaxUint64)
 	close(proceed)
 	wantToken(t, results[0], 7)
@@ -243,7 +243,7 @@ func TestStaleAttemptIsReleasedOnlyIfItIsGrantedAgain(t *testing.T) {
 		}, call.split), "Lock": say(grant(7, time.Hour))})
 		client := connect(t, f)
 		client.cluster.attemptLimit = patience
-		// The try times out and is retried, while the wait keeps the call open.
+		// The attempt for a times out and is retried, while the wait for b keeps the Batch call open.
 		results := inOneBatch(t, client, caller(t.Context(), client, "a", Wait(0)), caller(t.Context(), client, "b"))
 		conn := client.cluster.current.links[calls].primary
 		wantToken(t, results[0], 7)

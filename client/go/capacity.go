@@ -10,7 +10,7 @@ const (
 	// capacityPause is the average pause between attempts. Capacity returns when other clients release locks or an
 	// operator acts, so faster retries gain little.
 	capacityPause = time.Second
-	// reportInterval is how often the reason is repeated, so that it shows in the recent log of a waiting service.
+	// reportInterval is how often the rejection is logged again, so that it appears in the recent logs of a waiting service.
 	reportInterval = time.Minute
 )
 

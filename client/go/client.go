@@ -33,14 +33,14 @@ type Client struct {
 	cluster  *cluster
 	backend  backend // the client itself, except in a stub
 	events   *reporter
-	taking   atomic.Int64  // names that are asked or waited for
-	tries    chan struct{} // a slot for each request without a wait
+	taking   atomic.Int64  // the number of locks being acquired
+	tries    chan struct{} // a semaphore for Lock requests that do not wait
 	releases asyncReleases
 
-	mu    sync.Mutex      // orders enter and Close
-	open  context.Context // ends when Close is called
+	mu    sync.Mutex      // serializes enter and Close
+	open  context.Context // canceled by Close
 	close context.CancelFunc
-	users sync.WaitGroup // calls, locks and clean-ups: all that needs the connections
+	users sync.WaitGroup // the calls, locks and cleanups that still need the connections
 }
 
 // Locker is the part of [Client] that acquires locks. Depend on it to replace the client with raftlocktest.Stub, or with
@@ -103,7 +103,7 @@ func (c *Client) Close() error {
 	return nil
 }
 
-// enter begins a call. Its context also ends at Close. The connections stay until leave is called.
+// enter registers a call, and returns a context that Close also cancels. The connections stay open until leave is called.
 func (c *Client) enter(ctx context.Context) (_ context.Context, leave func(), _ error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -116,7 +116,7 @@ func (c *Client) enter(ctx context.Context) (_ context.Context, leave func(), _ 
 	return ctx, func() { stop(); cancel(nil); c.users.Done() }, nil
 }
 
-// cleanUp runs task in the background, for a limited time. The caller must have entered.
+// cleanUp runs task in the background, with a timeout. The caller must already be counted in c.users.
 func (c *Client) cleanUp(task func(context.Context)) (done <-chan struct{}) {
 	ctx, cancel := withPatience(context.Background(), patience)
 	c.users.Add(1)
@@ -128,7 +128,7 @@ func (c *Client) cleanUp(task func(context.Context)) (done <-chan struct{}) {
 	return ctx.Done()
 }
 
-// sleep reports whether ctx still lives after the pause.
+// sleep waits for pause, and returns false if ctx is done.
 func sleep(ctx context.Context, pause time.Duration) bool {
 	select {
 	case <-ctx.Done():
@@ -137,7 +137,7 @@ func sleep(ctx context.Context, pause time.Duration) bool {
 	return ctx.Err() == nil
 }
 
-// together runs task for 0 to count-1 at the same time, and waits for all.
+// together runs task(0) to task(count-1) concurrently, and returns their errors.
 func together(count int, task func(int) error) []error {
 	if count == 1 {
 		return []error{task(0)}

@@ -6,7 +6,7 @@ import (
 	"unsafe"
 )
 
-// now reads the clock of leases. Unlike Go's own, CLOCK_BOOTTIME goes on while the machine sleeps.
+// now reads the clock that leases are measured with. Unlike Go's monotonic clock, CLOCK_BOOTTIME keeps running during suspend.
 func now() time.Duration {
 	const clockBoottime = 7
 	var t syscall.Timespec

@@ -17,23 +17,23 @@ import (
 const (
 	lookupInterval = time.Second      // an outage must not flood the name server
 	lookupLimit    = 30 * time.Second // a dead name server costs 5 s for each search domain
-	// upkeepMax is how many renewals, and how many releases, are under way on a connection. That is enough for 1,000 in a
-	// second if each takes a quarter of it.
+	// upkeepMax limits the renewals in flight on a connection, and separately the releases. It allows 1,000 per second at a latency
+	// of 250 ms.
 	upkeepMax = 256
 )
 
 var errForeign = errors.New("server belongs to another cluster")
 
-// cluster knows the servers, which one is in use, and whether they belong together.
+// cluster tracks the known servers and the one in use, and checks that they all belong to the same cluster.
 type cluster struct {
 	credentials
 	events         *reporter
 	connectTimeout time.Duration
 	connected      context.Context
 	disconnect     context.CancelFunc
-	held           atomic.Int64 // locks of this client
-	latency        atomic.Int64 // of requests without a wait
-	failedAt       atomic.Int64 // when the server in use last failed, by awake
+	held           atomic.Int64 // the number of locks that this client holds
+	latency        atomic.Int64 // the estimated duration of a request that does not wait
+	failedAt       atomic.Int64 // when the server in use last failed, on the awake() clock
 
 	// Only tests change these.
 	graceMin, staggerDelay     time.Duration
@@ -45,7 +45,7 @@ type cluster struct {
 	names   []*dnsName
 	servers []*server
 	current *server
-	id      string        // empty until a server was reached
+	id      string        // the cluster ID; empty until a server has responded
 	changed chan struct{} // closed and replaced when a dial or a lookup ends
 }
 
@@ -53,13 +53,13 @@ type cluster struct {
 type server struct {
 	endpoint     endpoint
 	address      netip.AddrPort
-	noPartsUntil atomic.Int64 // it has refused answerMs
-	waitMax      atomic.Int64 // 0 until it has refused a wait as too long
-	isInUse      atomic.Bool  // it has served a request as the current server, and has not failed since
+	noPartsUntil atomic.Int64 // the server rejected answerMs, so long polling is off until this time
+	waitMax      atomic.Int64 // the server's maximum wait; 0 until it has rejected a wait as too long
+	isInUse      atomic.Bool  // has served a request as the current server, and has not failed since
 
 	// Guarded by the cluster's mutex.
 	links       [laneCount]link
-	named       string // the cluster of its last answer; empty if it was silent since
+	named       string // the cluster ID in the last response; empty if the server has been unreachable since
 	failure     error
 	lastError   error // unlike failure, not cleared by a response
 	lastErrorAt time.Duration
@@ -68,8 +68,8 @@ type server struct {
 type dnsName struct {
 	endpoint
 	looking bool
-	due     time.Duration // 0 until the first lookup has ended
-	failure error         // why it has no address
+	due     time.Duration // the earliest time for the next lookup; 0 until the first has finished
+	failure error         // the error of the last lookup
 }
 
 func newCluster(endpoints []endpoint, credentials credentials) *cluster {
@@ -87,7 +87,7 @@ func newCluster(endpoints []endpoint, credentials credentials) *cluster {
 	return c
 }
 
-// lookUp resolves the names anew, in the background. The known addresses are used meanwhile.
+// lookUp resolves the DNS names again, in the background. The known addresses are used meanwhile.
 func (c *cluster) lookUp() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -111,8 +111,8 @@ func (c *cluster) lookUp() {
 	}
 }
 
-// awaitAddress waits until an address is known, the running lookups have failed, or ctx ends. Calls start their time limits
-// afterwards: with one dead name server, a lookup takes longer than a call may.
+// awaitAddress waits until an address is known, the running lookups have failed, or ctx is done. Calls start their timeouts
+// afterwards, because one dead name server can make a lookup take longer than a call's timeout.
 func (c *cluster) awaitAddress(ctx context.Context) {
 	if c.count() > 0 {
 		return
@@ -134,20 +134,20 @@ func (c *cluster) awaitAddress(ctx context.Context) {
 	}
 }
 
-// isResolving reports whether the first lookup of some name has not ended.
+// isResolving reports whether any DNS name is still waiting for its first lookup.
 func (c *cluster) isResolving() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return slices.ContainsFunc(c.names, func(name *dnsName) bool { return name.due == 0 })
 }
 
-// announce wakes the calls that wait for an address or a connection. It needs the mutex.
+// announce wakes the calls that wait for an address or a connection. The caller must hold c.mu.
 func (c *cluster) announce() {
 	close(c.changed)
 	c.changed = make(chan struct{})
 }
 
-// setAddresses needs the mutex.
+// setAddresses replaces the addresses of an endpoint. The caller must hold c.mu.
 func (c *cluster) setAddresses(e endpoint, ips []netip.Addr) {
 	for i := range ips {
 		ips[i] = ips[i].Unmap()
@@ -168,7 +168,8 @@ func (c *cluster) count() int {
 	return len(c.servers)
 }
 
-// failed leaves s. Many failures of one server move on only once.
+// failed records an error, and fails over to the next server if s is still the current one. So concurrent failures of one server
+// cause only one failover.
 func (c *cluster) failed(s *server, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -185,7 +186,7 @@ func (c *cluster) failed(s *server, err error) {
 	}
 }
 
-// served notes a successful response, after which a failure of s is a failover.
+// served records a successful response, so that the next failure of s is reported as a failover.
 func (c *cluster) served(s *server) {
 	if !s.isInUse.Load() {
 		c.mu.Lock()
@@ -194,7 +195,7 @@ func (c *cluster) served(s *server) {
 	}
 }
 
-// throttled notes an error that is no reason to leave s.
+// throttled records an error that does not cause a failover.
 func (c *cluster) throttled(s *server, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -213,7 +214,8 @@ func (c *cluster) errorsSince(at time.Duration) (causes []string) {
 	return causes
 }
 
-// admit reports whether an answer of s, which names the cluster id, counts.
+// admit records the cluster ID in a response from s, and reports whether it is the client's cluster. The client adopts the first
+// ID that it sees, and switches to another only while it holds no locks.
 func (c *cluster) admit(s *server, id string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -224,12 +226,12 @@ func (c *cluster) admit(s *server, id string) bool {
 	return c.id == id
 }
 
-// mostName reports whether all servers were asked, most name this cluster, and none another. So one server that was
-// set up anew takes no client away. It needs the mutex.
+// mostName reports whether all servers have been tried, a majority report this cluster ID, and none reports another. So a single
+// reinstalled server cannot draw the client to a different cluster. The caller must hold c.mu.
 func (c *cluster) mostName(id string) bool {
 	lead := 0
 	for _, s := range c.servers {
-		// A name such as localhost has two addresses for one server, which may listen on one of them.
+		// A name such as localhost has an IPv4 and an IPv6 address for the same server, which may listen on only one of them.
 		isTwin := func(other *server) bool {
 			return other.named == id && other.endpoint == s.endpoint && other.address.Addr().Is4() != s.address.Addr().Is4()
 		}
@@ -256,7 +258,7 @@ func (c *cluster) identity() string {
 	return c.id
 }
 
-// unavailable names each endpoint, and why it does not serve.
+// unavailable returns an ErrUnavailable that lists each endpoint with its last failure.
 func (c *cluster) unavailable() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -275,7 +277,8 @@ func (c *cluster) unavailable() error {
 	return fmt.Errorf("%w: %s", ErrUnavailable, strings.Join(causes, "; "))
 }
 
-// mayWantTLS reports whether s took the connection, and then spoke no HTTP. It needs the cluster's mutex.
+// mayWantTLS reports whether s accepted the connection but did not speak plaintext HTTP. The caller must hold the cluster's
+// mutex.
 func (s *server) mayWantTLS() bool {
 	var network *net.OpError
 	if errors.As(s.failure, &network) && network.Op == "dial" {

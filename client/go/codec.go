@@ -15,7 +15,7 @@ func (r *request) marshal() []byte {
 		content, _ := json.Marshal(r) // strings and numbers always marshal
 		return content
 	}
-	const usualRest = 104 // keys and numbers
+	const usualRest = 104 // the typical size of the keys and numbers, in bytes
 	b := make([]byte, 0, len(r.Name)+len(r.Owner)+len(r.ID)+usualRest)
 	b = append(append(b, `{"resourceId":"`...), r.Name...)
 	b = append(append(b, `","clientId":"`...), r.Owner...)
@@ -40,7 +40,7 @@ func appendNumber(b []byte, key string, value int64) []byte {
 	return strconv.AppendInt(append(b, key...), value, 10)
 }
 
-// isPlain reports whether text is the same inside a JSON string.
+// isPlain reports whether text is printable ASCII that needs no escaping in a JSON string.
 func isPlain[T string | []byte](text T) bool {
 	for i := range len(text) {
 		if c := text[i]; c < ' ' || c > '~' || c == '"' || c == '\\' {
@@ -87,11 +87,11 @@ func scanResults(content []byte) (_ []batchResult, isUsual bool) {
 	return results, !s.failed && len(s.rest) == 0
 }
 
-// scanner reads from the front of rest. Once it has failed, its results mean nothing.
+// scanner consumes tokens from the front of rest. Once failed is set, its results are invalid.
 type scanner struct {
 	rest    []byte
 	failed  bool
-	message string // the last one, which the next result usually repeats
+	message string // the previous message, reused to save an allocation if the next is the same
 }
 
 func (s *scanner) answer(a *answer) *answer {

@@ -110,7 +110,7 @@ func (c Config) endpoints() ([]endpoint, error) {
 }
 
 func (c Config) endpoint(text string) (endpoint, error) {
-	if strings.Contains(text, "@") { // not quoted: it may have a password
+	if strings.Contains(text, "@") { // the error omits the endpoint, which may contain a password
 		return endpoint{}, invalid("endpoints must not contain credentials (@); use host:port")
 	}
 	const malformed = "is not a valid address; use host:port or [IPv6 address]:port, and separate endpoints with commas"
@@ -120,7 +120,7 @@ func (c Config) endpoint(text string) (endpoint, error) {
 		link = "//" + link
 	}
 	if !strings.Contains(link, "%25") {
-		link = strings.Replace(link, "%", "%25", 1) // a URL escapes the sign before an IPv6 zone
+		link = strings.Replace(link, "%", "%25", 1) // URLs require the % before an IPv6 zone to be escaped
 	}
 	u, err := url.Parse(link)
 	if err != nil || u.Hostname() == "" || u.Path+u.RawQuery+u.Fragment != "" || !slices.Contains([]string{"", "http", "https"}, u.Scheme) {
@@ -128,7 +128,7 @@ func (c Config) endpoint(text string) (endpoint, error) {
 	}
 	host := u.Hostname()
 	address, notAddress := netip.ParseAddr(host)
-	if notAddress != nil { // a zone is case-sensitive
+	if notAddress != nil { // only host names are lowercased, because an IPv6 zone is case-sensitive
 		host = strings.ToLower(host)
 	}
 	port, err := strconv.ParseUint(u.Port(), 10, 16)
@@ -147,7 +147,7 @@ func (c Config) endpoint(text string) (endpoint, error) {
 	return endpoint{host, uint16(port)}, nil
 }
 
-// byteOrderMark is what editors of Windows put in front of a text.
+// byteOrderMark is the prefix that some Windows editors add to text files.
 const byteOrderMark = "\uFEFF"
 
 func trim(text string) string { return strings.TrimSpace(strings.TrimPrefix(text, byteOrderMark)) }

@@ -72,7 +72,7 @@ func TestClientWideDefaults(t *testing.T) {
 	t.Parallel()
 	f := serve(t, script{"GetLock": noLeader})
 	config := Config{Endpoints: f.URL, TTL: time.Hour, MaxHold: time.Minute, ConnectTimeout: 100 * time.Millisecond, Hook: HookFunc(func(Event) {})}
-	want(t, config, config) // it stays comparable
+	want(t, config, config) // Config must remain comparable
 	client := configure(t, config)
 	want(t, mustLock(t, client).Remaining() <= time.Minute, true)
 	want(t, next(t, f.seen["Lock"]).TTLMs, 3_600_000)
@@ -82,7 +82,7 @@ func TestClientWideDefaults(t *testing.T) {
 	wantError(t, err, ErrUnavailable)
 }
 
-// save writes a file as an editor of Windows does.
+// save writes a file like a Windows editor, with a byte order mark and CRLF line endings.
 func save(t *testing.T, path string, content []byte) {
 	content = append([]byte(byteOrderMark), bytes.ReplaceAll(content, []byte("\n"), []byte("\r\n"))...)
 	wantError(t, os.WriteFile(path, content, 0o600), nil)

@@ -13,29 +13,29 @@ import (
 )
 
 const (
-	pingLimit = 2 * time.Second  // of silence before a ping, and for its answer: a frozen server is found in 4 s
+	pingLimit = 2 * time.Second  // the idle time before a ping, and its timeout: detects a frozen server in 4 s
 	idleLimit = 90 * time.Second // closes the connections to servers that are not used any more
 	// unusedLimit closes a socket that no request has claimed. Servers close it after 5 s without a request.
 	unusedLimit = 2 * time.Second
 )
 
-// connection is HTTP/2 to one server. It knows no proxies and no redirects.
+// connection is an HTTP/2 connection to one server. It ignores proxy settings and does not follow redirects.
 //
-// A retired connection takes no new calls, and closes when its last user leaves. Closing it earlier would cancel
-// its open Lock calls, which gives up their places in the queue.
+// A retired connection accepts no new calls, and closes when its last user leaves. Closing it earlier would cancel its open Lock
+// calls, which would lose their queue positions.
 type connection struct {
 	server    *server
 	link      *link
 	transport *http.Transport
 	// gate lets one request at a time look for a socket. Otherwise net/http dials once for each request of a burst.
 	gate         chan struct{}
-	slots        map[string]chan struct{} // by method, so that releases cannot starve renewals
+	slots        map[string]chan struct{} // a semaphore per method, so that releases cannot starve renewals
 	batchers     map[string]*batcher      // by method
-	noBatchUntil atomic.Int64             // the server has rejected Batch
-	life         context.Context          // its end closes the sockets
+	noBatchUntil atomic.Int64             // the server rejected Batch, so it is not used until this time
+	life         context.Context          // canceling it closes the sockets
 	close        context.CancelFunc
 	began        time.Duration // when the first dial started
-	hasResponded atomic.Bool   // a server of the client's cluster has, if only with an error
+	hasResponded atomic.Bool   // a server of the client's cluster has responded, even if with an error
 	health
 
 	mu      sync.Mutex
@@ -43,7 +43,7 @@ type connection struct {
 	unused  net.Conn      // the first socket, until the transport claims it
 	sockets int           // net/http opens another one when a socket has its maximum of streams
 	users   int
-	retired time.Duration // when, or 0
+	retired time.Duration // when the connection was retired, or 0
 }
 
 // unsentError is the failure of a request that no server has seen.
@@ -137,7 +137,7 @@ func (c *connection) tryUse() bool {
 	return true
 }
 
-// use adds a user. Only a user may call it.
+// use adds a user. The caller must already be one, so that the connection cannot have closed.
 func (c *connection) use() { c.update(func() { c.users++ }) }
 
 func (c *connection) leave() { c.update(func() { c.users-- }) }

@@ -16,14 +16,14 @@ import (
 )
 
 const (
-	readInterval = time.Second            // files are not read for each call
+	readInterval = time.Second            // the minimum time between two reads of the files
 	readLimit    = 100 * time.Millisecond // a file system that hangs must not stop renewals
 	// tokenBytesMax leaves room for the other headers. Servers discard a request with more than 16 KiB of headers, without
 	// saying why.
 	tokenBytesMax = 15 * 1024
 )
 
-// credentials give the newest token and TLS settings. Each is nil if the client has none.
+// credentials provide the current auth token and TLS settings. Each function is nil if that setting is not configured.
 type credentials struct {
 	token func() string
 	tls   func() *tls.Config
@@ -55,8 +55,8 @@ func loadCredentials(config Config) (c credentials, err error) {
 	return c, nil
 }
 
-// reloading reads a value now, and again when it is needed and old. A failure then changes nothing: the files may be
-// half written. One read runs at a time.
+// reloading reads a value, and returns a getter that rereads it when it is older than readInterval. A failed reread keeps the old
+// value, because the files may be half written. Only one read runs at a time.
 func reloading[T any](read func() (T, error)) (func() T, error) {
 	var mu sync.Mutex
 	var reading context.Context
@@ -115,7 +115,7 @@ func (f *tlsFolder) read() (*tls.Config, error) {
 	files := map[string][]byte{}
 	for _, name := range []string{"ca.crt", "tls.crt", "tls.key", "crl.pem"} {
 		content, err := os.ReadFile(filepath.Join(f.path, name))
-		// A file that was there must stay: somebody may be copying the folder just now.
+		// An optional file that has disappeared is an error, because the directory may be in the middle of an update.
 		if errors.Is(err, os.ErrNotExist) && name != "ca.crt" && f.inUse[name] == nil {
 			continue
 		} else if err != nil {
@@ -163,14 +163,15 @@ func parseRevocationLists(content []byte) (lists revocationLists, _ error) {
 		}
 		lists = append(lists, list)
 	}
-	// pem.Decode skips what is damaged, which would silently revoke nothing.
+	// pem.Decode skips corrupt blocks, which would silently drop their revocations.
 	if len(lists) == 0 || len(lists) != bytes.Count(content, []byte("-----BEGIN X509 CRL")) {
 		return nil, errors.New("expected one or more complete PEM revocation lists")
 	}
 	return lists, nil
 }
 
-// check refuses a revoked server. The lists are trusted like ca.crt beside them, whatever their date and signature.
+// check rejects a revoked server certificate. The lists come from the same directory as ca.crt, so they are trusted without
+// checking their dates or signatures.
 func (lists revocationLists) check(state tls.ConnectionState) error {
 	for _, chain := range state.VerifiedChains {
 		for _, certificate := range chain {

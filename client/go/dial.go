@@ -11,12 +11,12 @@ import (
 )
 
 const (
-	// redialDelay is when a dial that hangs gets another one beside it: a load balancer may have chosen a frozen server.
+	// redialDelay is how long a dial may hang before another starts in parallel. A load balancer may have chosen a frozen server.
 	redialDelay = time.Second
-	dialLimit   = 4 * time.Second // TCP and TLS, without the lookup; enough for two lost packets
+	dialLimit   = 4 * time.Second // covers TCP and TLS, but not DNS; enough for two lost packets
 )
 
-// dial opens a socket, which closes with the connection at the latest. The first dial that ends decides.
+// dial opens a socket that is closed with conn at the latest. It returns the result of the first attempt to finish.
 func (c *cluster) dial(conn *connection) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(conn.life, dialLimit)
 	defer cancel()
@@ -45,7 +45,7 @@ func (c *cluster) dial(conn *connection) (net.Conn, error) {
 	}
 }
 
-// dialOnce requires that the server's certificate names the endpoint's host, or the configured name.
+// dialOnce makes one attempt. With TLS, the server's certificate must match the endpoint's host or the configured ServerName.
 func (c *cluster) dialOnce(ctx context.Context, conn *connection) (net.Conn, error) {
 	raw, err := c.dialTCP(ctx, "tcp", conn.server.address.String())
 	if err != nil {

@@ -120,10 +120,10 @@ func (e *ServerError) Unwrap() error {
 	return nil
 }
 
-// refusal is what a server said with err. It is empty if err is not from a server.
+// refusal returns the ServerError in err, or the zero value if err did not come from a server.
 func refusal(err error) ServerError {
 	if err == nil {
-		return ServerError{} // without the allocation below
+		return ServerError{} // avoids the allocation below
 	}
 	var refused *ServerError
 	if errors.As(err, &refused) {
@@ -132,8 +132,8 @@ func refusal(err error) ServerError {
 	return ServerError{}
 }
 
-// whyEnded wraps the error of ctx and its cause. It is nil while ctx lives. The causes of this package stay as they are:
-// who ignores context.Canceled must not miss a loss.
+// whyEnded returns an error that wraps ctx.Err() and its cause, or nil if ctx is not done. This package's own causes are returned
+// unwrapped, so that a caller that ignores context.Canceled does not miss a lost lock.
 func whyEnded(ctx context.Context) error {
 	cause := context.Cause(ctx)
 	if cause == nil || cause == ErrClosed || cause == ErrReleased || errors.Is(cause, ErrLost) || errors.Is(cause, ctx.Err()) {

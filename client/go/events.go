@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	// queuedEventsMax bounds the memory behind a blocked hook or logger. It is enough for the loss of all locks of a busy client.
+	// queuedEventsMax bounds memory use when the hook or logger blocks. It is enough for a busy client to lose all of its locks.
 	queuedEventsMax = 65536
 	// droppedInterval is how long dropped events are counted before they are logged.
 	droppedInterval = time.Second
@@ -66,7 +66,7 @@ type reporter struct {
 	configured *slog.Logger // may be nil
 	hook       *eventQueue  // nil without a hook
 	log        *eventQueue
-	dropped    atomic.Int64 // since the last warning
+	dropped    atomic.Int64 // the events dropped since the last warning
 }
 
 func newReporter(config Config) *reporter {
@@ -154,7 +154,7 @@ type eventQueue struct {
 	idle    chan struct{} // closed when the goroutine exits; nil if there is none
 }
 
-// post reports whether there was room for e.
+// post queues e, and returns false if the queue is full.
 func (q *eventQueue) post(e Event) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()

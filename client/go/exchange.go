@@ -13,22 +13,22 @@ const lateLimit = 8 * time.Second
 // timers saves each attempt the allocation of a timer and its channel.
 var timers = sync.Pool{New: func() any { return time.NewTimer(endless) }}
 
-// exchange makes the attempts of one Lock, Renew or Unlock request. A slow attempt stays open beside the next one: its
-// response still counts, and cancelling the Lock call that reached the leader last would give up the place or the grant.
-// Once any attempt has returned a grant, cancelling the others has no effect.
+// exchange manages the attempts of one Lock, Renew or Unlock request. A slow attempt stays open while the next one runs, because
+// its response is still useful, and because canceling the Lock call that reached the leader last would give up the queue position
+// or the grant. Once any attempt has returned a grant, canceling the others has no effect.
 type exchange struct {
 	*cluster
 	method string
-	search context.Context // ends at a decisive response, or when the exchange is closed
+	search context.Context // canceled when first is set, or when the exchange is closed
 	close  context.CancelFunc
-	first  atomic.Pointer[answer] // that response
+	first  atomic.Pointer[answer] // the first response from a slow attempt that settles the request
 
 	isGivenUp atomic.Bool   // the Lock request has failed, so a grant that still arrives must be released
-	keptToken atomic.Uint64 // of the grant that the Lock request has returned; otherwise 0
+	keptToken atomic.Uint64 // the fencing token that the Lock request returned, or 0
 }
 
-// isOrphan reports whether nobody will use a grant that arrives for a withdrawn attempt. A higher fencing token than the
-// kept one means that the hold has ended on the servers, and that a stale attempt was granted again.
+// isOrphan reports whether a grant that arrives for a withdrawn attempt would go unused. A fencing token above keptToken means
+// that the original hold has ended on the servers, and that a stale attempt has acquired the lock again.
 func (e *exchange) isOrphan(token uint64) bool {
 	kept := e.keptToken.Load()
 	return e.isGivenUp.Load() || kept != 0 && token > kept
@@ -41,7 +41,7 @@ func (c *cluster) newExchange(ctx context.Context, method string) *exchange {
 	return e
 }
 
-// run retries attempt until it returns a response, or an earlier attempt gets a decisive one.
+// run retries attempt until it returns a response, or until a response to an earlier attempt settles the request.
 func (e *exchange) run(longestPause time.Duration, attempt func(*connection) (answer, error)) (a answer, _ error) {
 	over := upkeep
 	if e.method == "Lock" {
@@ -77,7 +77,7 @@ func (e *exchange) ask(conn *connection, limit time.Duration, r request) (answer
 		case <-e.search.Done():
 			return answer{}, unsentError{errSilent}
 		}
-		timer.Reset(limit) // otherwise, in a burst, each request would be retried just after it was sent
+		timer.Reset(limit) // the wait for a slot does not count, or a burst of requests would time out right after being sent
 	}
 	op := e.start(conn, limit+lateLimit, r)
 	select {
@@ -108,7 +108,7 @@ func (e *exchange) awaitLate(op *operation) {
 		op.withdraw()
 		return
 	}
-	// A late refusal decides nothing: the next attempt may have been granted.
+	// A late rejection does not settle a Lock or Unlock request, because a later attempt may have succeeded.
 	if op.err == nil && (op.answer.Success || e.method == "Renew") && e.first.CompareAndSwap(nil, &op.answer) {
 		e.close()
 	}

@@ -21,13 +21,13 @@ func frozen(t *testing.T) *fake {
 	return serve(t, script{"Lock": never, "Renew": never, "Unlock": never, "Watch": never, "probe": never})
 }
 
-// prompt restores the real threshold of probes.
+// prompt turns on health probes, which configure turns off.
 func prompt(client *Client) *Client {
 	client.cluster.graceMin = graceMin
 	return client
 }
 
-// dialer stands for the network between a client and its endpoints.
+// dialer simulates the network between a client and its endpoints.
 type dialer func(context.Context) (net.Conn, error)
 
 func to(f *fake) dialer {
@@ -41,7 +41,8 @@ func blackHole(t *testing.T) dialer {
 	return func(context.Context) (net.Conn, error) { <-t.Context().Done(); return nil, t.Context().Err() }
 }
 
-// balanced makes a client of one address, whose connections reach one backend after the other. The last one gets the rest.
+// balanced returns a client behind a simulated load balancer. Each new connection goes to the next backend, and the last backend
+// gets all further connections.
 func balanced(t *testing.T, backends ...dialer) *Client {
 	client, dials := prompt(configure(t, Config{Endpoints: "127.0.0.1:1"})), new(atomic.Int32)
 	client.cluster.staggerDelay = staggerDelay
@@ -51,7 +52,7 @@ func balanced(t *testing.T, backends ...dialer) *Client {
 	return client
 }
 
-// within returns a context that ends after limit.
+// within returns a context that times out after limit.
 func within(t *testing.T, limit time.Duration) context.Context {
 	ctx, cancel := context.WithTimeout(t.Context(), limit)
 	t.Cleanup(cancel)
@@ -191,7 +192,7 @@ func TestWaitLeavesASilentServerWithoutCancellingItsCall(t *testing.T) {
 	wantError(t, err, nil)
 	want(t, wasCancelled.Load(), false)
 	want(t, next(t, two.seen["Lock"]).ID, first.ID)
-	next(t, first.http.Context().Done()) // after the grant, that is harmless
+	next(t, first.http.Context().Done()) // the first call is canceled after the grant, when that is harmless
 }
 
 func TestLateGrantCountsFromItsOwnAttempt(t *testing.T) {
@@ -238,7 +239,7 @@ func TestWaitersShareProbesAndAnIdleClientSendsNone(t *testing.T) {
 func TestProbesAdaptToASlowNetwork(t *testing.T) {
 	t.Parallel()
 	slow := late(1500*time.Millisecond, success)
-	// An update is canceled when a probe fails, so it succeeds only with a longer grace.
+	// An update is canceled when a probe fails, so it succeeds only once the probe timeout has adapted.
 	client := prompt(connect(t, serve(t, script{"Annotate": slow, "probe": slow})))
 	wantError(t, mustLock(t, client, TTL(time.Hour)).Annotate(within(t, long), nil), nil)
 }
@@ -254,7 +255,7 @@ func TestReadOutlastsAFailedProbe(t *testing.T) {
 	want(t, [2]any{info.Waiters, err}, [2]any{7, nil})
 }
 
-// mutable is a socket whose writes can be made to vanish.
+// mutable is a socket that can be muted, which discards its writes.
 type mutable struct {
 	net.Conn
 	isMuted *atomic.Bool

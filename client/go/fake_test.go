@@ -24,7 +24,7 @@ import (
 const (
 	granted = `{"success":true,"fencingToken":"18446744073709551615","remainingMs":"86400000"}`
 	success = `{"success":true,"remainingMs":"86400000"}`
-	// long is reached only by a test that fails.
+	// long is a timeout that only a failing test reaches.
 	long = 30 * time.Second
 	// off is a timeout that no test reaches.
 	off = time.Hour
@@ -38,23 +38,23 @@ func TestMain(m *testing.M) {
 	m.Run()
 }
 
-// fake is a server that answers by script.
+// fake is a server with scripted responses.
 type fake struct {
 	*httptest.Server
 	seen    map[string]chan call // the first calls of each method
 	sockets atomic.Int32
-	closed  atomic.Int32 // of these
+	closed  atomic.Int32 // the number of sockets that have closed
 }
 
-// script has the answers to some methods. The others succeed. A GetLock with a fencing token counts as the method "probe".
-// Each operation of a Batch counts as a call of its method, unless the script answers "Batch" itself.
+// script maps methods to handlers. Methods without a handler succeed. A GetLock with a fencing token counts as the method
+// "probe". Each operation of a Batch counts as a call of its method, unless the script has a handler for "Batch" itself.
 type script map[string]func(call) string
 
 type call struct {
 	request
-	Operations []map[string]request // of a Batch
+	Operations []map[string]request // set only for a Batch
 	respond    func(method string, c call) string
-	number     int32 // among the calls of its method, from 1
+	number     int32 // counts the calls of this method, starting at 1
 	at         time.Time
 	http       *http.Request
 	writer     http.ResponseWriter
@@ -117,9 +117,9 @@ func serveOn(t *testing.T, listener net.Listener, answers script, config *tls.Co
 	return f
 }
 
-// split answers a Batch as a server does, with a line for each operation as soon as the script has answered it.
+// split responds to a Batch as a real server does, with a line for each operation as soon as its handler returns.
 func (c call) split() string {
-	type result struct{ cluster, line string } // without a line, the script has dropped the call
+	type result struct{ cluster, line string } // line is empty if the handler dropped the call
 	results := make(chan result, len(c.Operations))
 	for index, operation := range c.Operations {
 		for kind, r := range operation {
@@ -155,7 +155,7 @@ func (c call) flush(text string) {
 	c.writer.(http.Flusher).Flush()
 }
 
-// inTurn gives one answer after the other, and repeats the last.
+// inTurn uses each handler for one call, and the last handler for all further calls.
 func inTurn(answers ...func(call) string) func(call) string {
 	return func(c call) string { return answers[min(int(c.number), len(answers))-1](c) }
 }
@@ -195,8 +195,8 @@ func configure(t *testing.T, config Config) *Client {
 	client, err := New(config)
 	wantError(t, err, nil)
 	t.Cleanup(func() { client.Close() })
-	// Scripts count their calls, so a busy machine must cause no retry. A test of failover turns on only the timeout that
-	// it is about, and so needs no bound on the duration.
+	// Scripts count their calls, so a busy machine must not cause retries. A failover test turns on only the timeout that it tests,
+	// so it does not need to measure durations.
 	client.cluster.graceMin, client.cluster.staggerDelay, client.cluster.attemptLimit = off, off, off
 	return client
 }

@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// clockInterval is how often a lock reads the clock, because timers do not count the machine's sleep.
+// clockInterval is how often a lock checks the clock, because timers do not advance while the machine is suspended.
 const clockInterval = time.Second
 
 // keep renews one lease.
@@ -32,13 +32,13 @@ func (l *Lock) renewed(one *lease, a answer) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	switch {
-	case !l.isHeld(): // a late answer revives nothing
+	case !l.isHeld(): // a late response must not revive a lost lock
 		return false
 	case a.Success:
 		one.accept(a)
 	case a.RemainingMs > 0:
 		one.revoke(a)
-		if !l.isRevoked() { // by another name
+		if !l.isRevoked() { // another of the lock's names may already have been revoked
 			l.revocation = revocationOf(a)
 			close(l.revoked)
 		}
@@ -97,9 +97,10 @@ func (l *Lock) rejection(name, message string) *LostError {
 	return &LostError{name, CauseNotHolder, message}
 }
 
-// The methods below need the mutex.
+// Callers of the methods below must hold l.mu.
 
-// callContext returns a context that ends with the hold. Unlike the holder's, it survives Close and the caller's context.
+// callContext returns the context for renewals and updates, which is canceled when the hold ends. Unlike [Lock.Context], it is
+// not canceled by Close or by the caller's context.
 func (l *Lock) callContext() context.Context {
 	if l.calls == nil {
 		l.calls, l.stopCalls = context.WithCancel(context.Background())
@@ -125,7 +126,7 @@ func (l *Lock) setTimer() {
 	}
 }
 
-// untilCheck lets all locks wake at the same moments, which is cheaper.
+// untilCheck returns the delay for the lock's timer. Periodic checks are aligned across locks, to save wakeups.
 func (l *Lock) untilCheck(at time.Duration) time.Duration {
 	next := firstEnd(l.leases)
 	if !l.ended {
@@ -178,7 +179,7 @@ func (l *Lock) lose(loss *LostError) {
 	l.abandon()
 }
 
-// signalLoss sends nothing to the cluster: the holder's work may still be running.
+// signalLoss notifies the holder. It does not release the lock, because the holder's work may still be running.
 func (l *Lock) signalLoss(loss *LostError) {
 	l.loss = loss
 	l.end(loss)

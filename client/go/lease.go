@@ -10,16 +10,16 @@ import (
 // renewalGrainMax is how early a renewal may be, so that renewals share calls.
 const renewalGrainMax = 50 * time.Millisecond
 
-// lease is the hold of one name. Its times are those of now.
+// lease is the hold on one lock name. Its times are on the now() clock.
 type lease struct {
 	name, id   string
 	token      uint64
 	delay      time.Duration // the lock delay, which the servers add to the lease
 	ttl        time.Duration
 	granted    time.Duration // the lease in the newest response, minus the delay
-	length     time.Duration // less than ttl if another program has renewed with less
+	length     time.Duration // less than ttl if another client has renewed the lock with a shorter TTL
 	start, end time.Duration
-	version    uint64 // of the newest response; 0 before state machine version 3
+	version    uint64 // the lease version in the newest response; 0 before state machine version 3
 	isRevoked  bool
 }
 
@@ -32,7 +32,7 @@ func (l *lease) countFrom(sent, granted time.Duration) {
 	l.start, l.end = sent, sent+safe(l.length)
 }
 
-// usable returns the part of the lease in a that comes before the lock delay.
+// usable returns the remaining lease in a response, excluding the lock delay.
 func (l *lease) usable(a answer) time.Duration { return max(a.remaining()-l.delay, 0) }
 
 // accept applies a successful Renew response, unless a newer one has overtaken it or the lease is revoked.
@@ -55,7 +55,7 @@ func (l *lease) raiseTTL(ttl time.Duration) {
 	}
 }
 
-// revoke shortens the lease to the grace period in a.
+// revoke shortens the lease to the grace period stated in a response.
 func (l *lease) revoke(a answer) { l.isRevoked, l.end = true, min(l.end, a.sent+safe(l.usable(a))) }
 
 // due is the latest time for the next renewal.
@@ -66,7 +66,7 @@ func (l *lease) renewAt() time.Duration {
 	return l.due().Truncate(min(renewalGrainMax, l.length/100))
 }
 
-// safe is the part of a lease that a holder uses. A time service may slow this machine's clock down by 8.3 %.
+// safe returns the part of a lease that a holder may rely on. NTP slewing can slow this machine's clock by up to 8.3%.
 func safe(length time.Duration) time.Duration { return length - length/10 }
 
 func firstToEnd(leases []*lease) *lease {
@@ -81,29 +81,30 @@ func firstToEnd(leases []*lease) *lease {
 
 func firstEnd(leases []*lease) time.Duration { return firstToEnd(leases).end }
 
-// renew asks until a server answers or ctx ends. Attempts overlap early, so that a frozen server does not use up the lease.
+// renew retries until a server responds or ctx is done. Attempts have short timeouts and may overlap, so that a frozen server
+// does not use up the lease.
 func (c *Client) renew(ctx context.Context, l *lease) (_ answer, answered bool) {
 	e := c.cluster.newExchange(ctx, "Renew")
 	defer e.close()
-	// Without a TTL: it would be refused if the limit ttl_ms_max was lowered since the grant.
+	// The request has no TTL, which would be rejected if the ttl_ms_max limit has been lowered since the grant.
 	r := request{Name: l.name, Owner: c.owner, Token: l.token}
 	a, err := e.run(min(pauseMax, l.length/20), func(conn *connection) (answer, error) {
 		a, err := e.ask(conn, min(e.attemptLimit, l.length/6), r)
 		if isFinal(err) {
-			err = errors.New(err.Error()) // not final here: rights or the token may be mended in time
+			err = errors.New(err.Error()) // keep retrying: the permissions or the auth token may be fixed in time
 		}
 		return a, err
 	})
 	return a, err == nil
 }
 
-// unlock ends a lease, or a wait if it has no token yet. With keep, it says that the work is finished.
+// unlock releases a lease, or cancels the wait if it has no fencing token yet. A nonzero keep marks the lock done.
 func (c *Client) unlock(ctx context.Context, l *lease, keep time.Duration) error {
 	r := request{Name: l.name, Owner: c.owner, ID: l.id, Token: l.token, KeepMs: keep.Milliseconds()}
 	e := c.cluster.newExchange(ctx, "Unlock")
 	defer e.close()
 	var isRepeat bool
-	// A short lease must leave time for a second server.
+	// Even a short lease must leave time to try a second server.
 	limit := min(e.attemptLimit, l.ttl/3)
 	a, err := e.run(min(pauseMax, l.ttl/20), func(conn *connection) (answer, error) {
 		a, err := e.ask(conn, limit, r)
@@ -113,7 +114,7 @@ func (c *Client) unlock(ctx context.Context, l *lease, keep time.Duration) error
 		}
 		return a, err
 	})
-	// The repeat of a release finds the lock gone. The repeat of a finish succeeds again.
+	// A retried release may find the lock already released, which is not a loss. A retried done mark reports success again.
 	if err != nil || a.Success || isRepeat && keep == 0 {
 		return err
 	}
@@ -124,7 +125,7 @@ func (c *Client) unlockAll(ctx context.Context, leases []*lease, keep time.Durat
 	return lossFirst(together(len(leases), func(i int) error { return c.backend.unlock(ctx, leases[i], keep) }))
 }
 
-// lossFirst returns a loss before any other failure.
+// lossFirst returns the first error in errs, preferring an ErrLost.
 func lossFirst(errs []error) error {
 	for _, err := range errs {
 		if errors.Is(err, ErrLost) {

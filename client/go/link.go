@@ -7,13 +7,13 @@ import (
 )
 
 const (
-	staggerDelay = 250 * time.Millisecond // then the next server is dialled too, as in RFC 8305
-	// reconnectPause is how long a connection is used in spite of errors, so that an election causes no storm of handshakes.
+	staggerDelay = 250 * time.Millisecond // the delay before the next server is dialed too, as in RFC 8305
+	// reconnectPause is the minimum time that a connection is kept despite errors, so that an election causes no handshake storm.
 	reconnectPause = 500 * time.Millisecond
-	redialPause    = 50 * time.Millisecond // a failed dial is remembered, so that thousands of renewals do not each repeat it
+	redialPause    = 50 * time.Millisecond // how long a failed dial is cached, so that thousands of renewals do not each redial
 )
 
-// lane names one of the links to a server.
+// lane identifies one of the two connections to a server.
 type lane int
 
 const (
@@ -30,9 +30,9 @@ type link struct {
 	promoted       time.Duration // when the spare last became the primary
 }
 
-// connect returns an established connection, which the caller must leave. It starts with the server in use, or the one
-// skip places after it, and adds the next one whenever a dial fails or is slow. It fails if all dials fail, or after
-// attemptLimit. The dials continue then.
+// connect returns an established connection, on which the caller must call leave. It starts with the server at offset skip from
+// the current one, and also dials the next server whenever a dial fails or is slow. It fails if all dials fail, or after
+// attemptLimit, in which case the dials continue in the background.
 func (c *cluster) connect(ctx context.Context, over lane, skip int) (*connection, error) {
 	var end time.Duration // set only if there is a wait, because reading the clock is a system call
 	for {
@@ -53,7 +53,8 @@ func (c *cluster) connect(ctx context.Context, over lane, skip int) (*connection
 	}
 }
 
-// race is one step of connect. Without a connection or an error, the next step is due at the time again, or at a change.
+// race is one step of connect. If it returns neither a connection nor an error, the caller retries at the returned time, or when
+// changed is closed.
 func (c *cluster) race(over lane, skip int) (_ *connection, again time.Duration, changed <-chan struct{}, _ error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -81,10 +82,10 @@ func (c *cluster) race(over lane, skip int) (_ *connection, again time.Duration,
 			return spare, 0, nil, nil
 		}
 	}
-	return nil, now() + staggerDelay, c.changed, nil // then the failed dials are repeated
+	return nil, now() + staggerDelay, c.changed, nil // the next step retries the failed dials
 }
 
-// primary returns a connection that is established, is being dialled, or has failed just now. It needs the mutex.
+// primary returns a connection that is established, is being dialed, or has just failed. The caller must hold c.mu.
 func (c *cluster) primary(s *server, over lane) *connection {
 	l := &s.links[over]
 	switch old := l.primary; {
@@ -100,7 +101,7 @@ func (c *cluster) primary(s *server, over lane) *connection {
 	return l.primary
 }
 
-// reconnect makes later calls use a new connection in place of conn.
+// reconnect makes later calls use a new connection instead of conn.
 func (c *cluster) reconnect(conn *connection) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -13,28 +13,28 @@ import (
 type Lock struct {
 	client     *Client
 	names      []string
-	ctx        context.Context // the holder's
+	ctx        context.Context // returned by Context
 	tell       context.CancelCauseFunc
 	isAsync    bool // see AsyncRelease
 	isMarkable bool
 	acquiredAt time.Duration
 	maxHold    time.Duration // endless if there is no limit
 	revoked    chan struct{}
-	sequence   atomic.Uint64 // of the last Annotate
+	sequence   atomic.Uint64 // the sequence number of the last Annotate
 	hasWarned  atomic.Bool   // Check has told the holder to stop
 	releasing  sync.WaitGroup
 	released   error // the result of the release
 
-	mu            sync.Mutex // never held during a call, so that the loss is never late
+	mu            sync.Mutex // never held during a network call, so that a loss is always signaled on time
 	leases        []*lease
 	timer         *time.Timer
 	needsRenewals bool // auto-renewal is on but has not started yet
 	noAutoRenew   bool
-	calls         context.Context // of renewals and updates; nil until the first, which most locks never need
+	calls         context.Context // for renewals and updates; created lazily, because most locks never need it
 	stopCalls     context.CancelFunc
 	ignoreClose   func() bool
 	ended         bool // the holder has been told to stop
-	isLeased      bool // a release would send Unlock; outlasts ended only after the maximum hold time
+	isLeased      bool // a release would send Unlock; can stay true after ended only if MaxHold was reached
 	isReleased    bool
 	isFinished    bool // released by Finish
 	loss          error
@@ -80,7 +80,7 @@ func (c *Client) hold(ctx, parent context.Context, t terms, atClose func(*Lock))
 		c.cleanUp(func(ctx context.Context) { c.unlockAll(ctx, leases, 0) })
 		return nil, cmp.Or(whyEnded(ctx), ErrClosed)
 	}
-	c.users.Add(1) // until the loss, or the end of the release
+	c.users.Add(1) // counted until the lock is lost or its release has finished
 	c.cluster.held.Add(1)
 	l := &Lock{
 		client: c, names: t.names, leases: leases, isLeased: true, revoked: make(chan struct{}),

@@ -138,7 +138,7 @@ func TestLeadRunsAgainOnlyAfterItsOwnLoss(t *testing.T) {
 			next(t, ctx.Done())
 		}
 		want(t, terms <= 2, true)
-		return ErrLost // in the second term: of some other lock
+		return ErrLost // in the second term, this stands for the loss of some other lock
 	}, short)
 	wantError(t, err, ErrLost)
 	want(t, terms, 2)
@@ -180,7 +180,7 @@ func TestLossIsToldSoonAfterTheMachineHasSlept(t *testing.T) {
 	t.Parallel()
 	lock := mustLock(t, connect(t, serve(t, nil)), TTL(time.Hour))
 	lock.mu.Lock()
-	lock.leases[0].end -= time.Hour // as if the clock had gone on, and the timers had not
+	lock.leases[0].end -= time.Hour // simulates a suspend, in which the clock advances but timers do not
 	lock.mu.Unlock()
 	next(t, lock.Context().Done())
 	wantError(t, context.Cause(lock.Context()), ErrLost)

@@ -7,14 +7,14 @@ import (
 	"time"
 )
 
-// operation is one attempt of Lock, Renew or Unlock on one connection. It travels in a Batch call if it can, and
-// otherwise in a unary call. Until it is settled, it uses the connection, is monitored, and fills a slot if its method
-// has any.
+// operation is one attempt of Lock, Renew or Unlock on one connection. It is sent in a Batch call if possible, and otherwise in a
+// unary call. Until it is settled (has its outcome), it keeps the connection open, is covered by health probes, and occupies one
+// of the connection's slots if its method has a concurrency limit.
 type operation struct {
 	request
 	exchange *exchange
 	conn     *connection
-	sent     time.Duration // before it was queued, so that a lease is never counted from too late; 0 for Unlock
+	sent     time.Duration // read before queueing, so that a lease is never overestimated; 0 for Unlock
 	limit    time.Duration // how long its call may stay open
 	encoded  []byte        // its JSON in a Batch
 	served   func(bool)
@@ -43,7 +43,8 @@ func (e *exchange) start(conn *connection, limit time.Duration, r request) *oper
 	}
 	conn.use()
 	op.served = e.expect(conn, &op.request)
-	// Only a long poll may share a call: a withdrawn operation stays open on the server for as long as its neighbors do.
+	// A wait may join a Batch only if it uses long polling, because a withdrawn operation stays open on the server for as long as
+	// the rest of its Batch does.
 	if (r.WaitMs == 0 || r.AnswerMs > 0) && hasPassed(&conn.noBatchUntil) {
 		conn.batchers[e.method].submit(op)
 	} else {
@@ -74,7 +75,7 @@ func newFlight(ops []*operation) (_ *flight, aboard []*operation) {
 	}
 	f := new(flight)
 	f.ctx, f.cancel = context.WithTimeout(context.Background(), limit)
-	f.wanted.Store(int32(len(ops))) // in advance, so that an early withdrawal does not cancel the call for the others
+	f.wanted.Store(int32(len(ops))) // set up front, so that an early withdrawal does not cancel the call for the others
 	aboard = ops[:0]
 	for _, op := range ops {
 		op.mu.Lock()
@@ -91,7 +92,7 @@ func newFlight(ops []*operation) (_ *flight, aboard []*operation) {
 	return f, aboard
 }
 
-// settle sets the outcome, and reports whether it is the first.
+// settle sets the outcome. It returns false if the operation was already settled.
 func (op *operation) settle(a answer, err error) bool {
 	op.mu.Lock()
 	defer op.mu.Unlock()
@@ -113,7 +114,7 @@ func (op *operation) settle(a answer, err error) bool {
 	return true
 }
 
-// withdraw says that nobody wants the outcome. In a Batch, the server may still execute the operation.
+// withdraw abandons the operation. In a Batch, the server may still execute it.
 func (op *operation) withdraw() {
 	// Once the operation is settled, its flight does not change.
 	if op.settle(answer{}, errSilent) && op.flight != nil && op.flight.wanted.Load() == 0 {

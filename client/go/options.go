@@ -9,7 +9,7 @@ import (
 	"unicode/utf8"
 )
 
-// The bounds of the protocol.
+// The protocol's limits.
 const (
 	nameBytesMax     = 512
 	ownerBytesMax    = 256
@@ -23,7 +23,7 @@ const (
 
 const defaultTTL = 30 * time.Second
 
-// endless is a wait that never ends, and that can still be added to a time.
+// endless stands for an unlimited duration, but is small enough to add to a time without overflow.
 const endless = 100 * 365 * 24 * time.Hour
 
 // Option configures how a lock is acquired.
@@ -70,7 +70,7 @@ func Metadata(key, value string) Option {
 	}
 }
 
-// terms are what a caller wants.
+// terms are the settings of one acquisition: the client's defaults with the caller's options applied.
 type terms struct {
 	names             []string
 	ttl, wait         time.Duration
@@ -182,7 +182,7 @@ func checkPrefix(prefix string) error {
 
 func checkName(name string) error { return checkText("lock name", name, nameBytesMax) }
 
-// checkText cannot be left to the servers: JSON replaces bytes that are not UTF-8, and two names would become one.
+// checkText validates text on the client, because JSON encoding replaces invalid UTF-8, which could make two names identical.
 func checkText(what, text string, bytesMax int) error {
 	if text == "" || len(text) > bytesMax || !utf8.ValidString(text) || strings.ContainsFunc(text, unicode.IsControl) {
 		return invalid("%s must be 1 to %d bytes of UTF-8 without control characters, got %.40q", what, bytesMax, text)

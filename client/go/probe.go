@@ -7,17 +7,17 @@ import (
 )
 
 const (
-	graceMin   = 500 * time.Millisecond // of silence before a probe, and for its response, on a fast network
-	probeLimit = 5 * time.Second        // a probe that has failed stays open: a late response measures a slow network
+	graceMin   = 500 * time.Millisecond // the silence before a probe, and the probe's timeout, on a fast network
+	probeLimit = 5 * time.Second        // how long a probe stays open, so that a late response updates the latency estimate
 )
 
-// health finds out whether the server behind a connection still serves. A frozen or partitioned server looks like a
-// lock that is not free yet, so a connection with pending requests is probed when it is silent. Its times are those of awake.
+// health tracks whether the server behind a connection is still serving. To a waiter, a frozen or partitioned server looks like a
+// lock that is not free yet, so a silent connection with pending requests is probed. Times are on the awake() clock.
 type health struct {
 	guard       sync.Mutex
-	trusted     context.Context // ended and replaced when a probe fails
+	trusted     context.Context // canceled and replaced when a probe fails
 	distrust    context.CancelFunc
-	pending     map[*request]struct{} // no response headers yet, and not retried elsewhere
+	pending     map[*request]struct{} // requests that have no response headers yet, and were not retried elsewhere
 	silentSince time.Duration
 	heard       time.Duration // the last successful response; 0 if there was none
 	isWaiting   bool          // the last response was that of a probe
@@ -29,7 +29,8 @@ func (c *cluster) grace() time.Duration {
 	return min(max(3*time.Duration(c.latency.Load()), c.graceMin), c.attemptLimit)
 }
 
-// measured takes the duration of a request without a wait. The estimate falls at once, so that one stall does not slow the next failover.
+// measured updates the latency estimate with the duration of a request that did not wait. The estimate drops immediately, so that
+// one stall does not slow down the next failover.
 func (c *cluster) measured(sample time.Duration) {
 	c.latency.Store(min(int64(sample), (c.latency.Load()+int64(sample))/2))
 }
@@ -63,7 +64,7 @@ func (c *cluster) expect(conn *connection, r *request) (done func(served bool)) 
 	}
 }
 
-// trust ends at the next failed probe. The calls that are pending then must be retried elsewhere.
+// trust returns a context that is canceled when the next probe fails. Calls that are pending then must be retried elsewhere.
 func (h *health) trust() context.Context {
 	h.guard.Lock()
 	defer h.guard.Unlock()
@@ -84,7 +85,7 @@ func (h *health) hasServed() bool {
 	return h.heard != 0
 }
 
-// hear needs the guard.
+// hear records a successful response. The caller must hold h.guard.
 func (h *health) hear(isProbe bool) {
 	h.heard = awake()
 	h.silentSince, h.isWaiting = h.heard, isProbe
@@ -108,8 +109,8 @@ func (c *cluster) monitor(conn *connection) {
 	}
 }
 
-// nextProbe returns the lock name of a pending request, and the time until a probe is due. Without a name, the monitor must end.
-// If there is a name and no time is left, the probe has become a user of conn.
+// nextProbe returns the lock name of a pending request, and the time until a probe is due. If the name is empty, the monitor must
+// exit. If a probe is due now, nextProbe has already called conn.use for it.
 func (c *cluster) nextProbe(conn *connection) (name string, rest time.Duration) {
 	conn.guard.Lock()
 	defer conn.guard.Unlock()
@@ -119,9 +120,9 @@ func (c *cluster) nextProbe(conn *connection) (name string, rest time.Duration) 
 	}
 	silence := c.grace()
 	if conn.heard <= time.Duration(c.failedAt.Load()) {
-		silence /= 5 // during a failover, each bad server must cost little
+		silence /= 5 // during a failover, detect each bad server quickly
 	} else if conn.isWaiting {
-		silence *= 2 // long waits must cost little
+		silence *= 2 // probe less often during long waits
 	}
 	rest = conn.silentSince + silence - awake()
 	if conn.isMonitored = name != ""; conn.isMonitored && rest <= 0 {
@@ -130,14 +131,14 @@ func (c *cluster) nextProbe(conn *connection) (name string, rest time.Duration) 
 	return name, rest
 }
 
-// probe reads a lock. That needs a quorum, writes nothing, and is allowed for everyone who may use the lock.
+// probe checks the server by reading a lock. A read needs a quorum, writes nothing, and is allowed for any user of the lock.
 func (c *cluster) probe(conn *connection, name string) error {
 	sent, outcome := awake(), make(chan error, 1)
 	go func() {
 		defer conn.leave()
 		ctx, cancel := context.WithTimeout(conn.life, probeLimit)
 		defer cancel()
-		// The token leaves all other holders, and the waiters, out of the response.
+		// Filtering by a fencing token keeps the response small, because it omits all other holders and the waiters.
 		body, err := c.send(ctx, conn, "GetLock", request{Name: name, Token: 1})
 		if err == nil {
 			c.served(conn.server)

@@ -1,6 +1,6 @@
 package raftlock
 
-// This file inspects and revokes locks, whoever holds them.
+// This file inspects and revokes locks, including those held by other clients.
 
 import (
 	"context"
@@ -17,7 +17,7 @@ type Summary struct {
 	Name        string        `json:"resourceId"`
 	Owner       string        `json:"owner"`               // empty if the lock has only waiters
 	Token       uint64        `json:"fencingToken,string"` // 0 if the lock has only waiters
-	Remaining   time.Duration `json:"-"`                   // of the lease, or of the retention period if Done
+	Remaining   time.Duration `json:"-"`                   // the rest of the lease, or of the retention period if Done
 	HolderCount int           `json:"holderCount"`
 	Waiters     int           `json:"queueLength"`
 	Done        bool          `json:"done"`
@@ -75,7 +75,8 @@ func (c *Client) Revoke(ctx context.Context, name string, token uint64, reason s
 
 // query makes a unary call that is safe to retry. If checked, the result of argument validation, is not nil, query returns it.
 //
-// After a failed probe, an attempt stays open beside the next one, and the first response counts: the network may only be slow.
+// After a failed probe, the attempt stays open while the next one runs, because the network may just be slow. The first response
+// wins.
 func query[T any](ctx context.Context, c *Client, checked error, method string, r request) (none T, _ error) {
 	ctx, finish := context.WithCancel(ctx)
 	defer finish()
@@ -104,7 +105,7 @@ func query[T any](ctx context.Context, c *Client, checked error, method string, 
 	return none, err
 }
 
-// read retries attempt for up to limit. If checked is not nil, read returns it instead.
+// read retries attempt for up to limit. If the validation error checked is not nil, read returns it instead.
 func (c *Client) read(ctx context.Context, checked error, limit time.Duration, attempt func(context.Context, *connection) error) error {
 	if checked != nil {
 		return checked

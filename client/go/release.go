@@ -89,7 +89,7 @@ func (l *Lock) awaitFinish() error {
 	}
 }
 
-// unlocking is the release of a lock whose hold has ended, so that its leases and its loss no longer change.
+// unlocking is a pending release. The hold has ended, so the lock's leases and loss can be read without its mutex.
 type unlocking struct {
 	*Lock
 	keep, limit, held time.Duration
@@ -115,7 +115,7 @@ func (u unlocking) send() error {
 	return err
 }
 
-// await waits for rest until ctx is done.
+// await runs rest and waits for its result, or until ctx is done.
 func (l *Lock) await(ctx context.Context, rest func() error) error {
 	if errors.Is(context.Cause(ctx), ErrReleased) {
 		// ctx descends from the lock's context, which this release has just canceled. Only its deadline still counts.

@@ -10,12 +10,12 @@ import (
 )
 
 const (
-	attemptLimit  = 2 * time.Second        // for an answer that needs no wait; then another server is asked
-	patience      = 5 * time.Second        // for a call that needs no wait; longer than an election
-	pauseMin      = 25 * time.Millisecond  // after all servers have failed; it grows with each round
-	pauseMax      = 500 * time.Millisecond // so that the end of an outage is soon noticed
-	pauseLimited  = 200 * time.Millisecond // if a server says "too fast" and names no time
-	retryDelayMax = time.Minute            // a wrong time from a server must not stop a call for ever
+	attemptLimit  = 2 * time.Second        // the timeout for an attempt that does not wait, before another server is tried
+	patience      = 5 * time.Second        // the timeout for a call that does not wait; longer than an election
+	pauseMin      = 25 * time.Millisecond  // the initial backoff after all servers have failed
+	pauseMax      = 500 * time.Millisecond // the maximum backoff, so that the end of an outage is noticed soon
+	pauseLimited  = 200 * time.Millisecond // the backoff after a rate limit error that has no retry delay
+	retryDelayMax = time.Minute            // caps a server's retry delay, so that a bad value cannot stall a call
 )
 
 var (
@@ -25,19 +25,19 @@ var (
 
 var processStart = time.Now()
 
-// awake reads Go's own monotonic clock, which needs no system call but stops while the machine sleeps. It is for pauses,
-// never for leases, and its values must not be compared with those of now.
+// awake reads Go's monotonic clock, which needs no system call but stops while the machine is suspended. Use it for backoff,
+// never for leases. Its values are not comparable with those of now().
 func awake() time.Duration { return time.Since(processStart) + 1 } // never 0, which means "not set"
 
-// hasPassed reports whether a time of now has come. It is usually 0, which saves a system call.
+// hasPassed reports whether a time on the now() clock has passed. The time is usually 0, which needs no system call.
 func hasPassed(at *atomic.Int64) bool { return at.Load() == 0 || int64(now()) >= at.Load() }
 
-// withPatience makes a context at whose end retry fails with ErrUnavailable.
+// withPatience returns a context with a timeout that retry reports as ErrUnavailable.
 func withPatience(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
 	return context.WithTimeoutCause(ctx, limit, errPatience)
 }
 
-// retry asks one server after the other, until an attempt succeeds, is refused for good, or ctx ends.
+// retry tries one server after another, until an attempt succeeds or fails permanently, or until ctx is done.
 func (c *cluster) retry(ctx context.Context, over lane, longestPause time.Duration, attempt func(*connection) error) error {
 	var began time.Duration
 	var last error
@@ -61,10 +61,10 @@ func (c *cluster) retry(ctx context.Context, over lane, longestPause time.Durati
 			case "RATE_LIMITED":
 				pause = cmp.Or(pause, pauseLimited)
 				c.throttled(conn.server, err)
-			case "QUEUE_BUSY", "TOO_MANY_WATCHES", "CHANGES_MISSED", "SLOW_CONSUMER": // other calls may stay there
+			case "QUEUE_BUSY", "TOO_MANY_WATCHES", "CHANGES_MISSED", "SLOW_CONSUMER": // only this call moves to another server
 				skip++
 			default:
-				if !errors.Is(err, errSilent) { // a probe tells a silent server from a slow one
+				if !errors.Is(err, errSilent) { // after a timeout, a probe decides whether the server is dead or just slow
 					c.reconnect(conn)
 				}
 				c.failed(conn.server, err)
@@ -80,7 +80,7 @@ func (c *cluster) retry(ctx context.Context, over lane, longestPause time.Durati
 		if c.isResolving() {
 			began = awake()
 		}
-		// Wrong endpoints or certificates must not look like a long wait.
+		// Fail if no server has ever responded, so that wrong endpoints or certificates do not look like a long wait.
 		if (conn == nil || failures >= count) && awake()-began >= c.connectTimeout && c.identity() == "" {
 			return c.unavailable()
 		}
@@ -94,7 +94,7 @@ func (c *cluster) retry(ctx context.Context, over lane, longestPause time.Durati
 	return c.unavailable()
 }
 
-// isFinal reports whether asking again would get the same refusal.
+// isFinal reports whether err is permanent, so that a retry would fail in the same way.
 func isFinal(err error) bool {
 	refused := refusal(err)
 	switch refused.Code {
@@ -104,5 +104,5 @@ func isFinal(err error) bool {
 	return refused.Reason != "RATE_LIMITED"
 }
 
-// jitter adds up to a half, so that clients do not all ask at once.
+// jitter adds up to 50% to pause, so that clients do not all retry at the same time.
 func jitter(pause time.Duration) time.Duration { return pause + rand.N(pause/2+1) }

@@ -21,7 +21,7 @@ func OnSkip(report func(sinceLastRun time.Duration)) Option {
 type scheduledRun struct {
 	period, minGap time.Duration // a minGap of 0 is the default
 	began          time.Duration
-	isUnsupported  bool // a server has rejected the field; the next call tries again
+	isUnsupported  bool // a server has rejected the schedule field; the next call of Every sends it again
 }
 
 func newScheduledRun(period time.Duration, minGap *time.Duration) (*scheduledRun, error) {
@@ -45,12 +45,14 @@ func (r *scheduledRun) field() *schedule {
 	return &schedule{r.period.Milliseconds(), r.minGap.Milliseconds(), (now() - r.began).Milliseconds()}
 }
 
-// keep returns the retention period for a run that finishes now. It is all that older servers and clients go by.
+// keep returns the retention period for a run that finishes now. Older servers and clients, which do not support schedules, rely
+// on it alone.
 func (r *scheduledRun) keep() time.Duration {
 	return max(cmp.Or(r.minGap, r.period*5/6)-(now()-r.began), r.period/12, time.Second)
 }
 
-// isUnexpectedSkip reports whether a period may be missed. Within half a period, the last run was the same one on another host.
+// isUnexpectedSkip reports whether a skip may have missed a period. A last run within half a period is expected: another host has
+// already run the job for this period.
 func (r *scheduledRun) isUnexpectedSkip(sinceLastRun time.Duration) bool {
 	return r != nil && sinceLastRun > r.period/2
 }

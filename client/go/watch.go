@@ -14,7 +14,7 @@ import (
 
 const (
 	silenceLimit = 12 * time.Second // a server sends a line every 5 s
-	pollInterval = time.Second      // for servers that cannot watch
+	pollInterval = time.Second      // for servers that do not support Watch
 )
 
 // errBehind moves a prefix watch to another server, without counting as a failure of this one.
@@ -108,7 +108,7 @@ type prefixWatch struct {
 	yield    func(Change, error) bool
 	seen     progress
 	told     map[string]string // the last state of each lock that is not free
-	unlisted map[string]string // those that the stream's initial listing has not mentioned; nil once it is complete
+	unlisted map[string]string // the entries of told that the stream's initial listing has not included yet; then nil
 }
 
 func (w *prefixWatch) receive(line watchLine) (goesOn bool, _ error) {
@@ -143,7 +143,7 @@ func (w *prefixWatch) tell(change Change) bool {
 	return state == before || w.yield(change, nil)
 }
 
-// text is for comparisons with later states, because the caller may change the state that it gets.
+// text serializes the state for comparison with later states. A copy is needed because the caller may modify the Info.
 func (info Info) text() string {
 	state, _ := json.Marshal(info) // strings and numbers always marshal
 	return string(state)
@@ -156,17 +156,17 @@ type watchLine struct {
 	Error    *wireError
 }
 
-// progress is how far a watch has come. The next server may be behind that.
+// progress is the latest revision that a watch has seen. After a failover, the new server may lag behind it.
 type progress struct {
 	cluster  string
 	revision uint64
 }
 
-// stream returns nil only when the caller wants no more. So does poll.
+// stream passes the lines of one Watch call to receive. Like poll, it returns nil only if the caller has stopped iterating.
 func (c *Client) stream(ctx context.Context, conn *connection, r request, seen *progress, receive func(watchLine) (bool, error)) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	silence := time.AfterFunc(patience, cancel) // the first line needs no wait
+	silence := time.AfterFunc(patience, cancel) // a healthy server sends the first line immediately
 	defer silence.Stop()
 	ignoreProbes := context.AfterFunc(conn.trust(), cancel)
 	body, err := c.cluster.post(ctx, conn, "Watch", r)
@@ -181,7 +181,7 @@ func (c *Client) stream(ctx context.Context, conn *connection, r request, seen *
 	lines := bufio.NewScanner(body)
 	lines.Buffer(nil, answerBytesMax)
 	for ctx.Err() == nil && lines.Scan() {
-		silence.Stop() // a slow caller is no silent server
+		silence.Stop() // time spent in the caller must not count as server silence
 		var line watchLine
 		if err := json.Unmarshal(lines.Bytes(), &line); err != nil {
 			return err

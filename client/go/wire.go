@@ -14,7 +14,8 @@ import (
 	"time"
 )
 
-// answerBytesMax bounds an answer, and a line of a watch. Servers send 384 KiB at most, which JSON can make six times as long.
+// answerBytesMax limits the size of a response or a watch line. Servers send at most 384 KiB, which JSON escaping can inflate
+// sixfold.
 const answerBytesMax = 4 << 20
 
 var errNotRaftLock = errors.New("not a RaftLock response")
@@ -57,7 +58,7 @@ type schedule struct {
 	ElapsedMs int64 `json:"elapsedMs"`
 }
 
-// answer has the fields of the answers to Lock, Renew, Unlock, Annotate and Revoke.
+// answer has the fields of the responses to Lock, Renew, Unlock, Annotate and Revoke.
 type answer struct {
 	Success, Queued, Done    bool
 	Message, Holder          string
@@ -67,7 +68,7 @@ type answer struct {
 	LastRunMs                int64  `json:"lastRunMs,string"`
 	LeaseVersion             uint64 `json:"leaseVersion,string"`
 
-	sent time.Duration // before its request left
+	sent time.Duration // the time just before the request was sent
 }
 
 func (a answer) remaining() time.Duration { return time.Duration(a.RemainingMs) * time.Millisecond }
@@ -136,7 +137,7 @@ func (c *cluster) post(ctx context.Context, conn *connection, method string, r r
 	return body, err
 }
 
-// send returns the body of a good answer from the client's own cluster.
+// send sends a request. It returns the response body if the call succeeded on a server of the client's own cluster.
 func (c *cluster) send(ctx context.Context, conn *connection, method string, r request) (io.ReadCloser, error) {
 	content, _ := json.Marshal(r) // strings and numbers always marshal
 	body, _, err := c.sendJSON(ctx, conn, method, content)
@@ -146,7 +147,7 @@ func (c *cluster) send(ctx context.Context, conn *connection, method string, r r
 // sendJSON is like send. It also returns the HTTP status, or 0 if there is no response or it is from another cluster.
 func (c *cluster) sendJSON(ctx context.Context, conn *connection, method string, content []byte) (_ io.ReadCloser, status int, _ error) {
 	s := conn.server
-	// The address and not the name: servers refuse host names that they do not know. A zone has meaning only on this host.
+	// Use the IP address as the host, because servers reject unknown host names. An IPv6 zone is meaningful only on this machine.
 	host := netip.AddrPortFrom(s.address.Addr().WithZone(""), s.address.Port())
 	link := url.URL{Scheme: "http", Host: host.String(), Path: "/raftlock.v1.RaftLock/" + method}
 	if c.tls != nil {

@@ -58,7 +58,8 @@ func (c *Client) Every(ctx context.Context, name string, period time.Duration, w
 	return c.runUnlessDone(ctx, t, work, t.run.keep)
 }
 
-// runUnlessDone calls keep when work has succeeded, for the retention period of the done mark.
+// runUnlessDone runs work unless the lock is marked done. If work succeeds, it marks the lock done for the period that keep
+// returns.
 func (c *Client) runUnlessDone(ctx context.Context, t terms, work Work, keep func() time.Duration) (ran bool, err error) {
 	lock, err := c.holdForWork(ctx, t)
 	var busy *BusyError

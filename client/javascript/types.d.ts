@@ -13,7 +13,7 @@ export interface ClientOptions {
    * A certificate directory containing `ca.crt`, and optionally `tls.crt` and `tls.key` (for mTLS) and `crl.pem`. Default: `RAFTLOCK_TLS`.
    */
   tls?: string;
-  /** Certificates from memory, in place of `tls` and `RAFTLOCK_TLS`. */
+  /** Certificates from memory, instead of `tls` and `RAFTLOCK_TLS`. */
   tlsPem?: TlsPem;
   /**
    * Uses TLS and trusts Node's root certificates: the bundled ones, or the operating system's with `--use-openssl-ca`, plus

@@ -21,7 +21,7 @@ import (
 // startLimit is generous, because test machines are often overloaded.
 const startLimit = time.Minute
 
-// loopbacks has IPv6 for hosts without IPv4. Only tests change it.
+// loopbacks lists the addresses to try, with IPv6 for hosts without IPv4. Only tests change it.
 var loopbacks = []string{"127.0.0.1:0", "[::1]:0"}
 
 // Server is a single `raftlock serve` process on loopback, with its data in a temporary directory.

@@ -100,7 +100,7 @@ func (c *cluster) Acquire(ctx context.Context, names []string, waits bool) (uint
 	}
 }
 
-// try returns a new fencing token, or else a name that is denied and the channel of its grant.
+// try returns a new fencing token, or else a denied lock name and a channel that Grant closes.
 func (c *cluster) try(names []string) (token uint64, denied string, granted <-chan struct{}) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -1,4 +1,4 @@
-// Gets all names of a lock, or none. It never holds one name while it waits for another, because that could deadlock.
+// Acquires all of the requested lock names, or none. It never holds one lock while waiting for another, because that could deadlock.
 "use strict";
 const { isOutOfCapacity } = require("./capacity.js");
 const { Claim } = require("./claim.js");
@@ -8,13 +8,13 @@ const { leaseEnd } = require("./lease.js");
 const { timing } = require("./timing.js");
 const { backoff, within } = require("./waiting.js");
 
-/** The longest pause before a new round. It parts clients that take each other's names. */
+/** The maximum backoff between rounds. The random backoff separates clients that keep taking each other's locks. */
 const PAUSE_MAX = 200;
 
 /** @typedef {import("./claim.js").Bounds} Bounds */
 
 /**
- * Granted claims whose leases run. If it rejects, they are taken back in the background.
+ * Resolves to one granted claim per lock name, each with a valid lease. On failure, any grants are released in the background.
  * @param {import("./cluster.js").Cluster} cluster
  * @param {import("./options.js").Terms} terms
  * @param {number} began When the wait began.
@@ -23,7 +23,7 @@ async function acquire(cluster, { names, wait, fields, lockDelay, signal, schedu
   const end = began + wait;
   await cluster.endpoints.awaitAddress(signal);
   const bounds = { signal, until: Math.max(wait > 0 ? end + timing.attemptLimit : 0, now() + cluster.connectTimeout) };
-  // Clients with the same names meet in the same queue.
+  // Sorting makes clients that want the same locks wait in the same queue.
   let [first] = [...names].sort();
   for (let round = 1; ; round++) {
     const order = [first, ...names.filter((name) => name !== first)];
@@ -40,7 +40,7 @@ async function acquire(cluster, { names, wait, fields, lockDelay, signal, schedu
     }
     const hasGrant = claims.some(({ token }) => token);
     const abandoned = Promise.all(claims.map((claim) => claim.abandon()));
-    // Else the next try could fail on this client's own grant.
+    // Wait for the releases, or the next round could be blocked by this client's own grant.
     if (hasGrant) await within(timing.attemptLimit, signal, abandoned);
 
     const obstacle = answers.find((answer) => answer?.done) ?? answers.find((answer) => answer && !answer.success);
@@ -69,8 +69,8 @@ async function ask([first, ...others], waitEnd, bounds) {
 }
 
 /**
- * Whether all claims are held now. After a wait, nobody knows when the lease began, so it is renewed first.
- * So are several names: the highest token fences all of them only if none had ended when it was given.
+ * Whether all claims are held now. After a long wait, the client cannot tell when the lease began, so it renews first. It also renews if
+ * there are several locks: the highest fencing token covers all of them only if all were still held when it was granted.
  * @param {Claim[]} claims
  * @param {Bounds} bounds
  */
@@ -84,7 +84,7 @@ async function confirm(claims, { signal, until }) {
 }
 
 /**
- * As `Promise.all`, but it rejects only when all have ended: no Lock may follow the Unlock that takes it back.
+ * Like `Promise.all`, but rejects only after all calls have settled, so that no Lock is sent after the Unlock that cleans it up.
  * @template T
  * @param {Promise<T>[]} calls
  */

@@ -1,4 +1,4 @@
-// One Batch call: it sends the operations, and gives each its result as soon as that line arrives.
+// One Batch call. It sends several operations, and delivers each result as soon as its line of the response arrives.
 "use strict";
 const { cancel } = require("./connection.js");
 const { MESSAGE_MAX, PORT_HINT, fromBatchError, fromException, parse, toFailure, unavailable } = require("./wire.js");
@@ -10,17 +10,17 @@ const HUNG_UP = unavailable("connection closed by the server");
 
 /**
  * @typedef {object} Owner
- * @property {(count: number) => void} answered This many operations have left the call.
- * @property {() => void} ended Called once, when nobody waits for a result any more.
- * @property {() => void} unsupported The server, or a proxy, does not know Batch.
- * @property {(operation: Operation) => void} resend Sends an operation that was not executed as a unary call.
+ * @property {(count: number) => void} answered Called with the number of operations that are no longer pending in this call.
+ * @property {() => void} ended Called once, when no caller is waiting for a result any more.
+ * @property {() => void} unsupported Called if the server, or a proxy, does not support Batch.
+ * @property {(operation: Operation) => void} resend Resends an unexecuted operation as a unary call.
  */
 
 class BatchCall {
-  /** @type {(Operation | undefined)[]} By index, until its result arrives. */
+  /** @type {(Operation | undefined)[]} The operations by index. Each is cleared when its result arrives. */
   #operations;
   #unanswered;
-  /** The unanswered operations that are not canceled. */
+  /** The number of operations that have no result yet and are not canceled. */
   #wanted;
   #hasEnded = false;
   #member;
@@ -72,7 +72,7 @@ class BatchCall {
       .on("response", (response) => {
         this.#status = response[":status"];
         this.#cluster = response["raftlock-cluster-id"]?.toString();
-        // Not after the body: a server that responds before it has read the request may reset the stream.
+        // Do not wait for the body: a server that responds before it has read the request may reset the stream.
         if (this.#status === 404) this.#rejected();
       })
       .on("data", (part) => this.#read(String(part)))
@@ -81,7 +81,7 @@ class BatchCall {
       .on("close", () => this.#fail(HUNG_UP));
   }
 
-  /** For a call of which nothing was executed. */
+  /** Resends the operations as unary calls. Use this only if the server has executed none of them. */
   resendSingly() {
     this.#drain((operation) => operation.isSettled || this.#owner.resend(operation));
   }
@@ -112,7 +112,7 @@ class BatchCall {
     if (!message || !Array.isArray(results)) {
       this.#abort(this.#unrecognized());
     } else if (message.error) {
-      // Whatever the code is, it is no rejection: the remaining operations may have been executed.
+      // Whatever its code, this error is not a rejection, because the remaining operations may have been executed.
       this.#abort({ ...toFailure(Object(message.error)), code: "unavailable", reason: undefined });
     } else {
       const before = this.#unanswered;
@@ -133,11 +133,11 @@ class BatchCall {
     else operation.fail(error ? fromBatchError(error) : this.#unrecognized(), this.#cluster);
   }
 
-  /** The call has failed with an HTTP error. */
+  /** Handles an HTTP error status. */
   #rejected() {
     const [status, body] = [this.#status, parse(this.#text)];
     const failure = typeof body?.code === "string" ? toFailure(body) : undefined;
-    // Without our error body, 403 and 405 come from a proxy's list of allowed paths.
+    // A 403 or 405 without a RaftLock error body comes from a proxy that blocks unknown paths.
     if (status === 404 || failure?.code === "unimplemented" || (!failure && (status === 403 || status === 405))) {
       this.#owner.unsupported();
       this.resendSingly();
@@ -173,7 +173,7 @@ class BatchCall {
     this.#endIfUnwanted();
   }
 
-  /** Dropping the call cancels all of its unanswered operations, so that must wait for the last caller. */
+  /** Ends the call once no caller is waiting. Closing the stream earlier would cancel all of its pending operations. */
   #endIfUnwanted() {
     if (this.#wanted > 0 || this.#hasEnded) return;
     this.#hasEnded = true;

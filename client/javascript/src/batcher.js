@@ -6,15 +6,21 @@ const { BatchCall } = require("./batch-call.js");
 const { now } = require("./clock.js");
 const { unavailable } = require("./wire.js");
 
-/** The most that a server accepts in one call. */
+/** The maximum number of operations that a server accepts in one call. */
 const OPERATIONS_MAX = 256;
 /** Leaves a margin below the server's limit of 64 KiB per request. */
 const BYTES_MAX = 60_000;
-/** A call is fresh for this long, or until its first result. After that it is probably parked, and must not delay other operations. */
+/**
+ * A call is "fresh" for this many ms, or until its first result. An older call is probably waiting for a lock, and must not delay other
+ * operations.
+ */
 const FRESH_TIME = 2;
 /** While this many calls are fresh, operations queue and then share a call. */
 const FRESH_MAX = 2;
-/** Calls in flight with renewals, and with releases. At a round trip of 60 ms, they are still only `FRESH_TIME` apart. */
+/**
+ * The maximum number of Renew batches in flight, and separately of Unlock batches. At a round trip of 60 ms, this still allows one call
+ * every `FRESH_TIME`.
+ */
 const LEASE_CALLS_MAX = 32;
 /** How long a connection is used without Batch after a rejection. A proxy may be reconfigured, or its backend upgraded. */
 const REFUSAL_MEMORY = 60_000;
@@ -27,14 +33,14 @@ const CANCELED = unavailable("timed out waiting for a response");
 
 /**
  * @typedef {object} Transport
- * @property {() => import("node:http2").OutgoingHttpHeaders} headers Of a Batch call.
+ * @property {() => import("node:http2").OutgoingHttpHeaders} headers Returns the headers for a Batch call.
  * @property {(route: Route, request: Message) => Attempt} sendUnary
  */
 
 class Batcher {
-  /** @type {Set<Operation>} At most one for each call of the application, and each held lock. */
+  /** @type {Set<Operation>} The unsent operations: at most one per application call and one per held lock. */
   #queue = new Set();
-  /** @type {Map<BatchCall, number>} When each was sent, the oldest first. */
+  /** @type {Map<BatchCall, number>} The fresh calls and their send times, oldest first. */
   #fresh = new Map();
   #inFlight = 0;
   #isScheduled = false;
@@ -62,7 +68,7 @@ class Batcher {
    * @returns {Attempt}
    */
   send(route, request, onOrphan) {
-    // One operation cannot be canceled alone, so only waits that the server ends soon can share a call.
+    // An operation in a Batch cannot be canceled on its own, so a wait may join one only if it uses long polling.
     if ((request.waitMs && !request.answerMs) || this.#isRefused) return this.#transport.sendUnary(route, request);
     const operation = new Operation(route, request, `{"${this.#member}":${JSON.stringify(request)}}`);
     if (operation.bytes > BYTES_MAX) return this.#transport.sendUnary(route, request);
@@ -83,7 +89,8 @@ class Batcher {
   };
 
   /**
-   * Only Lock operations fill a connection. They can be parked, so their bound is the `Link`'s, and not a number of calls.
+   * Updates the connection's count of batched Lock operations. These can wait for a long time, so `Link` limits them per connection. The
+   * other methods are limited by `LEASE_CALLS_MAX` instead.
    * @param {number} change
    */
   #count(change) {
@@ -91,8 +98,8 @@ class Batcher {
   }
 
   /**
-   * Waits for the rest of this turn of the event loop, in which the callers that one response has woken send their next requests.
-   * A release with none in flight waits only for the pending microtasks: a waiter's grant depends on it.
+   * Sends the queue at the end of this event loop turn, so that callers woken by the same response share the next call. If no other
+   * release is in flight, a release is sent right after the pending microtasks, because a waiter's grant depends on it.
    */
   #schedule() {
     if (this.#isScheduled || this.#queue.size === 0) return;
@@ -119,7 +126,7 @@ class Batcher {
     this.#schedule();
   };
 
-  /** As many of the oldest operations as fit into a call. */
+  /** Dequeues as many of the oldest operations as fit into one call. */
   #take() {
     const operations = [];
     let bytes = 0;
@@ -160,15 +167,15 @@ class Batcher {
 
 /** One attempt that is queued, in a Batch call, or was resent as a unary call. */
 class Operation {
-  /** It has its outcome, was canceled, or follows a unary call. */
+  /** Whether the operation has its outcome, was canceled, or was resent as a unary call. */
   isSettled = false;
   /** @type {number | undefined} When its Batch call was sent. */
   departed;
-  /** @type {(operation: Operation) => void} Set by the queue or call that has it. */
+  /** @type {(operation: Operation) => void} Set by the queue or call that currently owns the operation. */
   onCancel = () => {};
   /** @type {((outcome: Outcome) => void) | undefined} */
   onOrphan;
-  /** Leases count from here. */
+  /** When the operation was queued. Leases are counted from this time. */
   #queued = now();
   /** @type {Attempt | undefined} */
   #unary;
@@ -186,7 +193,7 @@ class Operation {
     this.route = route;
     this.request = request;
     this.json = json;
-    /** With its comma. */
+    /** The encoded size, including the separating comma. */
     this.bytes = Buffer.byteLength(json) + 1;
   }
 

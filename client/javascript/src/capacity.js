@@ -1,12 +1,15 @@
-// One call of `lead`, which keeps trying while the cluster has no capacity for its request.
+// Retries for `lead`, which keeps campaigning while the cluster has no capacity for its request.
 "use strict";
 const { now } = require("./clock.js");
 const { within } = require("./waiting.js");
 const { refusalOf } = require("./wire.js");
 
-/** The average pause between attempts. Capacity returns when other clients release locks or an operator acts, so haste gains little. */
+/**
+ * The average pause between attempts. Capacity returns when other clients release locks or an operator acts, so faster retries gain
+ * little.
+ */
 const PAUSE = 1000;
-/** How often the reason is repeated, so that it shows in the recent log of a waiting service. */
+/** How often the rejection is reported again, so that it appears in the recent logs of a waiting service. */
 const REPORT_INTERVAL = 60_000;
 
 class Candidate {

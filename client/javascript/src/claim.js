@@ -1,4 +1,4 @@
-// One request id for one name, and the calls that belong to it: Lock, Renew, Annotate and Unlock.
+// A claim is one request ID for one lock name. This module makes the calls for a claim: Lock, Renew, Annotate and Unlock.
 "use strict";
 const { randomUUID } = require("./builtins.js").crypto;
 const { now } = require("./clock.js");
@@ -9,32 +9,35 @@ const { timing } = require("./timing.js");
 const { within } = require("./waiting.js");
 const { NEEDS_VERSION_3, refusalOf } = require("./wire.js");
 
-/** A server answers a wait after so long, and keeps its place for 10 s. */
+/** The long-poll interval. A server responds to a waiter after this long, and keeps its queue position for another 10 s. */
 const PART = 3000;
 
 /** @typedef {{ until: number, signal?: AbortSignal }} Bounds */
 
 class Claim {
-  /** 0 until it is granted. */
+  /** The fencing token, or 0 until the lock is granted. */
   token = 0n;
-  /** When the request was sent that began the newest lease. */
+  /** The send time of the request that started the newest lease. */
   since = -Infinity;
-  /** Of the newest lease. 0 before state machine version 3. */
+  /** The version of the newest lease. Always 0 before state machine version 3. */
   #version = 0n;
   /** The newest lease as the servers granted it, without the lock delay. */
   #granted;
-  /** Of the last metadata update. */
+  /** The sequence number of the last metadata update. */
   #sequence = 0;
   #lockDelay;
   #cluster;
   #fields;
   #scheduled;
   #key;
-  /** The cluster may have a grant or a place for this request id. */
+  /** Whether the cluster may have a grant or a queue position for this request ID. */
   #mayExist = false;
   /** An Unlock has been started. */
   #isOver = false;
-  /** @type {(string | undefined)[]} The foreign clusters that got an Unlock. After a change to one of them, it could hit a grant. */
+  /**
+   * @type {(string | undefined)[]} The IDs of other clusters that were sent an Unlock for this request ID. If the client switches to one
+   *   of them, that Unlock could release a later grant.
+   */
   #undone = [];
 
   /**
@@ -53,7 +56,7 @@ class Claim {
     this.#key = { resourceId: name, clientId: cluster.owner, requestId: randomUUID() };
   }
 
-  /** Of the newest lease. Less than the TTL if another program has renewed with less. */
+  /** The length of the newest lease. Less than the TTL if another client has renewed the lock with a shorter one. */
   get length() {
     return Math.min(this.ttl, this.#granted);
   }
@@ -71,12 +74,13 @@ class Claim {
   }
 
   /**
-   * Asks for the lock, and returns the last answer. `undefined`: this request id is of no use any more.
-   * @param {number | undefined} waitEnd Without it, this only tries.
+   * Requests the lock and returns the final response, or `undefined` if the caller must retry with a new request ID.
+   * @param {number | undefined} waitEnd When to stop waiting. If undefined, the request does not wait.
    * @param {Bounds} bounds
    */
   async ask(waitEnd, bounds) {
-    // Waits cannot be limited, because each needs its place in a queue. So in a burst a try comes first.
+    // Waiting requests cannot be throttled, because each needs its queue position. So during a burst, first make a throttled attempt that
+    // does not wait.
     const isBurst = ++this.#cluster.asking > TRIES_MAX;
     try {
       if (waitEnd === undefined || isBurst) {
@@ -93,7 +97,7 @@ class Claim {
   async #try(bounds) {
     const { turn, leave } = this.#cluster.tries.enter();
     try {
-      // In steps, because no timer is endless.
+      // Wait in steps, because the deadline may be infinite and a timer's delay cannot be.
       while (turn && !await within(Math.min(bounds.until - now(), CALL_LIMIT), bounds.signal, turn.then(() => true))) {
         if (now() >= bounds.until) throw new Unavailable(`timed out waiting for earlier calls: ${this.#cluster.endpoints.report()}`);
       }
@@ -143,7 +147,7 @@ class Claim {
 
   /** @param {Bounds & { isUnary?: boolean }} call */
   async renew(call) {
-    // Without a TTL: it would be refused if the limit `ttl_ms_max` was lowered since the grant.
+    // The request has no TTL, which would be rejected if the `ttl_ms_max` limit has been lowered since the grant.
     return this.#record(await this.#callAsHolder({ ...call, method: "Renew", isPersistent: true }, () => ({})));
   }
 
@@ -186,7 +190,7 @@ class Claim {
    */
   #callAsHolder(call, fields) {
     const key = { resourceId: this.name, clientId: this.#key.clientId, fencingToken: String(this.token) };
-    // Neither a frozen server nor the pauses may use up the lease.
+    // Scale the timeout and backoff to the lease, so that neither a frozen server nor the pauses between attempts use it up.
     const [limit, pauseMax] = [Math.min(timing.attemptLimit, this.length / 6), Math.min(PAUSE_MAX, this.length / 20)];
     return this.#cluster.call({ ...call, pauseMax, prepare: () => ({ request: { ...key, ...fields() }, limit }) });
   }
@@ -204,9 +208,10 @@ class Claim {
   }
 
   /**
-   * Ends the grant or the wait. `wasGone`: it had ended before, and not by an earlier attempt of this call.
+   * Releases the lock or cancels the wait. `wasGone` in the result means that the lock had already been lost, as opposed to released by
+   * an earlier attempt of this call.
    * @param {number} until
-   * @param {number} [keepMs] The work is done, and the lock stays closed for so long.
+   * @param {number} [keepMs] Marks the lock done, with this retention period.
    */
   async unlock(until, keepMs) {
     this.#isOver = true;
@@ -219,14 +224,14 @@ class Claim {
     return { success, message, wasGone: !success && isSure };
   }
 
-  /** Takes back whatever the cluster has for a claim that no caller got. If that fails, it expires. */
+  /** Releases any grant or queue position of a claim that was never handed to a caller. If that fails, they expire. */
   async abandon() {
-    this.token = 0n; // a late copy of the Lock may have another one
+    this.token = 0n; // a delayed duplicate of the Lock request may have been granted a different fencing token
     if (this.#mayExist) await this.unlock(now() + CALL_LIMIT).catch(() => {});
   }
 
   /**
-   * Sends one Unlock to where an unwanted grant or queue position came from. If that fails, it expires.
+   * Releases an unwanted grant or queue position with a single Unlock on the connection that reported it. If that fails, it expires.
    * @param {import("./server.js").Route} route
    * @param {object} request
    */
@@ -236,8 +241,8 @@ class Claim {
   }
 
   /**
-   * Whether nobody will use a grant that arrives for a canceled attempt. A higher fencing token than the claim's own means that the
-   * hold has ended on the servers, and that a stale attempt was granted again.
+   * Whether a grant that arrives for a canceled attempt would go unused. A fencing token above the claim's own means that the original
+   * hold has ended on the servers, and that a stale attempt has acquired the lock again.
    * @param {import("./wire.js").Message[string]} token
    */
   #isOrphan(token) {
@@ -249,14 +254,14 @@ class Claim {
    * @param {number | undefined} waitEnd
    */
   #part(server, waitEnd) {
-    // Several times faster than a literal with more than one spread.
+    // `Object.assign` is several times faster than an object literal with more than one spread.
     /** @type {import("./wire.js").Message} */
     const request = Object.assign({}, this.#key, this.#fields, this.#scheduled?.fields());
     if (waitEnd === undefined) return { request };
-    // Never 0: that would not end the wait of an earlier part.
+    // Never send 0, which would leave the waiter from an earlier poll in the queue.
     request.waitMs = Math.max(1, Math.min(server.waitMax, Math.ceil(waitEnd - now())));
     if (now() < server.refusesPartsUntil) return { request, limit: request.waitMs + timing.attemptLimit };
-    // The next part must come before the wait ends.
+    // The next poll must arrive before the wait expires.
     request.answerMs = Math.min(PART, Math.floor(server.waitMax / 2));
     return { request, limit: Math.min(request.waitMs, PART) + timing.attemptLimit };
   }

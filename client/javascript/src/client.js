@@ -1,4 +1,4 @@
-// The client: the forms in which a lock is taken, and the close. types.d.ts says what each method promises.
+// The `Client` class: acquiring locks, running work under them, queries and shutdown. types.d.ts documents each method.
 "use strict";
 const { acquire } = require("./acquire.js");
 const { Candidate } = require("./capacity.js");
@@ -15,11 +15,11 @@ const { Releases } = require("./releases.js");
 const { Gate, either, unlessAborted, within } = require("./waiting.js");
 const { watch } = require("./watch.js");
 
-/** So many acquisitions start at once. Thousands would run into their time limits together, and hold up the event loop. */
+/** The maximum number of acquisitions that start concurrently. Thousands would time out together and stall the event loop. */
 const STARTS_MAX = 256;
-/** A request that has no answer after so long waits in a queue, most likely. It lets the next one start. */
+/** An acquisition with no response after this long is probably waiting in a queue, so it no longer counts toward `STARTS_MAX`. */
 const START_TIME = 250;
-/** Timers do not count the machine's sleep, so all leases are compared with the clock this often. */
+/** Timers do not advance while the machine is suspended, so all leases are checked against the clock at this interval. */
 const SWEEP_INTERVAL = 1000;
 
 /** @typedef {import("../types.js").Names} Names */
@@ -272,7 +272,7 @@ class Client {
   };
 
   /**
-   * The arguments of a method whose options may be left out.
+   * Parses the arguments of a method that takes optional options followed by a callback.
    * @template T
    * @param {Names} names
    * @param {LockOptions | Work<T>} options

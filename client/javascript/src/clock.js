@@ -6,17 +6,17 @@ const { performance } = require("./builtins.js").perfHooks;
 /** Reading the boot clock opens a file. So it is read only when another clock has moved by this much. */
 const READ_INTERVAL = 100;
 
-// On Linux, the monotonic clock stands still while the machine sleeps, and the boot clock goes on.
-// The order of the readings, here and in `now`, makes sure that a pause between them never counts as sleep.
+// On Linux, the monotonic clock stops while the machine is suspended, but the boot clock keeps running. The order in which they are read,
+// here and in `now`, ensures that a pause between two readings is never mistaken for a suspend.
 const start = performance.now();
 const bootAtStart = bootClock();
 let slept = 0;
 let lastRead = { steady: start, wall: Date.now() };
 
-/** Milliseconds that never go back. On Linux they include the machine's sleep. */
+/** Monotonic time in milliseconds. On Linux, it includes time spent suspended. */
 function now() {
   const steady = performance.now();
-  // The wall clock only hints that the machine has slept. Its value never counts.
+  // A jump of the wall clock is only a hint to check for a suspend. Its value never affects the result.
   const wall = Date.now();
   if (steady - lastRead.steady > READ_INTERVAL || Math.abs(wall - lastRead.wall) > READ_INTERVAL) {
     lastRead = { steady, wall };
@@ -26,7 +26,7 @@ function now() {
   return steady + slept;
 }
 
-/** NaN where there is none: other systems may compute their uptime from the wall clock. */
+/** The time since boot, or NaN if unavailable. Only Linux is trusted, because other systems may derive uptime from the wall clock. */
 function bootClock() {
   try {
     return process.platform === "linux" ? os.uptime() * 1000 : NaN;

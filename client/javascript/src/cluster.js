@@ -1,4 +1,4 @@
-// Repeats a call until a server of the client's cluster answers it.
+// Retries and failover: retries a call until a server of the client's cluster responds.
 "use strict";
 const { now } = require("./clock.js");
 const { Endpoints } = require("./endpoints.js");
@@ -9,17 +9,23 @@ const { timing } = require("./timing.js");
 const { Gate, backoff, patiently, within } = require("./waiting.js");
 const { PORT_HINT, isPassing, isRefusal, toError, unavailable } = require("./wire.js");
 
-/** How long a release or a cleanup looks for a server. That is enough for an election. */
+/** How long a release or a cleanup keeps trying to reach a server. This is long enough for a leader election. */
 const CALL_LIMIT = 5000;
 /** The longest pause between rounds. The end of an outage must be noticed well within a second. */
 const PAUSE_MAX = 500;
-/** So many tries are under way. At slow servers, thousands would time out, be repeated, and leave no time for renewals. */
+/**
+ * The maximum number of concurrent Lock requests that do not wait. On slow servers, thousands would time out, be retried, and leave no
+ * time for renewals.
+ */
 const TRIES_MAX = 128;
-/** After RATE_LIMITED from a server that names no time. */
+/** The backoff after a RATE_LIMITED error that has no retry delay. */
 const RATE_PAUSE = 200;
-/** An attempt is over its limit. */
+/** The failure of an attempt that has timed out. */
 const SILENCE = unavailable("timed out waiting for a response");
-/** Any late response to one of these ends the call. For the others, only a success does: the next attempt may have succeeded. */
+/**
+ * For these methods, any response to a timed-out attempt completes the call. For the others only a success does, because a later attempt
+ * may have succeeded.
+ */
 const ALWAYS_DECISIVE = ["Renew", "Annotate", "GetLock", "ListLocks"];
 
 /** @typedef {import("./server.js").Server} Server */
@@ -31,19 +37,19 @@ const ALWAYS_DECISIVE = ["Renew", "Annotate", "GetLock", "ListLocks"];
  * @typedef {object} Context What a cluster needs from its client.
  * @property {Set<import("./hold.js").Hold>} holds While a lock is held, the client does not change to another cluster.
  * @property {import("./events.js").Reporter} reporter
- * @property {number} connectTimeout How long a call without a wait looks for a server.
+ * @property {number} connectTimeout How long a call that does not wait keeps trying to reach a server.
  */
 
 /**
  * @typedef {object} Call
  * @property {"Lock" | "Renew" | "Annotate" | "Unlock" | "Revoke" | "GetLock" | "ListLocks" | "Watch"} method
- * @property {(server: ServerLimits) => { request: object, limit?: number }} prepare Makes each attempt.
+ * @property {(server: ServerLimits) => { request: object, limit?: number }} prepare Builds the request and timeout of each attempt.
  * @property {number} until When the call fails with `Unavailable`.
  * @property {AbortSignal} [signal]
  * @property {number} [pauseMax]
- * @property {boolean} [isPersistent] No refusal ends the call.
- * @property {boolean} [isUnary] The call shares no Batch call.
- * @property {LateAttempts} [late] Of a wait, which takes several calls. The caller cancels them.
+ * @property {boolean} [isPersistent] Retry even after errors that are normally permanent.
+ * @property {boolean} [isUnary] Never send the request in a Batch call.
+ * @property {LateAttempts} [late] The open attempts of a long-polling wait, which spans several calls. The caller cancels them.
  * @property {(request: object, failure: import("./wire.js").Failure) => boolean} [adapt] Whether `prepare` now avoids this rejection.
  * @property {() => void} [onUnsure] An attempt may have had an effect that the result does not show.
  * @property {(outcome: Outcome) => void} [onForeign] A server of another cluster has executed an attempt.
@@ -51,11 +57,11 @@ const ALWAYS_DECISIVE = ["Renew", "Annotate", "GetLock", "ListLocks"];
  */
 
 class Cluster {
-  /** @type {string | undefined} The first answer sets it. */
+  /** @type {string | undefined} The cluster ID, taken from the first response. */
   id;
-  /** How many names are asked or waited for. */
+  /** The number of locks being acquired. */
   asking = 0;
-  /** For each Lock without a wait. */
+  /** Throttles the Lock requests that do not wait. */
   tries = new Gate(TRIES_MAX);
   #holds;
   #prober;
@@ -75,7 +81,7 @@ class Cluster {
   }
 
   /**
-   * Rejects with a server's refusal, `Unavailable`, or the reason of the signal.
+   * Makes a call, with retries. Rejects with a server's permanent error, `Unavailable`, or the signal's reason.
    * @param {Call} call
    * @returns {Promise<Outcome>}
    */
@@ -84,7 +90,7 @@ class Cluster {
     const { endpoints } = this;
     const late = call.late ?? new LateAttempts();
     let began = now();
-    /** @type {Server | undefined} Where only this call goes next. */
+    /** @type {Server | undefined} The server for this call's next attempt, if it differs from the one that other calls use. */
     let aside;
     let busy;
     try {
@@ -112,16 +118,16 @@ class Cluster {
             busy = endpoints.current;
             aside = endpoints.after(server);
           } else {
-            if (failure !== SILENCE) link.reconnect(connection); // a probe tells a silent server from a slow one
+            if (failure !== SILENCE) link.reconnect(connection); // after a timeout, a probe decides if the server is dead or slow
             endpoints.leave(server, failure.message);
-            // Back at the busy server, this call would never reach those after the failed one.
+            // If this call returned to the busy server, it would never reach the servers after the failed one.
             if (endpoints.current === busy) aside = endpoints.after(server);
           }
         } else {
           endpoints.refresh();
         }
         if (endpoints.isResolving) began = now();
-        // A client that never reached a server has wrong settings, most likely. It must not wait for ever.
+        // A client that has never reached a server is probably misconfigured, so it must not wait forever.
         const end = this.id || (outcome && rounds < 1) ? until : Math.min(until, began + this.connectTimeout);
         const answered = pause > 0 && await within(Math.min(pause, end - now()), signal, ...late.answers());
         if (answered) return answered;
@@ -153,7 +159,7 @@ class Cluster {
   }
 
   /**
-   * Without an outcome, no connection was established within the limit of an attempt. The dials continue then.
+   * Returns no outcome if no connection was established within the attempt timeout. The dials then continue in the background.
    * @param {Call} call
    * @param {import("./endpoints.js").Preference} preference
    * @param {LateAttempts} late
@@ -165,7 +171,7 @@ class Cluster {
       const { route, again, isFull } = this.endpoints.race(call.method, preference);
       if (isFull) throw toError({ code: "resource_exhausted", message: "this client has too many calls in flight" });
       if (route) {
-        // No await before the request is sent: other calls would take the room on this connection.
+        // Do not await before the request is sent, or other calls could use up this connection's capacity.
         const { request, limit = timing.attemptLimit } = call.prepare(route.server);
         return { request, outcome: await this.#attempt(call, { route, request, limit: Math.min(limit, call.until - now()) }, late) };
       }
@@ -191,7 +197,7 @@ class Cluster {
     const wait = method === "Renew" ? patiently : within;
     let [isOver, isAnswered] = [false, false];
     const silence = () => this.#judge({ route, sent: 0, answer: {}, failure: SILENCE });
-    /** @type {(outcome: Outcome) => void} The first call ends the wait below, and the response may still come. */
+    /** @type {(outcome: Outcome) => void} Ends the wait below. If a failed probe calls it first, the response may still arrive later. */
     let settle;
     /** @type {Promise<Outcome>} */
     const settled = new Promise((resolve) => (settle = resolve));
@@ -207,7 +213,8 @@ class Cluster {
     let outcome;
     try {
       outcome = await wait(Math.min(limit, timing.attemptLimit), call.signal, settled, ...late.answers());
-      // The limit counts from the attempt's turn. Else, in a burst, requests would be retried just after they have left.
+      // The timeout counts from when the request was actually sent. Otherwise, requests queued in a burst would time out right after
+      // that.
       const rest = outcome ? 0 : Math.min(attempt.sent() + limit, call.until) - now();
       if (rest > 0) outcome = await within(rest, call.signal, settled, ...late.answers());
       // An attempt that the call's deadline cut short must not replace the error that the server gave before.
@@ -226,7 +233,7 @@ class Cluster {
   }
 
   /**
-   * Notes how a server did, and turns an answer of another cluster into a failure.
+   * Records a server's health, and turns a response from another cluster into a failure.
    * @param {Outcome} outcome
    * @param {Call} [call]
    * @returns {Outcome}

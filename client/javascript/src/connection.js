@@ -1,16 +1,16 @@
-// One HTTP/2 connection. It ends itself when its server is silent, or when nobody uses it.
-// A retired connection ends after its last request: cancelling a Lock call would give up its place in the queue.
+// One HTTP/2 connection. It closes itself when its server stops responding, or when it is idle.
+// A retired connection closes only after its last request, because canceling a Lock call would lose its queue position.
 "use strict";
 const { connect, constants } = require("./builtins.js").http2;
 const { now } = require("./clock.js");
 
 /** Silence is counted in ticks of this length, not in time: a blocked event loop must not look like a dead server. */
 const TICK = 1000;
-/** A ping goes out at the first silent tick, so it has three seconds. */
+/** The connection fails after this many silent ticks. A ping is sent at the first, so the server has three seconds to respond. */
 const SILENT_TICKS_MAX = 4;
-/** Routers forget idle connections without a word. */
+/** An idle connection is closed after this many ticks, because routers may drop it silently. */
 const IDLE_TICKS_MAX = 60;
-/** In MB. Node's default of 10 is too little for thousands of requests with metadata. */
+/** The HTTP/2 session's memory limit in MB. Node's default of 10 is too low for thousands of requests with metadata. */
 const MEMORY_MAX = 64;
 
 class Connection {
@@ -18,14 +18,14 @@ class Connection {
   streams = 0;
   /** How many Lock operations are queued for a Batch call, or in one. */
   batchedLocks = 0;
-  /** Until then, only unary calls are sent. */
+  /** After the server has rejected Batch, only unary calls are sent until this time. */
   refusesBatchUntil = -Infinity;
   began = now();
-  /** The server has spoken. */
+  /** Whether the server has sent its first HTTP/2 frame, which establishes the connection. */
   isGreeted = false;
   /** A server of the client's cluster has responded, if only with an error. */
   hasResponded = false;
-  /** It has responded without an error. */
+  /** Whether the server has responded without an error. */
   hasServed = false;
   isRetired = false;
   /** @type {{ why: string } | undefined} */
@@ -41,7 +41,7 @@ class Connection {
   /**
    * @param {string} origin
    * @param {import("node:net").Socket} socket
-   * @param {(connection: Connection) => void} onChange Called when the server first speaks, and at the end.
+   * @param {(connection: Connection) => void} onChange Called when the connection is established, and when it closes.
    */
   constructor(origin, socket, onChange) {
     this.#onChange = onChange;
@@ -111,7 +111,7 @@ class Connection {
     if (this.streams === 0 && (this.isRetired || !this.isOpen)) {
       this.close("connection replaced");
     } else if (!this.isOpen) {
-      // After a GOAWAY, Node sends no pings, so silence means nothing. The open requests have their own limits.
+      // After a GOAWAY, Node sends no pings, so silence does not indicate a failure. The open requests have their own timeouts.
     } else if (isIdle) {
       if (this.#idleTicks > IDLE_TICKS_MAX) this.close("idle connection closed");
     } else if (++this.#silentTicks >= SILENT_TICKS_MAX) {
@@ -123,17 +123,17 @@ class Connection {
 }
 
 /**
- * Ends a request, unless it has ended.
+ * Cancels a request if it is still open.
  * @param {import("node:http2").ClientHttp2Stream} stream
  */
 function cancel(stream) {
-  if (stream.pending) stream.destroy(); // `close` would still send it, once the connection is there
-  else afterRead(() => stream.resume().close(constants.NGHTTP2_CANCEL)); // with unread data it would stay open
+  if (stream.pending) stream.destroy(); // `close` would still send the request once the connection is established
+  else afterRead(() => stream.resume().close(constants.NGHTTP2_CANCEL)); // a stream with unread data would stay open
 }
 
 /**
- * Runs `action` outside of Node's HTTP/2 callbacks, in which all code after an `await` of a response runs. Resetting a stream there
- * frees memory that nghttp2 still uses, which corrupts the heap of Node 20.
+ * Defers `action` until Node's HTTP/2 callback has returned. Code that follows an `await` of a response runs inside that callback, and
+ * resetting a stream there frees memory that nghttp2 still uses, which corrupts the heap on Node 20.
  * @param {() => void} action
  */
 function afterRead(action) {

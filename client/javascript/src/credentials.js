@@ -36,7 +36,7 @@ class Credentials {
     }
   }
 
-  /** The value of the header `authorization`, if there is a token. */
+  /** The value of the `authorization` header, if an auth token is configured. */
   authorization() {
     return this.#token?.();
   }
@@ -61,7 +61,8 @@ class Credentials {
 }
 
 /**
- * Node's own check accepts the common name too. Then a client with the name of a server could pose as that server.
+ * Returns an error unless the certificate's subject alternative names include `host`. Node's own check also accepts the common name,
+ * which would let a client certificate with a server's name impersonate that server.
  * @param {X509Certificate} certificate
  * @param {string} host
  */
@@ -73,7 +74,7 @@ function wrongName(certificate, host) {
 }
 
 /**
- * Calls `read` now, and returns a function that gives its newest good result.
+ * Calls `read` now, and returns a getter that refreshes the value periodically and keeps the last successful result.
  * @template T
  * @param {() => T} read
  */
@@ -85,7 +86,7 @@ function current(read) {
     try {
       value = read();
     } catch {
-      // The files may be half written. Those from before stay in use.
+      // The files may be half written, so the previous value stays in use.
     }
     return value;
   };
@@ -93,7 +94,7 @@ function current(read) {
 
 /**
  * @param {string} folder
- * @param {Set<string>} needed The files that must be there. Each one that was used is added.
+ * @param {Set<string>} needed The files that must exist. An optional file is added once it has been used.
  */
 function contextFromFiles(folder, needed) {
   const names = ["ca.crt", "tls.crt", "tls.key", "crl.pem"];
@@ -107,7 +108,7 @@ function contextFromFiles(folder, needed) {
   }));
   const [ca, cert, key, lists] = texts;
   const context = about(`certificate directory ${folder}`, () => {
-    // Node reads only the first list of a text.
+    // Node reads only the first revocation list in a PEM string, so the lists are passed separately.
     const crl = lists?.split(/(?=-----BEGIN )/).filter((item) => item.startsWith("-----BEGIN X509 CRL"));
     demand(crl?.length !== 0, "crl.pem contains no PEM revocation list");
     return checkedContext({ ca, cert, key, crl }, names);
@@ -124,7 +125,7 @@ function contextFromMemory(pem) {
 
 /**
  * @param {{ ca?: string, cert?: string, key?: string, crl?: string[] }} pem Without `ca`, the context trusts Node's default roots.
- * @param {string[]} labels What errors call the CA, the certificate and the key.
+ * @param {string[]} labels The names of the CA, the certificate and the key in error messages.
  */
 function checkedContext({ ca, cert, key, crl }, [caLabel, certLabel, keyLabel]) {
   if (ca !== undefined) about(`${caLabel} is not a PEM certificate`, () => new X509Certificate(ca));
@@ -139,7 +140,7 @@ function checkedContext({ ca, cert, key, crl }, [caLabel, certLabel, keyLabel]) 
 }
 
 /**
- * Drops a byte order mark too. The result is never empty, which Node would take for an absent value.
+ * Trims whitespace and any byte order mark. The result is never empty, because Node treats an empty string as an absent option.
  * @param {string} pem
  */
 function tidy(pem) {
@@ -155,7 +156,7 @@ function bearer(text) {
 }
 
 /**
- * Puts `what` in front of an error of `step`.
+ * Runs `step`, and rethrows any error as `InvalidArgument` with `what` as a prefix.
  * @template T
  * @param {string} what
  * @param {() => T} step

@@ -1,4 +1,4 @@
-// Which servers there are, and which one is asked next. Each address of a name is a server.
+// Resolves the endpoints, and chooses the server for each attempt. Each address that a DNS name resolves to counts as one server.
 "use strict";
 const { dns } = require("./builtins.js");
 const { isIP } = require("./builtins.js").net;
@@ -21,19 +21,19 @@ const LOOKUP_LIMIT = 30_000;
  * @property {Server[]} servers
  * @property {string} trouble
  * @property {number} lookupDue
- * @property {number} [lookupBegan] While a lookup runs.
+ * @property {number} [lookupBegan] Set while a lookup is running.
  */
 
 /**
  * @typedef {object} Preference
- * @property {Server} [aside] Start there, and leave `current` as it is.
+ * @property {Server} [aside] The server to try first, without changing `current`.
  * @property {boolean} mayBorrow While the call's own connection is being dialed, it may use the server's other one.
  */
 
 class Endpoints {
-  /** @type {Server[]} In the order of the endpoints, and each address once. */
+  /** @type {Server[]} All servers in endpoint order, without duplicate addresses. */
   servers = [];
-  /** @type {Server | undefined} The one that calls ask first. */
+  /** @type {Server | undefined} The server that calls try first. */
   current;
   /** When `current` last failed. */
   failedAt = -Infinity;
@@ -44,7 +44,7 @@ class Endpoints {
   #entries;
   #credentials;
   #reporter;
-  /** @type {Server | undefined} It has responded as the current server, and has not failed since. */
+  /** @type {Server | undefined} The current server, once it has responded. Its next failure is reported as a failover. */
   #inUse;
 
   /**
@@ -58,7 +58,7 @@ class Endpoints {
     for (const entry of this.#entries) if (isIP(entry.endpoint.host)) this.#found(entry, [entry.endpoint.host]);
   }
 
-  /** Looks up the names, in the background. Until the answer comes, the known addresses are used. */
+  /** Resolves the DNS names in the background. The known addresses are used meanwhile. */
   refresh() {
     for (const entry of this.#entries) {
       if (entry.lookupBegan !== undefined || now() < entry.lookupDue || isIP(entry.endpoint.host)) continue;
@@ -74,8 +74,8 @@ class Endpoints {
   }
 
   /**
-   * Waits until an address is known, or the running lookups have failed. Calls start their time limits afterwards: with one dead name
-   * server, a lookup takes longer than a call may.
+   * Waits until an address is known, or the running lookups have failed. Calls start their timeouts afterwards, because one dead name
+   * server can make a lookup take longer than a call's timeout.
    * @param {AbortSignal | undefined} signal
    */
   async awaitAddress(signal) {
@@ -95,7 +95,7 @@ class Endpoints {
 
   /**
    * Looks for an established connection. It starts with the current server, and dials the next one too if a dial has failed or is slow.
-   * Without a `route`, `again` is when to look again unless something has `changed`. Without both, all dials have failed.
+   * If there is no `route`, the caller retries at the time `again`, or when `changed` resolves. If neither is set, all dials have failed.
    * @param {string} method
    * @param {Preference} preference
    * @returns {{ route?: import("./server.js").Route, again?: number, isFull?: boolean }}
@@ -130,13 +130,13 @@ class Endpoints {
     return this.servers[(this.servers.indexOf(server) + 1) % this.servers.length];
   }
 
-  /** @param {Server} server It has responded without an error. */
+  /** @param {Server} server A server that has responded without an error. */
   served(server) {
     if (server === this.current) this.#inUse = server;
   }
 
   /**
-   * Goes on to the next server. Many calls that fail together do so once.
+   * Fails over from `server` to the next one. Concurrent failures of the same server cause only one failover.
    * @param {Server} server
    * @param {string} why
    */
@@ -147,14 +147,14 @@ class Endpoints {
   }
 
   /**
-   * Whether all servers were asked, most name this cluster, and none names another.
+   * Whether all servers have been tried, a majority report this cluster ID, and none reports another.
    * @param {string} cluster
    */
   agreeOn(cluster) {
     const naming = this.servers.filter((server) => server.cluster === cluster);
     const others = this.servers.filter((server) => server.cluster !== cluster);
     if (others.some((server) => server.cluster || !server.trouble)) return false;
-    // A server may listen only on the IPv4 or the IPv6 address of its name. The other one is no server that is down.
+    // A server may listen on only the IPv4 or the IPv6 address of its name. The other address does not count as a server that is down.
     const down = others.filter((silent) => {
       const twins = naming.filter(({ endpoint }) => endpoint === silent.endpoint);
       return twins.length === 0 || twins.some(({ isV6 }) => isV6 === silent.isV6);
@@ -162,7 +162,7 @@ class Endpoints {
     return naming.length > down.length + this.#unresolved().length;
   }
 
-  /** Why no server answered, one by one. */
+  /** Describes each server's last failure, for error messages. */
   report() {
     const servers = this.servers.map(({ endpoint: { name }, authority, trouble }) => {
       return `${name === authority ? name : `${name} (${authority})`}: ${trouble || "no response yet"}`;
@@ -177,7 +177,7 @@ class Endpoints {
   #reportFailover(server, message) {
     if (!server || server !== this.#inUse) return;
     this.#inUse = undefined;
-    // Later, so that a hook that uses the client does not find the choice of a server half made.
+    // The event is deferred, so that a hook that calls the client does not run in the middle of server selection.
     queueMicrotask(() => this.#reporter.emit(() => ({ type: "failover", endpoint: server.endpoint.name, message })));
   }
 
@@ -196,12 +196,12 @@ class Endpoints {
   }
 
   /**
-   * Calls at an address that is gone go on. Its connections end when they are idle.
+   * Replaces an endpoint's addresses. Calls to a removed address continue, and its connections close once they are idle.
    * @param {Entry} entry
    * @param {string[]} addresses
    */
   #found(entry, addresses) {
-    // Sorted, because DNS may change the order with each answer, and a round must reach all.
+    // DNS may return the addresses in a different order each time. Sorting ensures that a round of retries reaches all of them.
     const fresh = addresses.sort().map((address) => new Server(entry.endpoint, address, this.#credentials, (server, hasFailed) => {
       if (hasFailed) this.leave(server, server.trouble);
       this.#announce();

@@ -10,11 +10,11 @@ const { Client } = require("./client.js");
 const { RaftLockError } = require("./errors.js");
 const { within } = require("./waiting.js");
 
-/** For the server to listen, and again for it to serve. A busy CI machine can be very slow. */
+/** The timeout for the server to listen, and again for it to become ready. A busy CI machine can be very slow. */
 const START_LIMIT = 60_000;
 /** How much of the server's log an error quotes. */
 const LOG_LINES_MAX = 10;
-/** IPv6 is for hosts without IPv4. Only tests change this. */
+/** The loopback addresses to try, with IPv6 for hosts without IPv4. Only tests change this. */
 const LOOPBACKS = ["127.0.0.1", "::1"];
 
 /** @type {Set<() => void>} Cleans up after the servers that are still running when the process exits. */
@@ -58,7 +58,7 @@ async function startServer() {
   }
 }
 
-/** Any port of the first loopback address on which this host can listen. */
+/** Returns the first loopback address on which this host can listen, with port 0. */
 async function loopback() {
   for (const host of LOOPBACKS) {
     const server = createServer();
@@ -71,13 +71,13 @@ async function loopback() {
   throw new RaftLockError(`cannot start a server: this host cannot listen on ${LOOPBACKS.join(" or ")}`);
 }
 
-/** The application's settings are meant for another cluster. */
+/** The server's environment. It omits the application's RaftLock settings, which are meant for another cluster. */
 function environment() {
   return Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith("RAFTLOCK_") && name !== "RUST_LOG"));
 }
 
 /**
- * Keeps reading, so that the server never blocks on a full pipe.
+ * Extracts the client address and the last lines from the server's log. Keeps reading, so that the server never blocks on a full pipe.
  * @param {NodeJS.ReadableStream} input
  */
 function readLog(input) {

@@ -1,6 +1,7 @@
-// A lock from its grant to its end. It ends once: by the loss of a lease, a release, or a done mark.
+// The life cycle of an acquired lock. A hold ends exactly once: when a lease is lost, on release, or with a done mark.
 //
-// The maximum hold time is a loss for the holder, but not an end: the work may still be running, so the leases run out unless it releases.
+// Reaching the maximum hold time is reported to the holder as a loss, but does not end the hold, because the work may still be running.
+// Renewals stop, and the leases expire unless the holder releases the lock first.
 "use strict";
 const { now } = require("./clock.js");
 const { CALL_LIMIT } = require("./cluster.js");
@@ -8,7 +9,7 @@ const { LockLost, MayRunAgain, Unavailable } = require("./errors.js");
 const { Lease } = require("./lease.js");
 const { Lock } = require("./lock.js");
 
-/** The longest delay of a timer. The client's sweep enforces a later limit. */
+/** The maximum delay of `setTimeout`. The client's periodic check enforces any longer maximum hold time. */
 const TIMER_MAX = 2 ** 31 - 1;
 
 /**
@@ -19,7 +20,7 @@ const TIMER_MAX = 2 ** 31 - 1;
  */
 
 class Hold {
-  /** @type {LockLost | undefined} A loss before the release. */
+  /** @type {LockLost | undefined} Set if the lock was lost before it was released. */
   loss;
   /** @type {import("../types.js").Revocation | undefined} */
   revocation;
@@ -30,11 +31,11 @@ class Hold {
   #limitTimer;
   /** @type {{ reason: unknown } | undefined} Set once the holder must stop. */
   #told;
-  /** The holder has asked whether it must stop, and the answer was yes. */
+  /** Whether the holder has checked its signal and found it aborted. */
   #hasSeenStop = false;
   /** @type {AbortController | undefined} Created on first use: a signal costs as much as the rest of an acquire. */
   #controller;
-  /** @type {Promise<LockLost | undefined> | undefined} Has an error if the servers say that the lock had already ended. */
+  /** @type {Promise<LockLost | undefined> | undefined} The result of Unlock: an error if the servers say that the lock was already lost. */
   #unlocked;
   /** @type {Promise<LockLost | undefined> | undefined} What a caller of `release` waits for. */
   #released;
@@ -52,7 +53,7 @@ class Hold {
     /** @type {Lease[]} */
     this.leases = claims.map((claim) => new Lease(claim, terms.autoRenew, {
       lost: (loss) => {
-        this.#checkLimit(); // after a pause, the limit may have come first
+        this.#checkLimit(); // after a process pause, the maximum hold time may have been reached first
         this.#end();
         this.#lose(loss);
       },
@@ -79,7 +80,7 @@ class Hold {
     if (this.#told) this.signal.throwIfAborted();
   }
 
-  /** Notes from now on whether the work learns from its signal or from `check` that it must stop. */
+  /** Starts tracking whether the work observes an abort, through its signal or through `check`. */
   beginJob() {
     const { signal } = this;
     const isAborted = () => (this.#hasSeenStop ||= Reflect.get(Object.getPrototypeOf(signal), "aborted", signal));
@@ -103,7 +104,7 @@ class Hold {
     throw new MayRunAgain(message, { cause: this.#told?.reason, reason: "not_holder" });
   }
 
-  /** Whether all leases are running, by the clock. They may be even after the maximum hold time. */
+  /** Checks against the clock that all leases are still valid. This can be true even after the maximum hold time. */
   check() {
     this.#checkLimit();
     return this.leases.every((lease) => lease.check());
@@ -115,7 +116,7 @@ class Hold {
   }
 
   /**
-   * Applies a change to each lease. If the lock ends before or during the change, the error says that.
+   * Applies a change to each lease. Rejects with `LockLost` if the hold ends before or during the change.
    * @param {(lease: Lease) => Promise<void>} apply
    */
   async change(apply) {
@@ -193,7 +194,7 @@ class Hold {
    */
   #conclude(unlock) {
     const time = now();
-    // Not immediately: the listeners of the signal run before anything is sent.
+    // Deferred, so that the signal's abort listeners run before anything is sent.
     this.#unlocked = Promise.resolve().then(unlock).then((gone) => {
       if (!this.loss) this.#report(time, gone);
       return gone;
@@ -203,7 +204,7 @@ class Hold {
 
   async #unlock() {
     const losses = await Promise.all(this.leases.map(async ({ claim, end }) => {
-      // Without an answer, the lock is free when its lease ends.
+      // If no server responds, the lock becomes free when its lease expires.
       const answer = await claim.unlock(Math.min(end, now() + CALL_LIMIT)).catch(() => undefined);
       return answer?.wasGone ? notHolder(`lock ${claim.name} was lost: ${answer.message}`) : undefined;
     }));
@@ -218,7 +219,9 @@ class Hold {
     return this.#began + this.terms.maxHold;
   }
 
-  /** @param {number} [time] A timer passes its own, because it can fire a fraction of a millisecond early. */
+  /**
+   * @param {number} [time] The current time. The timer passes its scheduled time, because it can fire a fraction of a millisecond early.
+   */
   #checkLimit(time) {
     const { maxHold, names } = this.terms;
     if (maxHold === Infinity || this.loss || this.#hasEnded) return;

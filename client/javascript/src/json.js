@@ -1,7 +1,7 @@
 // Lets `JSON.stringify` handle objects with a fencing token, which is a `bigint`.
 "use strict";
 
-/** Not enumerable, so that the object still equals a literal. */
+/** The `toJSON` property. It is not enumerable, so that the object is still deeply equal to a plain literal. */
 const TO_JSON = {
   configurable: true,
   writable: true,

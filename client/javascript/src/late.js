@@ -1,10 +1,10 @@
 // The attempts of one request that stay open although the next attempt has started.
 //
-// Their responses still count. And cancelling the Lock call that reached the leader last would give up the place or the grant. Once any
-// attempt has returned a grant, cancelling the others has no effect.
+// Their responses are still useful, and canceling the Lock call that reached the leader last would give up the queue position or the
+// grant. Once any attempt has returned a grant, canceling the others has no effect.
 "use strict";
 
-/** Then a late attempt is cancelled, which bounds their number. */
+/** A late attempt is canceled this long after its own timeout, which bounds the number of open attempts. */
 const LATE_LIMIT = 8000;
 
 /** @typedef {import("./server.js").Outcome} Outcome */
@@ -15,8 +15,8 @@ class LateAttempts {
 
   /**
    * @param {{ cancel: () => void }} attempt
-   * @param {Promise<Outcome | undefined>} outcome `undefined` if it decides nothing.
-   * @param {number} rest What is left of the attempt's own limit.
+   * @param {Promise<Outcome | undefined>} outcome Resolves to `undefined` if the response does not settle the request.
+   * @param {number} rest The time left until the attempt's own timeout.
    */
   add(attempt, outcome, rest) {
     const timer = setTimeout(attempt.cancel, Math.max(rest, 0) + LATE_LIMIT).unref();
@@ -32,7 +32,7 @@ class LateAttempts {
     this.#open.add(entry);
   }
 
-  /** Those that decide nothing never resolve. */
+  /** One promise per open attempt, which resolves only if its response settles the request. */
   answers() {
     return [...this.#open].map(({ answer }) => answer);
   }

@@ -1,17 +1,21 @@
-// Renews one granted name, and reports when its lease expires.
+// Renews the lease of one lock name, and reports when it expires.
 "use strict";
 const { now } = require("./clock.js");
 const { InvalidArgument, LockLost } = require("./errors.js");
 const { timing } = require("./timing.js");
 const { NEEDS_VERSION_3, toRevocation } = require("./wire.js");
 
-// A renewal takes up to three turns of the event loop. Between long synchronous steps, a lease therefore renews at every
-// opportunity, and saves a turn by not joining a batch. These shares of the lease are chosen so that a step of an eighth is always noticed.
+// A renewal takes up to three turns of the event loop. So if the application blocks the loop with long synchronous steps, a lease renews
+// early at every opportunity, and saves a turn by not joining a batch. The next two constants are fractions of the lease, chosen so that
+// a step that lasts an eighth of the lease is always detected.
 /** How often an auto-renewed lease checks whether the event loop was blocked. */
 const TICK = 1 / 12;
 /** A timer that is later than this means that the event loop was blocked. */
 const LATENESS_MAX = 1 / 24;
-/** Further early renewals join a batch. Thousands of unary calls would block the event loop themselves, and so trigger the next round. */
+/**
+ * The maximum number of early renewals sent as unary calls. The rest are batched, because thousands of unary calls would themselves block
+ * the event loop and trigger more early renewals.
+ */
 const UNARY_MAX = 32;
 
 /** The early renewals in flight as unary calls. Counted across clients, because they share the event loop. */
@@ -21,7 +25,7 @@ let unaryCount = 0;
 /** @typedef {import("../types.js").Revocation} Revocation */
 
 /**
- * A lease ends a tenth earlier here than on the servers: a time service may slow this machine's clock down by 8.33 %.
+ * The local deadline of a lease. It is 10% earlier than on the servers, because NTP slewing can slow this machine's clock by 8.33%.
  * @param {number} sent When the request was sent.
  * @param {number} length
  */
@@ -36,7 +40,7 @@ class Lease {
   #renews;
   #isRenewing = false;
   #isStopped = false;
-  /** @type {Revocation | undefined} From then on, `end` can only move closer. */
+  /** @type {Revocation | undefined} Once the lock is revoked, `end` can only move earlier. */
   #revocation;
   /** @type {NodeJS.Timeout | undefined} */
   #timer;
@@ -113,7 +117,10 @@ class Lease {
     return this.#calls.signal;
   }
 
-  /** A loss aborts the call first. The time limit applies only if background renewals succeed while this call keeps failing. */
+  /**
+   * The deadline and signal for `extend` and `annotate`. Losing the lock aborts the call, so the deadline matters only if background
+   * renewals succeed while the call keeps failing.
+   */
   #boundsOfChange() {
     return { until: this.end + timing.attemptLimit, signal: this.#signal };
   }
@@ -163,11 +170,11 @@ class Lease {
     this.#isRenewing = false;
     this.#noteLateness();
     this.#accept(outcome);
-    // Even a timer of 1 ms could fire only after the application's next synchronous step.
+    // Renew without a timer, because even a 1 ms timer might not fire until after the application's next synchronous step.
     if (this.#renews && this.#isBlocked) this.#renew();
   }
 
-  /** @param {import("./server.js").Outcome} outcome Of a renewal or an extension. */
+  /** @param {import("./server.js").Outcome} outcome The outcome of a renewal or an extension. */
   #accept({ answer, sent }) {
     if (!this.check()) return;
     if (answer.success) {

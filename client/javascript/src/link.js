@@ -5,27 +5,27 @@
 "use strict";
 const { now } = require("./clock.js");
 
-/** Half of what a server takes on one connection. */
+/** Half the number of concurrent streams that a server allows on one connection. */
 const STREAMS_MAX = 2048;
-/** For waits and watches. Servers limit the connections of one address. */
+/** Many waits and watches need several connections, but servers limit the number of connections per client address. */
 const CONNECTIONS_MAX = 16;
-/** After a failure to connect, attempts fail at once for so long: thousands of renewals must not each open a socket. */
+/** After a failed dial, attempts fail immediately for this long, so that thousands of renewals do not each open a socket. */
 const REDIAL_PAUSE = 50;
-/** A dial that hangs for so long gets another one beside it: a load balancer may have chosen a frozen server. */
+/** How long a dial may hang before another starts in parallel. A load balancer may have chosen a frozen server. */
 const REDIAL_DELAY = 1000;
-/** A connection is used for so long in spite of errors, so that an election causes no storm of handshakes. */
+/** The minimum time that a connection is kept despite errors, so that an election causes no handshake storm. */
 const RECONNECT_PAUSE = 500;
 
 /** @typedef {import("./connection.js").Connection} Connection */
 
 class Link {
-  /** @type {Connection[]} Established, and open for new calls. */
+  /** @type {Connection[]} The established connections that accept new calls. */
   #pool = [];
-  /** @type {Connection[]} The oldest first. */
+  /** @type {Connection[]} The connections being dialed, oldest first. */
   #dials = [];
   /** @type {Connection | undefined} */
   #spare;
-  /** @type {Set<Connection>} With the retired ones. */
+  /** @type {Set<Connection>} All open connections, including retired ones. */
   #all = new Set();
   /** When a connection last joined the pool. */
   #joined = -Infinity;
@@ -38,12 +38,12 @@ class Link {
     this.#dial = dial;
   }
 
-  /** For the time in which all dials hang. */
+  /** The previous connection, as a fallback while all dials hang. */
   get spare() {
     return this.#spare?.isOpen ? this.#spare : undefined;
   }
 
-  /** A connection with room that has served a call. Does not dial. */
+  /** A connection that has served a call and has spare capacity. Does not dial. */
   get proven() {
     return this.#pool.find((connection) => connection.isOpen && connection.hasServed && hasRoom(connection));
   }
@@ -57,7 +57,7 @@ class Link {
     return this.#pool.length >= CONNECTIONS_MAX && !this.#pool.some(hasRoom);
   }
 
-  /** An established connection with room. If there is none, it dials, unless a dial has just begun or failed. */
+  /** Returns an established connection with spare capacity. If there is none, starts a dial, unless one has just started or failed. */
   take() {
     for (const connection of this.#pool) {
       if (connection.isOpen) continue;
@@ -77,7 +77,7 @@ class Link {
   }
 
   /**
-   * Makes later calls use a new connection in place of this one.
+   * Makes later calls use a new connection instead of this one.
    * @param {Connection} connection
    */
   reconnect(connection) {
@@ -93,12 +93,12 @@ class Link {
 
   close() {
     for (const connection of this.#all) {
-      connection.retire(); // so that the end of a dial is no failure of the server
+      connection.retire(); // so that an aborted dial does not count as a server failure
       connection.close("the client is closed");
     }
   }
 
-  /** @param {Connection} connection It was established, or has ended. */
+  /** @param {Connection} connection A connection that was just established or closed. */
   #changed(connection) {
     if (connection.end) {
       this.#all.delete(connection);

@@ -1,9 +1,9 @@
-// What the application sees of a hold. `HeldLock` in types.d.ts documents it.
+// The lock object that the application receives. `HeldLock` in types.d.ts documents it.
 "use strict";
 const { demand, leaseTtl, metadataOf, retention } = require("./options.js");
 
 class Lock {
-  /** An own property, so that `{ ...lock }` has it. */
+  /** Defines `signal` as an own property, so that `{ ...lock }` includes it. */
   static #signal = {
     enumerable: true,
     /** @this {Lock} */

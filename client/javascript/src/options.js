@@ -7,9 +7,9 @@ const { InvalidArgument } = require("./errors.js");
 const { ScheduledRun } = require("./schedule.js");
 
 const DAY = 86_400_000;
-/** As in a request of the Rust SDK. */
+/** The maximum number of lock names in one request, as in the Rust SDK. */
 const NAMES_MAX = 64;
-/** As in the Rust SDK. */
+/** The same limit as in the Rust SDK. */
 const LOCK_DELAY_MAX = 60_000;
 const LOCK_OPTIONS = ["ttl", "wait", "metadata", "signal", "onRevoked", "backgroundRelease", "autoRenew", "lockDelay", "maxHold"];
 const STRING_OPTIONS = /** @type {const} */ (["tls", "authToken", "authTokenFile", "owner"]);
@@ -79,7 +79,7 @@ function pemOf({ tls, tlsPem, tlsSystemRoots = false }) {
   for (const [key, value] of Object.entries(pem)) {
     demand(value === undefined || typeof value === "string" || ArrayBuffer.isView(value), `tlsPem.${key} must be a string or a Buffer`);
   }
-  // A CA that is missing by mistake must not make the client trust every public one.
+  // Omitting the CA by mistake must not make the client trust every public CA.
   demand((pem.ca === undefined) === tlsSystemRoots, "set either tlsPem.ca or tlsSystemRoots, but not both");
   return pem;
 }
@@ -182,7 +182,7 @@ function lockName(name) {
 }
 
 /**
- * An option with a wrong name must not pass: `timeout` in place of `wait` would wait for ever.
+ * Rejects unknown options. If they were ignored, passing `timeout` instead of `wait` would wait forever.
  * @param {object} options
  * @param {string[]} known
  */

@@ -1,5 +1,5 @@
-// Finds out whether the server behind a connection still serves. A frozen or partitioned server looks like a lock that is not free yet,
-// so a connection with pending requests is probed when it is silent.
+// Health probes. To a waiter, a frozen or partitioned server looks like a lock that is not free yet, so a silent connection with pending
+// requests is probed.
 "use strict";
 const { now } = require("./clock.js");
 const { timing } = require("./timing.js");
@@ -8,7 +8,7 @@ const { isPassing, unavailable } = require("./wire.js");
 
 /** The response is awaited in steps: a blocked event loop uses up only one, so it does not look like a silent server. */
 const STEPS = 5;
-/** A probe that has failed stays open for so long: a late response measures a slow network. */
+/** How long a probe stays open, even after it has timed out, so that a late response can update the latency estimate. */
 const PROBE_LIMIT = 5000;
 
 /** @typedef {import("./server.js").Route} Route */
@@ -16,15 +16,15 @@ const PROBE_LIMIT = 5000;
 
 /**
  * @typedef {object} Health
- * @property {Set<{ name: string, move: () => void }>} pending Without a response, and not yet retried elsewhere.
+ * @property {Set<{ name: string, move: () => void }>} pending The requests that have no response, and were not retried elsewhere.
  * @property {number} silentSince
  * @property {number} heard When the last successful response came.
- * @property {boolean} isWaiting That was the response to a probe.
+ * @property {boolean} isWaiting Whether the last response was to a probe.
  * @property {boolean} isMonitored
  */
 
 class Prober {
-  /** Of requests without a wait. */
+  /** The estimated duration of a request that does not wait. */
   #latency = 0;
   /** @type {WeakMap<import("./connection.js").Connection, Health>} */
   #healths = new WeakMap();
@@ -79,7 +79,7 @@ class Prober {
   }
 
   /**
-   * The estimate falls at once, so that one stall does not slow the next failover.
+   * Updates the latency estimate. It drops immediately, so that one stall does not slow down the next failover.
    * @param {number} sample
    */
   #measured(sample) {
@@ -116,7 +116,8 @@ class Prober {
   }
 
   /**
-   * Each bad server must cost little during a failover, and so must long waits at a good one.
+   * How long a connection may be silent before it is probed: less during a failover, to detect each bad server quickly, and more during
+   * long waits on a healthy server, to reduce load.
    * @param {Health} health
    */
   #silenceMax({ heard, isWaiting }) {
@@ -125,12 +126,12 @@ class Prober {
   }
 
   /**
-   * Reads a lock. That needs a quorum, writes nothing, and is allowed for everyone who may use the lock.
+   * Checks the server by reading a lock. A read needs a quorum, writes nothing, and is allowed for any user of the lock.
    * @param {Route} route
    * @param {string} resourceId
    */
   async #probe(route, resourceId) {
-    // The token leaves all other holders, and the waiters, out of the response.
+    // Filtering by a fencing token keeps the response small, because it omits all other holders and the waiters.
     const attempt = route.server.send(route, "GetLock", { resourceId, fencingToken: "1" });
     const timer = setTimeout(attempt.cancel, PROBE_LIMIT).unref();
     let isOver = false;

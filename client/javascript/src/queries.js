@@ -2,7 +2,7 @@
 "use strict";
 const { toLockInfo, toLockSummary } = require("./wire.js");
 
-/** The most that a server returns at once. */
+/** The largest page that a server returns. */
 const PAGE_SIZE = 1000;
 
 /** @typedef {(method: import("./cluster.js").Call["method"], request: object) => Promise<import("./wire.js").Message>} Ask */

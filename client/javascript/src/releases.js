@@ -7,7 +7,7 @@ const { within } = require("./waiting.js");
 const BACKGROUND_MAX = 1024;
 
 class Releases {
-  /** @type {Map<string, Set<Promise<unknown>>>} A shared lock can have several. */
+  /** @type {Map<string, Set<Promise<unknown>>>} The pending background releases by lock name. A shared lock can have several. */
   #background = new Map();
   #count = 0;
   #cluster;

@@ -2,14 +2,14 @@
 "use strict";
 const { now } = require("./clock.js");
 
-/** How servers running 0.1.0 or early 0.1.1 reject the field. */
+/** The error with which servers running 0.1.0 or early 0.1.1 reject the `schedule` field. */
 const UNKNOWN_FIELD = "unrecognized field name 'schedule'";
 
 class ScheduledRun {
   #period;
   #minGap;
   #began = now();
-  /** A server has rejected the field. The next call of `every` tries again. */
+  /** Whether a server has rejected the `schedule` field. The next call of `every` sends it again. */
   #isUnsupported = false;
 
   /**
@@ -39,14 +39,14 @@ class ScheduledRun {
   }
 
   /**
-   * Whether a period may be missed. Within half a period, the last run was the same one on another host.
+   * Whether a skip may have missed a period. A last run within half a period is expected: another host ran the job for this period.
    * @param {number} sinceLastRun
    */
   isUnexpectedSkip(sinceLastRun) {
     return sinceLastRun > this.#period / 2;
   }
 
-  /** The retention period for a run that finishes now. It is all that older servers and clients go by. */
+  /** The retention period for a run that finishes now. Older servers and clients, which do not support schedules, rely on it alone. */
   keep() {
     const rest = (this.#minGap ?? this.#period * 5 / 6) - (now() - this.#began);
     return Math.floor(Math.max(rest, this.#period / 12, 1000));

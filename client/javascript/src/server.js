@@ -1,4 +1,4 @@
-// One address of an endpoint: its connections, and single attempts on them. Nothing is repeated here.
+// One server address: its connections, and single attempts on them. Retries are in cluster.js.
 "use strict";
 const { isIPv6 } = require("./builtins.js").net;
 const { Batcher } = require("./batcher.js");
@@ -10,9 +10,9 @@ const { MESSAGE_MAX, PORT_HINT, fromException, parse, toFailure, unavailable } =
 
 /** Unary renewals and releases in flight, per connection. At a round trip of 100 ms, that is enough for 25,000 locks of the default TTL. */
 const LEASE_CALLS_MAX = 256;
-/** How long a refusal of `answerMs` is remembered. The server may be updated. */
+/** How long to avoid long polling after a server has rejected `answerMs`. The server may be upgraded meanwhile. */
 const REFUSAL_MEMORY = 60_000;
-/** Made once: every stream closes, and a stack trace is slow. */
+/** Created once, because every stream closes and capturing a stack trace is slow. */
 const HUNG_UP = new Error("connection closed by the server");
 
 /** @typedef {{ server: Server, link: Link, connection: Connection }} Route */
@@ -20,10 +20,10 @@ const HUNG_UP = new Error("connection closed by the server");
 /**
  * @typedef {object} Outcome
  * @property {Route} route
- * @property {number} sent A time before the request left.
- * @property {import("./wire.js").Message} answer Empty after a failure.
+ * @property {number} sent A time no later than when the request was sent.
+ * @property {import("./wire.js").Message} answer The response, or an empty object after a failure.
  * @property {import("./wire.js").Failure} [failure]
- * @property {string} [cluster] The cluster that the answer named.
+ * @property {string} [cluster] The cluster ID in the response.
  * @property {import("node:http2").ClientHttp2Stream} [lines] The body of a Watch, which its reader must close.
  */
 
@@ -36,13 +36,13 @@ const HUNG_UP = new Error("connection closed by the server");
  */
 
 class Server {
-  /** Why its last attempt failed. Empty if it did not. */
+  /** Why the last attempt on this server failed, or empty if it succeeded. */
   trouble = "";
-  /** @type {string | undefined} The cluster that it named in its last attempt. */
+  /** @type {string | undefined} The cluster ID that the server reported in the last attempt. */
   cluster;
-  /** Until then it is asked without `answerMs`. */
+  /** Until this time, requests to this server do not use long polling (`answerMs`). */
   refusesPartsUntil = 0;
-  /** The longest wait that it takes: the cluster's limit `wait_ms_max`, which can be lowered. */
+  /** The longest wait that the server accepts: the cluster's `wait_ms_max` limit, which an operator can lower. */
   waitMax = 600_000;
   #credentials;
   #address;
@@ -50,7 +50,7 @@ class Server {
   #links = { leases: new Link((onChange) => this.#dial(onChange)), others: new Link((onChange) => this.#dial(onChange)) };
   /** @type {WeakMap<Connection, Gate>} */
   #leaseCalls = new WeakMap();
-  /** @type {WeakMap<Connection, Record<string, Batcher | undefined>>} By method. */
+  /** @type {WeakMap<Connection, Record<string, Batcher | undefined>>} Each connection's batchers, by method. */
   #batchers = new WeakMap();
   #onDial;
 
@@ -64,7 +64,7 @@ class Server {
     this.#onDial = onDial;
     this.endpoint = endpoint;
     this.isV6 = isIPv6(address);
-    /** Not the name: without TLS, servers refuse host names that they do not know. */
+    /** Uses the IP address, because without TLS, servers reject host names that they do not know. */
     this.authority = `${this.isV6 ? `[${address.split("%")[0]}]` : address}:${endpoint.port}`;
     this.#address = address;
     this.#credentials = credentials;
@@ -75,7 +75,7 @@ class Server {
     return isLeaseCall(method) ? this.#links.leases : this.#links.others;
   }
 
-  /** A working connection of those for acquisitions and reads, if there is one. */
+  /** A route over one of the connections for acquisitions and reads, if one is known to work. */
   provenRoute() {
     const link = this.#links.others;
     const connection = link.proven;
@@ -83,7 +83,7 @@ class Server {
   }
 
   /**
-   * Begins an attempt. Its `outcome` never rejects, and has no time limit: who stops waiting for it calls `cancel`.
+   * Starts an attempt. Its `outcome` never rejects and has no timeout, so a caller that stops waiting must call `cancel`.
    * @param {Route} route
    * @param {string} method
    * @param {object} request
@@ -137,7 +137,7 @@ class Server {
   }
 
   /**
-   * Learns from a refusal how this server wants to be asked. False if no other request would help.
+   * Adapts later requests to a limitation that the server reported in an error. Returns false if a changed request would not help.
    * @param {import("./wire.js").Message} request
    * @param {import("./wire.js").Failure} failure
    */
@@ -191,7 +191,7 @@ function isLeaseCall(method) {
 }
 
 /**
- * Reads an answer. Of a Watch that has begun, it reads only the headers.
+ * Reads a response. For a successful Watch, reads only the headers.
  * @param {import("node:http2").ClientHttp2Stream} stream
  * @param {string} method
  * @returns {Promise<Partial<Outcome>>}

@@ -6,7 +6,7 @@ const { Cluster } = require("./cluster.js");
 const { NotAcquired, RaftLockError } = require("./errors.js");
 const { unlessAborted } = require("./waiting.js");
 
-/** Longer than any lease, so the client counts by its own TTL. */
+/** `remainingMs` is longer than any lease, so the client uses its own TTL. */
 const SUCCESS = { success: true, remainingMs: Number.MAX_SAFE_INTEGER };
 const OWNER = "stub";
 
@@ -66,7 +66,7 @@ class StubCluster extends Cluster {
     this.#holds = context.holds;
   }
 
-  /** @param {string} [name] Without it, those of all locks. */
+  /** @param {string} [name] If omitted, the leases of all locks are returned. */
   leases(name) {
     const leases = [...this.#holds].filter((hold) => hold.check()).flatMap((hold) => hold.leases);
     return leases.filter(({ claim }) => name === undefined || claim.name === name);

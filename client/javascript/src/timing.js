@@ -1,14 +1,14 @@
-// The thresholds of a failover, in ms. Only tests change them: a busy machine must not reorder their scripted calls.
+// The failover timeouts, in ms. Only tests change them, so that a busy machine does not cause retries of their scripted calls.
 "use strict";
 
 const timing = {
-  /** Of silence before a probe, and for its response. A slow network raises it. */
+  /** How long a connection may be silent before it is probed, and the probe's timeout. Both are longer on a slow network. */
   graceMin: 500,
-  /** A dial that takes longer is joined by one to the next server, as in RFC 8305. */
+  /** How long a dial may take before the next server is dialed in parallel, as in RFC 8305. */
   staggerDelay: 250,
-  /** How long one server has for a response that needs no wait. */
+  /** The timeout for one attempt of a request that does not wait. */
   attemptLimit: 2000,
-  /** After which a watch is reopened. A server sends a line every 5 s. */
+  /** How long a watch may be silent before it is reopened. A server sends a line every 5 s. */
   watchSilence: 12_000,
 };
 

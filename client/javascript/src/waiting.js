@@ -1,15 +1,15 @@
-// Ways to wait that leave no timer and no listener behind.
+// Helpers for timeouts, abort signals, backoff and concurrency limits. None of them leaks a timer or a listener.
 "use strict";
 
-/** More turns of the event loop than a request and its response take. */
+/** The number of steps in `patiently`. It exceeds the number of event loop turns that a request and its response take. */
 const PATIENT_STEPS = 4;
 
 /** @type {WeakMap<AbortSignal, Set<() => void>>} */
 const listeners = new WeakMap();
 
 /**
- * Calls `listener` when `signal` aborts, or now if it has. Returns the function that takes this back.
- * A signal gets one listener for all: Node warns at the eleventh, and is slow with thousands.
+ * Calls `listener` when `signal` aborts, or immediately if it already has. Returns a function that removes the listener.
+ * All callers share one event listener per signal, because Node warns about more than ten, and is slow with thousands.
  * @param {AbortSignal | undefined} signal
  * @param {() => void} listener
  * @returns {() => void}
@@ -34,7 +34,7 @@ function listenTo(signal) {
 }
 
 /**
- * A signal that follows whichever aborts first, until `detach`. `AbortSignal.any` of Node 20 leaks with a signal that lives long.
+ * A signal that aborts when either input does, until `detach`. `AbortSignal.any` leaks memory with long-lived signals on Node 20.
  * @param {AbortSignal} first
  * @param {AbortSignal | undefined} second
  */
@@ -96,18 +96,18 @@ const patiently = async (ms, signal, ...promises) => {
 };
 
 /**
- * A pause that doubles with each round, up to `most`. It is random, so that clients do not come back together.
- * @param {number} round From 1.
+ * Exponential backoff, capped at `most`. It has jitter, so that clients do not all retry at the same time.
+ * @param {number} round Starts at 1.
  * @param {number} most
  */
 function backoff(round, most) {
   return Math.min(25 * 2 ** round, most) * (0.5 + Math.random() / 2);
 }
 
-/** Lets a number of tasks run at once, and the others in turn. */
+/** A FIFO semaphore that limits the number of concurrent tasks. */
 class Gate {
   #free;
-  /** @type {Set<() => void>} One for each call of the program that waits here. */
+  /** @type {Set<() => void>} One entry for each waiting task. */
   #queue = new Set();
 
   /** @param {number} places */
@@ -115,7 +115,10 @@ class Gate {
     this.#free = places;
   }
 
-  /** `turn` resolves when a place is free, and is absent if one is free now. `leave` gives up the place or the wait, and is idempotent. */
+  /**
+   * Requests a slot. `turn` resolves when the slot is granted, and is undefined if one was free. `leave` releases the slot or cancels the
+   * wait, and is idempotent.
+   */
   enter() {
     let isInside = false;
     let wake = () => {};

@@ -12,7 +12,7 @@ class WatchStream {
   failure = unavailable("the server closed the watch");
   /** @type {Map<string, LockInfo>} */
   #pending = new Map();
-  /** This server may be behind the last one. Until it has caught up, its states are withheld. */
+  /** Whether this server has caught up with the revision seen on the previous one. Until then, its states are withheld. */
   #isCurrent = false;
   #known;
   /** The known locks that the initial listing has not mentioned yet. */
@@ -29,7 +29,7 @@ class WatchStream {
    * @param {object} consumer
    * @param {AbortSignal} consumer.signal
    * @param {Map<string, unknown> | undefined} consumer.known For a prefix watch: the locks that the consumer believes to be in use.
-   * @param {bigint} consumer.revision The highest that it has seen.
+   * @param {bigint} consumer.revision The highest revision that the consumer has seen.
    */
   constructor(stream, { signal, known, revision }) {
     this.revision = revision;
@@ -85,7 +85,7 @@ class WatchStream {
   /** @param {LockInfo} state */
   #add(state) {
     this.#unlisted.delete(state.name);
-    // A lock that came and went while the consumer was busy leaves nothing behind.
+    // A lock that was acquired and released while the consumer was busy is not reported at all.
     if (isFree(state) && this.#known?.has(state.name) === false) this.#pending.delete(state.name);
     else this.#pending.set(state.name, state);
   }

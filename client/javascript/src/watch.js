@@ -1,4 +1,4 @@
-// Follows the state of one lock, or of all locks under a prefix, from one server after the other.
+// Watches one lock, or all locks under a prefix, across reconnects and failovers.
 "use strict";
 const { isDeepStrictEqual } = require("./builtins.js").util;
 const { now } = require("./clock.js");
@@ -9,7 +9,7 @@ const { backoff, within } = require("./waiting.js");
 const { WatchStream } = require("./watch-stream.js");
 const { isFree, isPassing, refusalOf, toError } = require("./wire.js");
 
-/** A server without Watch is asked so often. After `POLLS` times, it may have been updated. */
+/** The polling interval for a server without Watch. After `POLLS` polls, Watch is tried again, in case the server was upgraded. */
 const POLL_INTERVAL = 1000;
 const POLLS = 60;
 
@@ -17,7 +17,7 @@ const POLLS = 60;
 /** @typedef {{ resourceId: string } | { prefix: string }} Target */
 
 /**
- * The states that differ from the one before, in more than the time that has passed.
+ * Yields each lock state that differs from the previous one, ignoring changes in the remaining lease time.
  * @param {Cluster} cluster
  * @param {Target} target
  * @param {AbortSignal} signal

@@ -1,14 +1,14 @@
-// The JSON of the servers, and what it means to callers. Numbers of 64 bits are text there.
+// Converts the servers' JSON into the client's results and errors. In that JSON, 64-bit integers are strings.
 "use strict";
 const { InvalidArgument, LimitReached, PermissionDenied, RaftLockError } = require("./errors.js");
 const { withJSON } = require("./json.js");
 
-/** The most characters of a message. The largest one has 384 KiB as protobuf, and JSON can take six times that. */
+/** The maximum length of a message in characters. The largest is 384 KiB as protobuf, which JSON escaping can inflate sixfold. */
 const MESSAGE_MAX = 4 << 20;
-/** The ports for peers and for metrics speak HTTP too. */
+/** A hint for unrecognized responses, because the peer and metrics ports speak HTTP too. */
 const PORT_HINT = "check that this is the client port (50051 by default) and that any proxy has a healthy backend";
 const NEEDS_VERSION_3 = "the cluster needs state machine version 3 (`rules` in `raftlock status`); the lock is still held";
-/** A server cannot ask for a longer pause: a place in a queue is kept for 10 s. */
+/** Caps the retry delay that a server asks for, because a queue position is kept for only 10 s. */
 const RETRY_DELAY_MAX = 5000;
 const REFUSALS = new Map([
   ["invalid_argument", InvalidArgument],
@@ -21,7 +21,7 @@ const REFUSALS = new Map([
 /** @typedef {{ code: string, message: string, reason?: string, retryDelay?: number }} Failure */
 
 /**
- * `undefined` if the text is no JSON object.
+ * Returns `undefined` if the text is not a JSON object.
  * @param {string} text
  * @returns {Message | undefined}
  */
@@ -88,7 +88,7 @@ function toError(failure) {
 }
 
 /**
- * The refusal from which `toError` made this error. Empty for other errors.
+ * The server's failure from which `toError` created this error, or an empty object for other errors.
  * @param {unknown} error
  * @returns {Partial<Failure>}
  */
@@ -97,7 +97,7 @@ function refusalOf(error) {
 }
 
 /**
- * @param {Message} answer Of Renew. Older servers tell who and why only in words.
+ * @param {Message} answer A Renew response or a holder. Older servers report the revoker and the reason only in the message text.
  * @returns {import("../types.js").Revocation}
  */
 function toRevocation({ revokedBy, revokedReason = "", message }) {

@@ -13,7 +13,7 @@ const line = (/** @type {Json[]} */ ...results) => `${JSON.stringify({ results }
 const isUnary = (/** @type {Json} */ call) => !call.headers[":path"].endsWith("/Batch");
 const background = { backgroundRelease: true };
 
-/** A server whose first Batch call the test responds to. */
+/** Starts a server that leaves the response to its first Batch call to the test. */
 async function scripted(/** @type {import("./fake.mjs").Test} */ test, /** @type {string[]} */ ...locks) {
   const server = await fake(test, { Batch: (_, count) => (count === 1 ? RAW : undefined) });
   const results = locks.map((name) => server.client.tryLock(name));
@@ -129,7 +129,7 @@ describe("batches", TOGETHER, () => {
   it("does not unlock a held lock when a canceled copy of its request is granted", async (t) => {
     const [copy, neighbor] = [deferred(), deferred()];
     const { client, calls } = await fake(t, { Lock: (_, count) => [copy.answer, neighbor.answer][count - 1] });
-    // The try times out and is retried, while the wait keeps the call open.
+    // The `tryLock` attempt times out and is retried, while the waiting `lock` keeps the Batch call open.
     const [a, b] = [client.tryLock("a"), client.lock("b")];
     await a;
     copy.give();
@@ -188,7 +188,7 @@ describe("background releases", TOGETHER, () => {
   });
 });
 
-// Not together with the others, whose timers it would hold up.
+// This test runs on its own, because it would delay the timers of concurrent tests.
 it("makes a background release wait at the bound", async (t) => {
   const unlock = deferred();
   const { client, called } = await fake(t, { Unlock: () => unlock.answer });

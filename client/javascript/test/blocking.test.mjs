@@ -1,4 +1,4 @@
-// Synchronous work that leaves the client one turn of the event loop between steps. Needs `raftlock` in PATH.
+// Locks must survive synchronous work that yields only one event loop turn between steps. Needs `raftlock` in PATH.
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { describe, it } from "node:test";
@@ -7,7 +7,7 @@ import { Worker, isMainThread, workerData } from "node:worker_threads";
 import { startServer } from "raftlock/testing";
 import { LONG, block, observed } from "./fake.mjs";
 
-/** A lease has a few steps to spare, which must cover a stall of the machine. */
+/** The TTL is long, so that the lease's margin of a few steps also covers a stall of the test machine. */
 const ttl = 18_000;
 /** @type {Record<string, () => Promise<unknown>>} */
 const YIELDS = { setImmediate: nextTurn, setTimeout: sleep };

@@ -1,4 +1,4 @@
-// Waits, fail-over and watches, against servers that misbehave.
+// Waits, failover and watches, against servers that misbehave.
 import assert from "node:assert/strict";
 import { createServer as createHttpServer } from "node:http2";
 import { connect, createServer } from "node:net";
@@ -89,7 +89,7 @@ describe("calls", TOGETHER, () => {
     const server = await fake(t, {
       Batch: (_, count) => (count < 3 ? { status: 503, body: unknownKey } : undefined),
       GetLock: (_, count) => (count === 1 ? unknownKey : NEVER),
-      probe: () => ({ ...unknownKey, code: "permission_denied" }), // neither clears the error nor moves the call
+      probe: () => ({ ...unknownKey, code: "permission_denied" }), // keeps the error message, and does not cause a failover
     });
     await server.client.lock("a");
     await assert.rejects(observed(t, [server], { connectTimeout: 7000 }).client.get("a"), { name: "Unavailable", message: /JWKS file$/ });
@@ -156,9 +156,9 @@ describe("calls", TOGETHER, () => {
   });
 });
 
-// Not together with the others, whose timers it would hold up.
+// These tests run on their own, because they would delay the timers of concurrent tests.
 it("gives a release its whole time after the wait for its turn", async (t) => {
-  // The last release waits for most of an attempt's limit, and its response comes after that limit.
+  // The last release is queued for most of the attempt timeout, so it would time out if the time in the queue counted.
   const { client, calls } = await fake(t, { Batch: () => NO_BATCH, Unlock: (_, count) => sleep(count <= 256 ? 7000 : 2000) });
   const locks = await Promise.all(Array.from({ length: 257 }, (_, index) => client.lock(String(index), { ttl: 3_600_000 })));
   // Unlike `release`, `finish` may take as long as the lease.
@@ -181,7 +181,7 @@ it("paces a burst by the answers of a slow server, and lets all of it wait", asy
     },
   });
   for (let index = 0; index < 3 * 128; index++) client.lock("busy").catch(() => {});
-  await called("Lock", 5 * 128); // a wait for each, and a try for all but the first 128
+  await called("Lock", 5 * 128); // each caller sends a waiting request, and all but the first 128 first try without waiting
   assert.ok(most > 0 && most <= 128, `${most} tries at once`);
   await client.lock("free");
 });

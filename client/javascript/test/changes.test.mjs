@@ -1,4 +1,4 @@
-// What a holder can do with its lock, and the options that change how its lease runs.
+// The methods of a held lock (extend, annotate, finish), and the lease options autoRenew, lockDelay and maxHold.
 import assert from "node:assert/strict";
 import { describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -145,7 +145,7 @@ describe("autoRenew, lockDelay and maxHold", TOGETHER, () => {
   });
 });
 
-// Not together with the others, whose timers it would hold up.
+// These tests run on their own, because they would delay the timers of concurrent tests.
 it("reports whichever came first after a blocked event loop", async (t) => {
   const { client } = await fake(t);
   const [limited, expired] = await Promise.all([500, 950].map((maxHold) => client.lock("a", { ttl: 1000, maxHold })));

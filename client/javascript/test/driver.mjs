@@ -1,4 +1,5 @@
-// Lets the suite of all languages (server/cli/tests/processes/languages) use this client: commands come on stdin, and events go to stdout.
+// Connects this client to the conformance suite (server/cli/tests/processes/languages). Reads commands from stdin, and writes events to
+// stdout.
 import { appendFileSync, readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -10,11 +11,11 @@ import { StubClient, startServer } from "raftlock/testing";
 const FAILED = new Error("the work has failed");
 const STOPPED = new Error("the suite has ended this task");
 const ERROR_KINDS = { invalid: InvalidArgument, denied: PermissionDenied, unavailable: Unavailable, limit: LimitReached, lost: LockLost };
-/** These take arguments, but belong to the task of a held lock. */
+/** The commands that take arguments but apply to an existing task's lock. */
 const CHANGES = ["extend", "annotate", "mark"];
 const { env } = process;
 
-/** All that belongs to one ID. */
+/** The state shared by all commands with the same ID. */
 class Task {
   /** @type {import("raftlock").HeldLock | undefined} */
   lock;
@@ -197,7 +198,7 @@ function aborted(...signals) {
 /** @param {import("raftlock").LockEvent} event */
 function onEvent(event) {
   if (env.DRIVER_EVENTS === "block") return new Promise(() => {});
-  // The fields of an event are in the order of the protocol.
+  // An event's fields are already in the order that the driver protocol expects.
   new Task("event").say(Object.values(event).join(" "));
   if (env.DRIVER_EVENTS === "throw") throw new Error("the hook has failed");
   return undefined;
@@ -231,7 +232,7 @@ const tasks = new Map();
 console.log("- ready");
 for await (const line of createInterface({ input: process.stdin })) {
   const [id, command, ...words] = line.split(" ");
-  // A command with a name begins a task, and the others belong to one.
+  // A command with a lock name starts a new task. Other commands refer to an existing task.
   const task = ((words.length === 0 || CHANGES.includes(command)) && tasks.get(id)) || new Task(id);
   tasks.set(id, task);
   (async () => commands[command](task, words))().catch((error) => error instanceof ClientClosed || task.report(error));

@@ -14,7 +14,7 @@ import {
 /** @typedef {import("./fake.mjs").Test} Test */
 /** @typedef {(near: import("node:net").Socket) => void} Backend */
 
-/** Each group turns on only the timeout that it is about, and so needs no bound on the duration. */
+/** A timeout that is never reached. Each group turns on only the timeout that it tests, so it does not need to measure durations. */
 const OFF = 2 * LONG;
 Object.assign(timing, { graceMin: REAL_TIMING.graceMin, attemptLimit: OFF, watchSilence: OFF });
 
@@ -47,7 +47,7 @@ const blackHole = (near) => {
 };
 
 /**
- * One address, whose connections reach one backend after the other. The last one gets the rest.
+ * A simulated load balancer. Each new connection goes to the next backend, and the last backend gets all further connections.
  * @param {Backend[]} backends
  */
 async function balancer(...backends) {
@@ -79,7 +79,7 @@ describe("failover", TOGETHER, () => {
     it(`moves renewals off a ${fault} server behind one address`, async (t) => {
       const good = await fake(t);
       const lock = await clientOf(t, await balancer(to(good), to(await always(t, response)), to(good))).lock("a", { ttl: 18_000 });
-      // The first renewal borrows the connection of the grant.
+      // Wait for the second renewal, because the first reuses the connection on which the lock was acquired.
       await Promise.race([good.called("Renew", 2), aborted(lock.signal)]);
       lock.check();
     });
@@ -122,7 +122,7 @@ describe("failover", TOGETHER, () => {
     await clientOf(t, a, b).lock("a");
     const [{ requestId, stream }] = a.calls.Lock;
     assert.deepEqual([wasCancelled, b.calls.Lock[0].requestId], [false, requestId]);
-    if (!stream.closed) await once(stream, "close"); // after the grant, that is harmless
+    if (!stream.closed) await once(stream, "close"); // the first call is canceled after the grant, when that is harmless
   });
 
   it("counts a late grant from its own attempt", async (t) => {
@@ -155,7 +155,7 @@ describe("failover", TOGETHER, () => {
   });
 
   it("adapts its probes to a slow network", async (t) => {
-    // A watch is canceled when a probe fails, so it begins only with a longer grace.
+    // A watch is canceled when a probe fails, so it starts only once the probe timeout has adapted.
     await (await fake(t, { Watch: () => sleep(1500, STATE), probe: () => sleep(1500, {}) })).client.watch("a").next();
   });
 

@@ -1,33 +1,33 @@
-// A server that answers by script.
+// A fake server with scripted responses, and other helpers shared by the tests.
 import { EventEmitter, once } from "node:events";
 import { createServer } from "node:http2";
 import { Client } from "raftlock";
 import { timing } from "../src/timing.js";
 
-// Tests name all their settings.
+// Tests must not pick up settings from the environment.
 for (const name of Object.keys(process.env)) if (name.startsWith("RAFTLOCK_")) delete process.env[name];
 
-/** Tests of failover restore these. Other scripts count their calls, so a stall of several seconds must cause no retry. */
+/** The production timeouts, which failover tests restore. Other tests count calls, so even a long stall must not cause a retry. */
 export const REAL_TIMING = { ...timing };
 Object.assign(timing, { graceMin: 8000, staggerDelay: 8000, attemptLimit: 8000 });
-/** Only a test that fails waits so long. */
+/** A timeout that only a failing test reaches. */
 export const LONG = 60_000;
 /** Leaves a stalled machine more than six seconds for a renewal. */
 export const SHORT_TTL = 12_000;
 
-/** Too large for a `number`. */
+/** A fencing token that is too large for a `number`. */
 export const TOKEN = 2n ** 63n + 1n;
 export const GRANT = { success: true, fencingToken: String(TOKEN), remainingMs: "86400000" };
 export const BUSY = { success: false, holder: "ann", message: "Lock not acquired" };
 export const NEVER = new Promise(() => {});
 export const GONE = { success: false, message: "it is free" };
-/** In place of an answer: the connection breaks. */
+/** A script returns this to break the connection instead of responding. */
 export const HANG_UP = {};
-/** In place of a response to a Batch: the script writes to the stream. */
+/** A Batch script returns this if the test writes the response to the stream itself. */
 export const RAW = {};
-/** How released servers respond to a Batch. */
+/** The response of an older server that does not support Batch. */
 export const NO_BATCH = { status: 404, body: { code: "unimplemented", message: "no such method" } };
-/** The tests of a file mostly wait, so they run together. */
+/** Test options. The tests in a file mostly wait, so they run concurrently. */
 export const TOGETHER = { concurrency: true, timeout: LONG };
 
 /** @typedef {Record<string, any>} Json */
@@ -35,9 +35,9 @@ export const TOGETHER = { concurrency: true, timeout: LONG };
 
 /**
  * @param {Test} test
- * @param {Record<string, (request: Json, count: number) => any>} script By method; `undefined` is success. A list is the lines of a Watch.
- *   A GetLock with a fencing token counts as the method `probe`. The operations of a Batch count as their methods, unless `Batch`
- *   returns an HTTP error `{ status, body }`, or `RAW` because it responds itself.
+ * @param {Record<string, (request: Json, count: number) => any>} script A handler per method. Returning `undefined` means success, and an
+ *   array is the lines of a Watch. A GetLock with a fencing token counts as the method `probe`. The operations of a Batch go to the
+ *   handlers of their own methods, unless the `Batch` handler returns an HTTP error `{ status, body }` or `RAW`.
  */
 export async function fake(test, script = {}, cluster = "ours") {
   const events = new EventEmitter();
@@ -113,7 +113,7 @@ export async function fake(test, script = {}, cluster = "ours") {
   return Object.assign(state, { client });
 }
 
-/** @param {Json} error As in a unary response. */
+/** @param {Json} error An error in the format of a unary response. */
 function toBatchError({ code, message, details = [] }) {
   const { reason, retryDelay } = Object.assign({}, ...details.map((/** @type {Json} */ detail) => detail.debug));
   return { code, message, reason, retryAfterMs: retryDelay && String(parseFloat(retryDelay) * 1000) };
@@ -157,7 +157,7 @@ export function observed(test, servers, options) {
   return { client, events, warnings, summary: () => events.map(({ type, reason }) => reason ?? type) };
 }
 
-/** A response that the test gives when it wants to. */
+/** A response that is held back until the test calls `give`. */
 export function deferred() {
   /** @type {(answer?: Json) => void} */
   let give = () => {};

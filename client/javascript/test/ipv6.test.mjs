@@ -1,4 +1,4 @@
-// IPv6 addresses, and names that have them. Needs `raftlock` in PATH.
+// IPv6 endpoints, and DNS names that resolve to IPv6 addresses. Needs `raftlock` in PATH.
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import dns from "node:dns/promises";

@@ -1,4 +1,4 @@
-// Periodic jobs and candidates, against servers that are old or full.
+// `once`, `every` and `lead`, with a client that closes, and with servers that are old or out of capacity.
 import assert from "node:assert/strict";
 import { describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";

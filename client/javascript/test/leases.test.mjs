@@ -1,4 +1,4 @@
-// Renewal, loss and release, and the forms that run work under a lock.
+// Renewal, loss and release, and the methods that run work under a lock.
 import assert from "node:assert/strict";
 import os from "node:os";
 import { describe, it } from "node:test";
@@ -9,7 +9,7 @@ import { GONE, GRANT, HANG_UP, NEVER, SHORT_TTL as ttl, TOGETHER, TOKEN, aborted
 describe("leases", TOGETHER, () => {
   it("tells the loss while renewals hang, and then asks nobody", async (t) => {
     const { client, calls } = await fake(t, { Renew: () => NEVER });
-    // Timers fire in their order, however busy the machine is.
+    // Timers fire in order however busy the machine is, so the loss must be signaled before this sleep ends.
     const work = (/** @type {AbortSignal} */ signal) => sleep(ttl * 0.95, undefined, { signal }).then(() => assert.fail("not told"));
     await assert.rejects(client.using("a", { ttl }, work), (error) => error instanceof LockLost && !error.cause);
     await client.close();
@@ -35,7 +35,7 @@ describe("leases", TOGETHER, () => {
 
   it("renews without a TTL, and keeps to a shorter lease", async (t) => {
     const { client, calls } = await fake(t, { Renew: (_, count) => (count <= 2 ? { ...GRANT, remainingMs: String(ttl) } : NEVER) });
-    // Several names are renewed at once.
+    // Acquiring several locks triggers an immediate renewal.
     const lock = await client.lock(["a", "b"], { ttl: 3_600_000 });
     assert.ok(await aborted(lock.signal) instanceof LockLost);
     assert.ok(calls.Renew.length > 2);

@@ -1,4 +1,4 @@
-// Options, variables and files. Needs `raftlock` in PATH, for certificates.
+// Client and lock options, environment variables and credential files. Needs `raftlock` in PATH, to generate certificates.
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { cpSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
@@ -19,14 +19,14 @@ for (const ca of ["ours", "theirs"]) {
 const read = (/** @type {string} */ file) => readFileSync(join(root, file), "utf8");
 const invalid = (/** @type {RegExp} */ message) => ({ name: "InvalidArgument", message });
 
-/** A copy of a client's TLS folder. */
+/** Returns a copy of a client's certificate directory. */
 function folder(/** @type {string} */ ca) {
   const copy = mkdtempSync(join(root, "tls-"));
   cpSync(join(root, ca, "me"), copy, { recursive: true });
   return copy;
 }
 
-/** A server that wants a certificate. */
+/** Starts a server that requires a client certificate. */
 function secureServer() {
   const [ca, cert, key] = ["ca.crt", "tls.crt", "tls.key"].map((file) => read(`ours/n1/${file}`));
   return listen(createSecureServer({ ca, cert, key, requestCert: true }, (request, response) => {

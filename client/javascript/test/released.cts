@@ -1,4 +1,4 @@
-// Only compiled, as CommonJS: mocks that were written against the first release of this client.
+// A compile-only test, as CommonJS: mocks written against the first release of this client must still type-check.
 import { Client, Holder, Lock, LockInfo, LockOptions, Names, OnceOptions, Work } from "raftlock";
 
 const release = async () => {};

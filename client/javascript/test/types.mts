@@ -1,4 +1,4 @@
-// Only compiled: the code is what types.d.ts says, and the types refuse wrong uses.
+// A compile-only test: the implementation matches types.d.ts, and the types reject incorrect use.
 import * as declared from "raftlock";
 import * as declaredTesting from "raftlock/testing";
 import * as code from "../src/index.js";

@@ -1,6 +1,6 @@
 package main
 
-// This file has the commands that take arguments instead of options.
+// This file implements the conformance driver's commands that take positional arguments instead of options.
 
 import (
 	"cmp"
@@ -75,7 +75,7 @@ func (t *task) tellStub(arguments []string) error {
 	return nil
 }
 
-// starve queues the client's goroutines behind thousands that only compute.
+// starve deprives the client of CPU time for span, by running thousands of busy goroutines.
 func (t *task) starve(span time.Duration) {
 	t.say("starving")
 	var busy sync.WaitGroup

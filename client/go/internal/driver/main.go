@@ -1,4 +1,4 @@
-// The driver lets the common suite of all languages (server/cli/tests/processes/languages) use this client.
+// The driver connects this client to the conformance suite (server/cli/tests/processes/languages).
 // It reads commands from stdin, runs each concurrently, and prints lines that begin with the command's ID.
 package main
 
@@ -18,7 +18,7 @@ import (
 
 var errFailed = errors.New("the work was told to fail")
 
-// endOfInput ends work that ignores its context, as that of once does.
+// endOfInput is closed at the end of stdin. It stops the jobs of the once and every commands, which ignore their context.
 var endOfInput = make(chan struct{})
 
 // updates are the commands whose argument applies to a held lock.
@@ -30,7 +30,7 @@ type task struct {
 	*subject
 	ctx     context.Context
 	cancel  context.CancelFunc
-	working context.Context // ends at finish and fail
+	working context.Context // canceled by the finish and fail commands
 	finish  context.CancelCauseFunc
 	held    atomic.Pointer[raftlock.Lock]
 
@@ -45,7 +45,7 @@ func main() {
 		(&task{id: "-"}).report(err)
 		os.Exit(1)
 	}
-	time.Sleep(time.Nanosecond) // the first timer opens the runtime's poller, and a failure to do so is fatal
+	time.Sleep(time.Nanosecond) // opens the runtime's poller early, because failing to open it later would be fatal
 	fmt.Println("- ready")
 	tasks := map[string]*task{}
 	var running sync.WaitGroup

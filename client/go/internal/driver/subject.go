@@ -1,6 +1,6 @@
 package main
 
-// This file creates what the DRIVER_… environment variables ask for.
+// This file creates the client or stub under test, as configured by the DRIVER_… environment variables.
 
 import (
 	"context"

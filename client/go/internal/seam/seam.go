@@ -1,9 +1,10 @@
-// Package seam lets raftlocktest run the real client without a cluster, and keeps the means out of the public API.
+// Package seam lets raftlocktest run the real client without a cluster, while keeping the hooks for that out of the public API.
 package seam
 
 import "context"
 
-// NewClient takes a raftlock.Config and returns a *raftlock.Client. Package raftlock sets it, and cannot be imported here.
+// NewClient takes a raftlock.Config and returns a *raftlock.Client. Package raftlock sets it. It is untyped to avoid an import
+// cycle.
 var NewClient func(config any, cluster Cluster) (client any, err error)
 
 // Cluster stands in for the servers.

@@ -39,21 +39,24 @@ import raftlock.RaftLockException;
 import raftlock.RaftLockStub;
 import raftlock.RaftLockTestServer;
 
-/** Lets the suite of all languages (server/cli/tests/processes/languages) use this client: commands on stdin, events on stdout. */
+/**
+ * Connects this client to the conformance suite (server/cli/tests/processes/languages). Reads commands from stdin, and writes events to
+ * stdout.
+ */
 public final class Driver {
     private static final PrintStream OUT = new PrintStream(System.out, true, UTF_8);
     /** The core threads start in advance, so that commands run even at the thread limit. */
     private static final ThreadPoolExecutor THREADS =
         new ThreadPoolExecutor(24, Integer.MAX_VALUE, 1, TimeUnit.MINUTES, new SynchronousQueue<>());
-    /** Commands that have just begun. 10,000 lines at once shall not become 10,000 threads. */
+    /** Limits the commands that are starting, so that a burst of 10,000 lines does not create 10,000 threads. */
     private static final Semaphore STARTING = new Semaphore(64);
     private static final Set<String> ON_HELD_LOCK = Set.of("extend", "annotate", "mark");
-    /** A field, because a logger that nothing refers to loses its filter. */
+    /** Kept in a field, because a logger that is garbage collected loses its filter. */
     private static final Logger LOG = Logger.getLogger("raftlock");
 
     private final LockClient client;
     private final String[] words;
-    /** True at `finish`, false at `fail`. */
+    /** Completes with true on the `finish` command, and with false on `fail`. */
     private final CompletableFuture<Boolean> outcome = new CompletableFuture<>();
     private volatile Guard held;
     private Thread waiter;
@@ -107,7 +110,7 @@ public final class Driver {
         return variable("DRIVER_STUB").isPresent() ? new RaftLockStub(builder) : builder.build();
     }
 
-    /** The JVM ignores SSL_CERT_FILE. */
+    /** Makes this CA the JVM's default trust store, because the JVM ignores SSL_CERT_FILE. */
     private static void trustByDefault(String caFile) throws IOException, GeneralSecurityException {
         var store = KeyStore.getInstance("JKS");
         store.load(null, null);
@@ -155,7 +158,7 @@ public final class Driver {
                 say(outcome.getNow(true) ? "error other " + error : "failed");
             }
         }, THREADS);
-        // On a copy: a task whose own future is complete before it begins never runs.
+        // The timeout is set on a copy, because a task never runs if its own future completes before it starts.
         running.copy().completeOnTimeout(null, 200, TimeUnit.MILLISECONDS).thenRun(STARTING::release);
     }
 
@@ -261,7 +264,7 @@ public final class Driver {
         try {
             if (held != null) held.close();
         } catch (LockLostException lost) {
-            // The listener tells of losses.
+            // The onLost listener reports losses.
         }
     }
 

@@ -6,14 +6,17 @@ import java.util.concurrent.ForkJoinPool;
 import raftlock.LockClient;
 import raftlock.RaftLockException;
 
-/** The driver's `starve`: 2,000 virtual threads that each take a lock and compute, again and again. Java 17 uses the common pool. */
+/**
+ * The conformance driver's `starve` command: 2,000 virtual threads that each acquire a lock and burn CPU in a loop. Java 17 uses the
+ * common pool instead.
+ */
 final class Load {
     private static final int TASKS = 2_000;
     private static final long STEP_NANOS = 5_000_000;
 
     private Load() {}
 
-    /** The result opens when all tasks have ended. */
+    /** Returns a latch that opens when all tasks have finished. */
     static CountDownLatch start(LockClient client, Duration duration) throws ReflectiveOperationException {
         long end = System.nanoTime() + duration.toNanos();
         var ended = new CountDownLatch(TASKS);
@@ -24,7 +27,7 @@ final class Load {
                 try {
                     while (System.nanoTime() - end < 0) request.run(guard -> compute());
                 } catch (InterruptedException | RaftLockException starved) {
-                    // The suite judges only the locks that it asked for.
+                    // These failures do not matter: the suite checks only the locks that it requested.
                 } finally {
                     ended.countDown();
                 }

@@ -9,11 +9,11 @@ import java.util.function.LongSupplier;
 import raftlock.RaftLockException.Kind;
 
 /**
- * Gets all names of a request, or none, on the caller's thread. It waits for one name and only tries the others:
- * to hold one while it waits for another could deadlock.
+ * Acquires all locks of a request, or none, on the caller's thread. Each round waits for one lock and only tries the others, because
+ * holding one lock while waiting for another could deadlock.
  */
 final class Acquisition {
-    /** Between two rounds, so that two clients who want the same names do not meet again. */
+    /** The average pause between rounds. It is randomized, so that two clients that want the same locks do not collide again. */
     private static final long PAUSE = 30;
 
     private final RaftLock client;
@@ -21,16 +21,16 @@ final class Acquisition {
     private final Options options;
     private final LeaseTerms terms;
     private final long began = Background.now();
-    /** 0 for a request that only tries. */
+    /** When to stop waiting, or 0 for a request that does not wait. */
     private final long waitEnd;
-    /** All that the servers may know of in this round. */
+    /** The requests of this round for which the servers may have a grant or a queue position. */
     private final List<Lease> leases = new ArrayList<>();
     /** Null except for `every`. */
     private ScheduledRun scheduled;
     /** Null except for `lead`. */
     private Candidate candidate;
     private String obstacle;
-    /** Null if the round has failed because a grant was gone. */
+    /** The response that rejected the last round. Null if the round failed because a grant was lost. */
     private Json refusal;
 
     Acquisition(RaftLock client, List<String> names, Options options) {
@@ -61,16 +61,17 @@ final class Acquisition {
             names.forEach(Sizes::checkName);
             Sizes.checkMetadata(options.metadata);
             if (waitEnd != 0) warnOfNesting();
-            // The answer to the last part comes after the wait. A short wait still has time to find a server.
+            // The response to the last long poll arrives after the wait has ended. Even a short wait gets the full connect timeout.
             var patience = client.cluster.setup.patience();
             LongSupplier deadline = waitEnd == 0 ? patience : () -> Math.max(waitEnd + Call.ATTEMPT_LIMIT, patience.getAsLong());
             var releases = client.releases.of(names);
-            if (!releases.isDone()) client.await(releases); // Or this request could overtake them, and find its lock busy.
-            obstacle = Collections.min(names); // Clients with the same names meet in one queue.
+            // Otherwise this request could overtake the background releases, and find its lock still held.
+            if (!releases.isDone()) client.await(releases);
+            obstacle = Collections.min(names); // Clients that want the same locks wait in the same queue.
             while (!roundWithCapacity(deadline)) {
                 boolean hasGrants = leases.stream().anyMatch(lease -> lease.token != 0);
                 var returned = giveBack();
-                if (hasGrants) client.await(returned); // Or the next try would find them busy.
+                if (hasGrants) client.await(returned); // Otherwise the next round would find these locks still held.
                 if (refusal != null && Background.now() >= waitEnd) {
                     throw new NotAcquiredException(obstacle + ": " + refusal.text("message"), refusal.text("holder"));
                 }
@@ -87,7 +88,7 @@ final class Acquisition {
         }
     }
 
-    /** Code from Redisson or Curator expects re-entry, and would otherwise hang without a trace. */
+    /** Warns if the thread already holds the lock. Code ported from Redisson or Curator expects reentrancy, and would hang silently. */
     private void warnOfNesting() {
         for (var name : names) {
             var guard = client.exclusiveGuards.get(name);
@@ -97,7 +98,7 @@ final class Acquisition {
         }
     }
 
-    /** For a candidate, repeats a round that is rejected for lack of capacity. */
+    /** Runs one round. For `lead`, retries it while the cluster rejects it for lack of capacity. */
     private boolean roundWithCapacity(LongSupplier deadline) throws InterruptedException {
         while (true) {
             try {
@@ -117,7 +118,7 @@ final class Acquisition {
         for (var name : names) {
             if (!name.equals(first) && !take(name, 0, deadline)) return false;
         }
-        // The last token stands for all names. That is right only if the others were still held when it was granted.
+        // The last fencing token covers all locks, but only if the others were still held when it was granted. A renewal proves that.
         for (var earlier : leases.subList(0, leases.size() - 1)) {
             if (confirm(earlier, deadline).isEmpty()) return false;
         }
@@ -132,13 +133,13 @@ final class Acquisition {
         try {
             answer = ask(lease, until, deadline);
         } catch (RaftLockException error) {
-            // The client has changed to a cluster to which it had given this request back.
+            // The client has switched to a cluster on which it had already released this request ID.
             if (error.getCause() instanceof Failure failure && failure.reason.equals("REQUEST_ID_FINISHED")) return false;
             throw error;
         }
         var json = answer.json();
         if (!json.is("success")) {
-            if (until == 0 && !answer.isRepeat()) leases.remove(lease); // It has left nothing behind.
+            if (until == 0 && !answer.isRepeat()) leases.remove(lease); // There is nothing to release.
             if (json.is("done") && scheduled != null) scheduled.skipped(json);
             if (json.is("done")) throw new RaftLockException(Kind.DONE, name + ": " + json.text("message"), null);
             obstacle = name;
@@ -150,13 +151,16 @@ final class Acquisition {
             lease.begin(answer.sent(), terms.onServer());
             return true;
         }
-        // Nobody knows at which moment of a long call the lease began.
+        // The client cannot tell when during a long call the lease began, so it renews first.
         var fresh = confirm(lease, deadline);
         fresh.ifPresent(proof -> lease.begin(proof.sent(), proof.json().number("remainingMs")));
         return fresh.isPresent();
     }
 
-    /** In a crowd a try comes first. So a burst opens few connections, and a free lock does not queue behind waits and watches. */
+    /**
+     * Requests one lock. If many waits are in flight, it first tries without waiting. That way a burst opens few connections, and a
+     * request for a free lock does not queue behind waits and watches.
+     */
     private Call.Answer ask(Lease lease, long until, LongSupplier deadline) throws InterruptedException {
         boolean triesFirst = until != 0 && client.cluster.isCrowded();
         if (triesFirst) {
@@ -167,7 +171,7 @@ final class Acquisition {
         try {
             return client.await(call.start(deadline));
         } catch (RaftLockException error) {
-            // Nothing is left behind. A candidate's Unlock after each attempt would add to a full table or disk.
+            // There is nothing to release, and an Unlock after each attempt of `lead` would add to a full lock table or disk.
             if (Candidate.isOutOfCapacity(error) && !triesFirst && !call.wasRepeated()) leases.remove(lease);
             throw error;
         }

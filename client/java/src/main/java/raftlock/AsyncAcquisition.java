@@ -3,7 +3,7 @@ package raftlock;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.FutureTask;
 
-/** Runs an {@link Acquisition} on a thread of the client. Completing or cancelling the future from outside withdraws the request. */
+/** Runs an {@link Acquisition} on a thread of the client. Completing or canceling the future from outside withdraws the request. */
 final class AsyncAcquisition {
     private AsyncAcquisition() {}
 
@@ -27,7 +27,7 @@ final class AsyncAcquisition {
         try {
             if (!result.complete(guard)) guard.close();
         } catch (LockLostException lost) {
-            // Nobody has used the lock.
+            // The loss is harmless, because the guard never reached the application.
         }
     }
 }

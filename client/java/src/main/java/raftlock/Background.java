@@ -21,15 +21,15 @@ import raftlock.RaftLockException.Kind;
  * </ul>
  */
 final class Background {
-    /** A time that never comes, and to which a time can still be added. */
+    /** A time that is never reached, but is small enough that adding to it does not overflow. */
     static final long NEVER = Long.MAX_VALUE / 4;
-    /** How long an idle thread stays, so that steady traffic starts none. */
+    /** How long an idle thread is kept, so that steady traffic does not start new threads. */
     static final long IDLE_MAX = 60_000;
     static final System.Logger LOG = System.getLogger("raftlock");
 
-    /** Only for the deadlines of locks. Its tasks take no lock, so neither a caller nor a call can delay a loss. */
+    /** Runs only lease deadlines. Its tasks take no monitor, so nothing else can delay the signal that a lock is lost. */
     static final Timers WATCHDOG = new Timers("raftlock-watchdog");
-    /** Only for interrupts. One can block: it closes the channel that the holder uses, which waits for a slow disk. */
+    /** Only sends interrupts. An interrupt can block, because it closes the holder's NIO channel, which may wait for a slow disk. */
     static final Workers INTERRUPTS = new Workers("raftlock-interrupts");
     /** Only for the application's loss listeners. */
     static final Workers LISTENERS = new Workers("raftlock-listeners");
@@ -41,7 +41,7 @@ final class Background {
     private static final Timers TIMER = new Timers("raftlock-timer");
     private static final long ORIGIN = System.nanoTime();
     private static final MethodHandle IS_VIRTUAL = findIsVirtual();
-    /** Open clients and running leases. */
+    /** The number of open clients and running leases. */
     private static final AtomicInteger USERS = new AtomicInteger();
     private static volatile long lastUse;
 
@@ -51,7 +51,7 @@ final class Background {
         return (System.nanoTime() - ORIGIN) / 1_000_000;
     }
 
-    /** The task must not block, nor run code of the application: the same thread starts all renewals. */
+    /** Schedules a task. It must not block or run application code, because the same thread starts all renewals. */
     static Future<?> at(long time, Runnable task) {
         return TIMER.at(time, task);
     }
@@ -68,7 +68,7 @@ final class Background {
         else task.run();
     }
 
-    /** From a half to one and a half of `mean`, so that clients do not come back together. */
+    /** A random duration from 50% to 150% of `mean`, so that clients do not all retry at the same time. */
     static long around(long mean) {
         return mean / 2 + ThreadLocalRandom.current().nextLong(mean + 1);
     }
@@ -94,7 +94,7 @@ final class Background {
         USERS.decrementAndGet();
     }
 
-    /** For a reserved thread that is idle. If nobody needs the thread, runs `retire` and returns true. */
+    /** Called by an idle reserved thread. If the thread is no longer needed, runs `retire` and returns true. */
     static boolean retireIfUnused(Runnable retire) {
         if (isUsed()) return false;
         synchronized (Background.class) {
@@ -111,7 +111,7 @@ final class Background {
         thread.start();
     }
 
-    /** The last releases follow the last lease. */
+    /** Stays true for IDLE_MAX after the last lease has ended, because its release may still be in flight. */
     private static boolean isUsed() {
         return USERS.get() > 0 || now() - lastUse < IDLE_MAX;
     }

@@ -5,7 +5,7 @@ package raftlock;
  * the outage lasts and with the number of calls that retry. The call's monitor guards it.
  */
 final class Backoff {
-    /** A waiter whose server stopped keeps its place for two seconds. */
+    /** The maximum pause. It must stay below the two seconds for which a waiter keeps its queue position after its server stops. */
     static final long PAUSE_MAX = 1_000;
 
     private static final long PAUSE_FIRST = 50;
@@ -21,7 +21,7 @@ final class Backoff {
         this.cluster = cluster;
     }
 
-    /** 0 until as many attempts have failed as there are servers. */
+    /** Returns the pause before the next attempt, which is 0 until as many attempts have failed as there are servers. */
     long afterFailure(long pauseMax) {
         return ++failures < cluster.size() ? 0 : afterRound(pauseMax);
     }
@@ -36,7 +36,7 @@ final class Backoff {
         return Background.around(Math.min(PAUSE_FIRST << Math.min(rounds - 1, 10), Math.min(cap, pauseMax)));
     }
 
-    /** The call has made progress, or is over. */
+    /** Called when the call has made progress or has finished. */
     void reset() {
         if (rounds > 0) cluster.failing.decrementAndGet();
         failures = 0;

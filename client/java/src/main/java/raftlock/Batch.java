@@ -12,8 +12,8 @@ import java.util.concurrent.Future;
 /**
  * One Batch call, which carries the attempts of many calls on one connection and delivers each result as it arrives. It never retries.
  *
- * <p>Closing the connection cancels every unanswered operation, so that happens only when none of them is wanted. The monitor guards
- * `wanted`, `unanswered` and `connection`. No operation is called under it.
+ * <p>Closing the connection cancels every pending operation, so that happens only when no caller waits for any of them. The monitor
+ * guards `wanted`, `unanswered` and `connection`, and is never held while calling an operation.
  */
 final class Batch implements Runnable {
     /** How long a server without Batch gets unary calls. It may be upgraded meanwhile. */
@@ -21,7 +21,7 @@ final class Batch implements Runnable {
 
     /** One attempt of a Lock, Unlock or Renew. Once claimed, it gets one outcome, even if it was dropped. No method may block. */
     interface Operation {
-        /** Its approximate size. Must not take a lock. */
+        /** The approximate encoded size. Must not take a lock. */
         int bytes();
 
         void dialling(Connection connection);
@@ -43,7 +43,7 @@ final class Batch implements Runnable {
     private final Cluster cluster;
     private final Server server;
     private final Batcher batcher;
-    /** By index, and null once answered. Only the call's thread uses it. */
+    /** The operations by index, each set to null once it has its result. Only the call's thread uses this list. */
     private final List<Operation> operations = new ArrayList<>();
     private final Set<Operation> wanted = new HashSet<>();
     private int unanswered;
@@ -72,7 +72,7 @@ final class Batch implements Runnable {
         }
     }
 
-    /** Nobody waits for this operation's result anymore. */
+    /** Records that the operation's caller no longer waits for its result. */
     synchronized void drop(Operation operation) {
         wanted.remove(operation);
         closeIfUnwanted();
@@ -129,7 +129,7 @@ final class Batch implements Runnable {
         return true;
     }
 
-    /** From here on, nobody else closes the connection. */
+    /** Ends the request. From here on, no other thread closes the connection. */
     private synchronized void end() {
         connection = null;
         if (closer != null) closer.cancel(false);
@@ -153,7 +153,7 @@ final class Batch implements Runnable {
             for (var result : line.json().get("results").items()) deliver(result, line.cluster());
         } catch (Failure failure) {
             sawOutage |= failure.isOutage();
-            // The operations may have been executed, so this is no rejection. A retry gets the error again if it lasts.
+            // The operations may have been executed, so this is not a rejection. If the error persists, their retries report it.
             var unknown = Failure.silent(failure.getMessage());
             for (var operation : remaining()) {
                 settle(operations.indexOf(operation));

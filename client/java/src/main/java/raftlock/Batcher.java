@@ -15,7 +15,7 @@ import java.util.concurrent.atomic.AtomicLong;
  * release or a renewal behind a wait.
  *
  * <ul>
- * <li>Operations wait for each other only while FRESH_MAX calls are fresh: just begun, and without a result. A call that is parked on
+ * <li>Operations are queued only while FRESH_MAX calls are "fresh": just started, and without a result. A call that waits for a lock on
  *     the server soon stops being fresh.
  * <li>Each call takes a thread of the pool, which bounds the calls in flight. An attempt that stays queued for too long withdraws.
  * <li>No operation is called under the monitor, because calls take their own monitor first.
@@ -25,30 +25,30 @@ final class Batcher {
     /** The server's limit. */
     static final int OPERATIONS_MAX = 256;
 
-    /** The server takes 64 KiB. The rest is for numbers that grow between queuing and sending. */
+    /** The server accepts 64 KiB. The margin is for numeric fields that grow between queuing and sending. */
     private static final int BYTES_MAX = 56 << 10;
     /** One call that is being committed, and one behind it. */
     private static final int FRESH_MAX = 2;
-    /** About one commit, and so the longest that an operation waits for others. */
+    /** How long a call is fresh, and so the longest that an operation is queued. About the duration of one commit. */
     private static final long FRESH_NANOS = 2_000_000;
-    /** Negative, so that in a pool a Batch call goes before unary calls, and replaces none. */
+    /** Queue keys for {@link Pool}. They are negative, so that Batch calls run before unary calls and never collide with their keys. */
     private static final AtomicLong NUMBERS = new AtomicLong();
 
     private record Fresh(Batch batch, long until) {}
 
-    /** The field of a BatchOperation and of its result. */
+    /** The JSON field name of this kind of operation, in both the request and the result. */
     final String kind;
     final Pool pool;
-    /** The attempts that are queued or unanswered. Each subtracts itself when it is over. */
+    /** The number of attempts that are queued or in flight. Each attempt decrements it when it finishes. */
     final AtomicInteger open = new AtomicInteger();
 
     private final Cluster cluster;
     private final Server server;
     private final long number = NUMBERS.decrementAndGet();
     private final Set<Batch.Operation> queue = new LinkedHashSet<>();
-    /** The oldest first. */
+    /** The fresh calls, oldest first. */
     private final Deque<Fresh> fresh = new ArrayDeque<>();
-    /** Whether a call is on its way to `collect`. */
+    /** Whether a call has been started that has not yet run `collect`. */
     private boolean isCollecting;
 
     Batcher(Cluster cluster, Server server, String kind, Pool pool) {
@@ -64,12 +64,12 @@ final class Batcher {
         if (!isCollecting) startCall();
     }
 
-    /** False if a call has taken the operation. */
+    /** Removes a queued operation. Returns false if a call has already taken it. */
     synchronized boolean withdraw(Batch.Operation operation) {
         return queue.remove(operation);
     }
 
-    /** Waits for the turn of this call, and returns its operations. An oversized operation travels alone. */
+    /** Waits until another call may be sent, and returns its operations. An oversized operation gets a call of its own. */
     synchronized List<Batch.Operation> collect(Batch batch) {
         awaitTurn();
         var operations = new ArrayList<Batch.Operation>();
@@ -87,7 +87,7 @@ final class Batcher {
         return operations;
     }
 
-    /** The call has a result, or is over. */
+    /** Called when a call gets its first result or ends. It is then no longer fresh. */
     synchronized void progressed(Batch batch) {
         if (fresh.removeIf(call -> call.batch == batch)) notifyAll();
     }

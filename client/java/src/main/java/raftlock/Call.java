@@ -16,45 +16,45 @@ import java.util.function.LongSupplier;
 import raftlock.RaftLockException.Kind;
 
 /**
- * One request, retried at one server after the other until it is answered, rejected, cancelled, or out of time.
+ * One request, retried on one server after another until it gets a response, is rejected, is canceled, or times out.
  *
  * <ul>
  * <li>Only the front attempt, the newest, can start another one.
  * <li>A slow connection starts an attempt at the next server, as in RFC 8305. Only the first to connect sends the request.
  * <li>A timeout starts the next attempt, but cancels nothing: a late response still counts.
- * <li>The monitor guards the attempts. `result` is completed outside of it, because that leads to leases and other calls.
+ * <li>The monitor guards the attempts. `result` is completed outside of it, because its callbacks lock leases and other calls.
  * <li>Callers only start the call, and wait for or cancel `result`. All of that is offloaded, so a virtual thread takes no monitor.
  * </ul>
  */
 class Call extends CallPolicy {
-    /** Above a commit on a slow disk, and short enough to try three servers within PATIENCE. */
+    /** The timeout for one attempt: longer than a commit on a slow disk, and short enough to try three servers within PATIENCE. */
     static final long ATTEMPT_LIMIT = 2_000;
     /** The default connect timeout, and how long releases and closing may take: longer than an election. */
     static final long PATIENCE = 5_000;
 
-    /** Open attempts of one call: enough to leave one at each of seven voters. */
+    /** The maximum number of open attempts per call: enough to leave one open on each of seven voters. */
     private static final int ATTEMPTS_MAX = 8;
-    /** How long a connection may take before the next server is dialled too. */
+    /** How long a connection may take before the next server is dialed too. */
     private static final long STAGGER = 250;
-    /** The same for a second connection to the same address: a load balancer may have picked a dead server. */
+    /** How long a dial may hang before the same address is dialed again. A load balancer may have picked a dead server. */
     private static final long REDIAL = 1_000;
     /** How long an attempt waits for a thread of its pool. */
     private static final long QUEUE_LIMIT = 3_000;
     private static final AtomicLong NUMBERS = new AtomicLong();
 
-    /** `sent` describes the attempt that was answered. `isRepeat`: another attempt may have been executed too. */
+    /** A response. `sent` is when its attempt was sent. `isRepeat` means that another attempt may have been executed too. */
     record Answer(Json json, String clusterId, long sent, boolean isRepeat) {}
 
-    /** Fails with a Failure. To cancel it ends all attempts. */
+    /** The response, or a Failure. Canceling this future aborts all attempts. */
     final CompletableFuture<Answer> result = new CompletableFuture<>();
 
     private final Cluster cluster;
     private final long number = NUMBERS.incrementAndGet();
     private final LongSupplier patience;
     private final Backoff backoff;
-    /** The oldest first. */
+    /** The open attempts, oldest first. */
     private final List<Attempt> attempts = new ArrayList<>(2);
-    /** Null during a pause. */
+    /** The newest attempt, or null during a backoff. */
     private volatile Attempt front;
     /** Counts the changes of `front`, so that an outdated pause starts nothing. */
     private int turn;
@@ -75,7 +75,7 @@ class Call extends CallPolicy {
         return start(() -> deadline);
     }
 
-    /** The deadline may move to a later time. */
+    /** Starts the call with a deadline that may be extended while it runs. */
     final CompletableFuture<Answer> start(LongSupplier deadline) {
         if (cluster.respondsLocally(this)) return result;
         result.whenComplete((answer, error) -> Background.offload(this::end));
@@ -83,7 +83,7 @@ class Call extends CallPolicy {
         return result;
     }
 
-    /** One attempt at this server, of whichever cluster it is. */
+    /** Makes a single attempt on this server, whichever cluster it belongs to. */
     final CompletableFuture<Answer> startAt(Server server) {
         only = server;
         return start(Background.now() + PATIENCE);
@@ -134,7 +134,7 @@ class Call extends CallPolicy {
         attempt.checkIn(STAGGER);
     }
 
-    /** The next server that is worth an attempt. A silent one only if all are. Null if the open attempts cover them all. */
+    /** The next server to try. An unresponsive server is chosen only if all are. Null if every candidate already has an open attempt. */
     private Server pick(Server first) {
         var servers = cluster.from(first);
         for (var server : servers) {
@@ -191,7 +191,7 @@ class Call extends CallPolicy {
         while (!attempts.isEmpty()) attempts.get(0).abort();
     }
 
-    /** Waits for a thread, an address and a connection, and then sends the request. Over once it has left `attempts`. */
+    /** One attempt. It waits for a thread, an address and a connection, then sends the request. It ends when removed from `attempts`. */
     private final class Attempt implements Health.Pending, Batch.Operation {
         private final Server server;
         private final Pool pool;
@@ -235,7 +235,7 @@ class Call extends CallPolicy {
             return hasLines ? Background.NEVER : Call.this.tolerance();
         }
 
-        /** Starts the next attempt, if this is the front. This one stays open. */
+        /** Starts the next attempt if this is the newest one. This attempt stays open. */
         @Override
         public void fail(Failure failure) {
             synchronized (Call.this) {
@@ -320,7 +320,7 @@ class Call extends CallPolicy {
                 else fail(failure);
             } else {
                 var failure = Failure.ofTransport(error);
-                // A dial outlives its call, and its failure is news for later calls.
+                // A dial can outlive its call, so its failure is recorded for later calls.
                 if (sent == 0 && front != this) cluster.failed(server, failure);
                 fail(failure);
             }
@@ -335,7 +335,7 @@ class Call extends CallPolicy {
             else batcher.submit(this);
         }
 
-        /** False if it has a thread already. */
+        /** Removes this attempt from its queue. Returns false if a thread has already picked it up. */
         private boolean withdraw() {
             return batcher == null ? pool.withdraw(number, task) : batcher.withdraw(this);
         }
@@ -366,7 +366,7 @@ class Call extends CallPolicy {
             boolean isStream = method.equals("Watch");
             try {
                 response = open.post(method, token, Json.write(request), isStream ? this::takeLine : null);
-                forget(); // From here on, nobody else closes the connection.
+                forget(); // From here on, no other thread closes the connection.
                 if (isStream && response.isOk()) throw Failure.silent("the server closed the watch");
                 json = read(response);
             } catch (Failure failure) {
@@ -485,7 +485,7 @@ class Call extends CallPolicy {
 
         private Failure checkResponse() {
             if (front != this) {
-                // The timer of its limit may have fired just as a probe failed.
+                // Check the time, because the timer for the attempt's timeout may have fired just as a probe failed.
                 if (Background.now() >= lingerEnd) abort();
                 return null;
             }
@@ -529,7 +529,7 @@ class Call extends CallPolicy {
             if (attempts.contains(this)) timer = Background.at(Background.now() + delay, this::check);
         }
 
-        /** False if it was over already. */
+        /** Stops tracking this attempt. Returns false if it had already ended. */
         private boolean forget() {
             synchronized (Call.this) {
                 if (timer != null) timer.cancel(false);
@@ -540,7 +540,7 @@ class Call extends CallPolicy {
             }
         }
 
-        /** A dial continues: the next call can use its connection. */
+        /** Cancels this attempt. A dial in progress continues, so that the next call can use its connection. */
         private void abort() {
             synchronized (Call.this) {
                 if (!forget()) return;

@@ -3,13 +3,13 @@ package raftlock;
 import java.util.Map;
 import raftlock.RaftLockException.Kind;
 
-/** What differs between kinds of {@link Call}: the request, how it travels, and what a response means. The defaults suit a read. */
+/** The behavior that differs between kinds of {@link Call}: the request, its transport, and response handling. The defaults suit a read. */
 abstract class CallPolicy {
     /** How long an overdue attempt stays open. Meanwhile its server, if silent, gets no second copy of the request. */
     static final long LINGER = 10_000;
 
     final String method;
-    /** A lock that the client may read, for probes. */
+    /** A lock name that the client has permission to read, for health probes. */
     final String name;
 
     private final Map<String, ?> fields;
@@ -20,12 +20,12 @@ abstract class CallPolicy {
         name = fields.containsKey("prefix") ? fields.get("prefix") + "probe" : String.valueOf(fields.get("resourceId"));
     }
 
-    /** The request to this server, at this moment. */
+    /** Builds the request for an attempt that is sent to this server now. */
     Map<String, ?> fields(Server server) {
         return fields;
     }
 
-    /** Null if there is none. */
+    /** The auth token to send, or null if there is none. */
     String authToken(Credentials credentials) {
         return credentials.freshToken();
     }
@@ -39,10 +39,10 @@ abstract class CallPolicy {
         return null;
     }
 
-    /** Takes the response to an aborted attempt, which its Batch call kept open for other operations. */
+    /** Handles the response to an aborted attempt, which arrived because its Batch call stayed open for other operations. */
     void unwanted(Server server, Json response) {}
 
-    /** How long a server may be silent after this request, whatever the probes say. */
+    /** The attempt's timeout: how long a server may be silent after this request, even if probes succeed. */
     long limit(Map<String, ?> request) {
         return Call.ATTEMPT_LIMIT;
     }
@@ -64,7 +64,7 @@ abstract class CallPolicy {
         return failure.kind() != Kind.UNAVAILABLE && !failure.isRateLimit();
     }
 
-    /** Whether the response ends a long poll, which the call then repeats. */
+    /** Whether the response only ends one long poll, so that the call must poll again. */
     boolean pollsAgain(Json response) {
         return false;
     }
@@ -74,14 +74,14 @@ abstract class CallPolicy {
         return true;
     }
 
-    /** Learns from a refusal how this server wants to be asked. False if no other request would help. */
+    /** Adapts later requests to a limitation that the server reported in an error. Returns false if a changed request would not help. */
     boolean adapt(Server server, Map<String, ?> request, String refusal) {
         return false;
     }
 
-    /** A server of another cluster has executed the request. */
+    /** Undoes the request after a server of another cluster has executed it. */
     void undo(Server server, String clusterId) {}
 
-    /** Takes a line of a Watch. Must not block. `stream` is positive, and higher after each reconnect. */
+    /** Handles a line of a Watch. Must not block. `stream` is positive, and increases with each reconnect. */
     void line(Json line, String clusterId, int stream) {}
 }

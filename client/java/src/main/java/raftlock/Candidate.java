@@ -5,9 +5,12 @@ import java.util.concurrent.CompletableFuture;
 
 /** One call of `lead`, which keeps trying while the cluster has no capacity for its request. */
 final class Candidate {
-    /** The average pause between attempts. Capacity returns when other clients release locks or an operator acts, so haste gains little. */
+    /**
+     * The average pause between attempts. Capacity returns when other clients release locks or an operator acts, so faster retries gain
+     * little.
+     */
     private static final long PAUSE = 1_000;
-    /** How often the reason is repeated, so that it shows in the recent log of a waiting service. */
+    /** How often the rejection is logged again, so that it appears in the recent logs of a waiting service. */
     private static final long REPORT_INTERVAL = 60_000;
     private static final Set<String> REASONS = Set.of("LIMIT_REACHED", "QUEUE_FULL", "DISK_LOW");
 

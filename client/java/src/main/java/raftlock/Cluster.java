@@ -14,16 +14,16 @@ import java.util.concurrent.atomic.AtomicInteger;
 import java.util.stream.Collectors;
 
 /**
- * Which server to ask, and whether it belongs to the client's cluster. Each address of a DNS name is a server. The monitor orders changes.
- * Callers and the watchdog only read, and do so without it.
+ * Chooses the server for each call, and checks that it belongs to the client's cluster. Each address of a DNS name counts as one server.
+ * The monitor serializes changes. Callers and the watchdog only read, and do so without it.
  */
 final class Cluster {
-    /** Nine voters, each with IPv4 and IPv6. */
+    /** The maximum number of addresses per DNS name: enough for nine voters, each with IPv4 and IPv6. */
     private static final int ADDRESSES_MAX = 18;
-    /** Between two lookups of a name whose addresses fail. */
+    /** The minimum time between two lookups of a name whose addresses are failing. */
     private static final long REFRESH_INTERVAL = 1_000;
 
-    /** DNS. A lookup can neither be limited nor cancelled. */
+    /** Resolves DNS names. A lookup has no timeout and cannot be canceled. */
     interface Resolver {
         InetAddress[] resolve(String host) throws UnknownHostException;
     }
@@ -33,15 +33,15 @@ final class Cluster {
         Json respond(Call call);
     }
 
-    /** `first` is the endpoint's first server. */
+    /** A DNS lookup. `first` completes with the endpoint's first server. */
     private record Lookup(long began, CompletableFuture<Server> first) {}
 
     final Credentials credentials;
     final SetupTime setup;
     final Events events;
-    /** How many leases live. */
+    /** The number of running leases. */
     final AtomicInteger held = new AtomicInteger();
-    /** How many calls have found no server in a whole round. */
+    /** The number of calls that have failed on every server and are backing off. */
     final AtomicInteger failing = new AtomicInteger();
     volatile boolean wasReached;
     volatile boolean isClosed;
@@ -52,9 +52,9 @@ final class Cluster {
     private final Resolver resolver;
     /** Null for a real cluster. */
     private final Responder responder;
-    /** The newest of each endpoint. */
+    /** The most recent lookup of each endpoint. */
     private final Map<Endpoint, Lookup> lookups = new IdentityHashMap<>();
-    /** Replaced, never modified. */
+    /** An immutable list, which is replaced on every change. */
     private volatile List<Server> servers;
     private volatile Server current;
     private String id;
@@ -65,7 +65,7 @@ final class Cluster {
         current = servers.get(0);
     }
 
-    /** A cluster whose only server is never dialled. */
+    /** A cluster whose only server is never dialed. */
     Cluster(Responder responder, Events events) {
         this(null, null, responder, Call.PATIENCE, events);
         current = new Server(this, new Endpoint("stub", 0), null);
@@ -123,7 +123,7 @@ final class Cluster {
         return rotated;
     }
 
-    /** A call sends its request there. Later calls follow if the server has won a race, or the current one is of no use. */
+    /** Called when a request is sent to this server. It becomes the current one if it connected first, or if the current one is silent. */
     synchronized void chose(Server server, boolean hasWon) {
         if ((hasWon || current.health.isSilent()) && servers.contains(server)) current = server;
     }
@@ -141,7 +141,7 @@ final class Cluster {
         passOver(server);
     }
 
-    /** A call skips a silent server, which may be back, or have another address by now. */
+    /** Called when a call skips a silent server. Checks whether the server has recovered or has a new address. */
     void recheck(Server server, String name) {
         server.health.recheck(name);
         refresh(server.endpoint);
@@ -159,7 +159,7 @@ final class Cluster {
         for (var server : servers) lookUp(server.endpoint);
     }
 
-    /** The endpoint's first server. Callers share one lookup, which none of their timeouts restarts. */
+    /** Resolves an endpoint to its first server. Callers share one lookup, which continues even if they time out. */
     synchronized Future<Server> lookUp(Endpoint endpoint) {
         var known = servers.stream().filter(server -> server.endpoint == endpoint && server.address != null).findFirst();
         return known.isPresent() ? CompletableFuture.completedFuture(known.get()) : startLookup(endpoint);
@@ -171,7 +171,10 @@ final class Cluster {
         Background.offload(() -> servers.forEach(Server::closeIdle));
     }
 
-    /** The first answer decides. The client changes only if most servers name another cluster, none the old one, and nothing is held. */
+    /**
+     * Whether the cluster ID in a response is the client's. The first response sets that ID. The client switches only if a majority of
+     * servers report the new ID, none reports a different one, and no lock is held.
+     */
     synchronized boolean accepts(Server server, String named) {
         server.named = named;
         if (id == null || !id.equals(named) && held.get() == 0 && mostAgreeWith(server)) id = named;
@@ -183,13 +186,13 @@ final class Cluster {
         return servers.stream().map(server -> server.endpoint + ": " + server.failure).distinct().collect(Collectors.joining("; "));
     }
 
-    /** Many failures of one server move the client once. */
+    /** Moves on to the next server if this is still the current one, so concurrent failures cause only one failover. */
     private void passOver(Server server) {
         if (server == current) current = after(server);
         refresh(server.endpoint);
     }
 
-    /** Once for each failure, however many calls notice it. */
+    /** Reports one event per server failure, however many calls notice it. */
     private void reportFailover(Server server, String reason) {
         if (!server.isInUse) return;
         server.isInUse = false;
@@ -201,13 +204,13 @@ final class Cluster {
         for (var other : servers) {
             if (server.named.equals(other.named)) lead++;
             else if (!"".equals(other.named)) return false;
-            // A server may listen on only one of IPv4 and IPv6.
+            // A server may listen on only IPv4 or only IPv6, so a silent address of the other family does not count against the majority.
             else if (other.address == null || other.endpoint.isAddress() || other.address.getClass() == server.address.getClass()) lead--;
         }
         return lead > 0;
     }
 
-    /** In the background. The known addresses stay in use meanwhile, and if the lookup fails. */
+    /** Resolves the name again in the background. The known addresses stay in use meanwhile, and if the lookup fails. */
     private synchronized void refresh(Endpoint endpoint) {
         if (Background.now() >= lookups.get(endpoint).began + REFRESH_INTERVAL && !endpoint.isAddress()) startLookup(endpoint);
     }
@@ -217,7 +220,7 @@ final class Cluster {
         if (before != null && !before.first.isDone()) return before.first;
         var lookup = new Lookup(Background.now(), new CompletableFuture<>());
         lookups.put(endpoint, lookup);
-        // Only the first lookup prolongs calls, or a name that fails slowly would do so again and again.
+        // Only the first lookup extends the deadlines of calls. Otherwise a name that fails slowly would keep extending them.
         if (before == null) setup.begin();
         Background.THREADS.execute(() -> {
             try {
@@ -234,7 +237,7 @@ final class Cluster {
     private synchronized Server update(Endpoint endpoint, InetAddress[] resolved) {
         var addresses = Arrays.stream(resolved).distinct().limit(ADDRESSES_MAX).toList();
         var before = servers.stream().filter(server -> server.endpoint == endpoint).toList();
-        // Known addresses keep their order, or a DNS server that shuffles them could keep one from its turn.
+        // Known addresses keep their order. Otherwise a DNS server that shuffles them could cause one never to be tried.
         var found = new ArrayList<>(before);
         found.removeIf(server -> server.address == null || !addresses.contains(server.address));
         for (var address : addresses) {

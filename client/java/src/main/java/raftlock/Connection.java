@@ -18,11 +18,11 @@ import java.util.function.Consumer;
 /**
  * One HTTP/1.1 connection, which carries one request at a time on the caller's thread. The only file that uses a socket.
  *
- * <p>The JDK's HttpClient does not fit failover: it cannot connect without sending, cannot be closed in Java 17, and does not tell
- * the time that it waits for a server from the time that it loads classes.
+ * <p>The JDK's HttpClient is unsuitable for failover: it cannot connect without sending, cannot be closed in Java 17, and does not
+ * distinguish time spent waiting for a server from time spent loading classes.
  */
 final class Connection {
-    /** For the TCP handshake, and for each read of the TLS handshake. Covers two lost SYNs. */
+    /** The timeout for the TCP handshake, and for each read of the TLS handshake. It allows for two lost SYNs. */
     private static final int DIAL_LIMIT = 5_000;
 
     /** The certificates that this connection uses. Null without TLS. */
@@ -35,7 +35,7 @@ final class Connection {
     private InputStream input;
     private OutputStream output;
     private volatile InputStream rawInput;
-    /** NEVER while the next step is up to this process. */
+    /** When the connection began waiting for the server, or NEVER while the next step is up to this process. */
     private volatile long waitingSince = Background.NEVER;
     private volatile boolean isClosed;
     private long roundTrip;
@@ -67,7 +67,7 @@ final class Connection {
         }
     }
 
-    /** The caller must be within {@link SetupTime#begin}, which this suspends while it waits for the server. */
+    /** Connects. The caller must have called {@link SetupTime#begin}. That clock is paused while this method waits for the server. */
     void open() throws IOException, GeneralSecurityException {
         socket.setTcpNoDelay(true);
         socket.setSoTimeout(DIAL_LIMIT);
@@ -86,7 +86,9 @@ final class Connection {
         isReusable = true;
     }
 
-    /** Has no time limit: {@link #close} cancels it. `token` may be null. `lines` is null unless a stream is expected. */
+    /**
+     * Sends a request. There is no timeout: {@link #close} cancels it. `token` may be null. `lines` is null unless a stream is expected.
+     */
     Response post(String method, String token, String body, Consumer<Response> lines) throws IOException {
         var request = request(method, token, body);
         isReusable = false;
@@ -95,7 +97,7 @@ final class Connection {
         try {
             exchange(request);
             var reader = new ResponseReader(input);
-            // In a Batch call, the result of one operation says nothing about the others.
+            // Only Watch lines reset the silence timer. In a Batch call, the result of one operation says nothing about the others.
             var response = reader.read(!method.equals("Watch") ? lines : line -> {
                 waitingSince = Background.now();
                 lines.accept(line);
@@ -117,7 +119,7 @@ final class Connection {
         }
     }
 
-    /** Of the TCP handshake. */
+    /** The duration of the TCP handshake. */
     long roundTrip() {
         return roundTrip;
     }
@@ -130,7 +132,7 @@ final class Connection {
         return isReusable && !isClosed;
     }
 
-    /** Any thread may call it. It never blocks, as closing the TLS layer could. */
+    /** Closes the TCP socket, from any thread. It skips the TLS shutdown, which could block. */
     void close() {
         isClosed = true;
         try {
@@ -140,7 +142,7 @@ final class Connection {
         }
     }
 
-    /** The host is the address, because servers reject host names that they do not know. */
+    /** Encodes the request. The Host header has the IP address, because servers reject host names that they do not know. */
     private byte[] request(String method, String token, String body) {
         var host = address.getHostAddress().split("%")[0];
         var text = new StringBuilder("POST /raftlock.v1.RaftLock/").append(method).append(" HTTP/1.1\r\nhost: ");

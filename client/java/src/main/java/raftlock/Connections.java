@@ -10,14 +10,14 @@ import java.util.function.Predicate;
  *
  * <p>Behind a load balancer, each connection may lead to another server, so a new one replaces a connection that returned UNAVAILABLE.
  * The old one remains a spare until its replacement works: during a full outage a Kubernetes Service rejects new connections, and
- * goes on doing so for seconds after the cluster is back. Spares and new connections take turns.
+ * keeps doing so for seconds after the cluster is back. Calls alternate between spares and new connections.
  */
 final class Connections {
-    /** Between two replacements, however many calls fail: each costs a TLS handshake on a server that is busy with an election. */
+    /** The minimum time between two replacements, because each costs a TLS handshake on a server that is busy with an election. */
     private static final long REPLACEMENT_INTERVAL = 100;
-    /** Below the time after which NAT gateways silently forget a connection. */
+    /** The idle timeout. It is shorter than the time after which NAT gateways silently drop a connection. */
     private static final long IDLE_MAX = 60_000;
-    /** A server closes a connection that has sent no request for 5 seconds. */
+    /** The idle timeout for a connection that has never sent a request. Servers close such a connection after 5 seconds. */
     private static final long UNUSED_MAX = 3_000;
 
     private record Idle(Connection connection, long since) {
@@ -26,14 +26,14 @@ final class Connections {
         }
     }
 
-    /** Both have the most recently used connection first. */
+    /** `ready` and `spares` both have the most recently used connection first. */
     private final Deque<Idle> ready = new ArrayDeque<>();
     private final Deque<Idle> spares = new ArrayDeque<>();
     private long nextReplacement;
     private boolean isSparesTurn;
     private boolean isSweeping;
 
-    /** Null: the caller must open a connection. `tls` is the client's present set of certificates. */
+    /** Returns an idle connection that uses the current certificates `tls`, or null if the caller must open a new one. */
     synchronized Connection take(Tls tls) {
         var connection = usable(ready, tls);
         if (connection != null || spares.isEmpty()) return connection;
@@ -68,7 +68,7 @@ final class Connections {
         closeIf(idle -> true);
     }
 
-    /** After a timeout. Connections that have carried nothing since then may be dead too, and each would cost an attempt. */
+    /** Called after a timeout. Connections that have been idle since `time` may be dead too, and each would waste an attempt. */
     synchronized void closeIdleSince(long time) {
         closeIf(idle -> idle.since <= time);
     }

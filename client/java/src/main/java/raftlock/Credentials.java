@@ -10,7 +10,7 @@ import raftlock.RaftLockException.Kind;
 
 /** The auth token and the certificates of a client. Renewals never wait for a file. */
 final class Credentials {
-    /** Far above any list of revoked certificates. */
+    /** The size limit for a credential file, far above that of any certificate revocation list. */
     private static final int FILE_BYTES_MAX = 64 << 20;
     /** Short enough that a renewal with the shortest TTL can be retried with a replaced auth token. */
     private static final long TOKEN_READ_INTERVAL = 100;
@@ -29,20 +29,20 @@ final class Credentials {
     }
 
     /**
-     * For calls that a rejection would fail. Null if there is none. Also reloads the certificates, so that the first call after an idle
-     * period does not send the auth token to a server whose certificate has since been revoked.
+     * Rereads the auth token, for calls that would fail if it were stale. Null if there is none. Also reloads the certificates, so that
+     * the first call after an idle period does not send the auth token to a server whose certificate has since been revoked.
      */
     String freshToken() {
         if (tls instanceof Reloading<?> files) files.catchUp();
         return tokenFile == null ? token : tokenFile.fresh();
     }
 
-    /** For renewals and probes, which are retried after a rejection. Null if there is none. */
+    /** The last auth token that was read, or null. Renewals and probes use this, because they are retried after a rejection. */
     String cachedToken() {
         return tokenFile == null ? token : tokenFile.get();
     }
 
-    /** The same object as long as the files are the same. Null without TLS. */
+    /** The current certificates, or null without TLS. Returns the same object as long as the files are unchanged. */
     Tls tls() {
         return tls.get();
     }
@@ -56,7 +56,7 @@ final class Credentials {
         }
     }
 
-    /** The token goes into a header as it is. The error must not quote it. */
+    /** Validates an auth token, which is sent verbatim in a header. The error message must not include it. */
     private static String checked(String text, String what) {
         var token = text.strip();
         if (token.length() > TOKEN_BYTES_MAX) {

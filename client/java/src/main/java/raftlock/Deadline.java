@@ -24,7 +24,7 @@ final class Deadline {
         timer = Background.WATCHDOG.at(time, action);
     }
 
-    /** Has no effect once the deadline was seen to pass. */
+    /** Changes the deadline, unless a thread has already seen it pass. */
     void moveTo(long time) {
         var before = state.get();
         if (before.hasPassed || !state.compareAndSet(before, new State(time, false))) return;
@@ -32,7 +32,7 @@ final class Deadline {
         timer = Background.WATCHDOG.at(time, action);
     }
 
-    /** Does not run the action. */
+    /** Marks the deadline as passed, without running the action. */
     void passNow() {
         state.updateAndGet(before -> new State(Math.min(before.time, Background.now()), true));
     }
@@ -41,12 +41,12 @@ final class Deadline {
         if (timer != null) timer.cancel(false);
     }
 
-    /** 0 before the start. */
+    /** The deadline, or 0 before `start`. */
     long time() {
         return state.get().time;
     }
 
-    /** Reads the clock, because the watchdog may be late. True before the start. */
+    /** Compares the deadline with the clock, because the watchdog may be late. True before `start`. */
     boolean hasPassed() {
         while (true) {
             var seen = state.get();

@@ -36,13 +36,13 @@ final class Durations {
         throw RaftLockException.invalid(rule + ", got " + format(minGap));
     }
 
-    /** A limit that can be arbitrarily long. */
+    /** Checks a duration that must be at least 1 ms and has no upper limit. */
     static long positive(Duration time, String setting) {
         if (clamped(time) == 0) throw RaftLockException.invalid(setting + " must be at least 1 ms, got " + format(time));
         return clamped(time);
     }
 
-    /** From 0 to NEVER. */
+    /** Converts to milliseconds, clamped to the range from 0 to NEVER. */
     static long clamped(Duration time) {
         return Math.max(0, Math.min(TimeUnit.MILLISECONDS.convert(time), Background.NEVER));
     }

@@ -5,7 +5,7 @@ import java.util.List;
 import java.util.Locale;
 import java.util.regex.Pattern;
 
-/** A server as the user names it. An IPv6 address has its brackets. */
+/** A server address as the user configured it. For an IPv6 address, `host` includes the brackets. */
 record Endpoint(String host, int port) {
     private static final Pattern FORM =
         Pattern.compile("(?i)(?:(https?)://)?([\\w.-]+|\\[[\\da-f.]*:[\\da-f:.]+(?:%[\\w.-]+)?]):(\\d{1,5})/?");

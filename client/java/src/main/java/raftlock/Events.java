@@ -9,7 +9,7 @@ final class Events {
     /** How long closing waits for the queues: ample for a hook that updates metrics, and short if the hook hangs. */
     private static final long FLUSH_LIMIT = 2_000;
 
-    /** Null if there is none. */
+    /** The application's event hook, or null. */
     private final Consumer<LockEvent> hook;
     private final SerialQueue toHook = new SerialQueue();
     private final SerialQueue toLog = new SerialQueue();
@@ -19,7 +19,7 @@ final class Events {
         this.hook = hook;
     }
 
-    /** Calls the logger, so call it only on the application's thread. */
+    /** Whether routine events are logged. This calls the logger, so use it only on the application's thread. */
     static boolean logsRoutine() {
         return Background.LOG.isLoggable(Level.DEBUG);
     }
@@ -54,7 +54,7 @@ final class Events {
     private void deliver(LockEvent event) {
         if (hook == null || toHook.offer(() -> callHook(event))) return;
         long count = dropped.incrementAndGet();
-        // At powers of two, so that a hook that hangs does not flood the log.
+        // Warn only at powers of two, so that a hook that hangs does not flood the log.
         if (Long.bitCount(count) == 1) warn("the event hook is too slow; events dropped so far: " + count);
     }
 

@@ -4,18 +4,18 @@ import java.io.IOException;
 import java.net.ConnectException;
 import raftlock.RaftLockException.Kind;
 
-/** Why one attempt failed, and what follows from it. */
+/** The error of one attempt, classified so that a call can decide whether to retry. */
 final class Failure extends Exception {
-    /** The code of a server that gave no answer of RaftLock. */
+    /** The error code for an attempt that got no valid RaftLock response. */
     static final String SILENT = "silent";
-    /** The reason of an HTTP 404 without an error of RaftLock. */
+    /** The error reason for an HTTP 404 without a RaftLock error body. */
     static final String NOT_FOUND = "HTTP_404";
     static final String PORT_HINT = "check that this is the client port (50051 by default) and that any proxy has a healthy backend";
 
     private static final long serialVersionUID = 1;
-    /** No answer puts a client to sleep for longer. */
+    /** Caps the retry delay that a server asks for. */
     private static final long DELAY_MAX = 10_000;
-    /** Older servers do not say when their rate allows the next call. */
+    /** The retry delay after a rate limit error from an older server, which does not specify one. */
     private static final long RATE_DELAY = 250;
 
     final String code;
@@ -40,7 +40,7 @@ final class Failure extends Exception {
         return silent(error.getClass() == IOException.class ? error.getMessage() : error.toString());
     }
 
-    /** The error of a call has details, and that of an operation in a Batch call has plain fields. */
+    /** Parses an error. A unary call has the reason and retry delay in `details`, and a Batch operation has them as plain fields. */
     static Failure of(Json error) {
         var reason = error.text("reason");
         long delay = error.number("retryAfterMs");
@@ -54,7 +54,7 @@ final class Failure extends Exception {
         return new Failure(error.text("code"), reason, error.text("message"), delay);
     }
 
-    /** The server works, but has no room for this call. */
+    /** Whether the server is healthy, but has no capacity for this call. */
     boolean isBusy() {
         return reason.equals("QUEUE_BUSY") || reason.equals("TOO_MANY_WATCHES");
     }
@@ -83,7 +83,7 @@ final class Failure extends Exception {
         };
     }
 
-    /** The failure of a call as an error with the stack of this thread. */
+    /** Converts the failure of a call to a public exception with the current thread's stack trace. */
     static RaftLockException toError(Throwable cause) {
         return new RaftLockException(cause instanceof Failure failure ? failure.kind() : Kind.OTHER, cause.getMessage(), cause);
     }

@@ -29,9 +29,9 @@ public final class Guard implements AutoCloseable {
 
     private final RaftLock client;
     private final Hold hold;
-    /** Null if nobody is to be interrupted. */
+    /** Null if this guard does not interrupt a thread. */
     private final Interrupts interrupts;
-    /** Null after `acquireAsync`, whose thread goes back to the pool. */
+    /** The thread that acquired the lock. Null after `acquireAsync`, whose thread returns to the pool. */
     private final Thread holder;
     private final CompletableFuture<Loss> lost = new CompletableFuture<>();
     private final CompletableFuture<Revocation> revoked = new CompletableFuture<>();
@@ -201,12 +201,15 @@ public final class Guard implements AutoCloseable {
         return holder == Thread.currentThread();
     }
 
-    /** As close, but what the servers say does not count. */
+    /** Like `close`, but does not throw if the servers report that the lock was not held. */
     void resign() {
         if (end(null)) release();
     }
 
-    /** After the work of `once` or `every` has returned. Work that saw the client close may have stopped early, so it is not done. */
+    /**
+     * Called after the work of `once` or `every` has returned. Work that saw the client close may have stopped early, so it is not marked
+     * done.
+     */
     void finishJob(long keep) {
         if (hasReportedClose && !isMarkedDone) {
             resign();
@@ -238,7 +241,7 @@ public final class Guard implements AutoCloseable {
         return new RaftLockException(Kind.MAY_RUN_AGAIN, "the work completed but may run again: " + why, null);
     }
 
-    /** Null while the lock is held. The hold is asked first, so that a later `end` finds the same loss. */
+    /** The loss, or null while the lock is held. The hold is checked before `isEnded`, so that a later `end` finds the same loss. */
     private Loss loss() {
         var loss = hold.loss();
         return isEnded.get() ? lost.getNow(Loss.RELEASED) : loss;
@@ -275,7 +278,7 @@ public final class Guard implements AutoCloseable {
         checkUpdatable();
     }
 
-    /** False if it had ended before. Throws if the lock was lost. */
+    /** Ends the guard. Returns false if it had already ended, and throws if the lock was lost. */
     private boolean end(Throwable failure) {
         if (isEnded.getAndSet(true)) return false;
         interruption.compareAndSet(null, CompletableFuture.completedFuture(null));
@@ -295,7 +298,7 @@ public final class Guard implements AutoCloseable {
         throw loss.toError(failure);
     }
 
-    /** False if the servers say that it was not held. Of a repeat they say so too. */
+    /** Releases the lock. Returns false if the servers report that it was not held, except after a retry, when that is expected. */
     private boolean release() {
         if (!hold.options.awaitsRelease) {
             hold.leases.forEach(Lease::stop);
@@ -360,7 +363,7 @@ public final class Guard implements AutoCloseable {
     }
 
     private void clientCloses() {
-        if (belongsToThisThread()) return; // It knows, and would wait for itself.
+        if (belongsToThisThread()) return; // The holder itself is closing the client, and must not wait for its own release.
         client.finishBeforeClose(released);
         interrupt();
     }

@@ -12,33 +12,39 @@ import java.util.concurrent.Future;
  * Detects that a server is frozen, unreachable or without a quorum, long before its calls time out. When the server is silent while
  * calls are pending, one probe decides for all of them. Without pending calls nothing is sent.
  *
- * <p>A wrong verdict costs only a retry, because the pending attempts stay open. A successful probe postpones no attempt's own timeout:
- * behind a load balancer, it may have reached another server.
+ * <p>A false alarm costs only a retry, because the pending attempts stay open. A successful probe does not extend an attempt's own
+ * timeout, because behind a load balancer it may have reached another server.
  */
 final class Health {
     /** The silence after which a server is probed, on a fast network. */
     static final long SILENCE = 500;
-    /** The same once the server has worked during a wait. An election after a later silent failure takes longer than this. */
+    /**
+     * The silence before a probe once the server has responded during a wait. If it fails later, the election takes longer than this
+     * anyway.
+     */
     static final long SILENCE_QUEUED = 1_000;
 
-    /** The same for a server that has never responded: a frozen one still accepts connections. */
+    /** The silence before a probe if the server has never responded. It is short, because a frozen server still accepts connections. */
     private static final long SILENCE_FIRST = 100;
     private static final long PROBE_LIMIT = 300;
-    /** A late response still clears the server, and corrects the latency. A leader takes 1.8 seconds to report a lost quorum. */
+    /**
+     * How long a probe stays open. A late response still marks the server as responsive, and corrects the latency estimate. A leader
+     * takes 1.8 seconds to report a lost quorum.
+     */
     private static final long PROBE_LINGER = 3_000;
-    /** Limits are at least this many times the usual latency. */
+    /** Timeouts are at least this multiple of the estimated latency. */
     private static final int LATENCY_FACTOR = 3;
-    /** A slower response was held up by a failure, not by distance. */
+    /** Caps latency samples, because a slower response was delayed by a failure, not by distance. */
     private static final long LATENCY_MAX = 600;
 
     /** A request that was sent, and is not yet overdue. No method but `fail` may take a lock. */
     interface Pending {
-        /** A lock that the client may read. */
+        /** A lock name that the client has permission to read, for the probe. */
         String name();
 
         long sent();
 
-        /** The silence that it tolerates, or NEVER. */
+        /** How long the server may be silent before this request triggers a probe, or NEVER. */
         long tolerance();
 
         void fail(Failure failure);
@@ -49,7 +55,7 @@ final class Health {
     private final Set<Pending> pending = new HashSet<>();
     private Future<?> timer;
     private long timerDue = Background.NEVER;
-    /** The probe whose verdict is open. */
+    /** The probe in progress, or null. */
     private Probe probe;
     private long nextRecheck;
     private boolean hasLatency;
@@ -63,12 +69,12 @@ final class Health {
         this.server = server;
     }
 
-    /** Whether it has missed a limit, and has not responded since. Calls avoid such a server. */
+    /** Whether the server has timed out and has not responded since. Calls avoid such a server. */
     boolean isSilent() {
         return isSilent;
     }
 
-    /** Raises a limit that is too short for this server's distance. */
+    /** Raises a timeout that is too short for this server's latency. */
     long scaled(long limit) {
         return Math.max(Math.max(limit, cluster.silenceMin), LATENCY_FACTOR * latency);
     }
@@ -82,37 +88,40 @@ final class Health {
         pending.remove(request);
     }
 
-    /** Until a call has been timed: a call takes a round trip to the server, and at least one between servers. */
+    /**
+     * Estimates the latency from the TCP handshake until a call has been timed. A call takes one round trip to the server, and at least
+     * one between servers.
+     */
     synchronized void connected(long roundTrip) {
         if (!hasLatency) latency = Math.min(2 * roundTrip, LATENCY_MAX);
     }
 
-    /** Any response, also an error. */
+    /** Records any response, even an error. */
     void responded() {
         hasResponded = true;
         isSilent = false;
     }
 
-    /** A response that needed a quorum. */
+    /** Records a response that needed a quorum. */
     void served() {
         served = Background.now();
     }
 
-    /** The duration of a call that waited for no lock. */
+    /** Updates the latency estimate with the duration of a call that did not wait for a lock. */
     synchronized void timed(long duration) {
         long sample = Math.min(duration, LATENCY_MAX);
         latency = hasLatency ? (3 * latency + sample) / 4 : sample;
         hasLatency = true;
     }
 
-    /** Marks the server as silent, unless it has served another call since then. Returns whether it did. */
+    /** Marks the server as silent and returns true, unless it has served a call since `time`. */
     boolean suspectSince(long time) {
         if (served >= time) return false;
         isSilent = true;
         return true;
     }
 
-    /** Asks a silent server whether it is back. Paced, however many calls skip the server. */
+    /** Probes whether a silent server has recovered. This is rate limited, however many calls skip the server. */
     synchronized void recheck(String name) {
         if (server.address == null || Background.now() < nextRecheck) return;
         startProbe(name);
@@ -150,7 +159,7 @@ final class Health {
         Background.at(Background.now() + scaled(PROBE_LIMIT), probe::check);
     }
 
-    /** `failure` is null if the server works. Only the first verdict of a probe counts. */
+    /** Applies the first result of a probe, and ignores later ones. `failure` is null if the server is healthy. */
     private void conclude(Probe concluded, Failure failure, boolean isTimeout) {
         List<Pending> failed;
         synchronized (this) {
@@ -213,7 +222,7 @@ final class Health {
                 response.json();
                 timed(Background.now() - sent);
             } catch (Failure failure) {
-                // A rejection shows that the server is alive. Whether it matters is for the calls to find out.
+                // An error other than an outage shows that the server is alive. If it affects the pending calls, they get it themselves.
                 if (failure.isOutage()) {
                     server.probes.putUnavailable(open);
                     throw failure;

@@ -23,7 +23,7 @@ import java.util.concurrent.atomic.AtomicReference;
 final class Hold {
     final List<String> names;
     final Options options;
-    /** In the order of their grants. */
+    /** The leases, in the order in which they were granted. */
     final List<Lease> leases;
     /** When the maximum hold time is reached. */
     final long limit;
@@ -50,7 +50,10 @@ final class Hold {
         return leases.get(leases.size() - 1).token;
     }
 
-    /** Null while the lock is held. Reads the clock: the timers may be late, and after a freeze the earlier deadline is the cause. */
+    /**
+     * The loss, or null while the lock is held. Reads the clock, because the timers may be late. If both the lease and the maximum hold
+     * time ran out during a process pause, the earlier one is the cause.
+     */
     Loss loss() {
         if (loss.get() == null) {
             var first = firstToEnd();
@@ -107,7 +110,7 @@ final class Hold {
         report(() -> client.events.lost(new LockEvent.Lost(names, token(), holdTime(), lost.cause(), lost.message())));
     }
 
-    /** After a report: waits until the event is queued, which another thread may still be doing. */
+    /** Waits until the release or loss event is queued, which another thread may still be doing. */
     void awaitReport() {
         reported.join();
     }

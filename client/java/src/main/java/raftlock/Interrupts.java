@@ -3,14 +3,14 @@ package raftlock;
 import java.lang.ref.WeakReference;
 
 /**
- * The interrupts that guards have sent to one thread. A thread has one flag: an inner guard must not clear that of an outer one.
- * Only the guards of that thread share the monitor.
+ * Tracks the interrupts that guards have sent to one thread. A thread has only one interrupt flag, so closing an inner guard must not
+ * clear an outer guard's interrupt. Only the guards of that thread share the monitor.
  */
 final class Interrupts {
     /** Only guards keep the value alive. Otherwise a pool thread that outlives the application would keep its class loader. */
     private static final ThreadLocal<WeakReference<Interrupts>> OF_THREAD = new ThreadLocal<>();
 
-    /** Interrupts that the thread may not have told apart. The flag is set again for as long as one of their guards is open. */
+    /** A group of interrupts that the thread may have seen as one. The flag is restored for as long as any of their guards is open. */
     static final class Round {
         private int raised;
         private boolean wasSetByOthers;
@@ -19,7 +19,7 @@ final class Interrupts {
     private final Thread thread = Thread.currentThread();
     private Round current = new Round();
 
-    /** For a new guard of this thread. */
+    /** Returns the current thread's instance, for a new guard. */
     static Interrupts ofThisThread() {
         var known = OF_THREAD.get();
         var interrupts = known == null ? null : known.get();
@@ -31,14 +31,14 @@ final class Interrupts {
         return interrupts;
     }
 
-    /** Returns the argument for `withdraw`. */
+    /** Interrupts the thread. Returns the argument for `withdraw`. */
     synchronized Round raise() {
         if (current.raised++ == 0) current.wasSetByOthers = thread.isInterrupted();
         thread.interrupt();
         return current;
     }
 
-    /** Only a thread itself can clear its flag. */
+    /** Withdraws one guard's interrupt. The flag changes only if the thread itself calls this, because no other thread can clear it. */
     synchronized void withdraw(Round round) {
         round.raised--;
         if (thread != Thread.currentThread()) return;
@@ -46,7 +46,7 @@ final class Interrupts {
         else Thread.interrupted();
     }
 
-    /** The thread has cleared its flag and moved on. The guards that set the flag may never be closed, so they must not count later. */
+    /** Starts a new round if the thread has cleared its flag. The guards that set it may never be closed, so they must no longer count. */
     private synchronized void beginRoundIfHandled() {
         if (current.raised > 0 && !thread.isInterrupted()) current = new Round();
     }

@@ -6,9 +6,12 @@ import java.util.List;
 import java.util.Map;
 import java.util.stream.Collectors;
 
-/** A value of JSON, which the JDK does not know. Scalars are kept as text. What is absent is empty, 0 or false, as in protobuf. */
+/**
+ * A minimal JSON value, because the JDK has no JSON support. Scalars are kept as text. A missing field is empty, 0 or false, as in
+ * protobuf.
+ */
 record Json(Object value) {
-    /** Answers have six levels. Without a bound, a wrong one could use up the stack. */
+    /** The nesting limit, so that a malformed response cannot overflow the stack. Real responses have six levels. */
     private static final int DEPTH_MAX = 32;
 
     /** Throws IllegalArgumentException unless the text is one whole object. */
@@ -22,7 +25,7 @@ record Json(Object value) {
         throw new IllegalArgumentException("response is not valid JSON");
     }
 
-    /** Writes maps as objects, booleans as such, and all else as strings: protobuf takes numbers so too. */
+    /** Writes maps as objects, booleans as booleans, and everything else as strings. Protobuf's JSON accepts numbers as strings. */
     static String write(Object value) {
         var text = new StringBuilder(256);
         write(value, text);
@@ -75,7 +78,7 @@ record Json(Object value) {
         int start = 0;
         for (int at = 0; at < string.length(); at++) {
             char c = string.charAt(at);
-            // Half a surrogate pair would become '?' in UTF-8, and so the name of another lock.
+            // Surrogates are escaped, because an unpaired one would become '?' in UTF-8, and so name a different lock.
             if (c >= ' ' && c != '"' && c != '\\' && !Character.isSurrogate(c)) continue;
             text.append(string, start, at).append(String.format("\\u%04x", (int) c));
             start = at + 1;

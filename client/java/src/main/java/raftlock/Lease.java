@@ -12,45 +12,45 @@ import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.regex.Pattern;
 
 /**
- * One request for one name, and the lease after its grant. A lease that has ended never lives again.
- * Renewals and extensions can overtake each other, so the response with the newest lease version sets the deadline.
- * Futures are completed and cancelled outside of the monitor, because they lead to other leases.
+ * The request for one lock name, and its lease once it is granted. A lease that has ended is never revived. Renewals and extensions can
+ * overtake each other, so the response with the newest lease version sets the deadline. Futures are completed and canceled outside of the
+ * monitor, because their callbacks lock other leases.
  *
  * <p>The monitor guards the renewals. Reading the state and reporting the end take no lock, and callers offload the rest.
  */
 final class Lease {
     private static final Pattern REVOKED = Pattern.compile("revoked by (.*?)(?:: (.*))?; your hold ends");
-    /** Renewals begin together, in so many steps for each TTL: to wake a thread costs more than to send one. */
+    /** Renewal times are rounded to this many steps per TTL, so that they coincide. Waking a thread costs more than sending a renewal. */
     private static final long STEPS = 100;
     private static final long HURRY_MIN = 100;
 
     final String name;
-    /** What names this request in Lock and Unlock. */
+    /** The fields that identify this request in Lock and Unlock. */
     final Map<String, Object> key;
     final LeaseTerms terms;
     /** Completes when the lease has ended, unless it was stopped before. */
     final CompletableFuture<Void> lost = new CompletableFuture<>();
     final CompletableFuture<Guard.Revocation> revoked = new CompletableFuture<>();
-    /** 0 before the grant. */
+    /** The fencing token, or 0 before the grant. */
     volatile long token;
 
     private final RaftLock client;
-    /** The foreign clusters that got an Unlock for this request. */
+    /** The IDs of other clusters that were sent an Unlock for this request. */
     private final Set<String> undone = new ConcurrentSkipListSet<>();
     private final Deadline end = new Deadline(this::expire);
     private final AtomicBoolean isRunning = new AtomicBoolean();
     /** The requested TTL, or the longest confirmed extension. */
     private long ttl;
-    /** Of the newest lease: its version, when it was requested, and how long the servers granted it, without the lock delay. */
+    /** These three fields describe the newest lease: its version, when it was requested, and its length without the lock delay. */
     private long version;
     private long sent;
     private long granted;
-    /** How much of that the client counts. Less than the TTL if another program has renewed with less. */
+    /** The lease length that the client uses. Less than the TTL if another client has renewed the lock with a shorter one. */
     private volatile long length;
     private volatile boolean renews;
     /** Whether the request was given up, or its lease has ended. */
     private volatile boolean isOver;
-    /** Why the servers will not renew the lease. Once it is set, `end` never rises. */
+    /** Why the servers will not renew the lease. Once this is set, `end` can only move earlier. */
     private volatile Loss refusal;
     private Future<?> renewalTimer;
     /** The renewal in flight, or null. */
@@ -134,12 +134,12 @@ final class Lease {
         stopRenewing();
     }
 
-    /** What names this grant in Renew and Annotate. */
+    /** The fields that identify this grant in Renew and Annotate. */
     Map<String, ?> grant() {
         return Map.of("resourceId", name, "clientId", client.owner, "fencingToken", Long.toUnsignedString(token));
     }
 
-    /** Takes the response to an extension. False if the servers did not grant as much as `wanted`. */
+    /** Applies the response to an extension. Returns false if the servers granted less than `wanted`. */
     boolean extended(Call.Answer answer, LeaseTerms wanted) {
         boolean isGranted = answer.json().is("success") && answer.json().number("remainingMs") >= wanted.onServer();
         offloadAndWait(() -> take(answer, isGranted ? wanted.ttl() : 0));
@@ -147,7 +147,7 @@ final class Lease {
     }
 
     Call renewCall() {
-        // Without a TTL: it would be refused if the limit ttl_ms_max was lowered since the grant.
+        // The request has no TTL, which would be rejected if the ttl_ms_max limit has been lowered since the grant.
         return new LeaseCall("Renew", grant()) {
             @Override
             String authToken(Credentials credentials) {
@@ -161,7 +161,7 @@ final class Lease {
         };
     }
 
-    /** Frees the lock, or keeps it closed for `keep`. Before the grant it gives up the request. */
+    /** Releases the lock, or marks it done if `keep` is not 0. Before the grant, cancels the request. */
     CompletableFuture<Call.Answer> unlock(long keep, long deadline) {
         stop();
         var fields = new HashMap<>(key);
@@ -170,19 +170,20 @@ final class Lease {
         return client.finishBeforeClose(new LeaseCall("Unlock", fields).start(deadline));
     }
 
-    /** Takes a grant. False if the client has changed to a cluster to which an Unlock is on its way: that would end it. */
+    /** Records a grant. Returns false if it comes from a cluster to which `undoAt` has sent an Unlock, which would release it. */
     boolean accept(Call.Answer grant) {
         token = grant.json().number("fencingToken");
         return !undone.contains(grant.clusterId());
     }
 
     void undoAt(Server foreign, String clusterId) {
-        undone.add(clusterId); // Before the token is read, and `accept` does the reverse. So at least one of them sees the other.
+        // This writes `undone` and then reads `token`, and `accept` does the reverse, so at least one of them sees the other's write.
+        undone.add(clusterId);
         if (token != 0) return; // Another attempt was granted, perhaps by that very cluster.
         client.finishBeforeClose(new Call(client.cluster, "Unlock", key).startAt(foreign));
     }
 
-    /** Releases a grant that nobody will use. While the request is in use, a late grant is a duplicate of the one that counts. */
+    /** Releases a grant that arrived too late to be used. While the request is still active, a late grant is only a duplicate. */
     void undoLateGrant(Server server, long lateToken) {
         if (!isOver || lateToken == token) return;
         var fields = new HashMap<>(key);
@@ -212,7 +213,7 @@ final class Lease {
 
     private void expire() {
         if (!isRunning.get() || !hasExpired()) return;
-        lost.complete(null); // First, because it interrupts the holder.
+        lost.complete(null); // This comes first, because it interrupts the holder.
         stop();
     }
 
@@ -222,7 +223,7 @@ final class Lease {
             if (!isLive() || !renews || refusal != null || renewal != null) return;
             renewal = call.result;
         }
-        call.start(Background.NEVER).thenAccept(answer -> { // `stopRenewing` ends it.
+        call.start(Background.NEVER).thenAccept(answer -> { // `stopRenewing` cancels the call.
             synchronized (this) {
                 renewal = null;
             }
@@ -230,7 +231,7 @@ final class Lease {
         });
     }
 
-    /** Takes the response to any Renew call. `confirmedTtl` is 0 unless the response confirms an extension. */
+    /** Applies the response to any Renew call. `confirmedTtl` is 0 unless the response confirms an extension. */
     private void take(Call.Answer answer, long confirmedTtl) {
         var json = answer.json();
         long remaining = json.number("remainingMs");
@@ -247,7 +248,7 @@ final class Lease {
         if (remaining > 0) revoked.complete(revocation(json));
     }
 
-    /** An overtaken extension still raises the TTL: the newer lease has it too. */
+    /** Applies a successful renewal. An extension raises the TTL even if a newer response overtook it, because that lease includes it. */
     private void renewed(Call.Answer answer, long confirmedTtl) {
         ttl = Math.max(ttl, confirmedTtl);
         long answered = answer.json().number("leaseVersion");
@@ -266,7 +267,7 @@ final class Lease {
         return Math.max(0, remaining - terms.delay());
     }
 
-    /** Older servers say it only in words. */
+    /** Parses a revocation. Older servers report the revoker and the reason only in the message text. */
     private static Guard.Revocation revocation(Json answer) {
         var words = REVOKED.matcher(answer.text("message"));
         return answer.text("revokedBy").isEmpty() && words.find()
@@ -274,12 +275,12 @@ final class Lease {
             : new Guard.Revocation(answer.text("revokedBy"), answer.text("revokedReason"));
     }
 
-    /** A tenth less: a time service may slow this machine's clock down by 8 %. */
+    /** The part of a lease that a holder may rely on. It is 10% shorter, because NTP slewing can slow this machine's clock by 8%. */
     private static long safe(long time) {
         return time - time / 10;
     }
 
-    /** Leaves a frozen server early enough to ask the others within the lease. */
+    /** A Renew or Unlock call. Its timeouts are short enough to give up on a frozen server and try the others within the lease. */
     private class LeaseCall extends Call {
         private final boolean isRenewal;
 

@@ -1,6 +1,6 @@
 package raftlock;
 
-/** The lock delay exists only in the client, which asks the servers for `ttl` plus `delay` but relies only on `ttl`. */
+/** The settings of a lease. The client implements the lock delay: it asks the servers for `ttl` plus `delay`, but relies only on `ttl`. */
 record LeaseTerms(long ttl, long delay, boolean renews) {
     LeaseTerms {
         if (ttl + delay > Durations.TTL_MAX.toMillis()) {

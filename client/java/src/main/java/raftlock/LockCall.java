@@ -5,18 +5,18 @@ import java.util.Map;
 import java.util.regex.Pattern;
 
 /**
- * A try, or a whole wait as a series of long polls. Without polls, a long wait looks like a frozen server.
+ * A Lock request. A wait is sent as a series of long polls, because one long call would look like a frozen server.
  *
- * <p>Closing the attempt that reached the leader last gives up the waiter's place, and the client cannot know which one that is.
- * So overdue attempts stay open through all polls, until they are answered or the wait is over.
+ * <p>Closing the attempt that reached the leader last gives up the queue position, and the client cannot know which one that is. So
+ * overdue attempts stay open through all polls, until they get a response or the wait ends.
  */
 final class LockCall extends Call {
-    /** How long a server that refused answerMs is asked without it. It may be updated meanwhile. */
+    /** How long to avoid long polling after a server has rejected answerMs. The server may be upgraded meanwhile. */
     private static final long REFUSAL_MEMORY = 60_000;
     private static final long PART = 3_000;
-    /** Bounds an attempt at a server that never comes back. No server keeps a call for longer. */
+    /** How long an overdue attempt stays open if its server never recovers. No server keeps a call open for longer. */
     private static final long WAIT_LINGER = 600_000;
-    /** The refusal of a wait that is too long. With a limit of 0, nobody can wait. */
+    /** Matches the error for a wait that is too long. It does not match a limit of 0, which forbids waiting. */
     private static final Pattern TOO_LONG = Pattern.compile("wait_ms.* at most ([1-9]\\d{0,5}) ");
 
     final Lease lease;
@@ -27,7 +27,7 @@ final class LockCall extends Call {
     private final long waitEnd;
     private volatile boolean isQueued;
 
-    /** `waitEnd` is 0 for a call that only tries. */
+    /** `waitEnd` is 0 for a call that does not wait. */
     LockCall(Cluster cluster, Lease lease, Map<String, Object> terms, ScheduledRun scheduled, long waitEnd) {
         super(cluster, "Lock", lease.key);
         this.lease = lease;
@@ -43,9 +43,9 @@ final class LockCall extends Call {
         fields.put("ttlMs", lease.terms.onServer());
         if (scheduled != null) fields.putAll(scheduled.fields());
         if (waitEnd == 0) return fields;
-        // Never 0: that would leave the place of an earlier part in the queue.
+        // Never send 0, which would leave the waiter from an earlier poll in the queue.
         fields.put("waitMs", Math.max(1, Math.min(waitEnd - Background.now(), server.waitMax)));
-        // The next part must come before the wait ends.
+        // The next poll must arrive before the wait expires.
         if (Background.now() >= server.refusesPartsUntil) fields.put("answerMs", Math.min(PART, server.waitMax / 2));
         return fields;
     }
@@ -55,7 +55,7 @@ final class LockCall extends Call {
         return waitEnd == 0 ? server.calls : server.waits;
     }
 
-    /** One operation cannot be cancelled alone, so a batched wait must be a long poll. */
+    /** An operation in a Batch cannot be canceled on its own, so a wait is batched only if it uses long polling. */
     @Override
     Batcher batcher(Server server, Map<String, ?> request) {
         if (waitEnd == 0) return server.batchedTries;

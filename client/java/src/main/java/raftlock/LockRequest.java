@@ -36,7 +36,7 @@ public final class LockRequest {
         void run(Guard guard) throws E, InterruptedException;
     }
 
-    /** As many as the other clients take. */
+    /** The maximum number of lock names in one request, as in the other RaftLock clients. */
     private static final int NAMES_MAX = 64;
 
     private final RaftLock client;
@@ -292,7 +292,7 @@ public final class LockRequest {
                 guard.resign();
                 return;
             } catch (LockLostException lost) {
-                if (!guard.wasLost()) throw lost; // It is of another lock, which the work took.
+                if (!guard.wasLost()) throw lost; // The work lost some other lock that it had acquired.
                 client.events.warn(lost.getMessage() + "; waiting to regain leadership");
             }
         }

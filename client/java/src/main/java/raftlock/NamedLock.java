@@ -95,7 +95,7 @@ public final class NamedLock implements Lock {
 
     private boolean enter(long wait) throws InterruptedException {
         var entry = entries.get(key());
-        if (entry != null) checkReentry(entry.guard); // First, because the interrupt may be the signal of this loss.
+        if (entry != null) checkReentry(entry.guard); // This comes first, because a pending interrupt may signal this loss.
         if (Thread.interrupted()) throw new InterruptedException();
         try {
             var guard = entry != null ? entry.guard : request.waitAtMost(Duration.ofMillis(wait)).acquire();
@@ -106,7 +106,10 @@ public final class NamedLock implements Lock {
         }
     }
 
-    /** After a skipped `unlock`, this error comes long after the loss, from unrelated work on the same pool thread. */
+    /**
+     * Throws if the lock was lost. The message adds advice, because after a missing `unlock`, the error surfaces much later, in unrelated
+     * work on the same pool thread.
+     */
     private static void checkReentry(Guard guard) {
         try {
             guard.check();

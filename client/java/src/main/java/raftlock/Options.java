@@ -9,7 +9,7 @@ import java.util.function.Consumer;
 final class Options {
     /** The fields of the Lock request, except the TTL. */
     final Map<String, Object> fields = new HashMap<>();
-    /** Also in `fields`, unless it was never set. */
+    /** The metadata. If it was set, `fields` contains it too. */
     Map<String, String> metadata = Map.of();
     long ttl = 30_000;
     long delay;

@@ -12,12 +12,12 @@ final class Pool {
     private final Workers workers;
     private final int size;
     /**
-     * At most one task for each call, by the number of the call. So a retry goes before younger calls: at the end of a long queue,
-     * one renewal could miss its turn again and again.
+     * The queued tasks, at most one per call, ordered by call number. A retry therefore runs before newer calls. If it went to the back
+     * of a long queue, one renewal could time out there again and again.
      */
     private final NavigableMap<Long, Runnable> queue = new TreeMap<>();
     private final Set<Runnable> running = new HashSet<>();
-    /** Tasks that still run, but no longer count. At most `size`. */
+    /** Tasks that are still running, but no longer occupy a slot. There are at most `size` of them. */
     private final Set<Runnable> overdue = new HashSet<>();
     private int free;
     private volatile int threads;
@@ -43,7 +43,7 @@ final class Pool {
         return threads;
     }
 
-    /** False if the task has begun. */
+    /** Removes a queued task. Returns false if it has already started. */
     synchronized boolean withdraw(long call, Runnable task) {
         return queue.remove(call, task);
     }

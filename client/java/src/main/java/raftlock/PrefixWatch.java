@@ -25,9 +25,9 @@ public final class PrefixWatch implements AutoCloseable {
 
     private final String prefix;
     private final Subscription subscription;
-    /** What the reader was last told, except for free locks. */
+    /** The last state returned to the reader for each lock that is not free. */
     private final Map<String, LockState> reported = new HashMap<>();
-    /** The states that differ from that, the oldest first. */
+    /** The states that differ from `reported`, oldest first. */
     private final Map<String, LockState> unread = new LinkedHashMap<>();
     /** Known locks that the current stream has not listed yet. */
     private final Set<String> unlisted = new HashSet<>();

@@ -46,7 +46,7 @@ public final class RaftLock implements LockClient, AutoCloseable {
     final Map<String, Guard> exclusiveGuards = new ConcurrentSkipListMap<>();
 
     private final Options defaults;
-    /** Waits, watches and guards. */
+    /** The callbacks with which `close` notifies waits, watches and guards. */
     private final Registry<Runnable> listeners = new Registry<>();
     private final Registry<CompletableFuture<?>> unfinished = new Registry<>();
     private final AtomicBoolean isClosed = new AtomicBoolean();
@@ -165,7 +165,10 @@ public final class RaftLock implements LockClient, AutoCloseable {
         if (isClosed()) throw RaftLockException.closed();
     }
 
-    /** Returns the key for `forget`. Throws if the client is closed, unless `close` has taken the listener and so runs it. */
+    /**
+     * Registers a listener for `close`, and returns the key for `forget`. Throws if the client is closed, unless a concurrent `close` has
+     * already picked up the listener and will run it.
+     */
     long tellAtClose(Runnable listener) {
         long key = listeners.add(listener);
         if (isClosed() && listeners.remove(key) != null) throw RaftLockException.closed();
@@ -182,7 +185,7 @@ public final class RaftLock implements LockClient, AutoCloseable {
         return work;
     }
 
-    /** An interrupt or the close of the client cancels the call. */
+    /** Waits for a call. An interrupt, or closing the client, cancels it. */
     <T> T await(CompletableFuture<T> call) throws InterruptedException {
         Runnable cancel = () -> call.cancel(false);
         long listener = 0;
@@ -392,7 +395,7 @@ public final class RaftLock implements LockClient, AutoCloseable {
                 throw RaftLockException.invalid("an auth token requires TLS for non-loopback endpoints; set a certificate directory");
             }
             Connection.initializeJdk();
-            UUID.randomUUID(); // For the same reason: the first call opens files.
+            UUID.randomUUID(); // Also initialized early, because its first use needs a file descriptor.
             var credentials = new Credentials(tls.open(), token, tokenFile);
             var cluster = new Cluster(servers, credentials, resolver, connectTimeout, new Events(hook));
             return new RaftLock(cluster, owner != null ? owner : hostName() + ":" + ProcessHandle.current().pid(), defaults.copy());
@@ -409,7 +412,7 @@ public final class RaftLock implements LockClient, AutoCloseable {
 
         private static String hostName() {
             try {
-                // The JDK's way asks DNS, which may take long or not know this host.
+                // Prefer /proc, because the JDK uses DNS, which may be slow or may not know this host.
                 var ofLinux = Path.of("/proc/sys/kernel/hostname");
                 return Files.isReadable(ofLinux) ? Credentials.read(ofLinux).strip() : InetAddress.getLocalHost().getHostName();
             } catch (UnknownHostException unknown) {

@@ -121,7 +121,7 @@ public final class RaftLockStub implements LockClient {
         return granted.stream().filter(lease -> lease.name.equals(name)).toList();
     }
 
-    /** Every other call succeeds. A lease never counts more than its TTL, whatever the response says. */
+    /** Every call succeeds, except Lock for a denied name. Renewals return the longest lease, which the client caps at its TTL. */
     private Json respond(Call call) {
         if (!(call instanceof LockCall lock)) return new Json(Map.of("success", "true", "remainingMs", "" + Durations.TTL_MAX.toMillis()));
         if (denied.contains(lock.lease.name)) return new Json(Map.of("holder", "stub", "message", "denied by RaftLockStub"));

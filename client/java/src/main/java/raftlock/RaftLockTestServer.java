@@ -26,10 +26,10 @@ public final class RaftLockTestServer implements AutoCloseable {
     private static final Duration START_LIMIT = Duration.ofSeconds(60);
     private static final Pattern LISTEN = Pattern.compile("\"listen\":\"([^\"]+)\"");
 
-    /** What this package's own tests change. */
+    /** Settings that only this package's own tests change. */
     static final class Settings {
         String program = System.getenv().getOrDefault("RAFTLOCK_PROGRAM", "");
-        /** The server listens on the first that this host has. */
+        /** The server listens on the first of these addresses that this host has. */
         List<String> loopbacks = List.of("127.0.0.1", "[::1]");
         /** The certificate directories of the server, and of the client that waits for it. Null without TLS. */
         Path serverTls;
@@ -84,7 +84,7 @@ public final class RaftLockTestServer implements AutoCloseable {
         try {
             Runtime.getRuntime().removeShutdownHook(atExit);
         } catch (IllegalStateException exiting) {
-            // The hook finds nothing left to do.
+            // The JVM is already exiting, and the hook will find nothing left to do.
         }
     }
 
@@ -111,7 +111,7 @@ public final class RaftLockTestServer implements AutoCloseable {
         var command = new ProcessBuilder(program, "serve", "--data-dir", directory.resolve("data").toString(), "--allow-volatile-data",
             "--ballast", "0", "--log-format", "json", "--listen", anyPort, "--peer-listen", anyPort, "--http-listen", anyPort);
         if (settings.serverTls != null) command.command().addAll(List.of("--tls", settings.serverTls.toString()));
-        // These could make the server join a real cluster, or require TLS.
+        // These variables could make the server join a real cluster, or require TLS.
         command.environment().keySet().removeIf(name -> name.matches("RAFTLOCK_.*|NODE_ID|CLUSTER_NODES"));
         try {
             return command.redirectErrorStream(true).start();

@@ -17,7 +17,7 @@ final class Registry<T> {
         return key;
     }
 
-    /** Null if it was removed before. */
+    /** Returns the removed member, or null if it was already removed. */
     T remove(long key) {
         return members.remove(key);
     }

@@ -8,16 +8,21 @@ import java.util.concurrent.ConcurrentSkipListMap;
 import java.util.concurrent.Semaphore;
 import java.util.function.Supplier;
 
-/** The Unlock calls of one client that no thread waits for. Each is answered or given up within Call.PATIENCE. */
+/** A client's background releases: Unlock calls that no thread waits for. Each completes or times out within Call.PATIENCE. */
 final class Releases {
-    /** Four full Batch calls. More pile up only when the cluster cannot keep pace, and then callers should slow down. */
+    /**
+     * The limit on pending releases: four full Batch calls. More pile up only if the cluster cannot keep up, so callers should slow down.
+     */
     static final int PENDING_MAX = 1_024;
 
     private final Semaphore room = new Semaphore(PENDING_MAX, true);
-    /** By lock name: completes when all releases of that name are over. A shared lock can have several. The map takes no monitor. */
+    /**
+     * For each lock name, a future that completes when all its releases have finished. A shared lock can have several. The map takes no
+     * monitor.
+     */
     private final ConcurrentMap<String, CompletableFuture<Void>> pending = new ConcurrentSkipListMap<>();
 
-    /** Blocks only at the bound. The future never fails: a lock that cannot be released expires. */
+    /** Starts a release, and blocks only at PENDING_MAX. The future never fails, because a lock that cannot be released expires. */
     CompletableFuture<Void> start(String name, Supplier<CompletableFuture<?>> unlock) {
         room.acquireUninterruptibly();
         var ended = new CompletableFuture<Void>();
@@ -30,7 +35,7 @@ final class Releases {
         return ended;
     }
 
-    /** Completes when the releases of these names that are pending now are over. Cancelling it affects none of them. */
+    /** Completes when the currently pending releases of these locks have finished. Canceling the future does not affect them. */
     CompletableFuture<Void> of(List<String> names) {
         return CompletableFuture.allOf(names.stream().map(pending::get).filter(Objects::nonNull).toArray(CompletableFuture<?>[]::new));
     }

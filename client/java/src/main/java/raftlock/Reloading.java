@@ -16,12 +16,12 @@ final class Reloading<T> implements Supplier<T> {
     private final long interval;
     private volatile T value;
     private long lastRead = Background.now();
-    /** Completes when the last read is over or overdue. */
+    /** Completes when the latest read has finished or timed out. */
     private CompletableFuture<Void> settled = CompletableFuture.completedFuture(null);
     private boolean isReading;
     private String warning = "";
 
-    /** `reader` takes the previous value. It is null in the first call, which happens here and may throw. */
+    /** `reader` receives the previous value. The constructor makes the first call, with null, and propagates any exception. */
     Reloading(UnaryOperator<T> reader, long interval) {
         this.reader = reader;
         this.interval = interval;
@@ -72,7 +72,7 @@ final class Reloading<T> implements Supplier<T> {
         return read;
     }
 
-    /** Whether there is a problem that was not just logged. */
+    /** Ends a read. Returns whether `problem` should be logged, because it differs from the last one. */
     private synchronized boolean endRead(String problem) {
         isReading = false;
         if (problem == null || problem.equals(warning)) return false;

@@ -1,12 +1,12 @@
 package raftlock;
 
-/** The body of an HTTP response, or one line of a stream. `cluster` is empty if the server named none. */
+/** The body of an HTTP response, or one line of a stream. `cluster` is the server's cluster ID, or empty if it sent none. */
 record Response(int status, String cluster, String text) {
     boolean isOk() {
         return status == 200;
     }
 
-    /** Throws the error that the response carries. */
+    /** Returns the parsed body, or throws the error that the response carries. */
     Json json() throws Failure {
         var json = body();
         var error = isOk() ? json.get("error") : json;
@@ -34,7 +34,7 @@ record Response(int status, String cluster, String text) {
         return json;
     }
 
-    /** A server that has joined no cluster yet can still reject the operations of a Batch call. */
+    /** Such a line is valid without a cluster ID, because a server that has not joined a cluster can still reject Batch operations. */
     private static boolean hasOnlyErrors(Json line) {
         var results = line.get("results").items();
         return !results.isEmpty() && results.stream().allMatch(result -> result.get("error").value() != null);

@@ -10,9 +10,9 @@ import java.util.function.Consumer;
 
 /** Parses one HTTP/1.1 response (RFC 9112), as a server or a proxy sends it. */
 final class ResponseReader {
-    /** A server's largest message has 384 KiB, and JSON takes at most six bytes for one. */
+    /** A server's largest message is 384 KiB, which JSON escaping can inflate sixfold. */
     private static final int MESSAGE_BYTES_MAX = 4 << 20;
-    /** For the headers, and for the framing of each chunk. Servers send a few hundred bytes, and proxies add some. */
+    /** The size limit for the headers, and for the framing of each chunk. Servers send a few hundred bytes, and proxies add some. */
     private static final int HEAD_BYTES_MAX = 64 << 10;
     /** The first byte of a TLS alert. */
     private static final int TLS_ALERT = 0x15;
@@ -32,7 +32,7 @@ final class ResponseReader {
         this.input = input;
     }
 
-    /** With `lines`, the body of a successful response goes there, line by line. */
+    /** Reads the response. If `lines` is not null, it receives the body of a successful response line by line. */
     Response read(Consumer<Response> lines) throws IOException {
         do {
             readStatus();
@@ -50,7 +50,7 @@ final class ResponseReader {
     }
 
     private void readStatus() throws IOException {
-        // Other protocols may never send the end of a line.
+        // Check the first byte before reading a line, because another protocol may never send a newline.
         input.mark(1);
         int first = input.read();
         input.reset();

@@ -5,14 +5,14 @@ import java.util.Map;
 
 /** One call of `every`: the schedule that it sends, and the retention period with which it finishes. */
 final class ScheduledRun {
-    /** How servers running 0.1.0 or early 0.1.1 reject the field. */
+    /** The error with which servers running 0.1.0 or early 0.1.1 reject the `schedule` field. */
     private static final String UNKNOWN_FIELD = "unrecognized field name 'schedule'";
 
     private final long period;
-    /** 0 for the default. */
+    /** The minimum gap between runs, or 0 for the default. */
     private final long minGap;
     private final long began = Background.now();
-    /** A server has rejected the field. The next call of `every` tries again. */
+    /** Whether a server has rejected the `schedule` field. The next call of `every` sends it again. */
     private volatile boolean isUnsupported;
     private Duration sinceLastRun = Duration.ZERO;
     private String lastOwner = "";
@@ -35,7 +35,7 @@ final class ScheduledRun {
         return true;
     }
 
-    /** Takes the response that says that the job is not due. */
+    /** Records a response which says that the job is not due. */
     void skipped(Json response) {
         sinceLastRun = Duration.ofMillis(response.number("lastRunMs"));
         lastOwner = response.text("holder");
@@ -45,7 +45,7 @@ final class ScheduledRun {
         return sinceLastRun;
     }
 
-    /** Whether a period may be missed. Within half a period, the last run was the same one on another host. */
+    /** Whether a skip may have missed a period. A last run within half a period is expected: another host ran the job for this period. */
     boolean isUnexpectedSkip() {
         return sinceLastRun.toMillis() > period / 2;
     }
@@ -55,7 +55,7 @@ final class ScheduledRun {
             + " ago, which is over half a period; if runs start late, lower minGap";
     }
 
-    /** The retention period for a run that finishes now. It is all that older servers and clients go by. */
+    /** The retention period for a run that finishes now. Older servers and clients, which do not support schedules, rely on it alone. */
     long keep() {
         long rest = (minGap != 0 ? minGap : period * 5 / 6) - (Background.now() - began);
         return Math.max(rest, Math.max(period / 12, 1_000));

@@ -7,11 +7,11 @@ import java.util.concurrent.atomic.AtomicInteger;
 
 /** Runs the application's callbacks in order, on a thread that is borrowed only while there are any. Adding one takes no lock. */
 final class SerialQueue {
-    /** Several seconds of events at full speed, in a few megabytes. */
+    /** The queue's capacity: several seconds of events at full speed, which take a few megabytes. */
     static final int TASKS_MAX = 65_536;
 
     private final Queue<Runnable> tasks = new ConcurrentLinkedQueue<>();
-    /** The queued tasks and the running one. Whoever raises it from 0 starts the thread. */
+    /** The number of queued and running tasks. The caller that increments it from 0 starts the thread. */
     private final AtomicInteger unfinished = new AtomicInteger();
     private volatile Thread runner;
 

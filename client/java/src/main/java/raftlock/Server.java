@@ -6,15 +6,15 @@ import java.security.GeneralSecurityException;
 import java.util.List;
 import java.util.function.Consumer;
 
-/** One address of an endpoint. Waits cannot starve other calls, and nothing can starve Renew and Unlock. */
+/** One server address. It has separate pools, so that waits cannot starve other calls, and nothing can starve Renew and Unlock. */
 final class Server {
-    /** Enough for 1,000 renewals a second at 60 ms each. */
+    /** The number of concurrent calls per pool: enough for 1,000 renewals per second at 60 ms each. */
     static final int CALLS_MAX = 64;
-    /** Each wait has a connection. A server takes only so many from one address, and renewals need some. */
+    /** Each waiting call needs a connection. Servers limit the connections per client address, and renewals need some of them. */
     private static final int WAITS_MAX = 1_024;
 
     final Endpoint endpoint;
-    /** Null: it stands for an endpoint that was not looked up yet. */
+    /** Null in the placeholder for an endpoint that has not been resolved yet. */
     final InetAddress address;
     final Pool leases = new Pool(Background.LEASES, CALLS_MAX);
     final Pool calls = new Pool(Background.THREADS, CALLS_MAX);
@@ -25,15 +25,15 @@ final class Server {
     final Batcher batchedWaits;
     final Batcher batchedUnlocks;
     final Batcher batchedRenewals;
-    /** Until then it gets only unary calls. */
+    /** Until this time, the server gets only unary calls. */
     volatile long refusesBatchesUntil;
-    /** Until then it is asked without answerMs. */
+    /** Until this time, requests to the server do not use long polling (answerMs). */
     volatile long refusesPartsUntil;
-    /** The longest wait that it takes: the cluster's limit wait_ms_max, which can be lowered. */
+    /** The longest wait that the server accepts: the cluster's wait_ms_max limit, which an operator can lower. */
     volatile long waitMax = 600_000;
-    /** Whether it has executed a request since its last failure was reported. */
+    /** Whether the server has executed a request since its last failure was reported. */
     volatile boolean isInUse;
-    /** The cluster that it named last. Empty if it was silent, null if it was not asked. The cluster's monitor guards it. */
+    /** The cluster ID that the server last reported. Empty if it did not respond, and null if untried. Guarded by the cluster's monitor. */
     String named;
     volatile String failure;
 
@@ -51,7 +51,7 @@ final class Server {
         failure = address == null ? "DNS lookup has not finished" : "no response yet";
     }
 
-    /** An idle connection, or a new one. `dialling` gets a new one before it is opened, to observe its silence. */
+    /** Returns an idle connection, or opens one. `dialling` receives a new connection before it opens, so that the caller can time it. */
     Connection connect(Connections idle, Consumer<Connection> dialling) throws IOException, GeneralSecurityException {
         var tls = cluster.credentials.tls();
         var connection = idle.take(tls);

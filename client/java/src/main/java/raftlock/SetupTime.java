@@ -4,10 +4,10 @@ import java.util.function.LongSupplier;
 
 /**
  * The time that a new client spends on its own work before it first reaches a server: DNS lookups, class loading, TLS computations.
- * That is not a server's silence, so it does not count against a call's patience.
+ * No server is at fault for that time, so it does not count against a call's connect timeout.
  */
 final class SetupTime {
-    /** The most that one call is prolonged. A resolver with three dead name servers gives up after about that long. */
+    /** The maximum extension of one call's deadline. A resolver with three dead name servers gives up after about this long. */
     private static final long ALLOWANCE_MAX = 30_000;
 
     private record Clock(int threads, long since, long before, boolean isOver) {
@@ -38,7 +38,7 @@ final class SetupTime {
         clock = new Clock(0, 0, clock.total(), true);
     }
 
-    /** The deadline of a call that begins now and waits for no lock. It moves while the clock runs. */
+    /** The deadline for a call that starts now and does not wait for a lock. It is extended while the setup clock runs. */
     LongSupplier patience() {
         long end = Background.now() + connectTimeout;
         long before = clock.total();

@@ -7,14 +7,14 @@ import java.util.function.Supplier;
 import raftlock.RaftLockException.Kind;
 
 /**
- * What {@link Watch} and {@link PrefixWatch} share: the current call, the blocked readers, and the end. Its monitor guards their state.
- * Readers take the monitor, so the timer's thread must not.
+ * The state that {@link Watch} and {@link PrefixWatch} have in common: the current call, the blocked readers, and the error that ended
+ * the watch. This object's monitor also guards the watch's own state. Readers take the monitor, so the timer's thread must not.
  */
 final class Subscription {
-    /** A server sends a line every 5 seconds. */
+    /** How long a watch may be silent before it reconnects. A server sends a line every 5 seconds. */
     private static final long SILENCE_MAX = 12_000;
 
-    /** A Watch call, which reconnects by itself and can only fail. */
+    /** A Watch call. It reconnects automatically, so its result completes only with an error. */
     abstract static class Lines extends Call {
         Lines(Cluster cluster, Map<String, String> request) {
             super(cluster, "Watch", request);
@@ -59,7 +59,7 @@ final class Subscription {
         throw new RaftLockException(end.kind(), end.getMessage(), end.getCause());
     }
 
-    /** Changes what readers can take. */
+    /** Runs `change` under the monitor, and wakes the readers. */
     synchronized void update(Runnable change) {
         change.run();
         notifyAll();

@@ -9,8 +9,8 @@ import java.util.concurrent.atomic.AtomicLong;
 import java.util.concurrent.locks.LockSupport;
 
 /**
- * One thread that runs tasks at their time, and those of the same time in order. Unlike ScheduledThreadPoolExecutor, it shares no lock
- * with the threads that schedule and cancel tasks.
+ * A single-threaded scheduler. Tasks that are due at the same time run in submission order. Unlike ScheduledThreadPoolExecutor, it shares
+ * no lock with the threads that schedule and cancel tasks.
  */
 final class Timers {
     private record Key(long time, long number) implements Comparable<Key> {
@@ -26,7 +26,7 @@ final class Timers {
     private volatile Thread thread;
     /** The thread must be unparked for a task that is due before this. */
     private volatile long wakesAt = Long.MIN_VALUE;
-    /** The monitor of {@link Background} guards it. */
+    /** Guarded by the monitor of {@link Background}. */
     private boolean isRunning;
 
     Timers(String name) {
@@ -67,7 +67,7 @@ final class Timers {
     }
 
     private void sleep() {
-        wakesAt = Long.MAX_VALUE; // First, so that a task that the next line misses unparks this thread.
+        wakesAt = Long.MAX_VALUE; // Set first, so that any task added after the next line unparks this thread.
         var first = tasks.firstEntry();
         long now = Background.now();
         long until = Math.min(now + Background.IDLE_MAX, first == null ? Background.NEVER : first.getKey().time);

@@ -37,22 +37,25 @@ import javax.net.ssl.TrustManagerFactory;
 import javax.net.ssl.X509TrustManager;
 import raftlock.RaftLockException.Kind;
 
-/** The certificates of a client at one moment, in the form that the JDK wants. They come from PEM text or the application's context. */
+/** A snapshot of a client's certificates, as JDK objects. They come from PEM text or from the application's SSLContext. */
 final class Tls {
     private static final Pattern PEM = Pattern.compile("-----BEGIN ([A-Z0-9 ]+)-----([^-]*)-----END \\1-----");
     /** The kind of a subject alternative name (RFC 5280, 4.2.1.6). */
     private static final Integer DNS_NAME = 2;
 
     private final Map<String, String> files;
-    /** Exactly one of these two is null. */
+    /** Exactly one of `authorities` and `given` is null. */
     private final X509TrustManager authorities;
     private final SSLContext given;
     private final List<CRL> revoked = new ArrayList<>();
-    /** A context remembers sessions, which shorten later handshakes. */
+    /** The contexts are cached, because they keep TLS sessions, which speed up later handshakes. */
     private final Map<Endpoint, SSLContext> contexts = new IdentityHashMap<>();
     private KeyManager[] identity = {};
 
-    /** Returns `before`, which may be null, if nothing has changed. A file that it had must still be there. */
+    /**
+     * Reads a certificate directory. Returns `before` (which may be null) if nothing has changed. Every file in `before` must still
+     * exist.
+     */
     static Tls read(Path folder, Tls before) {
         var files = new HashMap<String, String>();
         for (var name : List.of("ca.crt", "tls.crt", "tls.key", "crl.pem")) {
@@ -75,7 +78,7 @@ final class Tls {
         authorities = null;
     }
 
-    /** `source` names a file in an error. */
+    /** `source` maps a file name to its description in error messages. */
     private Tls(Map<String, String> files, UnaryOperator<String> source) {
         this.files = files;
         given = null;
@@ -101,7 +104,7 @@ final class Tls {
         }
     }
 
-    /** Secures a connected socket. Accepts only this endpoint, at whichever of its addresses. */
+    /** Runs the TLS handshake on a connected socket. The certificate must match the endpoint's host, whichever address was dialed. */
     Socket handshake(Socket socket, Endpoint endpoint) throws GeneralSecurityException, IOException {
         var name = endpoint.isAddress() ? null : endpoint.host().replaceFirst("\\.$", "");
         var address = socket.getInetAddress().getHostAddress();
@@ -124,7 +127,7 @@ final class Tls {
         return context;
     }
 
-    /** The JDK checks the host too. But for a DNS name it would also take the common name, or the address that DNS gave. */
+    /** Requires a matching DNS subject alternative name. The JDK's own check would also accept the common name, or the resolved address. */
     private static void checkName(X509Certificate certificate, String name) throws CertificateException {
         var names = certificate.getSubjectAlternativeNames();
         if (name != null && (names == null || names.stream().noneMatch(entry -> fits(entry, name)))) {
@@ -144,7 +147,7 @@ final class Tls {
     }
 
     private static KeyStore emptyStore() throws GeneralSecurityException, IOException {
-        var store = KeyStore.getInstance("JKS"); // It stays in memory. PKCS12 would take long to encrypt it.
+        var store = KeyStore.getInstance("JKS"); // The store stays in memory, and PKCS12 encryption would be slow.
         store.load(null, null);
         return store;
     }
@@ -179,7 +182,10 @@ final class Tls {
         return key;
     }
 
-    /** The JDK reads no "RSA PRIVATE KEY" or "EC PRIVATE KEY". PKCS #8 is the same after a version and the algorithm of the public key. */
+    /**
+     * Converts an "RSA PRIVATE KEY" or "EC PRIVATE KEY", which the JDK cannot read, to PKCS #8. That wraps the same bytes with a version
+     * and the algorithm identifier, which is copied from the public key.
+     */
     private static byte[] pkcs8(byte[] key, byte[] publicKey) {
         int start = 2 + (publicKey[1] < 0 ? publicKey[1] & 0x7f : 0);
         var algorithm = Arrays.copyOfRange(publicKey, start, start + 2 + publicKey[start + 1]);

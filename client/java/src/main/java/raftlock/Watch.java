@@ -7,9 +7,9 @@ import java.util.Queue;
 /** Reports changes to one lock until closed. The watch fails over between servers automatically. */
 public final class Watch implements AutoCloseable {
     private static final long POLL_INTERVAL = 1_000;
-    /** After so many, the server may be one that can watch. */
+    /** A server without Watch is polled instead. After this many polls Watch is tried again, in case the server was upgraded. */
     private static final int POLLS_MAX = 60;
-    /** A reader who is further behind misses the oldest states. */
+    /** The number of unread states to buffer. A reader that falls further behind misses the oldest ones. */
     private static final int STATES_MAX = 64;
 
     private final RaftLock client;
@@ -72,7 +72,7 @@ public final class Watch implements AutoCloseable {
     }
 
     private void takeLine(Json line, String clusterId) {
-        // The next server may be behind the last one.
+        // After a failover, the new server may lag behind the previous one.
         if (cluster.equals(clusterId) && line.number("revision") < revision) return;
         for (var lock : line.get("locks").items()) {
             cluster = clusterId;

@@ -13,18 +13,18 @@ import java.util.concurrent.locks.LockSupport;
  * A cached thread pool that takes no lock and survives the JVM's thread limit.
  *
  * <ul>
- * <li>While tasks are queued, some thread is on its way to the queue. That thread summons the next one before it runs its task.
+ * <li>While tasks are queued, some thread is about to poll the queue. It wakes or starts the next thread before it runs its task.
  * <li>If no thread can be started, tasks stay queued for the existing threads, of which one is reserved. So `execute` never throws,
  *     and its callers need no rollback. They bound their own tasks.
  * </ul>
  */
 final class Workers implements Executor {
-    /** After a failed start. Short against a call's timeout, and long enough that the JVM's warnings do not flood its log. */
+    /** The pause after a thread fails to start: short compared to a call's timeout, but long enough not to flood the JVM's log. */
     private static final long RETRY_PAUSE = 250;
 
     private final String name;
     private final Queue<Runnable> tasks = new ConcurrentLinkedQueue<>();
-    /** The most recently used first, so that surplus threads time out. */
+    /** The idle threads, most recently used first, so that surplus threads time out. */
     private final Deque<Thread> idle = new ConcurrentLinkedDeque<>();
     private final AtomicInteger threads = new AtomicInteger();
     /** A thread is starting, or the timer will retry. */
@@ -85,7 +85,7 @@ final class Workers implements Executor {
         } catch (Throwable error) {
             report(error);
         }
-        Thread.interrupted(); // It was meant for that task.
+        Thread.interrupted(); // Clears any interrupt that was meant for the finished task.
     }
 
     private static void report(Throwable error) {
@@ -96,7 +96,7 @@ final class Workers implements Executor {
         }
     }
 
-    /** False after IDLE_MAX without a task. */
+    /** Parks until a task may be available. Returns false after IDLE_MAX without one. */
     private boolean awaitTask() {
         long end = Background.now() + Background.IDLE_MAX;
         idle.push(Thread.currentThread());

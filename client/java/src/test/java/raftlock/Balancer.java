@@ -11,7 +11,7 @@ import java.util.concurrent.atomic.AtomicInteger;
 
 /** A TCP load balancer: a connection stays with the server that was the target when it was accepted. */
 final class Balancer {
-    /** Null: new connections are accepted and closed, as by HAProxy without a healthy server. */
+    /** The server for new connections. If null, they are accepted and closed, as HAProxy does without a healthy server. */
     volatile FakeServer target;
     final AtomicInteger accepted = new AtomicInteger();
     /** The clients' connections. */

@@ -157,7 +157,7 @@ final class BatchChecks {
         return together(client, waitEnd, List.of(names).stream().map(name -> lease(client, name, 30_000)).toList());
     }
 
-    /** Holding the batcher's monitor puts all of them into one call, in this order. */
+    /** Starts a Lock call for each lease. Holding the batcher's monitor puts all of them into one Batch call, in order. */
     private static List<CompletableFuture<Call.Answer>> together(RaftLock client, long waitEnd, List<Lease> leases) {
         var server = client.cluster.current();
         var calls = leases.stream().map(lease -> new LockCall(client.cluster, lease, Map.of(), null, waitEnd)).toList();

@@ -18,7 +18,7 @@ import java.util.concurrent.Semaphore;
 import java.util.stream.IntStream;
 import raftlock.RaftLockException.Kind;
 
-/** Waits, repeats and watches, with servers that misbehave. */
+/** Waits, retries and watches, with servers that misbehave. */
 final class CallChecks {
     private CallChecks() {}
 
@@ -188,7 +188,7 @@ final class CallChecks {
         other.cluster = "foreign";
         var client = server.clientBefore(other, "Unlock");
         client.lock("a").acquire().close();
-        client.cluster.silenceMin = client.cluster.attemptLimitMin; // The timeout of a probe would replace the error.
+        client.cluster.silenceMin = client.cluster.attemptLimitMin; // Disables probes, whose timeout would replace the expected error.
         server.on("GetLock", (request, count) -> null);
         fails(Kind.UNAVAILABLE, "another cluster", () -> client.get("a"));
     }
@@ -228,7 +228,7 @@ final class CallChecks {
         fails(Kind.UNAVAILABLE, "unknown key ID", () -> soonGivingUp(server).get("a"));
     }
 
-    /** Sends no probes, whose timeout could replace the error. */
+    /** A client with a short connect timeout. It sends no probes, whose timeout could replace the expected error. */
     private static RaftLock soonGivingUp(FakeServer server) {
         var client = RaftLock.builder().endpoints(server.endpoint()).connectTimeout(Duration.ofSeconds(8)).build();
         client.cluster.silenceMin = Duration.ofHours(1).toMillis();

@@ -15,9 +15,12 @@ import java.util.concurrent.TimeUnit;
 import java.util.function.BooleanSupplier;
 import raftlock.RaftLockException.Kind;
 
-/** Runs the tests side by side, without a library: each static method that takes a FakeServer, or those that are named. */
+/**
+ * A dependency-free test runner. A test is a static method that takes a FakeServer. All tests, or those named on the command line, run
+ * concurrently.
+ */
 final class Checks {
-    /** Only a test that fails waits so long. */
+    /** A timeout that only a failing test reaches. */
     static final long LIMIT_SECONDS = 30;
 
     /** Leaves a stalled machine more than six seconds for a renewal. */
@@ -87,13 +90,13 @@ final class Checks {
         throw new AssertionError("expected " + type);
     }
 
-    /** Turns off a client's timeouts of attempts, so that only probes and new dials can move its calls. */
+    /** Turns off a client's attempt timeouts, so that only probes and new dials can cause a failover. */
     static RaftLock withoutAttemptTimeouts(RaftLock client) {
         client.cluster.attemptLimitMin = Duration.ofHours(1).toMillis();
         return client;
     }
 
-    /** Also turns off probes and staggered dials, for scripts that count their calls. */
+    /** Builds a client without attempt timeouts, probes or staggered dials, for tests that count calls. */
     static RaftLock patient(RaftLock.Builder builder) {
         var client = withoutAttemptTimeouts(builder.connectTimeout(Duration.ofSeconds(LIMIT_SECONDS)).build());
         client.cluster.silenceMin = client.cluster.attemptLimitMin;
@@ -119,7 +122,7 @@ final class Checks {
         return new Lease(client, name, new LeaseTerms(ttl, 0, true));
     }
 
-    /** Leaves the interrupt flag as it is. */
+    /** Polls until the condition holds. Does not change the interrupt flag. */
     static void until(BooleanSupplier condition) {
         long end = Background.now() + LIMIT_SECONDS * 1_000;
         while (!condition.getAsBoolean()) {

@@ -30,10 +30,10 @@ import java.util.concurrent.atomic.AtomicInteger;
 import java.util.stream.IntStream;
 import raftlock.RaftLockException.Kind;
 
-/** DNS, dialling, load balancers and HTTP. */
+/** DNS, dialing, load balancers and HTTP. */
 final class ConnectChecks {
     private static final Duration TIMEOUT = Duration.ofSeconds(8);
-    /** As a resolver takes when its first name server is dead. */
+    /** A delay longer than the connect timeout, as when a resolver's first name server is dead. */
     private static final long SLOW = TIMEOUT.toMillis() + 300;
 
     private ConnectChecks() {}
@@ -99,7 +99,8 @@ final class ConnectChecks {
             var client = RaftLock.builder().endpoints("127.0.0.1:" + hole.getLocalPort(), server.endpoint()).build();
             client.lock("a").acquire().close();
             equal(true, client.cluster.servers().get(0).health.isSilent()); // A dial that merely fails would not cause this.
-            while (client.cluster.current().endpoint.port() != server.port()) client.get("a"); // A slow response moves the client on.
+            // A slow response can cause another failover.
+            while (client.cluster.current().endpoint.port() != server.port()) client.get("a");
         } finally {
             for (var plug : plugs) plug.close();
         }
@@ -175,7 +176,7 @@ final class ConnectChecks {
         }
     }
 
-    /** As behind a NAT gateway that has forgotten them. Probes succeed. */
+    /** The idle connections are dead, as if a NAT gateway had dropped them, but probes succeed. */
     static void oneTimeoutClosesAllIdleConnections(FakeServer server) throws Exception {
         var balancer = new Balancer(server);
         var client = balancer.builder().build();

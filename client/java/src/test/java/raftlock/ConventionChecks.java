@@ -17,7 +17,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
 import raftlock.RaftLockException.Kind;
 
-/** The JDK's Lock, futures, and toString. */
+/** Java conventions: the JDK's Lock interface, CompletableFuture and toString. */
 final class ConventionChecks {
     private ConventionChecks() {}
 

@@ -23,7 +23,7 @@ final class FailoverChecks {
 
     private FailoverChecks() {}
 
-    /** On a real server, closing the retry gives up the waiter's place. */
+    /** On a real server, canceling the retry would give up the waiter's queue position. */
     static void theLateEndOfAPollDoesNotCancelItsRetry(FakeServer server) throws Exception {
         lateResponseIsIgnored(server, QUEUED);
     }
@@ -86,7 +86,7 @@ final class FailoverChecks {
 
     static void aHolderSendsNoProbesBetweenRenewals(FakeServer server) throws Exception {
         server.defaultClient().lock("a").ttl(Duration.ofHours(1)).run(guard -> {
-            // A first call that was slow may have started one, which can arrive at any time.
+            // A slow first call may have started a probe, which can arrive at any time. So wait until the count stops growing.
             for (int before = -1; before < server.calls("GetLock").size(); Thread.sleep(3 * Health.SILENCE)) {
                 before = server.calls("GetLock").size();
             }
@@ -107,7 +107,7 @@ final class FailoverChecks {
         server.on("Renew", (request, count) -> never());
         var lease = lease(client, "a", 30_000);
         equal(Call.ATTEMPT_LIMIT, lease.renewCall().limit(Map.of()));
-        lease.begin(Background.now() - 25_100, 30_000); // Less than one attempt's usual limit is left.
+        lease.begin(Background.now() - 25_100, 30_000); // Less than the usual attempt timeout is left of the lease.
         equal(true, lease.renewCall().limit(Map.of()) < 500 && lease.renewCall().pauseMax() < 500);
         lease.stop();
     }

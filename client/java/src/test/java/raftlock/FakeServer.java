@@ -18,8 +18,8 @@ import java.util.concurrent.Executors;
 import java.util.concurrent.LinkedBlockingQueue;
 
 /**
- * A server that answers by script, in JSON with single quotes. Without a script it agrees to everything. With the system property
- * `unary`, it has no Batch, like a released server.
+ * A fake server with scripted responses, written as JSON with single quotes. A method without a script succeeds. With the system property
+ * `unary`, the server does not support Batch, like an older release.
  */
 final class FakeServer {
     static final String YES = "{'success':true,'fencingToken':'9007199254740993','remainingMs':'86400000'}";
@@ -27,13 +27,16 @@ final class FakeServer {
     static final String QUEUED = "{'queued':true}";
     static final String NO_LEADER = "{'code':'unavailable','message':'no leader'}";
     static final String NO_BATCH = "404 {'code':'unimplemented'}";
-    /** As the answer to Batch: each operation goes to the script of its unary call. */
+    /** A Batch script returns this to pass each operation to the script of its unary method. */
     static final String SPLIT = "split";
-    /** Separates the chunks of an answer. */
+    /** Separates the HTTP chunks of a scripted response. */
     static final String FLUSH = "~";
 
     interface Script {
-        /** `count` is 1 for the first call of the method. Null closes the connection. An HTTP status may precede the body. */
+        /**
+         * Returns the body, optionally preceded by an HTTP status, or null to close the connection. `count` is 1 for the method's first
+         * call.
+         */
         String answer(Json request, int count) throws InterruptedException;
     }
 
@@ -65,12 +68,12 @@ final class FakeServer {
         return "127.0.0.1:" + port();
     }
 
-    /** A client that never retries because the machine is slow. */
+    /** A client without failover timeouts, so that a slow machine causes no retries. */
     RaftLock client() {
         return Checks.patient(RaftLock.builder().endpoints(endpoint()));
     }
 
-    /** A client with the real timeouts, for tests of them. */
+    /** A client with the default timeouts, for tests of those timeouts. */
     RaftLock defaultClient() {
         return RaftLock.create(endpoint());
     }
@@ -111,7 +114,7 @@ final class FakeServer {
         return calls.computeIfAbsent(method, key -> new CopyOnWriteArrayList<>());
     }
 
-    /** Each value once: on a slow machine, a client repeats calls. */
+    /** The distinct values of a request field. Duplicates are removed, because a client may retry on a slow machine. */
     List<String> seen(String method, String field) {
         return calls(method).stream().map(call -> call.text(field)).distinct().toList();
     }
@@ -144,7 +147,7 @@ final class FakeServer {
         return scripts.getOrDefault(method, (any, number) -> YES).answer(request, count);
     }
 
-    /** Answers each operation by the script of its unary call, as soon as that returns. */
+    /** Runs each operation through the script of its unary method, and sends each result as soon as it is ready. */
     private void split(HttpExchange exchange, List<Json> operations) throws IOException, InterruptedException {
         var results = new LinkedBlockingQueue<String>();
         for (int at = 0; at < operations.size(); at++) {

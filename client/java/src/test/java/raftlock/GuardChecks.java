@@ -18,7 +18,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicInteger;
 import raftlock.RaftLockException.Kind;
 
-/** Leases, interrupts, and the end of work. */
+/** Guards: lease renewal, interrupts on loss, and how the lock is released when the work ends. */
 final class GuardChecks {
     private static final Duration TTL = Checks.SHORT_TTL;
 
@@ -74,7 +74,7 @@ final class GuardChecks {
             untilInterrupted();
         });
         equal(3, terms.get());
-        // Closing it after all still clears its interrupt, which the application has restored.
+        // Closing the forgotten guard later still clears its interrupt, which the application has restored.
         Thread.currentThread().interrupt();
         fails(Kind.LOST, "forgotten", forgotten::close);
         equal(false, Thread.interrupted());

@@ -10,7 +10,7 @@ import java.net.ServerSocket;
 import java.util.List;
 import raftlock.RaftLockException.Kind;
 
-/** IPv6 addresses, and names that have them, with real servers. */
+/** IPv6 endpoints, and DNS names that resolve to IPv6 addresses, with real servers. */
 final class Ipv6Checks {
     private Ipv6Checks() {}
 
@@ -38,7 +38,7 @@ final class Ipv6Checks {
     }
 
     private static void reachOnIpv6(RaftLockTestServer.Settings settings) throws Exception {
-        // Nothing can listen on a multicast address, as on 127.0.0.1 on a host without IPv4.
+        // Nothing can listen on a multicast address, so this simulates 127.0.0.1 on a host without IPv4.
         settings.loopbacks = List.of("[ff02::1]", settings.loopbacks.get(1));
         try (var server = RaftLockTestServer.start(settings)) {
             int port = Checks.port(server);
@@ -52,7 +52,7 @@ final class Ipv6Checks {
         }
     }
 
-    /** For the name n1, which resolves to these addresses. */
+    /** A builder for the endpoint n1, which resolves to these addresses. */
     private static RaftLock.Builder named(int port, String... addresses) throws IOException {
         var resolved = new InetAddress[addresses.length];
         for (int at = 0; at < addresses.length; at++) resolved[at] = InetAddress.getByName(addresses[at]);

@@ -15,7 +15,7 @@ import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.logging.Logger;
 import raftlock.RaftLockException.Kind;
 
-/** Periodic jobs and candidates, with servers that are old or full. */
+/** Periodic jobs and leader election, with servers that are old or out of capacity. */
 final class JobChecks {
     private static final Duration HOUR = Duration.ofHours(1);
 

@@ -107,7 +107,7 @@ final class LeaseChecks {
         equal(List.of(), server.calls("Renew"));
     }
 
-    /** The README's port of Redisson's leaseTime, without an unlock. */
+    /** Tests the README's equivalent of Redisson's leaseTime: a fixed lease that is never released. */
     static void aFixedLeaseExpiresWithoutAnInterruptAndCanBeAcquiredAgain(FakeServer unused) throws Exception {
         try (var server = RaftLockTestServer.start()) {
             var request = Checks.patient(RaftLock.builder().endpoints(server.endpoint())).lock("throttle")

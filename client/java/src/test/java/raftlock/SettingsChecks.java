@@ -14,7 +14,7 @@ import java.util.Map;
 import java.util.Optional;
 import raftlock.RaftLockException.Kind;
 
-/** Options and files, as people type and save them. */
+/** Validation of client and lock options, and reloading of credential files. */
 final class SettingsChecks {
     private SettingsChecks() {}
 
@@ -26,7 +26,7 @@ final class SettingsChecks {
         fails(Kind.INVALID, "ca.crt", () -> RaftLock.create("https://" + server.endpoint()));
         fails(Kind.INVALID, "uses http://", () -> Endpoint.parse("http://" + server.endpoint(), true));
         equal(false, new Endpoint("127.0.0.1.invalid", 1).isThisMachine());
-        // The same server, by an address that the client does not know as its own.
+        // The same server, at an address that the client does not recognize as loopback.
         var mapped = server.endpoint().replace("127.0.0.1", "[::ffff:127.0.0.1]");
         fails(Kind.INVALID, "auth token requires TLS", RaftLock.builder().endpoints(mapped).authToken("secret")::build);
     }
@@ -120,7 +120,7 @@ final class SettingsChecks {
     static void theConnectTimeoutBoundsACall(FakeServer server) throws Exception {
         server.on("GetLock", (request, count) -> FakeServer.NO_LEADER);
         var client = RaftLock.builder().endpoints(server.endpoint()).connectTimeout(Duration.ofMillis(7_000)).build();
-        client.cluster.silenceMin = Duration.ofHours(1).toMillis(); // The timeout of a probe would replace the error.
+        client.cluster.silenceMin = Duration.ofHours(1).toMillis(); // Disables probes, whose timeout would replace the expected error.
         long began = Background.now();
         fails(Kind.UNAVAILABLE, "no leader", () -> client.get("a"));
         equal(true, Background.now() - began >= 7_000);
