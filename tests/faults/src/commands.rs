@@ -1,4 +1,4 @@
-//! A chaos workload that runs `raftlock lock`, `reset` and `unlock`. These commands make unary calls, so the server manages the
+//! A chaos workload that runs `raftlock lock`, `renew` and `unlock`. These commands make unary calls, so the server manages the
 //! wait for the lock instead of the SDK.
 
 use std::path::Path;
