@@ -165,8 +165,8 @@ impl ClientBuilder {
     ///
     /// The files are loaded when the client is created and reloaded before new connections, at most every 5 s, so you can rotate
     /// certificates without a restart. If the new files are invalid or inconsistent, the client keeps using the previous ones.
-    pub fn tls(mut self, folder: impl Into<PathBuf>) -> ClientBuilder {
-        self.tls.directory = Some(folder.into());
+    pub fn tls(mut self, directory: impl Into<PathBuf>) -> ClientBuilder {
+        self.tls.directory = Some(directory.into());
         self
     }
 
@@ -374,7 +374,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_owner_names_the_process() {
+    fn the_default_owner_ends_with_the_process_id() {
         let owner = default_owner();
         assert!(owner.ends_with(&format!(":{}", std::process::id())), "{owner}");
         assert!(limits::owner(&owner).is_ok());

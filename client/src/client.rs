@@ -260,7 +260,7 @@ impl Client {
         let (by, reason) = (self.handle.owner().to_owned(), reason.to_owned());
         match self.read(Query::Revoke { name, token, by, reason }).await? {
             QueryResponse::Revoked(ends_in) => Ok(ends_in),
-            _ => unreachable!("a revocation is answered by a time"),
+            _ => unreachable!("a revoke query returns a duration"),
         }
     }
 
@@ -310,7 +310,7 @@ impl Client {
         limits::names(std::slice::from_ref(&name))?;
         match self.read(Query::Lock { name, token }).await? {
             QueryResponse::Lock(info) => Ok(info),
-            _ => unreachable!("a query about a lock is answered by a lock"),
+            _ => unreachable!("a lock query returns a lock"),
         }
     }
 
@@ -406,7 +406,7 @@ impl Client {
         let from = from.unwrap_or_default().to_owned();
         match self.read(Query::Page { prefix: prefix.into(), size, from }).await? {
             QueryResponse::Page(page) => Ok(page),
-            _ => unreachable!("a query about a page is answered by a page"),
+            _ => unreachable!("a page query returns a page"),
         }
     }
 

@@ -88,15 +88,15 @@ impl Endpoints {
 /// this to validate an endpoint before creating a client. Not part of the stable API.
 #[doc(hidden)]
 pub fn address(endpoint: &str, tls: bool) -> Result<String, Error> {
-    let refused = |why: &str| Error::InvalidArgument(format!("endpoint {endpoint:?} {why}"));
-    let wrong = |why: &str| refused(&format!("{why}; expected host:port"));
+    let rejected = |why: &str| Error::InvalidArgument(format!("endpoint {endpoint:?} {why}"));
+    let wrong = |why: &str| rejected(&format!("{why}; expected host:port"));
     let (scheme, address) = endpoint.split_once("://").unwrap_or(("", endpoint));
     // Schemes are case-insensitive (RFC 3986, 3.1).
     match (scheme.to_ascii_lowercase().as_str(), tls) {
         ("", _) | ("http", false) | ("https", true) => {}
-        ("http", true) => return Err(refused("uses http://, but the client is configured for TLS")),
+        ("http", true) => return Err(rejected("uses http://, but the client is configured for TLS")),
         ("https", false) => {
-            return Err(refused("requires TLS; set a certificate directory containing ca.crt"));
+            return Err(rejected("requires TLS; set a certificate directory containing ca.crt"));
         }
         _ => return Err(wrong("is invalid")),
     }
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_are_written_in_many_ways() {
+    fn endpoints_are_parsed_from_strings_and_lists() {
         let addresses = |endpoints: Endpoints| endpoints.addresses(false).unwrap();
         assert_eq!(addresses("http://n1:50051, n2:50051,".into()), ["n1:50051", "n2:50051"]);
         assert_eq!(addresses(["n1:1", "http://n1:1/", "[::1]:2"].into()), ["n1:1", "[::1]:2"]);
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_endpoint_is_named() {
+    fn invalid_endpoints_are_rejected() {
         for wrong in ["", " , ", "n1", "https://n1:1", "n1:", "n1:0", "n1:99999", "n1:1/path", "u@n1:1", ":1"]
         {
             let error = Endpoints::from(wrong).addresses(false).unwrap_err();
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn the_scheme_must_agree_with_the_client() {
+    fn the_scheme_must_match_the_tls_setting() {
         assert_eq!(address("HTTPS://n1:1", true).unwrap(), "n1:1");
         assert_eq!(address("n1:1", true).unwrap(), "n1:1");
         assert!(address("https://n1:1", false).unwrap_err().to_string().contains("requires TLS"));

@@ -36,7 +36,7 @@ struct EndpointRecord {
     /// Whether the endpoint has been tried in this round.
     tried: bool,
     /// Whether a connection attempt is in progress and not yet overdue.
-    dialling: bool,
+    dialing: bool,
     warned: bool,
 }
 
@@ -56,10 +56,10 @@ pub(crate) enum Reached {
     Changed {
         before: String,
     },
-    /// The endpoint belongs to another cluster or is not a RaftLock server. `is_news` is set only the first time.
+    /// The endpoint belongs to another cluster or is not a RaftLock server. `should_warn` is set only the first time.
     Foreign {
         reason: String,
-        is_news: bool,
+        should_warn: bool,
     },
 }
 
@@ -100,13 +100,13 @@ impl EndpointRotation {
         self.known.iter().any(|known| known.target.address != address)
     }
 
-    /// Finds a known endpoint by name or address. Never returns `but`.
-    pub(crate) fn known(&self, said: &str, but: &ConnectTarget) -> Option<ConnectTarget> {
-        self.find(said).map(|known| known.target.clone()).filter(|target| target.address != but.address)
+    /// Finds a known endpoint by name or address. Never returns `except`.
+    pub(crate) fn known(&self, endpoint: &str, except: &ConnectTarget) -> Option<ConnectTarget> {
+        self.find(endpoint).map(|known| known.target.clone()).filter(|target| target.address != except.address)
     }
 
-    fn find(&self, said: &str) -> Option<&EndpointRecord> {
-        self.known.iter().find(|known| known.target.is_called(said))
+    fn find(&self, endpoint: &str) -> Option<&EndpointRecord> {
+        self.known.iter().find(|known| known.target.is_called(endpoint))
     }
 
     fn at(&mut self, target: &ConnectTarget) -> Option<&mut EndpointRecord> {
@@ -128,13 +128,13 @@ impl EndpointRotation {
     /// Whether an endpoint other than `avoid` can be dialed, in this round or the next.
     pub(crate) fn has_idle(&self, avoid: Option<&str>) -> bool {
         let is_idle =
-            |known: &EndpointRecord| !known.dialling && avoid != Some(known.target.address.as_str());
+            |known: &EndpointRecord| !known.dialing && avoid != Some(known.target.address.as_str());
         self.hint.is_some() || self.known.iter().any(is_idle)
     }
 
     /// [`choose`](Self::choose) skips an endpoint while it is being dialed.
-    pub(crate) fn set_dialling(&mut self, target: &ConnectTarget, dialling: bool) {
-        self.at(target).into_iter().for_each(|known| known.dialling = dialling);
+    pub(crate) fn set_dialing(&mut self, target: &ConnectTarget, dialing: bool) {
+        self.at(target).into_iter().for_each(|known| known.dialing = dialing);
     }
 
     /// The names to look up now.
@@ -258,8 +258,8 @@ impl EndpointRotation {
             (None, _) => "not a RaftLock server (no cluster ID); skipped".to_owned(),
         };
         let known = self.at(target);
-        let is_news = known.is_some_and(|known| !std::mem::replace(&mut known.warned, true));
-        Reached::Foreign { reason, is_news }
+        let should_warn = known.is_some_and(|known| !std::mem::replace(&mut known.warned, true));
+        Reached::Foreign { reason, should_warn }
     }
 
     /// Whether the other endpoints confirm the new cluster ID that `target` reported. Some may be down, but a majority must
@@ -306,8 +306,8 @@ impl EndpointRotation {
     }
 
     /// Returns the authentication error, if any endpoint failed to authenticate this client.
-    pub(crate) fn not_known(&self) -> Option<Error> {
-        self.known.iter().find_map(|known| known.failure.as_ref()?.not_known())
+    pub(crate) fn auth_error(&self) -> Option<Error> {
+        self.known.iter().find_map(|known| known.failure.as_ref()?.auth_error())
     }
 
     /// Whether an endpoint asked this client to retry later, for example because it lacks the signing key of the client's JWT.
@@ -318,11 +318,11 @@ impl EndpointRotation {
     }
 
     /// Whether every endpoint has rejected this client.
-    pub(crate) fn is_refused_by_all(&self) -> bool {
-        let refuses =
-            |known: &EndpointRecord| known.failure.as_ref().is_some_and(|failure| failure.is_refusal);
+    pub(crate) fn is_rejected_by_all(&self) -> bool {
+        let rejects =
+            |known: &EndpointRecord| known.failure.as_ref().is_some_and(|failure| failure.is_rejection);
         !self.known.is_empty()
-            && self.known.iter().all(refuses)
+            && self.known.iter().all(rejects)
             && self.names.iter().all(|name| name.failure.is_none())
     }
 
@@ -358,11 +358,11 @@ impl EndpointRotation {
 
 impl EndpointRecord {
     fn new(target: ConnectTarget) -> EndpointRecord {
-        EndpointRecord { target, failure: None, tried: false, dialling: false, warned: false }
+        EndpointRecord { target, failure: None, tried: false, dialing: false, warned: false }
     }
 
     fn is_untried(&self) -> bool {
-        !self.tried && !self.dialling
+        !self.tried && !self.dialing
     }
 }
 
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn each_gets_a_chance_before_any_gets_a_second() {
+    fn every_endpoint_is_tried_before_any_is_retried() {
         let mut e = endpoints(&["a", "b", "c"]);
         assert_eq!(next(&mut e), "a");
         assert!(!fail(&mut e, "a", None));
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_loss_the_others_come_first() {
+    fn after_the_current_endpoint_fails_the_others_are_tried_first() {
         let mut e = endpoints(&["a", "b", "c"]);
         let b = ConnectTarget::named("b");
         fail(&mut e, "a", None);
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_drains_is_avoided_and_a_connected_one_preferred() {
+    fn a_draining_endpoint_is_avoided_and_a_connected_endpoint_is_preferred() {
         let mut e = endpoints(&["a", "b", "c"]);
         assert_eq!(e.choose(Some("a"), Some("c")).unwrap().address, "c");
         assert_eq!(e.choose(Some("a"), Some("a")).unwrap().address, "b");
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_is_over_when_all_but_the_avoided_one_were_asked() {
+    fn a_round_completes_without_trying_the_avoided_endpoint() {
         let mut e = endpoints(&["a", "b", "c"]);
         e.reached(&ConnectTarget::named("a"), Some("C1"), false);
         let mut ask = || {
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_that_name_each_other_are_not_asked_in_a_circle() {
+    fn leader_hints_from_unconfigured_servers_are_ignored() {
         let mut e = endpoints(&["a"]);
         e.reached(&ConnectTarget::named("a"), Some("C1"), false);
         assert!(!fail(&mut e, "a", Some("x")));
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hint_is_followed_once_if_it_can_be_trusted() {
+    fn a_leader_hint_is_followed_once_if_it_can_be_verified() {
         let mut e = endpoints(&["a", "b", "c"]);
         // A hint that points to a configured endpoint is followed immediately.
         assert!(!fail(&mut e, "a", Some("c")));
@@ -462,30 +462,30 @@ mod tests {
         assert_eq!(e.reached(&ConnectTarget::named("b"), Some("C1"), false), Reached::Ours);
         fail(&mut e, "b", Some("http://x"));
         assert_eq!(next(&mut e), "x");
-        assert_eq!(next(&mut e), "a", "used once");
+        assert_eq!(next(&mut e), "a", "the hint is used only once");
     }
 
     #[test]
-    fn the_first_answer_pins_the_cluster_and_others_are_told_once() {
+    fn the_first_response_pins_the_cluster_id_and_a_mismatch_warns_once() {
         let mut e = endpoints(&["a", "b"]);
         let (a, b) = (ConnectTarget::named("a"), ConnectTarget::named("b"));
         assert_eq!(e.reached(&a, Some("C1"), false), Reached::Ours);
         let reason = "belongs to cluster C2, not to C1; skipped".to_owned();
         assert_eq!(
             e.reached(&b, Some("C2"), false),
-            Reached::Foreign { reason: reason.clone(), is_news: true }
+            Reached::Foreign { reason: reason.clone(), should_warn: true }
         );
-        assert_eq!(e.reached(&b, Some("C2"), false), Reached::Foreign { reason, is_news: false });
+        assert_eq!(e.reached(&b, Some("C2"), false), Reached::Foreign { reason, should_warn: false });
         assert!(matches!(e.reached(&a, None, false), Reached::Foreign { .. }));
         assert_eq!(e.reached(&a, Some("C1"), false), Reached::Ours);
     }
 
     #[test]
-    fn another_cluster_is_ours_once_its_nodes_agree_and_no_session_lives() {
+    fn the_client_switches_clusters_once_the_servers_agree_and_no_session_is_alive() {
         let mut e = endpoints(&["a", "b", "c"]);
         let [a, b, c] = ["a", "b", "c"].map(ConnectTarget::named);
         e.reached(&a, Some("C1"), true);
-        let mut told = |target: &ConnectTarget, cluster: &str, is_free| {
+        let mut switches = |target: &ConnectTarget, cluster: &str, is_free| {
             let reached = e.reached(target, Some(cluster), is_free);
             if let Reached::Foreign { reason, .. } = &reached {
                 e.failed(
@@ -496,16 +496,16 @@ mod tests {
             }
             matches!(reached, Reached::Changed { before } if before == "C1")
         };
-        assert!(!told(&a, "C2", true) && !told(&b, "C2", true));
-        assert!(!told(&c, "C3", true), "they do not agree");
-        assert!(!told(&c, "C2", false), "a session lives");
-        assert!(!told(&ConnectTarget::named("x"), "C2", true), "it is none of those that were configured");
-        assert!(told(&b, "C2", true));
+        assert!(!switches(&a, "C2", true) && !switches(&b, "C2", true));
+        assert!(!switches(&c, "C3", true), "the servers disagree");
+        assert!(!switches(&c, "C2", false), "a session is still alive");
+        assert!(!switches(&ConnectTarget::named("x"), "C2", true), "the endpoint is not configured");
+        assert!(switches(&b, "C2", true));
         assert_eq!(e.cluster.as_deref(), Some("C2"));
     }
 
     #[test]
-    fn a_new_cluster_may_have_a_node_that_is_down() {
+    fn switching_clusters_tolerates_a_minority_of_servers_being_down() {
         let named = |address: &str, cluster: &str| {
             (
                 address.to_owned(),
@@ -513,7 +513,7 @@ mod tests {
             )
         };
         let down = |address: &str| (address.to_owned(), ServerFailure::new("down"));
-        let is_taken = |all: &[&str], others: &[(String, ServerFailure)]| {
+        let switches = |all: &[&str], others: &[(String, ServerFailure)]| {
             let mut e = endpoints(all);
             e.reached(&ConnectTarget::named("a"), Some("C1"), true);
             for (address, failure) in others {
@@ -521,15 +521,15 @@ mod tests {
             }
             matches!(e.reached(&ConnectTarget::named("a"), Some("C2"), true), Reached::Changed { .. })
         };
-        assert!(is_taken(&["a"], &[]));
-        assert!(!is_taken(&["a", "b"], &[down("b")]), "that one may still be the old cluster");
-        assert!(is_taken(&["a", "b", "c"], &[named("b", "C2"), down("c")]));
+        assert!(switches(&["a"], &[]));
+        assert!(!switches(&["a", "b"], &[down("b")]), "b may still be in the old cluster");
+        assert!(switches(&["a", "b", "c"], &[named("b", "C2"), down("c")]));
         assert!(
-            !is_taken(&["a", "b", "c"], &[down("b"), down("c")]),
-            "those two may still be the old cluster"
+            !switches(&["a", "b", "c"], &[down("b"), down("c")]),
+            "b and c may still be in the old cluster"
         );
-        assert!(!is_taken(&["a", "b", "c"], &[named("b", "C2"), named("c", "C1")]));
-        assert!(!is_taken(&["a", "b"], &[]), "it was not asked yet");
+        assert!(!switches(&["a", "b", "c"], &[named("b", "C2"), named("c", "C1")]));
+        assert!(!switches(&["a", "b"], &[]), "b has not been tried yet");
 
         let mut e = EndpointRotation::new(Vec::new(), vec!["localhost:1".into()], 0);
         e.looked_up("localhost:1", Ok(vec!["[::1]:1".into(), "127.0.0.1:1".into()]));
@@ -539,7 +539,7 @@ mod tests {
         e.failed(&v6, &ServerFailure::new("refused"), None);
         assert!(
             matches!(e.reached(&v4, Some("C2"), true), Reached::Changed { .. }),
-            "a server on one of the two"
+            "the server may listen on only one IP family"
         );
     }
 
@@ -556,7 +556,7 @@ mod tests {
         fail(&mut e, "a", None);
         assert!(e.take_due_names().is_empty());
         assert_eq!(next(&mut e), "a");
-        assert_eq!(e.take_due_names().len(), 2, "anew in each round");
+        assert_eq!(e.take_due_names().len(), 2, "names are resolved in every round");
         assert!(!e.looked_up("n:1", Err(ServerFailure::new("no such host"))));
         assert!(e.looked_up("n:1", found(&["b", "c"])));
         let report: Vec<String> = e.report(None).iter().map(ToString::to_string).collect();
@@ -564,7 +564,7 @@ mod tests {
     }
 
     #[test]
-    fn the_report_names_every_endpoint_and_why() {
+    fn the_report_gives_a_reason_for_every_endpoint() {
         let mut e = endpoints(&["a", "b", "c"]);
         fail(&mut e, "a", None);
         let report: Vec<String> = e.report(Some("c")).iter().map(ToString::to_string).collect();

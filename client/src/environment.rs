@@ -36,8 +36,8 @@ impl ConnectTarget {
         ConnectTarget { name: name.to_owned(), address: name.to_owned() }
     }
 
-    pub(crate) fn is_called(&self, said: &str) -> bool {
-        self.address == said || self.name == said
+    pub(crate) fn is_called(&self, endpoint: &str) -> bool {
+        self.address == endpoint || self.name == endpoint
     }
 }
 
@@ -122,13 +122,13 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 /// A connection, over TCP or any other transport.
 pub type Connection = Box<dyn ByteStream>;
 
-/// Whether the unresponsive address `silent` counts as a server that is down. `answered` lists the addresses of the same DNS name
+/// Whether the unresponsive address `silent` counts as a server that is down. `responsive` lists the addresses of the same DNS name
 /// that did respond. If they all belong to the other IP family, `silent` does not count, because a server may listen on only the
 /// IPv4 or only the IPv6 address of a name such as `localhost`.
-pub fn is_missed<'a>(silent: &str, mut answered: impl Iterator<Item = &'a str>) -> bool {
+pub fn is_missed<'a>(silent: &str, mut responsive: impl Iterator<Item = &'a str>) -> bool {
     let is_v6 = |address: &str| address.contains('[');
-    answered.next().is_none_or(|first| {
-        is_v6(first) == is_v6(silent) || answered.any(|other| is_v6(other) == is_v6(silent))
+    responsive.next().is_none_or(|first| {
+        is_v6(first) == is_v6(silent) || responsive.any(|other| is_v6(other) == is_v6(silent))
     })
 }
 

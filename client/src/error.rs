@@ -146,7 +146,7 @@ impl Error {
     }
 
     /// Returns whether retrying with the same arguments may succeed. After [`Error::Lost`], retrying means acquiring the lock
-    /// again, with a new fencing token. Returns `false` for [`Error::MayRunAgain`], because a retry would repeat the work.
+    /// again, with a new fencing token. Returns `false` for [`Error::MayRunAgain`], because a retry would rerun the work.
     pub fn is_retryable(&self) -> bool {
         use ErrorKind::{LimitReached, Lost, QueueFull, Unavailable, WaitTimeout};
         matches!(self.kind(), WaitTimeout | Unavailable | Lost | QueueFull | LimitReached)
@@ -218,8 +218,8 @@ pub struct WaitTimeout {
 }
 
 impl WaitTimeout {
-    /// `place` is the last queue position that the cluster reported before the wait timed out.
-    pub(crate) fn new(name: &str, waited: Duration, place: Option<u32>, why: LockContention) -> WaitTimeout {
+    /// `position` is the last queue position that the cluster reported before the wait timed out.
+    pub(crate) fn new(name: &str, waited: Duration, position: Option<u32>, why: LockContention) -> Self {
         WaitTimeout {
             name: if why.name.is_empty() { name.to_owned() } else { why.name },
             waited,
@@ -228,7 +228,7 @@ impl WaitTimeout {
             remaining: why.remaining,
             holder_count: why.holder_count,
             queue_length: why.queue_length,
-            place: why.place.or(place),
+            place: why.position.or(position),
             unreachable: Vec::new(),
         }
     }
@@ -236,13 +236,13 @@ impl WaitTimeout {
 
 impl fmt::Display for WaitTimeout {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "lock {:?} was not granted within {}", self.name, ForPeople(self.waited))?;
+        write!(f, "lock {:?} was not granted within {}", self.name, HumanDuration(self.waited))?;
         if let Some(holder) = &self.holder {
             let role = if self.token.is_none() { "queued behind" } else { "held by" };
             write!(f, "; {role} {holder:?}")?;
         }
-        if let Some(place) = self.place {
-            write!(f, "; queue position {place}")?;
+        if let Some(position) = self.place {
+            write!(f, "; queue position {position}")?;
         }
         for failure in &self.unreachable {
             write!(f, "; {failure}")?;
@@ -282,7 +282,7 @@ pub struct Done {
 impl fmt::Display for Done {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Done { name, owner, remaining, .. } = self;
-        write!(f, "lock {name:?} was marked done by {owner:?}; the mark expires in {}", ForPeople(*remaining))
+        write!(f, "lock {name:?} was marked done by {owner:?}; the mark expires in {}", HumanDuration(*remaining))
     }
 }
 
@@ -309,7 +309,7 @@ pub struct Unavailable {
 
 impl fmt::Display for Unavailable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "no server responded within {}", ForPeople(self.waited))?;
+        write!(f, "no server responded within {}", HumanDuration(self.waited))?;
         for failure in &self.endpoints {
             write!(f, "; {failure}")?;
         }
@@ -318,9 +318,9 @@ impl fmt::Display for Unavailable {
 }
 
 /// Formats a duration for messages: in milliseconds if below a second, and otherwise to a tenth of a second.
-pub(crate) struct ForPeople(pub Duration);
+pub(crate) struct HumanDuration(pub Duration);
 
-impl fmt::Display for ForPeople {
+impl fmt::Display for HumanDuration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ms = (self.0 + Duration::from_micros(500)).as_millis();
         if ms < 1_000 {
@@ -384,7 +384,7 @@ pub(crate) struct ServerFailure {
     /// The server's cluster ID, if it differs from the client's.
     pub cluster: Option<String>,
     /// Whether the server rejected the client's credentials or TLS settings, in which case retrying does not help.
-    pub is_refusal: bool,
+    pub is_rejection: bool,
     /// The retry delay that the server requested.
     pub retry_after: Option<Duration>,
     pub source: Option<Arc<dyn StdError + Send + Sync>>,
@@ -396,7 +396,7 @@ impl ServerFailure {
             reason: reason.into(),
             leader: None,
             cluster: None,
-            is_refusal: false,
+            is_rejection: false,
             retry_after: None,
             source: None,
         }
@@ -404,7 +404,7 @@ impl ServerFailure {
 
     pub(crate) fn silence(limit: Duration) -> ServerFailure {
         // The tests of released SDKs match this text.
-        ServerFailure::new(format!("no answer within {}", ForPeople(limit)))
+        ServerFailure::new(format!("no answer within {}", HumanDuration(limit)))
     }
 
     /// Uses the message of the innermost cause, because "connection refused" is more helpful than "transport error".
@@ -414,12 +414,12 @@ impl ServerFailure {
 
     /// Describes a failure to connect. `InvalidData` means that the TLS settings of the client and server do not match.
     pub(crate) fn from_connecting(error: io::Error) -> ServerFailure {
-        let is_refusal = error.kind() == io::ErrorKind::InvalidData;
-        ServerFailure { is_refusal, ..ServerFailure::from_transport(error) }
+        let is_rejection = error.kind() == io::ErrorKind::InvalidData;
+        ServerFailure { is_rejection, ..ServerFailure::from_transport(error) }
     }
 
     /// Returns the error for the caller if the server failed to authenticate this client.
-    pub(crate) fn not_known(&self) -> Option<Error> {
+    pub(crate) fn auth_error(&self) -> Option<Error> {
         let status: &tonic::Status = self.source.as_deref()?.downcast_ref()?;
         let is_unknown = status.code() == tonic::Code::Unauthenticated;
         is_unknown.then(|| Error::PermissionDenied(status.message().to_owned()))
@@ -436,8 +436,8 @@ impl ServerFailure {
             },
         };
         let retry_after = status.get_details_retry_info().and_then(|info| info.retry_delay);
-        let is_refusal = status.code() == tonic::Code::Unauthenticated;
-        ServerFailure { leader, is_refusal, retry_after, ..ServerFailure::new(reason) }.with_source(status)
+        let is_rejection = status.code() == tonic::Code::Unauthenticated;
+        ServerFailure { leader, is_rejection, retry_after, ..ServerFailure::new(reason) }.with_source(status)
     }
 
     fn with_source(mut self, source: impl StdError + Send + Sync + 'static) -> ServerFailure {
@@ -529,7 +529,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_tells_its_cause_once() {
+    fn an_error_chain_shows_each_cause_once() {
         let (lost, system) = (Error::Lost(LostReason::Revoked), io::Error::other("out of threads"));
         let again = Error::MayRunAgain(Box::new(lost.clone()));
         for (error, cause) in
@@ -540,13 +540,13 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_that_ended_names_holder_and_place() {
+    fn a_wait_timeout_message_includes_the_holder_and_queue_position() {
         let contention = LockContention {
             name: "k".into(),
             owner: "b:1".into(),
             token: Some(FencingToken::from(7)),
             holder_count: 1,
-            place: Some(3),
+            position: Some(3),
             ..Default::default()
         };
         let timeout = WaitTimeout::new("k", Duration::from_secs(2), Some(5), contention);
@@ -558,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_told_to_people() {
+    fn durations_in_messages_are_rounded() {
         let cases = [
             (Duration::ZERO, "0ms"),
             (Duration::from_micros(1_700), "2ms"),
@@ -570,7 +570,7 @@ mod tests {
             (Duration::from_millis(7_500), "7.5s"),
         ];
         for (duration, text) in cases {
-            assert_eq!(ForPeople(duration).to_string(), text);
+            assert_eq!(HumanDuration(duration).to_string(), text);
         }
         let waited = Duration::from_micros(1_002_345);
         let unavailable = Unavailable { waited, endpoints: Vec::new() };
@@ -581,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_keeps_its_reason_and_hint() {
+    fn a_converted_grpc_status_keeps_its_reason_and_leader_hint() {
         use tonic_types::ErrorDetails;
         let metadata = [("leader_endpoint".to_owned(), "n2:50051".to_owned())];
         let details = ErrorDetails::with_error_info("NOT_LEADER", "raftlock", metadata);

@@ -129,8 +129,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_that_is_forked_while_the_list_is_locked_does_not_wait_for_ever() {
-        let locked = KEEPERS.lock().expect("no thread panicked with it");
+    fn a_child_forked_while_the_keeper_list_is_locked_does_not_deadlock() {
+        let locked = KEEPERS.lock().expect("the mutex is not poisoned");
         assert!(std::thread::spawn(|| keepers().is_none()).join().expect("no panic"));
         drop(locked);
         assert!(keepers().is_some());

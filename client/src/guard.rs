@@ -83,14 +83,14 @@ pub struct LockGuard {
     request: AcquireId,
     handle: KeeperHandle,
     /// Whether the release has already been sent to the keeper.
-    is_given_back: bool,
+    is_release_sent: bool,
     /// See [`LockGuard::for_aborted_work`].
     aborts_work: bool,
 }
 
 impl LockGuard {
     pub(crate) fn new(cell: Arc<GuardCell>, request: AcquireId, handle: KeeperHandle) -> LockGuard {
-        LockGuard { cell, request, handle, is_given_back: false, aborts_work: false }
+        LockGuard { cell, request, handle, is_release_sent: false, aborts_work: false }
     }
 
     /// Marks this guard as protecting work that is aborted when the lock is lost. Tasks and threads spawned by that work may keep
@@ -334,8 +334,8 @@ impl LockGuard {
             tokio::select! {
                 biased;
                 reason = lost => Err(reason.into()),
-                answer = asked? => {
-                    answer.unwrap_or(Err(Error::Closed))?;
+                response = asked? => {
+                    response.unwrap_or(Err(Error::Closed))?;
                     check_renewed(&cell)
                 }
             }
@@ -377,7 +377,7 @@ impl LockGuard {
             tokio::select! {
                 biased;
                 reason = lost => Err(reason.into()),
-                answer = asked? => answer.unwrap_or(Err(Error::Closed)),
+                response = asked? => response.unwrap_or(Err(Error::Closed)),
             }
         }
     }
@@ -458,7 +458,7 @@ impl LockGuard {
         let allowed = limits::keep(keep).and_then(|()| self.check_leased());
         let (handle, name, token) = (self.handle.clone(), self.name().to_owned(), Some(self.token()));
         // If validation failed, the guard is dropped here, which releases the lock.
-        let finished = allowed.map(|()| self.give_back(Some(limits::whole_millis(keep)), limit));
+        let finished = allowed.map(|()| self.send_release(Some(limits::whole_millis(keep)), limit));
         async move {
             let finished = finished?.await;
             if !matches!(finished, Err(Error::Lost(reason)) if reason != LostReason::MaxHold) {
@@ -496,10 +496,10 @@ impl LockGuard {
     /// The release is sent when you call this method, not when the future is polled. Dropping the future only stops waiting for
     /// the confirmation.
     pub fn release(self) -> impl Future<Output = Result<(), Error>> + Send {
-        self.give_back(None, None)
+        self.send_release(None, None)
     }
 
-    fn give_back(
+    fn send_release(
         mut self,
         keep: Option<Duration>,
         limit: Option<Duration>,
@@ -515,11 +515,11 @@ impl LockGuard {
                 (self.request, if is_overdue { (None, None) } else { (keep, limit) });
             self.handle.post(|reply| KeeperCommand::Release { request, keep, limit, reply: Some(reply) })
         });
-        self.is_given_back = asked.is_ok();
+        self.is_release_sent = asked.is_ok();
         drop(self);
         let released = async move {
             let released = match asked {
-                Ok(answer) => answer.await.unwrap_or(Err(Error::Closed)),
+                Ok(response) => response.await.unwrap_or(Err(Error::Closed)),
                 Err(error) => Err(error),
             };
             if is_overdue { Err(LostReason::MaxHold.into()) } else { released }
@@ -550,7 +550,7 @@ fn check_renewed(cell: &GuardCell) -> Result<(), Error> {
 impl Drop for LockGuard {
     fn drop(&mut self) {
         // A forked child must not use its copy of the channel: the parent's keeper may have locked it during the fork.
-        if self.is_given_back || self.handle.check_process().is_err() {
+        if self.is_release_sent || self.handle.check_process().is_err() {
             return;
         }
         self.handle.send(match self.cell.end(LostReason::Released) {

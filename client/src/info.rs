@@ -242,7 +242,7 @@ pub(crate) struct LockContention {
     pub remaining: Option<Duration>,
     pub holder_count: u32,
     pub queue_length: u32,
-    pub place: Option<u32>,
+    pub position: Option<u32>,
     /// The metadata of the done mark, if the lock is marked done.
     pub done: Option<BTreeMap<String, String>>,
     /// See the field of the same name in [`Done`](crate::Done).

@@ -90,7 +90,7 @@ pub(crate) struct Lease {
     pub lock_delay: Duration,
     /// The renewals that are newer than the latest acknowledged renewal.
     queued: BTreeMap<Number, SentRenewal>,
-    highest_answered: Option<(Number, SentRenewal)>,
+    highest_acked: Option<(Number, SentRenewal)>,
     deadline: Option<BootTime>,
     /// The latencies of the last two responses.
     latencies: [Option<Duration>; 2],
@@ -120,7 +120,7 @@ impl Lease {
             ttl,
             lock_delay,
             queued: BTreeMap::new(),
-            highest_answered: None,
+            highest_acked: None,
             deadline: None,
             latencies: [None; 2],
         }
@@ -133,7 +133,7 @@ impl Lease {
 
     /// Reverts to the last accepted TTL after the cluster has rejected a renewal. Returns whether the TTL changed.
     pub(crate) fn forget_ttl(&mut self) -> bool {
-        let taken = self.highest_answered.map_or(self.ttl, |(_, renewal)| renewal.ttl);
+        let taken = self.highest_acked.map_or(self.ttl, |(_, renewal)| renewal.ttl);
         std::mem::replace(&mut self.ttl, taken) != taken
     }
 
@@ -157,8 +157,8 @@ impl Lease {
 
     /// When renewal `number` was queued. Known only for the latest acknowledged renewal and newer ones.
     pub(crate) fn queued_at(&self, number: Number) -> Option<BootTime> {
-        match self.highest_answered {
-            Some((answered, renewal)) if answered == number => Some(renewal.at),
+        match self.highest_acked {
+            Some((acked, renewal)) if acked == number => Some(renewal.at),
             _ => self.queued.get(&number).map(|renewal| renewal.at),
         }
     }
@@ -169,12 +169,12 @@ impl Lease {
     }
 
     /// Whether any renewal is still awaiting a response.
-    pub(crate) fn is_unanswered(&self) -> bool {
+    pub(crate) fn has_pending(&self) -> bool {
         !self.queued.is_empty()
     }
 
     /// Handles a response in which the cluster reports `number` as the latest renewal that it has applied.
-    pub(crate) fn answered(&mut self, number: Number, now: BootTime) -> RenewalResponse {
+    pub(crate) fn on_response(&mut self, number: Number, now: BootTime) -> RenewalResponse {
         if self.deadline.is_some_and(|deadline| now >= deadline) {
             return RenewalResponse::Late;
         }
@@ -187,7 +187,7 @@ impl Lease {
             return RenewalResponse::Late;
         }
         self.latencies = [self.latencies[1], Some(self.queued[&number].at.until(now))];
-        self.highest_answered = Some((number, self.queued[&number]));
+        self.highest_acked = Some((number, self.queued[&number]));
         self.queued.retain(|&queued, _| queued > number);
         self.deadline = Some(end);
         RenewalResponse::Until(end)
@@ -195,19 +195,19 @@ impl Lease {
 }
 
 /// The minimum response timeout, which must cover a round trip and a commit.
-const ANSWER_LIMIT_MIN: Duration = Duration::from_millis(100);
+const RESPONSE_LIMIT_MIN: Duration = Duration::from_millis(100);
 
 /// The maximum response timeout, regardless of the TTL. A stream that does not acknowledge a renewal for this long delivers
 /// nothing else either, so waiters would not learn of their grants. HTTP/2 pings (`transport.rs`) detect dead connections, but
 /// not a live server that cannot reach the leader. Five seconds is longer than an election, and failing over costs only one read.
-const ANSWER_LIMIT_MAX: Duration = Duration::from_secs(5);
+const RESPONSE_LIMIT_MAX: Duration = Duration::from_secs(5);
 
 /// How long to wait for a renewal response before trying the next endpoint: a ninth of the TTL, but at most an equal share of the
 /// time `left` on the lease, so that all `endpoints` can be tried before it expires. The share is the tighter limit late in a
 /// lease, and while the cluster has yet to grant a longer TTL.
-pub(crate) fn answer_limit(ttl: Duration, left: Option<Duration>, endpoints: u32) -> Duration {
+pub(crate) fn response_limit(ttl: Duration, left: Option<Duration>, endpoints: u32) -> Duration {
     let share = left.map_or(Duration::MAX, |left| left / (endpoints + 1));
-    (ttl / 9).min(share).clamp(ANSWER_LIMIT_MIN, ANSWER_LIMIT_MAX)
+    (ttl / 9).min(share).clamp(RESPONSE_LIMIT_MIN, RESPONSE_LIMIT_MAX)
 }
 
 /// An atomic deadline on the lease clock: a time in nanoseconds, [`OVER`] or [`NEVER`].
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn the_deadline_counts_from_the_queueing_of_the_number_that_is_answered() {
+    fn the_deadline_counts_from_when_the_acknowledged_renewal_was_queued() {
         // Each case lists renewals as (number, time queued) and responses as (number, time received, expected result). The TTL is
         // 10 s, so the margin is 100 ms.
         type Case<'a> = (&'a [(u64, u64)], &'a [(u64, u64, RenewalResponse)]);
@@ -365,44 +365,44 @@ mod tests {
             (&[(1, 0), (2, 9_000)], &[(1, 1, until(9_900)), (2, 9_900, RenewalResponse::Late)]),
             (&[(1, 0)], &[(1, 9_900, RenewalResponse::Late)]),
         ];
-        for (queued, answers) in cases {
+        for (queued, responses) in cases {
             let mut lease = lease(10_000, queued);
-            for &(number, now, want) in answers {
-                assert_eq!(lease.answered(Number(number), at(now)), want, "{queued:?} {answers:?}");
+            for &(number, now, want) in responses {
+                assert_eq!(lease.on_response(Number(number), at(now)), want, "{queued:?} {responses:?}");
             }
         }
     }
 
     #[test]
-    fn a_shorter_lease_counts_from_when_it_is_asked_for() {
+    fn a_shorter_ttl_takes_effect_as_soon_as_it_is_requested() {
         let mut lease = lease(30_000, &[(1, 0), (2, 1_000)]);
-        assert_eq!(lease.answered(Number(1), at(10)), RenewalResponse::Until(at(29_700)));
+        assert_eq!(lease.on_response(Number(1), at(10)), RenewalResponse::Until(at(29_700)));
         lease.ttl = Duration::from_secs(5);
         assert_eq!(lease.queue(Number(3), at(2_000)), Some(at(6_950)));
         // The response to an earlier 30 s renewal does not restore the longer lease.
-        assert_eq!(lease.answered(Number(2), at(2_100)), RenewalResponse::Until(at(6_950)));
-        assert_eq!(lease.answered(Number(3), at(2_200)), RenewalResponse::Until(at(6_950)));
+        assert_eq!(lease.on_response(Number(2), at(2_100)), RenewalResponse::Until(at(6_950)));
+        assert_eq!(lease.on_response(Number(3), at(2_200)), RenewalResponse::Until(at(6_950)));
         // A longer TTL takes effect only when its response arrives.
         lease.ttl = Duration::from_secs(30);
         assert_eq!(lease.queue(Number(4), at(3_000)), None);
         assert_eq!(lease.deadline(), Some(at(6_950)));
-        assert_eq!(lease.answered(Number(4), at(3_100)), RenewalResponse::Until(at(32_700)));
+        assert_eq!(lease.on_response(Number(4), at(3_100)), RenewalResponse::Until(at(32_700)));
     }
 
     #[test]
-    fn open_numbers_are_known() {
+    fn a_renewal_is_pending_until_it_is_acknowledged() {
         let mut lease = lease(10_000, &[(1, 0), (2, 10)]);
-        assert!(lease.is_unanswered());
-        lease.answered(Number(1), at(20));
-        assert!(lease.is_unanswered());
-        lease.answered(Number(2), at(20));
-        assert!(!lease.is_unanswered());
+        assert!(lease.has_pending());
+        lease.on_response(Number(1), at(20));
+        assert!(lease.has_pending());
+        lease.on_response(Number(2), at(20));
+        assert!(!lease.has_pending());
     }
 
     #[test]
-    fn a_renewal_may_stay_unanswered_for_a_ninth_of_the_ttl_and_a_share_of_what_is_left() {
+    fn the_renewal_timeout_is_a_ninth_of_the_ttl_capped_by_the_remaining_lease() {
         let ms = Duration::from_millis;
-        let limit = |ttl, left: Option<u64>, ways| answer_limit(ms(ttl), left.map(ms), ways);
+        let limit = |ttl, left: Option<u64>, endpoints| response_limit(ms(ttl), left.map(ms), endpoints);
         assert_eq!(limit(9_000, None, 3), ms(1_000));
         assert_eq!(limit(9_000, Some(5_910), 3), ms(1_000));
         assert_eq!(limit(600, None, 3), ms(100));
@@ -413,19 +413,19 @@ mod tests {
         // A silent stream is noticed, however long the TTL.
         assert_eq!(limit(3_600_000, Some(2_000_000), 3), ms(5_000));
         // Even if every endpoint uses its full timeout, all of them are tried before the lease expires.
-        for (left, ways) in [(6_000, 3), (6_000, 9), (2_000, 5)] {
+        for (left, endpoints) in [(6_000, 3), (6_000, 9), (2_000, 5)] {
             let mut left = ms(left);
-            for _ in 0..ways {
-                left = left.saturating_sub(answer_limit(ms(9_000), Some(left), ways));
+            for _ in 0..endpoints {
+                left = left.saturating_sub(response_limit(ms(9_000), Some(left), endpoints));
             }
-            assert!(left > Duration::ZERO, "{ways} ways");
+            assert!(left > Duration::ZERO, "{endpoints} endpoints");
         }
     }
 
     #[test]
-    fn a_ttl_that_is_not_taken_is_forgotten() {
+    fn a_rejected_ttl_reverts_to_the_last_accepted_ttl() {
         let mut lease = lease(9_000, &[(1, 0)]);
-        assert_eq!(lease.answered(Number(1), at(10)), RenewalResponse::Until(at(8_910)));
+        assert_eq!(lease.on_response(Number(1), at(10)), RenewalResponse::Until(at(8_910)));
         lease.ttl = Duration::from_secs(60);
         lease.queue(Number(2), at(1_000));
         assert!(lease.forget_ttl());
@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cell_that_was_seen_over_never_opens_again() {
+    fn a_lease_that_was_observed_as_expired_cannot_be_extended() {
         let now = Arc::new(AtomicU64::new(0));
         let clock: LeaseClock = {
             let now = now.clone();

@@ -57,8 +57,8 @@ pub(crate) fn terms(LeaseTerms { ttl, lock_delay }: LeaseTerms) -> Result<(), Er
 
 /// Validates a done mark's retention period. For the Python package; not part of the stable API.
 pub fn keep(keep: Duration) -> Result<(), Error> {
-    let is_kept = (KEEP_MIN..=KEEP_MAX).contains(&keep);
-    check(is_kept, || format!("retention period (keep) must be between 1s and 366 days, got {keep:?}"))
+    let is_valid = (KEEP_MIN..=KEEP_MAX).contains(&keep);
+    check(is_valid, || format!("retention period (keep) must be between 1s and 366 days, got {keep:?}"))
 }
 
 pub(crate) fn schedule(schedule: Schedule) -> Result<(), Error> {
@@ -115,9 +115,9 @@ fn is_forbidden(c: char) -> bool {
         || u32::from(c) & 0xFFFE == 0xFFFE
 }
 
-/// Fails with the message from `text` unless `is_kept` is true.
-fn check(is_kept: bool, text: impl FnOnce() -> String) -> Result<(), Error> {
-    if is_kept { Ok(()) } else { Err(Error::InvalidArgument(text())) }
+/// Fails with the message from `text` unless `is_valid` is true.
+fn check(is_valid: bool, text: impl FnOnce() -> String) -> Result<(), Error> {
+    if is_valid { Ok(()) } else { Err(Error::InvalidArgument(text())) }
 }
 
 #[cfg(test)]
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_names_each_lock_once_and_at_most_64() {
+    fn a_request_needs_1_to_64_distinct_lock_names() {
         let many = |n: usize| (0..n).map(|i| i.to_string()).collect::<Vec<_>>();
         assert!(names(&many(64)).is_ok());
         assert!(names(&many(65)).is_err());

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 use tracing::field::Empty;
 
-use crate::error::{Done, Error, ForPeople, LostReason};
+use crate::error::{Done, Error, HumanDuration, LostReason};
 use crate::guard::LockGuard;
 use crate::info::Mode;
 use crate::keeper::{AcquireRequest, Acquired, KeeperCommand, KeeperHandle};
@@ -186,7 +186,7 @@ impl LockBuilder {
     /// # Ok(()) }
     /// ```
     pub fn auto_renew(mut self, auto_renew: bool) -> LockBuilder {
-        self.wanted.kind = if auto_renew { LeaseUse::Shared } else { LeaseUse::Own };
+        self.wanted.kind = if auto_renew { LeaseUse::Shared } else { LeaseUse::Manual };
         self
     }
 
@@ -388,7 +388,7 @@ impl LockBuilder {
             Err(done) => {
                 // Skipping is routine when hosts start together, so warn only if the last run is old: a period may be missed.
                 if let Some(last_run) = done.last_run.filter(|&ago| ago > run.schedule.period() / 2) {
-                    let (name, owner, last_run) = (&done.name, &done.owner, ForPeople(last_run));
+                    let (name, owner, last_run) = (&done.name, &done.owner, HumanDuration(last_run));
                     tracing::warn!(name, owner, %last_run, "job skipped, although its last run is over half a period old");
                 }
                 return Ok(None);
@@ -474,7 +474,7 @@ impl LockBuilder {
                 let mut pending = PendingAcquire { request, handle: &handle, is_pending: true };
                 let acquired =
                     match handle.post(|reply| KeeperCommand::Acquire { request, wanted: asked, reply }) {
-                        Ok(answer) => answer.await.unwrap_or(Err(Error::Closed)),
+                        Ok(response) => response.await.unwrap_or(Err(Error::Closed)),
                         Err(error) => Err(error),
                     };
                 // There is no await between here and creating the guard, so cancellation cannot leak a granted lock.
@@ -550,7 +550,7 @@ mod tests {
 
     // An application may have thousands of pending acquires, and every 64 bytes of each future take up a cache line.
     #[tokio::test]
-    async fn an_acquire_under_way_is_small() {
+    async fn the_acquire_future_is_small() {
         let client = Client::builder().endpoints("localhost:1").lazy().expect("a good endpoint");
         assert!(size_of_val(&client.lock("k").acquire()) <= 256);
     }

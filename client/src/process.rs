@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_forked_child_has_a_name_of_its_own() {
+    fn a_forked_child_gets_a_different_process_id() {
         let parent = ProcessId::current();
         assert_eq!(parent, ProcessId::current());
         assert_eq!(std::thread::spawn(ProcessId::current).join().expect("no panic"), parent);
@@ -91,7 +91,7 @@ mod tests {
         let mut status = -1;
         // SAFETY: `child` is the process forked above, and `status` outlives the call.
         assert_eq!(unsafe { libc::waitpid(child, &mut status, 0) }, child);
-        assert_eq!(status, 0, "the child takes itself for its parent");
+        assert_eq!(status, 0, "the child must have its own stable ID");
         assert_eq!(ProcessId::current(), parent);
     }
 }

@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_may_ask_for_more_and_a_lease_for_less() {
+    fn the_pause_honors_retry_after_but_is_capped_by_the_remaining_lease() {
         let mut random = Random::new(Some(1)).unwrap();
         let mut retry = Retry::new();
         let (second, minute) = (Duration::from_secs(1), Duration::from_secs(60));

@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_mark_lasts_for_the_rest_of_the_gap_but_has_a_minimum() {
+    fn the_retention_period_is_the_rest_of_the_minimum_gap_with_a_lower_bound() {
         let s = Duration::from_secs;
         let hourly = Schedule::every(s(3_600));
         assert_eq!(hourly.keep(s(600)), s(2_400));

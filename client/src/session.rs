@@ -18,7 +18,7 @@ use raftlock_proto::v1::{self, session_op::Op};
 use tokio::time::Instant;
 
 use crate::environment::LeaseClock;
-use crate::lease::{BootTime, Lease, LeaseCell, LeaseTerms, Now, RenewalResponse, answer_limit};
+use crate::lease::{BootTime, Lease, LeaseCell, LeaseTerms, Now, RenewalResponse, response_limit};
 use crate::tickets::{AcquireId, BUSY_LIMIT, Effect, Effects, LockEnd, RETRY_PAUSE, Tickets};
 use crate::wire::{
     Attachment, Key, LockArguments, Number, OpError, Resumed, SessionId, SessionSecret, Ticket,
@@ -62,7 +62,7 @@ pub(crate) enum LeaseUse {
     /// All locks with the same terms. The lease is renewed as long as the session is used.
     Shared,
     /// One lock with `auto_renew(false)`. The lease is renewed only while waiting, once after the grant, and on `extend`.
-    Own,
+    Manual,
     /// One lock with a maximum hold time. The lease is renewed automatically until that limit is reached.
     Private,
 }
@@ -86,8 +86,8 @@ pub(crate) struct ClientSession {
     owes_renewal: bool,
     /// The pending `extend` calls, each with the number of its renewal once that is queued.
     extends: Vec<(AcquireId, Option<Number>)>,
-    answer_by: Option<Instant>,
-    /// Whether `answer_by` has already been postponed for a busy cluster.
+    response_by: Option<Instant>,
+    /// Whether `response_by` has already been postponed for a busy cluster.
     has_waited_longer: bool,
     /// When the leader started rejecting this session's operations as busy.
     busy_since: Option<Instant>,
@@ -101,7 +101,7 @@ pub(crate) struct ClientSession {
     close_at: Option<Instant>,
     hold_limit: HoldLimit,
     /// Why the cluster last rejected a renewal or a resume, unless it has renewed the lease since.
-    pub refusal: Option<OpError>,
+    pub rejection: Option<OpError>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -135,7 +135,7 @@ impl ClientSession {
             renew_at: None,
             owes_renewal: false,
             extends: Vec::new(),
-            answer_by: None,
+            response_by: None,
             has_waited_longer: false,
             busy_since: None,
             attach_at: None,
@@ -145,7 +145,7 @@ impl ClientSession {
             closing: CloseState::No,
             close_at: None,
             hold_limit: HoldLimit::None,
-            refusal: None,
+            rejection: None,
         }
     }
 
@@ -175,23 +175,23 @@ impl ClientSession {
 
     // ------------------------------------------------------------------------------------------- time limits
 
-    fn answer_limit(&self, now: Now) -> Duration {
+    fn response_limit(&self, now: Now) -> Duration {
         let attainable =
             (self.lease.latency() * LATENCY_FACTOR).min(ATTACH_LIMIT_MAX).min(self.lease.ttl / 3);
-        answer_limit(self.lease.ttl, self.remaining(now), self.endpoints).max(attainable)
+        response_limit(self.lease.ttl, self.remaining(now), self.endpoints).max(attainable)
     }
 
     /// How long to wait for the response to an open or resume.
     pub(crate) fn attach_limit(&self, now: Now) -> Duration {
         if self.holds_locks() {
-            self.answer_limit(now).min(ATTACH_LIMIT_MAX)
+            self.response_limit(now).min(ATTACH_LIMIT_MAX)
         } else {
             self.unhurried_limit(now)
         }
     }
 
     fn unhurried_limit(&self, now: Now) -> Duration {
-        self.answer_limit(now).clamp(ATTACH_LIMIT_MIN, ATTACH_LIMIT_MAX)
+        self.response_limit(now).clamp(ATTACH_LIMIT_MIN, ATTACH_LIMIT_MAX)
     }
 
     /// The delay before retrying a rejected operation: what the server requested, capped at a quarter of the remaining lease.
@@ -202,24 +202,24 @@ impl ClientSession {
 
     /// Records a transient rejection. A busy leader counts as responsive, so the client stays with it for a while. If the server
     /// cannot reach a leader, the response timeout keeps running.
-    fn note_refusal(&mut self, now: Now, error: &OpError) {
-        self.refusal = Some(error.clone());
-        if !error.is_misplaced() {
+    fn note_rejection(&mut self, now: Now, error: &OpError) {
+        self.rejection = Some(error.clone());
+        if !error.is_leaderless() {
             let since = *self.busy_since.get_or_insert(now.at);
             let share = self.remaining(now).map_or(BUSY_LIMIT, |left| left / (self.endpoints + 1));
-            self.answer_by = Some(since + BUSY_LIMIT.min(share));
+            self.response_by = Some(since + BUSY_LIMIT.min(share));
         }
     }
 
     /// Starts the response timeout for an operation that is being sent. Never extends the timeout of earlier operations.
-    fn expect_answer(&mut self, now: Now, limit: Duration) {
+    fn expect_response(&mut self, now: Now, limit: Duration) {
         let by = now.at + limit;
-        self.answer_by = Some(self.answer_by.map_or(by, |before| before.min(by)));
+        self.response_by = Some(self.response_by.map_or(by, |before| before.min(by)));
     }
 
     /// Clears the response timeout, because no response is outstanding.
-    fn note_answer(&mut self) {
-        self.answer_by = None;
+    fn note_response(&mut self) {
+        self.response_by = None;
         self.has_waited_longer = false;
         self.busy_since = None;
     }
@@ -229,7 +229,7 @@ impl ClientSession {
     /// Starts attaching the session to a stream. Returns the open or resume, which must be sent first.
     pub(crate) fn attach(&mut self, now: Now, key: Key, number: Number, attachment: Attachment) -> Op {
         let limit = self.attach_limit(now);
-        self.expect_answer(now, limit);
+        self.expect_response(now, limit);
         self.attach_at = None;
         self.attached_at = Some(now.at);
         if self.closing == CloseState::Sent {
@@ -264,9 +264,9 @@ impl ClientSession {
     /// Detaches the session, because its stream has closed or is unresponsive.
     pub(crate) fn detach(&mut self) {
         self.stage = Stage::Detached;
-        self.note_answer();
+        self.note_response();
         self.attach_at = None;
-        if self.lease.is_unanswered() {
+        if self.lease.has_pending() {
             self.set_at_risk(true);
         }
     }
@@ -275,7 +275,7 @@ impl ClientSession {
     pub(crate) fn attach_later(&mut self, now: Now, error: &OpError) {
         self.stage = Stage::Detached;
         self.attach_at = Some(now.at + self.pause(now, error));
-        self.note_refusal(now, error);
+        self.note_rejection(now, error);
     }
 
     /// Schedules a resume on the same stream after `NOT_ATTACHED`: immediately, unless the session was only just attached.
@@ -284,7 +284,7 @@ impl ClientSession {
             self.stage = Stage::Detached;
             let earliest = self.attached_at.map_or(now.at, |at| at + RETRY_PAUSE);
             self.attach_at = Some(earliest.max(now.at));
-            self.answer_by = None;
+            self.response_by = None;
         }
     }
 
@@ -296,8 +296,8 @@ impl ClientSession {
     pub(crate) fn opened(&mut self, now: Now, session: SessionId, number: Number) -> Result<(), Over> {
         self.id = Some(session);
         self.stage = Stage::Attached;
-        self.note_answer();
-        match self.lease.answered(number, now.boot) {
+        self.note_response();
+        match self.lease.on_response(number, now.boot) {
             RenewalResponse::Until(deadline) => {
                 self.cell = Some(Arc::new(LeaseCell::new(self.clock.clone(), deadline)));
                 Ok(())
@@ -326,9 +326,9 @@ impl ClientSession {
         }
         let whole = std::mem::take(whole);
         self.stage = Stage::Attached;
-        self.note_answer();
+        self.note_response();
         self.renewed(now, whole.number, effects)?;
-        if self.lease.is_unanswered() {
+        if self.lease.has_pending() {
             self.renew_at = Some(now.at);
         }
         self.tickets.resumed(&whole, effects);
@@ -348,14 +348,14 @@ impl ClientSession {
     /// lease does not, so a renewal can be due before its timer fires.
     fn is_renewal_late(&self, now: Now) -> bool {
         let is_low = self.remaining(now).is_some_and(|left| left < self.lease.ttl / 2);
-        is_low && !self.lease.is_unanswered()
+        is_low && !self.lease.has_pending()
     }
 
     fn is_renewed(&self) -> bool {
         if self.is_overdue() {
             return false;
         }
-        self.kind != LeaseUse::Own
+        self.kind != LeaseUse::Manual
             || self.owes_renewal
             || self.tickets.is_asking()
             || self.tickets.is_unconfirmed()
@@ -369,7 +369,7 @@ impl ClientSession {
 
     /// Renews the lease with the caller's TTL. The TTL of an automatically renewed lease can only be increased.
     pub(crate) fn extend(&mut self, now: Now, request: AcquireId, ttl: Duration) {
-        let ttl = if self.kind != LeaseUse::Own { ttl.max(self.lease.ttl) } else { ttl };
+        let ttl = if self.kind != LeaseUse::Manual { ttl.max(self.lease.ttl) } else { ttl };
         self.names_ttl |= ttl != self.lease.ttl;
         self.lease.ttl = ttl;
         self.extends.push((request, None));
@@ -393,8 +393,8 @@ impl ClientSession {
             queued.get_or_insert(number);
         }
         self.renew_at = Some(now.at + pause);
-        let limit = self.answer_limit(now);
-        self.expect_answer(now, limit);
+        let limit = self.response_limit(now);
+        self.expect_response(now, limit);
         self.names_ttl.then_some(self.lease.asked_ttl())
     }
 
@@ -410,7 +410,7 @@ impl ClientSession {
 
     /// Handles the response that the cluster has applied all renewals up to `number`. It may arrive on any stream.
     pub(crate) fn renewed(&mut self, now: Now, number: Number, effects: &mut Effects) -> Result<(), Over> {
-        match self.lease.answered(number, now.boot) {
+        match self.lease.on_response(number, now.boot) {
             RenewalResponse::Late => return Err(Over),
             RenewalResponse::Known => return Ok(()),
             RenewalResponse::Until(deadline) => {
@@ -421,23 +421,23 @@ impl ClientSession {
                 }
             }
         }
-        self.refusal = None;
+        self.rejection = None;
         let was_unconfirmed = self.tickets.is_unconfirmed();
         self.tickets.confirm(number, now.boot, effects);
         if was_unconfirmed && !self.tickets.is_unconfirmed() {
             self.renew_at = Some(now.at + self.renewal_interval());
         }
-        if self.lease.is_unanswered() {
-            let limit = self.answer_limit(now);
-            self.answer_by = self.answer_by.map(|_| now.at + limit);
+        if self.lease.has_pending() {
+            let limit = self.response_limit(now);
+            self.response_by = self.response_by.map(|_| now.at + limit);
         } else {
-            self.note_answer();
+            self.note_response();
             self.owes_renewal = false;
             self.set_at_risk(false);
         }
-        let answered =
+        let completed =
             self.extends.extract_if(.., |(_, queued)| queued.is_some_and(|queued| queued <= number));
-        effects.extend(answered.map(|(request, _)| (request, Effect::Done)));
+        effects.extend(completed.map(|(request, _)| (request, Effect::Done)));
         Ok(())
     }
 
@@ -457,13 +457,13 @@ impl ClientSession {
         let is_final = !error.is_transient() && error.retry_after.is_none();
         if is_final && self.lease.forget_ttl() {
             self.renew_now(now);
-            self.note_answer();
+            self.note_response();
             return self.take_extends();
         }
         self.renew_at = Some(now.at + self.pause(now, error));
         self.owes_renewal = true;
         self.set_at_risk(true);
-        self.note_refusal(now, error);
+        self.note_rejection(now, error);
         Vec::new()
     }
 
@@ -479,8 +479,8 @@ impl ClientSession {
     }
 
     /// Whether the response to an open, resume, renewal or close is overdue.
-    pub(crate) fn is_unanswered(&self, now: Now) -> bool {
-        self.answer_by.is_some_and(|by| by <= now.at)
+    pub(crate) fn has_timed_out(&self, now: Now) -> bool {
+        self.response_by.is_some_and(|by| by <= now.at)
     }
 
     /// Marks the lease as at risk if a renewal is due but cannot be sent.
@@ -525,7 +525,7 @@ impl ClientSession {
         // Without automatic renewal, renew once now, so that the lock starts with its full TTL. A lock with a maximum hold time
         // may stop renewing soon, so if it was granted after waiting, confirm the grant immediately.
         let confirms = self.kind == LeaseUse::Private && self.tickets.is_unconfirmed();
-        if (self.kind == LeaseUse::Own || confirms) && self.tickets.held() > held {
+        if (self.kind == LeaseUse::Manual || confirms) && self.tickets.held() > held {
             self.renew_now(now);
         }
         let renew_by = now.at + self.renewal_interval();
@@ -533,10 +533,10 @@ impl ClientSession {
     }
 
     /// Whether a request's response is overdue on a working stream. The request may have been lost on its way to the leader.
-    pub(crate) fn misses_an_answer(&self, now: Now) -> bool {
+    pub(crate) fn is_missing_response(&self, now: Now) -> bool {
         self.is_attached()
             && (!self.is_closing() || self.must_stay_open())
-            && self.tickets.answer_by().is_some_and(|by| by <= now.at)
+            && self.tickets.response_by().is_some_and(|by| by <= now.at)
     }
 
     /// Adds the operations to send now, except renewals.
@@ -553,7 +553,7 @@ impl ClientSession {
                 self.closing = CloseState::Sent;
                 self.close_at = None;
                 let limit = self.unhurried_limit(now);
-                self.expect_answer(now, limit);
+                self.expect_response(now, limit);
             }
             CloseState::Wanted | CloseState::Sent => {}
         }
@@ -572,7 +572,7 @@ impl ClientSession {
             self.renew_at
                 .filter(|&at| if is_attached { !is_closing } else { at > now.at })
                 .filter(|_| self.is_renewed()),
-            self.answer_by,
+            self.response_by,
             self.attach_at,
             self.idle_since.filter(|_| !is_closing).map(|since| since + self.lease.ttl),
             self.close_at.filter(|_| is_attached),

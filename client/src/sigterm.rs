@@ -9,7 +9,7 @@ use crate::error::Error;
 /// A second signal within this time is ignored as a duplicate, because tools that stop a process group often signal each process
 /// twice.
 #[cfg(unix)]
-const REPEATED_SIGNAL_WINDOW: std::time::Duration = std::time::Duration::from_secs(1);
+const DUPLICATE_SIGNAL_WINDOW: std::time::Duration = std::time::Duration::from_secs(1);
 
 static STOP: OnceLock<Result<CancellationToken, Error>> = OnceLock::new();
 
@@ -102,10 +102,10 @@ fn listen() -> std::io::Result<CancellationToken> {
     }
 
     // The signal keeps its default effect until the signal thread has started, and in a forked child, which lacks that thread.
-    let (process, ends_at_once) = (std::process::id(), Arc::new(AtomicBool::new(true)));
-    let at_once = ends_at_once.clone();
+    let (process, exits_immediately) = (std::process::id(), Arc::new(AtomicBool::new(true)));
+    let is_immediate = exits_immediately.clone();
     let handler = move || {
-        if at_once.load(Ordering::Relaxed) || std::process::id() != process {
+        if is_immediate.load(Ordering::Relaxed) || std::process::id() != process {
             end();
         }
     };
@@ -115,7 +115,7 @@ fn listen() -> std::io::Result<CancellationToken> {
     let stop = CancellationToken::new();
     let stopped = stop.clone();
     std::thread::Builder::new().name("raftlock-sigterm".into()).spawn({
-        let ends_at_once = ends_at_once.clone();
+        let exits_immediately = exits_immediately.clone();
         move || {
             signals.forever().next();
             let mut waited = Duration::ZERO;
@@ -126,13 +126,13 @@ fn listen() -> std::io::Result<CancellationToken> {
             while !is_done {
                 std::thread::sleep(PAUSE);
                 waited += PAUSE;
-                ends_at_once.store(waited > REPEATED_SIGNAL_WINDOW, Ordering::Relaxed);
+                exits_immediately.store(waited > DUPLICATE_SIGNAL_WINDOW, Ordering::Relaxed);
                 is_done = have_all_done(EndStage::Work);
             }
             wait_for_releases();
             end();
         }
     })?;
-    ends_at_once.store(false, Ordering::Relaxed);
+    exits_immediately.store(false, Ordering::Relaxed);
     Ok(stop)
 }

@@ -118,14 +118,14 @@ mod tests {
         for step in 1..=6_000 {
             first += Duration::from_millis(10).mul_f64(slewed(step / 100));
             let next = span.advance(counts, [first, Duration::from_millis(10 * step)]);
-            assert!(next >= time, "it went back");
+            assert!(next >= time, "the clock went backward");
             time = next;
         }
         time
     }
 
     #[test]
-    fn slewing_takes_nothing_from_a_lease_and_adds_nothing() {
+    fn slewing_never_makes_a_holder_undercount_or_the_cluster_overcount_time() {
         let minute = Duration::from_secs(60);
         let cases: [(&str, Rate); 5] = [
             ("fast", |_| 1.0833),
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn it_keeps_pace_with_the_machine() {
+    fn the_combined_clock_keeps_pace_with_the_raw_clock() {
         for counts in [ClockChoice::AtLeast, ClockChoice::AtMost] {
             let steady = SteadyClock::new(counts);
             let (began, raw) = (steady.now(), read(counts)[1]);

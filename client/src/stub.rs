@@ -202,7 +202,7 @@ impl StubState {
             KeeperCommand::Extend { guard, ttl, reply, .. } => {
                 let now = self.now();
                 let extended = self.hold(guard).map(|hold| {
-                    hold.ttl = if hold.kind == LeaseUse::Own { ttl } else { ttl.max(hold.ttl) };
+                    hold.ttl = if hold.kind == LeaseUse::Manual { ttl } else { ttl.max(hold.ttl) };
                     hold.cell.lease.set(now.plus(hold.ttl));
                 });
                 drop(reply.send(extended));
@@ -266,7 +266,7 @@ impl StubState {
 
     fn renew(&mut self) {
         let now = self.now();
-        for hold in self.holds.values().filter(|hold| hold.kind != LeaseUse::Own) {
+        for hold in self.holds.values().filter(|hold| hold.kind != LeaseUse::Manual) {
             hold.cell.lease.set(now.plus(hold.ttl));
         }
         self.report_losses("automatic renewal is off");

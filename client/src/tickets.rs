@@ -12,7 +12,8 @@
 //! drops guard a     release 1, token 7     acked 4   finished 1
 //! ```
 //!
-//! The resume response omits ticket 3, so the cluster never received it, and the client resends it.
+//! The resume response omits ticket 3, so the cluster never received it, and the client resends it. If the response listed
+//! ticket 3 as held, the client would also resend it, to confirm the grant.
 //!
 //! There is no I/O here: `session.rs` tracks the stream, passes in times and responses, and gets back operations and effects.
 //!
@@ -21,10 +22,10 @@
 //! - A request that the caller has abandoned is canceled or released, with retries until the cluster responds.
 
 mod effect;
-mod ends;
-mod notes;
-mod too_fast;
-mod unanswered;
+mod expiry;
+mod metadata;
+mod rate_limited;
+mod unacked;
 
 use std::collections::{BTreeMap, BTreeSet, btree_map, hash_map};
 use std::sync::Arc;
@@ -42,10 +43,10 @@ use crate::wire::{
     millis,
 };
 pub(crate) use effect::{Effect, Effects};
-pub(crate) use ends::LockEnd;
-use notes::Note;
-use too_fast::TooFast;
-use unanswered::Unanswered;
+pub(crate) use expiry::LockEnd;
+use metadata::MetadataUpdate;
+use rate_limited::RateLimitedTickets;
+use unacked::UnackedTickets;
 
 /// Identifies a call from the application, and the guard that results from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -62,10 +63,10 @@ const BUSY_DOUBLINGS_MAX: u32 = 3;
 
 /// How long to wait for an operation's response, which needs one commit, before resuming the session. With a connect timeout of
 /// five seconds, this leaves time for the resume and one more endpoint.
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+const RESPONSE_LIMIT: Duration = Duration::from_secs(2);
 
 /// The response timeout grows with each retry, up to this factor, so that retries do not overload a slow cluster.
-const ANSWER_LIMIT_GROWTH: u32 = 4;
+const RESPONSE_LIMIT_GROWTH: u32 = 4;
 
 /// How long a leader may reject operations as busy before the client resumes the session, and fails over if that fails too. A
 /// leader that has not yet noticed that it is partitioned also appears busy. Acquires are exempt, because overload can last long
@@ -81,31 +82,31 @@ struct PendingTicket {
     wait: WaitLimit,
     sent: u32,
     /// How many times the operation has been sent since its last response.
-    repeats: u32,
+    unacked_sends: u32,
     /// When the caller made the request.
     asked: Option<BootTime>,
     /// For a grant to a waiter: the last renewal applied before the grant, and when the lock expires without a newer renewal.
     unconfirmed: Option<(Number, LockEnd)>,
     /// The response deadline, which is also counted in `awaited`.
-    answer_by: Option<Instant>,
+    response_by: Option<Instant>,
     /// The time of the first transient rejection since the last resume.
-    refused_since: Option<Instant>,
+    rejected_since: Option<Instant>,
     /// The latest rate limit error since the last resume.
-    too_fast: Option<Box<OpError>>,
+    rate_limited: Option<Box<OpError>>,
     /// Whether the lock was granted before the current resume was sent. Only then must the resume response list it.
     settled: bool,
     /// The retention period, if the release also marks the lock done.
     keep: Option<Duration>,
     /// A metadata update that the cluster has not confirmed yet.
-    note: Option<Note>,
-    /// A newer update, held back until `note` is confirmed, because a response does not identify the update that it confirms.
-    next_note: Option<Note>,
+    update: Option<MetadataUpdate>,
+    /// A newer update, held back until `update` is confirmed, because a response does not identify the update that it confirms.
+    next_update: Option<MetadataUpdate>,
 }
 
 impl PendingTicket {
     /// The effect of a release when the lock is gone for an unknown reason. If the lock was revoked first, no done mark was set,
     /// so success must not be reported. [`LockGuard::finish`](crate::LockGuard::finish) then reads the lock to check.
-    fn over_somehow(&self) -> Effect {
+    fn unknown_release_effect(&self) -> Effect {
         if self.keep.is_some() { Effect::Lost(LostReason::NotHolder) } else { Effect::Done }
     }
 }
@@ -116,7 +117,7 @@ enum Phase {
     Asking,
     Queued,
     Held(FencingToken),
-    Cancelling,
+    Canceling,
     Releasing(FencingToken),
 }
 
@@ -128,10 +129,10 @@ pub(crate) struct Tickets {
     unsent: BTreeSet<Ticket>,
     /// Tickets whose operation must be sent again, and when.
     later: BTreeSet<(Instant, Ticket)>,
-    too_fast: TooFast,
+    rate_limited: RateLimitedTickets,
     /// The number of responses due at each deadline. Operations sent together share a deadline, so there are few entries.
     awaited: BTreeMap<Instant, usize>,
-    unanswered: Unanswered,
+    unacked: UnackedTickets,
     /// Locks that were granted after waiting and not yet confirmed by a renewal, ordered by expiry.
     unconfirmed: BTreeSet<(LockEnd, Ticket)>,
     /// Revoked locks that are still held, ordered by expiry.
@@ -173,8 +174,8 @@ impl Tickets {
     }
 
     /// Whether any release or cancellation is still awaiting the cluster's response.
-    pub(crate) fn has_unanswered_releases(&self) -> bool {
-        self.entries.values().any(|entry| matches!(entry.phase, Phase::Cancelling | Phase::Releasing(_)))
+    pub(crate) fn has_pending_releases(&self) -> bool {
+        self.entries.values().any(|entry| matches!(entry.phase, Phase::Canceling | Phase::Releasing(_)))
     }
 
     /// The requests of all callers in this session, oldest first.
@@ -185,7 +186,7 @@ impl Tickets {
     }
 
     fn acked(&self) -> Ticket {
-        self.unanswered.first().unwrap_or(Ticket(self.last.0 + 1))
+        self.unacked.first().unwrap_or(Ticket(self.last.0 + 1))
     }
 
     pub(crate) fn acquire(
@@ -202,7 +203,7 @@ impl Tickets {
         self.entries.insert(ticket, entry);
         self.by_request.insert(request, ticket);
         self.unsent.insert(ticket);
-        self.unanswered.push(ticket);
+        self.unacked.push(ticket);
     }
 
     pub(crate) fn ticket(&self, request: AcquireId) -> Option<Ticket> {
@@ -224,9 +225,9 @@ impl Tickets {
     }
 
     /// The rate limit error that has kept the cluster from accepting this request, if any.
-    pub(crate) fn too_fast(&self, request: AcquireId) -> Option<OpError> {
+    pub(crate) fn rate_limited(&self, request: AcquireId) -> Option<OpError> {
         let entry = self.entries.get(self.by_request.get(&request)?)?;
-        entry.too_fast.as_deref().cloned()
+        entry.rate_limited.as_deref().cloned()
     }
 
     /// Cancels a request that the caller no longer wants, or releases its lock if it was granted.
@@ -237,9 +238,9 @@ impl Tickets {
         let entry = &self.entries[&ticket];
         match entry.phase {
             Phase::Asking if entry.sent == 0 => drop(self.remove(ticket)),
-            Phase::Asking | Phase::Queued => self.enter(ticket, Phase::Cancelling),
+            Phase::Asking | Phase::Queued => self.enter(ticket, Phase::Canceling),
             Phase::Held(token) => self.enter(ticket, Phase::Releasing(token)),
-            Phase::Cancelling | Phase::Releasing(_) => {}
+            Phase::Canceling | Phase::Releasing(_) => {}
         }
     }
 
@@ -251,19 +252,19 @@ impl Tickets {
                 self.unsent.insert(ticket);
             }
         }
-        self.unsent.extend(self.too_fast.pop_due(now));
+        self.unsent.extend(self.rate_limited.pop_due(now));
         let acked = self.acked();
         while let Some(&ticket) = self.unsent.first().filter(|ticket| ticket.0 < acked.0 + WINDOW) {
             self.unsent.remove(&ticket);
-            let entry = self.entries.get_mut(&ticket).expect("what is unsent has an entry");
+            let entry = self.entries.get_mut(&ticket).expect("unsent tickets have an entry");
             entry.sent += 1;
-            entry.repeats += 1;
+            entry.unacked_sends += 1;
             if let Phase::Held(_) = entry.phase {
-                entry.note.iter_mut().for_each(|note| note.is_sent = true);
+                entry.update.iter_mut().for_each(|update| update.is_sent = true);
             }
-            ops.push(match (entry.phase, &entry.lock, &entry.note) {
+            ops.push(match (entry.phase, &entry.lock, &entry.update) {
                 (Phase::Asking, Some(lock), _) => lock.acquire(session, ticket, entry.wait, acked),
-                (Phase::Cancelling, ..) => {
+                (Phase::Canceling, ..) => {
                     Op::Cancel(v1::Cancel { session: session.0, ticket: ticket.0, acked: acked.0 })
                 }
                 (Phase::Releasing(token), ..) => Op::Release(v1::Release {
@@ -273,35 +274,35 @@ impl Tickets {
                     acked: acked.0,
                     keep_ms: entry.keep.map_or(0, millis),
                 }),
-                (Phase::Held(token), _, Some(note)) => Op::Annotate(v1::Annotate {
+                (Phase::Held(token), _, Some(update)) => Op::Annotate(v1::Annotate {
                     session: session.0,
                     ticket: ticket.0,
                     token: token.get(),
-                    metadata: note.metadata.clone(),
+                    metadata: update.metadata.clone(),
                     acked: acked.0,
                 }),
                 (Phase::Asking | Phase::Queued | Phase::Held(_), ..) => continue,
             });
-            let limit = now + ANSWER_LIMIT * entry.repeats.min(ANSWER_LIMIT_GROWTH);
-            let by = entry.refused_since.map_or(limit, |since| limit.min(since + BUSY_LIMIT));
-            self.await_answer(ticket, Some(by));
+            let limit = now + RESPONSE_LIMIT * entry.unacked_sends.min(RESPONSE_LIMIT_GROWTH);
+            let by = entry.rejected_since.map_or(limit, |since| limit.min(since + BUSY_LIMIT));
+            self.await_response(ticket, Some(by));
         }
     }
 
     /// The time of the next retry or response deadline.
     pub(crate) fn wakes_at(&self) -> Option<Instant> {
         let again = self.later.first().map(|(at, _)| *at);
-        again.into_iter().chain(self.too_fast.next()).chain(self.answer_by()).min()
+        again.into_iter().chain(self.rate_limited.next()).chain(self.response_by()).min()
     }
 
     /// The earliest response deadline.
-    pub(crate) fn answer_by(&self) -> Option<Instant> {
+    pub(crate) fn response_by(&self) -> Option<Instant> {
         self.awaited.first_key_value().map(|(by, _)| *by)
     }
 
-    fn await_answer(&mut self, ticket: Ticket, by: Option<Instant>) {
+    fn await_response(&mut self, ticket: Ticket, by: Option<Instant>) {
         let entry = self.entries.get_mut(&ticket).expect("the caller looked it up");
-        if let Some(before) = std::mem::replace(&mut entry.answer_by, by)
+        if let Some(before) = std::mem::replace(&mut entry.response_by, by)
             && let btree_map::Entry::Occupied(mut due) = self.awaited.entry(before)
         {
             *due.get_mut() -= 1;
@@ -318,14 +319,14 @@ impl Tickets {
     pub(crate) fn resuming(&mut self) {
         for entry in self.entries.values_mut() {
             entry.settled = matches!(entry.phase, Phase::Held(_) | Phase::Releasing(_));
-            entry.answer_by = None;
-            entry.refused_since = None;
-            entry.too_fast = None;
-            entry.note.iter_mut().for_each(|note| note.is_sent = false);
+            entry.response_by = None;
+            entry.rejected_since = None;
+            entry.rate_limited = None;
+            entry.update.iter_mut().for_each(|update| update.is_sent = false);
         }
         // Clear all timers. The resume has its own timeout, and its response determines what to resend.
         self.later.clear();
-        self.too_fast = TooFast::default();
+        self.rate_limited = RateLimitedTickets::default();
         self.awaited.clear();
     }
 
@@ -344,9 +345,9 @@ impl Tickets {
                 _ if ticket > self.last => {}
                 TicketResponse::Granted(token)
                 | TicketResponse::GrantedUnconfirmed(UnconfirmedGrant { token, .. }) => {
-                    self.give_back(ticket, Phase::Releasing(token));
+                    self.clean_up_orphan(ticket, Phase::Releasing(token));
                 }
-                TicketResponse::Queued { .. } => self.give_back(ticket, Phase::Cancelling),
+                TicketResponse::Queued { .. } => self.clean_up_orphan(ticket, Phase::Canceling),
                 _ => {}
             }
             return;
@@ -354,15 +355,15 @@ impl Tickets {
         let effect = match (entry.phase, outcome) {
             (Phase::Asking, TicketResponse::Error(error)) if error.is_busy() => {
                 let backoff = RETRY_PAUSE * 2u32.pow(entry.sent.saturating_sub(1).min(BUSY_DOUBLINGS_MAX));
-                entry.repeats = 0;
+                entry.unacked_sends = 0;
                 self.later.insert((now.at + backoff.max(error.retry_after.unwrap_or_default()), ticket));
-                return self.await_answer(ticket, None);
+                return self.await_response(ticket, None);
             }
             (_, TicketResponse::Error(error)) if error.is_transient() => {
-                let since = *entry.refused_since.get_or_insert(now.at);
-                entry.repeats = 0;
+                let since = *entry.rejected_since.get_or_insert(now.at);
+                entry.unacked_sends = 0;
                 self.later.insert((now.at + error.retry_after.unwrap_or(RETRY_PAUSE), ticket));
-                return self.await_answer(ticket, Some(since + BUSY_LIMIT));
+                return self.await_response(ticket, Some(since + BUSY_LIMIT));
             }
             // The session is about to be resumed, which resends the operation.
             (_, TicketResponse::Error(error)) if error.is_not_attached() => return,
@@ -372,16 +373,16 @@ impl Tickets {
                 if error.retry_after.is_some() && entry.wait != Some(Duration::ZERO) =>
             {
                 let pause = error.retry_after.unwrap_or(RETRY_PAUSE);
-                entry.too_fast = Some(Box::new(error));
-                self.too_fast.push(ticket, now.at, pause);
-                return self.await_answer(ticket, None);
+                entry.rate_limited = Some(Box::new(error));
+                self.rate_limited.push(ticket, now.at, pause);
+                return self.await_response(ticket, None);
             }
             // An earlier attempt may have succeeded. Cancel it, or the session would keep renewing a lock that has no guard.
             (phase @ (Phase::Asking | Phase::Queued), TicketResponse::Error(error))
                 if entry.sent > 1 || phase == Phase::Queued =>
             {
                 effects.extend(entry.request.map(|request| (request, Effect::Failed(error))));
-                return self.enter(ticket, Phase::Cancelling);
+                return self.enter(ticket, Phase::Canceling);
             }
             (Phase::Asking | Phase::Queued, outcome) => match outcome {
                 TicketResponse::Granted(token) => return self.granted(ticket, token, effects),
@@ -393,7 +394,7 @@ impl Tickets {
                     let renewed = lease.queued_at(grant.renewal);
                     return self.granted_unconfirmed(ticket, grant, renewed, now.boot, effects);
                 }
-                TicketResponse::Queued { place } => return self.queued(ticket, place, effects),
+                TicketResponse::Queued { position } => return self.queued(ticket, position, effects),
                 TicketResponse::NotAcquired(contention) => Effect::NotAcquired(contention),
                 TicketResponse::Finished
                 | TicketResponse::Forgotten
@@ -410,52 +411,52 @@ impl Tickets {
                 TicketResponse::Finished | TicketResponse::Forgotten | TicketResponse::NotHolder,
             ) => Effect::Lost(LostReason::NotHolder),
             // This is either the response to a metadata update or a duplicate response.
-            (Phase::Held(_), answer) => {
-                let effect = match answer {
+            (Phase::Held(_), response) => {
+                let effect = match response {
                     TicketResponse::Error(error) => Effect::Failed(error),
                     _ => Effect::Done,
                 };
-                let answered = std::mem::replace(&mut entry.note, entry.next_note.take());
-                if entry.note.is_some() {
+                let sent = std::mem::replace(&mut entry.update, entry.next_update.take());
+                if entry.update.is_some() {
                     self.unsent.insert(ticket);
                 }
-                let callers = answered.into_iter().flat_map(|note| note.callers);
+                let callers = sent.into_iter().flat_map(|update| update.callers);
                 effects.extend(callers.map(|caller| (caller, effect.clone())));
-                return self.await_answer(ticket, None);
+                return self.await_response(ticket, None);
             }
 
             // This responds to the acquire. The cancellation undoes the acquire, and gets its own response later.
             (
-                Phase::Cancelling,
+                Phase::Canceling,
                 TicketResponse::Granted(_)
                 | TicketResponse::GrantedUnconfirmed(_)
                 | TicketResponse::Queued { .. },
             ) => return,
             // The error may belong to the acquire rather than the cancellation, so send the cancellation once more.
-            (Phase::Cancelling, TicketResponse::Error(_)) if entry.repeats < 2 => {
+            (Phase::Canceling, TicketResponse::Error(_)) if entry.unacked_sends < 2 => {
                 self.unsent.insert(ticket);
                 return;
             }
-            (Phase::Cancelling, _) => {
+            (Phase::Canceling, _) => {
                 self.remove(ticket);
                 return;
             }
 
             // This responds to a metadata update that was sent before the release.
             (Phase::Releasing(_), TicketResponse::Granted(_) | TicketResponse::Error(_))
-                if entry.note.take_if(|note| note.is_sent).is_some() =>
+                if entry.update.take_if(|update| update.is_sent).is_some() =>
             {
                 return;
             }
             (Phase::Releasing(_), TicketResponse::Finished) => Effect::Done,
-            (Phase::Releasing(_), TicketResponse::Forgotten) => entry.over_somehow(),
+            (Phase::Releasing(_), TicketResponse::Forgotten) => entry.unknown_release_effect(),
             // The lock cannot be marked done. Report the error to the caller, and release the lock without a mark.
             (Phase::Releasing(token), TicketResponse::Error(error)) if entry.keep.take().is_some() => {
                 effects.extend(entry.request.map(|request| (request, Effect::Failed(error))));
                 return self.enter(ticket, Phase::Releasing(token));
             }
             // The error may belong to a retry of the acquire, so send the release once more.
-            (Phase::Releasing(_), TicketResponse::Error(_)) if entry.repeats < 2 => {
+            (Phase::Releasing(_), TicketResponse::Error(_)) if entry.unacked_sends < 2 => {
                 self.unsent.insert(ticket);
                 return;
             }
@@ -469,52 +470,52 @@ impl Tickets {
 
     /// Reconciles the tickets with a complete resume response. Releases locks and cancels waiters that have no local caller, and
     /// resends the requests that the cluster has not seen.
-    pub(crate) fn resumed(&mut self, answer: &Resumed, effects: &mut Effects) {
-        let held: BTreeMap<Ticket, FencingToken> = answer.held.iter().copied().collect();
-        let queued: BTreeMap<Ticket, u32> = answer.queued.iter().copied().collect();
-        let finished: BTreeSet<Ticket> = answer.finished.iter().copied().collect();
-        let is_over = |ticket: Ticket| ticket < answer.acked || finished.contains(&ticket);
+    pub(crate) fn resumed(&mut self, response: &Resumed, effects: &mut Effects) {
+        let held: BTreeMap<Ticket, FencingToken> = response.held.iter().copied().collect();
+        let queued: BTreeMap<Ticket, u32> = response.queued.iter().copied().collect();
+        let finished: BTreeSet<Ticket> = response.finished.iter().copied().collect();
+        let is_over = |ticket: Ticket| ticket < response.acked || finished.contains(&ticket);
 
         self.unsent.clear();
         let mut tickets: Vec<Ticket> = self.entries.keys().copied().collect();
         tickets.sort_unstable();
         for ticket in tickets {
             let entry = &self.entries[&ticket];
-            let (is_held, place) = (held.contains_key(&ticket), queued.get(&ticket));
-            match (entry.phase, place) {
+            let (is_held, position) = (held.contains_key(&ticket), queued.get(&ticket));
+            match (entry.phase, position) {
                 // The time of the grant is unknown, so retry the acquire. The response says whether the lock is still held, and
                 // the retry shows the cluster that this client is alive.
                 (Phase::Asking | Phase::Queued, _) if is_held => self.enter(ticket, Phase::Asking),
-                (Phase::Asking | Phase::Queued, Some(&place)) => self.queued(ticket, place, effects),
+                (Phase::Asking | Phase::Queued, Some(&position)) => self.queued(ticket, position, effects),
                 // A queued request was known to the cluster, so one that is unknown now has ended.
                 (Phase::Queued, None) => self.end(ticket, Effect::Over, effects),
                 (Phase::Asking, None) if is_over(ticket) => self.end(ticket, Effect::Over, effects),
 
                 (Phase::Held(_), _) if is_held || !entry.settled => {
-                    if entry.note.is_some() {
+                    if entry.update.is_some() {
                         self.unsent.insert(ticket);
                     }
                 }
                 (Phase::Held(_), _) => self.end(ticket, Effect::Lost(LostReason::NotHolder), effects),
                 (Phase::Releasing(_), _) if entry.settled && !is_held => {
-                    self.end(ticket, entry.over_somehow(), effects);
+                    self.end(ticket, entry.unknown_release_effect(), effects);
                 }
-                (Phase::Cancelling, None) if is_over(ticket) && !is_held => drop(self.remove(ticket)),
+                (Phase::Canceling, None) if is_over(ticket) && !is_held => drop(self.remove(ticket)),
 
-                (Phase::Asking | Phase::Releasing(_) | Phase::Cancelling, _) => {
+                (Phase::Asking | Phase::Releasing(_) | Phase::Canceling, _) => {
                     self.unsent.insert(ticket);
                 }
             }
         }
         for (&ticket, &token) in &held {
-            self.give_back(ticket, Phase::Releasing(token));
+            self.clean_up_orphan(ticket, Phase::Releasing(token));
         }
         for &ticket in queued.keys() {
-            self.give_back(ticket, Phase::Cancelling);
+            self.clean_up_orphan(ticket, Phase::Canceling);
         }
     }
 
-    fn give_back(&mut self, ticket: Ticket, phase: Phase) {
+    fn clean_up_orphan(&mut self, ticket: Ticket, phase: Phase) {
         if let hash_map::Entry::Vacant(entry) = self.entries.entry(ticket) {
             entry.insert(PendingTicket { phase, settled: true, ..PendingTicket::default() });
             self.unsent.insert(ticket);
@@ -522,7 +523,7 @@ impl Tickets {
     }
 
     fn granted(&mut self, ticket: Ticket, token: FencingToken, effects: &mut Effects) {
-        self.answered(ticket);
+        self.on_response(ticket);
         self.set_phase(ticket, Phase::Held(token));
         let entry = &self.entries[&ticket];
         let unconfirmed = entry.unconfirmed.map(|(_, end)| end.held_until);
@@ -530,27 +531,27 @@ impl Tickets {
         effects.extend(entry.request.map(|request| (request, effect)));
     }
 
-    fn queued(&mut self, ticket: Ticket, place: u32, effects: &mut Effects) {
-        self.answered(ticket);
+    fn queued(&mut self, ticket: Ticket, position: u32, effects: &mut Effects) {
+        self.on_response(ticket);
         self.set_phase(ticket, Phase::Queued);
-        effects.extend(self.entries[&ticket].request.map(|request| (request, Effect::Queued { place })));
+        effects.extend(self.entries[&ticket].request.map(|request| (request, Effect::Queued { position })));
     }
 
     /// Records that the acquire has received a response.
-    fn answered(&mut self, ticket: Ticket) {
-        self.unanswered.remove(ticket);
-        self.too_fast.remove(ticket);
-        self.await_answer(ticket, None);
+    fn on_response(&mut self, ticket: Ticket) {
+        self.unacked.remove(ticket);
+        self.rate_limited.remove(ticket);
+        self.await_response(ticket, None);
     }
 
     /// Enters a phase whose operation must be sent.
     fn enter(&mut self, ticket: Ticket, phase: Phase) {
-        self.too_fast.remove(ticket);
-        self.await_answer(ticket, None);
+        self.rate_limited.remove(ticket);
+        self.await_response(ticket, None);
         self.set_phase(ticket, phase);
         let entry = self.entries.get_mut(&ticket).expect("the caller looked it up");
-        entry.repeats = 0;
-        entry.refused_since = None;
+        entry.unacked_sends = 0;
+        entry.rejected_since = None;
         self.unsent.insert(ticket);
     }
 
@@ -564,12 +565,12 @@ impl Tickets {
                 }
             }
             Phase::Queued => self.queued -= 1,
-            Phase::Asking | Phase::Cancelling | Phase::Releasing(_) => {}
+            Phase::Asking | Phase::Canceling | Phase::Releasing(_) => {}
         }
         match phase {
             Phase::Held(_) => self.held += 1,
             Phase::Queued => self.queued += 1,
-            Phase::Asking | Phase::Cancelling | Phase::Releasing(_) => {}
+            Phase::Asking | Phase::Canceling | Phase::Releasing(_) => {}
         }
     }
 
@@ -579,7 +580,7 @@ impl Tickets {
     }
 
     fn remove(&mut self, ticket: Ticket) -> Option<AcquireId> {
-        self.answered(ticket);
+        self.on_response(ticket);
         // Switching to `Asking`, which has no counter, removes the ticket from the `held` and `queued` counts.
         self.set_phase(ticket, Phase::Asking);
         self.unsent.remove(&ticket);

@@ -65,9 +65,9 @@ pub struct TlsFiles {
 }
 
 impl TlsFiles {
-    /// Reads the files in `folder`. Only `ca.crt` must exist.
-    pub fn read(folder: &Path) -> io::Result<TlsFiles> {
-        let read = |name: &str| match crate::small_file::read(&folder.join(name)) {
+    /// Reads the files in `directory`. Only `ca.crt` must exist.
+    pub fn read(directory: &Path) -> io::Result<TlsFiles> {
+        let read = |name: &str| match crate::small_file::read(&directory.join(name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             // Windows editors prepend a byte order mark, which would hide the first PEM block.
             read => read
@@ -235,7 +235,7 @@ struct Loaded<C> {
     /// When the next reload is due, or `None` while a reload is in progress.
     next_read: Option<Instant>,
     /// Why the files currently on disk were rejected, if they were.
-    refusal: Option<String>,
+    rejection: Option<String>,
 }
 
 /// The former name of [`TlsDirectory`], which released programs may use.
@@ -248,7 +248,7 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
         make: impl Fn(&TlsFiles) -> io::Result<Arc<C>> + Send + Sync + 'static,
     ) -> io::Result<Arc<TlsDirectory<C>>> {
         let loaded = TlsFiles::read(path).and_then(|files| {
-            Ok(Loaded { config: make(&files)?, files, next_read: Some(Instant::now()), refusal: None })
+            Ok(Loaded { config: make(&files)?, files, next_read: Some(Instant::now()), rejection: None })
         });
         let loaded = loaded.map_err(|error| wrong(&path.display().to_string(), error))?;
         Ok(Arc::new(TlsDirectory { path: path.to_owned(), make: Box::new(make), loaded: Mutex::new(loaded) }))
@@ -259,8 +259,8 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
     pub async fn current(self: &Arc<Self>) -> Arc<C> {
         let is_due = self.loaded().next_read.take_if(|at| *at <= Instant::now()).is_some();
         if is_due {
-            let folder = self.clone();
-            if let Ok(Err(_)) = timeout(READ_LIMIT, crate::blocking::run(move || folder.reload())).await {
+            let directory = self.clone();
+            if let Ok(Err(_)) = timeout(READ_LIMIT, crate::blocking::run(move || directory.reload())).await {
                 // No thread could be started for the reload, so let the next connection retry.
                 self.loaded().next_read = Some(Instant::now());
             }
@@ -270,7 +270,7 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
 
     /// Whether the files currently on disk are invalid, so that the previous configuration is still in use.
     pub fn is_wrong(&self) -> bool {
-        self.loaded().refusal.is_some()
+        self.loaded().rejection.is_some()
     }
 
     /// Reloads the files. `next_read` prevents concurrent calls. The mutex is not held while parsing, because large CRLs are
@@ -288,7 +288,7 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
         loaded.next_read = Some(Instant::now() + READ_INTERVAL);
         match read {
             Ok(new) => {
-                loaded.refusal = None;
+                loaded.rejection = None;
                 if let Some((files, config)) = new {
                     (loaded.files, loaded.config) = (files, config);
                     tracing::info!(folder = %self.path.display(), "reloaded TLS certificates");
@@ -296,12 +296,12 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
             }
             Err(error) => {
                 let error = error.to_string();
-                if loaded.refusal.as_ref() != Some(&error) {
+                if loaded.rejection.as_ref() != Some(&error) {
                     let folder = self.path.display();
                     // Do not reword this message: operators search their logs for it.
                     tracing::warn!(%folder, error, "the TLS files are wrong; those from before stay in use");
                 }
-                loaded.refusal = Some(error);
+                loaded.rejection = Some(error);
             }
         }
     }
@@ -312,10 +312,10 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
 }
 
 /// Wraps the connections from `dial` in TLS. The server's certificate must be valid for the endpoint's host.
-pub fn over(dial: Dial, folder: Arc<TlsDirectory<TlsConfig>>) -> Dial {
+pub fn over(dial: Dial, directory: Arc<TlsDirectory<TlsConfig>>) -> Dial {
     over_with(dial, move || {
-        let folder = folder.clone();
-        async move { folder.current().await }
+        let directory = directory.clone();
+        async move { directory.current().await }
     })
 }
 
@@ -360,13 +360,13 @@ pub async fn connect(
 /// Converts a TLS error into an `InvalidData` error that explains what the remote host did. Returns other errors unchanged.
 pub fn in_words(error: io::Error) -> io::Error {
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
-    match tls.map(what_it_did) {
+    match tls.map(describe) {
         Some(words) => io::Error::new(io::ErrorKind::InvalidData, words),
         None => error,
     }
 }
 
-fn what_it_did(error: &Error) -> String {
+fn describe(error: &Error) -> String {
     match error {
         Error::InvalidCertificate(why) => format!("remote certificate {}", fault(why)),
         Error::InvalidMessage(_) => "remote host is not using TLS".to_owned(),
@@ -380,7 +380,7 @@ fn what_it_did(error: &Error) -> String {
             "remote host does not support HTTP/2; if it is a proxy, enable HTTP/2 or use a TCP proxy"
                 .to_owned()
         }
-        Error::AlertReceived(alert) => match refusal(*alert) {
+        Error::AlertReceived(alert) => match rejection(*alert) {
             Some(why) => format!("remote host rejected our certificate: {why}"),
             None => format!("remote host aborted the TLS handshake: {alert:?}"),
         },
@@ -389,7 +389,7 @@ fn what_it_did(error: &Error) -> String {
 }
 
 /// Why the remote host rejected our certificate, or `None` if the alert is about something else.
-fn refusal(alert: AlertDescription) -> Option<&'static str> {
+fn rejection(alert: AlertDescription) -> Option<&'static str> {
     match alert {
         AlertDescription::UnknownCA => Some("unknown CA"),
         AlertDescription::CertificateExpired => {
@@ -442,7 +442,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_has_the_host_of_the_endpoint() {
+    fn the_tls_server_name_is_the_host_of_the_endpoint() {
         let name = |endpoint| server_name(endpoint).map(|name| name.to_str().into_owned()).ok();
         assert_eq!(name("n1:50051").as_deref(), Some("n1"));
         assert_eq!(name("10.0.0.1:1").as_deref(), Some("10.0.0.1"));
@@ -451,9 +451,9 @@ mod tests {
     }
 
     #[test]
-    fn spans_are_told_in_one_unit() {
-        let told = [0, 119, 120, 7_199, 7_200, 172_799, 172_800, 31_536_000].map(span);
-        let right = [
+    fn durations_are_formatted_in_a_single_unit() {
+        let actual = [0, 119, 120, 7_199, 7_200, 172_799, 172_800, 31_536_000].map(span);
+        let expected = [
             "0 seconds",
             "119 seconds",
             "2 minutes",
@@ -463,13 +463,13 @@ mod tests {
             "2 days",
             "365 days",
         ];
-        assert_eq!(told, right);
+        assert_eq!(actual, expected);
     }
 
     #[test]
-    fn alerts_of_a_proxy_name_the_setting_that_it_lacks() {
-        let said = |alert| what_it_did(&Error::AlertReceived(alert));
-        assert!(said(AlertDescription::ProtocolVersion).contains("proxy, enable TLS 1.3"));
-        assert!(said(AlertDescription::NoApplicationProtocol).contains("proxy, enable HTTP/2"));
+    fn tls_alerts_from_a_proxy_suggest_the_setting_to_enable() {
+        let message = |alert| describe(&Error::AlertReceived(alert));
+        assert!(message(AlertDescription::ProtocolVersion).contains("proxy, enable TLS 1.3"));
+        assert!(message(AlertDescription::NoApplicationProtocol).contains("proxy, enable HTTP/2"));
     }
 }

@@ -209,8 +209,8 @@ impl AsyncRead for GreetedReads {
         // The receiver may be gone.
         let _ = match read {
             Ok(()) => {
-                let said = &buf.filled()[before..];
-                greeting.send(Ok(said[..said.len().min(GREETING_BYTES)].to_vec()))
+                let received = &buf.filled()[before..];
+                greeting.send(Ok(received[..received.len().min(GREETING_BYTES)].to_vec()))
             }
             Err(error) => greeting.send(Err(error)),
         };
@@ -259,15 +259,15 @@ pub async fn is_serving(channel: ServerChannel) -> bool {
 /// session secret.
 pub(crate) async fn open(conn: Conn) -> Result<AcceptedStream, ServerFailure> {
     let (outbound, requests) = mpsc::channel(OUTBOUND_MESSAGES);
-    let answer = conn.client().session(ReceiverStream::new(requests)).await;
-    let answer = answer.map_err(ServerFailure::from_status)?;
-    if !text(answer.metadata(), "content-type").is_some_and(|kind| kind.starts_with("application/grpc")) {
+    let response = conn.client().session(ReceiverStream::new(requests)).await;
+    let response = response.map_err(ServerFailure::from_status)?;
+    if !text(response.metadata(), "content-type").is_some_and(|kind| kind.starts_with("application/grpc")) {
         return Err(ServerFailure::new(
             "the response is not gRPC; this may be a proxy with no healthy server or without HTTP/2",
         ));
     }
-    let [cluster, leader] = [CLUSTER_ID_KEY, LEADER_KEY].map(|key| text(answer.metadata(), key));
-    Ok(AcceptedStream { conn, cluster, leader, outbound, inbound: Inbound(answer.into_inner()) })
+    let [cluster, leader] = [CLUSTER_ID_KEY, LEADER_KEY].map(|key| text(response.metadata(), key));
+    Ok(AcceptedStream { conn, cluster, leader, outbound, inbound: Inbound(response.into_inner()) })
 }
 
 impl Inbound {
@@ -330,10 +330,10 @@ async fn watch(
 ) -> Result<Infallible, CallFailure> {
     let silence = |_| CallFailure::Again(ServerFailure::silence(WATCH_SILENCE_MAX));
     let asked = client.watch(v1::WatchRequest { what: Some(what) });
-    let answer =
+    let response =
         timeout(WATCH_SILENCE_MAX, asked).await.map_err(silence)?.map_err(CallFailure::from_status)?;
-    check_cluster(answer.metadata(), cluster)?;
-    let (mut messages, mut begins) = (answer.into_inner(), true);
+    check_cluster(response.metadata(), cluster)?;
+    let (mut messages, mut begins) = (response.into_inner(), true);
     loop {
         let message = timeout(WATCH_SILENCE_MAX, messages.message()).await.map_err(silence)?;
         let ended = || CallFailure::Again(ServerFailure::new("the server closed the watch stream"));
@@ -355,15 +355,15 @@ fn check_cluster(metadata: &MetadataMap, cluster: &str) -> Result<(), CallFailur
 /// Executes a query. A response from another cluster counts as a failure.
 pub(crate) async fn read(conn: Conn, cluster: String, query: Query) -> Result<QueryResponse, CallFailure> {
     let mut client = conn.client();
-    let (metadata, answer) = match query {
+    let (metadata, response) = match query {
         Query::Lock { name, token } => {
             let fencing_token = token.map_or(0, FencingToken::get);
             let request = v1::GetLockRequest { resource_id: name, fencing_token, ..Default::default() };
-            let answer = client.get_lock(request).await;
-            let (metadata, mut all, _) = answer.map_err(CallFailure::from_status)?.into_parts();
+            let response = client.get_lock(request).await;
+            let (metadata, mut all, _) = response.map_err(CallFailure::from_status)?.into_parts();
             while let Some(rest) = all.rest() {
-                let answer = client.get_lock(rest).await;
-                if !all.add(answer.map_err(CallFailure::from_status)?.into_inner()) {
+                let response = client.get_lock(rest).await;
+                if !all.add(response.map_err(CallFailure::from_status)?.into_inner()) {
                     break;
                 }
             }
@@ -372,8 +372,8 @@ pub(crate) async fn read(conn: Conn, cluster: String, query: Query) -> Result<Qu
         Query::Page { prefix, size, from } => {
             let request =
                 v1::ListLocksRequest { prefix, page_size: size, page_token: from, ..Default::default() };
-            let answer = client.list_locks(request).await;
-            let (metadata, message, _) = answer.map_err(CallFailure::from_status)?.into_parts();
+            let response = client.list_locks(request).await;
+            let (metadata, message, _) = response.map_err(CallFailure::from_status)?.into_parts();
             (metadata, QueryResponse::Page(lock_page(message)))
         }
         Query::Revoke { name, token, by, reason } => {
@@ -384,14 +384,14 @@ pub(crate) async fn read(conn: Conn, cluster: String, query: Query) -> Result<Qu
                 client_id: by,
                 reason,
             };
-            let answer = client.revoke(request).await;
-            let (metadata, message, _) = answer.map_err(CallFailure::from_status)?.into_parts();
+            let response = client.revoke(request).await;
+            let (metadata, message, _) = response.map_err(CallFailure::from_status)?.into_parts();
             (metadata, QueryResponse::Revoked(millis(message.ends_in_ms)))
         }
         Query::Watch { what, states } => match watch(client, &cluster, what, &states).await? {},
     };
     check_cluster(&metadata, &cluster)?;
-    Ok(answer)
+    Ok(response)
 }
 
 fn lock_info(m: v1::GetLockResponse) -> LockInfo {
@@ -455,18 +455,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_http2_is_told_by_its_first_words() {
+    fn other_protocols_are_identified_by_their_first_bytes() {
         assert!(check_greeting(&[0, 0, 18, 4, 0, 0, 0, 0, 0]).is_ok());
-        assert!(check_greeting(&[0]).is_ok(), "however small the pieces are in which it comes");
-        let told = |greeting: &[u8]| check_greeting(greeting).unwrap_err().to_string();
-        assert!(told(b"SSH-2.0-OpenSSH_9.2\r\n").ends_with(r#"received "SSH-2.0-OpenSSH_9.2""#));
+        assert!(check_greeting(&[0]).is_ok(), "a single byte is enough");
+        let error_for = |greeting: &[u8]| check_greeting(greeting).unwrap_err().to_string();
+        assert!(error_for(b"SSH-2.0-OpenSSH_9.2\r\n").ends_with(r#"received "SSH-2.0-OpenSSH_9.2""#));
         assert!(
-            told(b"HTTP/1.1 400 Bad Request\r\nServer: x")
+            error_for(b"HTTP/1.1 400 Bad Request\r\nServer: x")
                 .ends_with(r#"received "HTTP/1.1 400 Bad Request""#)
         );
-        assert!(told(b"HTTP/1.1 400 Bad Request\r\n").contains("a proxy without HTTP/2"));
-        assert!(told(b"").contains("load balancer"));
-        assert!(told(b"\x1b[2J").ends_with(r#"received "\u{1b}[2J""#), "nothing in it acts on a terminal");
-        assert!(told(&[21, 3, 1, 0, 2, 2, 70]).contains("TLS"));
+        assert!(error_for(b"HTTP/1.1 400 Bad Request\r\n").contains("a proxy without HTTP/2"));
+        assert!(error_for(b"").contains("load balancer"));
+        assert!(error_for(b"\x1b[2J").ends_with(r#"received "\u{1b}[2J""#), "control characters are escaped");
+        assert!(error_for(&[21, 3, 1, 0, 2, 2, 70]).contains("TLS"));
     }
 }

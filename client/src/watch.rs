@@ -48,7 +48,7 @@ pub struct Watch {
     has_failed: bool,
     known: KnownLocks,
     /// The changes from the latest message that the caller has not consumed yet.
-    news: VecDeque<LockInfo>,
+    changes: VecDeque<LockInfo>,
 }
 
 /// The lock states that have already been reported to the caller.
@@ -58,7 +58,7 @@ struct KnownLocks {
     /// A hash of the state of each lock that is not free.
     hashes: HashMap<String, u64>,
     /// While a snapshot is arriving: the known locks that it has not included so far.
-    untold: Option<BTreeSet<String>>,
+    missing: Option<BTreeSet<String>>,
 }
 
 impl Watch {
@@ -80,7 +80,7 @@ impl Watch {
             Ok(end) => (Some(end), Error::Closed),
             Err(error) => (None, error),
         };
-        Watch { handle, request, states, end, error, has_failed: false, known, news: VecDeque::new() }
+        Watch { handle, request, states, end, error, has_failed: false, known, changes: VecDeque::new() }
     }
 
     /// Waits for the next state. [`waiters`](LockInfo::waiters) is always empty, but the holder and waiter counts are accurate.
@@ -114,11 +114,11 @@ impl Watch {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<LockInfo, Error>> {
         self.handle.check_process()?;
         loop {
-            if let Some(lock) = self.news.pop_front() {
+            if let Some(lock) = self.changes.pop_front() {
                 return Poll::Ready(Ok(lock));
             }
             let Some(states) = ready!(self.states.poll_recv(cx)) else { break };
-            self.news = self.known.news(states);
+            self.changes = self.known.changes(states);
         }
         if let Some(end) = &mut self.end {
             if let Ok(Err(error)) = ready!(end.poll_unpin(cx)) {
@@ -145,28 +145,28 @@ impl Stream for Watch {
 }
 
 impl KnownLocks {
-    fn news(&mut self, states: WatchedStates) -> VecDeque<LockInfo> {
+    fn changes(&mut self, states: WatchedStates) -> VecDeque<LockInfo> {
         if states.begins {
-            self.untold = Some(self.hashes.keys().cloned().collect());
+            self.missing = Some(self.hashes.keys().cloned().collect());
         }
-        let mut news = VecDeque::new();
+        let mut changes = VecDeque::new();
         for lock in states.locks {
-            if let Some(untold) = &mut self.untold {
-                untold.remove(&lock.name);
+            if let Some(missing) = &mut self.missing {
+                missing.remove(&lock.name);
             }
-            news.extend(self.note(lock));
+            changes.extend(self.record(lock));
         }
         if states.complete {
-            for name in self.untold.take().into_iter().flatten() {
-                news.extend(self.note(LockInfo { name, ..Default::default() }));
+            for name in self.missing.take().into_iter().flatten() {
+                changes.extend(self.record(LockInfo { name, ..Default::default() }));
             }
         }
-        news
+        changes
     }
 
     /// Records the lock's state, and returns it if it has changed.
-    fn note(&mut self, lock: LockInfo) -> Option<LockInfo> {
-        let is_news = if lock.is_free() {
+    fn record(&mut self, lock: LockInfo) -> Option<LockInfo> {
+        let has_changed = if lock.is_free() {
             self.hashes.remove(&lock.name).is_some()
         } else {
             let holders = lock.holders.iter().map(|holder| {
@@ -176,7 +176,7 @@ impl KnownLocks {
             let hash = self.hasher.hash_one(state);
             self.hashes.insert(lock.name.clone(), hash) != Some(hash)
         };
-        is_news.then_some(lock)
+        has_changed.then_some(lock)
     }
 }
 
@@ -214,20 +214,20 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_begins_anew_is_heard_only_for_what_differs() {
+    fn a_new_snapshot_yields_only_the_locks_that_changed() {
         let mut known = KnownLocks::default();
-        let mut news = |begins, locks: &[(&str, u64)], complete| {
+        let mut changes = |begins, locks: &[(&str, u64)], complete| {
             let locks = locks.iter().map(|&(name, token)| held(name, token)).collect();
-            let news = known.news(WatchedStates { begins, locks, complete });
+            let changes = known.changes(WatchedStates { begins, locks, complete });
             let token = |lock: &LockInfo| lock.holders.first().map_or(0, |holder| holder.token.get());
-            news.iter().map(|lock| (lock.name.clone(), token(lock))).collect::<Vec<_>>()
+            changes.iter().map(|lock| (lock.name.clone(), token(lock))).collect::<Vec<_>>()
         };
-        let told = |locks: &[(&str, u64)]| locks.iter().map(|&(n, t)| (n.to_owned(), t)).collect::<Vec<_>>();
-        assert_eq!(news(true, &[("a", 1), ("b", 2)], false), told(&[("a", 1), ("b", 2)]));
-        assert_eq!(news(false, &[("c", 3)], true), told(&[("c", 3)]));
+        let expected = |locks: &[(&str, u64)]| locks.iter().map(|&(n, t)| (n.to_owned(), t)).collect::<Vec<_>>();
+        assert_eq!(changes(true, &[("a", 1), ("b", 2)], false), expected(&[("a", 1), ("b", 2)]));
+        assert_eq!(changes(false, &[("c", 3)], true), expected(&[("c", 3)]));
         // After a failover, the new snapshot omits `b`, which is reported as free only once the snapshot is complete.
-        assert_eq!(news(true, &[("a", 1)], false), told(&[]));
-        assert_eq!(news(false, &[("c", 4)], true), told(&[("c", 4), ("b", 0)]));
-        assert_eq!(news(false, &[], true), told(&[]));
+        assert_eq!(changes(true, &[("a", 1)], false), expected(&[]));
+        assert_eq!(changes(false, &[("c", 4)], true), expected(&[("c", 4), ("b", 0)]));
+        assert_eq!(changes(false, &[], true), expected(&[]));
     }
 }

@@ -165,7 +165,7 @@ pub(crate) enum TicketResponse {
     Granted(FencingToken),
     GrantedUnconfirmed(UnconfirmedGrant),
     Queued {
-        place: u32,
+        position: u32,
     },
     NotAcquired(LockContention),
     Finished,
@@ -202,7 +202,7 @@ pub(crate) struct OpError {
 impl OpError {
     /// Whether the client should retry after a delay. The operation either was not executed or has an unknown outcome.
     pub(crate) fn is_transient(&self) -> bool {
-        self.is_misplaced()
+        self.is_leaderless()
             || matches!(
                 self.reason.as_str(),
                 reason::QUEUE_BUSY | reason::OUTCOME_UNKNOWN | reason::NOT_CONFIGURED
@@ -210,7 +210,7 @@ impl OpError {
     }
 
     /// Whether the server cannot reach a leader. Another server might, so this error does not reset the response timeout.
-    pub(crate) fn is_misplaced(&self) -> bool {
+    pub(crate) fn is_leaderless(&self) -> bool {
         matches!(self.reason.as_str(), reason::NOT_LEADER | reason::NO_LEADER | reason::NOT_SERVING)
     }
 
@@ -286,7 +286,7 @@ fn outcome(outcome: v1::ticket_outcome::Outcome) -> Result<TicketResponse, Revoc
             renewal: Number(m.renewal),
             lasts: Duration::from_millis(m.unheard_ms),
         }),
-        Wire::Queued(m) => TicketResponse::Queued { place: m.place },
+        Wire::Queued(m) => TicketResponse::Queued { position: m.place },
         Wire::Refused(m) | Wire::WaitEnded(m) => TicketResponse::NotAcquired(contention(m)),
         Wire::Finished(m) => match m.how() {
             How::Revoked => TicketResponse::TakenBack { is_revoked: true },
@@ -313,7 +313,7 @@ fn contention(m: v1::Contention) -> LockContention {
         remaining: is_held.then(|| Duration::from_millis(m.remaining_ms)),
         holder_count: m.holder_count,
         queue_length: m.queue_length,
-        place: (m.place != 0).then_some(m.place),
+        position: (m.place != 0).then_some(m.place),
         done: is_done.then_some(m.metadata),
         last_run: (m.last_run_ms != 0).then(|| Duration::from_millis(m.last_run_ms)),
     }
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn renewals_overtake_a_burst() {
+    fn renewals_overtake_a_burst_of_acquires() {
         let mut queue = SendQueue::default();
         for ticket in 1..=5_000 {
             queue.push(acquire_of(ticket, 1, 100));

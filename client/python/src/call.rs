@@ -36,12 +36,12 @@ pub type PendingWarning = Arc<Mutex<Option<String>>>;
 impl Call {
     /// Wraps a future whose output is converted by `to_python`.
     pub fn new<T: Send + 'static>(
-        answer: impl Future<Output = Result<T, raftlock::Error>> + Send + 'static,
+        output: impl Future<Output = Result<T, raftlock::Error>> + Send + 'static,
         to_python: impl FnOnce(Python<'_>, T) -> PyResult<Py<PyAny>> + Send + 'static,
     ) -> Call {
         let running: Running = Box::pin(async move {
-            let answer = answer.await?;
-            let to_python: ToPython = Box::new(move |py| to_python(py, answer));
+            let output = output.await?;
+            let to_python: ToPython = Box::new(move |py| to_python(py, output));
             Ok(to_python)
         });
         Call { running: OfProcess::new(Mutex::new(Some(running))), warning: None }
@@ -64,36 +64,36 @@ impl Call {
         doorbell: Option<&Doorbell>,
         number: u64,
     ) -> PyResult<Option<(Py<PyAny>,)>> {
-        let mut place = self.running.get().map(lock);
-        let Some(running) = place.as_deref_mut().and_then(Option::as_mut) else {
+        let mut slot = self.running.get().map(lock);
+        let Some(running) = slot.as_deref_mut().and_then(Option::as_mut) else {
             return Err(PyRuntimeError::new_err("this call has finished or belongs to the parent process"));
         };
         let waker = waker(doorbell, number);
         let polled = running.as_mut().poll(&mut Context::from_waker(&waker));
-        drop(place);
+        drop(slot);
         if let Some(text) = self.warning.as_ref().and_then(|warning| lock(warning).take()) {
             py.import("logging")?
                 .call_method1("getLogger", ("raftlock",))?
                 .call_method1("warning", ("%s", text))?;
         }
-        let Poll::Ready(answer) = polled else { return Ok(None) };
+        let Poll::Ready(output) = polled else { return Ok(None) };
         self.cancel();
-        let to_python = answer.map_err(|error| convert::error(py, &error))?;
+        let to_python = output.map_err(|error| convert::error(py, &error))?;
         Ok(Some((to_python(py)?,)))
     }
 
     /// Cancels the request if it is still pending.
     fn cancel(&self) {
-        let running = self.running.get().and_then(|place| lock(place).take());
+        let running = self.running.get().and_then(|slot| lock(slot).take());
         drop(running);
     }
 }
 
 /// A socket that is readable when calls should be polled again.
 #[pyclass(frozen, module = "raftlock._raftlock")]
-pub struct Doorbell(Arc<Ringer>);
+pub struct Doorbell(Arc<DoorbellState>);
 
-struct Ringer {
+struct DoorbellState {
     /// The numbers of the calls to poll. While this list is not empty, the socket contains exactly one byte.
     numbers: Mutex<Vec<u64>>,
     /// Both ends are dropped together, because writing to a closed socket would raise SIGPIPE.
@@ -104,7 +104,7 @@ struct Ringer {
 /// Returns a waker that signals `doorbell`. Without a doorbell, the waker does nothing, and the caller must poll periodically.
 pub fn waker(doorbell: Option<&Doorbell>, number: u64) -> Waker {
     match doorbell {
-        Some(doorbell) => Arc::new(CallWaker { ringer: doorbell.0.clone(), number }).into(),
+        Some(doorbell) => Arc::new(CallWaker { doorbell: doorbell.0.clone(), number }).into(),
         None => Waker::noop().clone(),
     }
 }
@@ -116,7 +116,7 @@ impl Doorbell {
         let (writer, reader) = UnixStream::pair()?;
         writer.set_nonblocking(true)?;
         reader.set_nonblocking(true)?;
-        Ok(Doorbell(Arc::new(Ringer { numbers: Mutex::default(), writer, reader })))
+        Ok(Doorbell(Arc::new(DoorbellState { numbers: Mutex::default(), writer, reader })))
     }
 
     fn fileno(&self) -> RawFd {
@@ -133,16 +133,16 @@ impl Doorbell {
 }
 
 struct CallWaker {
-    ringer: Arc<Ringer>,
+    doorbell: Arc<DoorbellState>,
     number: u64,
 }
 
 impl Wake for CallWaker {
     fn wake(self: Arc<Self>) {
-        let mut numbers = lock(&self.ringer.numbers);
+        let mut numbers = lock(&self.doorbell.numbers);
         if numbers.is_empty() {
             // The socket is empty, so there is room for a byte.
-            let _ = (&self.ringer.writer).write(&[0]);
+            let _ = (&self.doorbell.writer).write(&[0]);
         }
         numbers.push(self.number);
     }

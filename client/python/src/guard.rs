@@ -32,8 +32,8 @@ impl Guard {
     /// Calls the closure with the guard. Fails if the guard has been released or belongs to the parent process.
     fn ask<T>(&self, py: Python<'_>, ask: impl FnOnce(&LockGuard) -> T) -> PyResult<T> {
         let held = self.held.get().ok_or_else(|| convert::inherited(py))?;
-        let answer = lock(held).as_ref().map(ask);
-        answer.ok_or_else(|| self.gone(py))
+        let output = lock(held).as_ref().map(ask);
+        output.ok_or_else(|| self.gone(py))
     }
 
     fn gone(&self, py: Python<'_>) -> PyErr {

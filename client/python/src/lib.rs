@@ -109,8 +109,8 @@ impl Client {
         if let Some(owner) = owner {
             settings = settings.owner(owner);
         }
-        if let Some(folder) = tls {
-            settings = settings.tls(folder);
+        if let Some(directory) = tls {
+            settings = settings.tls(directory);
         }
         if let Some(token) = auth_token {
             settings = settings.auth_token(token);

@@ -6,7 +6,7 @@ use tracing::{debug, info, warn};
 
 use super::LockEvent;
 use super::queue::{EventFilter, EventSender};
-use crate::error::{ForPeople, LostReason};
+use crate::error::{HumanDuration, LostReason};
 use crate::lease::{BootTime, GuardCell};
 
 /// How long closing a client waits for its hook. A hook that updates metrics needs far less, even for a full queue.
@@ -55,7 +55,7 @@ impl Reporter {
         let detail = match (reason, cell.revocation(), cell.lock.max_hold) {
             (LostReason::Expired, ..) if !why_expired.is_empty() => format!("{reason}: {why_expired}"),
             (LostReason::Revoked, Some(revocation), _) => format!("{reason} by {revocation}"),
-            (LostReason::MaxHold, _, Some(limit)) => format!("{reason} of {}", ForPeople(limit)),
+            (LostReason::MaxHold, _, Some(limit)) => format!("{reason} of {}", HumanDuration(limit)),
             _ => reason.to_string(),
         };
         cell.lose(reason, &detail);

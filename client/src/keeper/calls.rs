@@ -41,7 +41,7 @@ pub(super) struct Call {
 
 pub(super) enum CallState {
     Connecting { reply: ReplySender<()> },
-    Acquiring { slot: Slot, wanted: AcquireRequest, place: Option<u32>, reply: ReplySender<Acquired> },
+    Acquiring { slot: Slot, wanted: AcquireRequest, position: Option<u32>, reply: ReplySender<Acquired> },
     Holding { slot: Slot, cell: Arc<GuardCell> },
     // The lock has exceeded its maximum hold time. It has been reported as lost, but is still leased.
     Overdue { slot: Slot },
@@ -127,8 +127,8 @@ impl Keeper {
             KeeperCommand::Skipped { name, last_run } => self.reporter.skipped(&name, last_run),
             // The dropped reply tells the caller that the client is closed.
             _ if self.closing_until.is_some() => {}
-            KeeperCommand::Acquire { request, wanted, reply } if self.process_ends.is_some() => {
-                self.acquire_nothing(now, request, wanted, reply);
+            KeeperCommand::Acquire { request, wanted, reply } if self.exit_stage.is_some() => {
+                self.acquire_while_exiting(now, request, wanted, reply);
             }
 
             KeeperCommand::Connect { reply, .. } if self.streams.current.is_some() => {
@@ -201,7 +201,7 @@ impl Keeper {
     }
 
     /// Completes a call and sends `result` to its caller, if still waiting. For acquires and reads, only errors are delivered.
-    pub(super) fn answer(&mut self, request: AcquireId, result: Result<(), Error>) {
+    pub(super) fn respond(&mut self, request: AcquireId, result: Result<(), Error>) {
         match self.finish(request) {
             Some(
                 CallState::Connecting { reply }
@@ -222,9 +222,9 @@ impl Keeper {
     }
 
     /// Returns the calls whose state matches the predicate, oldest first.
-    fn calls_that(&self, are_meant: impl Fn(&CallState) -> bool) -> Vec<AcquireId> {
-        let meant = self.calls.iter().filter(|(_, call)| are_meant(&call.state));
-        let mut requests: Vec<AcquireId> = meant.map(|(&request, _)| request).collect();
+    fn calls_that(&self, predicate: impl Fn(&CallState) -> bool) -> Vec<AcquireId> {
+        let matching = self.calls.iter().filter(|(_, call)| predicate(&call.state));
+        let mut requests: Vec<AcquireId> = matching.map(|(&request, _)| request).collect();
         requests.sort_unstable();
         requests
     }
@@ -232,15 +232,15 @@ impl Keeper {
     /// Completes all pending `connect` calls. Called when a stream to the client's cluster opens.
     pub(super) fn connected(&mut self) {
         for request in self.calls_that(|state| matches!(state, CallState::Connecting { .. })) {
-            self.answer(request, Ok(()));
+            self.respond(request, Ok(()));
         }
     }
 
     /// Fails all calls that are waiting for the first connection. Called when every server has rejected this client.
-    pub(super) fn refused(&mut self, now: Now) {
-        let not_known = self.streams.endpoints.not_known();
+    pub(super) fn rejected(&mut self, now: Now) {
+        let auth_error = self.streams.endpoints.auth_error();
         for request in self.calls_that(|state| !matches!(state, CallState::Pausing { .. })) {
-            match &not_known {
+            match &auth_error {
                 Some(error) => self.fail(request, error.clone()),
                 None => self.unavailable(now, request),
             }
@@ -254,7 +254,7 @@ impl Keeper {
             let call = self.calls.get_mut(&request).map(|call| &mut call.state);
             let Some(CallState::Acquiring { slot, wanted, .. }) = call else { continue };
             let (asked, waits) = (std::mem::replace(slot, Slot::NONE), wanted.wait != Some(Duration::ZERO));
-            self.give_back(asked, request);
+            self.abandon(asked, request);
             if !waits {
                 self.not_acquired(request, LockContention::default(), Vec::new());
             }
@@ -270,7 +270,7 @@ impl Keeper {
                 CallState::Releasing { reply, marks_done, .. } => *marks_done && reply.is_some(),
                 _ => false,
             }),
-            EndStage::Releases => !self.has_unanswered_releases(),
+            EndStage::Releases => !self.has_pending_releases(),
         }
     }
 
@@ -279,7 +279,7 @@ impl Keeper {
         for request in self.calls_that(|state| !matches!(state, CallState::Releasing { .. })) {
             match self.finish(request) {
                 Some(CallState::Holding { cell, .. }) => self.reporter.closed(self.turn, &cell),
-                Some(CallState::Acquiring { slot, .. }) => self.give_back(slot, request),
+                Some(CallState::Acquiring { slot, .. }) => self.abandon(slot, request),
                 // The dropped reply tells the caller that the client is closed.
                 _ => {}
             }
@@ -289,7 +289,7 @@ impl Keeper {
     /// Fails all pending releases, which can no longer get a response because the keeper is exiting.
     pub(super) fn end_releases(&mut self) {
         for request in self.calls_that(|state| matches!(state, CallState::Releasing { .. })) {
-            self.answer(request, Err(Error::Closed));
+            self.respond(request, Err(Error::Closed));
         }
     }
 
@@ -299,9 +299,9 @@ impl Keeper {
         while let Some((at, due)) = self.timers.take_due(now.at) {
             for (request, timer) in due {
                 let set = self.calls.get_mut(&request).map(|call| &mut call.timers);
-                let place = set.as_ref().and_then(|set| set.iter().position(|set| *set == (at, timer)));
-                if let Some((set, place)) = set.zip(place) {
-                    set.swap_remove(place);
+                let index = set.as_ref().and_then(|set| set.iter().position(|set| *set == (at, timer)));
+                if let Some((set, index)) = set.zip(index) {
+                    set.swap_remove(index);
                     self.on_timer(now, request, timer);
                 }
             }
@@ -334,7 +334,7 @@ impl Keeper {
                 *task = None;
                 self.unsent_reads.insert(request);
             }
-            (Timer::PauseEnd, _) => self.answer(request, Ok(())),
+            (Timer::PauseEnd, _) => self.respond(request, Ok(())),
             (Timer::OwnLock, CallState::Acquiring { wanted, .. }) => {
                 let lock = wanted.lock.clone();
                 self.warn_of_own_lock(now, request, &lock);
@@ -346,18 +346,18 @@ impl Keeper {
     /// Handles a wait that timed out on the client's clock. Cancels the request, retrying until the cluster confirms. If the
     /// cluster never responded to the request, the lock may have been free, so the caller gets [`Error::Unavailable`].
     fn stop_waiting(&mut self, now: Now, request: AcquireId) {
-        let Some(Call { state: CallState::Acquiring { slot, place, .. }, .. }) = self.calls.get(&request)
+        let Some(Call { state: CallState::Acquiring { slot, position, .. }, .. }) = self.calls.get(&request)
         else {
             return;
         };
-        let (slot, is_queued) = (*slot, place.is_some() || self.process_ends.is_some());
-        let too_fast = self.sessions.get(slot).and_then(|session| session.tickets.too_fast(request));
+        let (slot, is_queued) = (*slot, position.is_some() || self.exit_stage.is_some());
+        let rate_limited = self.sessions.get(slot).and_then(|session| session.tickets.rate_limited(request));
         if is_queued {
             // An exiting process does not send acquires, so there are no endpoint failures to report.
-            let unreachable = if self.process_ends.is_some() { Vec::new() } else { self.streams.report() };
+            let unreachable = if self.exit_stage.is_some() { Vec::new() } else { self.streams.report() };
             self.not_acquired(request, LockContention::default(), unreachable);
-            self.give_back(slot, request);
-        } else if let Some(error) = too_fast {
+            self.abandon(slot, request);
+        } else if let Some(error) = rate_limited {
             self.fail(request, error.into());
         } else {
             self.unavailable(now, request);
@@ -382,7 +382,7 @@ impl Keeper {
                 drop(reply.take().map(|reply| reply.send(Err(error))));
                 return;
             }
-            CallState::Acquiring { slot, .. } => self.give_back(slot, request),
+            CallState::Acquiring { slot, .. } => self.abandon(slot, request),
             CallState::Extending { slot, .. } => {
                 if let Some(session) = self.sessions.get_mut(slot) {
                     session.forget_extend(request);
@@ -390,7 +390,7 @@ impl Keeper {
             }
             _ => {}
         }
-        self.answer(request, Err(error));
+        self.respond(request, Err(error));
     }
 
     // ------------------------------------------------------------------------------------------- reads
@@ -411,7 +411,7 @@ impl Keeper {
                 let result = timeout(limit, asked).await;
                 let result =
                     result.unwrap_or_else(|_| Err(CallFailure::Again(ServerFailure::silence(limit))));
-                KeeperEvent::Answered { request, result }
+                KeeperEvent::ReadResult { request, result }
             }));
         }
         if let Some(probe) = self.streams.probe_of(id).filter(|_| expects_response) {
@@ -429,7 +429,7 @@ impl Keeper {
         }
     }
 
-    pub(super) fn answered(
+    pub(super) fn read_completed(
         &mut self,
         now: Now,
         request: AcquireId,
@@ -437,8 +437,8 @@ impl Keeper {
     ) {
         let call = self.calls.get_mut(&request).map(|call| &mut call.state);
         let Some(CallState::Reading { task, .. }) = call else { return };
-        let answer = match result {
-            Ok(answer) => Ok(answer),
+        let response = match result {
+            Ok(response) => Ok(response),
             Err(CallFailure::Final(error)) => Err(error),
             Err(again) => {
                 *task = None;
@@ -458,7 +458,7 @@ impl Keeper {
             stream.probe.heard(now.at);
         }
         if let Some(CallState::Reading { reply, .. }) = self.finish(request) {
-            let _ = reply.send(answer);
+            let _ = reply.send(response);
         }
     }
 }
@@ -468,7 +468,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timers_fire_in_their_order_unless_they_are_cleared() {
+    fn timers_fire_in_order_unless_cleared() {
         let (mut timers, start) = (Timers::default(), Instant::now());
         let at = |ms| start + Duration::from_millis(ms);
         let request = AcquireId;

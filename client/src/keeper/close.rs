@@ -34,11 +34,11 @@ impl Keeper {
     }
 
     /// Whether any release or cancellation is still awaiting the cluster's response.
-    pub(super) fn has_unanswered_releases(&self) -> bool {
+    pub(super) fn has_pending_releases(&self) -> bool {
         let is_closing = self.closing_until.is_some();
         let mut tickets = self.sessions.iter().map(|session| &session.tickets);
         tickets
-            .any(|tickets| if is_closing { !tickets.is_empty() } else { tickets.has_unanswered_releases() })
+            .any(|tickets| if is_closing { !tickets.is_empty() } else { tickets.has_pending_releases() })
     }
 
     pub(super) fn is_closed(&self) -> bool {

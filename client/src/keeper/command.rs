@@ -203,9 +203,9 @@ impl KeeperHandle {
         command: impl FnOnce(ReplySender<T>) -> KeeperCommand,
     ) -> Result<oneshot::Receiver<Result<T, Error>>, Error> {
         self.check_process()?;
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.commands.send(command(reply)).map_err(|_| Error::Closed)?;
-        Ok(answer)
+        Ok(response)
     }
 
     pub(crate) async fn ask<T>(

@@ -27,7 +27,7 @@ impl Keeper {
         let (slot, unreported) = match self.calls.get(&request).map(|call| &call.state) {
             Some(&CallState::Acquiring { slot, .. }) => {
                 self.finish(request);
-                return self.give_back(slot, request);
+                return self.abandon(slot, request);
             }
             Some(&CallState::Holding { slot, ref cell }) => match cell.reason() {
                 None | Some(LostReason::Released) if reply.is_some() => (slot, Some(cell.clone())),
@@ -57,7 +57,7 @@ impl Keeper {
         }
         match keep {
             Some(keep) => self.session(slot).tickets.finish(request, keep),
-            None => self.give_back(slot, request),
+            None => self.abandon(slot, request),
         }
     }
 
@@ -89,7 +89,7 @@ impl Keeper {
         let (extends, requests, has_lock_delay) =
             (session.take_extends(), session.tickets.requests(), session.has_lock_delay());
         for request in extends {
-            self.answer(request, Err(LostReason::MaxHold.into()));
+            self.respond(request, Err(LostReason::MaxHold.into()));
         }
         for request in requests {
             let Some(call) = self.calls.get_mut(&request) else { continue };
@@ -122,7 +122,7 @@ impl Keeper {
         if let Some(CallState::Holding { cell, .. }) = self.calls.get(&request).map(|call| &call.state) {
             self.reporter.lost(self.turn, cell, reason, &self.why_expired(None));
         }
-        self.answer(request, Err(reason.into()));
+        self.respond(request, Err(reason.into()));
     }
 
     /// Explains why a lease was not renewed, using the session's state and each server's last error.
@@ -130,10 +130,10 @@ impl Keeper {
         if let Some(why) = session.and_then(ClientSession::why_no_renewal_was_sent) {
             return why.to_owned();
         }
-        let refusal = session.and_then(|session| session.refusal.as_ref());
-        let refusal =
-            refusal.map(|error| format!("the cluster rejected it: {} ({})", error.message, error.reason));
+        let rejection = session.and_then(|session| session.rejection.as_ref());
+        let rejection =
+            rejection.map(|error| format!("the cluster rejected it: {} ({})", error.message, error.reason));
         let servers = self.streams.report().into_iter().map(|failure| failure.to_string());
-        Vec::from_iter(refusal.into_iter().chain(servers)).join("; ")
+        Vec::from_iter(rejection.into_iter().chain(servers)).join("; ")
     }
 }

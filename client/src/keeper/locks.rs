@@ -8,7 +8,7 @@ use tracing::{info, warn};
 
 use super::calls::{Call, CallState, Timer};
 use super::{AcquireId, AcquireRequest, Acquired, Keeper, ReplySender, Slot};
-use crate::error::{Done, EndpointFailure, Error, ForPeople, LostReason, WaitTimeout};
+use crate::error::{Done, EndpointFailure, Error, HumanDuration, LostReason, WaitTimeout};
 use crate::info::{FencingToken, LockContention, Mode, Revocation};
 use crate::lease::{BootTime, GuardCell, LeaseTerms, Now};
 use crate::session::{ClientSession, LeaseUse};
@@ -33,7 +33,7 @@ impl Keeper {
         reply: ReplySender<Acquired>,
     ) {
         let (wait, slot) = (wanted.wait, self.slot_for(wanted.kind, wanted.terms));
-        self.begin(now, request, CallState::Acquiring { slot, wanted, place: None, reply });
+        self.begin(now, request, CallState::Acquiring { slot, wanted, position: None, reply });
         match wait {
             Some(Duration::ZERO) => self.set_timer(request, now.at + self.connect_timeout, Timer::Limit),
             // The wait includes the time to reach a server.
@@ -46,7 +46,7 @@ impl Keeper {
 
     /// Replaces [`acquire`](Keeper::acquire) while the process is exiting. Sends nothing, and acts as if the lock were held
     /// elsewhere.
-    pub(super) fn acquire_nothing(
+    pub(super) fn acquire_while_exiting(
         &mut self,
         now: Now,
         request: AcquireId,
@@ -54,7 +54,7 @@ impl Keeper {
         reply: ReplySender<Acquired>,
     ) {
         let wait = wanted.wait;
-        self.begin(now, request, CallState::Acquiring { slot: Slot::NONE, wanted, place: None, reply });
+        self.begin(now, request, CallState::Acquiring { slot: Slot::NONE, wanted, position: None, reply });
         match wait {
             Some(Duration::ZERO) => self.not_acquired(request, LockContention::default(), Vec::new()),
             Some(wait) => self.set_timer(request, now.at + wait, Timer::WaitEnd),
@@ -101,7 +101,7 @@ impl Keeper {
         slot
     }
 
-    pub(super) fn give_back(&mut self, slot: Slot, request: AcquireId) {
+    pub(super) fn abandon(&mut self, slot: Slot, request: AcquireId) {
         if let Some(session) = self.sessions.get_mut(slot) {
             session.tickets.abandon(request);
         }
@@ -168,21 +168,21 @@ impl Keeper {
 
     /// Logs the beginning and the end of an outage, each once. The tests of released SDKs match "no server answers", "lost" and
     /// "a server answers again".
-    pub(super) fn tell_outage(&mut self, now: Now) {
+    pub(super) fn log_outage(&mut self, now: Now) {
         if self.sessions.is_empty() {
             // Without sessions, the client stops reconnecting, so it cannot track an outage.
-            (self.told_outage, self.streams.silent_since) = (None, None);
+            (self.logged_outage, self.streams.silent_since) = (None, None);
         }
-        if self.is_paused(now) && self.told_outage.is_none() {
+        if self.is_paused(now) && self.logged_outage.is_none() {
             // A deliberate pause before reconnecting (see `spread.rs`) is not an outage.
             self.streams.silent_since = None;
         }
-        match (self.told_outage, self.streams.silent_since) {
+        match (self.logged_outage, self.streams.silent_since) {
             (None, Some(since)) if now.at >= since + OUTAGE_MIN => {
-                self.told_outage = Some(since);
+                self.logged_outage = Some(since);
                 let holders = || self.sessions.iter().filter(|session| session.holds_locks());
                 let locks: usize = holders().map(|session| session.tickets.held()).sum();
-                let left = holders().filter_map(|session| session.remaining(now)).min().map(ForPeople);
+                let left = holders().filter_map(|session| session.remaining(now)).min().map(HumanDuration);
                 let left = left.as_ref().map(tracing::field::display);
                 let why: Vec<String> = self.streams.report().iter().map(ToString::to_string).collect();
                 warn!(
@@ -193,8 +193,8 @@ impl Keeper {
                 );
             }
             (Some(since), None) => {
-                self.told_outage = None;
-                info!(after = %ForPeople(now.at - since), "outage over: a server answers again");
+                self.logged_outage = None;
+                info!(after = %HumanDuration(now.at - since), "outage over: a server answers again");
             }
             _ => {}
         }
@@ -210,21 +210,21 @@ impl Keeper {
                     self.granted(now, slot, request, token, attempts, unconfirmed);
                 }
                 Effect::Confirmed => self.confirmed(slot, request),
-                Effect::Queued { place } => self.queued(request, place),
+                Effect::Queued { position } => self.queued(request, position),
                 Effect::NotAcquired(contention) => self.not_acquired(request, contention, Vec::new()),
                 Effect::Over => self.over(request),
-                Effect::Failed(error) => self.answer(request, Err(error.into())),
+                Effect::Failed(error) => self.respond(request, Err(error.into())),
                 Effect::Lost(reason) => self.lose_lock(request, reason),
-                Effect::Done => self.answer(request, Ok(())),
+                Effect::Done => self.respond(request, Ok(())),
             }
         }
     }
 
-    fn queued(&mut self, request: AcquireId, place: u32) {
-        if let Some(Call { started, state: CallState::Acquiring { place: known, .. }, .. }) =
+    fn queued(&mut self, request: AcquireId, position: u32) {
+        if let Some(Call { started, state: CallState::Acquiring { position: known, .. }, .. }) =
             self.calls.get_mut(&request)
         {
-            let (is_first, at) = (known.replace(place).is_none(), *started + OWN_LOCK_WAIT);
+            let (is_first, at) = (known.replace(position).is_none(), *started + OWN_LOCK_WAIT);
             if is_first && !self.warned_of_own_lock {
                 self.set_timer(request, at, Timer::OwnLock);
             }
@@ -250,7 +250,7 @@ impl Keeper {
         let cell = Arc::new(GuardCell::new(wanted.lock.clone(), token, lease, now.boot, unconfirmed));
         self.reporter.acquired(&cell, now.at - call.started);
         if let Some(limit) = cell.lock.max_hold {
-            self.sessions.get_mut(slot).expect("it has a lease").limit_hold(now.boot.plus(limit));
+            self.sessions.get_mut(slot).expect("the session exists").limit_hold(now.boot.plus(limit));
         }
         let holding = CallState::Holding { slot, cell: cell.clone() };
         if let CallState::Acquiring { reply, .. } = std::mem::replace(&mut call.state, holding) {
@@ -269,7 +269,7 @@ impl Keeper {
     ) {
         let now = self.now();
         let started = self.calls.get(&request).map_or(now.at, |call| call.started);
-        let Some(CallState::Acquiring { wanted, place, reply, .. }) = self.finish(request) else { return };
+        let Some(CallState::Acquiring { wanted, position, reply, .. }) = self.finish(request) else { return };
         // A request with a zero wait timeout never queued, so do not report its round trip as waiting time.
         let waited = if wanted.wait == Some(Duration::ZERO) { Duration::ZERO } else { now.at - started };
         let error = match contention {
@@ -278,7 +278,7 @@ impl Keeper {
                 Error::Done(Box::new(Done { name, owner, token, remaining, metadata, last_run }))
             }
             contention => {
-                let timeout = WaitTimeout::new(&wanted.lock.names[0], waited, place, contention);
+                let timeout = WaitTimeout::new(&wanted.lock.names[0], waited, position, contention);
                 Error::WaitTimeout(Box::new(WaitTimeout { unreachable, ..timeout }))
             }
         };
@@ -355,10 +355,10 @@ impl Keeper {
                 }
                 _ => {}
             }
-            self.answer(request, Err(reason.into()));
+            self.respond(request, Err(reason.into()));
         }
         for request in session.take_extends() {
-            self.answer(request, Err(reason.into()));
+            self.respond(request, Err(reason.into()));
         }
         if let Some((token, (first, (cause, reason)))) = lost.first_key_value() {
             let (name, cause) = (first.name(), cause.code());
@@ -379,10 +379,10 @@ impl Keeper {
         let Some(session) = self.forget(slot) else { return };
         // Pending done marks were not recorded, because closing the session freed their locks.
         for request in session.tickets.finishing() {
-            self.answer(request, Err(LostReason::SessionEnded.into()));
+            self.respond(request, Err(LostReason::SessionEnded.into()));
         }
         for request in session.tickets.requests() {
-            self.answer(request, result.clone().map_err(Error::from));
+            self.respond(request, result.clone().map_err(Error::from));
         }
     }
 

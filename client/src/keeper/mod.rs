@@ -52,7 +52,7 @@ enum KeeperEvent {
     Probed { stream: Attachment, is_serving: bool },
     StandbyReady { id: u64, target: ConnectTarget, conn: Conn },
     StandbyGone { id: u64 },
-    Answered { request: AcquireId, result: Result<QueryResponse, CallFailure> },
+    ReadResult { request: AcquireId, result: Result<QueryResponse, CallFailure> },
 }
 
 /// Capacity of the channel from the tasks to the keeper. It is full only while the keeper is busy, and then the tasks wait.
@@ -63,7 +63,7 @@ const BURST: usize = 1_024;
 
 /// After a message with at least this many responses, the keeper *lingers* (waits briefly) before sending. The callers that it
 /// has just woken will post more commands, and one message can carry them all.
-const LINGER_ANSWERS_MIN: usize = 4;
+const LINGER_EVENTS_MIN: usize = 4;
 
 /// How many times the keeper yields while lingering. This takes tens of microseconds if no other thread needs the CPU.
 const LINGER_YIELDS_MAX: u32 = 16;
@@ -123,16 +123,16 @@ pub(crate) struct Keeper {
     closers: Vec<oneshot::Sender<()>>,
     /// Whether the client and all guards have been dropped, so that no more commands can arrive.
     is_unreferenced: bool,
-    /// The number of events in the last message. Reset to 0 after lingering; see [`LINGER_ANSWERS_MIN`].
-    fresh_answers: usize,
+    /// The number of events in the last message. Reset to 0 after lingering; see [`LINGER_EVENTS_MIN`].
+    new_responses: usize,
     exit: Arc<ExitSignal>,
     /// The stage that the process is waiting for, once its exit handler is running or it has received SIGTERM.
-    process_ends: Option<EndStage>,
+    exit_stage: Option<EndStage>,
     /// When the keeper last checked whether a caller is waiting for a lock that this client holds.
     own_locks_seen: Option<Instant>,
     warned_of_own_lock: bool,
     /// The start time of the current outage, once the outage has been logged.
-    told_outage: Option<Instant>,
+    logged_outage: Option<Instant>,
     /// The client neither connects nor resumes its sessions before this time. See `spread.rs`.
     paused_until: Option<Instant>,
 }
@@ -178,15 +178,15 @@ impl Keeper {
             closing_until: None,
             closers: Vec::new(),
             is_unreferenced: false,
-            fresh_answers: 0,
+            new_responses: 0,
             exit: match environment.executor {
                 Executor::OwnThread => ExitSignal::registered(),
                 Executor::Given(_) => Arc::default(),
             },
-            process_ends: None,
+            exit_stage: None,
             own_locks_seen: None,
             warned_of_own_lock: false,
-            told_outage: None,
+            logged_outage: None,
             paused_until: None,
         })
     }
@@ -207,7 +207,7 @@ impl Keeper {
                 },
                 () = self.exit.requested() => {
                     // This precedes `take_commands`, so that the exit waits for every release that was posted earlier.
-                    self.process_ends = self.exit.asked();
+                    self.exit_stage = self.exit.asked();
                     self.end_acquires();
                 }
                 () = self.streams.writable() => {}
@@ -219,17 +219,17 @@ impl Keeper {
             if self.is_closed() {
                 return self.end().await;
             }
-            if let Some(stage) = self.process_ends.filter(|&stage| self.has_ended(stage)) {
+            if let Some(stage) = self.exit_stage.filter(|&stage| self.has_ended(stage)) {
                 self.exit.report(stage);
             }
         }
     }
 
-    /// Handles the commands that callers have posted, possibly lingering for more. See [`LINGER_ANSWERS_MIN`].
+    /// Handles the commands that callers have posted, possibly lingering for more. See [`LINGER_EVENTS_MIN`].
     fn take_commands(&mut self) {
         let now = self.now();
         let yields_max =
-            if std::mem::take(&mut self.fresh_answers) < LINGER_ANSWERS_MIN { 0 } else { LINGER_YIELDS_MAX };
+            if std::mem::take(&mut self.new_responses) < LINGER_EVENTS_MIN { 0 } else { LINGER_YIELDS_MAX };
         let (mut taken, mut yields) = (0, 0);
         while taken < BURST {
             match self.commands.try_recv() {
@@ -251,7 +251,7 @@ impl Keeper {
     }
 
     fn session(&mut self, slot: Slot) -> &mut ClientSession {
-        self.sessions.get_mut(slot).expect("every index names a live slot")
+        self.sessions.get_mut(slot).expect("the slot refers to a live session")
     }
 
     fn wakes_at(&self) -> Instant {
@@ -302,7 +302,7 @@ impl Keeper {
         self.end_overdue_holds(now);
         self.fire_timers(now);
         self.leave_silent_stream(now);
-        self.ask_for_missing_answers(now);
+        self.resume_if_responses_missing(now);
         self.close_unused_sessions(now);
         self.renew(now);
         self.send(now);
@@ -316,7 +316,7 @@ impl Keeper {
         for (endpoint, reason) in self.streams.failovers.drain(..) {
             self.reporter.failover(&endpoint, &reason);
         }
-        self.tell_outage(now);
+        self.log_outage(now);
         self.sessions.rest(now);
     }
 
@@ -336,7 +336,7 @@ impl Keeper {
 
     /// Fails over to the next endpoint if the response to a renewal, open or resume is overdue.
     fn leave_silent_stream(&mut self, now: Now) {
-        let is_overdue = |sessions: &Sessions| sessions.any_awake(|session| session.is_unanswered(now));
+        let is_overdue = |sessions: &Sessions| sessions.any_awake(|session| session.has_timed_out(now));
         if is_overdue(&self.sessions) {
             self.wait_longer_if_idle(now);
         }
@@ -347,9 +347,9 @@ impl Keeper {
 
     /// Resumes all sessions if renewals succeed but a request gets no response. The request may have been lost on its way to the
     /// leader, as in a leader change that the server did not report. The resume reveals which requests must be resent.
-    fn ask_for_missing_answers(&mut self, now: Now) {
+    fn resume_if_responses_missing(&mut self, now: Now) {
         if let Some(stream) = &self.streams.current
-            && self.sessions.any_awake(|session| session.misses_an_answer(now))
+            && self.sessions.any_awake(|session| session.is_missing_response(now))
         {
             tracing::debug!(attachment = stream.id.0, "responses are overdue; resuming on the same stream");
             self.resume_all();
@@ -400,7 +400,7 @@ impl Keeper {
         let now = self.now();
         let mut due: BTreeMap<Option<Duration>, Vec<u64>> = BTreeMap::new();
         for slot in self.sessions.awake() {
-            let session = self.sessions.get_mut(slot).expect("it is awake");
+            let session = self.sessions.get_mut(slot).expect("awake sessions exist");
             let Some(id) = session.id().filter(|_| session.wants_renewal(now)) else { continue };
             let pause = self.streams.random.around(session.renewal_interval(), RENEWAL_SPREAD);
             due.entry(session.renew(now, number, pause)).or_default().push(id.0);
@@ -419,7 +419,7 @@ impl Keeper {
         let attachment = self.streams.current.as_ref().map(|stream| stream.id);
         let mut ops = Vec::new();
         for slot in self.sessions.awake() {
-            let session = self.sessions.get_mut(slot).expect("it is awake");
+            let session = self.sessions.get_mut(slot).expect("awake sessions exist");
             let is_paused = self.paused_until.is_some();
             if is_paused {
                 session.skip_attach_timer(now);
@@ -460,14 +460,14 @@ impl Keeper {
                     self.detach_all();
                     self.resend_reads();
                     self.connected();
-                } else if self.streams.is_refused_everywhere() {
-                    self.refused(now);
+                } else if self.streams.is_rejected_everywhere() {
+                    self.rejected(now);
                 } else {
                     self.pause_if_idle(now);
                 }
             }
             KeeperEvent::Received { stream, result: Ok(events) } => {
-                self.fresh_answers = events.len();
+                self.new_responses = events.len();
                 if let Some(probe) = self.streams.probe_of(stream) {
                     probe.heard(now.at);
                 }
@@ -488,7 +488,7 @@ impl Keeper {
             KeeperEvent::StandbyGone { id } => {
                 self.streams.standby.gone(id, now.at, self.streams.spread, &mut self.streams.random);
             }
-            KeeperEvent::Answered { request, result } => self.answered(now, request, result),
+            KeeperEvent::ReadResult { request, result } => self.read_completed(now, request, result),
         }
     }
 
@@ -589,7 +589,7 @@ impl Keeper {
             } else {
                 for request in self.session(slot).renew_later(now, &error) {
                     // The cluster does not allow the new TTL. The lock stays held with the old one.
-                    self.answer(request, Err(error.clone().into()));
+                    self.respond(request, Err(error.clone().into()));
                 }
             }
         }

@@ -86,14 +86,14 @@ impl Sessions {
     }
 
     /// Whether any awake session matches the predicate.
-    pub(super) fn any_awake(&self, is_meant: impl Fn(&ClientSession) -> bool) -> bool {
-        self.awake.iter().any(|slot| is_meant(&self.all[slot].0))
+    pub(super) fn any_awake(&self, predicate: impl Fn(&ClientSession) -> bool) -> bool {
+        self.awake.iter().any(|slot| predicate(&self.all[slot].0))
     }
 
     /// Sets the alarms of all awake sessions and puts them back to sleep. Called at the end of each loop iteration.
     pub(super) fn rest(&mut self, now: Now) {
         for slot in std::mem::take(&mut self.awake) {
-            let (session, alarm) = self.all.get_mut(&slot).expect("whatever is awake is there");
+            let (session, alarm) = self.all.get_mut(&slot).expect("awake sessions exist");
             let next = session.wakes_at(now);
             let before = std::mem::replace(alarm, next);
             if before != next {
@@ -127,7 +127,7 @@ mod tests {
         let start = Instant::now();
         let now = |ms| Now { boot: BootTime::read(&clock), at: start + Duration::from_millis(ms) };
         let terms = Duration::from_secs(30).into();
-        let session = || ClientSession::new(LeaseUse::Own, terms, [7; 16], "me".into(), clock.clone(), 1);
+        let session = || ClientSession::new(LeaseUse::Manual, terms, [7; 16], "me".into(), clock.clone(), 1);
         let mut sessions = Sessions::default();
         (1..=1_000).for_each(|slot| sessions.insert(Slot(slot), session()));
         sessions.wake_due(now(0));
@@ -135,7 +135,7 @@ mod tests {
         sessions.rest(now(0));
 
         // Session 7 becomes idle, which sets an alarm for its idle timeout.
-        sessions.get_mut(Slot(7)).expect("it is there").is_unused(now(100));
+        sessions.get_mut(Slot(7)).expect("the session exists").is_unused(now(100));
         sessions.wake_due(now(100));
         assert_eq!(sessions.awake(), [Slot(7)]);
         sessions.rest(now(100));

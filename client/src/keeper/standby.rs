@@ -66,8 +66,8 @@ impl Standby {
         self.last_id += 1;
         let id = self.last_id;
         let task = tokio::spawn(async move {
-            let dialling = connector.connect(&target);
-            if let Ok(Ok(conn)) = tokio::time::timeout(limit, dialling).await {
+            let dialing = connector.connect(&target);
+            if let Ok(Ok(conn)) = tokio::time::timeout(limit, dialing).await {
                 let closed = conn.closed.clone();
                 // Sending fails only if the keeper has exited, in which case no connection is needed.
                 let _ = keeper_events.send(KeeperEvent::StandbyReady { id, target, conn }).await;
@@ -108,7 +108,7 @@ mod tests {
     #[test]
     fn the_attempts_of_a_fleet_stay_evenly_spread() {
         let (now, spread) = (Instant::now(), Duration::from_secs(10));
-        let mut random = Random::new(Some(1)).expect("it is seeded");
+        let mut random = Random::new(Some(1)).expect("a seeded generator cannot fail");
         let mut attempts = [0; 6];
         for _ in 0..6_000 {
             let mut standby = Standby::default();

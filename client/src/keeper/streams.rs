@@ -80,7 +80,7 @@ pub(super) struct OpenStream {
     draining: bool,
     pub probe: Probe,
     /// The leader's endpoint, if this is the client's first stream and its server is a follower. The leader is tried once.
-    better: Option<ConnectTarget>,
+    leader_to_try: Option<ConnectTarget>,
     /// Whether the server has opened or resumed a session on this stream, or responded to a read.
     served: bool,
     _reader: AbortOnDropHandle<()>,
@@ -206,8 +206,8 @@ impl ServerStreams {
     }
 
     /// Whether every server has rejected this client, and none has ever accepted it.
-    pub(super) fn is_refused_everywhere(&self) -> bool {
-        !self.reached_any && self.endpoints.is_refused_by_all()
+    pub(super) fn is_rejected_everywhere(&self) -> bool {
+        !self.reached_any && self.endpoints.is_rejected_by_all()
     }
 
     /// Starts a task that sends its result to the keeper.
@@ -256,7 +256,7 @@ impl ServerStreams {
     fn wants_attempt(&self, need: Need) -> bool {
         let leaves = self.current.as_ref().is_none_or(|stream| {
             let drains = stream.draining && self.endpoints.has_other(&stream.target.address);
-            stream.better.is_some() || drains || stream.probe.is_suspect()
+            stream.leader_to_try.is_some() || drains || stream.probe.is_suspect()
         });
         let needs_lookup = || self.endpoints.is_empty() && self.lookups.is_idle();
         // An idle client waits for a slow attempt, even if the old stream closes meanwhile.
@@ -274,10 +274,10 @@ impl ServerStreams {
     }
 
     fn start_attempt(&mut self, need: Need) {
-        let better = self.current.as_mut().and_then(|stream| stream.better.take());
-        let is_optional = better.is_some();
+        let leader_to_try = self.current.as_mut().and_then(|stream| stream.leader_to_try.take());
+        let is_optional = leader_to_try.is_some();
         let avoid = self.avoided();
-        let chosen = better.or_else(|| self.endpoints.choose(avoid.as_deref(), self.standby.address()));
+        let chosen = leader_to_try.or_else(|| self.endpoints.choose(avoid.as_deref(), self.standby.address()));
         self.look_names_up();
         let Some(target) = chosen else { return };
         let conn = self.standby.take(&target);
@@ -288,7 +288,7 @@ impl ServerStreams {
         let patience = self.patience(need).max(slack);
         let limit = self.connect_timeout.max(DIAL_LIMIT).max(slack);
         self.next_try = Some(need.now + patience.min(HEAD_START.max(slack)));
-        self.endpoints.set_dialling(&target, true);
+        self.endpoints.set_dialing(&target, true);
         let id = self.next_id();
         let (connector, to) = (self.connector.clone(), target.clone());
         let task = self.spawn(async move {
@@ -331,9 +331,9 @@ impl ServerStreams {
     /// Lets the endpoints of overdue attempts be dialed again. The oldest overdue attempt of each endpoint keeps running.
     fn fail_overdue_attempts(&mut self, need: Need) {
         let is_due = |attempt: &ConnectAttempt| attempt.overdue_at().is_some_and(|at| at <= need.now);
-        while let Some(place) = self.attempts.iter().position(is_due) {
-            let mut attempt = self.attempts.remove(place);
-            self.endpoints.set_dialling(&attempt.target, false);
+        while let Some(index) = self.attempts.iter().position(is_due) {
+            let mut attempt = self.attempts.remove(index);
+            self.endpoints.set_dialing(&attempt.target, false);
             let failure = ServerFailure::silence(attempt.patience.take().unwrap_or_default());
             if attempt.is_optional && self.current.is_some() {
                 continue;
@@ -347,7 +347,7 @@ impl ServerStreams {
 
     fn abort_attempts(&mut self) {
         for attempt in self.attempts.drain(..) {
-            self.endpoints.set_dialling(&attempt.target, false);
+            self.endpoints.set_dialing(&attempt.target, false);
             self.endpoints.not_tried(&attempt.target);
         }
         self.next_try = None;
@@ -393,7 +393,7 @@ impl ServerStreams {
     fn patience(&self, need: Need) -> Duration {
         let limit = match need.held {
             // Divide the lease into one share per untried endpoint, one for this attempt, and one in reserve.
-            Some((remaining, answer)) => answer.min(remaining / (self.endpoints.untried() as u32 + 2)),
+            Some((remaining, attach_limit)) => attach_limit.min(remaining / (self.endpoints.untried() as u32 + 2)),
             None => self.share(),
         };
         limit.min(self.connect_timeout).min(REDIAL_DELAY).max(ATTEMPT_MIN)
@@ -406,10 +406,10 @@ impl ServerStreams {
         result: Result<Box<AcceptedStream>, ServerFailure>,
         need: Need,
     ) -> bool {
-        let Some(place) = self.attempts.iter().position(|known| known.id == attempt) else { return false };
-        let ConnectAttempt { target, is_optional, patience, .. } = self.attempts.remove(place);
+        let Some(index) = self.attempts.iter().position(|known| known.id == attempt) else { return false };
+        let ConnectAttempt { target, is_optional, patience, .. } = self.attempts.remove(index);
         if patience.is_some() {
-            self.endpoints.set_dialling(&target, false);
+            self.endpoints.set_dialing(&target, false);
         }
         let checked = result.and_then(|accepted| self.check_cluster(&target, accepted, need));
         match checked {
@@ -443,8 +443,8 @@ impl ServerStreams {
                 );
                 Ok(accepted)
             }
-            Reached::Foreign { reason, is_news } => {
-                if is_news {
+            Reached::Foreign { reason, should_warn } => {
+                if should_warn {
                     warn!(endpoint = target.address, reason, "endpoint skipped");
                 }
                 Err(ServerFailure { cluster: accepted.cluster, ..ServerFailure::new(reason) })
@@ -466,7 +466,7 @@ impl ServerStreams {
     /// server rejects the client: each retry then costs a TLS handshake and is unlikely to succeed.
     fn pause(&mut self, asked: Option<Duration>, need: Need) -> Duration {
         match need.held {
-            Some(_) if self.current.is_none() && !self.endpoints.is_refused_by_all() => {
+            Some(_) if self.current.is_none() && !self.endpoints.is_rejected_by_all() => {
                 self.retry.pause_held(&mut self.random)
             }
             _ => self.retry.pause(&mut self.random, asked, need.lease),
@@ -496,7 +496,7 @@ impl ServerStreams {
             since: now,
             draining: false,
             probe: Probe::new(now),
-            better: leader.and_then(|leader| self.endpoints.known(&leader, &target)),
+            leader_to_try: leader.and_then(|leader| self.endpoints.known(&leader, &target)),
             served: false,
             target,
             _reader: AbortOnDropHandle::new(reader),
@@ -563,7 +563,7 @@ impl ServerStreams {
                     let is_serving = timeout(DIAL_LIMIT, check).await.unwrap_or(false);
                     KeeperEvent::Probed { stream: id, is_serving }
                 });
-                self.probe_of(id).expect("it is in use").sent(now, task);
+                self.probe_of(id).expect("the stream is current").sent(now, task);
             }
             Some(ProbeStep::Suspect) => self.suspect(now),
             None => {}
@@ -672,10 +672,10 @@ impl ServerStreams {
         }
         while !self.send_queue.is_empty()
             // A closed stream is ignored here, because its reader task reports the failure.
-            && let Ok(place) = stream.outbound.try_reserve()
+            && let Ok(permit) = stream.outbound.try_reserve()
             && let Some(message) = self.send_queue.message()
         {
-            place.send(message);
+            permit.send(message);
         }
     }
 

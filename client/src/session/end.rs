@@ -47,7 +47,7 @@ impl ClientSession {
         if !self.is_renewed() {
             return Some("automatic renewal is off");
         }
-        let was_paused = self.is_attached() && !self.lease.is_unanswered();
+        let was_paused = self.is_attached() && !self.lease.has_pending();
         was_paused.then_some("the process was paused or had no CPU time")
     }
 
@@ -67,7 +67,7 @@ impl ClientSession {
         if self.closing == CloseState::Sent {
             self.closing = CloseState::Wanted;
             self.close_at = Some(now.at + self.pause(now, error));
-            self.note_refusal(now, error);
+            self.note_rejection(now, error);
         }
     }
 

@@ -15,7 +15,7 @@ impl ClientSession {
     /// automatically.
     pub(crate) fn until_renewal(&self, now: Now) -> Option<Duration> {
         let at =
-            self.renew_at.filter(|at| *at > now.at && self.is_renewed() && !self.lease.is_unanswered())?;
+            self.renew_at.filter(|at| *at > now.at && self.is_renewed() && !self.lease.has_pending())?;
         Some(at - now.at)
     }
 
@@ -27,8 +27,8 @@ impl ClientSession {
 
     /// Postpones the time limit for an overdue response, once.
     pub(crate) fn wait_longer(&mut self, now: Now, by: Duration) {
-        if self.is_unanswered(now) && !std::mem::replace(&mut self.has_waited_longer, true) {
-            self.answer_by = Some(now.at + by);
+        if self.has_timed_out(now) && !std::mem::replace(&mut self.has_waited_longer, true) {
+            self.response_by = Some(now.at + by);
         }
     }
 }

@@ -88,7 +88,7 @@ impl Rig {
 }
 
 #[test]
-fn nothing_but_the_attachment_is_sent_before_it_is_answered() {
+fn no_operation_is_sent_until_the_open_or_resume_completes() {
     let mut rig = Rig::new(LeaseUse::Shared, 9);
     rig.session.acquire(rig.now(), AcquireId(1), Arc::default(), None);
     assert!(matches!(rig.attach(), Op::Open(_)));
@@ -99,17 +99,17 @@ fn nothing_but_the_attachment_is_sent_before_it_is_answered() {
     assert!(matches!(rig.attach(), Op::Resume(v1::ResumeSession { session: 9, .. })));
     assert!(rig.ops().is_empty());
     rig.pass(8_000);
-    assert!(!rig.session.wants_renewal(rig.now()), "not before it is attached");
+    assert!(!rig.session.wants_renewal(rig.now()), "a detached session does not renew");
 }
 
 #[test]
-fn a_lost_session_is_closed_when_the_cluster_would_have_ended_it() {
+fn a_lost_session_is_closed_once_it_would_have_expired_on_the_cluster() {
     let mut rig = Rig::holding(LeaseUse::Shared, 9);
     rig.pass(8_910);
     assert!(rig.session.is_over());
     let now = rig.now();
     let lost = std::mem::replace(&mut rig.session, Rig::new(LeaseUse::Shared, 9).session);
-    rig.session = lost.left_behind(now).expect("it held a lock");
+    rig.session = lost.left_behind(now).expect("the session held a lock");
     assert!(matches!(rig.attach(), Op::Resume(v1::ResumeSession { session: 9, .. })));
     rig.resumed(1).unwrap();
     assert!(rig.ops().is_empty(), "others could get the lock too early");
@@ -119,11 +119,11 @@ fn a_lost_session_is_closed_when_the_cluster_would_have_ended_it() {
     rig.session.detach();
     assert!(!rig.session.has_no_server_session(rig.now()));
     rig.pass(end::LEFT_BEHIND_LIMIT.as_millis() as u64);
-    assert!(rig.session.has_no_server_session(rig.now()), "it gives up");
+    assert!(rig.session.has_no_server_session(rig.now()), "the client stops trying to close it");
 }
 
 #[test]
-fn an_open_that_is_answered_too_late_is_over() {
+fn a_session_is_lost_if_its_open_response_arrives_after_the_deadline() {
     let mut rig = Rig::new(LeaseUse::Shared, 9);
     rig.attach();
     rig.pass(8_909);
@@ -135,7 +135,7 @@ fn an_open_that_is_answered_too_late_is_over() {
 }
 
 #[test]
-fn renewals_are_due_each_third_and_late_answers_end_the_session() {
+fn renewals_are_due_every_third_of_the_ttl_and_a_late_response_loses_the_session() {
     let mut rig = Rig::holding(LeaseUse::Shared, 9);
     assert_eq!(rig.wakes_in(), Some(Duration::from_secs(3)));
     rig.pass(3_000);
@@ -145,9 +145,9 @@ fn renewals_are_due_each_third_and_late_answers_end_the_session() {
     // After a ninth of the TTL without a response, the client fails over.
     assert_eq!(rig.wakes_in(), Some(Duration::from_secs(1)));
     rig.pass(1_000);
-    assert!(rig.session.is_unanswered(rig.now()));
+    assert!(rig.session.has_timed_out(rig.now()));
     assert_eq!(rig.renewed(number), Ok(()));
-    assert!(!rig.session.is_unanswered(rig.now()));
+    assert!(!rig.session.has_timed_out(rig.now()));
     let next = rig.renew();
     rig.pass(7_909);
     assert_eq!(rig.renewed(next), Ok(()), "a millisecond before the deadline");
@@ -158,7 +158,7 @@ fn renewals_are_due_each_third_and_late_answers_end_the_session() {
 }
 
 #[test]
-fn a_guard_that_saw_the_end_first_decides() {
+fn a_renewal_cannot_revive_a_lease_that_a_guard_saw_expire() {
     let mut rig = Rig::holding(LeaseUse::Shared, 9);
     rig.pass(3_000);
     let number = rig.renew();
@@ -170,7 +170,7 @@ fn a_guard_that_saw_the_end_first_decides() {
 }
 
 #[test]
-fn after_a_resume_an_open_number_is_followed_by_a_renewal() {
+fn a_resume_triggers_a_renewal_if_the_last_renewal_was_not_applied() {
     // Each case is (the renewal number in the resume response, whether a renewal is due immediately). Renewal 2 got no response.
     for (named, is_due) in [(1, true), (2, false)] {
         let mut rig = Rig::holding(LeaseUse::Shared, 9);
@@ -187,11 +187,11 @@ fn after_a_resume_an_open_number_is_followed_by_a_renewal() {
 }
 
 #[test]
-fn an_attachment_has_more_time_while_no_lock_is_at_stake() {
+fn an_open_or_resume_has_a_longer_timeout_while_no_lock_is_held() {
     let silent_after = |mut rig: Rig, ms: u64| {
         rig.attach();
         rig.pass(ms);
-        rig.session.is_unanswered(rig.now())
+        rig.session.has_timed_out(rig.now())
     };
     assert!(!silent_after(Rig::new(LeaseUse::Shared, 1), 999));
     assert!(silent_after(Rig::new(LeaseUse::Shared, 1), 1_000));
@@ -200,7 +200,7 @@ fn an_attachment_has_more_time_while_no_lock_is_at_stake() {
 }
 
 #[test]
-fn a_renewal_waits_for_no_more_than_a_share_of_what_is_left() {
+fn the_renewal_timeout_is_at_most_a_share_of_the_remaining_lease() {
     // The client has requested a longer TTL, which the cluster has not granted yet.
     let mut rig = Rig::holding(LeaseUse::Shared, 9);
     rig.pass(3_000);
@@ -219,7 +219,7 @@ fn a_renewal_waits_for_no_more_than_a_share_of_what_is_left() {
 }
 
 #[test]
-fn no_attachment_and_no_close_waits_for_minutes() {
+fn open_resume_and_close_time_out_after_two_seconds_despite_a_long_ttl() {
     let two = Some(Duration::from_secs(2));
     let mut rig = Rig::new(LeaseUse::Shared, 3_600);
     rig.attach();
@@ -234,20 +234,20 @@ fn no_attachment_and_no_close_waits_for_minutes() {
     assert_eq!(rig.wakes_in(), two);
 }
 
-fn refusal(reason: &str, after_ms: Option<u64>) -> OpError {
+fn rejection(reason: &str, after_ms: Option<u64>) -> OpError {
     let retry_after = after_ms.map(Duration::from_millis);
     OpError { reason: reason.into(), message: String::new(), retry_after }
 }
 
 #[test]
-fn a_refused_close_is_said_again() {
+fn a_rejected_close_is_retried() {
     for reason in ["QUEUE_BUSY", "NOT_LEADER", "OUTCOME_UNKNOWN"] {
         let mut rig = Rig::holding(LeaseUse::Shared, 9);
         rig.session.close();
         assert!(matches!(rig.ops()[..], [Op::Close(_)]));
-        let refused = TicketResponse::Error(refusal(reason, Some(300)));
-        rig.session.outcome(rig.now(), Ticket::NONE, refused, &mut Vec::new());
-        assert!(rig.ops().is_empty(), "{reason}: at once");
+        let rejected = TicketResponse::Error(rejection(reason, Some(300)));
+        rig.session.outcome(rig.now(), Ticket::NONE, rejected, &mut Vec::new());
+        assert!(rig.ops().is_empty(), "{reason}: retried without a delay");
         assert_eq!(rig.wakes_in(), Some(Duration::from_millis(300)), "{reason}");
         rig.pass(300);
         assert!(matches!(rig.ops()[..], [Op::Close(_)]), "{reason}");
@@ -256,12 +256,12 @@ fn a_refused_close_is_said_again() {
 }
 
 #[test]
-fn a_leader_that_stays_busy_is_left_after_a_while() {
+fn a_leader_that_stays_busy_for_five_seconds_causes_a_failover() {
     let mut rig = Rig::new(LeaseUse::Shared, 60);
     let mut waited = 0;
-    while !rig.session.is_unanswered(rig.now()) {
+    while !rig.session.has_timed_out(rig.now()) {
         rig.attach();
-        rig.session.attach_later(rig.now(), &refusal("QUEUE_BUSY", Some(300)));
+        rig.session.attach_later(rig.now(), &rejection("QUEUE_BUSY", Some(300)));
         rig.pass(300);
         waited += 300;
         assert!(waited < 6_000);
@@ -270,22 +270,22 @@ fn a_leader_that_stays_busy_is_left_after_a_while() {
 }
 
 #[test]
-fn no_server_puts_a_renewal_off_until_the_lease_is_over() {
+fn retry_after_cannot_delay_a_renewal_until_the_lease_expires() {
     let mut rig = Rig::holding(LeaseUse::Shared, 2);
     rig.pass(700);
     rig.renew();
-    rig.session.renew_later(rig.now(), &refusal("QUEUE_BUSY", Some(5_000)));
+    rig.session.renew_later(rig.now(), &rejection("QUEUE_BUSY", Some(5_000)));
     assert_eq!(rig.wakes_in(), Some(Duration::from_millis(1_250) / 4));
     rig.pass(313);
     assert!(rig.session.wants_renewal(rig.now()));
 }
 
 #[test]
-fn a_new_ttl_that_the_cluster_refuses_fails_its_caller_and_not_the_lease() {
+fn a_rejected_ttl_fails_the_extend_call_and_renewals_use_the_old_ttl() {
     let mut rig = Rig::holding(LeaseUse::Shared, 9);
     rig.session.extend(rig.now(), AcquireId(7), Duration::from_secs(3_600));
     rig.renew();
-    let failed = rig.session.renew_later(rig.now(), &refusal("INVALID_ARGUMENT", None));
+    let failed = rig.session.renew_later(rig.now(), &rejection("INVALID_ARGUMENT", None));
     assert_eq!(failed, [AcquireId(7)]);
     assert!(rig.session.wants_renewal(rig.now()));
     rig.number += 1;
@@ -294,7 +294,7 @@ fn a_new_ttl_that_the_cluster_refuses_fails_its_caller_and_not_the_lease() {
 }
 
 #[test]
-fn an_open_whose_answer_was_lost_is_asked_for_again_to_be_closed() {
+fn an_open_whose_response_was_lost_is_retried_so_that_the_session_can_be_closed() {
     let mut rig = Rig::new(LeaseUse::Shared, 9);
     assert!(rig.session.has_no_server_session(rig.now()), "never sent");
     rig.attach();
@@ -316,7 +316,7 @@ fn an_open_whose_answer_was_lost_is_asked_for_again_to_be_closed() {
 }
 
 #[test]
-fn an_unknown_attachment_is_made_again_at_once_but_not_in_a_spin() {
+fn a_not_attached_error_causes_an_immediate_resume_but_no_busy_loop() {
     let mut rig = Rig::holding(LeaseUse::Shared, 9);
     rig.pass(500);
     rig.session.attach_again(rig.now());
@@ -330,8 +330,8 @@ fn an_unknown_attachment_is_made_again_at_once_but_not_in_a_spin() {
 }
 
 #[test]
-fn a_lock_that_a_resume_tells_of_is_asked_for_once_more() {
-    let mut rig = Rig::new(LeaseUse::Own, 9);
+fn a_grant_discovered_by_a_resume_is_confirmed_by_retrying_the_acquire() {
+    let mut rig = Rig::new(LeaseUse::Manual, 9);
     rig.session.acquire(rig.now(), AcquireId(1), Arc::default(), None);
     rig.attach();
     rig.opened(1).unwrap();
@@ -345,8 +345,8 @@ fn a_lock_that_a_resume_tells_of_is_asked_for_once_more() {
 }
 
 #[test]
-fn an_own_session_is_renewed_once_after_the_grant() {
-    let mut rig = Rig::holding(LeaseUse::Own, 9);
+fn a_session_without_auto_renew_is_renewed_once_after_the_grant() {
+    let mut rig = Rig::holding(LeaseUse::Manual, 9);
     assert!(rig.session.wants_renewal(rig.now()));
     let number = rig.renew();
     rig.renewed(number).unwrap();
@@ -357,7 +357,7 @@ fn an_own_session_is_renewed_once_after_the_grant() {
 }
 
 #[test]
-fn closing_is_said_after_what_was_released_and_again_on_the_next_stream() {
+fn a_close_is_sent_after_pending_releases_and_resent_on_the_next_stream() {
     let mut rig = Rig::holding(LeaseUse::Shared, 9);
     rig.session.tickets.abandon(AcquireId(1));
     rig.session.close();
@@ -371,24 +371,24 @@ fn closing_is_said_after_what_was_released_and_again_on_the_next_stream() {
 }
 
 #[test]
-fn a_session_is_spent_when_nobody_uses_it() {
+fn an_empty_session_is_unused_after_one_ttl_if_shared_and_otherwise_immediately() {
     let mut rig = Rig::holding(LeaseUse::Shared, 9);
     assert!(!rig.session.is_unused(rig.now()));
     rig.session.tickets.abandon(AcquireId(1));
-    assert!(!rig.session.is_unused(rig.now()), "its release is not answered");
+    assert!(!rig.session.is_unused(rig.now()), "the release is still pending");
     rig.session.outcome(rig.now(), Ticket(1), TicketResponse::Finished, &mut Vec::new());
     assert!(!rig.session.is_unused(rig.now()));
     rig.pass(9_000);
     assert!(rig.session.is_unused(rig.now()));
 
-    let mut rig = Rig::holding(LeaseUse::Own, 9);
+    let mut rig = Rig::holding(LeaseUse::Manual, 9);
     rig.session.tickets.abandon(AcquireId(1));
     rig.session.outcome(rig.now(), Ticket(1), TicketResponse::Finished, &mut Vec::new());
     assert!(rig.session.is_unused(rig.now()));
 }
 
 #[test]
-fn a_session_that_was_unused_for_a_while_does_not_wake_the_keeper_again_and_again() {
+fn a_stale_idle_timer_does_not_cause_a_busy_loop() {
     let mut rig = Rig::holding(LeaseUse::Shared, 9);
     rig.session.tickets.abandon(AcquireId(1));
     rig.session.outcome(rig.now(), Ticket(1), TicketResponse::Finished, &mut Vec::new());
@@ -407,7 +407,7 @@ fn a_session_that_was_unused_for_a_while_does_not_wake_the_keeper_again_and_agai
 }
 
 #[test]
-fn a_refused_attachment_and_a_refused_renewal_wait_as_long_as_they_are_told() {
+fn rejected_opens_and_renewals_honor_retry_after() {
     let after = |ms| OpError {
         reason: "QUEUE_BUSY".into(),
         message: String::new(),
@@ -430,7 +430,7 @@ fn a_refused_attachment_and_a_refused_renewal_wait_as_long_as_they_are_told() {
 }
 
 #[test]
-fn a_busy_leader_is_an_answer_and_a_node_without_one_is_none() {
+fn a_busy_leader_counts_as_responsive_but_a_server_without_a_leader_does_not() {
     for (reason, is_silent) in [("QUEUE_BUSY", false), ("NOT_LEADER", true)] {
         let error = OpError { reason: reason.into(), message: String::new(), retry_after: None };
         let mut rig = Rig::holding(LeaseUse::Shared, 9);
@@ -440,7 +440,7 @@ fn a_busy_leader_is_an_answer_and_a_node_without_one_is_none() {
             rig.session.attach_later(rig.now(), &error);
             rig.pass(100);
         }
-        assert_eq!(rig.session.is_unanswered(rig.now()), is_silent, "{reason}");
+        assert_eq!(rig.session.has_timed_out(rig.now()), is_silent, "{reason}");
     }
 }
 
@@ -452,10 +452,10 @@ fn acquires_at_an_overloaded_leader_back_off_and_cause_a_renewal_instead_of_a_re
     for ms in (0..6_000).step_by(100) {
         if !rig.ops().is_empty() {
             sent_at_ms.push(ms);
-            let busy = TicketResponse::Error(refusal("QUEUE_BUSY", Some(100)));
+            let busy = TicketResponse::Error(rejection("QUEUE_BUSY", Some(100)));
             rig.session.outcome(rig.now(), Ticket(2), busy, &mut Vec::new());
         }
-        assert!(!rig.session.misses_an_answer(rig.now()), "a resume would hold up renewals");
+        assert!(!rig.session.is_missing_response(rig.now()), "a resume would hold up renewals");
         rig.pass(100);
     }
     assert_eq!(sent_at_ms[..6], [0, 100, 300, 700, 1_500, 2_300]);
@@ -463,14 +463,14 @@ fn acquires_at_an_overloaded_leader_back_off_and_cause_a_renewal_instead_of_a_re
 }
 
 #[test]
-fn who_waits_renews_often_however_long_the_ttl() {
+fn a_waiter_renews_every_three_seconds_despite_a_long_ttl() {
     let mut rig = Rig::new(LeaseUse::Shared, 90);
     rig.session.acquire(rig.now(), AcquireId(1), Arc::default(), None);
     rig.attach();
     rig.opened(1).unwrap();
     rig.pass(10_000);
     assert!(!rig.session.wants_renewal(rig.now()));
-    rig.session.outcome(rig.now(), Ticket(1), TicketResponse::Queued { place: 1 }, &mut Vec::new());
+    rig.session.outcome(rig.now(), Ticket(1), TicketResponse::Queued { position: 1 }, &mut Vec::new());
     rig.pass(2_999);
     assert!(!rig.session.wants_renewal(rig.now()));
     rig.pass(1);
@@ -480,18 +480,18 @@ fn who_waits_renews_often_however_long_the_ttl() {
     let number = rig.renew();
     rig.renewed(number).unwrap();
     rig.pass(29_999);
-    assert!(!rig.session.wants_renewal(rig.now()), "nothing is waited for any more");
+    assert!(!rig.session.wants_renewal(rig.now()), "the session is no longer waiting");
 }
 
 /// One message can contain both a grant and the response to a renewal that the cluster applied before that grant.
 #[test]
-fn a_grant_after_a_wait_is_followed_by_a_renewal_whatever_is_answered_with_it() {
-    for kind in [LeaseUse::Own, LeaseUse::Shared] {
+fn a_grant_to_a_waiter_is_not_confirmed_by_an_earlier_renewal() {
+    for kind in [LeaseUse::Manual, LeaseUse::Shared] {
         let mut rig = Rig::new(kind, 60);
         rig.session.acquire(rig.now(), AcquireId(1), Arc::default(), None);
         rig.attach();
         rig.opened(1).unwrap();
-        rig.session.outcome(rig.now(), Ticket(1), TicketResponse::Queued { place: 1 }, &mut Vec::new());
+        rig.session.outcome(rig.now(), Ticket(1), TicketResponse::Queued { position: 1 }, &mut Vec::new());
         rig.pass(3_000);
         let renewal = rig.renew();
         let grant = UnconfirmedGrant {
@@ -504,7 +504,7 @@ fn a_grant_after_a_wait_is_followed_by_a_renewal_whatever_is_answered_with_it() 
         rig.pass(500);
         assert!(
             rig.session.wants_renewal(rig.now()),
-            "{kind:?}: the cluster has not heard of it since the grant"
+            "{kind:?}: no renewal has confirmed the grant yet"
         );
         let renewal = rig.renew();
         rig.renewed(renewal).unwrap();

@@ -13,7 +13,7 @@ pub(crate) enum Effect {
     Granted { token: FencingToken, attempts: u32, unconfirmed: Option<BootTime> },
     // The cluster has applied a renewal since the grant: the lock lasts as long as the session.
     Confirmed,
-    Queued { place: u32 },
+    Queued { position: u32 },
     NotAcquired(LockContention),
     // The request is no longer queued or held, but the response with its outcome was lost.
     Over,

@@ -57,7 +57,7 @@ impl Rig {
         ops.iter().map(short).collect::<Vec<_>>().join(" ")
     }
 
-    fn told(&mut self, ticket: u64, outcome: TicketResponse) -> Effects {
+    fn receive(&mut self, ticket: u64, outcome: TicketResponse) -> Effects {
         let mut effects = Vec::new();
         let now = Now { boot: self.boot(), at: self.now };
         self.tickets.outcome(Ticket(ticket), outcome, now, &self.lease, &mut effects);
@@ -65,7 +65,7 @@ impl Rig {
     }
 
     fn grant(&mut self, ticket: u64, token: u64) {
-        assert_eq!(self.told(ticket, granted(token)).len(), 1);
+        assert_eq!(self.receive(ticket, granted(token)).len(), 1);
     }
 
     fn resumed(
@@ -75,15 +75,15 @@ impl Rig {
         finished: &[u64],
         acked: u64,
     ) -> Effects {
-        let answer = Resumed {
+        let response = Resumed {
             held: held.iter().map(|&(ticket, token)| (Ticket(ticket), FencingToken::from(token))).collect(),
-            queued: queued.iter().map(|&(ticket, place)| (Ticket(ticket), place)).collect(),
+            queued: queued.iter().map(|&(ticket, position)| (Ticket(ticket), position)).collect(),
             finished: finished.iter().copied().map(Ticket).collect(),
             acked: Ticket(acked),
             number: Number(0),
         };
         let mut effects = Vec::new();
-        self.tickets.resumed(&answer, &mut effects);
+        self.tickets.resumed(&response, &mut effects);
         effects
     }
 }
@@ -101,24 +101,24 @@ fn request(id: u64) -> AcquireId {
 }
 
 #[test]
-fn acked_is_the_lowest_unanswered_ticket_and_passes_the_queued() {
+fn acked_is_the_lowest_ticket_without_a_response_and_advances_past_waiters() {
     let mut rig = Rig::asking(3);
     assert_eq!(rig.sent(), "A1/1 A2/1 A3/1");
     assert_eq!(
-        rig.told(1, TicketResponse::Queued { place: 4 }),
-        [(request(101), Effect::Queued { place: 4 })]
+        rig.receive(1, TicketResponse::Queued { position: 4 }),
+        [(request(101), Effect::Queued { position: 4 })]
     );
     rig.grant(3, 9);
     rig.acquire(104);
     assert_eq!(rig.sent(), "A4/2");
-    rig.told(2, TicketResponse::NotAcquired(LockContention::default()));
-    rig.told(4, TicketResponse::Queued { place: 1 });
+    rig.receive(2, TicketResponse::NotAcquired(LockContention::default()));
+    rig.receive(4, TicketResponse::Queued { position: 1 });
     rig.acquire(105);
     assert_eq!(rig.sent(), "A5/5");
 }
 
 #[test]
-fn each_answer_ends_a_request_in_its_own_way() {
+fn each_response_to_an_acquire_produces_its_effect_once() {
     let contention = LockContention { owner: "b".into(), ..LockContention::default() };
     let failure = OpError { reason: "QUEUE_FULL".into(), message: String::new(), retry_after: None };
     let token = FencingToken::from(5);
@@ -133,19 +133,19 @@ fn each_answer_ends_a_request_in_its_own_way() {
             let mut rig = Rig::asking(1);
             rig.sent();
             if queued_first {
-                rig.told(1, TicketResponse::Queued { place: 1 });
+                rig.receive(1, TicketResponse::Queued { position: 1 });
             }
-            assert_eq!(rig.told(1, outcome.clone()), [(request(101), effect.clone())], "{outcome:?}");
+            assert_eq!(rig.receive(1, outcome.clone()), [(request(101), effect.clone())], "{outcome:?}");
             // The cluster rejected a retry but still has the original request queued, so the client must cancel it.
             let is_left = queued_first && matches!(outcome, TicketResponse::Error(_));
             assert_eq!(rig.sent(), if is_left { "C1/2" } else { "" });
-            assert_eq!(rig.told(1, outcome.clone()), [], "told twice: {outcome:?}");
+            assert_eq!(rig.receive(1, outcome.clone()), [], "duplicate response: {outcome:?}");
         }
     }
 }
 
 #[test]
-fn an_abandoned_request_is_cancelled_released_or_forgotten() {
+fn an_abandoned_request_is_canceled_released_or_forgotten() {
     // A request that was never sent is simply forgotten.
     let mut rig = Rig::asking(1);
     rig.abandon(101);
@@ -156,9 +156,9 @@ fn an_abandoned_request_is_cancelled_released_or_forgotten() {
     rig.sent();
     rig.abandon(101);
     assert_eq!(rig.sent(), "C1/1");
-    assert_eq!(rig.told(1, granted(5)), []);
-    assert!(!rig.tickets.is_empty(), "the cancel is not answered yet");
-    assert_eq!(rig.told(1, TicketResponse::Finished), []);
+    assert_eq!(rig.receive(1, granted(5)), []);
+    assert!(!rig.tickets.is_empty(), "the cancellation is still pending");
+    assert_eq!(rig.receive(1, TicketResponse::Finished), []);
     assert!(rig.tickets.is_empty());
     // A granted lock is released exactly once.
     let mut rig = Rig::asking(1);
@@ -167,27 +167,27 @@ fn an_abandoned_request_is_cancelled_released_or_forgotten() {
     rig.abandon(101);
     rig.abandon(101);
     assert_eq!((rig.sent().as_str(), rig.tickets.held()), ("R1=5/2", 0));
-    assert_eq!(rig.told(1, TicketResponse::Finished), [(request(101), Effect::Done)]);
+    assert_eq!(rig.receive(1, TicketResponse::Finished), [(request(101), Effect::Done)]);
     assert!(rig.tickets.is_empty());
 }
 
 /// The first attempt may have been granted, in which case the session would keep renewing a lock that has no guard.
 #[test]
-fn a_request_whose_repeat_is_refused_is_cancelled() {
+fn a_request_whose_retry_is_rejected_is_canceled() {
     let mut rig = Rig::asking(1);
     assert_eq!(rig.sent(), "A1/1");
     rig.tickets.resuming();
     assert_eq!(rig.resumed(&[(1, 5)], &[], &[], 1), []);
     assert_eq!(rig.sent(), "A1/1");
-    let told = rig.told(1, error("PERMISSION_DENIED"));
-    assert!(matches!(&told[..], [(_, Effect::Failed(_))]), "{told:?}");
+    let effects = rig.receive(1, error("PERMISSION_DENIED"));
+    assert!(matches!(&effects[..], [(_, Effect::Failed(_))]), "{effects:?}");
     assert_eq!(rig.sent(), "C1/1");
-    rig.told(1, TicketResponse::Finished);
+    rig.receive(1, TicketResponse::Finished);
     assert!(rig.tickets.is_empty());
 }
 
 #[test]
-fn a_refused_acquire_does_not_answer_the_cancel_or_the_release_after_it() {
+fn the_rejection_of_an_acquire_does_not_complete_a_later_cancel_or_release() {
     // The caller abandons the request, and the rejection arrives either before or after the cancellation is sent.
     for is_sent in [false, true] {
         let mut rig = Rig::asking(1);
@@ -196,9 +196,9 @@ fn a_refused_acquire_does_not_answer_the_cancel_or_the_release_after_it() {
         if is_sent {
             assert_eq!(rig.sent(), "C1/1");
         }
-        rig.told(1, error("PERMISSION_DENIED"));
+        rig.receive(1, error("PERMISSION_DENIED"));
         assert_eq!(rig.sent(), "C1/1");
-        rig.told(1, TicketResponse::Finished);
+        rig.receive(1, TicketResponse::Finished);
         assert!(rig.tickets.is_empty());
     }
     let mut rig = Rig::asking(1);
@@ -206,15 +206,15 @@ fn a_refused_acquire_does_not_answer_the_cancel_or_the_release_after_it() {
     rig.grant(1, 5);
     rig.abandon(101);
     rig.sent();
-    assert_eq!(rig.told(1, error("PERMISSION_DENIED")), []);
+    assert_eq!(rig.receive(1, error("PERMISSION_DENIED")), []);
     assert_eq!(rig.sent(), "R1=5/2");
-    assert_eq!(rig.told(1, TicketResponse::Finished), [(request(101), Effect::Done)]);
+    assert_eq!(rig.receive(1, TicketResponse::Finished), [(request(101), Effect::Done)]);
 }
 
 #[test]
-fn who_asks_too_fast_asks_again_one_after_the_other() {
+fn rate_limited_requests_are_retried_one_at_a_time() {
     let ms = Duration::from_millis;
-    let too_fast = || {
+    let rate_limited = || {
         TicketResponse::Error(OpError {
             reason: "RATE_LIMITED".into(),
             message: String::new(),
@@ -224,9 +224,9 @@ fn who_asks_too_fast_asks_again_one_after_the_other() {
     let mut rig = Rig::asking(3);
     rig.sent();
     for ticket in 1..=3 {
-        assert_eq!(rig.told(ticket, too_fast()), []);
+        assert_eq!(rig.receive(ticket, rate_limited()), []);
     }
-    assert_eq!(rig.tickets.answer_by(), None, "they have their answer");
+    assert_eq!(rig.tickets.response_by(), None, "no response is outstanding");
     for ticket in 1..=3 {
         assert_eq!(rig.sent(), "");
         rig.now += ms(500);
@@ -235,7 +235,7 @@ fn who_asks_too_fast_asks_again_one_after_the_other() {
     // Abandoned requests do not delay the remaining request.
     let mut rig = Rig::asking(100);
     rig.sent();
-    (1..=100).for_each(|ticket| drop(rig.told(ticket, too_fast())));
+    (1..=100).for_each(|ticket| drop(rig.receive(ticket, rate_limited())));
     (101..=199).for_each(|request| rig.abandon(request));
     rig.sent();
     rig.now += ms(500);
@@ -244,42 +244,42 @@ fn who_asks_too_fast_asks_again_one_after_the_other() {
     let mut rig = Rig::new();
     rig.tickets.acquire(request(101), Arc::default(), Some(Duration::ZERO), rig.boot());
     rig.sent();
-    assert!(matches!(&rig.told(1, too_fast())[..], [(_, Effect::Failed(_))]));
+    assert!(matches!(&rig.receive(1, rate_limited())[..], [(_, Effect::Failed(_))]));
 }
 
 #[test]
-fn what_could_not_be_taken_is_sent_again_after_a_pause() {
+fn transient_errors_are_retried_after_a_delay() {
     for reason in ["QUEUE_BUSY", "OUTCOME_UNKNOWN"] {
         let mut rig = Rig::asking(1);
         assert_eq!(rig.sent(), "A1/1");
-        assert_eq!(rig.told(1, error(reason)), []);
+        assert_eq!(rig.receive(1, error(reason)), []);
         assert_eq!(rig.sent(), "");
         rig.now += RETRY_PAUSE;
         assert_eq!(rig.sent(), "A1/1", "{reason}");
         rig.grant(1, 5);
         rig.abandon(101);
         assert_eq!(rig.sent(), "R1=5/2");
-        rig.told(1, error(reason));
+        rig.receive(1, error(reason));
         rig.now += RETRY_PAUSE;
         assert_eq!(rig.sent(), "R1=5/2", "{reason}");
     }
 }
 
 #[test]
-fn no_ticket_runs_ahead_of_the_window() {
+fn tickets_beyond_the_send_window_are_held_back() {
     let mut rig = Rig::asking(WINDOW + 10);
     assert_eq!(rig.sent().split(' ').count() as u64, WINDOW);
     assert_eq!(rig.sent(), "");
     // A response to the lowest ticket advances the window by one.
-    rig.told(1, TicketResponse::Queued { place: 1 });
+    rig.receive(1, TicketResponse::Queued { position: 1 });
     assert_eq!(rig.sent(), format!("A{}/2", WINDOW + 1));
     // A response to a ticket in the middle does not advance the window.
-    rig.told(500, TicketResponse::Queued { place: 2 });
+    rig.receive(500, TicketResponse::Queued { position: 2 });
     assert_eq!(rig.sent(), "");
 }
 
 #[test]
-fn a_resume_decides_about_every_request() {
+fn a_resume_response_reconciles_requests_in_every_state() {
     // Each case has the initial state; `held`, `queued`, `finished` and `acked` of the resume response; the expected effect; and
     // the expected operation. All cases use ticket 1 and fencing token 5.
     type Case<'a> = (&'a str, &'a [(u64, u64)], &'a [(u64, u32)], &'a [u64], u64, &'a str, &'a str);
@@ -298,28 +298,28 @@ fn a_resume_decides_about_every_request() {
         ("held", &[], &[], &[1], 1, "not held", ""),
         ("releasing", &[(1, 5)], &[], &[], 1, "", "R1=5/2"),
         ("releasing", &[], &[], &[1], 1, "released", ""),
-        ("cancelling", &[], &[(1, 2)], &[], 1, "", "C1/1"),
-        ("cancelling", &[(1, 5)], &[], &[], 1, "", "C1/1"),
-        ("cancelling", &[], &[], &[1], 1, "", ""),
+        ("canceling", &[], &[(1, 2)], &[], 1, "", "C1/1"),
+        ("canceling", &[(1, 5)], &[], &[], 1, "", "C1/1"),
+        ("canceling", &[], &[], &[1], 1, "", ""),
         // The acquire may still be on its way: the cancel must reach the cluster first.
-        ("cancelling", &[], &[], &[], 1, "", "C1/1"),
+        ("canceling", &[], &[], &[], 1, "", "C1/1"),
         ("unsent", &[], &[], &[], 1, "", "A1/1"),
     ];
     for case in cases {
-        let &(before, held, queued, finished, acked, told, sent) = case;
+        let &(before, held, queued, finished, acked, expected, sent) = case;
         let mut rig = Rig::asking(1);
         if before != "unsent" {
             rig.sent();
         }
         match before {
-            "queued" => drop(rig.told(1, TicketResponse::Queued { place: 3 })),
+            "queued" => drop(rig.receive(1, TicketResponse::Queued { position: 3 })),
             "held" => rig.grant(1, 5),
             "releasing" => {
                 rig.grant(1, 5);
                 rig.abandon(101);
                 rig.sent();
             }
-            "cancelling" => {
+            "canceling" => {
                 rig.abandon(101);
                 rig.sent();
             }
@@ -335,13 +335,13 @@ fn a_resume_decides_about_every_request() {
             Effect::Done => "released",
             other => panic!("{other:?}"),
         });
-        assert_eq!(short.collect::<Vec<_>>().join(" "), told, "{case:?}");
+        assert_eq!(short.collect::<Vec<_>>().join(" "), expected, "{case:?}");
         assert_eq!(rig.sent(), sent, "{case:?}");
     }
 }
 
 #[test]
-fn what_nobody_claims_is_given_back() {
+fn orphaned_tickets_in_a_resume_response_are_released_or_canceled() {
     let mut rig = Rig::asking(1);
     rig.sent();
     rig.grant(1, 5);
@@ -349,14 +349,14 @@ fn what_nobody_claims_is_given_back() {
     assert_eq!(rig.resumed(&[(1, 5), (7, 77)], &[(8, 1)], &[], 1), []);
     assert_eq!(rig.sent(), "R7=77/2 C8/2");
     assert_eq!(
-        (rig.told(7, TicketResponse::Finished), rig.told(8, TicketResponse::Finished)),
+        (rig.receive(7, TicketResponse::Finished), rig.receive(8, TicketResponse::Finished)),
         (vec![], vec![])
     );
     assert_eq!(rig.tickets.held(), 1);
 }
 
 #[test]
-fn a_grant_during_the_resume_need_not_be_in_its_answer() {
+fn a_lock_granted_during_a_resume_may_be_missing_from_the_resume_response() {
     let mut rig = Rig::asking(2);
     rig.sent();
     rig.tickets.resuming();
@@ -369,17 +369,17 @@ fn a_grant_during_the_resume_need_not_be_in_its_answer() {
 }
 
 #[test]
-fn an_operation_without_an_answer_is_missed_and_ever_more_patiently() {
+fn the_response_timeout_grows_with_each_retry() {
     let s = Duration::from_secs;
     let mut rig = Rig::asking(1);
-    assert_eq!(rig.tickets.answer_by(), None, "not sent yet");
+    assert_eq!(rig.tickets.response_by(), None, "not sent yet");
     for limit in [2, 4, 6, 8, 8] {
         assert_eq!(rig.sent(), "A1/1");
-        assert_eq!(rig.tickets.answer_by(), Some(rig.now + s(limit)));
-        assert_eq!(rig.tickets.wakes_at(), rig.tickets.answer_by());
+        assert_eq!(rig.tickets.response_by(), Some(rig.now + s(limit)));
+        assert_eq!(rig.tickets.wakes_at(), rig.tickets.response_by());
         rig.now += s(limit);
         rig.tickets.resuming();
-        assert_eq!(rig.tickets.answer_by(), None, "the resume has a limit of its own");
+        assert_eq!(rig.tickets.response_by(), None, "the resume has its own timeout");
         assert_eq!(rig.resumed(&[], &[], &[], 1), []);
     }
     // With several operations in flight, the earliest deadline applies.
@@ -388,41 +388,41 @@ fn an_operation_without_an_answer_is_missed_and_ever_more_patiently() {
     rig.now += s(1);
     rig.acquire(103);
     rig.sent();
-    rig.told(1, TicketResponse::Queued { place: 1 });
+    rig.receive(1, TicketResponse::Queued { position: 1 });
     rig.grant(2, 5);
-    assert_eq!(rig.tickets.answer_by(), Some(rig.now + s(2)));
-    rig.told(3, TicketResponse::NotAcquired(LockContention::default()));
-    assert_eq!(rig.tickets.answer_by(), None);
+    assert_eq!(rig.tickets.response_by(), Some(rig.now + s(2)));
+    rig.receive(3, TicketResponse::NotAcquired(LockContention::default()));
+    assert_eq!(rig.tickets.response_by(), None);
     // A response to the acquire does not complete the cancellation. Releases have a response deadline too.
     rig.abandon(101);
     rig.abandon(102);
     assert_eq!(rig.sent(), "C1/4 R2=5/4");
-    rig.told(1, TicketResponse::Queued { place: 1 });
-    rig.told(2, TicketResponse::Finished);
-    assert_eq!(rig.tickets.answer_by(), Some(rig.now + s(2)));
-    rig.told(1, TicketResponse::Finished);
-    assert_eq!(rig.tickets.answer_by(), None);
+    rig.receive(1, TicketResponse::Queued { position: 1 });
+    rig.receive(2, TicketResponse::Finished);
+    assert_eq!(rig.tickets.response_by(), Some(rig.now + s(2)));
+    rig.receive(1, TicketResponse::Finished);
+    assert_eq!(rig.tickets.response_by(), None);
 }
 
 #[test]
-fn an_operation_that_is_refused_for_too_long_is_missed_too() {
+fn an_operation_that_keeps_getting_transient_errors_times_out() {
     let mut rig = Rig::asking(1);
     rig.sent();
-    let refused = rig.now;
+    let rejected = rig.now;
     for _ in 0..40 {
-        rig.told(1, error("OUTCOME_UNKNOWN"));
-        assert_eq!(rig.tickets.answer_by(), Some(refused + BUSY_LIMIT));
+        rig.receive(1, error("OUTCOME_UNKNOWN"));
+        assert_eq!(rig.tickets.response_by(), Some(rejected + BUSY_LIMIT));
         rig.now += RETRY_PAUSE;
         assert_eq!(rig.sent(), "A1/1");
     }
     rig.tickets.resuming();
     rig.resumed(&[], &[], &[], 1);
     assert_eq!(rig.sent(), "A1/1");
-    assert!(rig.tickets.answer_by().unwrap() > refused + BUSY_LIMIT);
+    assert!(rig.tickets.response_by().unwrap() > rejected + BUSY_LIMIT);
 }
 
 #[test]
-fn a_grant_or_a_place_that_nobody_awaits_is_given_back() {
+fn a_grant_or_queue_position_without_a_caller_is_released_or_canceled() {
     let mut rig = Rig::asking(2);
     rig.sent();
     rig.abandon(101);
@@ -430,16 +430,16 @@ fn a_grant_or_a_place_that_nobody_awaits_is_given_back() {
     rig.sent();
     // The cluster rejects each cancellation twice, so the client forgets both requests.
     for _ in 0..2 {
-        rig.told(1, error("SOMETHING_NEW"));
-        rig.told(2, error("SOMETHING_NEW"));
+        rig.receive(1, error("SOMETHING_NEW"));
+        rig.receive(2, error("SOMETHING_NEW"));
         rig.sent();
     }
     assert!(rig.tickets.is_empty());
-    assert_eq!(rig.told(1, granted(5)), []);
-    assert_eq!(rig.told(2, TicketResponse::Queued { place: 1 }), []);
+    assert_eq!(rig.receive(1, granted(5)), []);
+    assert_eq!(rig.receive(2, TicketResponse::Queued { position: 1 }), []);
     assert_eq!(rig.sent(), "R1=5/3 C2/3");
     // An outcome for a ticket that was never used is ignored.
-    assert_eq!(rig.told(9, granted(6)), []);
+    assert_eq!(rig.receive(9, granted(6)), []);
     assert_eq!(rig.sent(), "");
 }
 
@@ -456,7 +456,7 @@ fn unconfirmed(token: u64, renewal: u64) -> TicketResponse {
 fn waiting(renewed: &[u64]) -> Rig {
     let mut rig = Rig::asking(1);
     rig.sent();
-    rig.told(1, TicketResponse::Queued { place: 1 });
+    rig.receive(1, TicketResponse::Queued { position: 1 });
     for (number, second) in (1..).zip(renewed) {
         rig.now = rig.start + Duration::from_secs(*second);
         rig.lease.queue(Number(number), rig.boot());
@@ -465,7 +465,7 @@ fn waiting(renewed: &[u64]) -> Rig {
 }
 
 #[test]
-fn a_grant_after_a_wait_lasts_until_the_cluster_should_have_heard_of_us() {
+fn a_grant_to_a_waiter_expires_at_its_confirmation_deadline() {
     let s = Duration::from_secs;
     // The deadline counts from the request or the last applied renewal, whichever is later. Each case is (renewal times, current
     // time, renewal number in the grant, expected expiry), with times in seconds. `None` expects a retry of the acquire instead.
@@ -482,7 +482,7 @@ fn a_grant_after_a_wait_lasts_until_the_cluster_should_have_heard_of_us() {
     for (renewed, now, renewal, lasts) in cases {
         let mut rig = waiting(renewed);
         rig.now = rig.start + s(now);
-        let effects = rig.told(1, unconfirmed(5, renewal));
+        let effects = rig.receive(1, unconfirmed(5, renewal));
         let until = rig.tickets.ends_at().map(|until| rig.boot().until(until) + s(now));
         assert_eq!(until, lasts.map(|lasts| s(lasts) - Duration::from_millis(100)), "{renewed:?} {now}");
         assert_eq!(effects.len(), usize::from(lasts.is_some()));
@@ -492,22 +492,22 @@ fn a_grant_after_a_wait_lasts_until_the_cluster_should_have_heard_of_us() {
 
 /// A session that has not renewed recently gets only one second to confirm a grant, and its next renewal may be too late.
 #[test]
-fn a_grant_for_a_moment_is_asked_for_again() {
+fn a_grant_that_is_too_short_to_confirm_causes_a_retry() {
     let mut rig = waiting(&[]);
     rig.now += Duration::from_millis(200);
     let (token, lasts) = (FencingToken::from(5), Duration::from_secs(1));
     let grant = UnconfirmedGrant { token, renewal: Number(0), lasts };
-    assert_eq!(rig.told(1, TicketResponse::GrantedUnconfirmed(grant)), []);
+    assert_eq!(rig.receive(1, TicketResponse::GrantedUnconfirmed(grant)), []);
     assert_eq!(rig.sent(), "A1/2");
     rig.grant(1, 5);
     assert!(!rig.tickets.is_unconfirmed());
 }
 
 #[test]
-fn a_renewal_after_the_grant_is_heard_if_it_is_answered_in_time() {
+fn a_later_renewal_confirms_a_grant_if_its_response_arrives_in_time() {
     let confirmed = |applied, second| {
         let mut rig = waiting(&[0]);
-        rig.told(1, unconfirmed(5, 1));
+        rig.receive(1, unconfirmed(5, 1));
         rig.now = rig.start + Duration::from_secs(second);
         let (mut effects, boot) = (Vec::new(), rig.boot());
         rig.tickets.confirm(Number(applied), boot, &mut effects);
@@ -517,14 +517,14 @@ fn a_renewal_after_the_grant_is_heard_if_it_is_answered_in_time() {
     };
     let request = request(101);
     assert_eq!(confirmed(2, 9), (Some((request, Effect::Confirmed)), String::new()));
-    assert_eq!(confirmed(1, 9), (None, String::new()), "it was applied before the grant");
+    assert_eq!(confirmed(1, 9), (None, String::new()), "the renewal was applied before the grant");
     assert_eq!(confirmed(2, 10), (Some((request, Effect::Lost(LostReason::Expired))), "R1=5/2".to_owned()));
 }
 
 #[test]
-fn a_lost_lock_is_released_when_it_is_over_for_the_cluster() {
+fn a_lost_lock_is_released_once_it_would_have_expired_on_the_cluster() {
     let mut rig = waiting(&[0]);
-    rig.told(1, unconfirmed(5, 1));
+    rig.receive(1, unconfirmed(5, 1));
     let (mut effects, held) = (Vec::new(), Duration::from_millis(9_900));
     rig.now = rig.start + held;
     rig.tickets.end_overdue(rig.boot(), &mut effects);
@@ -537,17 +537,17 @@ fn a_lost_lock_is_released_when_it_is_over_for_the_cluster() {
 }
 
 #[test]
-fn who_waits_or_was_just_granted_a_lock_must_be_heard() {
+fn a_grant_to_a_waiter_is_unconfirmed_until_renewed_or_released() {
     let mut rig = waiting(&[0]);
     assert!(rig.tickets.is_queued() && !rig.tickets.is_unconfirmed());
-    rig.told(1, unconfirmed(5, 1));
+    rig.receive(1, unconfirmed(5, 1));
     assert!(!rig.tickets.is_queued() && rig.tickets.is_unconfirmed());
     rig.tickets.confirm(Number(2), rig.boot(), &mut Vec::new());
     assert!(!rig.tickets.is_unconfirmed());
 
     let mut rig = waiting(&[0]);
-    rig.told(1, unconfirmed(5, 1));
+    rig.receive(1, unconfirmed(5, 1));
     rig.abandon(101);
-    assert!(!rig.tickets.is_unconfirmed(), "it was given back");
+    assert!(!rig.tickets.is_unconfirmed(), "the lock was released");
     assert_eq!(rig.tickets.ends_at(), None);
 }

@@ -11,7 +11,7 @@ use raftlock_proto::v1::ticket_outcome::Outcome;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-fn held_by(owner: &str, place: u32) -> v1::Contention {
+fn held_by(owner: &str, position: u32) -> v1::Contention {
     v1::Contention {
         kind: v1::contention::Kind::Held.into(),
         name: "k".into(),
@@ -20,16 +20,16 @@ fn held_by(owner: &str, place: u32) -> v1::Contention {
         remaining_ms: 2_500,
         holder_count: 1,
         queue_length: 3,
-        place,
+        place: position,
         ..Default::default()
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_acquire_that_is_dropped_leaves_the_queue() {
-    let (_net, mut node, client) = pair().await;
+    let (_net, mut server, client) = pair().await;
     let waiting = tokio::spawn(client.lock("k").into_future());
-    let mut stream = node.stream().await;
+    let mut stream = server.stream().await;
     stream.open(1).await;
     stream.acquire().await;
     stream.queued(1, 1, 1).await;
@@ -38,7 +38,7 @@ async fn an_acquire_that_is_dropped_leaves_the_queue() {
     assert_eq!(stream.cancel().await.ticket, 1);
     // The cancellation gets no response, so the client resends it on the next stream.
     drop(stream);
-    let mut next = node.stream().await;
+    let mut next = server.stream().await;
     next.resumed(1, &[], &[(1, 1)]).await;
     assert_eq!(next.cancel().await.ticket, 1);
     next.finished(1, 1).await;
@@ -46,10 +46,10 @@ async fn an_acquire_that_is_dropped_leaves_the_queue() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_acquire_that_is_dropped_before_any_answer_is_cancelled_or_released() {
-    let (_net, mut node, client) = pair().await;
+async fn an_acquire_that_is_dropped_before_any_response_is_canceled() {
+    let (_net, mut server, client) = pair().await;
     let waiting = tokio::spawn(client.lock("k").into_future());
-    let mut stream = node.stream().await;
+    let mut stream = server.stream().await;
     stream.open(1).await;
     stream.acquire().await;
     waiting.abort();
@@ -61,11 +61,11 @@ async fn an_acquire_that_is_dropped_before_any_answer_is_cancelled_or_released()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_grant_that_nobody_takes_is_released() {
-    let (_net, mut node, client) = pair().await;
+async fn a_granted_lock_is_released_if_its_future_is_dropped_unpolled() {
+    let (_net, mut server, client) = pair().await;
     let mut waiting = client.lock("k").into_future();
     assert!((&mut waiting).now_or_never().is_none());
-    let mut stream = node.stream().await;
+    let mut stream = server.stream().await;
     stream.open(1).await;
     stream.acquire().await;
     stream.granted(1, 1, 5).await;
@@ -77,15 +77,15 @@ async fn a_grant_that_nobody_takes_is_released() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_takes_a_grant_too_late_waits_for_the_next_one() {
-    let (_net, mut node, client) = pair().await;
+async fn an_acquire_that_is_polled_after_its_lease_expired_waits_for_a_new_grant() {
+    let (_net, mut server, client) = pair().await;
     let ask = |wait| {
         let mut waiting = client.lock("k").ttl(s(2.0)).auto_renew(false).wait(s(wait)).into_future();
         assert!((&mut waiting).now_or_never().is_none());
         waiting
     };
     let mut waiting = ask(60.0);
-    let mut stream = node.stream().await;
+    let mut stream = server.stream().await;
     stream.open(1).await;
     stream.acquire().await;
     stream.granted(1, 1, 5).await;
@@ -93,7 +93,7 @@ async fn who_takes_a_grant_too_late_waits_for_the_next_one() {
     stream.resumed(0, &[(1, 5)], &[]).await;
     assert_eq!(stream.release().await.token, 5);
     assert_eq!(stream.close().await.session, 1);
-    assert!((&mut waiting).now_or_never().is_none(), "it still waits");
+    assert!((&mut waiting).now_or_never().is_none(), "the acquire is still pending");
     stream.open(2).await;
     match stream.acquire().await.wait {
         Some(v1::acquire::Wait::WaitMs(left)) => assert!((57_000..58_100).contains(&left), "{left} ms"),
@@ -113,9 +113,9 @@ async fn who_takes_a_grant_too_late_waits_for_the_next_one() {
 
 #[tokio::test(start_paused = true)]
 async fn an_acquire_that_is_dropped_before_it_is_sent_leaves_no_trace() {
-    let (_net, mut node, client) = pair().await;
+    let (_net, mut server, client) = pair().await;
     let waiting = tokio::spawn(client.lock("k").into_future());
-    let mut stream = node.stream().await;
+    let mut stream = server.stream().await;
     let Some(Op::Open(open)) = stream.op().await else { panic!("expected an open") };
     waiting.abort();
     settle().await;
@@ -125,10 +125,10 @@ async fn an_acquire_that_is_dropped_before_it_is_sent_leaves_no_trace() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_try_does_not_queue() {
-    let (_net, mut node, client) = pair().await;
+async fn try_acquire_does_not_queue() {
+    let (_net, mut server, client) = pair().await;
     let trying = tokio::spawn(client.lock("k").try_acquire());
-    let mut stream = node.stream().await;
+    let mut stream = server.stream().await;
     stream.open(1).await;
     assert_eq!(stream.acquire().await.wait, Some(v1::acquire::Wait::WaitMs(0)));
     stream.outcome(1, 1, Outcome::Refused(held_by("b", 0))).await;
@@ -140,10 +140,10 @@ async fn a_try_does_not_queue() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_that_the_cluster_ends_names_holder_and_place() {
-    let (_net, mut node, client) = pair().await;
+async fn a_wait_timeout_from_the_cluster_reports_the_holder_and_queue_position() {
+    let (_net, mut server, client) = pair().await;
     let waiting = tokio::spawn(client.lock("k").wait(s(2.0)).into_future());
-    let mut stream = node.stream().await;
+    let mut stream = server.stream().await;
     stream.open(1).await;
     assert_eq!(stream.acquire().await.wait, Some(v1::acquire::Wait::WaitMs(2_000)));
     stream.queued(1, 1, 3).await;
@@ -156,19 +156,19 @@ async fn a_wait_that_the_cluster_ends_names_holder_and_place() {
         }
         other => panic!("{other}"),
     }
-    let refused = tokio::spawn(client.lock("k").wait(Duration::ZERO).into_future());
+    let rejected = tokio::spawn(client.lock("k").wait(Duration::ZERO).into_future());
     stream.acquire().await;
     stream.outcome(1, 2, Outcome::Refused(held_by("b:7", 0))).await;
-    let error = refused.await.unwrap().unwrap_err();
+    let error = rejected.await.unwrap().unwrap_err();
     assert_eq!((error.kind(), error.to_string().contains("b:7")), (ErrorKind::WaitTimeout, true));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_ends_by_the_callers_own_clock() {
-    let (_net, mut node, client) = pair().await;
+async fn a_wait_times_out_locally_if_the_cluster_does_not_respond() {
+    let (_net, mut server, client) = pair().await;
     let started = Instant::now();
     let waiting = tokio::spawn(client.lock("k").wait(s(2.0)).into_future());
-    let mut stream = node.stream().await;
+    let mut stream = server.stream().await;
     stream.open(1).await;
     stream.acquire().await;
     stream.queued(1, 1, 3).await;
@@ -186,7 +186,7 @@ async fn a_wait_ends_by_the_callers_own_clock() {
 
     // Without a stream, the wait times out with no grace period. The error is `Unavailable`, because no server received the
     // request and the lock may be free.
-    node.set(State::Down);
+    server.set(State::Down);
     drop(stream);
     settle().await;
     let started = Instant::now();
@@ -197,12 +197,12 @@ async fn a_wait_ends_by_the_callers_own_clock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_any_server_every_call_ends_and_names_each_endpoint() {
+async fn without_a_reachable_server_every_call_fails_and_lists_each_endpoint() {
     let net = Net::default();
-    let (down, dark, no_leader) = (net.node("a:1"), net.node("b:1"), net.node("c:1"));
+    let (down, black_hole, no_leader) = (net.server("a:1"), net.server("b:1"), net.server("c:1"));
     down.set(State::Down);
-    dark.set(State::Dark);
-    no_leader.refuse(Some(tonic::Status::unavailable("no leader is known")));
+    black_hole.set(State::BlackHole);
+    no_leader.reject(Some(tonic::Status::unavailable("no leader is known")));
     let endpoints = "a:1,b:1,c:1,nowhere:1";
     let started = Instant::now();
     let error = net.builder(endpoints).connect().await.unwrap_err();
@@ -241,13 +241,13 @@ async fn without_any_server_every_call_ends_and_names_each_endpoint() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_is_also_for_a_server_that_comes_later() {
-    let (_net, mut node, client) = pair().await;
-    node.set(State::Down);
+async fn the_wait_timeout_also_covers_waiting_for_a_server_to_start() {
+    let (_net, mut server, client) = pair().await;
+    server.set(State::Down);
     let waiting = tokio::spawn(client.lock("k").wait(s(60.0)).into_future());
     tokio::time::sleep(s(50.0)).await;
-    node.set(State::Up);
-    let mut stream = node.stream().await;
+    server.set(State::Up);
+    let mut stream = server.stream().await;
     stream.open(1).await;
     let acquire = stream.acquire().await;
     stream.granted(1, acquire.ticket, 5).await;
@@ -255,10 +255,10 @@ async fn a_wait_is_also_for_a_server_that_comes_later() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_says_nothing_is_no_holder() {
-    let (_net, mut node, client) = pair().await;
+async fn an_unresponsive_server_causes_unavailable_rather_than_a_wait_timeout() {
+    let (_net, mut server, client) = pair().await;
     let waiting = tokio::spawn(client.lock("k").wait(s(0.5)).into_future());
-    let mut stream = node.stream().await;
+    let mut stream = server.stream().await;
     stream.open(1).await;
     stream.acquire().await;
     let error = waiting.await.unwrap().unwrap_err();
@@ -268,15 +268,15 @@ async fn a_server_that_says_nothing_is_no_holder() {
 
 #[tokio::test(start_paused = true)]
 async fn after_the_first_contact_a_wait_outlasts_any_outage() {
-    let (_net, mut node, client) = pair().await;
-    drop(node_stream(&mut node, &client).await);
-    node.set(State::Down);
+    let (_net, mut server, client) = pair().await;
+    drop(open_stream(&mut server, &client).await);
+    server.set(State::Down);
     settle().await;
     let waiting = tokio::spawn(client.lock("k").into_future());
     tokio::time::sleep(s(120.0)).await;
     assert_eq!(client.lock("k").try_acquire().await.unwrap_err().kind(), ErrorKind::Unavailable);
-    node.set(State::Up);
-    let mut stream = node.stream().await;
+    server.set(State::Up);
+    let mut stream = server.stream().await;
     stream.open(1).await;
     stream.acquire().await;
     stream.granted(1, 1, 5).await;
@@ -284,32 +284,32 @@ async fn after_the_first_contact_a_wait_outlasts_any_outage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_without_an_answer_is_reported_and_goes_on() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn a_release_that_times_out_returns_an_error_and_is_retried_in_the_background() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(60.0), 5).await;
     let started = Instant::now();
     assert_eq!(guard.release().await.unwrap_err().kind(), ErrorKind::Unavailable);
     assert_eq!(started.elapsed().as_secs(), 5);
     stream.release().await;
     drop(stream);
-    let mut next = node.stream().await;
+    let mut next = server.stream().await;
     next.resumed(1, &[(1, 5)], &[]).await;
     assert_eq!(next.release().await.token, 5);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_cluster_had_no_time_for_is_sent_again() {
-    let (_net, mut node, client) = pair().await;
+async fn operations_rejected_by_a_busy_cluster_are_retried() {
+    let (_net, mut server, client) = pair().await;
     let waiting = tokio::spawn(client.lock("k").into_future());
-    let mut stream = node.stream().await;
+    let mut stream = server.stream().await;
     let Some(Op::Open(open)) = stream.op().await else { panic!("expected an open") };
     let error = v1::OpError { reason: "QUEUE_BUSY".into(), retry_after_ms: 300, ..Default::default() };
     let busy = v1::SessionError { key: open.key, session: 0, error: Some(error.clone()) };
     stream.send(v1::session_event::Event::Error(busy)).await;
-    let refused = Instant::now();
+    let rejected = Instant::now();
     assert_eq!(stream.open(1).await.secret, open.secret);
-    assert!(refused.elapsed() >= s(0.3) && refused.elapsed() < s(0.4));
+    assert!(rejected.elapsed() >= s(0.3) && rejected.elapsed() < s(0.4));
     for reason in ["QUEUE_BUSY", "OUTCOME_UNKNOWN"] {
         assert_eq!(stream.acquire().await.ticket, 1);
         stream.error(1, 1, reason).await;
@@ -320,9 +320,9 @@ async fn what_the_cluster_had_no_time_for_is_sent_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refusal_is_told_by_its_kind() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn rejection_reasons_map_to_error_kinds() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let mut opened = false;
     let cases = [
         ("QUEUE_FULL", ErrorKind::QueueFull),
@@ -345,9 +345,9 @@ async fn a_refusal_is_told_by_its_kind() {
 /// The cluster may grant the lock to the first attempt of a request, and then reject the retry.
 #[tokio::test(start_paused = true)]
 async fn a_lock_whose_caller_got_an_error_is_not_kept() {
-    let (_net, mut node, client) = pair().await;
+    let (_net, mut server, client) = pair().await;
     let waiting = tokio::spawn(client.lock("k").lock_delay(s(5.0)).into_future());
-    let mut stream = node.stream().await;
+    let mut stream = server.stream().await;
     stream.open(1).await;
     stream.acquire().await;
     stream.queued(1, 1, 1).await;
@@ -360,46 +360,46 @@ async fn a_lock_whose_caller_got_an_error_is_not_kept() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_asks_too_fast_waits_and_is_told_why_at_the_end() {
-    let (_net, mut node, client) = pair().await;
+async fn a_rate_limited_acquire_retries_until_its_timeout_and_then_reports_the_limit() {
+    let (_net, mut server, client) = pair().await;
     let started = Instant::now();
     let waiting = tokio::spawn(client.lock("k").wait(s(2.0)).into_future());
-    let mut stream = node.stream().await;
+    let mut stream = server.stream().await;
     stream.open(1).await;
-    let too_fast = v1::OpError {
+    let rate_limited = v1::OpError {
         reason: "RATE_LIMITED".into(),
         message: "billing may ask for 2 new locks and sessions per second".into(),
         retry_after_ms: 700,
     };
     for _ in 0..4 {
         assert_eq!(stream.acquire().await.ticket, 1);
-        stream.outcome(1, 1, Outcome::Error(too_fast.clone())).await;
+        stream.outcome(1, 1, Outcome::Error(rate_limited.clone())).await;
     }
     let error = waiting.await.unwrap().unwrap_err();
-    assert_eq!((error.kind(), error.to_string()), (ErrorKind::LimitReached, too_fast.message.clone()));
+    assert_eq!((error.kind(), error.to_string()), (ErrorKind::LimitReached, rate_limited.message.clone()));
     assert!(started.elapsed() >= s(2.0) && started.elapsed() < s(2.6), "{:?}", started.elapsed());
     assert_eq!(stream.cancel().await.ticket, 1);
 
     let trying = tokio::spawn(client.lock("k").try_acquire());
     stream.acquire().await;
-    stream.outcome(1, 2, Outcome::Error(too_fast)).await;
+    stream.outcome(1, 2, Outcome::Error(rate_limited)).await;
     assert_eq!(trying.await.unwrap().unwrap_err().kind(), ErrorKind::LimitReached);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_session_that_the_cluster_does_not_take_fails_its_requests() {
-    let (_net, mut node, client) = pair().await;
+async fn a_rejected_session_fails_its_requests() {
+    let (_net, mut server, client) = pair().await;
     let waiting = tokio::spawn(client.lock("k").into_future());
-    let mut stream = node.stream().await;
+    let mut stream = server.stream().await;
     let Some(Op::Open(open)) = stream.op().await else { panic!("expected an open") };
     let error = v1::OpError { reason: "LIMIT_REACHED".into(), ..Default::default() };
-    let refused = v1::SessionError { key: open.key, session: 0, error: Some(error) };
-    stream.send(v1::session_event::Event::Error(refused)).await;
+    let rejected = v1::SessionError { key: open.key, session: 0, error: Some(error) };
+    stream.send(v1::session_event::Event::Error(rejected)).await;
     assert_eq!(waiting.await.unwrap().unwrap_err().kind(), ErrorKind::LimitReached);
 }
 
 #[tokio::test(start_paused = true)]
-async fn bad_arguments_are_told_before_anything_is_sent() {
+async fn invalid_arguments_are_rejected_before_anything_is_sent() {
     let net = Net::default();
     let client = net.client("nowhere:1");
     let bad = [
@@ -420,10 +420,10 @@ async fn bad_arguments_are_told_before_anything_is_sent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn several_locks_are_one_request_and_one_guard() {
-    let (_net, mut node, client) = pair().await;
+async fn lock_all_sends_one_request_and_returns_one_guard() {
+    let (_net, mut server, client) = pair().await;
     let waiting = tokio::spawn(client.lock_all(["a", "b"]).shared().into_future());
-    let mut stream = node.stream().await;
+    let mut stream = server.stream().await;
     stream.open(1).await;
     let acquire = stream.acquire().await;
     assert_eq!((acquire.names, acquire.mode), (vec!["a".to_owned(), "b".into()], v1::Mode::Shared.into()));
@@ -433,9 +433,9 @@ async fn several_locks_are_one_request_and_one_guard() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_burst_travels_in_few_messages_within_their_limit() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn a_burst_of_acquires_is_batched_within_the_message_size_limit() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let mut waiting = JoinSet::new();
     for i in 0..3_000 {
         waiting.spawn(client.lock(format!("{i:0100}")).into_future());
@@ -454,11 +454,11 @@ async fn a_burst_travels_in_few_messages_within_their_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_first_contact_is_shared_by_all_clones() {
-    let (_net, mut node, client) = pair().await;
+async fn clones_of_a_client_share_its_stream_and_session() {
+    let (_net, mut server, client) = pair().await;
     let clone: Client = client.clone();
     let connected = tokio::spawn(async move { clone.lock("k").into_future().await });
-    let mut stream = node.stream().await;
+    let mut stream = server.stream().await;
     stream.open(1).await;
     stream.acquire().await;
     let second = tokio::spawn(client.lock("l").into_future());

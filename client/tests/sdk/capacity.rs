@@ -32,8 +32,8 @@ async fn lead_outlasts_a_full_quota() {
 
 #[tokio::test(start_paused = true)]
 async fn a_candidate_retries_about_once_a_second_and_logs_once_a_minute() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let (warnings, _collecting) = Warnings::collect();
     let stop = CancellationToken::new();
     let leading = tokio::spawn(client.lock("k").until(stop.clone()).lead(async |_| ()));
@@ -54,9 +54,9 @@ async fn a_candidate_retries_about_once_a_second_and_logs_once_a_minute() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_candidate_returns_the_reason_when_its_wait_is_over() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn a_candidate_returns_the_capacity_error_when_its_wait_times_out() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let started = Instant::now();
     let leading = tokio::spawn(client.lock("k").wait(s(5.0)).lead(async |_| ()));
     stream.open(1).await;
@@ -72,13 +72,13 @@ async fn a_candidate_returns_the_reason_when_its_wait_is_over() {
 
 #[tokio::test(start_paused = true)]
 async fn a_new_client_outlasts_a_full_stream_quota() {
-    let (_net, mut node, client) = pair().await;
-    node.refuse(Some(Status::resource_exhausted("too many streams")));
+    let (_net, mut server, client) = pair().await;
+    server.reject(Some(Status::resource_exhausted("too many streams")));
     let leading = tokio::spawn(client.lock("k").lead(async |_| ()));
     sleep(s(20.0)).await;
     assert!(!leading.is_finished(), "{:?}", leading.await);
-    node.refuse(None);
-    let mut stream = node.stream().await;
+    server.reject(None);
+    let mut stream = server.stream().await;
     stream.open(1).await;
     assert_eq!(stream.acquire().await.names, ["k"]);
 }

@@ -11,21 +11,21 @@ use tokio::time::Instant;
 
 async fn watched() -> (Node, Client, Arc<Mutex<Option<JoinHandle<()>>>>) {
     let net = Net::default();
-    let node = net.node("a:1");
+    let server = net.server("a:1");
     let (environment, keeper) = net.environment();
     let client = Client::builder().endpoints("a:1").environment(environment).lazy().unwrap();
-    (node, client, keeper)
+    (server, client, keeper)
 }
 
 async fn ended(keeper: &Mutex<Option<JoinHandle<()>>>) {
-    let keeper = keeper.lock().unwrap().take().expect("asked once");
+    let keeper = keeper.lock().unwrap().take().expect("the keeper is awaited only once");
     keeper.await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn closing_frees_everything_and_later_calls_say_so() {
-    let (mut node, client, keeper) = watched().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn closing_frees_all_locks_and_later_calls_fail() {
+    let (mut server, client, keeper) = watched().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     let waiting = tokio::spawn(client.lock("l").ttl(s(9.0)).into_future());
     stream.acquire().await;
@@ -53,9 +53,9 @@ async fn closing_frees_everything_and_later_calls_say_so() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_under_way_is_answered_by_the_close() {
-    let (mut node, client, _keeper) = watched().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn a_pending_release_succeeds_when_its_session_closes() {
+    let (mut server, client, _keeper) = watched().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     let releasing = tokio::spawn(guard.release());
     stream.release().await;
@@ -67,16 +67,16 @@ async fn a_release_under_way_is_answered_by_the_close() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn closing_is_repeated_on_the_next_stream() {
-    let (mut node, client, _keeper) = watched().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn a_close_is_retried_on_the_next_stream() {
+    let (mut server, client, _keeper) = watched().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     drop(guard);
     let closing = tokio::spawn(async move { client.close().await });
     stream.release().await;
     stream.close().await;
     drop(stream);
-    let mut next = node.stream().await;
+    let mut next = server.stream().await;
     next.resumed(1, &[(1, 5)], &[]).await;
     next.release().await;
     next.close().await;
@@ -85,9 +85,9 @@ async fn closing_is_repeated_on_the_next_stream() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_close_is_repeated_until_it_is_answered() {
-    let (mut node, client, keeper) = watched().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn a_rejected_close_is_retried_until_it_succeeds() {
+    let (mut server, client, keeper) = watched().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(60.0), 5).await;
     let started = Instant::now();
     let closing = tokio::spawn(async move { client.close().await });
@@ -107,19 +107,19 @@ async fn a_refused_close_is_repeated_until_it_is_answered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_session_whose_open_was_not_answered_is_closed_as_well() {
-    let (mut node, client, keeper) = watched().await;
+async fn a_session_whose_open_got_no_response_is_also_closed() {
+    let (mut server, client, keeper) = watched().await;
     let waiting = tokio::spawn({
         let client = client.clone();
         async move { client.lock("k").await.map(drop) }
     });
-    let mut stream = node.stream().await;
+    let mut stream = server.stream().await;
     let Some(Op::Open(first)) = stream.op().await else { panic!("expected an open") };
     let closing = tokio::spawn(async move { client.close().await });
     assert_eq!(waiting.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
     // The cluster opened the session, but the response is lost.
     drop(stream);
-    let mut next = node.stream().await;
+    let mut next = server.stream().await;
     assert_eq!(next.open(1).await.secret, first.secret);
     assert_eq!(next.close().await.session, 1);
     next.lost(1, Reason::Closed).await;
@@ -128,11 +128,11 @@ async fn a_session_whose_open_was_not_answered_is_closed_as_well() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn closing_without_a_server_ends_within_five_seconds() {
-    let (mut node, client, keeper) = watched().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn closing_without_a_server_returns_after_five_seconds() {
+    let (mut server, client, keeper) = watched().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(60.0), 5).await;
-    node.set(State::Down);
+    server.set(State::Down);
     drop(stream);
     let started = Instant::now();
     client.close().await;
@@ -142,9 +142,9 @@ async fn closing_without_a_server_ends_within_five_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropping_client_and_guards_ends_session_and_keeper() {
-    let (mut node, client, keeper) = watched().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn dropping_the_client_and_its_guards_closes_the_session_and_stops_the_keeper() {
+    let (mut server, client, keeper) = watched().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     drop(client);
     assert!(stream.is_quiet_for(s(20.0)).await, "a guard keeps its lease without its client");
@@ -158,16 +158,16 @@ async fn dropping_client_and_guards_ends_session_and_keeper() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropping_an_unused_client_ends_its_keeper() {
-    let (_node, client, keeper) = watched().await;
+async fn dropping_an_unused_client_stops_its_keeper() {
+    let (_server, client, keeper) = watched().await;
     drop(client);
     ended(&keeper).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn when_the_keepers_runtime_is_gone_its_guards_are_lost() {
-    let (mut node, client, keeper) = watched().await;
-    let mut stream = node_stream(&mut node, &client).await;
+    let (mut server, client, keeper) = watched().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     keeper.lock().unwrap().take().unwrap().abort();
     assert_eq!(guard.lost().await, LostReason::ClientClosed);

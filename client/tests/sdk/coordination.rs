@@ -29,9 +29,9 @@ fn done_by(owner: &str) -> v1::Contention {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_revoked_lock_ends_with_the_lease_that_it_had() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn a_revoked_lock_expires_with_its_current_lease() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     stream.renews = false;
     let renew = stream.renew().await;
@@ -53,13 +53,13 @@ async fn a_revoked_lock_ends_with_the_lease_that_it_had() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_of_which_its_program_has_lost_track_ends_with_its_lease() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn calling_expire_keeps_the_lock_only_for_its_current_lease() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     guard.expire("whose is it?");
     assert_eq!(guard.revoked().await.reason, "whose is it?");
-    assert!(guard.is_held(), "who uses it can finish");
+    assert!(guard.is_held(), "the holder has time to finish");
     let remaining = guard.remaining();
 
     // The session keeps renewing for its other locks, but this lock still expires and is then released.
@@ -70,16 +70,16 @@ async fn a_lock_of_which_its_program_has_lost_track_ends_with_its_lease() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_revocation_that_is_heard_after_a_resume_counts_from_the_old_lease() {
-    let (net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn a_revocation_received_during_a_resume_keeps_the_old_lease_deadline() {
+    let (net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     let granted = Instant::now();
     stream.renews = false;
-    let unanswered = stream.renew().await;
+    let pending = stream.renew().await;
     net.set("a:1", State::Down);
     net.set("a:1", State::Up);
-    let mut next = node.stream().await;
+    let mut next = server.stream().await;
     // The lock was revoked before this renewal was applied.
     let resume = next.resume().await;
     next.outcome(1, 1, revoked()).await;
@@ -87,7 +87,7 @@ async fn a_revocation_that_is_heard_after_a_resume_counts_from_the_old_lease() {
         key: resume.key,
         session: 1,
         held: vec![v1::HeldTicket { ticket: 1, token: 5 }],
-        number: unanswered.number,
+        number: pending.number,
         ..Default::default()
     }))
     .await;
@@ -96,9 +96,9 @@ async fn a_revocation_that_is_heard_after_a_resume_counts_from_the_old_lease() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_revocation_on_a_stream_that_was_left_counts() {
+async fn a_revocation_on_the_previous_stream_still_takes_effect() {
     let net = Net::default();
-    let (mut first, mut second) = (net.node("a:1"), net.node("b:1"));
+    let (mut first, mut second) = (net.server("a:1"), net.server("b:1"));
     let client = net.client("a:1,b:1");
     let waiting = tokio::spawn(client.lock("k").ttl(s(9.0)).into_future());
     let (mut old, others) = tokio::select! {
@@ -131,13 +131,13 @@ async fn a_revocation_on_a_stream_that_was_left_counts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_revocation_is_repeated_until_it_is_answered() {
-    let (_net, mut node, client) = pair().await;
-    let _stream = node_stream(&mut node, &client).await;
-    let answer = v1::RevokeResponse { success: true, ends_in_ms: 7_000, ..Default::default() };
-    node.answers.lock().unwrap().revoked.extend([Err(Status::unavailable("an election")), Ok(answer)]);
+async fn a_revoke_call_is_retried_until_it_succeeds() {
+    let (_net, mut server, client) = pair().await;
+    let _stream = open_stream(&mut server, &client).await;
+    let response = v1::RevokeResponse { success: true, ends_in_ms: 7_000, ..Default::default() };
+    server.responses.lock().unwrap().revoked.extend([Err(Status::unavailable("an election")), Ok(response)]);
     assert_eq!(client.revoke("k", FencingToken::from(5), "stuck").await.unwrap(), s(7.0));
-    let sent = std::mem::take(&mut node.answers.lock().unwrap().revocations);
+    let sent = std::mem::take(&mut server.responses.lock().unwrap().revocations);
     assert_eq!((sent.len(), &sent[0]), (2, &sent[1]));
     assert_eq!(
         (sent[0].client_id.as_str(), sent[0].fencing_token, sent[0].reason.as_str()),
@@ -150,9 +150,9 @@ async fn a_revocation_is_repeated_until_it_is_answered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn finished_work_is_not_done_again() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn marking_a_lock_done_fails_its_waiters() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     let waiting = tokio::spawn(client.lock("k").ttl(s(9.0)).into_future());
     assert_eq!(stream.acquire().await.ticket, 2);
@@ -175,40 +175,40 @@ async fn finished_work_is_not_done_again() {
 
 /// If the lock was revoked before the release arrived, no done mark is set, and `finish` must not report success.
 #[tokio::test(start_paused = true)]
-async fn a_lost_answer_about_finished_work_is_looked_up() {
-    for (is_closed, is_cut) in [(true, true), (false, true), (true, false), (false, false)] {
-        let (net, mut node, client) = pair().await;
-        let mut stream = node_stream(&mut node, &client).await;
+async fn finish_reads_the_lock_if_its_response_was_lost() {
+    for (is_done, disconnects) in [(true, true), (false, true), (true, false), (false, false)] {
+        let (net, mut server, client) = pair().await;
+        let mut stream = open_stream(&mut server, &client).await;
         let guard = stream.grant(&client, "k", s(9.0), 5).await;
         let finishing = tokio::spawn(guard.finish(s(60.0)));
         assert_eq!(stream.release().await.keep_ms, 60_000);
-        let closed = v1::LockHolder { fencing_token: 5, done: true, ..Default::default() };
-        let answer = v1::GetLockResponse {
+        let done_mark = v1::LockHolder { fencing_token: 5, done: true, ..Default::default() };
+        let response = v1::GetLockResponse {
             resource_id: "k".into(),
-            holders: is_closed.then_some(closed).into_iter().collect(),
+            holders: is_done.then_some(done_mark).into_iter().collect(),
             ..Default::default()
         };
-        node.answers.lock().unwrap().locks.push_back(Ok(answer));
-        if is_cut {
+        server.responses.lock().unwrap().locks.push_back(Ok(response));
+        if disconnects {
             net.set("a:1", State::Down);
             net.set("a:1", State::Up);
-            let mut next = node.stream().await;
+            let mut next = server.stream().await;
             let key = next.resume().await.key;
             next.send(Event::Resumed(v1::SessionResumed { key, session: 1, acked: 2, ..Default::default() }))
                 .await;
-            assert_eq!(finishing.await.unwrap().is_ok(), is_closed, "after a resume");
+            assert_eq!(finishing.await.unwrap().is_ok(), is_done, "after a resume");
         } else {
             let forgotten = v1::Finished { how: v1::finished::How::Forgotten.into() };
             stream.outcome(1, 1, Outcome::Finished(forgotten)).await;
-            assert_eq!(finishing.await.unwrap().is_ok(), is_closed, "after a repeat");
+            assert_eq!(finishing.await.unwrap().is_ok(), is_done, "after a retry");
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_that_cannot_be_closed_is_released() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn a_lock_that_cannot_be_marked_done_is_released() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     let finishing = tokio::spawn(guard.finish(s(3600.0)));
     assert_eq!(stream.release().await.keep_ms, 3_600_000);
@@ -226,9 +226,9 @@ async fn a_lock_that_cannot_be_closed_is_released() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn once_runs_the_work_or_tells_that_it_was_done() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn once_runs_the_work_unless_the_lock_is_marked_done() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let once = |client: Client, output: Result<u32, Error>| {
         tokio::spawn(async move { client.once("k", s(60.0), async |_| output).await })
     };
@@ -254,33 +254,33 @@ async fn once_runs_the_work_or_tells_that_it_was_done() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn once_does_no_work_that_the_cluster_could_not_remember() {
-    let (_net, _node, client) = pair().await;
+async fn once_requires_a_single_exclusive_lock() {
+    let (_net, _server, client) = pair().await;
     for lock in [client.lock("k").shared(), client.lock("k").permits(1, 2), client.lock_all(["a", "b"])] {
-        let refused = lock.once::<(), Error>(s(60.0), async |_| panic!("it must not run")).await;
-        assert!(matches!(refused, Err(Error::InvalidArgument(_))), "{refused:?}");
+        let rejected = lock.once::<(), Error>(s(60.0), async |_| panic!("it must not run")).await;
+        assert!(matches!(rejected, Err(Error::InvalidArgument(_))), "{rejected:?}");
     }
 }
 
 /// The only server dies as the work completes, and stays down for longer than the connect timeout.
 #[tokio::test(start_paused = true)]
-async fn once_tells_the_cluster_until_it_knows_or_the_lease_ends() {
+async fn once_retries_the_done_mark_until_it_is_confirmed_or_the_lease_expires() {
     for is_back in [true, false] {
-        let (_net, mut node, client) = pair().await;
-        let mut stream = node_stream(&mut node, &client).await;
+        let (_net, mut server, client) = pair().await;
+        let mut stream = open_stream(&mut server, &client).await;
         let started = Instant::now();
         let ran = tokio::spawn(async move { client.once("k", s(60.0), async |_| Ok::<_, Error>(7)).await });
         stream.open(1).await;
         stream.acquire().await;
         stream.granted(1, 1, 5).await;
         stream.release().await;
-        node.set(State::Down);
+        server.set(State::Down);
         drop(stream);
         tokio::time::sleep(s(9.0)).await;
-        assert!(!ran.is_finished(), "nobody knows yet that it is done");
+        assert!(!ran.is_finished(), "the done mark is not confirmed yet");
         if is_back {
-            node.set(State::Up);
-            let mut next = node.stream().await;
+            server.set(State::Up);
+            let mut next = server.stream().await;
             next.resumed(1, &[(1, 5)], &[]).await;
             assert_eq!(next.release().await.keep_ms, 60_000);
             next.finished(1, 1).await;
@@ -295,8 +295,8 @@ async fn once_tells_the_cluster_until_it_knows_or_the_lease_ends() {
 
 #[tokio::test(start_paused = true)]
 async fn a_holder_changes_its_metadata() {
-    let (net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+    let (net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = Arc::new(stream.grant(&client, "k", s(9.0), 5).await);
     let annotating = {
         let guard = guard.clone();
@@ -311,7 +311,7 @@ async fn a_holder_changes_its_metadata() {
     // The response is lost, so the client resends the update.
     net.set("a:1", State::Down);
     net.set("a:1", State::Up);
-    let mut next = node.stream().await;
+    let mut next = server.stream().await;
     next.resumed(1, &[(1, 5)], &[]).await;
     assert_eq!(annotate(next.op().await).metadata, sent.metadata);
     next.granted(1, 1, 5).await;
@@ -322,25 +322,25 @@ async fn a_holder_changes_its_metadata() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_waits_for_a_risk_is_told_of_it() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn at_risk_resolves_when_a_renewal_is_overdue() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     let at_risk = tokio::spawn(guard.at_risk());
     assert!(stream.is_quiet_for(s(30.0)).await && !at_risk.is_finished() && guard.is_held());
     stream.renews = false;
     drop(stream);
     at_risk.await.unwrap();
-    assert!(guard.is_held(), "there is time to put off what must not be interrupted");
+    assert!(guard.is_held(), "the signal comes before the lock is lost");
     let also = guard.at_risk();
     drop(guard);
     also.await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_leads_again_after_a_loss() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn lead_rejoins_the_election_after_losing_the_lock() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let terms = Arc::new(AtomicU32::new(0));
     let leading = {
         let (client, terms) = (client.clone(), terms.clone());
@@ -371,9 +371,9 @@ async fn a_leader_leads_again_after_a_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_leads_is_stopped_by_its_own_work_and_who_waits_at_once() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn stopping_cancels_a_waiting_candidate_but_lets_the_leader_finish() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let stop = CancellationToken::new();
     let lead = |name: &str| {
         let (wanted, stop) = (client.lock(name).until(stop.clone()), stop.clone());
@@ -403,8 +403,8 @@ async fn who_leads_is_stopped_by_its_own_work_and_who_waits_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn a_lock_delay_makes_the_lease_longer_only_for_the_cluster() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let wanted = client.lock("k").ttl(s(9.0)).lock_delay(s(5.0));
     let waiting = tokio::spawn(wanted.clone().into_future());
     assert_eq!(stream.open(1).await.ttl_ms, 14_000);
@@ -412,14 +412,14 @@ async fn a_lock_delay_makes_the_lease_longer_only_for_the_cluster() {
     stream.outcome(1, 1, Outcome::Queued(v1::Queued { place: 1 })).await;
     // A waiter's initial grant is shorter than the full lease.
     stream.outcome(1, 1, Outcome::Granted(v1::Granted { token: 5, renewal: 1, unheard_ms: 10_000 })).await;
-    assert_eq!(stream.acquire().await.ticket, 1, "it asks for the whole lease");
+    assert_eq!(stream.acquire().await.ticket, 1, "the client retries to get the full lease");
     assert!(!waiting.is_finished());
     stream.granted(1, 1, 5).await;
     let guard = waiting.await.unwrap().unwrap();
     stream.renews = false;
     let renew = stream.renew().await;
     let queued = Instant::now();
-    assert_eq!(renew.ttl_ms, 0, "it is still the same");
+    assert_eq!(renew.ttl_ms, 0, "the TTL is unchanged");
     stream.renewed(renew.number, &[1]).await;
     assert_eq!(guard.lost().await, LostReason::Expired);
     let held = queued.elapsed();
@@ -428,9 +428,9 @@ async fn a_lock_delay_makes_the_lease_longer_only_for_the_cluster() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_annotation_is_not_acknowledged_by_the_answer_to_the_one_before() {
-    let (net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn a_metadata_update_is_not_confirmed_by_the_response_to_the_previous_update() {
+    let (net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = Arc::new(stream.grant(&client, "k", s(9.0), 5).await);
     let annotate = |step: &'static str| {
         let guard = guard.clone();
@@ -446,12 +446,12 @@ async fn an_annotation_is_not_acknowledged_by_the_answer_to_the_one_before() {
     settle().await;
     stream.granted(1, 1, 5).await;
     first.await.unwrap().unwrap();
-    assert_eq!(step(stream.op().await), "3", "the newest");
-    assert!(!second.is_finished() && !third.is_finished(), "the cluster does not have it yet");
+    assert_eq!(step(stream.op().await), "3", "only the newest update is sent");
+    assert!(!second.is_finished() && !third.is_finished(), "the update is not confirmed yet");
     // The leader fails before it applies this update.
     net.set("a:1", State::Down);
     net.set("a:1", State::Up);
-    let mut next = node.stream().await;
+    let mut next = server.stream().await;
     next.resumed(1, &[(1, 5)], &[]).await;
     assert_eq!(step(next.op().await), "3");
     next.granted(1, 1, 5).await;
@@ -460,9 +460,9 @@ async fn an_annotation_is_not_acknowledged_by_the_answer_to_the_one_before() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_is_closed_first_reports_finished_work() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn a_closing_client_sends_its_done_marks_before_closing_the_session() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     let finishing = tokio::spawn(guard.finish(s(60.0)));
     assert_eq!(stream.release().await.keep_ms, 60_000);
@@ -472,28 +472,28 @@ async fn a_client_that_is_closed_first_reports_finished_work() {
     assert_eq!(stream.release().await.keep_ms, 60_000, "the end of the session would free the lock");
     // The session expires before the done mark is applied.
     stream.lost(1, v1::session_lost::Reason::Expired).await;
-    assert!(finishing.await.unwrap().is_err(), "the lock is free, not closed");
+    assert!(finishing.await.unwrap().is_err(), "the lock is free, not marked done");
     closing.await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_revoked_lock_that_is_lost_keeps_its_delay() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn a_revoked_lock_is_not_released_before_its_lock_delay_elapses() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let waiting = tokio::spawn(client.lock("k").ttl(s(9.0)).lock_delay(s(5.0)).into_future());
     stream.open(1).await;
     stream.acquire().await;
     stream.granted(1, 1, 5).await;
     let guard = waiting.await.unwrap().unwrap();
     stream.outcome(1, 1, revoked()).await;
-    assert!(stream.is_quiet_for(s(13.9)).await, "it was released");
+    assert!(stream.is_quiet_for(s(13.9)).await, "the lock was released too early");
     assert_eq!(guard.lost().await, LostReason::Revoked);
 }
 
 #[tokio::test(start_paused = true)]
-async fn finished_work_is_reported_again_while_the_client_closes() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn a_done_mark_is_retried_while_the_client_closes() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     let finishing = tokio::spawn(guard.finish(s(60.0)));
     assert_eq!(stream.release().await.keep_ms, 60_000);
@@ -509,9 +509,9 @@ async fn finished_work_is_reported_again_while_the_client_closes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn refused_metadata_are_no_answer_to_the_release() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn a_rejected_metadata_update_does_not_complete_a_later_release() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = Arc::new(stream.grant(&client, "k", s(9.0), 5).await);
     let annotating = {
         let guard = guard.clone();
@@ -520,7 +520,7 @@ async fn refused_metadata_are_no_answer_to_the_release() {
     assert!(matches!(stream.op().await, Some(Op::Annotate(_))));
     annotating.abort();
     let _ = annotating.await;
-    let releasing = tokio::spawn(Arc::into_inner(guard).expect("the other one is gone").release());
+    let releasing = tokio::spawn(Arc::into_inner(guard).expect("no other references").release());
     stream.release().await;
     stream.error(1, 1, "RATE_LIMITED").await;
     settle().await;

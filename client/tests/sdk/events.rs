@@ -14,9 +14,9 @@ use crate::support::*;
 /// A client whose events the test reads itself, because a hook's thread does not follow paused time.
 async fn observed() -> (Node, Script, Client, EventReceiver) {
     let (net, (sender, events)) = (Net::default(), raftlock::event_queue(EventFilter::All));
-    let (mut node, client) = (net.node("a:1"), net.builder("a:1").event_queue(sender).lazy().unwrap());
-    let stream = node_stream(&mut node, &client).await;
-    (node, stream, client, events)
+    let (mut server, client) = (net.server("a:1"), net.builder("a:1").event_queue(sender).lazy().unwrap());
+    let stream = open_stream(&mut server, &client).await;
+    (server, stream, client, events)
 }
 
 async fn taken(events: &mut EventReceiver) -> Vec<LockEvent> {
@@ -38,7 +38,7 @@ async fn the_result_of_a_release_decides_between_released_and_lost() {
         (Outcome::Finished(v1::Finished::default()), "released"),
         (Outcome::NotHolder(Default::default()), "lost"),
     ] {
-        let (_node, mut stream, client, mut events) = observed().await;
+        let (_server, mut stream, client, mut events) = observed().await;
         let guard = stream.grant(&client, "k", s(9.0), 5).await;
         assert!(stream.is_quiet_for(s(2.0)).await);
         drop(guard.release());
@@ -55,11 +55,11 @@ async fn the_result_of_a_release_decides_between_released_and_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_loss_names_the_last_error_of_each_server_and_follows_one_failover() {
+async fn an_outage_emits_one_failover_event_and_then_a_loss_with_the_last_server_error() {
     let (log, _collecting) = Warnings::collect();
-    let (node, mut stream, client, mut events) = observed().await;
+    let (server, mut stream, client, mut events) = observed().await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
-    node.refuse(Some(tonic::Status::unauthenticated("unknown auth token")));
+    server.reject(Some(tonic::Status::unauthenticated("unknown auth token")));
     drop(stream);
     assert_eq!(guard.lost().await, LostReason::Expired);
     let why = guard.loss_detail().unwrap();
@@ -73,7 +73,7 @@ async fn a_loss_names_the_last_error_of_each_server_and_follows_one_failover() {
 
 #[tokio::test(start_paused = true)]
 async fn a_loss_says_that_automatic_renewal_is_off() {
-    let (_node, mut stream, client, _events) = observed().await;
+    let (_server, mut stream, client, _events) = observed().await;
     let acquiring = tokio::spawn(client.lock("k").ttl(s(9.0)).auto_renew(false).acquire());
     stream.open(1).await;
     stream.acquire().await;
@@ -111,7 +111,7 @@ async fn a_hook_that_panics_gets_all_events_before_close_returns() {
 async fn a_hook_can_close_its_client() {
     // If `close` waited for the hook, it would always take a second. Retry, because a slow machine can delay a correct `close`
     // too.
-    eventually("it does not wait for itself", async || (close_from_the_hook().await < s(1.0)).then_some(()))
+    eventually("`close` returns promptly", async || (close_from_the_hook().await < s(1.0)).then_some(()))
         .await;
 }
 

@@ -39,7 +39,7 @@ async fn shedlocks_example_runs_once_in_each_of_eight_periods() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_start_of_the_last_run_decides_and_not_the_expiry_of_its_mark() {
+async fn a_job_is_due_based_on_its_last_start_even_if_its_done_mark_has_not_expired() {
     let cluster = Cluster::start(1).await;
     let client = cluster.connect().await;
     let (warnings, _collecting) = Warnings::collect();
@@ -58,8 +58,8 @@ async fn the_start_of_the_last_run_decides_and_not_the_expiry_of_its_mark() {
 
 #[tokio::test(start_paused = true)]
 async fn a_resent_acquire_carries_the_current_age_of_its_run() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let run = client.lock("k").scheduled(Schedule::every(s(60.0)).min_gap(s(40.0)), s(5.0));
     sleep(s(2.0)).await;
     let _waiting = tokio::spawn(run.clone().acquire());
@@ -75,9 +75,9 @@ async fn a_resent_acquire_carries_the_current_age_of_its_run() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_mark_lasts_for_the_rest_of_the_gap_and_a_full_quota_is_an_error() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn the_done_mark_lasts_for_the_rest_of_the_minimum_gap_and_a_full_quota_is_an_error() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let every = |client: raftlock::Client| {
         tokio::spawn(async move { client.every("k", s(60.0), async |guard| succeed(guard).await).await })
     };
@@ -99,7 +99,7 @@ async fn the_mark_lasts_for_the_rest_of_the_gap_and_a_full_quota_is_an_error() {
 
 #[tokio::test(start_paused = true)]
 async fn an_invalid_schedule_is_rejected_with_the_callers_value() {
-    let (_net, _node, client) = pair().await;
+    let (_net, _server, client) = pair().await;
     let minute = Schedule::every(s(60.0));
     for (lock, schedule, text) in [
         (client.lock("k"), s(0.5).into(), "got 500ms"),

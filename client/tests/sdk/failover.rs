@@ -15,16 +15,16 @@ use tonic_types::{ErrorDetails, StatusExt};
 /// Two servers, and a client whose first stream is on server `a`.
 async fn two() -> (Net, Node, Node, raftlock::Client, Script) {
     let net = Net::default();
-    let (mut a, b) = (net.node("a:1"), net.node("b:1"));
+    let (mut a, b) = (net.server("a:1"), net.server("b:1"));
     b.set(State::Down);
     let client = net.client("a:1,b:1");
-    let stream = node_stream(&mut a, &client).await;
+    let stream = open_stream(&mut a, &client).await;
     b.set(State::Up);
     (net, a, b, client, stream)
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_server_takes_over_guard_and_place_in_the_queue() {
+async fn held_locks_and_queue_positions_survive_a_failover() {
     let (_net, a, mut b, client, mut stream) = two().await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     let waiting = tokio::spawn(client.lock("l").ttl(s(9.0)).into_future());
@@ -36,7 +36,7 @@ async fn another_server_takes_over_guard_and_place_in_the_queue() {
     drop(stream);
     let mut next = b.stream().await;
     let resume = next.resumed(1, &[(1, 5)], &[(2, 2)]).await;
-    assert!(failed.elapsed() < s(0.01), "at once while a lock is held, not after {:?}", failed.elapsed());
+    assert!(failed.elapsed() < s(0.01), "a holder must fail over immediately, but took {:?}", failed.elapsed());
     assert_eq!(resume.session, 1);
     // The cluster already knows both requests, so the client resends nothing.
     assert!(next.is_quiet_for(s(1.0)).await);
@@ -48,7 +48,7 @@ async fn another_server_takes_over_guard_and_place_in_the_queue() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn attachments_are_counted_up() {
+async fn a_resume_on_a_new_stream_has_a_higher_attachment_number() {
     let (_net, a, mut b, client, mut stream) = two().await;
     let waiting = tokio::spawn(client.lock("k").into_future());
     let open = stream.open(1).await;
@@ -63,7 +63,7 @@ async fn attachments_are_counted_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_answer_is_asked_for_again_under_the_same_ticket() {
+async fn an_acquire_without_a_response_is_retried_with_the_same_ticket() {
     let (_net, a, mut b, client, mut stream) = two().await;
     let waiting = tokio::spawn(client.lock("k").wait(s(60.0)).into_future());
     stream.open(1).await;
@@ -73,7 +73,7 @@ async fn a_lost_answer_is_asked_for_again_under_the_same_ticket() {
     let mut next = b.stream().await;
     next.resumed(1, &[], &[]).await;
     let second = next.acquire().await;
-    assert_eq!(first, second, "a repeat is the same request in every word");
+    assert_eq!(first, second, "a retry is identical to the original request");
     next.granted(1, 1, 5).await;
     let guard = waiting.await.unwrap().unwrap();
     assert!(next.is_quiet_for(s(5.0)).await);
@@ -81,7 +81,7 @@ async fn a_lost_answer_is_asked_for_again_under_the_same_ticket() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_grant_whose_answer_was_lost_is_found_by_the_resume() {
+async fn a_grant_whose_response_was_lost_is_discovered_by_the_resume() {
     let (_net, a, mut b, client, mut stream) = two().await;
     let waiting = tokio::spawn(client.lock("k").into_future());
     stream.open(1).await;
@@ -98,7 +98,7 @@ async fn a_grant_whose_answer_was_lost_is_found_by_the_resume() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_open_whose_answer_was_lost_is_repeated_with_the_same_secret() {
+async fn an_open_whose_response_was_lost_is_retried_with_the_same_secret() {
     let (_net, a, mut b, client, mut stream) = two().await;
     let waiting = tokio::spawn(client.lock("k").ttl(s(9.0)).into_future());
     let Some(Op::Open(first)) = stream.op().await else { panic!("expected an open") };
@@ -120,7 +120,7 @@ async fn an_open_whose_answer_was_lost_is_repeated_with_the_same_secret() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_is_repeated_until_it_is_answered() {
+async fn a_release_is_retried_until_it_is_confirmed() {
     let (_net, a, mut b, client, mut stream) = two().await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     let releasing = tokio::spawn(guard.release());
@@ -144,7 +144,7 @@ async fn a_release_is_repeated_until_it_is_answered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_held_lock_that_nobody_claims_is_released() {
+async fn a_lock_without_a_guard_is_released_after_a_resume() {
     let (_net, a, mut b, client, mut stream) = two().await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     a.set(State::Down);
@@ -167,7 +167,7 @@ async fn a_held_lock_that_nobody_claims_is_released() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_claimed_lock_that_the_cluster_does_not_hold_is_lost() {
+async fn a_lock_that_is_missing_from_the_resume_response_is_lost() {
     let (_net, a, mut b, client, mut stream) = two().await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     a.set(State::Down);
@@ -177,7 +177,7 @@ async fn a_claimed_lock_that_the_cluster_does_not_hold_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_resume_may_come_in_parts() {
+async fn a_resume_response_may_span_several_messages() {
     let (_net, a, mut b, client, mut stream) = two().await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     let waiting = tokio::spawn(client.lock("l").ttl(s(9.0)).into_future());
@@ -205,7 +205,7 @@ async fn a_resume_may_come_in_parts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_grant_that_overtakes_the_answer_to_the_resume_is_no_loss() {
+async fn a_grant_that_overtakes_the_resume_response_stays_held() {
     let (_net, a, mut b, client, mut stream) = two().await;
     let waiting = tokio::spawn(client.lock("k").ttl(s(9.0)).into_future());
     stream.open(1).await;
@@ -216,21 +216,21 @@ async fn a_grant_that_overtakes_the_answer_to_the_resume_is_no_loss() {
     let mut next = b.stream().await;
     let resume = next.resume().await;
     next.granted(1, 1, 5).await;
-    let answer = v1::SessionResumed {
+    let response = v1::SessionResumed {
         key: resume.key,
         session: 1,
         queued: vec![v1::QueuedTicket { ticket: 1, place: 1 }],
         number: 1,
         ..Default::default()
     };
-    next.send(Event::Resumed(answer)).await;
+    next.send(Event::Resumed(response)).await;
     let guard = waiting.await.unwrap().unwrap();
     assert!(next.is_quiet_for(s(2.0)).await);
     assert!(guard.is_held());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_that_ended_during_the_outage_goes_on_while_there_is_time() {
+async fn a_waiter_that_was_dequeued_during_an_outage_requeues_if_it_has_time_left() {
     let (_net, a, mut b, client, mut stream) = two().await;
     let waiting = tokio::spawn(client.lock("k").wait(s(60.0)).into_future());
     stream.open(1).await;
@@ -240,14 +240,14 @@ async fn a_wait_that_ended_during_the_outage_goes_on_while_there_is_time() {
     drop(stream);
     let mut next = b.stream().await;
     let resume = next.resume().await;
-    let answer = v1::SessionResumed {
+    let response = v1::SessionResumed {
         key: resume.key,
         session: 1,
         number: 1,
         finished: vec![1],
         ..Default::default()
     };
-    next.send(Event::Resumed(answer)).await;
+    next.send(Event::Resumed(response)).await;
     // Ticket 1 was granted and freed again while the client was disconnected. The client sends a new request, and reports the new
     // request's queue position.
     assert_eq!(next.acquire().await.ticket, 2);
@@ -259,7 +259,7 @@ async fn a_wait_that_ended_during_the_outage_goes_on_while_there_is_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unanswered_renewal_moves_the_session_to_the_next_server() {
+async fn a_renewal_timeout_moves_the_session_to_the_next_server() {
     let (_net, _a, mut b, client, mut stream) = two().await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     stream.renews = false;
@@ -280,26 +280,26 @@ async fn an_unanswered_renewal_moves_the_session_to_the_next_server() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_server_is_tried_before_the_lease_is_over() {
+async fn every_server_is_tried_before_the_lease_expires() {
     let net = Net::default();
-    let mut a = net.node("a:1");
-    let dark: Vec<Node> = ["b:1", "c:1", "d:1", "e:1", "f:1"].map(|address| net.node(address)).into();
-    dark.iter().for_each(|node| node.set(State::Down));
+    let mut a = net.server("a:1");
+    let black_hole: Vec<Node> = ["b:1", "c:1", "d:1", "e:1", "f:1"].map(|address| net.server(address)).into();
+    black_hole.iter().for_each(|server| server.set(State::Down));
     let client = net.client("a:1,b:1,c:1,d:1,e:1,f:1");
-    let mut stream = node_stream(&mut a, &client).await;
+    let mut stream = open_stream(&mut a, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
-    dark.iter().for_each(|node| node.set(State::Dark));
-    let before: Vec<usize> = dark.iter().map(|node| net.dials(&node.address)).collect();
+    black_hole.iter().for_each(|server| server.set(State::BlackHole));
+    let before: Vec<usize> = black_hole.iter().map(|server| net.dials(&server.address)).collect();
     stream.renews = false;
     let lost = guard.lost().await;
     assert_eq!(lost, LostReason::Expired);
     let tried: Vec<usize> =
-        dark.iter().zip(before).map(|(node, before)| net.dials(&node.address) - before).collect();
+        black_hole.iter().zip(before).map(|(server, before)| net.dials(&server.address) - before).collect();
     assert!(tried.iter().all(|&dials| dials > 0), "{tried:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn refused_connections_do_not_spin_while_a_lock_is_held() {
+async fn refused_connections_cause_no_busy_loop_while_a_lock_is_held() {
     let (net, a, b, client, mut stream) = two().await;
     let _guard = stream.grant(&client, "k", s(9.0), 5).await;
     a.set(State::Down);
@@ -312,9 +312,9 @@ async fn refused_connections_do_not_spin_while_a_lock_is_held() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn streams_that_are_accepted_and_dropped_do_not_spin_either() {
+async fn streams_that_are_accepted_and_dropped_cause_no_busy_loop() {
     let net = Net::default();
-    let (mut a, mut b) = (net.node("a:1"), net.node("b:1"));
+    let (mut a, mut b) = (net.server("a:1"), net.server("b:1"));
     let client = net.client("a:1,b:1");
     let _waiting = tokio::spawn(client.lock("k").into_future());
     let mut streams = 0;
@@ -331,10 +331,10 @@ async fn streams_that_are_accepted_and_dropped_do_not_spin_either() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_draining_server_is_left_before_it_stops() {
+async fn the_client_leaves_a_draining_server_before_it_stops() {
     let (_net, _a, mut b, client, mut stream) = two().await;
     // The client has no connection to server `b`, and connection attempts hang.
-    b.set(State::Dark);
+    b.set(State::BlackHole);
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     let waiting = tokio::spawn(client.lock("l").ttl(s(9.0)).into_future());
     stream.acquire().await;
@@ -361,7 +361,7 @@ async fn a_draining_server_is_left_before_it_stops() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_stream_that_was_left_says_about_its_way_is_no_news() {
+async fn moved_and_draining_events_on_the_previous_stream_are_ignored() {
     let (_net, a, mut b, client, mut stream) = two().await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     stream.send(Event::Draining(v1::Draining {})).await;
@@ -372,29 +372,29 @@ async fn what_a_stream_that_was_left_says_about_its_way_is_no_news() {
     stream.send(Event::Draining(v1::Draining {})).await;
     settle().await;
     let held = vec![v1::HeldTicket { ticket: 1, token: 5 }];
-    let answer = v1::SessionResumed { key: resume.key, session: 1, held, number: 1, ..Default::default() };
-    next.send(Event::Resumed(answer)).await;
+    let response = v1::SessionResumed { key: resume.key, session: 1, held, number: 1, ..Default::default() };
+    next.send(Event::Resumed(response)).await;
     assert!(next.is_quiet_for(s(3.0)).await);
     assert!(guard.is_held() && !a.has_stream());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_single_draining_server_is_used_until_it_stops() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     stream.send(Event::Draining(v1::Draining {})).await;
     assert!(stream.is_quiet_for(s(4.0)).await);
-    assert!(!node.has_stream());
+    assert!(!server.has_stream());
     drop(stream);
-    let mut next = node.stream().await;
+    let mut next = server.stream().await;
     next.resumed(2, &[(1, 5)], &[]).await;
     settle().await;
     assert!(guard.is_held());
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_move_the_sessions_resume_on_the_same_stream() {
+async fn after_a_leader_change_the_sessions_resume_on_the_same_stream() {
     let (_net, _a, b, client, mut stream) = two().await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     let waiting = tokio::spawn(client.lock("l").ttl(s(9.0)).into_future());
@@ -408,9 +408,9 @@ async fn after_a_move_the_sessions_resume_on_the_same_stream() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_attachment_that_is_unknown_is_made_again() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn a_not_attached_error_causes_a_resume() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     let releasing = tokio::spawn(guard.release());
     stream.release().await;
@@ -435,16 +435,16 @@ async fn a_resume_that_finds_no_session_loses_the_guards() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_resume_refused_for_a_higher_attachment_is_made_on_a_new_stream() {
+async fn a_superseded_resume_is_retried_on_a_new_stream() {
     let (_net, _a, mut b, client, mut stream) = two().await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     stream.send(Event::Moved(v1::Moved {})).await;
-    let refused = stream.resume().await;
+    let rejected = stream.resume().await;
     let reason = v1::session_lost::Reason::Superseded.into();
-    stream.send(Event::Lost(v1::SessionLost { session: 1, key: refused.key, reason })).await;
+    stream.send(Event::Lost(v1::SessionLost { session: 1, key: rejected.key, reason })).await;
     let mut next = b.stream().await;
     let resume = next.resumed(1, &[(1, 5)], &[]).await;
-    assert!(resume.attachment > refused.attachment);
+    assert!(resume.attachment > rejected.attachment);
     settle().await;
     assert!(guard.is_held());
 }
@@ -452,11 +452,11 @@ async fn a_resume_refused_for_a_higher_attachment_is_made_on_a_new_stream() {
 #[tokio::test(start_paused = true)]
 async fn a_server_of_another_cluster_is_skipped() {
     let net = Net::default();
-    let (mut a, stranger, mut c) = (net.node("a:1"), net.node_of("b:1", "cluster-2"), net.node("c:1"));
+    let (mut a, stranger, mut c) = (net.server("a:1"), net.server_of("b:1", "cluster-2"), net.server("c:1"));
     stranger.set(State::Down);
     c.set(State::Down);
     let client = net.client("a:1,b:1,c:1");
-    let mut stream = node_stream(&mut a, &client).await;
+    let mut stream = open_stream(&mut a, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     stranger.set(State::Up);
     a.set(State::Down);
@@ -475,13 +475,13 @@ async fn a_server_of_another_cluster_is_skipped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_that_was_founded_anew_is_taken_once_no_session_lives() {
+async fn the_client_switches_to_a_newly_bootstrapped_cluster_once_its_sessions_expire() {
     let (warnings, _collecting) = Warnings::collect();
     let warned = || warnings.count("all endpoints belong to another cluster");
     let (net, a, b, client, mut stream) = two().await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     drop((a, b, stream));
-    let (_a, _b) = (net.node_of("a:1", "cluster-2"), net.node_of("b:1", "cluster-2"));
+    let (_a, _b) = (net.server_of("a:1", "cluster-2"), net.server_of("b:1", "cluster-2"));
     let error = client.get("k").await.unwrap_err().to_string();
     assert!(guard.is_held());
     assert!(error.contains("a:1: belongs to cluster cluster-2, not to cluster-1; skipped"), "{error}");
@@ -491,21 +491,21 @@ async fn a_cluster_that_was_founded_anew_is_taken_once_no_session_lives() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_leader_that_a_server_names_is_asked_next() {
+async fn the_client_follows_a_leader_hint() {
     let net = Net::default();
-    let (a, b, mut leader) = (net.node("a:1"), net.node("b:1"), net.node("x:1"));
-    let mut first = net.node("f:1");
+    let (a, b, mut leader) = (net.server("a:1"), net.server("b:1"), net.server("x:1"));
+    let mut first = net.server("f:1");
     a.set(State::Down);
     b.set(State::Down);
     let client = net.client("f:1,a:1,b:1");
-    let mut stream = node_stream(&mut first, &client).await;
+    let mut stream = open_stream(&mut first, &client).await;
     let _guard = stream.grant(&client, "k", s(9.0), 5).await;
     let metadata = [("leader_endpoint".to_owned(), "x:1".to_owned())];
     let details = ErrorDetails::with_error_info("NOT_LEADER", "raftlock", metadata);
     let status = tonic::Status::with_error_details(tonic::Code::Unavailable, "not the leader", details);
-    for node in [&a, &b, &first] {
-        node.set(State::Up);
-        node.refuse(Some(status.clone()));
+    for server in [&a, &b, &first] {
+        server.set(State::Up);
+        server.reject(Some(status.clone()));
     }
     drop(stream);
     // This leader is not a configured endpoint, but the client accepts it because it reports the expected cluster ID.
@@ -513,7 +513,7 @@ async fn the_leader_that_a_server_names_is_asked_next() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_second_connection_is_kept_and_used() {
+async fn a_failover_uses_the_standby_connection() {
     let (net, a, mut b, client, mut stream) = two().await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     settle().await;
@@ -530,7 +530,7 @@ async fn a_second_connection_is_kept_and_used() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_leads_nowhere_is_left_while_a_lock_is_held() {
+async fn a_holder_fails_over_from_a_server_that_cannot_reach_the_leader() {
     let (_net, a, mut b, client, mut stream) = two().await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     a.set(State::Down);
@@ -538,12 +538,12 @@ async fn a_node_that_leads_nowhere_is_left_while_a_lock_is_held() {
     // This server rejects every resume with `NOT_LEADER`.
     let mut lost = b.stream().await;
     let met = Instant::now();
-    let refusing = tokio::spawn(async move {
+    let rejecting = tokio::spawn(async move {
         while let Some(op) = lost.op().await {
             let Op::Resume(resume) = op else { panic!("expected a resume: {op:?}") };
             let error = v1::OpError { reason: "NOT_LEADER".into(), retry_after_ms: 50, ..Default::default() };
-            let refusal = v1::SessionError { key: resume.key, session: 1, error: Some(error) };
-            lost.send(Event::Error(refusal)).await;
+            let rejection = v1::SessionError { key: resume.key, session: 1, error: Some(error) };
+            lost.send(Event::Error(rejection)).await;
         }
     });
     let mut a = a;
@@ -553,11 +553,11 @@ async fn a_node_that_leads_nowhere_is_left_while_a_lock_is_held() {
     next.resumed(1, &[(1, 5)], &[]).await;
     settle().await;
     assert!(guard.is_held());
-    refusing.abort();
+    rejecting.abort();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_longer_ttl_that_is_not_granted_yet_costs_no_lease() {
+async fn a_pending_ttl_increase_does_not_delay_failover_past_the_current_lease() {
     let (_net, _a, mut b, client, mut stream) = two().await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     stream.renews = false;
@@ -572,9 +572,9 @@ async fn a_longer_ttl_that_is_not_granted_yet_costs_no_lease() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_long_ttl_makes_nobody_wait_for_a_silent_server() {
+async fn a_long_ttl_does_not_delay_failover_from_an_unresponsive_server() {
     let net = Net::default();
-    let (mut a, mut b) = (net.node("a:1"), net.node("b:1"));
+    let (mut a, mut b) = (net.server("a:1"), net.server("b:1"));
     b.set(State::Down);
     let client = net.client("a:1,b:1");
     let waiting = tokio::spawn(client.lock("k").ttl(s(3_600.0)).into_future());
@@ -608,7 +608,7 @@ async fn a_long_ttl_makes_nobody_wait_for_a_silent_server() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_swallowed_request_is_found_by_a_resume_and_sent_again_once() {
+async fn a_lost_request_is_detected_by_a_resume_and_resent() {
     let (_net, _a, b, client, mut stream) = two().await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     let waiting = tokio::spawn(client.lock("l").ttl(s(9.0)).into_future());
@@ -617,7 +617,7 @@ async fn a_swallowed_request_is_found_by_a_resume_and_sent_again_once() {
     // The server responds to all renewals, but not to this acquire.
     stream.resumed(1, &[(1, 5)], &[]).await;
     assert!(swallowed.elapsed() >= s(2.0) && swallowed.elapsed() < s(2.1), "{:?}", swallowed.elapsed());
-    assert_eq!(stream.acquire().await, first, "the same request in every word");
+    assert_eq!(stream.acquire().await, first, "a retry is identical to the original request");
     // This time the cluster executes the acquire, but the response is lost.
     stream.resumed(1, &[(1, 5), (2, 6)], &[]).await;
     assert_eq!(stream.acquire().await, first);
@@ -646,7 +646,7 @@ async fn a_swallowed_request_is_found_by_a_resume_and_sent_again_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_way_that_swallows_requests_and_resumes_is_left() {
+async fn the_client_fails_over_if_a_request_and_the_following_resume_both_time_out() {
     let (_net, _a, mut b, client, mut stream) = two().await;
     let waiting = tokio::spawn(client.lock("k").wait(s(60.0)).into_future());
     stream.open(1).await;
@@ -661,37 +661,37 @@ async fn a_way_that_swallows_requests_and_resumes_is_left() {
     assert!(waiting.await.unwrap().unwrap().is_held());
 }
 
-/// Returns the number of streams or dials within `time` seconds, whichever is higher. Passes each new stream to `meet`.
-async fn attempts(net: &Net, nodes: &mut [&mut Node], time: f64, mut meet: impl AsyncFnMut(Script)) -> usize {
-    let dials = |nodes: &[&mut Node]| nodes.iter().map(|node| net.dials(&node.address)).sum::<usize>();
-    let (before, until, mut streams) = (dials(nodes), Instant::now() + s(time), 0);
+/// Returns the number of streams or dials within `time` seconds, whichever is higher. Passes each new stream to `handle`.
+async fn attempts(net: &Net, servers: &mut [&mut Node], time: f64, mut handle: impl AsyncFnMut(Script)) -> usize {
+    let dials = |servers: &[&mut Node]| servers.iter().map(|server| net.dials(&server.address)).sum::<usize>();
+    let (before, until, mut streams) = (dials(servers), Instant::now() + s(time), 0);
     while Instant::now() < until {
-        for node in nodes.iter_mut() {
-            while node.has_stream() {
+        for server in servers.iter_mut() {
+            while server.has_stream() {
                 streams += 1;
-                meet(node.stream().await).await;
+                handle(server.stream().await).await;
             }
         }
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    streams.max(dials(nodes) - before)
+    streams.max(dials(servers) - before)
 }
 
 #[tokio::test(start_paused = true)]
-async fn while_a_server_drains_and_no_other_serves_nobody_spins() {
+async fn a_draining_server_without_a_healthy_alternative_causes_no_busy_loop() {
     let net = Net::default();
-    let (mut a, mut b, c) = (net.node("a:1"), net.node("b:1"), net.node("c:1"));
+    let (mut a, mut b, c) = (net.server("a:1"), net.server("b:1"), net.server("c:1"));
     b.set(State::Down);
     c.set(State::Down);
     let client = net.client("a:1,b:1,c:1");
-    let mut stream = node_stream(&mut a, &client).await;
+    let mut stream = open_stream(&mut a, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     tokio::time::sleep(s(2.0)).await;
     // `c` is down. `b` rejects streams, and reports the draining server `a` as the leader.
     b.set(State::Up);
     let metadata = [("leader_endpoint".to_owned(), "a:1".to_owned())];
     let details = ErrorDetails::with_error_info("NOT_LEADER", "raftlock", metadata);
-    b.refuse(Some(tonic::Status::with_error_details(tonic::Code::Unavailable, "not the leader", details)));
+    b.reject(Some(tonic::Status::with_error_details(tonic::Code::Unavailable, "not the leader", details)));
     let before = net.dials("b:1") + net.dials("c:1");
     for _ in 0..10 {
         stream.send(Event::Draining(v1::Draining {})).await;
@@ -701,7 +701,7 @@ async fn while_a_server_drains_and_no_other_serves_nobody_spins() {
     assert!((4..60).contains(&dials), "{dials} dials in 10 s");
     assert!(guard.is_held());
     // The client moves as soon as another server accepts it.
-    b.refuse(None);
+    b.reject(None);
     let mut next = b.stream().await;
     next.resumed(20, &[(1, 5)], &[]).await;
     settle().await;
@@ -709,24 +709,24 @@ async fn while_a_server_drains_and_no_other_serves_nobody_spins() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn servers_that_all_drain_at_once_are_not_asked_in_a_spin() {
+async fn draining_all_servers_concurrently_causes_no_busy_loop() {
     let (net, mut a, mut b, client, mut stream) = two().await;
     let guard = stream.grant(&client, "k", s(30.0), 5).await;
     tokio::time::sleep(s(2.0)).await;
     stream.send(Event::Draining(v1::Draining {})).await;
     let mut kept = Vec::new();
-    let meet = async |mut stream: Script| {
+    let handle = async |mut stream: Script| {
         stream.resumed(1, &[(1, 5)], &[]).await;
         stream.send(Event::Draining(v1::Draining {})).await;
         kept.push(stream);
     };
-    let streams = attempts(&net, &mut [&mut a, &mut b], 10.0, meet).await;
+    let streams = attempts(&net, &mut [&mut a, &mut b], 10.0, handle).await;
     assert!((3..150).contains(&streams), "{streams} attempts in 10 s");
     assert!(guard.is_held());
 }
 
 #[tokio::test(start_paused = true)]
-async fn streams_that_serve_and_end_at_once_do_not_spin() {
+async fn streams_that_close_right_after_a_resume_cause_no_busy_loop() {
     for is_held in [false, true] {
         let (net, mut a, mut b, client, mut stream) = two().await;
         let guard = stream.grant(&client, "k", s(60.0), 5).await;
@@ -738,11 +738,11 @@ async fn streams_that_serve_and_end_at_once_do_not_spin() {
         }
         tokio::time::sleep(s(2.0)).await;
         drop(stream);
-        let meet = async |mut stream: Script| {
+        let handle = async |mut stream: Script| {
             stream.resumed(1, held, &[]).await;
             settle().await;
         };
-        let streams = attempts(&net, &mut [&mut a, &mut b], 10.0, meet).await;
+        let streams = attempts(&net, &mut [&mut a, &mut b], 10.0, handle).await;
         let most = if is_held { 300 } else { 40 };
         assert!((6..most).contains(&streams), "{streams} attempts in 10 s, held: {is_held}");
         drop(guard);
@@ -750,15 +750,15 @@ async fn streams_that_serve_and_end_at_once_do_not_spin() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_that_served_for_a_while_is_replaced_at_once_while_a_lock_is_held() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn a_holder_reconnects_immediately_when_a_stable_stream_closes() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     for _ in 0..3 {
         assert!(stream.is_quiet_for(s(1.1)).await);
         drop(stream);
         let ended = Instant::now();
-        stream = node.stream().await;
+        stream = server.stream().await;
         assert!(ended.elapsed() < s(0.01), "{:?}", ended.elapsed());
         stream.resumed(1, &[(1, 5)], &[]).await;
     }
@@ -766,9 +766,9 @@ async fn a_stream_that_served_for_a_while_is_replaced_at_once_while_a_lock_is_he
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_first_stream_moves_to_the_leader_and_later_ones_stay() {
+async fn the_client_moves_to_the_leader_only_when_it_first_connects() {
     let net = Net::default();
-    let (mut a, mut b) = (net.node("a:1"), net.node("b:1"));
+    let (mut a, mut b) = (net.server("a:1"), net.server("b:1"));
     // Each server reports the other as the leader.
     a.follow("b:1");
     b.follow("a:1");
@@ -796,14 +796,14 @@ async fn the_first_stream_moves_to_the_leader_and_later_ones_stay() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_cannot_be_reached_or_is_no_endpoint_changes_nothing() {
+async fn the_client_stays_on_a_follower_if_the_leader_is_unreachable_or_not_configured() {
     for leader in ["b:1", "a:1", "elsewhere:1"] {
         let net = Net::default();
-        let (mut a, b) = (net.node("a:1"), net.node("b:1"));
+        let (mut a, b) = (net.server("a:1"), net.server("b:1"));
         a.follow(leader);
         b.set(State::Down);
         let client = net.client("a:1,b:1");
-        let mut stream = node_stream(&mut a, &client).await;
+        let mut stream = open_stream(&mut a, &client).await;
         b.set(State::Up);
         let guard = stream.grant(&client, "k", s(9.0), 5).await;
         assert!(stream.is_quiet_for(s(1.0)).await, "{leader}");
@@ -814,8 +814,8 @@ async fn a_leader_that_cannot_be_reached_or_is_no_endpoint_changes_nothing() {
 
 /// A waiter may be gone by the time it is granted the lock, so the grant lasts only ten seconds unless a renewal confirms it.
 #[tokio::test(start_paused = true)]
-async fn a_lock_after_a_wait_lasts_only_if_the_cluster_hears_of_its_client() {
-    for is_heard in [true, false] {
+async fn a_grant_to_a_waiter_expires_unless_a_renewal_confirms_it() {
+    for is_confirmed in [true, false] {
         let (_net, a, b, client, mut stream) = two().await;
         b.set(State::Down);
         let held = stream.grant(&client, "k", s(90.0), 5).await;
@@ -827,7 +827,7 @@ async fn a_lock_after_a_wait_lasts_only_if_the_cluster_hears_of_its_client() {
         stream.outcome(1, 2, Outcome::Granted(granted)).await;
         let guard = waiting.await.unwrap().unwrap();
         assert!(guard.remaining() <= s(10.0));
-        if is_heard {
+        if is_confirmed {
             assert!(stream.is_quiet_for(s(4.0)).await, "one renewal is enough");
             assert!(guard.remaining() > s(80.0), "{:?}", guard.remaining());
             continue;
@@ -836,6 +836,6 @@ async fn a_lock_after_a_wait_lasts_only_if_the_cluster_hears_of_its_client() {
         drop(stream);
         assert_eq!(guard.lost().await, LostReason::Expired);
         assert!(asked.elapsed() > s(9.8) && asked.elapsed() < s(9.95), "{:?}", asked.elapsed());
-        assert!(held.is_held(), "its session lives");
+        assert!(held.is_held(), "the session is still alive");
     }
 }

@@ -13,9 +13,9 @@ use tokio::time::{Instant, timeout};
 
 #[tokio::test(start_paused = true)]
 async fn a_lock_is_granted_renewed_and_released() {
-    let (_net, mut node, client) = pair().await;
+    let (_net, mut server, client) = pair().await;
     let waiting = tokio::spawn(client.lock("k").ttl(s(9.0)).metadata("job", "7").into_future());
-    let mut stream = node.stream().await;
+    let mut stream = server.stream().await;
     let open = stream.open(1).await;
     assert_eq!((open.owner.as_str(), open.ttl_ms, open.secret.len()), ("me", 9_000, 16));
     let acquire = stream.acquire().await;
@@ -48,9 +48,9 @@ async fn a_lock_is_granted_renewed_and_released() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_answer_gives_no_more_time_than_a_quick_one() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn a_slow_renewal_response_does_not_lengthen_the_lease() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     stream.renews = false;
     let renew = stream.renew().await;
@@ -67,8 +67,8 @@ async fn a_late_answer_gives_no_more_time_than_a_quick_one() {
 
 #[tokio::test(start_paused = true)]
 async fn lost_fires_in_time_when_the_server_falls_silent() {
-    let (net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+    let (net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     stream.renews = false;
     // One renewal succeeds. After that, the server stops responding, even to new connections.
@@ -76,7 +76,7 @@ async fn lost_fires_in_time_when_the_server_falls_silent() {
     let queued = Instant::now();
     stream.renewed(renew.number, &[1]).await;
     let (lost, also_lost, token) = (guard.lost(), guard.lost(), guard.cancellation_token());
-    net.set("a:1", State::Dark);
+    net.set("a:1", State::BlackHole);
     let waiting = tokio::spawn(also_lost);
     assert_eq!(lost.await, LostReason::Expired);
     let after = queued.elapsed();
@@ -95,29 +95,29 @@ async fn lost_fires_in_time_when_the_server_falls_silent() {
 
 #[tokio::test(start_paused = true)]
 async fn a_lock_at_risk_is_held_and_recovers() {
-    let (net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+    let (net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     stream.renews = false;
-    let unanswered = stream.renew().await;
+    let pending = stream.renew().await;
     net.set("a:1", State::Down);
     tokio::time::sleep(s(1.1)).await;
     assert_eq!(guard.state(), GuardState::AtRisk);
     assert!(guard.is_held());
     net.set("a:1", State::Up);
-    let mut next = node.stream().await;
+    let mut next = server.stream().await;
     next.renews = false;
     // The cluster applied the renewal, but the response was lost. The resume response acknowledges the renewal instead.
-    next.resumed(unanswered.number, &[(1, 5)], &[]).await;
+    next.resumed(pending.number, &[(1, 5)], &[]).await;
     settle().await;
     assert_eq!(guard.state(), GuardState::Held);
     assert!(guard.remaining() > s(6.0));
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_work_of_run_is_dropped_when_the_lock_is_lost() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn run_drops_its_work_when_the_lock_is_lost() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = Arc::new(stream.grant(&client, "k", s(9.0), 5).await);
     assert_eq!(guard.run(async { 7 }).await.unwrap(), 7);
     let dropped = Arc::new(());
@@ -142,7 +142,7 @@ async fn the_work_of_run_is_dropped_when_the_lock_is_lost() {
 
 #[tokio::test(start_paused = true)]
 async fn with_lock_can_be_spawned_and_releases() {
-    let (_net, mut node, client) = pair().await;
+    let (_net, mut server, client) = pair().await;
     let running = tokio::spawn(async move {
         client
             .with_lock("k", async |guard| {
@@ -151,7 +151,7 @@ async fn with_lock_can_be_spawned_and_releases() {
             })
             .await
     });
-    let mut stream = node.stream().await;
+    let mut stream = server.stream().await;
     stream.open(1).await;
     stream.acquire().await;
     stream.granted(1, 1, 5).await;
@@ -167,8 +167,8 @@ async fn work_under(guard: &raftlock::LockGuard, what: &str) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_lock_can_be_spawned_whatever_its_work_holds() {
-    let (_net, mut node, client) = pair().await;
+async fn with_lock_can_be_spawned_when_its_closure_borrows_locals() {
+    let (_net, mut server, client) = pair().await;
     let done = Arc::new(Mutex::new(Vec::new()));
     let working = {
         let (done, client, name) = (done.clone(), client.clone(), "k".to_owned());
@@ -185,7 +185,7 @@ async fn with_lock_can_be_spawned_whatever_its_work_holds() {
     };
     let boxed: futures_util::future::BoxFuture<'static, Result<(), Error>> = Box::pin(working);
     let running = tokio::spawn(boxed);
-    let mut stream = node.stream().await;
+    let mut stream = server.stream().await;
     stream.open(1).await;
     stream.acquire().await;
     stream.granted(1, 1, 5).await;
@@ -197,8 +197,8 @@ async fn with_lock_can_be_spawned_whatever_its_work_holds() {
 
 #[tokio::test(start_paused = true)]
 async fn a_lost_session_loses_its_guards_and_is_never_used_again() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     let waiting = tokio::spawn(client.lock("l").ttl(s(9.0)).into_future());
     assert_eq!(stream.acquire().await.ticket, 2);
@@ -222,10 +222,10 @@ async fn a_lost_session_loses_its_guards_and_is_never_used_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_without_renewal_is_renewed_until_it_is_granted_and_once_more() {
-    let (_net, mut node, client) = pair().await;
+async fn without_auto_renew_the_lease_is_renewed_while_waiting_and_once_after_the_grant() {
+    let (_net, mut server, client) = pair().await;
     let waiting = tokio::spawn(client.lock("k").ttl(s(9.0)).auto_renew(false).into_future());
-    let mut stream = node.stream().await;
+    let mut stream = server.stream().await;
     stream.renews = false;
     stream.open(1).await;
     stream.acquire().await;
@@ -244,12 +244,12 @@ async fn a_lock_without_renewal_is_renewed_until_it_is_granted_and_once_more() {
 
     // From here on, only `extend` renews the lease. This call shortens the TTL.
     let extending = { guard.extend(s(5.0)) };
-    let answering = async {
+    let responding = async {
         let renew = stream.renew().await;
         assert_eq!(renew.ttl_ms, 5_000);
         stream.renewed(renew.number, &[1]).await;
     };
-    let (extended, ()) = tokio::join!(extending, answering);
+    let (extended, ()) = tokio::join!(extending, responding);
     extended.unwrap();
     assert!(guard.remaining() < s(5.0) && guard.remaining() > s(4.9));
     assert!(stream.is_quiet_for(s(4.9)).await);
@@ -257,10 +257,10 @@ async fn a_lock_without_renewal_is_renewed_until_it_is_granted_and_once_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_own_session_ends_with_its_lock() {
-    let (_net, mut node, client) = pair().await;
+async fn without_auto_renew_the_session_closes_when_its_lock_is_released() {
+    let (_net, mut server, client) = pair().await;
     let waiting = tokio::spawn(client.lock("k").auto_renew(false).into_future());
-    let mut stream = node.stream().await;
+    let mut stream = server.stream().await;
     stream.open(1).await;
     stream.acquire().await;
     stream.granted(1, 1, 5).await;
@@ -271,18 +271,18 @@ async fn an_own_session_ends_with_its_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn extending_a_shared_lease_only_raises_it() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn extend_never_lowers_the_ttl_of_a_shared_lease() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     stream.renews = false;
     for (ttl, renewed_for) in [(s(5.0), 0), (s(30.0), 30_000), (s(10.0), 30_000)] {
-        let answering = async {
+        let responding = async {
             let renew = stream.renew().await;
             assert_eq!(renew.ttl_ms, renewed_for, "{ttl:?}");
             stream.renewed(renew.number, &[1]).await;
         };
-        let (extended, ()) = tokio::join!(guard.extend(ttl), answering);
+        let (extended, ()) = tokio::join!(guard.extend(ttl), responding);
         extended.unwrap();
     }
     assert!(guard.remaining() > s(29.0));
@@ -290,9 +290,9 @@ async fn extending_a_shared_lease_only_raises_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn sessions_are_shared_by_ttl_and_closed_after_a_rest() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn locks_with_the_same_ttl_share_a_session_that_closes_when_idle() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let first = stream.grant(&client, "k", s(9.0), 5).await;
     let second = tokio::spawn(client.lock("l").ttl(s(9.0)).into_future());
     let acquire = stream.acquire().await;
@@ -315,11 +315,11 @@ async fn sessions_are_shared_by_ttl_and_closed_after_a_rest() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_waits_for_his_own_lock_is_warned_once() {
+async fn a_client_that_waits_for_its_own_lock_logs_one_warning() {
     let (warnings, _collecting) = Warnings::collect();
     let warned = || warnings.count("name=\"k\" ");
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let _guard = stream.grant(&client, "k", s(9.0), 5).await;
     let _other = tokio::spawn(client.lock("l").ttl(s(9.0)).into_future());
     let _own = tokio::spawn(client.lock_all(["j", "k"]).ttl(s(9.0)).into_future());
@@ -334,12 +334,12 @@ async fn who_waits_for_his_own_lock_is_warned_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_outage_is_told_once_and_its_end_too() {
+async fn the_start_and_end_of_an_outage_are_each_logged_once() {
     let (log, _collecting) = Warnings::collect();
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let _guard = stream.grant(&client, "k", s(30.0), 5).await;
-    node.set(State::Down);
+    server.set(State::Down);
     drop(stream);
     tokio::time::sleep(s(2.0)).await;
     assert_eq!(log.count("no server answers"), 0, "it may be an election");
@@ -348,21 +348,21 @@ async fn an_outage_is_told_once_and_its_end_too() {
     for part in ["locks=1 ", "left=26.", "why=\"a:1: connection refused\""] {
         assert_eq!(log.count(part), 1, "{part}");
     }
-    node.set(State::Up);
-    let mut stream = node.stream().await;
+    server.set(State::Up);
+    let mut stream = server.stream().await;
     stream.resumed(1, &[(1, 5)], &[]).await;
     settle().await;
     assert_eq!(
         (log.count("a server answers again"), log.count("lost")),
         (1, 1),
-        "the warning names the danger"
+        "the warning says that locks may be lost"
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn watchers_of_a_released_guard_are_woken() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn dropping_a_guard_fires_its_loss_signals() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     let (lost, token) = (guard.lost(), guard.cancellation_token());
     assert!(timeout(Duration::from_millis(10), guard.lost()).await.is_err());
@@ -372,9 +372,9 @@ async fn watchers_of_a_released_guard_are_woken() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_that_the_cluster_does_not_know_says_so() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn a_release_fails_if_the_cluster_reports_that_the_client_is_not_the_holder() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     let releasing = tokio::spawn(guard.release());
     stream.release().await;
@@ -385,8 +385,8 @@ async fn a_release_that_the_cluster_does_not_know_says_so() {
 
 #[tokio::test(start_paused = true)]
 async fn a_guard_can_be_dropped_on_a_plain_thread_and_in_a_panic() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let first = stream.grant(&client, "k", s(9.0), 5).await;
     let second = tokio::spawn(client.lock("l").ttl(s(9.0)).into_future());
     stream.acquire().await;
@@ -406,19 +406,19 @@ async fn a_guard_can_be_dropped_on_a_plain_thread_and_in_a_panic() {
 /// which advances the lease clock but not the timers.
 fn suspendable() -> (Node, Client, Arc<AtomicU64>) {
     let net = Net::default();
-    let node = net.node("a:1");
+    let server = net.server("a:1");
     let slept = Arc::new(AtomicU64::new(0));
     let mut environment = net.environment().0;
     let (running, asleep) = (environment.clock.clone(), slept.clone());
     environment.clock = Arc::new(move || running() + Duration::from_secs(asleep.load(Ordering::Relaxed)));
     let client = Client::builder().endpoints("a:1").environment(environment).lazy().unwrap();
-    (node, client, slept)
+    (server, client, slept)
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_guard_is_handed_out_after_its_lease() {
-    let (mut node, client, slept) = suspendable();
-    let mut stream = node_stream(&mut node, &client).await;
+async fn no_guard_is_returned_for_an_expired_lease() {
+    let (mut server, client, slept) = suspendable();
+    let mut stream = open_stream(&mut server, &client).await;
     let mut waiting = client.lock("k").ttl(s(9.0)).into_future();
     assert!((&mut waiting).now_or_never().is_none());
     stream.open(1).await;
@@ -427,7 +427,7 @@ async fn no_guard_is_handed_out_after_its_lease() {
     // The grant arrives in time, but the machine is suspended before the caller polls the future.
     settle().await;
     slept.store(10, Ordering::Relaxed);
-    assert!((&mut waiting).now_or_never().is_none(), "it asks again");
+    assert!((&mut waiting).now_or_never().is_none(), "the acquire is retried");
     stream.open(2).await;
     // The client resumes the lost session in order to close it.
     stream.resumed(0, &[(1, 5)], &[]).await;
@@ -438,30 +438,30 @@ async fn no_guard_is_handed_out_after_its_lease() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_ttl_that_the_cluster_refuses_fails_the_extend_alone() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn a_rejected_ttl_fails_the_extend_call_but_keeps_the_lock() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     stream.renews = false;
-    let answering = async {
+    let responding = async {
         let renew = stream.renew().await;
         assert_eq!(renew.ttl_ms, 3_600_000);
         let error = v1::OpError { reason: "INVALID_ARGUMENT".into(), ..Default::default() };
-        let refused = v1::SessionError { key: 0, session: 1, error: Some(error) };
-        stream.send(v1::session_event::Event::Error(refused)).await;
+        let rejected = v1::SessionError { key: 0, session: 1, error: Some(error) };
+        stream.send(v1::session_event::Event::Error(rejected)).await;
         let renew = stream.renew().await;
-        assert_eq!(renew.ttl_ms, 9_000, "on with the one before");
+        assert_eq!(renew.ttl_ms, 9_000, "renewals continue with the previous TTL");
         stream.renewed(renew.number, &[1]).await;
     };
-    let (extended, ()) = tokio::join!(guard.extend(s(3_600.0)), answering);
+    let (extended, ()) = tokio::join!(guard.extend(s(3_600.0)), responding);
     assert_eq!(extended.unwrap_err().kind(), ErrorKind::InvalidArgument);
     assert!(guard.is_held() && guard.remaining() > s(8.8));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lease_that_outlasts_a_suspension_is_renewed_right_after_it() {
-    let (mut node, client, slept) = suspendable();
-    let mut stream = node_stream(&mut node, &client).await;
+    let (mut server, client, slept) = suspendable();
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(30.0), 5).await;
     stream.renews = false;
     slept.store(25, Ordering::Relaxed);
@@ -471,13 +471,13 @@ async fn a_lease_that_outlasts_a_suspension_is_renewed_right_after_it() {
     stream.renewed(renew.number, &[1]).await;
     settle().await;
     assert!(guard.remaining() > s(29.0));
-    assert!(stream.is_quiet_for(s(8.0)).await, "once is enough");
+    assert!(stream.is_quiet_for(s(8.0)).await, "one renewal is enough");
 }
 
 #[tokio::test(start_paused = true)]
-async fn watchers_are_woken_after_a_suspension_without_asking_again() {
-    let (mut node, client, slept) = suspendable();
-    let mut stream = node_stream(&mut node, &client).await;
+async fn lost_fires_promptly_after_a_suspension_that_outlasts_the_lease() {
+    let (mut server, client, slept) = suspendable();
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(600.0), 5).await;
     let lost = tokio::spawn(guard.lost());
     settle().await;
@@ -488,13 +488,13 @@ async fn watchers_are_woken_after_a_suspension_without_asking_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_that_wakes_before_the_keeper_takes_no_step_after_its_lease() {
-    let (mut node, client, slept) = suspendable();
-    let mut stream = node_stream(&mut node, &client).await;
+async fn work_is_not_polled_after_its_lease_expires_even_if_the_keeper_has_not_noticed() {
+    let (mut server, client, slept) = suspendable();
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(30.0), 5).await;
     let mut running = std::pin::pin!(guard.run(async {
         tokio::task::yield_now().await;
-        panic!("another may have the lock");
+        panic!("the work ran after its lease expired");
     }));
     assert!(futures_util::FutureExt::now_or_never(&mut running).is_none());
     slept.store(40, Ordering::Relaxed);

@@ -6,12 +6,12 @@ mod acquire;
 mod capacity;
 mod close;
 mod coordination;
+mod dns;
 mod events;
 mod every;
 mod failover;
 mod guard;
 mod max_hold;
-mod names;
 mod network;
 mod reads;
 #[cfg(unix)]

@@ -24,8 +24,8 @@ async fn overdue(stream: &mut Script, request: LockBuilder) -> LockGuard {
 
 #[tokio::test(start_paused = true)]
 async fn at_the_limit_only_this_lock_stops_being_renewed_and_nothing_is_sent() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let other = stream.grant(&client, "other", s(9.0), 5).await;
     let acquiring = tokio::spawn(client.lock("k").ttl(s(9.0)).max_hold(s(20.0)).acquire());
     grant(&mut stream, 2).await;
@@ -48,8 +48,8 @@ async fn at_the_limit_only_this_lock_stops_being_renewed_and_nothing_is_sent() {
 #[tokio::test(start_paused = true)]
 async fn a_late_release_or_done_mark_frees_the_lock_and_reports_the_loss() {
     for marks_done in [false, true] {
-        let (_net, mut node, client) = pair().await;
-        let mut stream = node_stream(&mut node, &client).await;
+        let (_net, mut server, client) = pair().await;
+        let mut stream = open_stream(&mut server, &client).await;
         let guard = overdue(&mut stream, client.lock("k")).await;
         let ending =
             if marks_done { tokio::spawn(guard.finish(s(60.0))) } else { tokio::spawn(guard.release()) };
@@ -62,9 +62,9 @@ async fn a_late_release_or_done_mark_frees_the_lock_and_reports_the_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn closing_frees_an_overdue_lock() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn closing_the_client_frees_a_lock_past_its_maximum_hold_time() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = overdue(&mut stream, client.lock("k")).await;
     tokio::spawn(async move { client.close().await });
     assert_eq!(stream.close().await.session, 1);
@@ -72,9 +72,9 @@ async fn closing_frees_an_overdue_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_overdue_lock_keeps_its_lock_delay() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn a_lock_past_its_maximum_hold_time_keeps_its_lock_delay() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = overdue(&mut stream, client.lock("k").lock_delay(s(30.0))).await;
     let began = Instant::now();
     assert!(matches!(guard.release().await, Err(Error::Lost(LostReason::MaxHold))));
@@ -88,9 +88,9 @@ async fn aborted_work_leaves_its_lease_to_expire() {
     let hang = async |_: &LockGuard| std::future::pending::<Result<(), Error>>().await;
     for call in ["with_lock", "once", "every", "lead"] {
         let net = Net::default();
-        let (mut node, client) =
-            (net.node("a:1"), net.builder("a:1").default_max_hold(s(1.0)).lazy().unwrap());
-        let mut stream = node_stream(&mut node, &client).await;
+        let (mut server, client) =
+            (net.server("a:1"), net.builder("a:1").default_max_hold(s(1.0)).lazy().unwrap());
+        let mut stream = open_stream(&mut server, &client).await;
         let request = client.lock("k");
         let working = tokio::spawn(async move {
             match call {
@@ -115,8 +115,8 @@ async fn aborted_work_leaves_its_lease_to_expire() {
 #[tokio::test(start_paused = true)]
 async fn a_lock_can_lift_the_default_limit_but_not_set_zero() {
     let net = Net::default();
-    let (mut node, client) = (net.node("a:1"), net.builder("a:1").default_max_hold(s(1.0)).lazy().unwrap());
-    let mut stream = node_stream(&mut node, &client).await;
+    let (mut server, client) = (net.server("a:1"), net.builder("a:1").default_max_hold(s(1.0)).lazy().unwrap());
+    let mut stream = open_stream(&mut server, &client).await;
     assert!(matches!(client.lock("k").max_hold(s(0.0)).await, Err(Error::InvalidArgument(_))));
     let acquiring = tokio::spawn(client.lock("k").max_hold(std::time::Duration::MAX).acquire());
     grant(&mut stream, 1).await;

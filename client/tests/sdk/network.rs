@@ -29,10 +29,10 @@ fn with_slow_dns(net: &Net, seconds: f64) -> ClientBuilder {
 /// Two servers, and a client whose stream is on the first.
 async fn two() -> (Node, Node, Client, Script) {
     let net = Net::default();
-    let (mut a, b) = (net.node("a:1"), net.node("b:1"));
+    let (mut a, b) = (net.server("a:1"), net.server("b:1"));
     b.set(State::Down);
     let client = net.client("a:1,b:1");
-    let stream = node_stream(&mut a, &client).await;
+    let stream = open_stream(&mut a, &client).await;
     b.set(State::Up);
     (a, b, client, stream)
 }
@@ -41,7 +41,7 @@ async fn two() -> (Node, Node, Client, Script) {
 async fn the_default_connect_timeout_excludes_the_first_lookup() {
     for seconds in [4.9, 5.1, 20.0] {
         let net = Net::default();
-        net.node("a:1").set(State::Slow(s(0.6)));
+        net.server("a:1").set(State::Slow(s(0.6)));
         with_slow_dns(&net, seconds).connect().await.unwrap();
     }
     let (net, began) = (Net::default(), Instant::now());
@@ -53,7 +53,7 @@ async fn the_default_connect_timeout_excludes_the_first_lookup() {
     assert_eq!(
         (error.kind(), began.elapsed().as_secs()),
         (ErrorKind::Unavailable, 2),
-        "an explicit one includes it"
+        "an explicit timeout includes the lookup"
     );
 }
 
@@ -61,16 +61,16 @@ async fn the_default_connect_timeout_excludes_the_first_lookup() {
 async fn a_lock_is_acquired_after_a_slow_lookup_and_kept_when_dns_hangs() {
     for wait in [None, Some(s(0.0)), Some(s(60.0))] {
         let net = Net::default();
-        let mut node = net.node("a:1");
+        let mut server = net.server("a:1");
         let request = with_slow_dns(&net, 5.1).lazy().unwrap().lock("k");
         let acquiring = tokio::spawn(wait.map_or(request.clone(), |wait| request.wait(wait)).into_future());
-        let mut stream = node.stream().await;
+        let mut stream = server.stream().await;
         stream.open(1).await;
         stream.acquire().await;
         stream.granted(1, 1, 5).await;
         let guard = acquiring.await.unwrap().unwrap();
         drop(stream);
-        let mut stream = node.stream().await;
+        let mut stream = server.stream().await;
         stream.resumed(1, &[(1, 5)], &[]).await;
         assert!(stream.is_quiet_for(s(60.0)).await && guard.is_held());
     }
@@ -78,19 +78,19 @@ async fn a_lock_is_acquired_after_a_slow_lookup_and_kept_when_dns_hangs() {
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_handshake_completes_late_in_a_lease() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(10.0), 5).await;
-    node.set(State::Down);
+    server.set(State::Down);
     drop(stream);
     sleep(s(8.0)).await;
-    node.set(State::Slow(s(0.8)));
-    node.stream().await.resumed(1, &[(1, 5)], &[]).await;
+    server.set(State::Slow(s(0.8)));
+    server.stream().await.resumed(1, &[(1, 5)], &[]).await;
     assert!(guard.is_held());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_distant_server_gets_time_to_answer_late_in_a_lease() {
+async fn a_distant_server_gets_time_to_respond_even_when_the_lease_is_nearly_expired() {
     let (mut a, b, client, mut stream) = two().await;
     let acquiring = tokio::spawn(client.lock("k").ttl(s(10.0)).into_future());
     settle().await;
@@ -99,8 +99,8 @@ async fn a_distant_server_gets_time_to_answer_late_in_a_lease() {
     stream.acquire().await;
     stream.granted(1, 1, 5).await;
     let guard = acquiring.await.unwrap().unwrap();
-    [&a, &b].iter().for_each(|node| node.set(State::Down));
-    b.refuse(Some(Status::unavailable("no leader")));
+    [&a, &b].iter().for_each(|server| server.set(State::Down));
+    b.reject(Some(Status::unavailable("no leader")));
     drop(stream);
     sleep(s(7.8)).await;
     a.set(State::Up);
@@ -114,12 +114,12 @@ async fn a_distant_server_gets_time_to_answer_late_in_a_lease() {
 async fn a_black_holed_endpoint_does_not_delay_retries_of_the_others() {
     for outage in [0.6, 1.0, 1.3, 2.0] {
         let net = Net::default();
-        let (dark, electing) = (net.node("a:1"), net.node("b:1"));
-        dark.set(State::Dark);
-        electing.refuse(Some(Status::unavailable("no leader")));
+        let (black_hole, electing) = (net.server("a:1"), net.server("b:1"));
+        black_hole.set(State::BlackHole);
+        electing.reject(Some(Status::unavailable("no leader")));
         let connecting = tokio::spawn(net.builder("a:1,b:1").connect());
         sleep(s(outage)).await;
-        electing.refuse(None);
+        electing.reject(None);
         let recovered = Instant::now();
         connecting.await.unwrap().unwrap();
         assert!(recovered.elapsed() < s(0.8), "{:?} after an outage of {outage} s", recovered.elapsed());
@@ -144,7 +144,7 @@ async fn a_request_moves_from_a_frozen_or_partitioned_server_within_a_second() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_leaves_a_frozen_server_and_keeps_its_place() {
+async fn a_waiter_leaves_a_frozen_server_and_keeps_its_queue_position() {
     let (a, mut b, client, mut stream) = two().await;
     let waiting = tokio::spawn(client.lock("k").into_future());
     stream.open(1).await;
@@ -163,7 +163,7 @@ async fn a_waiter_leaves_a_frozen_server_and_keeps_its_place() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_holder_sends_no_health_checks_while_its_renewals_are_answered() {
+async fn a_holder_sends_no_health_checks_while_its_renewals_succeed() {
     let (a, _b, client, mut stream) = two().await;
     let _guard = stream.grant(&client, "k", s(30.0), 5).await;
     assert!(stream.is_quiet_for(s(60.0)).await);
@@ -171,29 +171,29 @@ async fn a_holder_sends_no_health_checks_while_its_renewals_are_answered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_only_address_is_dialled_again_while_its_server_is_not_ready() {
-    let (net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+async fn the_only_address_is_redialed_while_its_server_is_not_ready() {
+    let (net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(90.0), 5).await;
-    node.health.set(Readiness::NotServing);
-    node.refuse(Some(Status::unavailable("no leader")));
+    server.health.set(Readiness::NotServing);
+    server.reject(Some(Status::unavailable("no leader")));
     stream.send(Event::Draining(v1::Draining {})).await;
     assert!(stream.is_quiet_for(s(2.0)).await, "the stream stays open meanwhile");
     assert!((3..20).contains(&net.dials("a:1")), "{} dials", net.dials("a:1"));
     // From now on, the load balancer chooses a healthy server.
-    node.health.set(Readiness::Frozen);
-    node.refuse(None);
+    server.health.set(Readiness::Frozen);
+    server.reject(None);
     let recovered = Instant::now();
-    node.stream().await.resumed(1, &[(1, 5)], &[]).await;
+    server.stream().await.resumed(1, &[(1, 5)], &[]).await;
     assert!(recovered.elapsed() < s(1.5) && guard.is_held());
 }
 
 #[tokio::test(start_paused = true)]
 async fn after_a_full_outage_the_old_stream_is_used_if_no_new_one_opens() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(30.0), 5).await;
-    node.set(State::Down);
+    server.set(State::Down);
     sleep(s(25.0)).await;
     stream.renews = false;
     assert!(matches!(stream.op().await, Some(Op::Renew(_))));
@@ -206,19 +206,19 @@ async fn after_a_full_outage_the_old_stream_is_used_if_no_new_one_opens() {
 /// Verifies the claim in the READMEs for the worst case: an outage that starts just before a renewal.
 #[tokio::test(start_paused = true)]
 async fn a_ttl_of_30_seconds_survives_an_outage_of_18_seconds_at_any_moment() {
-    let (_net, mut node, client) = pair().await;
-    let mut stream = node_stream(&mut node, &client).await;
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(30.0), 5).await;
     for _ in 0..50 {
         stream.renews = false;
         let renewal = stream.renew().await;
         stream.renewed(renewal.number, &[1]).await;
         stream.renew().await;
-        node.set(State::Down);
+        server.set(State::Down);
         drop(stream);
         sleep(s(18.0)).await;
-        node.set(State::Up);
-        stream = node.stream().await;
+        server.set(State::Up);
+        stream = server.stream().await;
         stream.resumed(renewal.number, &[(1, 5)], &[]).await;
         assert!(guard.is_held());
     }

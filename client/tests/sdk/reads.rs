@@ -7,9 +7,9 @@ use tokio::time::Instant;
 use tonic::Status;
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_is_shown_with_holders_and_queue() {
-    let (_net, node, client) = pair().await;
-    let answer = v1::GetLockResponse {
+async fn get_returns_the_holders_and_waiters() {
+    let (_net, server, client) = pair().await;
+    let response = v1::GetLockResponse {
         resource_id: "k".into(),
         holders: vec![v1::LockHolder {
             owner: "b".into(),
@@ -32,7 +32,7 @@ async fn a_lock_is_shown_with_holders_and_queue() {
         holder_count: 1,
         queue_length: 1,
     };
-    node.answers.lock().unwrap().locks.push_back(Ok(answer));
+    server.responses.lock().unwrap().locks.push_back(Ok(response));
     let info = client.get("k").await.unwrap();
     assert_eq!((info.name.as_str(), info.is_free()), ("k", false));
     let holder = &info.holders[0];
@@ -49,7 +49,7 @@ async fn a_lock_is_shown_with_holders_and_queue() {
 
 #[tokio::test(start_paused = true)]
 async fn a_listing_gathers_all_pages() {
-    let (_net, node, client) = pair().await;
+    let (_net, server, client) = pair().await;
     for (name, next) in [("a", "t1"), ("b", "t2"), ("c", "")] {
         let lock = v1::LockSummary {
             resource_id: name.into(),
@@ -58,7 +58,7 @@ async fn a_listing_gathers_all_pages() {
             ..Default::default()
         };
         let page = v1::ListLocksResponse { locks: vec![lock], next_page_token: next.into() };
-        node.answers.lock().unwrap().pages.push_back(Ok(page));
+        server.responses.lock().unwrap().pages.push_back(Ok(page));
     }
     let names: Vec<String> = client.list("").await.unwrap().into_iter().map(|lock| lock.name).collect();
     assert_eq!(names, ["a", "b", "c"]);
@@ -67,19 +67,19 @@ async fn a_listing_gathers_all_pages() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_read_is_asked_again_elsewhere_and_a_refusal_is_told() {
+async fn a_read_retries_transient_errors_on_another_server_and_returns_permanent_errors() {
     let net = Net::default();
-    let (a, b) = (net.node("a:1"), net.node("b:1"));
-    for node in [&a, &b] {
-        node.answers.lock().unwrap().locks.push_back(Err(Status::unavailable("no leader")));
+    let (a, b) = (net.server("a:1"), net.server("b:1"));
+    for server in [&a, &b] {
+        server.responses.lock().unwrap().locks.push_back(Err(Status::unavailable("no leader")));
     }
     let client = net.client("a:1,b:1");
     let started = Instant::now();
     assert!(client.get("k").await.unwrap().is_free());
     assert!(started.elapsed() < s(2.0));
-    assert!(a.has_stream() && b.has_stream(), "both were asked");
-    for node in [&a, &b] {
-        node.answers.lock().unwrap().locks.push_back(Err(Status::invalid_argument("name too odd")));
+    assert!(a.has_stream() && b.has_stream(), "both servers were tried");
+    for server in [&a, &b] {
+        server.responses.lock().unwrap().locks.push_back(Err(Status::invalid_argument("name too odd")));
     }
     let error = client.get("k").await.unwrap_err();
     assert_eq!((error.kind(), error.to_string().as_str()), (ErrorKind::InvalidArgument, "name too odd"));
@@ -88,7 +88,7 @@ async fn a_read_is_asked_again_elsewhere_and_a_refusal_is_told() {
 #[tokio::test(start_paused = true)]
 async fn a_slow_read_completes_with_five_endpoints() {
     let (net, endpoints) = (Net::default(), "a:1,b:1,c:1,d:1,e:1");
-    let nodes: Vec<Node> = endpoints.split(',').map(|address| net.node(address)).collect();
-    nodes.iter().for_each(|node| node.answers.lock().unwrap().read_delay = s(1.2));
+    let servers: Vec<Node> = endpoints.split(',').map(|address| net.server(address)).collect();
+    servers.iter().for_each(|server| server.responses.lock().unwrap().read_delay = s(1.2));
     assert!(net.client(endpoints).get("k").await.unwrap().is_free());
 }

@@ -9,7 +9,7 @@ use raftlock_testing::{Cluster, PATIENCE, wait};
 use crate::support::s;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_done_mark_outlasts_an_outage_and_a_try_says_why_it_failed() {
+async fn after_sigterm_new_acquires_fail_and_a_done_mark_is_retried_through_an_outage() {
     let mut cluster = Cluster::start(1).await;
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", "sigterm::job", "--ignored", "--nocapture"]).stdout(Stdio::piped());

@@ -24,10 +24,10 @@ async fn holder(ttl: f64) -> Holder {
 
 async fn holder_with(ttl: f64, second_state: State) -> Holder {
     let net = Net::default();
-    let (mut first, second) = (net.node("a:1"), net.node("b:1"));
+    let (mut first, second) = (net.server("a:1"), net.server("b:1"));
     second.set(State::Down);
     let client = net.client("a:1,b:1");
-    let mut stream = node_stream(&mut first, &client).await;
+    let mut stream = open_stream(&mut first, &client).await;
     second.set(second_state);
     stream.send(Event::Spread(v1::ReconnectSpread { spread_ms: 10_000 })).await;
     let guard = stream.grant(&client, "k", s(ttl), 5).await;
@@ -51,7 +51,7 @@ async fn an_idle_holder_reconnects_shortly_before_its_renewal_is_due() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_ends_the_pause_before_a_resume() {
+async fn a_release_cancels_the_reconnect_delay() {
     let Holder { mut stream, guard, client: _client, first: _first, second: _second, .. } =
         holder(30.0).await;
     stream.send(Event::Moved(v1::Moved {})).await;
@@ -65,7 +65,7 @@ async fn a_release_ends_the_pause_before_a_resume() {
 
 /// With paused time, a keeper that spins would keep the clock from advancing.
 #[tokio::test(start_paused = true)]
-async fn a_resume_that_is_due_again_during_a_pause_waits_for_its_end() {
+async fn a_resume_that_becomes_due_during_the_reconnect_delay_is_deferred() {
     let Holder { mut stream, second, guard, client: _client, first: _first, .. } = holder(30.0).await;
     second.set(State::Down);
     stream.send(Event::Draining(v1::Draining {})).await;
@@ -126,7 +126,7 @@ async fn a_slow_standby_connection_is_not_replaced() {
     let Holder { net, first, mut second, stream, guard, client: _client } = holder(30.0).await;
     let dials = || net.dials("a:1") + net.dials("b:1");
     let with_standby = dials();
-    second.answers.lock().unwrap().stream_delay = s(7.0);
+    second.responses.lock().unwrap().stream_delay = s(7.0);
     first.set(State::Down);
     drop(stream);
     sleep(s(16.5)).await;
@@ -138,7 +138,7 @@ async fn a_slow_standby_connection_is_not_replaced() {
 #[tokio::test(start_paused = true)]
 async fn an_unresponsive_standby_connection_is_replaced_in_time() {
     let Holder { mut first, second, stream, guard, client: _client, .. } = holder(30.0).await;
-    second.answers.lock().unwrap().stream_delay = s(60.0);
+    second.responses.lock().unwrap().stream_delay = s(60.0);
     drop(stream);
     sleep(s(10.0)).await;
     first.stream().await.resumed(1, &[(1, 5)], &[]).await;
@@ -146,7 +146,7 @@ async fn an_unresponsive_standby_connection_is_replaced_in_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_short_lease_is_not_delayed() {
+async fn a_holder_with_a_short_lease_reconnects_immediately() {
     let Holder { first, mut second, stream, guard: _guard, client: _client, .. } = holder(5.0).await;
     first.set(State::Down);
     drop(stream);
@@ -156,7 +156,7 @@ async fn a_short_lease_is_not_delayed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_renewal_causes_no_connections_and_a_silent_server_is_still_left_in_time() {
+async fn an_idle_holder_tolerates_a_slow_renewal_but_still_fails_over_in_time() {
     let Holder { net, mut second, mut stream, guard, client: _client, first: _first } = holder(30.0).await;
     stream.renews = false;
     stream.renew().await;
@@ -172,10 +172,10 @@ async fn the_default_lease_still_survives_an_outage_of_18_seconds() {
     let Holder { first, mut second, stream, guard, client: _client, .. } = holder(30.0).await;
     sleep(s(9.9)).await;
     first.set(State::Down);
-    second.refuse(Some(tonic::Status::unavailable("no leader")));
+    second.reject(Some(tonic::Status::unavailable("no leader")));
     drop(stream);
     sleep(s(18.0)).await;
-    second.refuse(None);
+    second.reject(None);
     let mut next = second.stream().await;
     next.renews = false;
     next.resumed(1, &[(1, 5)], &[]).await;

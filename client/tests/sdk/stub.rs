@@ -9,7 +9,7 @@ use raftlock_testing::wait::soon;
 use crate::support::s;
 
 #[tokio::test]
-async fn it_grants_denies_and_loses_and_fires_the_hook() {
+async fn the_stub_grants_denies_and_loses_locks_and_calls_the_event_hook() {
     let (sender, events) = mpsc::channel();
     let hook = move |event: &LockEvent| sender.send(event.kind()).unwrap();
     let stub = Stub::with(Client::builder().on_event(hook)).unwrap();
@@ -28,7 +28,7 @@ async fn it_grants_denies_and_loses_and_fires_the_hook() {
 }
 
 #[tokio::test]
-async fn scoped_calls_and_time_limits_work_as_usual() {
+async fn the_stub_supports_jobs_elections_maximum_hold_times_and_ttls() {
     let stub = Stub::new();
     let client = stub.client();
     let work = async |_: &LockGuard| Ok::<_, Error>(7);

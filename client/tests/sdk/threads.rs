@@ -68,7 +68,7 @@ fn a_task_that_is_dropped_with_its_runtime_leaves_the_queue() {
     });
     drop((waiting, runtime));
     drop(first);
-    until("nobody is granted the lock for good", || table.is_free("k"));
+    until("no dropped waiter keeps the lock", || table.is_free("k"));
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn dropping_everything_closes_the_session() {
 }
 
 #[test]
-fn no_runtime_is_needed_to_call() {
+fn calls_work_without_a_tokio_runtime() {
     let (_net, _table, client) = cluster();
     let guard = block_on(client.lock("k").into_future()).unwrap();
     block_on(guard.release()).unwrap();
@@ -109,7 +109,7 @@ fn block_on<F: std::future::Future>(future: F) -> F::Output {
 
 /// The child process has copies of the client and the guard but no keeper: it must not believe that it holds a lock.
 #[test]
-fn a_forked_child_holds_nothing_and_may_ask_nothing() {
+fn a_forked_child_holds_no_locks_and_cannot_use_the_client() {
     let (_net, table, client) = cluster();
     let guard = app().block_on(client.lock("k").into_future()).unwrap();
     // SAFETY: the child runs only the block below, and calls `_exit` without unwinding or running destructors.
@@ -124,12 +124,12 @@ fn a_forked_child_holds_nothing_and_may_ask_nothing() {
     let mut status = 0;
     // SAFETY: `status` is valid for the call.
     assert_eq!(unsafe { libc::waitpid(child, &mut status, 0) }, child);
-    assert_eq!(status, 0, "the child held or asked");
+    assert_eq!(status, 0, "the child held a lock or could use the client");
     assert!(guard.is_held() && !table.is_free("k"));
 }
 
 #[test]
-fn what_callers_hold_can_go_to_any_thread() {
+fn public_types_are_send_and_sync() {
     fn check<T: Send + Sync + 'static>() {}
     check::<Client>();
     check::<raftlock::LockGuard>();

@@ -27,43 +27,43 @@ fn token(lock: &LockInfo) -> (&str, u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_goes_on_elsewhere_and_tells_only_what_differs() {
+async fn a_watch_fails_over_and_yields_only_the_changes() {
     let net = Net::default();
-    let (mut first, mut second) = (net.node("a:1"), net.node("b:1"));
+    let (mut first, mut second) = (net.server("a:1"), net.server("b:1"));
     let client = net.client("a:1,b:1");
     let mut watch = client.watch_all("k");
-    let ((asked, told), others) = tokio::select! {
+    let ((asked, sender), others) = tokio::select! {
         watch = first.watch() => (watch, &mut second),
         watch = second.watch() => (watch, &mut first),
     };
     assert_eq!(asked.what, Some(What::Prefix("k".to_owned())));
-    told.send(states(&[("k1", 5), ("k2", 6)], true)).await.unwrap();
+    sender.send(states(&[("k1", 5), ("k2", 6)], true)).await.unwrap();
     assert_eq!(token(&watch.next().await.unwrap()), ("k1", 5));
     assert_eq!(token(&watch.next().await.unwrap()), ("k2", 6));
-    told.send(Err(Status::unavailable("no leader"))).await.unwrap();
-    let (_, told) = others.watch().await;
-    told.send(states(&[("k1", 5), ("k3", 7)], true)).await.unwrap();
+    sender.send(Err(Status::unavailable("no leader"))).await.unwrap();
+    let (_, sender) = others.watch().await;
+    sender.send(states(&[("k1", 5), ("k3", 7)], true)).await.unwrap();
     assert_eq!(token(&watch.next().await.unwrap()), ("k3", 7));
     assert_eq!(token(&watch.next().await.unwrap()), ("k2", 0));
     drop(watch);
-    told.closed().await;
+    sender.closed().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_free_lock_is_told_and_a_silent_server_is_left() {
+async fn a_watch_reports_a_free_lock_and_reconnects_when_the_server_goes_silent() {
     let net = Net::default();
-    let mut node = net.node("a:1");
+    let mut server = net.server("a:1");
     let client = net.client("a:1");
     let mut watch = client.watch("k");
-    let (asked, told) = node.watch().await;
+    let (asked, sender) = server.watch().await;
     assert_eq!(asked.what, Some(What::ResourceId("k".to_owned())));
-    told.send(states(&[("k", 0)], true)).await.unwrap();
+    sender.send(states(&[("k", 0)], true)).await.unwrap();
     assert!(watch.next().await.unwrap().is_free());
     let silent_since = Instant::now();
-    let (_, told) = node.watch().await;
+    let (_, sender) = server.watch().await;
     assert!(silent_since.elapsed() < s(16.0), "{:?}", silent_since.elapsed());
-    told.send(states(&[("k", 0)], true)).await.unwrap();
-    told.send(states(&[("k", 3)], true)).await.unwrap();
+    sender.send(states(&[("k", 0)], true)).await.unwrap();
+    sender.send(states(&[("k", 3)], true)).await.unwrap();
     assert_eq!(token(&watch.next().await.unwrap()), ("k", 3));
     client.close().await;
     assert_eq!(watch.next().await.unwrap_err().kind(), ErrorKind::Closed);
@@ -71,9 +71,9 @@ async fn a_free_lock_is_told_and_a_silent_server_is_left() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_that_is_refused_says_why() {
+async fn a_rejected_watch_returns_the_error() {
     let net = Net::default();
-    let mut node = net.node("a:1");
+    let mut server = net.server("a:1");
     let client = net.client("a:1");
     assert_eq!(client.watch("").next().await.unwrap_err().kind(), ErrorKind::InvalidArgument);
     assert_eq!(
@@ -81,32 +81,32 @@ async fn a_watch_that_is_refused_says_why() {
         ErrorKind::InvalidArgument
     );
     let mut watch = client.watch_all("");
-    let (_, told) = node.watch().await;
-    told.send(Err(Status::permission_denied("no right"))).await.unwrap();
+    let (_, sender) = server.watch().await;
+    sender.send(Err(Status::permission_denied("no permission"))).await.unwrap();
     assert_eq!(watch.next().await.unwrap_err().kind(), ErrorKind::PermissionDenied);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_that_has_missed_changes_begins_anew_alone() {
-    let (net, mut node, client) = pair().await;
+async fn a_watch_that_missed_changes_restarts_without_affecting_other_watches() {
+    let (net, mut server, client) = pair().await;
     let _watches = [client.watch("a"), client.watch("b")];
-    let ((_, first), (_, second)) = (node.watch().await, node.watch().await);
+    let ((_, first), (_, second)) = (server.watch().await, server.watch().await);
     first.send(Err(Status::aborted("changes were left out"))).await.unwrap();
-    let (asked, _first) = node.watch().await;
+    let (asked, _first) = server.watch().await;
     assert_eq!(asked.what, Some(What::ResourceId("a".to_owned())));
     settle().await;
-    assert!(!second.is_closed(), "the server works, so the other one goes on");
+    assert!(!second.is_closed(), "the server is healthy, so the other watch continues");
     assert_eq!(net.dials("a:1"), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_watch_is_a_stream_that_ends_after_its_error() {
     let net = Net::default();
-    let mut node = net.node("a:1");
+    let mut server = net.server("a:1");
     let client = net.client("a:1");
     let watch = client.watch_all("k");
-    let (_, told) = node.watch().await;
-    told.send(states(&[("k1", 5), ("k2", 6)], true)).await.unwrap();
+    let (_, sender) = server.watch().await;
+    sender.send(states(&[("k1", 5), ("k2", 6)], true)).await.unwrap();
     let states = tokio::spawn(watch.map(|state| state.map(|lock| lock.name).map_err(|e| e.kind())).collect());
     settle().await;
     client.close().await;
@@ -116,13 +116,13 @@ async fn a_watch_is_a_stream_that_ends_after_its_error() {
 
 #[cfg(feature = "serde")]
 #[tokio::test(start_paused = true)]
-async fn what_a_watch_tells_can_be_written_as_json() {
+async fn a_watched_state_round_trips_through_json() {
     let net = Net::default();
-    let mut node = net.node("a:1");
+    let mut server = net.server("a:1");
     let client = net.client("a:1");
     let mut watch = client.watch("k");
-    let (_, told) = node.watch().await;
-    told.send(states(&[("k", 5)], true)).await.unwrap();
+    let (_, sender) = server.watch().await;
+    sender.send(states(&[("k", 5)], true)).await.unwrap();
     let lock = watch.next().await.unwrap();
     let json = serde_json::to_value(&lock).unwrap();
     assert_eq!((&json["name"], &json["holders"][0]["token"]), (&"k".into(), &5.into()));

@@ -58,7 +58,7 @@ pub enum State {
     /// Connection attempts fail with "connection refused".
     Down,
     /// Connection attempts hang, as if packets were dropped.
-    Dark,
+    BlackHole,
     /// New connections are accepted, but the server never responds.
     Frozen,
     /// New connections take this long.
@@ -102,7 +102,7 @@ impl Net {
             }
         };
         match state {
-            State::Dark => std::future::pending().await,
+            State::BlackHole => std::future::pending().await,
             _ => Err(io::Error::new(io::ErrorKind::ConnectionRefused, "connection refused")),
         }
     }
@@ -117,25 +117,25 @@ impl Net {
     }
 
     /// Adds a server whose streams the test handles.
-    pub fn node(&self, address: &str) -> Node {
-        self.node_of(address, CLUSTER)
+    pub fn server(&self, address: &str) -> Node {
+        self.server_of(address, CLUSTER)
     }
 
-    pub fn node_of(&self, address: &str, cluster: &str) -> Node {
+    pub fn server_of(&self, address: &str, cluster: &str) -> Node {
         let (streams, opened) = mpsc::unbounded_channel();
-        let (refusal, leader) = (Arc::default(), Arc::default());
+        let (rejection, leader) = (Arc::default(), Arc::default());
         let (watches, watched) = mpsc::unbounded_channel();
-        let answers = Arc::new(Mutex::new(Answers::default()));
+        let responses = Arc::new(Mutex::new(UnaryResponses::default()));
         let service = Service {
             cluster: cluster.into(),
             streams,
             watches,
-            refusal: Arc::clone(&refusal),
+            rejection: Arc::clone(&rejection),
             leader: Arc::clone(&leader),
-            answers: answers.clone(),
+            responses: responses.clone(),
         };
         let health = serve(service, self.listen(address));
-        Node { net: self.clone(), address: address.into(), opened, watched, refusal, leader, answers, health }
+        Node { net: self.clone(), address: address.into(), opened, watched, rejection, leader, responses, health }
     }
 
     /// A client environment for this network, on the caller's runtime. The second value receives the keeper's task handle.
@@ -191,9 +191,9 @@ pub struct Node {
     pub address: String,
     opened: mpsc::UnboundedReceiver<Script>,
     watched: mpsc::UnboundedReceiver<ServedWatch>,
-    refusal: Arc<Mutex<Option<Status>>>,
+    rejection: Arc<Mutex<Option<Status>>>,
     leader: Arc<Mutex<Option<String>>>,
-    pub answers: Arc<Mutex<Answers>>,
+    pub responses: Arc<Mutex<UnaryResponses>>,
     pub health: Health,
 }
 
@@ -202,7 +202,7 @@ pub type ServedWatch = (v1::WatchRequest, mpsc::Sender<Result<v1::WatchResponse,
 
 /// The scripted responses to unary calls, in order.
 #[derive(Default)]
-pub struct Answers {
+pub struct UnaryResponses {
     /// How long `GetLock` takes.
     pub read_delay: Duration,
     /// How long the server takes to accept a session stream.
@@ -218,13 +218,13 @@ impl Node {
     /// Waits for the next stream that a client opens to this server.
     pub async fn stream(&mut self) -> Script {
         let opened = tokio::time::timeout(PATIENCE, self.opened.recv()).await.expect("a stream comes");
-        opened.expect("the node is served")
+        opened.expect("the server is running")
     }
 
     /// Waits for the next watch that a client starts on this server.
     pub async fn watch(&mut self) -> ServedWatch {
         let begun = tokio::time::timeout(PATIENCE, self.watched.recv()).await.expect("a watch begins");
-        begun.expect("the node is served")
+        begun.expect("the server is running")
     }
 
     /// Whether a stream was opened that the test has not taken.
@@ -233,8 +233,8 @@ impl Node {
     }
 
     /// Rejects all new streams with this status, or accepts them again if it is `None`.
-    pub fn refuse(&self, status: Option<Status>) {
-        *self.refusal.lock().unwrap() = status;
+    pub fn reject(&self, status: Option<Status>) {
+        *self.rejection.lock().unwrap() = status;
     }
 
     /// Makes the server report that it is a follower of `leader`.
@@ -251,9 +251,9 @@ struct Service {
     cluster: String,
     streams: mpsc::UnboundedSender<Script>,
     watches: mpsc::UnboundedSender<ServedWatch>,
-    refusal: Arc<Mutex<Option<Status>>>,
+    rejection: Arc<Mutex<Option<Status>>>,
     leader: Arc<Mutex<Option<String>>>,
-    answers: Arc<Mutex<Answers>>,
+    responses: Arc<Mutex<UnaryResponses>>,
 }
 
 pub fn named<T>(cluster: &str, body: T) -> Response<T> {
@@ -272,10 +272,10 @@ impl RaftLock for Service {
         &self,
         request: Request<Streaming<v1::SessionRequest>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
-        if let Some(status) = self.refusal.lock().unwrap().clone() {
+        if let Some(status) = self.rejection.lock().unwrap().clone() {
             return Err(status);
         }
-        let delay = self.answers.lock().unwrap().stream_delay;
+        let delay = self.responses.lock().unwrap().stream_delay;
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }
@@ -307,12 +307,12 @@ impl RaftLock for Service {
         &self,
         _: Request<v1::GetLockRequest>,
     ) -> Result<Response<v1::GetLockResponse>, Status> {
-        let delay = self.answers.lock().unwrap().read_delay;
+        let delay = self.responses.lock().unwrap().read_delay;
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }
-        let answer = self.answers.lock().unwrap().locks.pop_front();
-        answer.unwrap_or_else(|| Ok(Default::default())).map(|body| named(&self.cluster, body))
+        let response = self.responses.lock().unwrap().locks.pop_front();
+        response.unwrap_or_else(|| Ok(Default::default())).map(|body| named(&self.cluster, body))
     }
 
     async fn history(&self, _: Request<v1::HistoryRequest>) -> Result<Response<v1::HistoryResponse>, Status> {
@@ -323,18 +323,18 @@ impl RaftLock for Service {
         &self,
         _: Request<v1::ListLocksRequest>,
     ) -> Result<Response<v1::ListLocksResponse>, Status> {
-        let answer = self.answers.lock().unwrap().pages.pop_front();
-        answer.unwrap_or_else(|| Ok(Default::default())).map(|body| named(&self.cluster, body))
+        let response = self.responses.lock().unwrap().pages.pop_front();
+        response.unwrap_or_else(|| Ok(Default::default())).map(|body| named(&self.cluster, body))
     }
 
     async fn revoke(
         &self,
         request: Request<v1::RevokeRequest>,
     ) -> Result<Response<v1::RevokeResponse>, Status> {
-        let mut answers = self.answers.lock().unwrap();
-        answers.revocations.push(request.into_inner());
-        let answer = answers.revoked.pop_front();
-        answer.unwrap_or_else(|| Ok(Default::default())).map(|body| named(&self.cluster, body))
+        let mut responses = self.responses.lock().unwrap();
+        responses.revocations.push(request.into_inner());
+        let response = responses.revoked.pop_front();
+        response.unwrap_or_else(|| Ok(Default::default())).map(|body| named(&self.cluster, body))
     }
 
     async fn lock(&self, _: Request<v1::LockRequest>) -> Result<Response<v1::LockResponse>, Status> {
@@ -431,15 +431,15 @@ impl Script {
         queued: &[(u64, u32)],
     ) -> v1::ResumeSession {
         let resume = self.resume().await;
-        let answer = v1::SessionResumed {
+        let response = v1::SessionResumed {
             key: resume.key,
             session: resume.session,
             held: held.iter().map(|&(ticket, token)| v1::HeldTicket { ticket, token }).collect(),
-            queued: queued.iter().map(|&(ticket, place)| v1::QueuedTicket { ticket, place }).collect(),
+            queued: queued.iter().map(|&(ticket, position)| v1::QueuedTicket { ticket, place: position }).collect(),
             number,
             ..Default::default()
         };
-        self.send(Event::Resumed(answer)).await;
+        self.send(Event::Resumed(response)).await;
         resume
     }
 
@@ -490,8 +490,8 @@ impl Script {
         self.outcome(session, ticket, Outcome::Granted(v1::Granted { token, ..Default::default() })).await;
     }
 
-    pub async fn queued(&mut self, session: u64, ticket: u64, place: u32) {
-        self.outcome(session, ticket, Outcome::Queued(v1::Queued { place })).await;
+    pub async fn queued(&mut self, session: u64, ticket: u64, position: u32) {
+        self.outcome(session, ticket, Outcome::Queued(v1::Queued { place: position })).await;
     }
 
     pub async fn finished(&mut self, session: u64, ticket: u64) {
@@ -520,18 +520,18 @@ impl Script {
 /// Creates a network with one server and a client for that server.
 pub async fn pair() -> (Net, Node, Client) {
     let net = Net::default();
-    let node = net.node("a:1");
+    let server = net.server("a:1");
     let client = net.client("a:1");
-    (net, node, client)
+    (net, server, client)
 }
 
 /// Makes the client open a stream, and returns it. Uses a read, so that no session is created.
-pub async fn node_stream(node: &mut Node, client: &Client) -> Script {
+pub async fn open_stream(server: &mut Node, client: &Client) -> Script {
     let asking = {
         let client = client.clone();
         tokio::spawn(async move { client.get("anything").await })
     };
-    let stream = node.stream().await;
+    let stream = server.stream().await;
     asking.await.unwrap().unwrap();
     stream
 }

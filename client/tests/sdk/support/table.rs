@@ -30,10 +30,10 @@ impl Table {
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async move {
-                let mut node = net.node(&address);
+                let mut server = net.server(&address);
                 ready.send(()).unwrap();
                 loop {
-                    tokio::spawn(table.clone().answer(node.stream().await));
+                    tokio::spawn(table.clone().respond(server.stream().await));
                 }
             });
         });
@@ -52,7 +52,7 @@ impl Table {
         self.0.lock().unwrap().closed
     }
 
-    async fn answer(self, mut script: Script) {
+    async fn respond(self, mut script: Script) {
         script.renews = false;
         let (push, mut pushes) = mpsc::unbounded_channel();
         loop {
@@ -91,12 +91,12 @@ impl Inner {
             Op::Acquire(acquire) => {
                 let name = acquire.names[0].clone();
                 let queue = self.locks.entry(name.clone()).or_default();
-                assert!(!queue.contains(&(acquire.session, acquire.ticket)), "asked twice");
+                assert!(!queue.contains(&(acquire.session, acquire.ticket)), "duplicate acquire");
                 queue.push_back((acquire.session, acquire.ticket));
                 match queue.len() {
                     1 => self.grant(&name),
-                    place => {
-                        let queued = Outcome::Queued(v1::Queued { place: place as u32 - 1 });
+                    position => {
+                        let queued = Outcome::Queued(v1::Queued { place: position as u32 - 1 });
                         self.tell(acquire.session, acquire.ticket, queued);
                     }
                 }
@@ -125,17 +125,17 @@ impl Inner {
     }
 
     fn resumed(&self, key: u64, session: u64) -> v1::SessionResumed {
-        let mut answer =
+        let mut response =
             v1::SessionResumed { key, session, number: self.numbers[&session], ..Default::default() };
         for queue in self.locks.values() {
-            for (place, &(of, ticket)) in queue.iter().enumerate().filter(|(_, (of, _))| *of == session) {
-                match place {
-                    0 => answer.held.push(v1::HeldTicket { ticket, token: self.tokens[&(of, ticket)] }),
-                    _ => answer.queued.push(v1::QueuedTicket { ticket, place: place as u32 }),
+            for (position, &(of, ticket)) in queue.iter().enumerate().filter(|(_, (of, _))| *of == session) {
+                match position {
+                    0 => response.held.push(v1::HeldTicket { ticket, token: self.tokens[&(of, ticket)] }),
+                    _ => response.queued.push(v1::QueuedTicket { ticket, place: position as u32 }),
                 }
             }
         }
-        answer
+        response
     }
 
     fn remove(&mut self, goes: impl Fn((u64, u64)) -> bool) {

@@ -9,14 +9,14 @@ use tokio::time::Instant;
 use crate::wire::Ticket;
 
 #[derive(Debug, Default)]
-pub(super) struct TooFast {
+pub(super) struct RateLimitedTickets {
     tickets: BTreeSet<Ticket>,
     /// When the next retry is due.
     next: Option<Instant>,
     pause: Duration,
 }
 
-impl TooFast {
+impl RateLimitedTickets {
     pub(super) fn push(&mut self, ticket: Ticket, now: Instant, pause: Duration) {
         self.tickets.insert(ticket);
         self.pause = pause;

@@ -31,15 +31,15 @@ fn client(net: &Net, addresses: &Addresses, seed: u64) -> Client {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_address_without_an_answer_keeps_nobody_from_the_others() {
-    let addresses = Addresses::new(Mutex::new(vec!["dark", "frozen", "cut-off", "good"]));
+async fn unresponsive_addresses_do_not_block_connecting_to_a_healthy_address() {
+    let addresses = Addresses::new(Mutex::new(vec!["black-hole", "frozen", "partitioned", "good"]));
     for seed in 0..8 {
         let net = Net::default();
-        let [dark, frozen, cut_off, _good] =
-            ["dark", "frozen", "cut-off", "good"].map(|address| net.node(address));
-        dark.set(State::Dark);
+        let [black_hole, frozen, partitioned, _good] =
+            ["black-hole", "frozen", "partitioned", "good"].map(|address| net.server(address));
+        black_hole.set(State::BlackHole);
         frozen.set(State::Frozen);
-        cut_off.refuse(Some(tonic::Status::unavailable("no leader is known")));
+        partitioned.reject(Some(tonic::Status::unavailable("no leader is known")));
         let client = client(&net, &addresses, seed);
         let started = Instant::now();
         client.get("k").await.unwrap();
@@ -48,12 +48,12 @@ async fn an_address_without_an_answer_keeps_nobody_from_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_name_is_looked_up_anew_when_its_addresses_fail() {
+async fn a_name_is_resolved_again_when_its_addresses_fail() {
     let net = Net::default();
-    let (mut old, mut new) = (net.node("old"), net.node("new"));
+    let (mut old, mut new) = (net.server("old"), net.server("new"));
     let addresses = Addresses::new(Mutex::new(vec!["old"]));
     let client = client(&net, &addresses, 1);
-    let mut stream = node_stream(&mut old, &client).await;
+    let mut stream = open_stream(&mut old, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     old.set(State::Down);
     *addresses.lock().unwrap() = vec!["new"];
@@ -67,13 +67,13 @@ async fn a_name_is_looked_up_anew_when_its_addresses_fail() {
     assert!(guard.is_held());
     let dials = net.dials("old");
     tokio::time::sleep(s(5.0)).await;
-    assert_eq!(net.dials("old"), dials, "it has no name any more");
+    assert_eq!(net.dials("old"), dials, "the old address is no longer in DNS");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_name_without_an_address_is_told_and_looked_up_until_it_has_one() {
+async fn a_failed_lookup_is_reported_and_retried_until_the_name_resolves() {
     let net = Net::default();
-    let mut node = net.node("late");
+    let mut server = net.server("late");
     let addresses = Addresses::default();
     let client = client(&net, &addresses, 1);
     let started = Instant::now();
@@ -83,7 +83,7 @@ async fn a_name_without_an_address_is_told_and_looked_up_until_it_has_one() {
     let waiting = tokio::spawn(client.lock("k").wait(s(60.0)).into_future());
     tokio::time::sleep(s(20.0)).await;
     addresses.lock().unwrap().push("late");
-    let mut stream = node.stream().await;
+    let mut stream = server.stream().await;
     stream.open(1).await;
     stream.acquire().await;
     stream.granted(1, 1, 5).await;

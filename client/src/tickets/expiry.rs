@@ -34,7 +34,7 @@ impl Tickets {
     ) {
         let UnconfirmedGrant { token, renewal, lasts } = grant;
         let entry = self.entries.get_mut(&ticket).expect("the caller looked it up");
-        let since = renewed.max(entry.asked).expect("whoever waits has asked");
+        let since = renewed.max(entry.asked).expect("a waiter has a request time");
         let end = LockEnd { held_until: since.plus(lasts - margin(lasts)), free_at: since.plus(lasts) };
         // If too little time is left, retry the acquire. If the lock is still held, the response grants it for the full lease.
         if now.until(end.held_until) < CONFIRM_MIN {
@@ -49,7 +49,7 @@ impl Tickets {
     pub(crate) fn confirm(&mut self, applied: Number, now: BootTime, effects: &mut Effects) {
         let entries = &mut self.entries;
         self.unconfirmed.retain(|(end, ticket)| {
-            let entry = entries.get_mut(ticket).expect("whatever is held has an entry");
+            let entry = entries.get_mut(ticket).expect("held tickets have an entry");
             let in_time = entry
                 .unconfirmed
                 .take_if(|(renewal, _)| *renewal < applied && now < end.held_until)
@@ -105,7 +105,7 @@ impl Tickets {
     /// Schedules the release, at `free_at`, of a lock that its guard has already seen expire.
     pub(crate) fn release_at(&mut self, free_at: BootTime, request: AcquireId) {
         if let Some(ticket) = self.by_request.remove(&request) {
-            self.entries.get_mut(&ticket).expect("the index names live tickets").request = None;
+            self.entries.get_mut(&ticket).expect("indexed tickets have an entry").request = None;
             self.lost.insert((free_at, ticket));
         }
     }

@@ -8,7 +8,7 @@ use super::{AcquireId, Tickets};
 const ANNOTATORS_MAX: usize = 1_024;
 
 #[derive(Debug, Default)]
-pub(super) struct Note {
+pub(super) struct MetadataUpdate {
     pub metadata: BTreeMap<String, String>,
     pub callers: Vec<AcquireId>,
     /// Whether the update has been sent since the last resume, so that a response is expected.
@@ -24,17 +24,17 @@ impl Tickets {
         metadata: BTreeMap<String, String>,
     ) {
         let Some(&ticket) = self.by_request.get(&guard) else { return };
-        let entry = self.entries.get_mut(&ticket).expect("the index names live tickets");
-        let note = if entry.note.is_none() {
+        let entry = self.entries.get_mut(&ticket).expect("indexed tickets have an entry");
+        let update = if entry.update.is_none() {
             self.unsent.insert(ticket);
-            entry.note.get_or_insert_default()
+            entry.update.get_or_insert_default()
         } else {
-            entry.next_note.get_or_insert_default()
+            entry.next_update.get_or_insert_default()
         };
-        note.metadata = metadata;
-        if note.callers.len() == ANNOTATORS_MAX {
-            note.callers.remove(0);
+        update.metadata = metadata;
+        if update.callers.len() == ANNOTATORS_MAX {
+            update.callers.remove(0);
         }
-        note.callers.push(request);
+        update.callers.push(request);
     }
 }
