@@ -33,7 +33,8 @@ fn session_codec(c: &mut Criterion) {
             bencher.iter(|| black_box(&response).encode_to_vec());
         });
         group.bench_function(BenchmarkId::new("response_decode", operations), |bencher| {
-            bencher.iter(|| SessionResponse::decode(black_box(&response_bytes[..])).expect("encoded just now"));
+            bencher
+                .iter(|| SessionResponse::decode(black_box(&response_bytes[..])).expect("encoded just now"));
         });
         group.bench_function(BenchmarkId::new("floor_copy", operations), |bencher| {
             bencher.iter(|| black_box(&request_bytes).clone());

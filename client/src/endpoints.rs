@@ -102,7 +102,9 @@ impl EndpointRotation {
 
     /// Finds a known endpoint by name or address. Never returns `except`.
     pub(crate) fn known(&self, endpoint: &str, except: &ConnectTarget) -> Option<ConnectTarget> {
-        self.find(endpoint).map(|known| known.target.clone()).filter(|target| target.address != except.address)
+        self.find(endpoint)
+            .map(|known| known.target.clone())
+            .filter(|target| target.address != except.address)
     }
 
     fn find(&self, endpoint: &str) -> Option<&EndpointRecord> {
@@ -127,8 +129,7 @@ impl EndpointRotation {
 
     /// Whether an endpoint other than `avoid` can be dialed, in this round or the next.
     pub(crate) fn has_idle(&self, avoid: Option<&str>) -> bool {
-        let is_idle =
-            |known: &EndpointRecord| !known.dialing && avoid != Some(known.target.address.as_str());
+        let is_idle = |known: &EndpointRecord| !known.dialing && avoid != Some(known.target.address.as_str());
         self.hint.is_some() || self.known.iter().any(is_idle)
     }
 

@@ -282,7 +282,11 @@ pub struct Done {
 impl fmt::Display for Done {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Done { name, owner, remaining, .. } = self;
-        write!(f, "lock {name:?} was marked done by {owner:?}; the mark expires in {}", HumanDuration(*remaining))
+        write!(
+            f,
+            "lock {name:?} was marked done by {owner:?}; the mark expires in {}",
+            HumanDuration(*remaining)
+        )
     }
 }
 

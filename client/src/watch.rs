@@ -222,7 +222,8 @@ mod tests {
             let token = |lock: &LockInfo| lock.holders.first().map_or(0, |holder| holder.token.get());
             changes.iter().map(|lock| (lock.name.clone(), token(lock))).collect::<Vec<_>>()
         };
-        let expected = |locks: &[(&str, u64)]| locks.iter().map(|&(n, t)| (n.to_owned(), t)).collect::<Vec<_>>();
+        let expected =
+            |locks: &[(&str, u64)]| locks.iter().map(|&(n, t)| (n.to_owned(), t)).collect::<Vec<_>>();
         assert_eq!(changes(true, &[("a", 1), ("b", 2)], false), expected(&[("a", 1), ("b", 2)]));
         assert_eq!(changes(false, &[("c", 3)], true), expected(&[("c", 3)]));
         // After a failover, the new snapshot omits `b`, which is reported as free only once the snapshot is complete.

@@ -178,7 +178,8 @@ async fn serve_client(
     stop: CancellationToken,
 ) {
     if let Some(certificates) = tls {
-        let handshake = timeout(HANDSHAKE_LIMIT, TlsAcceptor::from(certificates.current().await).accept(stream));
+        let handshake =
+            timeout(HANDSHAKE_LIMIT, TlsAcceptor::from(certificates.current().await).accept(stream));
         stream = match Box::pin(handshake).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(stream) => {
                 session.tls_name = stream.get_ref().1.server_name().map(str::to_owned);

@@ -113,7 +113,12 @@ fn lines(pool: &DescriptorPool) -> String {
             let (request, response) =
                 (streams(method.is_client_streaming()), streams(method.is_server_streaming()));
             let (input, output) = (method.input(), method.output());
-            format!("{}({request}{}) {response}{}\n", method.full_name(), input.full_name(), output.full_name())
+            format!(
+                "{}({request}{}) {response}{}\n",
+                method.full_name(),
+                input.full_name(),
+                output.full_name()
+            )
         };
         service.methods().map(line).collect::<Vec<_>>()
     });

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raftlock_harness::cluster::{PAUSE, TestCluster, copy_folder, eventually, soon};
+use raftlock_harness::cluster::{PAUSE, TestCluster, copy_dir, eventually, soon};
 use raftlock_harness::wires::FreePorts;
 use raftlock_proto::v1::admin_client::AdminClient;
 use raftlock_proto::v1::change_members_request::Change;
@@ -139,7 +139,7 @@ async fn a_stale_copy_of_a_data_directory_does_not_replace_the_original_server()
     cluster.stop(at).await;
     let mut copy = cluster.configs[at].clone();
     copy.data_dir = copy.data_dir.with_file_name("copy");
-    copy_folder(&cluster.configs[at].data_dir, &copy.data_dir);
+    copy_dir(&cluster.configs[at].data_dir, &copy.data_dir);
     for _ in 0..2 {
         cluster.restart(at).await;
         wait_for_current_addresses(&cluster).await;

@@ -154,7 +154,10 @@ async fn a_partitioned_leader_grants_nothing() {
     let mut request = tonic::Request::new(lock("k", "minority"));
     request.set_timeout(Duration::from_secs(2));
     let rejected = cluster.client(old).await.lock(request).await;
-    assert!(rejected.as_ref().is_err() || !rejected.as_ref().is_ok_and(|a| a.get_ref().success), "{rejected:?}");
+    assert!(
+        rejected.as_ref().is_err() || !rejected.as_ref().is_ok_and(|a| a.get_ref().success),
+        "{rejected:?}"
+    );
     cluster.switchboard.heal();
     let held = eventually("the old leader follows", async || {
         Some(cluster.client(old).await.lock(lock("k", "late")).await.ok()?.into_inner())

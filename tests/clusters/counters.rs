@@ -82,7 +82,8 @@ async fn round(cluster: &TestCluster, at: usize) {
     wait_for_one_waiter(cluster).await;
     call.abort();
     let leader = cluster.leader().await;
-    eventually("the waiter has left the queue", async || (cluster.status(leader).waiters == 0).then_some(())).await;
+    eventually("the waiter has left the queue", async || (cluster.status(leader).waiters == 0).then_some(()))
+        .await;
 
     let mut stream = Stream::open(cluster, at).await;
     let (secret, owner) = (vec![at as u8; 16].into(), "mortal".into());
@@ -133,8 +134,13 @@ async fn grants_waits_and_ended_sessions_are_counted_once() {
     // A call is counted by the server that the client is connected to, and not again by the leader that executes it.
     for (at, succeeded, canceled) in [(follower, 3, 1), (leader, 0, 0)] {
         let metrics = metrics(&cluster, at).await;
-        let count = |code| value(&metrics, &format!("raftlock_calls_total{{method=\"Lock\",code=\"{code}\"}}"));
-        assert_eq!((count("OK"), count("CANCELLED")), (Some(succeeded), (canceled > 0).then_some(canceled)), "{metrics}");
+        let count =
+            |code| value(&metrics, &format!("raftlock_calls_total{{method=\"Lock\",code=\"{code}\"}}"));
+        assert_eq!(
+            (count("OK"), count("CANCELLED")),
+            (Some(succeeded), (canceled > 0).then_some(canceled)),
+            "{metrics}"
+        );
     }
 
     transfer(&cluster, leader, follower).await;
@@ -159,7 +165,8 @@ async fn losing_the_leader_counts_as_an_election_but_a_transfer_does_not() {
     let elections = async |cluster: &TestCluster, servers: &[usize]| {
         let mut sum = 0;
         for at in servers {
-            sum += value(&metrics(cluster, *at).await, "raftlock_elections_total").expect("the metric exists");
+            sum +=
+                value(&metrics(cluster, *at).await, "raftlock_elections_total").expect("the metric exists");
         }
         sum
     };

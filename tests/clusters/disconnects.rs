@@ -61,8 +61,10 @@ async fn a_waiter_that_stays_connected_is_granted_its_full_ttl() {
         let request = LockRequest { ttl_seconds: 3_600, wait_ms: 300_000, ..lock(&name, "waiter") };
         let mut waiter = client.clone();
         let waiting = tokio::spawn(async move { waiter.lock(patient(request)).await });
-        eventually("the call is queued", async || (cluster.status(cluster.leader().await).waiters == 1).then_some(()))
-            .await;
+        eventually("the call is queued", async || {
+            (cluster.status(cluster.leader().await).waiters == 1).then_some(())
+        })
+        .await;
         let unlock =
             UnlockRequest { resource_id: name.clone(), client_id: "holder".into(), ..Default::default() };
         assert!(client.unlock(unlock).await.expect("a response").into_inner().success);

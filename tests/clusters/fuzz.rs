@@ -72,7 +72,12 @@ async fn connected(address: &str) -> Grpc<Channel> {
 }
 
 /// Sends mutations of the `valid` requests to a method. Returns how many were rejected as malformed.
-async fn send_mutations(grpc: &mut Grpc<Channel>, rng: &mut fastrand::Rng, path: &str, valid: &[Vec<u8>]) -> usize {
+async fn send_mutations(
+    grpc: &mut Grpc<Channel>,
+    rng: &mut fastrand::Rng,
+    path: &str,
+    valid: &[Vec<u8>],
+) -> usize {
     let mut rejected = 0;
     for _ in 0..INPUTS {
         let mut bytes = valid[rng.usize(0..valid.len())].clone();
@@ -202,7 +207,11 @@ async fn mutated_peer_messages_do_no_harm() {
     }
     for (method, message) in streamed_messages(&foreign) {
         let path = format!("/raftlock.peer.v1.Peer/{method}");
-        assert_eq!(send_on_stream(&mut grpc, &path, message.clone()).await, Code::PermissionDenied, "{method}");
+        assert_eq!(
+            send_on_stream(&mut grpc, &path, message.clone()).await,
+            Code::PermissionDenied,
+            "{method}"
+        );
     }
     // On the peer port, a client call is accepted only if a member forwards it with its envelope.
     let unknown = send_unary(&mut grpc, "/raftlock.v1.RaftLock/Lock", lock("k", "c").encode_to_vec()).await;

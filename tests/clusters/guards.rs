@@ -21,8 +21,12 @@ async fn a_blocked_application_keeps_its_lock() {
     let application = std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         runtime.block_on(async {
-            let client =
-                Client::builder().endpoints(endpoints).owner("blocked").connect().await.expect("the server responds");
+            let client = Client::builder()
+                .endpoints(endpoints)
+                .owner("blocked")
+                .connect()
+                .await
+                .expect("the server responds");
             let guard = client.lock("k").ttl(ttl).await.expect("granted");
             taken.send(guard.token().get()).expect("the test listens");
             // This blocks the only worker: no task of this runtime runs.
@@ -157,8 +161,11 @@ async fn shared_semaphore_and_multi_lock_guards_work_against_a_real_cluster() {
 async fn a_lock_delay_postpones_the_next_grant_after_a_loss_but_not_after_a_release() {
     let cluster = TestCluster::start(3).await;
     let (partitioned, delay) = (cluster.follower().await, Duration::from_secs(2));
-    let first =
-        Client::builder().endpoints(&cluster.configs[partitioned].listen).connect().await.expect("the server responds");
+    let first = Client::builder()
+        .endpoints(&cluster.configs[partitioned].listen)
+        .connect()
+        .await
+        .expect("the server responds");
 
     let others: Vec<_> =
         (0..3).filter(|at| *at != partitioned).map(|at| cluster.configs[at].listen.clone()).collect();

@@ -70,7 +70,11 @@ async fn older_state_machine_versions_ignore_lease_version_and_at_least_ms() {
                 (RenewRequest { ttl_ms: MINUTE_MS, lease_version: 9, ..hold() }, MINUTE_MS),
             ] {
                 let renewed = renew(&cluster, at, request).await;
-                assert_eq!((renewed.remaining_ms, renewed.lease_version), (remaining_ms, 0), "version {version}");
+                assert_eq!(
+                    (renewed.remaining_ms, renewed.lease_version),
+                    (remaining_ms, 0),
+                    "version {version}"
+                );
             }
         }
         assert_eq!(cluster.status(cluster.leader().await).rules, version);

@@ -48,11 +48,7 @@ async fn the_leader_reconnects_when_a_link_drops_traffic_in_one_direction() {
         cluster.switchboard.heal();
         caught_up(&cluster, follower, applied).await;
 
-        assert_eq!(
-            leader_and_term(&cluster).await,
-            (leader, term),
-            "round {round}: the leader is unchanged"
-        );
+        assert_eq!(leader_and_term(&cluster).await, (leader, term), "round {round}: the leader is unchanged");
     }
     cluster.end().await;
 }

@@ -114,7 +114,8 @@ async fn a_server_low_on_disk_rejects_new_locks_and_serves_existing_ones() {
     // The check has hysteresis: the server recovers only when free space is well above the threshold.
     let low = 33 << 20;
     disks.set(0, low + low / 2 + (64 << 20));
-    eventually("the free space is checked", async || (cluster.status(0).disk_free_bytes > low).then_some(())).await;
+    eventually("the free space is checked", async || (cluster.status(0).disk_free_bytes > low).then_some(()))
+        .await;
     assert!(cluster.status(0).disk_low, "the disk stays low between the two thresholds");
     disks.set(0, GIB);
     eventually("new locks are taken again", async || client.lock(lock("new", "a")).await.ok()).await;

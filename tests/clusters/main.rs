@@ -2,26 +2,26 @@
 
 use raftlock_harness::raw;
 
-mod split_brain;
+mod address_changes;
 mod annotations;
 mod bad_input;
 mod batches;
 mod cluster;
 mod counters;
-mod scale;
+mod disconnects;
 mod fuzz;
 mod guards;
 mod lease_versions;
-mod disconnects;
 mod links;
 mod low_disk;
 mod members;
-mod address_changes;
 mod partitions;
 mod peers;
 mod retire;
+mod scale;
 mod slow_links;
 mod snapshots;
+mod split_brain;
 mod token_floor;
 mod transfers;
 mod waiters;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raftlock_harness::cluster::{TestCluster, copy_folder, eventually, soon};
+use raftlock_harness::cluster::{TestCluster, copy_dir, eventually, soon};
 use raftlock_proto::peer::peer_client::PeerClient;
 use raftlock_proto::peer::{self, Envelope};
 use raftlock_proto::v1::{GetLockRequest, LockRequest};
@@ -80,7 +80,10 @@ async fn misaddressed_stale_and_implausible_peer_messages_are_rejected() {
     vote(&mut client, later.clone(), 1).await.expect("a response");
     for stale in [good.clone(), Envelope { sender_nonce: 2, ..later.clone() }] {
         let rejected = vote(&mut client, stale, 1).await.expect_err("an older start, or a clone");
-        assert_eq!((rejected.code(), reason(&rejected).as_str()), (Code::FailedPrecondition, "STALE_STORAGE"));
+        assert_eq!(
+            (rejected.code(), reason(&rejected).as_str()),
+            (Code::FailedPrecondition, "STALE_STORAGE")
+        );
         assert!(rejected.message().contains("server rejoin"), "it says what to do: {rejected}");
     }
 
@@ -201,7 +204,7 @@ async fn a_wiped_server_never_responds_under_its_old_id() {
 async fn restored(cluster: &mut TestCluster, at: usize, copied: &std::path::Path) -> (Node, NodeError) {
     let dir = cluster.configs[at].data_dir.clone();
     std::fs::remove_dir_all(&dir).expect("removed");
-    copy_folder(copied, &dir);
+    copy_dir(copied, &dir);
     cluster.restart(at).await;
     let server = cluster.nodes[at].take().expect("it is up");
     let failed = soon("the server detects its stale data", server.failed()).await;
@@ -217,7 +220,7 @@ async fn a_server_on_a_rolled_back_disk_stops_and_says_what_to_do() {
     cluster.stop(at).await;
     let dir = cluster.configs[at].data_dir.clone();
     let copied = dir.with_file_name("copy");
-    copy_folder(&dir, &copied);
+    copy_dir(&dir, &copied);
     // Two restarts advance the boot counter beyond the one in the copy.
     for _ in 0..2 {
         cluster.restart(at).await;
@@ -247,9 +250,12 @@ async fn a_follower_that_lost_acknowledged_entries_stops_and_the_leader_continue
     let (leader, at) = (cluster.leader().await, cluster.follower().await);
     let dir = cluster.configs[at].data_dir.clone();
     let copied = dir.with_file_name("copy");
-    copy_folder(&dir, &copied);
+    copy_dir(&dir, &copied);
     let held = cluster.client(leader).await.lock(lock("k")).await.expect("granted").into_inner();
-    let (newest, id) = (cluster.status(leader).applied_index, cluster.status(at).node.expect("a status describes its server").id);
+    let (newest, id) = (
+        cluster.status(leader).applied_index,
+        cluster.status(at).node.expect("a status describes its server").id,
+    );
     eventually("the leader knows that it has the lock too", async || {
         let members = cluster.status(leader).members;
         members.iter().any(|member| member.id == id && member.matched_index >= Some(newest)).then_some(())
@@ -275,7 +281,7 @@ async fn the_second_of_two_clones_stops() {
     let dir = cluster.configs[at].data_dir.clone();
     let mut clone = cluster.configs[at].clone();
     clone.data_dir = dir.with_file_name("clone");
-    copy_folder(&dir, &clone.data_dir);
+    copy_dir(&dir, &clone.data_dir);
     let reserved = raftlock_harness::wires::FreePorts::take(2);
     let ports = &reserved.addresses;
     (clone.listen, clone.peer_listen) = (ports[0].clone(), ports[1].clone());
@@ -289,7 +295,8 @@ async fn the_second_of_two_clones_stops() {
     let NodeError::StaleStorage(why) = &failed else { panic!("{failed}") };
     assert!(why.contains("the original is in use elsewhere"), "{why}");
     second.stop(0).await;
-    eventually("the original still serves", async || cluster.client(at).await.lock(lock("k")).await.ok()).await;
+    eventually("the original still serves", async || cluster.client(at).await.lock(lock("k")).await.ok())
+        .await;
     cluster.end().await;
 }
 

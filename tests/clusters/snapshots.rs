@@ -45,14 +45,17 @@ async fn loaded(timers: impl Fn(&mut Config)) -> (TestCluster, usize, usize) {
     let client = cluster.client(leader).await;
     load(&client, LOCKS).await;
     let all = cluster.status(leader).applied_index;
-    eventually("a snapshot covers all locks, and the entries that the follower needs are purged", async || {
-        load(&client, 50).await;
-        // The leader checks twice a second whether a snapshot is due. The pause keeps the writes between two checks small
-        // compared to the table.
-        tokio::time::sleep(Duration::from_millis(100)).await;
-        let status = cluster.status(leader);
-        (status.purged_index > had && status.snapshot_index >= all).then_some(())
-    })
+    eventually(
+        "a snapshot covers all locks, and the entries that the follower needs are purged",
+        async || {
+            load(&client, 50).await;
+            // The leader checks twice a second whether a snapshot is due. The pause keeps the writes between two checks small
+            // compared to the table.
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            let status = cluster.status(leader);
+            (status.purged_index > had && status.snapshot_index >= all).then_some(())
+        },
+    )
     .await;
     (cluster, leader, down)
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftlock::Client;
-use raftlock_harness::cluster::{TestCluster, copy_folder, eventually, soon};
+use raftlock_harness::cluster::{TestCluster, copy_dir, eventually, soon};
 use raftlock_harness::wires::FreePorts;
 use raftlock_proto::v1::LockRequest;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
@@ -69,7 +69,14 @@ impl Hosts {
         let server = alone.node(0);
         server.ready().await;
         for lock in 0..locks {
-            server.client().lock(format!("lock-{lock}")).await.expect("granted").release().await.expect("held");
+            server
+                .client()
+                .lock(format!("lock-{lock}"))
+                .await
+                .expect("granted")
+                .release()
+                .await
+                .expect("held");
         }
         alone.stop(0).await;
     }
@@ -170,7 +177,7 @@ async fn only_one_of_three_clones_of_a_single_server_serves() {
     let mut hosts = Hosts::new(3).await;
     hosts.run_alone(0, 1).await;
     for at in 1..3 {
-        copy_folder(&hosts.configs[0].data_dir, &hosts.configs[at].data_dir);
+        copy_dir(&hosts.configs[0].data_dir, &hosts.configs[at].data_dir);
     }
     for at in 0..3 {
         hosts.restart(at).await;

@@ -48,7 +48,8 @@ async fn start(waiters: [(usize, &'static str); 2]) -> (TestCluster, usize, [Wai
     for (from_leader, owner) in waiters {
         waiting.push(spawn_waiter(&cluster, (leader + from_leader) % 3, owner).await);
         let count = waiting.len() as u64;
-        eventually("the call is queued", async || (cluster.status(leader).waiters == count).then_some(())).await;
+        eventually("the call is queued", async || (cluster.status(leader).waiters == count).then_some(()))
+            .await;
     }
     (cluster, leader, waiting.try_into().expect("two"))
 }

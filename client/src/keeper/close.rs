@@ -37,8 +37,7 @@ impl Keeper {
     pub(super) fn has_pending_releases(&self) -> bool {
         let is_closing = self.closing_until.is_some();
         let mut tickets = self.sessions.iter().map(|session| &session.tickets);
-        tickets
-            .any(|tickets| if is_closing { !tickets.is_empty() } else { tickets.has_pending_releases() })
+        tickets.any(|tickets| if is_closing { !tickets.is_empty() } else { tickets.has_pending_releases() })
     }
 
     pub(super) fn is_closed(&self) -> bool {

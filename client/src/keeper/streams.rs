@@ -277,7 +277,8 @@ impl ServerStreams {
         let leader_to_try = self.current.as_mut().and_then(|stream| stream.leader_to_try.take());
         let is_optional = leader_to_try.is_some();
         let avoid = self.avoided();
-        let chosen = leader_to_try.or_else(|| self.endpoints.choose(avoid.as_deref(), self.standby.address()));
+        let chosen =
+            leader_to_try.or_else(|| self.endpoints.choose(avoid.as_deref(), self.standby.address()));
         self.look_names_up();
         let Some(target) = chosen else { return };
         let conn = self.standby.take(&target);
@@ -393,7 +394,9 @@ impl ServerStreams {
     fn patience(&self, need: Need) -> Duration {
         let limit = match need.held {
             // Divide the lease into one share per untried endpoint, one for this attempt, and one in reserve.
-            Some((remaining, attach_limit)) => attach_limit.min(remaining / (self.endpoints.untried() as u32 + 2)),
+            Some((remaining, attach_limit)) => {
+                attach_limit.min(remaining / (self.endpoints.untried() as u32 + 2))
+            }
             None => self.share(),
         };
         limit.min(self.connect_timeout).min(REDIAL_DELAY).max(ATTEMPT_MIN)

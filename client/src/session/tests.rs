@@ -502,10 +502,7 @@ fn a_grant_to_a_waiter_is_not_confirmed_by_an_earlier_renewal() {
         rig.session.outcome(rig.now(), Ticket(1), TicketResponse::GrantedUnconfirmed(grant), &mut Vec::new());
         rig.renewed(renewal).unwrap();
         rig.pass(500);
-        assert!(
-            rig.session.wants_renewal(rig.now()),
-            "{kind:?}: no renewal has confirmed the grant yet"
-        );
+        assert!(rig.session.wants_renewal(rig.now()), "{kind:?}: no renewal has confirmed the grant yet");
         let renewal = rig.renew();
         rig.renewed(renewal).unwrap();
         rig.pass(10_000);

@@ -36,7 +36,11 @@ async fn held_locks_and_queue_positions_survive_a_failover() {
     drop(stream);
     let mut next = b.stream().await;
     let resume = next.resumed(1, &[(1, 5)], &[(2, 2)]).await;
-    assert!(failed.elapsed() < s(0.01), "a holder must fail over immediately, but took {:?}", failed.elapsed());
+    assert!(
+        failed.elapsed() < s(0.01),
+        "a holder must fail over immediately, but took {:?}",
+        failed.elapsed()
+    );
     assert_eq!(resume.session, 1);
     // The cluster already knows both requests, so the client resends nothing.
     assert!(next.is_quiet_for(s(1.0)).await);
@@ -662,8 +666,14 @@ async fn the_client_fails_over_if_a_request_and_the_following_resume_both_time_o
 }
 
 /// Returns the number of streams or dials within `time` seconds, whichever is higher. Passes each new stream to `handle`.
-async fn attempts(net: &Net, servers: &mut [&mut Node], time: f64, mut handle: impl AsyncFnMut(Script)) -> usize {
-    let dials = |servers: &[&mut Node]| servers.iter().map(|server| net.dials(&server.address)).sum::<usize>();
+async fn attempts(
+    net: &Net,
+    servers: &mut [&mut Node],
+    time: f64,
+    mut handle: impl AsyncFnMut(Script),
+) -> usize {
+    let dials =
+        |servers: &[&mut Node]| servers.iter().map(|server| net.dials(&server.address)).sum::<usize>();
     let (before, until, mut streams) = (dials(servers), Instant::now() + s(time), 0);
     while Instant::now() < until {
         for server in servers.iter_mut() {

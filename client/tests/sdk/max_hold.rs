@@ -115,7 +115,8 @@ async fn aborted_work_leaves_its_lease_to_expire() {
 #[tokio::test(start_paused = true)]
 async fn a_lock_can_lift_the_default_limit_but_not_set_zero() {
     let net = Net::default();
-    let (mut server, client) = (net.server("a:1"), net.builder("a:1").default_max_hold(s(1.0)).lazy().unwrap());
+    let (mut server, client) =
+        (net.server("a:1"), net.builder("a:1").default_max_hold(s(1.0)).lazy().unwrap());
     let mut stream = open_stream(&mut server, &client).await;
     assert!(matches!(client.lock("k").max_hold(s(0.0)).await, Err(Error::InvalidArgument(_))));
     let acquiring = tokio::spawn(client.lock("k").max_hold(std::time::Duration::MAX).acquire());

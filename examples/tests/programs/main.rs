@@ -3,7 +3,7 @@
 mod run;
 mod sigterm;
 
-mod single_process;
 mod readme;
 mod sdk_docs;
 mod simultaneous;
+mod single_process;

@@ -20,11 +20,7 @@ const COMPILED: [&str; 2] = [include_str!("../../first_lock.rs"), include_str!("
 
 type Outcome<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 
-async fn campaign<F>(
-    client: &Client,
-    my_addr: &str,
-    run_scheduler: impl Fn(FencingToken) -> F,
-) -> Outcome
+async fn campaign<F>(client: &Client, my_addr: &str, run_scheduler: impl Fn(FencingToken) -> F) -> Outcome
 where
     F: Future<Output = ()>,
 {
@@ -68,7 +64,10 @@ fn all_rust_code_is_compiled() {
     let (readme, comparison) = (blocks(README, "rust"), blocks(COMPARISON, "rust"));
     assert_eq!((readme.len(), comparison.len()), (1, 2));
     for part in readme.iter().chain(&comparison).flat_map(|block| block.split("\n\n")) {
-        assert!(COMPILED.iter().any(|code| unindented(code).contains(part)), "this snippet is not compiled:\n{part}");
+        assert!(
+            COMPILED.iter().any(|code| unindented(code).contains(part)),
+            "this snippet is not compiled:\n{part}"
+        );
     }
 }
 

@@ -12,7 +12,8 @@ fn read(file: &str) -> String {
 /// The source files of the modules that `lib.rs` exports, or re-exports items from.
 fn exported_files(lib: &str) -> BTreeSet<String> {
     let exported = lib.lines().zip(lib.lines().skip(1)).filter(|(above, _)| *above != "#[doc(hidden)]");
-    let paths = exported.filter_map(|(_, line)| line.strip_prefix("pub use ").or(line.strip_prefix("pub mod ")));
+    let paths =
+        exported.filter_map(|(_, line)| line.strip_prefix("pub use ").or(line.strip_prefix("pub mod ")));
     let modules = paths.filter_map(|path| path.split([':', ';']).next());
     modules.filter(|module| *module != "tokio_util").map(|module| format!("client/src/{module}.rs")).collect()
 }
@@ -68,8 +69,9 @@ fn each_type_and_each_future_has_an_example_that_runs() {
 fn an_example_that_is_missing_or_does_not_run_is_detected() {
     for item in ["pub struct A;", "pub enum A {}", "pub async fn a() {}", "pub fn a(\n) -> impl Future {\n}"]
     {
-        let with =
-            |tag: &str, code: &str| problems(&format!("/// ```{tag}\n/// {code}\n/// ```\n#[a]\n{item}")).len();
+        let with = |tag: &str, code: &str| {
+            problems(&format!("/// ```{tag}\n/// {code}\n/// ```\n#[a]\n{item}")).len()
+        };
         assert_eq!(problems(item).len(), 1, "{item}");
         assert_eq!(with("", "assert!(a());"), 0, "{item}");
         assert_eq!(with("", "a();"), 1, "{item}");

@@ -6,7 +6,9 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 
 use raftlock_fence::sql;
 
-use crate::payments::{Database, Failure, Session, with_a_column, unchecked, with_a_mysql_table, with_a_table};
+use crate::payments::{
+    Database, Failure, Session, unchecked, with_a_column, with_a_mysql_table, with_a_table,
+};
 
 /// `psql`, `mariadb` or `mysql`, which reads statements from a pipe.
 struct Client {

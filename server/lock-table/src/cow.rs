@@ -98,8 +98,10 @@ impl<K: Ord + Copy, V: Clone> CowMap<K, V> {
                     flow
                 }
                 (_, _) => {
-                    let (key, before) =
-                        scan.before.pop_first().expect("the arms above handle the case without saved entries");
+                    let (key, before) = scan
+                        .before
+                        .pop_first()
+                        .expect("the arms above handle the case without saved entries");
                     scan.passed = Some(key);
                     map.next_if(|(now, _)| **now == key);
                     before.map_or(ControlFlow::Continue(()), |value| take(key, &value))

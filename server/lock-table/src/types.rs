@@ -367,7 +367,9 @@ impl Text {
 
     fn as_str(&self) -> &str {
         match self {
-            Self::Short { .. } => std::str::from_utf8(self.as_bytes()).expect("the bytes were copied from a str"),
+            Self::Short { .. } => {
+                std::str::from_utf8(self.as_bytes()).expect("the bytes were copied from a str")
+            }
             Self::Long(text) => text,
         }
     }

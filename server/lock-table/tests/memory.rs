@@ -86,13 +86,17 @@ fn lock(number: u64) -> Command {
 }
 
 fn unlock(number: u64) -> Command {
-    let Command::UnaryLock { owner, name, request_id, .. } = lock(number) else { unreachable!("built as this variant") };
+    let Command::UnaryLock { owner, name, request_id, .. } = lock(number) else {
+        unreachable!("built as this variant")
+    };
     Command::UnaryUnlock { owner, name, request_id, token: None, keep: None }
 }
 
 /// Releases a lock and marks it done.
 fn finish(number: u64) -> Command {
-    let Command::Acquire { session, ticket, acked, .. } = held(number) else { unreachable!("built as this variant") };
+    let Command::Acquire { session, ticket, acked, .. } = held(number) else {
+        unreachable!("built as this variant")
+    };
     Command::Release { session, ticket, token: Token::new(number + 1), acked, keep: Some(Ttl::new(60_000)) }
 }
 
@@ -121,9 +125,7 @@ fn the_estimate_is_close_to_the_allocated_memory() {
         ("locks with long names", MANY, &|number| {
             acquire(number, &names(&format!("{long}{number}"), 1), 0, 0)
         }),
-        ("multi-lock requests", MANY / 8, &|number| {
-            acquire(number, &names(&format!("k{number}"), 8), 0, 0)
-        }),
+        ("multi-lock requests", MANY / 8, &|number| acquire(number, &names(&format!("k{number}"), 8), 0, 0)),
         ("waiters", MANY, &|number| acquire(number, &["k".to_owned()], 0, 0)),
         ("locks with a short note", MANY, &|number| acquire(number, &names(&format!("k{number}"), 1), 1, 10)),
         ("locks with 4 KB", MANY / 8, &|number| acquire(number, &names(&format!("k{number}"), 1), 1, 4_000)),

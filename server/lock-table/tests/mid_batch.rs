@@ -8,7 +8,7 @@ mod model;
 use std::collections::BTreeMap;
 use std::hint::black_box;
 
-use history::{batch, initial_batch, history, name};
+use history::{batch, history, initial_batch, name};
 use lock_table::*;
 use model::Model;
 use proptest::prelude::*;

@@ -7,7 +7,7 @@ mod history;
 mod model;
 mod support;
 
-use history::{batch, initial_batch, history, name, round};
+use history::{batch, history, initial_batch, name, round};
 use lock_table::*;
 use model::Model;
 use proptest::prelude::*;

@@ -10,8 +10,8 @@ mod support;
 use std::fs;
 use std::path::PathBuf;
 
-use lock_table::{Batch, LockTable, RULES_NEWEST, RULES_OLDEST, Restore};
 use interpreter::Interpreter;
+use lock_table::{Batch, LockTable, RULES_NEWEST, RULES_OLDEST, Restore};
 use support::apply;
 
 /// The newest version that has been released. `tests/compat/make` raises it.

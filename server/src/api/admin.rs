@@ -24,7 +24,7 @@ use crate::cluster::bootstrap::Bootstrap;
 use crate::cluster::clock_drift::PaceReport;
 use crate::cluster::members::Liveness;
 use crate::cluster::members::roster::Roster;
-use crate::cluster::members::rules::RulesCount;
+use crate::cluster::members::rules::UpgradeCountdown;
 use crate::cluster::timing::TimingReport;
 use crate::leader::LocalLeader;
 use crate::leader::status;
@@ -36,18 +36,18 @@ use crate::raft::rank::Ranks;
 /// The `Admin` service. It holds every component of the server whose state `raftlock status` shows.
 #[derive(Clone)]
 pub struct AdminService {
-    pub founding: Arc<Bootstrap>,
+    pub bootstrap: Arc<Bootstrap>,
     pub edge: Arc<Edge>,
     pub proposer: Proposer,
     pub roster: Roster,
     pub ranks: Arc<Ranks>,
     pub pace: Arc<PaceReport>,
     pub timing: Arc<TimingReport>,
-    pub rules: Arc<RulesCount>,
+    pub rules: Arc<UpgradeCountdown>,
     /// Set once this server is a member of a cluster.
     pub raft: Arc<OnceLock<RaftHandle>>,
     /// `None` if authorization is disabled.
-    pub rights: Option<Arc<Acl>>,
+    pub acl: Option<Arc<Acl>>,
     pub tls: Option<Arc<NodeTls>>,
     pub log_level: Arc<LogLevel>,
 }
@@ -60,10 +60,10 @@ impl AdminService {
 
     /// Returns the cluster status as this server sees it.
     pub fn status_now(&self) -> StatusResponse {
-        let (id, member) = self.founding.me();
+        let (id, member) = self.bootstrap.me();
         let mut status = StatusResponse {
-            cluster_name: self.founding.cluster_name.clone(),
-            cluster_id: self.founding.cluster().map(|id| id.to_string()).unwrap_or_default(),
+            cluster_name: self.bootstrap.cluster_name.clone(),
+            cluster_id: self.bootstrap.cluster().map(|id| id.to_string()).unwrap_or_default(),
             node: Some(NodeStatus {
                 name: member.name.clone(),
                 id: *id,
@@ -78,11 +78,11 @@ impl AdminService {
             last_resort_leader: self.ranks.is_last_resort(),
             cluster_clock: self.pace.as_str().to_owned(),
             timing_warning: self.timing.warning().unwrap_or_default(),
-            other_cluster: self.founding.other_cluster().unwrap_or_default(),
+            other_cluster: self.bootstrap.other_cluster().unwrap_or_default(),
             ..Default::default()
         };
         let counters = status.counters.insert(self.proposer.counters());
-        status.no_new_locks = self.founding.waits();
+        status.no_new_locks = self.bootstrap.waits();
         let Some(raft) = self.raft.get() else { return status };
         raft.machine().count(counters);
         let leadership = raft.leadership().borrow().clone();
@@ -119,7 +119,7 @@ impl AdminService {
                     limits.by_name().into_iter().map(|(name, value)| (name.to_owned(), *value)).collect();
             }
         });
-        status.no_new_locks = self.founding.pending_takeover().or(status.no_new_locks.take());
+        status.no_new_locks = self.bootstrap.pending_takeover().or(status.no_new_locks.take());
         let membership = raft.membership();
         if let Some(next) = membership.rules().filter(|next| *next > status.rules) {
             status.rules_next = next;
@@ -170,7 +170,7 @@ impl Admin for AdminService {
         admitted.map_err(|denial| status::access_denied(&denial))?;
         let raft = self.raft.get().ok_or_else(|| NoRouteReason::Starting.status())?;
         Ok(Response::new(TeamsResponse {
-            teams: principals::all(raft, self.rights.as_deref(), self.tls.as_deref()),
+            teams: principals::all(raft, self.acl.as_deref(), self.tls.as_deref()),
         }))
     }
 
@@ -184,7 +184,7 @@ impl Admin for AdminService {
         if let Some(mut line) = requester.audit(self.log_level.set(&request)?) {
             line.answer = Some("done".to_owned());
         }
-        Ok(Response::new(SetLogLevelResponse { node_name: self.founding.me().1.name.clone() }))
+        Ok(Response::new(SetLogLevelResponse { node_name: self.bootstrap.me().1.name.clone() }))
     }
 
     async fn change_members(

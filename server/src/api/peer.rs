@@ -25,7 +25,7 @@ use crate::cluster::bootstrap::Bootstrap;
 use crate::cluster::members;
 use crate::cluster::members::controller::Controller;
 use crate::leader::status::{self, unread, with_reason};
-use crate::peers::identity::{ClusterId, Refusal};
+use crate::peers::identity::{ClusterId, PeerRejection};
 use crate::peers::links::{ClusterLinks, STALE_STORAGE_METADATA};
 use crate::raft::codec::Malformed;
 use crate::raft::incoming::MessageRejected;
@@ -75,7 +75,7 @@ impl PeerService {
         let member = self.0.membership()?;
         let bytes = request.metadata().get_bin(ENVELOPE_METADATA).and_then(|value| value.to_bytes().ok());
         let envelope = bytes.and_then(|bytes| Envelope::decode(bytes).ok());
-        let checked = member.links.guard.check_passed_on(envelope.as_ref());
+        let checked = member.links.guard.check_forwarded(envelope.as_ref());
         checked.map_err(|rejection| member.rejection_status(&rejection))?;
         // The follower has already authorized the client.
         request.extensions_mut().insert(Requester::Trusted);
@@ -107,7 +107,7 @@ impl Context {
         // The message is for this server's former ID, from before its data directory was wiped. A server never acts under an old
         // ID.
         if envelope.target != me {
-            return Err(rejection_status(&Refusal::WrongNode { meant: envelope.target, me }, None));
+            return Err(rejection_status(&PeerRejection::WrongNode { meant: envelope.target, me }, None));
         }
         if let Some(cluster) = ClusterId::from_slice(&envelope.cluster_id) {
             self.bootstrap.contacted(cluster).await;
@@ -117,18 +117,18 @@ impl Context {
 }
 
 /// Converts a failed identity check to a status. `stale_proof` tells a sender that its data directory is stale, which stops it.
-fn rejection_status(rejection: &Refusal, stale_proof: Option<peer::StaleStorage>) -> Status {
+fn rejection_status(rejection: &PeerRejection, stale_proof: Option<peer::StaleStorage>) -> Status {
     let (code, reason) = match rejection {
-        Refusal::NoEnvelope => (Code::InvalidArgument, reason::NO_ENVELOPE),
-        Refusal::WrongCluster { .. } => (Code::PermissionDenied, reason::WRONG_CLUSTER),
-        Refusal::WrongNode { .. } | Refusal::WrongSender { .. } => {
+        PeerRejection::NoEnvelope => (Code::InvalidArgument, reason::NO_ENVELOPE),
+        PeerRejection::WrongCluster { .. } => (Code::PermissionDenied, reason::WRONG_CLUSTER),
+        PeerRejection::WrongNode { .. } | PeerRejection::WrongSender { .. } => {
             (Code::FailedPrecondition, reason::WRONG_NODE)
         }
-        Refusal::RolledBack { .. } | Refusal::Cloned { .. } => {
+        PeerRejection::RolledBack { .. } | PeerRejection::Cloned { .. } => {
             (Code::FailedPrecondition, reason::STALE_STORAGE)
         }
-        Refusal::AbsurdBoot { .. } => (Code::FailedPrecondition, reason::ABSURD),
-        Refusal::Store(error) => return status::not_serving(&error.to_string()),
+        PeerRejection::AbsurdBoot { .. } => (Code::FailedPrecondition, reason::ABSURD),
+        PeerRejection::Store(error) => return status::not_serving(&error.to_string()),
     };
     let mut status = with_reason(code, reason, rejection.to_string(), None);
     if let Some(proof) = stale_proof {
@@ -139,7 +139,7 @@ fn rejection_status(rejection: &Refusal, stale_proof: Option<peer::StaleStorage>
 }
 
 impl MemberContext {
-    fn rejection_status(&self, rejection: &Refusal) -> Status {
+    fn rejection_status(&self, rejection: &PeerRejection) -> Status {
         rejection_status(rejection, self.links.guard.stale_proof(rejection))
     }
 

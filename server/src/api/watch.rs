@@ -175,7 +175,7 @@ fn changes(
 ) -> WatchResponse {
     let (numbers, names): (Vec<u64>, Vec<Name>) = changed.into_iter().unzip();
     let states = states(table, &names);
-    numbers.get(states.len().saturating_sub(1)).into_iter().for_each(|last| watcher.told(*last));
+    numbers.get(states.len().saturating_sub(1)).into_iter().for_each(|last| watcher.delivered(*last));
     WatchResponse { revision, locks: states, complete: false }
 }
 

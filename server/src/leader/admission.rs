@@ -17,7 +17,7 @@ impl LocalLeader {
     pub(super) fn has_room_for(&self, command: &Command) -> bool {
         let has_room = !grows_table(command) || !self.raft.disk_is_low() || self.is_repeat(command);
         if !has_room {
-            self.raft.machine().activity().refuse(Shortage::Disk);
+            self.raft.machine().activity().note_rejection(Shortage::Disk);
         }
         has_room
     }

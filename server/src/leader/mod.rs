@@ -61,7 +61,7 @@ pub struct LocalLeader {
     pub default_ttl: Ttl,
     pub members: Controller,
     /// `None` if authorization is disabled.
-    pub rights: Option<Arc<Acl>>,
+    pub acl: Option<Arc<Acl>>,
     pub waits: OpenWaits,
     pub ledgers: Ledgers,
 }

@@ -20,7 +20,7 @@ use crate::responses::streams::Origin;
 
 impl LocalLeader {
     fn file_with_limits(&self) -> Option<Arc<AclFile>> {
-        self.rights.as_ref()?.with_limits()
+        self.acl.as_ref()?.with_limits()
     }
 
     /// Whether the command is a retry of a request that is in the lock table or in flight.
@@ -58,7 +58,7 @@ impl LocalLeader {
 
     /// Counts and logs a rejection.
     pub(super) fn reject(&self, OverQuota { principal, problem }: OverQuota) -> OpError {
-        self.raft.machine().activity().refuse(Shortage::Quota);
+        self.raft.machine().activity().note_rejection(Shortage::Quota);
         principal.refused.fetch_add(1, Ordering::Relaxed);
         if let Some(left_out) = principal.refusals.pass() {
             tracing::warn!(target: crate::auth::AUDIT, left_out, problem, "refused");

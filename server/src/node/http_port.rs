@@ -109,8 +109,8 @@ impl HttpEndpoints {
         };
         let files = [
             self.admin.tls.as_ref().map(|tls| ("tls", tls.are_files_wrong())),
-            self.admin.rights.as_ref().map(|rights| ("auth", rights.is_file_wrong())),
-            self.admin.rights.as_ref().and_then(|rights| Some(("jwks", rights.jwts().is_file_wrong()?))),
+            self.admin.acl.as_ref().map(|acl| ("auth", acl.is_file_wrong())),
+            self.admin.acl.as_ref().and_then(|acl| Some(("jwks", acl.jwts().is_file_wrong()?))),
         ];
         Observed {
             status: self.admin.status_now(),
@@ -125,8 +125,8 @@ impl HttpEndpoints {
             connections: self.gates.each_ref().map(|gate| gate.counts()),
             certificate_end,
             files: files.into_iter().flatten().collect(),
-            rights: self.admin.rights.as_ref().and_then(|rights| rights.file()).map(|file| self.usage(&file)),
-            jwt_verifications: self.admin.rights.as_ref().map_or(0, |rights| rights.jwts().verifications()),
+            acl: self.admin.acl.as_ref().and_then(|acl| acl.file()).map(|file| self.usage(&file)),
+            jwt_verifications: self.admin.acl.as_ref().map_or(0, |acl| acl.jwts().verifications()),
             process: host::process_usage(),
         }
     }
@@ -164,7 +164,7 @@ impl HttpEndpoints {
         let status = self.admin.status_now();
         let node = status.node.clone().unwrap_or_default();
         if !status.ready && !status.other_cluster.is_empty() {
-            if let Some(why) = self.admin.founding.pending_takeover() {
+            if let Some(why) = self.admin.bootstrap.pending_takeover() {
                 return Some(format!("not ready: {why}"));
             }
             let other = status.other_cluster;

@@ -33,7 +33,7 @@ impl Node {
     }
 
     async fn be_removed(&self) -> Result<(), NodeError> {
-        let me = self.admin.founding.me().0;
+        let me = self.admin.bootstrap.me().0;
         let request = ChangeMembersRequest { change: Some(Change::Remove(me.to_string())), force: true };
         loop {
             let alone = self.admin.raft.get().is_none_or(|raft| raft.membership().members.len() <= 1);

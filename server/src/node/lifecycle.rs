@@ -62,8 +62,8 @@ impl NodeTask {
         let links = PeerLinks::new(environment.net.clone(), config.election_min);
         let links = Arc::new(links.forwarding_on(self.connection_threads.clone()));
         let plan = self.plan();
-        let outcome = admin.founding.find(&plan, &links, &*environment.clock).await?;
-        let (me, member) = admin.founding.me();
+        let outcome = admin.bootstrap.find(&plan, &links, &*environment.clock).await?;
+        let (me, member) = admin.bootstrap.me();
         let identity = Identity { cluster: outcome.cluster, me: *me, boot: self.boot };
         let links = ClusterLinks { links, guard: Arc::new(PeerGuard::open(identity, self.store.clone())) };
 
@@ -85,7 +85,7 @@ impl NodeTask {
         let _ = admin.raft.set(raft.clone());
         if raft.is_alone().await {
             let mut fatal = raft.fatal();
-            let start = admin.founding.start_alone(
+            let start = admin.bootstrap.start_alone(
                 &plan,
                 &links.links,
                 &raft,
@@ -112,7 +112,7 @@ impl NodeTask {
             members: members.clone(),
             edge: admin.edge.clone(),
         });
-        admin.founding.takes_part();
+        admin.bootstrap.takes_part();
         admin.edge.joined(outcome.cluster);
         let is_bootstrapper = match outcome.initial_members {
             Some(members) => {
@@ -134,7 +134,7 @@ impl NodeTask {
             raft,
             default_ttl: Ttl::new(config.default_ttl.as_millis() as u64),
             members,
-            rights: admin.rights.clone(),
+            acl: admin.acl.clone(),
             waits: OpenWaits::default(),
             ledgers: Default::default(),
         };
@@ -157,7 +157,7 @@ impl NodeTask {
             }
         };
         let join_cluster = async {
-            if let Err(error) = join::run(raft, &links.links, &admin.founding, store, seeds).await {
+            if let Err(error) = join::run(raft, &links.links, &admin.bootstrap, store, seeds).await {
                 tracing::error!(%error, "failed to persist this server's membership");
             }
         };
@@ -178,8 +178,8 @@ impl NodeTask {
                 clock_drift::run(&admin.pace, raft, &*environment.clock),
                 report_leader(raft),
                 report_little_memory(raft),
-                admin.founding.report_unheard(raft),
-                admin.founding.look_for_other_clusters(seeds, &links.links, raft),
+                admin.bootstrap.report_unheard(raft),
+                admin.bootstrap.look_for_other_clusters(seeds, &links.links, raft),
                 local.members.run(),
                 upgrade_countdown,
                 join_cluster,
@@ -222,7 +222,7 @@ impl NodeTask {
 
     fn plan(&self) -> BootstrapPlan {
         let seeds = Vec::from_iter(self.config.seed_addresses());
-        let alone = seeds.iter().all(|seed| *seed == self.admin.founding.me().1.peer_address);
+        let alone = seeds.iter().all(|seed| *seed == self.admin.bootstrap.me().1.peer_address);
         let expect = self.config.bootstrap_expect.or(alone.then_some(1));
         BootstrapPlan { seeds, expect, grant_after: self.config.grant_after }
     }

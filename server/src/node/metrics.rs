@@ -40,7 +40,7 @@ pub struct Observed {
     /// For each kind of file that is reloaded at runtime: the name of its flag, and whether the version on disk is invalid.
     pub files: Vec<(&'static str, bool)>,
     /// Usage by principal under the current ACL file, if there is one.
-    pub rights: Option<AclUsage>,
+    pub acl: Option<AclUsage>,
     pub jwt_verifications: u64,
     /// `None` if the operating system does not report it.
     pub process: Option<ProcessUsage>,
@@ -364,12 +364,12 @@ pub fn page(observed: &Observed) -> String {
          the history has a gap until it succeeds.";
     let failures = [(vec![], observed.history_failures as f64)];
     page.family("counter", "raftlock_history_write_failures_total", help, failures);
-    let rights = observed.rights.as_ref();
-    let hash = rights.map_or("none", |rights| &*rights.hash);
+    let acl = observed.acl.as_ref();
+    let hash = acl.map_or("none", |acl| &*acl.hash);
     let help = "Always 1. Label `hash`: the hash of the ACL file in use, or `none` without one.";
     page.family("gauge", "raftlock_auth_info", help, [(vec![("hash", hash)], 1.0)]);
     let of_principals = |count: fn(&PrincipalUsage) -> u64| {
-        let principals = rights.into_iter().flat_map(|rights| &rights.principals);
+        let principals = acl.into_iter().flat_map(|acl| &acl.principals);
         principals.map(move |usage| (vec![("principal", &*usage.name)], count(usage) as f64))
     };
     let calls = of_principals(|usage| usage.calls);
@@ -409,7 +409,7 @@ pub fn page(observed: &Observed) -> String {
         "Lock table memory used by a principal. Label `principal`: its name in the ACL file.",
         bytes,
     );
-    let principals = rights.into_iter().flat_map(|rights| &rights.principals);
+    let principals = acl.into_iter().flat_map(|acl| &acl.principals);
     let ends = principals
         .filter_map(|usage| Some((vec![("principal", &*usage.name)], usage.certificate_end? as f64)));
     let name = "raftlock_principal_tls_not_after_timestamp_seconds";

@@ -236,7 +236,7 @@ impl Node {
         let threads =
             ConnectionThreads::start(thread_count).map_err(|error| NodeError::System(Arc::new(error)))?;
         let tls = NodeTls::open(&config, thread_count.max(1))?;
-        let rights = Acl::open_with(&config, &extra.jwks, environment.clock.clone())?;
+        let acl = Acl::open_with(&config, &extra.jwks, environment.clock.clone())?;
         let store = open_store(&config, &environment).await?;
         let mut client_port = match config.public_port {
             true => Some(listen(&*environment.net, "listen", &config.listen).await?),
@@ -272,16 +272,16 @@ impl Node {
             boot: boot.count,
             rules: environment.rules,
         };
-        let founding = Bootstrap::open(config.cluster_name.clone(), (id, member), boot.nonce, store.clone());
-        let founding = founding.map_err(|_| NodeError::Identity { what: "promise" })?;
-        check_cluster_name(&store, &config.cluster_name, founding.cluster().is_some()).await?;
+        let bootstrap = Bootstrap::open(config.cluster_name.clone(), (id, member), boot.nonce, store.clone());
+        let bootstrap = bootstrap.map_err(|_| NodeError::Identity { what: "promise" })?;
+        check_cluster_name(&store, &config.cluster_name, bootstrap.cluster().is_some()).await?;
         tracing::info!(
-            node = config.node_name, id, boot = boot.count, listen = founding.me().1.client_address, peers = peer_port.address(),
+            node = config.node_name, id, boot = boot.count, listen = bootstrap.me().1.client_address, peers = peer_port.address(),
             http = http_port.as_ref().map(|port| port.address()), data = %config.data_dir.display(), "server starting"
         );
 
         let admin = AdminService {
-            founding: founding.clone(),
+            bootstrap: bootstrap.clone(),
             edge: Edge::new(),
             proposer: Proposer::default(),
             roster: Roster::default(),
@@ -290,29 +290,29 @@ impl Node {
             timing: Arc::default(),
             rules: Arc::default(),
             raft: Arc::default(),
-            rights: rights.clone(),
+            acl: acl.clone(),
             tls: tls.clone(),
             log_level: Arc::new(LogLevel::new(extra.log_control.clone())),
         };
-        let peers = PeerService::new(founding, rights.clone());
+        let peers = PeerService::new(bootstrap, acl.clone());
         let (stop, ports) = (CancellationToken::new(), CancellationToken::new());
         let (fail, failed) = watch::channel(None);
-        let peer_address = &admin.founding.me().1.peer_address;
+        let peer_address = &admin.bootstrap.me().1.peer_address;
         let (in_process, in_process_port) =
             InProcessClient::new(&config.node_name, peer_address, config.default_ttl);
         let mut tasks = JoinSet::new();
         let gates = [Gate::public(), Gate::peers(), Gate::http()];
         let calls = Arc::<CallCounts>::default();
         let in_process_port = (in_process_port, Gate::public(), None);
-        let public = client_port.map(|port| (port, gates[0].clone(), rights.clone()));
-        for (port, gate, rights) in [Some(in_process_port), public].into_iter().flatten() {
+        let public = client_port.map(|port| (port, gates[0].clone(), acl.clone()));
+        for (port, gate, acl) in [Some(in_process_port), public].into_iter().flatten() {
             let (admin, calls) = (admin.clone(), calls.clone());
             let (port, threads) = ((port, gate), threads.runtimes());
-            tasks.spawn(serve_public(admin, rights, calls, config.reflection, port, threads, ports.clone()));
+            tasks.spawn(serve_public(admin, acl, calls, config.reflection, port, threads, ports.clone()));
         }
-        if let Some(rights) = rights.clone() {
+        if let Some(acl) = acl.clone() {
             let (stop, inline) = (stop.clone(), !matches!(environment.writer, WriterMode::Thread));
-            tasks.spawn(async move { _ = stop.run_until_cancelled(rights.keep_current(inline)).await });
+            tasks.spawn(async move { _ = stop.run_until_cancelled(acl.keep_current(inline)).await });
         }
         let peer_port = (peer_port, gates[1].clone());
         tasks.spawn(serve_peers(peers.clone(), admin.clone(), peer_port, threads.runtimes(), ports.clone()));
@@ -395,12 +395,12 @@ impl Node {
 
     /// Returns the address for clients, or an empty string if the server has no client port.
     pub fn client_address(&self) -> &str {
-        &self.admin.founding.me().1.client_address
+        &self.admin.bootstrap.me().1.client_address
     }
 
     /// Returns the address for other servers.
     pub fn peer_address(&self) -> &str {
-        &self.admin.founding.me().1.peer_address
+        &self.admin.bootstrap.me().1.peer_address
     }
 
     /// Returns the address for health probes and metrics, if that port is open.

@@ -65,7 +65,7 @@ const STREAM_WINDOW_BYTES: u32 = 4 * SESSION_REQUEST_BYTES_MAX as u32;
 /// Serves clients until `stop`. Without an ACL, everything is allowed. The health service reports whether this server is ready.
 pub async fn serve_public(
     admin: AdminService,
-    rights: Option<Arc<Acl>>,
+    acl: Option<Arc<Acl>>,
     calls: Arc<CallCounts>,
     reflection: bool,
     port: (Box<dyn Listen>, Arc<Gate>),
@@ -95,7 +95,7 @@ pub async fn serve_public(
     // Many tools, including recent ones, support only the older v1alpha reflection API.
     let reflected_as_before = reflection
         .then(|| described().build_v1alpha().expect(sound).accept_compressed(CompressionEncoding::Gzip));
-    let address = &admin.founding.me().1.client_address;
+    let address = &admin.bootstrap.me().1.client_address;
     let advertised = address.rsplit_once(':').map_or("", |(host, _)| host).into();
     let mut routes = Routes::new(health).add_service(lock_server).add_service(admin_server);
     if let Some((reflected, reflected_as_before)) = reflected.zip(reflected_as_before) {
@@ -105,7 +105,7 @@ pub async fn serve_public(
         .layer(Around(Json { advertised }))
         .layer(Around(CountCalls(calls)))
         .layer(Around(serve::Corrected))
-        .layer(Around(Identify { rights, edge: admin.edge.clone() }))
+        .layer(Around(Identify { acl, edge: admin.edge.clone() }))
         .service(routes.prepare());
     let mut server = serve::builder(STREAMS_PER_CONNECTION_MAX);
     server.http2().max_pending_accept_reset_streams(EARLY_CANCELLATIONS_MAX);

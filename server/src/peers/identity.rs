@@ -74,7 +74,7 @@ impl Identity {
 
 /// Why a peer's message was rejected.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum Refusal {
+pub enum PeerRejection {
     /// No envelope, or one that cannot be read.
     #[error("this is the peer port; connect to the client port instead (--listen, 50051 by default)")]
     NoEnvelope,
@@ -149,7 +149,7 @@ impl PeerGuard {
     }
 
     /// Checks a request. Cancel safe.
-    pub async fn check_request(&self, envelope: Option<&Envelope>) -> Result<(), Refusal> {
+    pub async fn check_request(&self, envelope: Option<&Envelope>) -> Result<(), PeerRejection> {
         let checked = async {
             let envelope = self.check_cluster_and_target(envelope)?;
             self.check_boot(envelope).await
@@ -159,7 +159,7 @@ impl PeerGuard {
 
     /// Checks a client's call that another server has forwarded. It is neither a vote nor an acknowledgement, so the sender's
     /// boot need not be on disk first.
-    pub fn check_passed_on(&self, envelope: Option<&Envelope>) -> Result<(), Refusal> {
+    pub fn check_forwarded(&self, envelope: Option<&Envelope>) -> Result<(), PeerRejection> {
         let checked = self
             .check_cluster_and_target(envelope)
             .and_then(|envelope| self.is_newer(envelope.sender, boot_of(envelope)).map(drop));
@@ -167,31 +167,31 @@ impl PeerGuard {
     }
 
     /// Checks the reply to a request that was sent to the server `asked`. Cancel safe.
-    pub async fn check_reply(&self, asked: u64, envelope: Option<&Envelope>) -> Result<(), Refusal> {
+    pub async fn check_reply(&self, asked: u64, envelope: Option<&Envelope>) -> Result<(), PeerRejection> {
         let checked = async {
             let envelope = self.check_cluster_and_target(envelope)?;
             if envelope.sender != asked {
-                return Err(Refusal::WrongSender { asked, responder: envelope.sender });
+                return Err(PeerRejection::WrongSender { asked, responder: envelope.sender });
             }
             self.check_boot(envelope).await
         };
         checked.await.inspect_err(|rejection| self.log_once(envelope, rejection))
     }
 
-    fn check_cluster_and_target<'a>(&self, envelope: Option<&'a Envelope>) -> Result<&'a Envelope, Refusal> {
-        let envelope = envelope.ok_or(Refusal::NoEnvelope)?;
+    fn check_cluster_and_target<'a>(&self, envelope: Option<&'a Envelope>) -> Result<&'a Envelope, PeerRejection> {
+        let envelope = envelope.ok_or(PeerRejection::NoEnvelope)?;
         if envelope.cluster_id != self.identity.cluster.0[..] {
             let theirs =
                 ClusterId::from_slice(&envelope.cluster_id).map_or("none".into(), |id| id.to_string());
-            return Err(Refusal::WrongCluster { theirs, ours: self.identity.cluster });
+            return Err(PeerRejection::WrongCluster { theirs, ours: self.identity.cluster });
         }
         if envelope.target != self.identity.me {
-            return Err(Refusal::WrongNode { meant: envelope.target, me: self.identity.me });
+            return Err(PeerRejection::WrongNode { meant: envelope.target, me: self.identity.me });
         }
         Ok(envelope)
     }
 
-    async fn check_boot(&self, envelope: &Envelope) -> Result<(), Refusal> {
+    async fn check_boot(&self, envelope: &Envelope) -> Result<(), PeerRejection> {
         let (sender, shown) = (envelope.sender, boot_of(envelope));
         if !self.is_newer(sender, shown)? {
             return Ok(());
@@ -228,14 +228,14 @@ impl PeerGuard {
     }
 
     /// Whether `shown` is newer than the sender's latest known boot. Fails if it comes from a rolled-back or cloned disk.
-    fn is_newer(&self, sender: u64, shown: Boot) -> Result<bool, Refusal> {
+    fn is_newer(&self, sender: u64, shown: Boot) -> Result<bool, PeerRejection> {
         if shown.count > BOOT_COUNT_MAX {
-            return Err(Refusal::AbsurdBoot { sender, count: shown.count });
+            return Err(PeerRejection::AbsurdBoot { sender, count: shown.count });
         }
         match lock(&self.boots).get(&sender).copied() {
-            Some(seen) if shown.count < seen.count => Err(Refusal::RolledBack { sender, shown, seen }),
+            Some(seen) if shown.count < seen.count => Err(PeerRejection::RolledBack { sender, shown, seen }),
             Some(seen) if shown.count == seen.count && shown.nonce != seen.nonce => {
-                Err(Refusal::Cloned { sender, shown, seen })
+                Err(PeerRejection::Cloned { sender, shown, seen })
             }
             Some(seen) => Ok(shown.count > seen.count),
             None => Ok(true),
@@ -243,8 +243,8 @@ impl PeerGuard {
     }
 
     /// Logs the first rejection of each sender.
-    fn log_once(&self, envelope: Option<&Envelope>, rejection: &Refusal) {
-        if matches!(rejection, Refusal::WrongNode { .. }) {
+    fn log_once(&self, envelope: Option<&Envelope>, rejection: &PeerRejection) {
+        if matches!(rejection, PeerRejection::WrongNode { .. }) {
             return; // Not a fault: the sender has not learned the target's new address yet.
         }
         let sender = envelope.map_or(0, |envelope| envelope.sender);
@@ -255,8 +255,8 @@ impl PeerGuard {
     }
 
     /// Builds the proof that tells a rejected sender that its data directory is stale.
-    pub fn stale_proof(&self, rejection: &Refusal) -> Option<StaleStorage> {
-        let (Refusal::RolledBack { sender, seen, .. } | Refusal::Cloned { sender, seen, .. }) = rejection
+    pub fn stale_proof(&self, rejection: &PeerRejection) -> Option<StaleStorage> {
+        let (PeerRejection::RolledBack { sender, seen, .. } | PeerRejection::Cloned { sender, seen, .. }) = rejection
         else {
             return None;
         };
@@ -345,12 +345,12 @@ mod tests {
         let dir = temp_dir();
         let guard = guard(&dir);
         let foreign = Identity { cluster: ClusterId([8; 16]), me: 2, ..US }.envelope(1);
-        assert!(matches!(guard.check_request(foreign.as_ref()).await, Err(Refusal::WrongCluster { .. })));
+        assert!(matches!(guard.check_request(foreign.as_ref()).await, Err(PeerRejection::WrongCluster { .. })));
         let misled = guard.check_request(from(2, 1, 0, 9).as_ref()).await;
-        assert!(matches!(misled, Err(Refusal::WrongNode { meant: 9, me: 1 })));
-        assert!(matches!(guard.check_request(None).await, Err(Refusal::NoEnvelope)));
+        assert!(matches!(misled, Err(PeerRejection::WrongNode { meant: 9, me: 1 })));
+        assert!(matches!(guard.check_request(None).await, Err(PeerRejection::NoEnvelope)));
         let absurd = guard.check_request(from(2, u64::MAX, 0, 1).as_ref()).await;
-        assert!(matches!(absurd, Err(Refusal::AbsurdBoot { sender: 2, .. })));
+        assert!(matches!(absurd, Err(PeerRejection::AbsurdBoot { sender: 2, .. })));
         guard.check_request(from(2, 1, 0, 1).as_ref()).await.expect("the absurd boot was not stored");
     }
 
@@ -362,8 +362,8 @@ mod tests {
         guard.check_request(from(2, 5, 50, 1).as_ref()).await.expect("the same");
         guard.check_request(from(2, 6, 60, 1).as_ref()).await.expect("a later one");
         let stale = from(2, 5, 50, 1);
-        assert!(matches!(guard.check_request(stale.as_ref()).await, Err(Refusal::RolledBack { .. })));
-        assert!(matches!(guard.check_reply(2, stale.as_ref()).await, Err(Refusal::RolledBack { .. })));
+        assert!(matches!(guard.check_request(stale.as_ref()).await, Err(PeerRejection::RolledBack { .. })));
+        assert!(matches!(guard.check_reply(2, stale.as_ref()).await, Err(PeerRejection::RolledBack { .. })));
     }
 
     #[tokio::test]
@@ -372,7 +372,7 @@ mod tests {
         let guard = guard(&dir);
         guard.check_request(from(2, 5, 50, 1).as_ref()).await.expect("the first");
         let rejected = guard.check_request(from(2, 5, 51, 1).as_ref()).await.expect_err("the copy");
-        assert!(matches!(rejected, Refusal::Cloned { sender: 2, .. }), "{rejected}");
+        assert!(matches!(rejected, PeerRejection::Cloned { sender: 2, .. }), "{rejected}");
         assert!(rejected.to_string().contains("Empty the copy"), "{rejected}");
         guard.check_request(from(2, 5, 50, 1).as_ref()).await.expect("the first is still accepted");
     }
@@ -387,9 +387,9 @@ mod tests {
         drop(first);
         let again = guard(&dir);
         let clone = again.check_request(from(2, 5, 51, 1).as_ref()).await;
-        assert!(matches!(clone, Err(Refusal::Cloned { .. })), "{clone:?}");
+        assert!(matches!(clone, Err(PeerRejection::Cloned { .. })), "{clone:?}");
         let old = again.check_request(from(2, 4, 0, 1).as_ref()).await;
-        assert!(matches!(old, Err(Refusal::RolledBack { .. })), "{old:?}");
+        assert!(matches!(old, Err(PeerRejection::RolledBack { .. })), "{old:?}");
     }
 
     #[tokio::test]
@@ -412,7 +412,7 @@ mod tests {
         let guard = guard(&dir);
         guard.check_reply(2, from(2, 1, 0, 1).as_ref()).await.expect("server 2 was asked");
         let swapped = guard.check_reply(2, from(3, 1, 0, 1).as_ref()).await;
-        assert!(matches!(swapped, Err(Refusal::WrongSender { asked: 2, responder: 3 })));
+        assert!(matches!(swapped, Err(PeerRejection::WrongSender { asked: 2, responder: 3 })));
     }
 
     #[tokio::test]

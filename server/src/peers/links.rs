@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint, Uri};
 
 use crate::net::Net;
-use crate::peers::identity::{Identity, PeerGuard, Refusal};
+use crate::peers::identity::{Identity, PeerGuard, PeerRejection};
 use crate::system::mutex::lock;
 
 /// The gRPC metadata key for the proof that the caller's data directory is stale.
@@ -97,7 +97,7 @@ pub enum PeerCallError {
     Rejected {
         address: String,
         #[source]
-        rejection: Refusal,
+        rejection: PeerRejection,
     },
 }
 

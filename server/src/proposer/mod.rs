@@ -240,7 +240,7 @@ impl Proposer {
 
     /// Upgrades to this state machine version, starting with the next batch. Every member must support the version. A new term
     /// starts again from the lock table's version.
-    pub fn raise_rules(&self, rules: u32) {
+    pub fn upgrade_version(&self, rules: u32) {
         self.0.rules.fetch_max(rules, Ordering::Relaxed);
     }
 
@@ -293,7 +293,7 @@ impl Proposer {
         // Put this command first, so that no command is applied to a table without limits.
         self.0.state.lock().queue.put_back(batch, vec![Origin::Node]);
         // A new cluster has no older release to downgrade to, so it upgrades its state machine version immediately.
-        raft.machine().rules_known().into_iter().for_each(|rules| self.raise_rules(rules));
+        raft.machine().supported_version().into_iter().for_each(|rules| self.upgrade_version(rules));
     }
 }
 

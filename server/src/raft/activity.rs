@@ -95,7 +95,7 @@ impl LockActivity {
     }
 
     /// Counts a rejection, and logs a warning if the shortage affects all clients.
-    pub fn refuse(&self, shortage: Shortage) {
+    pub fn note_rejection(&self, shortage: Shortage) {
         self.rejected[shortage as usize].fetch_add(1, Ordering::Relaxed);
         let why = match shortage {
             Shortage::Disk => "the leader is low on disk space",
@@ -127,7 +127,7 @@ impl LockActivity {
                 }
                 Output::Outcome { outcome: Outcome::Rejected(rejection), .. } => {
                     if let Some(shortage) = Shortage::of(rejection) {
-                        self.refuse(shortage);
+                        self.note_rejection(shortage);
                     }
                     continue;
                 }

@@ -87,7 +87,7 @@ pub struct Watcher {
     list: Arc<ChangeList>,
     last: watch::Receiver<u64>,
     /// The sequence number of the last change that was delivered to this watcher.
-    told: u64,
+    delivered: u64,
 }
 
 /// The watcher missed some changes, and must resynchronize.
@@ -136,25 +136,25 @@ impl Drop for ChangeList {
 impl Watcher {
     /// Waits until there is an undelivered change. Cancel safe.
     pub async fn changed(&mut self) {
-        let told = self.told;
+        let delivered = self.delivered;
         // The sender lives as long as `self`.
-        let _ = self.last.wait_for(|last| *last > told).await;
+        let _ = self.last.wait_for(|last| *last > delivered).await;
     }
 
     /// The next changed locks, each with its sequence number. Read the table after this call, so that the states include these
     /// changes.
     pub fn next(&self, at_most: usize) -> Result<Vec<(u64, Name)>, ChangesMissed> {
         let changes = lock(&self.list.changes);
-        if self.told < changes.forgotten {
+        if self.delivered < changes.forgotten {
             return Err(ChangesMissed);
         }
-        let next = changes.by_number.range(self.told + 1..).take(at_most);
+        let next = changes.by_number.range(self.delivered + 1..).take(at_most);
         Ok(next.map(|(number, name)| (*number, name.clone())).collect())
     }
 
     /// Records that all changes up to `number` have been delivered.
-    pub fn told(&mut self, number: u64) {
-        self.told = number;
+    pub fn delivered(&mut self, number: u64) {
+        self.delivered = number;
     }
 }
 
@@ -183,8 +183,8 @@ impl Watches {
         };
         watched.watchers += 1;
         let (list, last) = (watched.list.clone(), watched.list.last.subscribe());
-        let told = lock(&list.changes).last;
-        Some(Watcher { list, last, told })
+        let delivered = lock(&list.changes).last;
+        Some(Watcher { list, last, delivered })
     }
 
     /// Removes a watcher of `locks`. Returns whether it was the last watcher on this server.
@@ -258,7 +258,7 @@ mod tests {
 
     fn taken(watcher: &mut Watcher) -> Vec<String> {
         let next = watcher.next(usize::MAX).expect("nothing was missed");
-        next.iter().for_each(|(number, _)| watcher.told(*number));
+        next.iter().for_each(|(number, _)| watcher.delivered(*number));
         next.into_iter().map(|(_, name)| name.to_string()).collect()
     }
 

@@ -111,7 +111,8 @@ async fn a_dropped_lock_call_leaves_the_queue_and_can_be_retried() {
     let other = client.lock("k").await.expect("granted");
     let waited = tokio::time::timeout(Duration::from_millis(100), coordinator.lock("k", LONG)).await;
     assert!(waited.is_err(), "it is held by another");
-    eventually("the queue empties", async || (client.get("k").await.ok()?.queue_length == 0).then_some(())).await;
+    eventually("the queue empties", async || (client.get("k").await.ok()?.queue_length == 0).then_some(()))
+        .await;
     other.release().await.expect("released");
     in_time(coordinator.lock("k", LONG)).await.expect("the lock can be requested again");
     coordinator.shutdown().await;

@@ -131,8 +131,10 @@ async fn a_server_whose_lock_table_diverges_from_the_leader_stops() {
     }
     let diverged = cluster.follower().await;
     let applied = cluster.status(leader).applied_index;
-    eventually("the follower catches up", async || (cluster.status(diverged).applied_index >= applied).then_some(()))
-        .await;
+    eventually("the follower catches up", async || {
+        (cluster.status(diverged).applied_index >= applied).then_some(())
+    })
+    .await;
     cluster.stop(diverged).await;
     tamper(&cluster.configs[diverged].data_dir, with_another_owner);
     cluster.restart(diverged).await;

@@ -111,8 +111,8 @@ fn a_failed_fsync_is_not_retried() {
     // The last disk operation of a commit is the fsync of the WAL.
     let sync = rig.ops() + (rig.ops() - before);
     rig.disk.lock().unwrap().fail_at(sync, Fault::Eio);
-    let acks = Said::default();
-    now(store.append(rows(2..3, 10), acks.tell("a"))).unwrap();
+    let acks = WriteResults::default();
+    now(store.append(rows(2..3, 10), acks.callback("a"))).unwrap();
     assert_eq!(acks.so_far(), [("a", false)]);
     assert_eq!(rig.ops(), sync, "nothing came after the failed sync");
     assert!(matches!(*store.poisoned().borrow(), Some(StoreError::Io { .. })));
@@ -146,8 +146,8 @@ async fn a_failure_in_the_writer_thread_notifies_subscribers() {
     let mut poisoned = store.poisoned();
     let ops = rig.ops();
     rig.disk.lock().unwrap().fail_at(ops + 1, Fault::Eio);
-    let acks = Said::default();
-    store.append(rows(0..1, 10), acks.tell("a")).await.unwrap();
+    let acks = WriteResults::default();
+    store.append(rows(0..1, 10), acks.callback("a")).await.unwrap();
     poisoned.changed().await.unwrap();
     assert!(matches!(store.save_vote(bytes("late")).await, Err(StoreError::Poisoned(_))));
     assert!(matches!(store.close().await, Err(StoreError::Poisoned(_))));

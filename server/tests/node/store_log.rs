@@ -56,8 +56,9 @@ fn an_append_is_readable_immediately_and_acknowledged_after_commit() {
     let first = Box::new(move |reply: Result<(), StoreError>| {
         reply.unwrap();
         let acked = Arc::clone(&log);
-        now(inner.append(rows(1..2, 10), Box::new(move |_| acked.lock().unwrap().push("second acknowledged"))))
-            .unwrap();
+        now(inner
+            .append(rows(1..2, 10), Box::new(move |_| acked.lock().unwrap().push("second acknowledged"))))
+        .unwrap();
         assert_eq!(now(inner.read_range(0..9, 1000)).unwrap(), rows(0..2, 10));
         log.lock().unwrap().push("second readable");
     });
@@ -69,13 +70,13 @@ fn an_append_is_readable_immediately_and_acknowledged_after_commit() {
 fn queued_writes_share_one_transaction_and_are_acknowledged_in_order() {
     let rig = Rig::new();
     let store = rig.open().unwrap();
-    let acks = Said::default();
+    let acks = WriteResults::default();
     let before = store.stats().log;
     let (inner, inner_acks) = (store.clone(), acks.clone());
     let first = Box::new(move |reply: Result<(), StoreError>| {
         reply.unwrap();
         for (i, name) in (1..).zip(["b", "c", "d"]) {
-            now(inner.append(rows(i..i + 1, 10), inner_acks.tell(name))).unwrap();
+            now(inner.append(rows(i..i + 1, 10), inner_acks.callback(name))).unwrap();
         }
         drop(inner.set_committed(bytes("3")));
     });
@@ -214,12 +215,12 @@ async fn a_writer_thread_shares_commits_and_keeps_the_order() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let options = StoreOptions { writer: WriterMode::Thread, ..StoreOptions::new(dir.path()) };
     let store = Store::open(options.clone()).unwrap();
-    let (tell, acked) = mpsc::channel();
+    let (callback, acked) = mpsc::channel();
     for i in 0..500 {
-        let tell = tell.clone();
+        let callback = callback.clone();
         let done = Box::new(move |reply: Result<(), StoreError>| {
             reply.unwrap();
-            tell.send(i).unwrap();
+            callback.send(i).unwrap();
         });
         store.append(rows(i..i + 1, 200), done).await.unwrap();
         assert_eq!(store.log_state().last, Some(i));
@@ -244,7 +245,7 @@ async fn appends_wait_when_the_disk_is_far_behind() {
     // must wait because it would exceed the 64 MiB limit.
     let inner = store.clone();
     let entry = Bytes::from(vec![1; 4 << 20]);
-    let (tell, acked) = mpsc::channel();
+    let (callback, acked) = mpsc::channel();
     let first = Box::new(move |_: Result<(), StoreError>| {
         let waits = |i: u64| {
             let mut append =
@@ -252,7 +253,7 @@ async fn appends_wait_when_the_disk_is_far_behind() {
             let mut context = std::task::Context::from_waker(std::task::Waker::noop());
             append.as_mut().poll(&mut context).is_pending()
         };
-        tell.send((1..20).position(waits)).unwrap();
+        callback.send((1..20).position(waits)).unwrap();
     });
     now(store.append(rows(0..1, 10), first)).unwrap();
     assert_eq!(acked.recv().unwrap(), Some(15));

@@ -179,8 +179,7 @@ fn each_server_layer_uses_only_lower_layers() {
     ];
     let sources = sources();
     let entries = sources.iter().filter_map(|(name, _)| name.strip_prefix("server/src/")?.split('/').next());
-    let (files, dirs): (BTreeSet<&str>, BTreeSet<&str>) =
-        entries.partition(|entry| entry.ends_with(".rs"));
+    let (files, dirs): (BTreeSet<&str>, BTreeSet<&str>) = entries.partition(|entry| entry.ends_with(".rs"));
     assert_eq!(files, BTreeSet::from(["config.rs", "lib.rs"]), "other files belong in a directory");
     assert!(dirs.len() <= 12, "too many top-level directories: {dirs:?}");
     let layer = |name: &str| ORDER.iter().position(|other| *other == name).expect("ORDER lists all layers");

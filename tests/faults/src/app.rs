@@ -350,10 +350,17 @@ impl App {
     }
 
     /// Works while the guard is held, then releases it in one of several ways.
-    async fn hold(&mut self, names: Vec<String>, guard: Result<Option<LockGuard>, Error>, ask: PendingAcquire) {
+    async fn hold(
+        &mut self,
+        names: Vec<String>,
+        guard: Result<Option<LockGuard>, Error>,
+        ask: PendingAcquire,
+    ) {
         let guard = match guard {
             Ok(Some(guard)) => guard,
-            Ok(None) => return self.report(ClientReport::Refused { call: ask.call, names, asked: ask.asked }),
+            Ok(None) => {
+                return self.report(ClientReport::Refused { call: ask.call, names, asked: ask.asked });
+            }
             Err(error) => return self.not_granted(&error, ask),
         };
         let name = names[0].clone();

@@ -22,7 +22,7 @@ use tokio::task::JoinHandle;
 use super::hosts::{CLIENT_PORT, Host};
 use super::messages::{ClientReport, HarnessCommand, Line, now};
 use super::servers::{initial_members, signal_process, within};
-use raftlock_sim::history::{AcquireId, Answer, ExtensionId, History, HoldId};
+use raftlock_sim::history::{AcquireId, AcquireOutcome, ExtensionId, History, HoldId};
 use raftlock_sim::tally::Tally;
 use raftlock_sim::world::lock;
 
@@ -379,13 +379,13 @@ impl Seen {
             }
             ClientReport::Refused { call, names, asked } => {
                 state.tally.add("refusals", 1);
-                self.history.answered(state.calls[&key(call)], Answer::Refused);
+                self.history.responded(state.calls[&key(call)], AcquireOutcome::Rejected);
                 let asked = Duration::from_nanos(asked);
-                names.iter().for_each(|name| self.history.refused(client, name, None, asked));
+                names.iter().for_each(|name| self.history.rejected(client, name, None, asked));
             }
             ClientReport::Granted { call, hold, names, token, asked } => {
                 state.tally.add("grants", 1);
-                self.history.answered(state.calls[&key(call)], Answer::Granted(token));
+                self.history.responded(state.calls[&key(call)], AcquireOutcome::Granted(token));
                 let asked = Duration::from_nanos(asked);
                 let grant = |name: &String| self.history.granted(client, name, token, asked);
                 let ids = names.iter().map(grant).collect();
@@ -430,11 +430,11 @@ impl Seen {
             }
             ClientReport::FoundClosed { call, name, token, asked } => {
                 state.tally.add("locks found closed", 1);
-                self.history.answered(state.calls[&key(call)], Answer::Refused);
-                self.history.found_closed(client, &name, token, Duration::from_nanos(asked));
+                self.history.responded(state.calls[&key(call)], AcquireOutcome::Rejected);
+                self.history.found_done(client, &name, token, Duration::from_nanos(asked));
             }
             ClientReport::Withdrawn { call } => {
-                self.history.answered(state.calls[&key(call)], Answer::Refused);
+                self.history.responded(state.calls[&key(call)], AcquireOutcome::Rejected);
             }
             ClientReport::Revoking { token, at_once } => self.history.revoking(token, at_once),
             ClientReport::Counted { what } => state.tally.add(&what, 1),

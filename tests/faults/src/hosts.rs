@@ -30,7 +30,7 @@ pub struct Host(u8);
 
 impl Host {
     /// The server host with this zero-based index.
-    pub fn node(at: usize) -> Host {
+    pub fn server(at: usize) -> Host {
         Host(at as u8 + 1)
     }
 
@@ -41,7 +41,7 @@ impl Host {
 
     /// All server hosts.
     pub(crate) fn servers() -> impl Iterator<Item = Host> {
-        (0..SERVERS).map(Host::node)
+        (0..SERVERS).map(Host::server)
     }
 
     /// All client hosts.
@@ -100,10 +100,7 @@ pub(crate) fn enter() -> anyhow::Result<()> {
     if std::env::var_os(INSIDE).is_some() {
         return make_hosts();
     }
-    ensure!(
-        rustix::process::geteuid().is_root(),
-        "chaos needs root to create network namespaces and mounts"
-    );
+    ensure!(rustix::process::geteuid().is_root(), "chaos needs root to create network namespaces and mounts");
     let mut again = Command::new("unshare");
     again.args([
         "--net",

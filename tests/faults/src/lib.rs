@@ -28,14 +28,14 @@
 
 pub mod app;
 mod batches;
-mod commands;
 mod clients;
+mod commands;
 mod hosts;
 mod links;
 mod managed_work;
 mod messages;
-mod servers;
 mod scenarios;
+mod servers;
 mod testbed;
 mod tools;
 
@@ -44,7 +44,7 @@ use std::path::Path;
 use anyhow::{Context, bail, ensure};
 
 pub use hosts::Host;
-pub use links::{Links, Weather};
+pub use links::{LinkFaults, Links};
 use raftlock_sim::tally::Tally;
 
 /// Counters of client features that a run must exercise, in addition to its faults.

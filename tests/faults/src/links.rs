@@ -1,5 +1,5 @@
 //! Fault-injecting TCP proxies between hosts. There is a proxy for every server port, and each direction between two hosts has
-//! its own faults (`Weather`).
+//! its own faults (`LinkFaults`).
 //!
 //! TCP hides packet loss, duplication and reordering. Applications see only delays, silence and closed connections, so the
 //! proxies inject only these. Packet loss is modeled as a retransmission delay. Blocked data is buffered, like unacknowledged
@@ -35,7 +35,7 @@ const RETRANSMISSION_MS: RangeInclusive<u64> = 200..=1_000;
 
 /// The faults of one direction of a link.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Weather {
+pub struct LinkFaults {
     /// Nothing gets through.
     pub blocked: bool,
     /// The shortest and the longest delay, in milliseconds.
@@ -47,7 +47,7 @@ pub struct Weather {
 }
 
 /// The faults, by sender and receiver.
-type FaultMap = BTreeMap<(Host, Host), Weather>;
+type FaultMap = BTreeMap<(Host, Host), LinkFaults>;
 
 /// A handle to all links. Clones share the same state.
 #[derive(Clone)]
@@ -78,21 +78,21 @@ impl Links {
     }
 
     /// Sets the faults of one direction.
-    pub fn set(&self, from: Host, to: Host, faults: &Weather) {
+    pub fn set(&self, from: Host, to: Host, faults: &LinkFaults) {
         self.by_direction.send_modify(|by_direction| {
             by_direction.insert((from, to), faults.clone());
         });
     }
 
     /// Sets the faults of both directions.
-    pub fn set_both(&self, one: Host, other: Host, faults: &Weather) {
+    pub fn set_both(&self, one: Host, other: Host, faults: &LinkFaults) {
         self.set(one, other, faults);
         self.set(other, one, faults);
     }
 
     /// Blocks all links between the two groups.
-    pub fn part(&self, some: &[Host], others: &[Host]) {
-        let blocked = Weather { blocked: true, ..Weather::default() };
+    pub fn partition(&self, some: &[Host], others: &[Host]) {
+        let blocked = LinkFaults { blocked: true, ..LinkFaults::default() };
         for one in some {
             others.iter().for_each(|other| self.set_both(*one, *other, &blocked));
         }
@@ -162,7 +162,7 @@ struct Direction {
 }
 
 impl Direction {
-    fn faults(&self) -> Weather {
+    fn faults(&self) -> LinkFaults {
         self.links.by_direction.borrow().get(&(self.from, self.to)).cloned().unwrap_or_default()
     }
 
@@ -180,7 +180,7 @@ impl Direction {
 
     /// Returns the arrival time of a chunk that is sent now, or `None` if the connection is to be closed instead.
     fn arrival(&self) -> Option<Instant> {
-        let Weather { delay_ms, lost_percent, cut_permille, .. } = self.faults();
+        let LinkFaults { delay_ms, lost_percent, cut_permille, .. } = self.faults();
         let mut rng = lock(&self.links.rng);
         if rng.u16(0..1_000) < cut_permille {
             self.links.count("connections cut with an answer under way");

@@ -38,11 +38,11 @@ pub(crate) const DISK_FULL: i32 = 1;
 const ACL: &str = "[app]\nlock = [\"*\"]\nforce = [\"*\"]\n";
 
 /// All servers of one cluster, including those that have not started yet.
-pub(crate) struct Nodes {
+pub(crate) struct Servers {
     binary: PathBuf,
     dir: PathBuf,
     tls: Option<Tls>,
-    servers: Vec<Node>,
+    servers: Vec<Server>,
 }
 
 /// The certificates and the ACL file of a cluster with TLS.
@@ -71,14 +71,13 @@ impl Tls {
             "app",
         ]);
         run(&mut cert)?;
-        let tls =
-            Tls { server: dir.join("node"), client: dir.join("app"), auth: dir.join("auth.toml") };
+        let tls = Tls { server: dir.join("node"), client: dir.join("app"), auth: dir.join("auth.toml") };
         std::fs::write(&tls.auth, ACL)?;
         Ok(tls)
     }
 }
 
-struct Node {
+struct Server {
     host: Host,
     data: PathBuf,
     /// Environment variables in addition to the harness's own.
@@ -89,14 +88,14 @@ struct Node {
     starts: usize,
 }
 
-impl Nodes {
+impl Servers {
     /// Creates the servers without starting them.
-    pub(crate) fn new(binary: &Path, dir: &Path, tls: Option<Tls>) -> Nodes {
+    pub(crate) fn new(binary: &Path, dir: &Path, tls: Option<Tls>) -> Servers {
         let server = |host: Host| {
             let data = dir.join("data").join(host.name());
-            Node { host, data, environment: Vec::new(), ballast: "0", child: None, starts: 0 }
+            Server { host, data, environment: Vec::new(), ballast: "0", child: None, starts: 0 }
         };
-        Nodes {
+        Servers {
             binary: binary.to_owned(),
             dir: dir.to_owned(),
             tls,
@@ -128,7 +127,8 @@ impl Nodes {
 
     /// Starts a server that is down.
     pub(crate) fn start(&mut self, host: Host) -> anyhow::Result<()> {
-        let initial_members: Vec<String> = initial_members().map(|host| format!("{}:{PEER_PORT}", host.shared())).collect();
+        let initial_members: Vec<String> =
+            initial_members().map(|host| format!("{}:{PEER_PORT}", host.shared())).collect();
         let advertised = host.shared();
         let server = &mut self.servers[host.at()];
         ensure!(server.child.is_none(), "{} is up", host.name());
@@ -220,8 +220,11 @@ impl Nodes {
 
     /// Connects directly, bypassing the proxies, and authenticates with the servers' certificate.
     async fn connect(&self, host: Host) -> anyhow::Result<ServerChannel> {
-        connect(&format!("{}:{CLIENT_PORT}", host.inside()), self.tls.as_ref().map(|tls| tls.server.as_path()))
-            .await
+        connect(
+            &format!("{}:{CLIENT_PORT}", host.inside()),
+            self.tls.as_ref().map(|tls| tls.server.as_path()),
+        )
+        .await
     }
 
     /// Returns a server's status, or `None` if it does not respond. The request bypasses the proxies.
@@ -352,8 +355,7 @@ impl Nodes {
 
     /// The log output of a server since its last start.
     pub(crate) fn log(&self, host: Host) -> String {
-        std::fs::read_to_string(log_file(&self.dir, host, self.servers[host.at()].starts))
-            .unwrap_or_default()
+        std::fs::read_to_string(log_file(&self.dir, host, self.servers[host.at()].starts)).unwrap_or_default()
     }
 
     /// Checks that no server has panicked since its first start.
@@ -371,7 +373,7 @@ impl Nodes {
     }
 }
 
-impl Drop for Nodes {
+impl Drop for Servers {
     fn drop(&mut self) {
         for host in self.up() {
             let _ = self.kill(host);

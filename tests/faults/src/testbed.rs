@@ -11,7 +11,7 @@ use futures_util::future::LocalBoxFuture;
 use super::clients::{Clients, LOCKS};
 use super::hosts::Host;
 use super::links::Links;
-use super::servers::{Nodes, PATIENCE, Tls, initial_members, within};
+use super::servers::{PATIENCE, Servers, Tls, initial_members, within};
 use raftlock_sim::tally::Tally;
 
 /// The shortest lease that clients request. The longest is twice as long.
@@ -45,7 +45,7 @@ pub(crate) struct Scenario {
 
 /// A cluster, its links and its clients.
 pub(crate) struct Testbed {
-    pub(crate) servers: Nodes,
+    pub(crate) servers: Servers,
     pub(crate) links: Links,
     pub(crate) clients: Clients,
     pub(crate) rng: fastrand::Rng,
@@ -74,7 +74,7 @@ impl Scenario {
         let tls = if has_tls { Some(Tls::new(binary, dir.path())?) } else { None };
         let client_tls = tls.as_ref().map(|tls| tls.client.clone());
         let mut testbed = Testbed {
-            servers: Nodes::new(binary, dir.path(), tls),
+            servers: Servers::new(binary, dir.path(), tls),
             links: links.clone(),
             clients: Clients::new(seed, TTL, binary, dir.path(), client_tls),
             rng: fastrand::Rng::with_seed(seed),

@@ -56,7 +56,8 @@ impl Traced {
         // The fault can make the process exit before the first poll, so an injected fault also counts as attached.
         let attached =
             within(ATTACH_LIMIT, async || (is_traced(pid) || traced.hits() > 0).then_some(())).await;
-        attached.with_context(|| format!("strace has not attached to process {pid} after {ATTACH_LIMIT:?}"))?;
+        attached
+            .with_context(|| format!("strace has not attached to process {pid} after {ATTACH_LIMIT:?}"))?;
         Ok(traced)
     }
 

@@ -113,7 +113,7 @@ pub fn lively(config: &mut Config) {
 pub const PAUSE: Duration = Duration::from_millis(5);
 
 /// Copies the files of one directory into another, like a backup of a data directory.
-pub fn copy_folder(from: &Path, to: &Path) {
+pub fn copy_dir(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("a directory");
     for entry in std::fs::read_dir(from).expect("a directory") {
         let file = entry.expect("an entry").path();

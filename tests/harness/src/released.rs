@@ -27,9 +27,7 @@ pub fn being_recorded() -> Option<String> {
 
 /// The binary of a release. `.ci/run upgrade` runs the tests that need it once for each release.
 pub fn program() -> PathBuf {
-    std::env::var_os("RELEASED_PROGRAM")
-        .expect("RELEASED_PROGRAM has the path of a released binary")
-        .into()
+    std::env::var_os("RELEASED_PROGRAM").expect("RELEASED_PROGRAM has the path of a released binary").into()
 }
 
 /// Panics unless `current`, the lines that describe the current interface, includes every line of each release's file `list`.

@@ -1,7 +1,7 @@
 //! The cluster side of the lease model: a leader that collects renewals into batches, and the state that committing them
 //! produces.
 
-use crate::{Response, CLAMP, Lease, Rule, TTL};
+use crate::{CLAMP, Lease, Response, Rule, TTL};
 
 /// A batch that a leader has proposed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -1,7 +1,7 @@
 //! The client side of the lease model: a holder that numbers its renewals, and decides by its own clock whether it holds the
 //! lock.
 
-use crate::{Response, Lease, RENEWALS, Rule, TTL};
+use crate::{Lease, RENEWALS, Response, Rule, TTL};
 
 /// The client that holds the lock at the beginning.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -211,7 +211,9 @@ impl Model for Lease {
                 !(state.cluster.granted_to_waiter && state.holder.believes(state.now))
             }),
             Property::always("no lease ends early", |_, state: &State| !state.cluster.ended_early),
-            Property::sometimes("the waiter gets the lock", |_, state: &State| state.cluster.granted_to_waiter),
+            Property::sometimes("the waiter gets the lock", |_, state: &State| {
+                state.cluster.granted_to_waiter
+            }),
             Property::sometimes("a lease survives a failover", |_, state: &State| {
                 state.cluster.elections == 0 && state.now > TTL && state.holder.believes(state.now)
             }),

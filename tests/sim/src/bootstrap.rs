@@ -27,7 +27,7 @@ use tracing_subscriber::layer::SubscriberExt;
 
 use crate::tally::Tally;
 use crate::world::hosts::{
-    ExitErrors, Moved, RunningServers, PEER_PORT, ClosedHosts, ServiceManager, config, environment, serve,
+    ClosedHosts, ExitErrors, Moved, PEER_PORT, RunningServers, ServiceManager, config, environment, serve,
 };
 use crate::world::{align_task_ids, lock};
 
@@ -354,11 +354,7 @@ impl Run<'_> {
     fn operate(&mut self) {
         self.outcome.blocked = true;
         let emptied = self.logged("empty its data directory");
-        assert!(
-            !emptied.is_empty(),
-            "{}",
-            self.failure("no cluster formed, and no server asks to be wiped")
-        );
+        assert!(!emptied.is_empty(), "{}", self.failure("no cluster formed, and no server asks to be wiped"));
         let until = self.sim.elapsed() + WIPED_FOR;
         for host in &emptied {
             self.power_cut(host, true);

@@ -135,7 +135,16 @@ impl Net {
             responses: responses.clone(),
         };
         let health = serve(service, self.listen(address));
-        Node { net: self.clone(), address: address.into(), opened, watched, rejection, leader, responses, health }
+        Node {
+            net: self.clone(),
+            address: address.into(),
+            opened,
+            watched,
+            rejection,
+            leader,
+            responses,
+            health,
+        }
     }
 
     /// A client environment for this network, on the caller's runtime. The second value receives the keeper's task handle.
@@ -435,7 +444,10 @@ impl Script {
             key: resume.key,
             session: resume.session,
             held: held.iter().map(|&(ticket, token)| v1::HeldTicket { ticket, token }).collect(),
-            queued: queued.iter().map(|&(ticket, position)| v1::QueuedTicket { ticket, place: position }).collect(),
+            queued: queued
+                .iter()
+                .map(|&(ticket, position)| v1::QueuedTicket { ticket, place: position })
+                .collect(),
             number,
             ..Default::default()
         };

@@ -3,7 +3,7 @@
 pub mod env;
 pub mod foreign_flags;
 pub mod lease;
-pub mod timestamp;
 pub mod one_dash;
 pub mod target;
+pub mod timestamp;
 pub mod values;

@@ -230,8 +230,7 @@ fn end_on(signal: i32) {
         // SAFETY: `_exit` is async-signal-safe.
         unsafe { libc::_exit(128 + signal) }
     }
-    let action =
-        if is_pid_1() { end as extern "C" fn(i32) as libc::sighandler_t } else { libc::SIG_DFL };
+    let action = if is_pid_1() { end as extern "C" fn(i32) as libc::sighandler_t } else { libc::SIG_DFL };
     // SAFETY: sets a handler that makes one system call, or the default action.
     unsafe { libc::signal(signal, action) };
 }

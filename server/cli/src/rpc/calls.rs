@@ -404,7 +404,10 @@ fn classify(status: Status) -> AttemptError {
         Code::Unavailable if is_ours => AttemptError::NotDone(in_words(&status)),
         // The status is from some other gRPC server, or from a proxy that did not forward the call.
         Code::Unimplemented | Code::PermissionDenied | Code::Unauthenticated if !is_ours => {
-            AttemptError::NotDone(format!("request rejected ({}); is this a RaftLock server?", in_words(&status)))
+            AttemptError::NotDone(format!(
+                "request rejected ({}); is this a RaftLock server?",
+                in_words(&status)
+            ))
         }
         Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown | Code::Internal => {
             AttemptError::Unknown(in_words(&status))

@@ -210,7 +210,11 @@ mod tests {
         let mut dials =
             Dials::new(&environment, &[silent.clone(), silent, server.clone()], Duration::from_secs(60));
         let (first, channel) = dials.next().await.expect("a dial result");
-        assert_eq!((first, channel.is_ok()), (server, true), "the server connects before the silent endpoints time out");
+        assert_eq!(
+            (first, channel.is_ok()),
+            (server, true),
+            "the server connects before the silent endpoints time out"
+        );
         assert!(dials.has_others());
     }
 

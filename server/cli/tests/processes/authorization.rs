@@ -387,7 +387,8 @@ async fn removing_an_auth_token_from_the_acl_file_locks_out_its_clients() {
     let next = new.lock("a").await.expect("the lock ended with its TTL");
     assert!(next.token() > guard.token());
     for at in 0..3 {
-        let reloaded = async || Some(cluster.log(at)).filter(|log| log.contains("a new rights file is in use"));
+        let reloaded =
+            async || Some(cluster.log(at)).filter(|log| log.contains("a new rights file is in use"));
         let log = eventually("the server reloads the ACL file", reloaded).await;
         assert!(!log.contains("rlk_"), "{log}");
     }
@@ -436,7 +437,9 @@ async fn enabling_authorization_on_a_running_cluster_loses_no_lock() {
         cluster.spawn(at);
         cluster.ready().await;
     }
-    for (content, principals) in [(format!("{everything}{TWO_PRINCIPALS}"), 3), (TWO_PRINCIPALS.to_owned(), 2)] {
+    for (content, principals) in
+        [(format!("{everything}{TWO_PRINCIPALS}"), 3), (TWO_PRINCIPALS.to_owned(), 2)]
+    {
         file.write(&content);
         for at in 0..3 {
             eventually("the server uses the new file", async || {
@@ -482,7 +485,8 @@ async fn a_follower_without_an_acl_file_cannot_forward_requests() {
         cluster.log(open).contains("start this server with --auth").then_some(())
     })
     .await;
-    let mut client = RaftLockClient::new(connect(&cluster.servers[open].listen, &cluster.tls("client")).await);
+    let mut client =
+        RaftLockClient::new(connect(&cluster.servers[open].listen, &cluster.tls("client")).await);
     let request = v1::GetLockRequest { resource_id: "payment:1".into(), ..Default::default() };
     assert_eq!(client.get_lock(request).await.expect_err("not forwarded").code(), Code::Unavailable);
 }

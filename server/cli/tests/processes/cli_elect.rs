@@ -7,7 +7,7 @@ use std::fs;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::cli_run_support::{Held, KILLED_BY_LEASE, RUN_FOREVER, STUBBORN, PRINT_ALIVE, kill, parent};
+use crate::cli_run_support::{Held, KILLED_BY_LEASE, PRINT_ALIVE, RUN_FOREVER, STUBBORN, kill, parent};
 use crate::cli_support::{Server, finish, raftlock, until};
 use crate::support::Processes;
 

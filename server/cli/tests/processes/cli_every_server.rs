@@ -54,8 +54,7 @@ async fn health_succeeds_but_warns_if_a_voter_is_down() {
 /// it. Returns its fencing token.
 fn check_lock_lifecycle(at: &Target<'_>) -> u64 {
     let taken = at.run(&["lock", "job", "--ttl", "60"]).exits(0).stdout;
-    let token =
-        taken.strip_prefix("Lock acquired: job by cli-client, token ").expect("a grant");
+    let token = taken.strip_prefix("Lock acquired: job by cli-client, token ").expect("a grant");
     let token = token.strip_suffix(", for 1m\n").expect("the lease that was asked for").to_owned();
 
     let twice = at.run(&["lock", "job"]).exits(75).complains(&["raftlock renew job"]);

@@ -9,7 +9,7 @@ use std::process::Command;
 
 use raftlock_harness::proxy::Proxy;
 
-use crate::cli_run_support::{Held, RUN_FOREVER, STUBBORN, PRINT_ALIVE, is_dead, state};
+use crate::cli_run_support::{Held, PRINT_ALIVE, RUN_FOREVER, STUBBORN, is_dead, state};
 use crate::cli_support::{Running, Server, finish, raftlock, until};
 use crate::support::Processes;
 

@@ -141,7 +141,8 @@ fn memory_and_stream_quotas_are_enforced() {
 async fn rejected_clients_and_retries_do_not_count_against_the_stream_quota() {
     let fixture = AclServer::start(&[("wild", "streams = 1")], &[]);
     let client = async || {
-        let client = Client::builder().endpoints(&*fixture.server.address).auth_token_file(fixture.token("wild"));
+        let client =
+            Client::builder().endpoints(&*fixture.server.address).auth_token_file(fixture.token("wild"));
         client.connect().await.expect("it serves")
     };
     let (first, rejected) = (client().await, client().await);

@@ -6,7 +6,7 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::cli_run_support::{Held, KILLED_BY_LEASE, RUN_FOREVER, STUBBORN, PRINT_ALIVE};
+use crate::cli_run_support::{Held, KILLED_BY_LEASE, PRINT_ALIVE, RUN_FOREVER, STUBBORN};
 use crate::cli_support::{Server, finish, raftlock, until};
 use crate::support::{CALM, Processes};
 
@@ -130,7 +130,8 @@ fn a_revoked_lock_is_not_renewed_and_renew_says_so() {
 async fn any_server_accepts_a_revocation_and_all_servers_log_it() {
     let processes = Processes::start(3, CALM).await;
     for server in &processes.servers {
-        let at = |arguments: &[&str]| finish(raftlock([&["--endpoints", &server.listen], arguments].concat()));
+        let at =
+            |arguments: &[&str]| finish(raftlock([&["--endpoints", &server.listen], arguments].concat()));
         at(&["lock", "k", "--id", "holder"]).exits(0);
         at(&["revoke", "k", "--id", "ann", "--reason", &server.name]).exits(0);
         let seen = at(&["get", "k"]).exits(0).stdout;

@@ -12,7 +12,9 @@ use std::process::{Command, Stdio};
 
 use raftlock_harness::proxy::Proxy;
 
-use crate::cli_run_support::{Held, KILLED_BY_LEASE, RUN_FOREVER, STUBBORN, PRINT_ALIVE, is_dead, kill, parent, state};
+use crate::cli_run_support::{
+    Held, KILLED_BY_LEASE, PRINT_ALIVE, RUN_FOREVER, STUBBORN, is_dead, kill, parent, state,
+};
 use crate::cli_support::{Running, Server, dead_endpoint, finish, raftlock, until};
 
 fn run_shell(server: &Server, flags: &[&str], script: &str) -> Command {

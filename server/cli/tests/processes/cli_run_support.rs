@@ -24,7 +24,8 @@ pub const STUBBORN: &str = r#"
 pub const RUN_FOREVER: &str = "echo $$ > child.new; mv child.new child; while :; do sleep 0.05; done";
 
 /// A command that prints which of the processes in its arguments are alive.
-pub const PRINT_ALIVE: &str = r#"for process; do grep -Hs "^State:.[^ZX]" /proc/$process/status; done; exit 0"#;
+pub const PRINT_ALIVE: &str =
+    r#"for process; do grep -Hs "^State:.[^ZX]" /proc/$process/status; done; exit 0"#;
 
 /// With these flags, `raftlock` kills [`STUBBORN`] only because the lease is about to expire. The safety margin grows with the
 /// TTL, and is at its maximum here: SIGKILL is sent 1 s before the lease expires, or 0.5 s before if the watchdog has to send it.

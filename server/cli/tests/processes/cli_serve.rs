@@ -104,8 +104,7 @@ fn errors_in_the_config_file_name_the_file_and_the_key() {
 #[test]
 fn settings_that_risk_an_accidental_bootstrap_stop_only_a_new_server() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (data, quoted, empty) =
-        (dir.path().join("data"), dir.path().join("data'"), dir.path().join("empty"));
+    let (data, quoted, empty) = (dir.path().join("data"), dir.path().join("data'"), dir.path().join("empty"));
     fs::write(&empty, "\n").expect("written");
     let with_empty_file = |data: &Path| {
         let mut serve = serve(data);

@@ -14,7 +14,12 @@ use raftlock_sim::history::History;
 const TTL: Duration = Duration::from_secs(10);
 
 async fn client(processes: &Processes, owner: &str) -> Client {
-    Client::builder().endpoints(processes.endpoints()).owner(owner).connect().await.expect("a server responds")
+    Client::builder()
+        .endpoints(processes.endpoints())
+        .owner(owner)
+        .connect()
+        .await
+        .expect("a server responds")
 }
 
 /// The name and fencing token of every held lock.

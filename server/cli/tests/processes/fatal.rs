@@ -5,7 +5,7 @@ use crate::cli_support::{finish, raftlock};
 use crate::support::Processes;
 use lock_table::Batch;
 use prost::Message;
-use raftlock_harness::cluster::{copy_folder, eventually};
+use raftlock_harness::cluster::{copy_dir, eventually};
 use raftlock_harness::http::get;
 use raftlock_proto::peer::{Entry, entry::Payload};
 use raftlock_proto::v1::LockRequest;
@@ -51,7 +51,7 @@ async fn a_server_exits_with_the_cause_of_a_fatal_raft_error() {
     let log = processes.log(0);
     assert_eq!(code, Some(1), "{log}");
     let said = log.lines().rfind(|line| line.starts_with("error:")).unwrap_or_else(|| panic!("{log}"));
-    assert!(said.contains("Raft") && said.contains("is no batch of the lock table"), "{said}");
+    assert!(said.contains("Raft") && said.contains("is not a valid lock table batch"), "{said}");
     assert!(said.contains(&index.to_string()), "{said}");
 }
 
@@ -80,7 +80,7 @@ async fn with_stay_when_failed_a_failed_server_keeps_serving_its_probes() {
     let data = processes.servers[2].data.clone();
     let backup = data.with_extension("backup");
     processes.terminate(2).await;
-    copy_folder(&data, &backup);
+    copy_dir(&data, &backup);
     for _ in 0..2 {
         processes.spawn(2);
         processes.ready().await;

@@ -400,7 +400,9 @@ async fn frame_floods_close_the_connection_and_cost_little_memory() {
     let address = cluster.servers[0].listen.clone();
     let pid = cluster.pid(0);
     let before = peak_memory(pid);
-    let calmed = |received: &Reaction| received.hung_up && received.goaway.is_none_or(|code| code == ENHANCE_YOUR_CALM);
+    let calmed = |received: &Reaction| {
+        received.hung_up && received.goaway.is_none_or(|code| code == ENHANCE_YOUR_CALM)
+    };
     let headers = grpc_headers(LOCK);
 
     let received = Raw::connect(&address).await.flood(canceled_calls(100_000)).await;

@@ -130,7 +130,10 @@ async fn a_stale_poll_ends(headers: &str, end: impl AsyncFnOnce(Call)) {
     // leader must therefore cancel the stale poll too. Otherwise the request would stay queued until it expires.
     let began = Instant::now();
     drop(live);
-    eventually("the first waiter has left", async || (waiters(at).await[0]["owner"] == "second").then_some(())).await;
+    eventually("the first waiter has left", async || {
+        (waiters(at).await[0]["owner"] == "second").then_some(())
+    })
+    .await;
     assert!(began.elapsed() >= Duration::from_secs(2), "the client has time for its next poll");
     assert_eq!(cluster.expired_sessions(0).await, 0);
 }

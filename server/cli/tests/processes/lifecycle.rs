@@ -17,7 +17,12 @@ use raftlock_sim::history::History;
 const ROUNDS: usize = 3;
 
 pub async fn client(processes: &Processes, owner: &str) -> Client {
-    Client::builder().endpoints(processes.endpoints()).owner(owner).connect().await.expect("a server responds")
+    Client::builder()
+        .endpoints(processes.endpoints())
+        .owner(owner)
+        .connect()
+        .await
+        .expect("a server responds")
 }
 
 /// Clients that constantly acquire and release locks. They panic if a call fails.

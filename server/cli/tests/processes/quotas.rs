@@ -45,7 +45,12 @@ async fn the_stream_quota_counts_only_calls_that_wait() {
     let (server, _acl) = with_acl("[anonymous]\nlock = [\"*\"]\nobserve = true\nstreams = 1\n");
     let client = connect(&server).await;
     let call = async |request: Request<v1::LockRequest>| {
-        client.clone().lock(request).await.map(|response| response.into_inner()).map_err(|status| status.code())
+        client
+            .clone()
+            .lock(request)
+            .await
+            .map(|response| response.into_inner())
+            .map_err(|status| status.code())
     };
     let free = join_all((0..60).map(|n| call(Request::new(lock(&format!("k{n}"), "holder", 60_000))))).await;
     assert!(free.iter().all(|response| response.as_ref().is_ok_and(|it| it.success)), "{free:?}");

@@ -87,7 +87,9 @@ async fn assert_opens(release: &Path) {
 fn assert_preserved(at: &str, before: &Value, now: &Value) {
     match (before, now) {
         (Value::Object(fields), Value::Object(_)) => {
-            fields.iter().for_each(|(name, value)| assert_preserved(&format!("{at}.{name}"), value, &now[name]));
+            fields
+                .iter()
+                .for_each(|(name, value)| assert_preserved(&format!("{at}.{name}"), value, &now[name]));
         }
         (Value::Array(items), Value::Array(same)) if items.len() == same.len() => {
             let pairs = items.iter().zip(same).enumerate();

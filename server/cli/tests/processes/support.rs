@@ -24,13 +24,13 @@ use crate::cli_support::{clean_command, finish, raftlock};
 
 /// A cluster of server processes. Dropping it kills those that are still running.
 pub struct Processes {
-    pub servers: Vec<NodeProcess>,
+    pub servers: Vec<ServerProcess>,
     dir: tempfile::TempDir,
     /// Keeps the ports reserved while a server is down.
     ports: Vec<FreePorts>,
 }
 
-pub struct NodeProcess {
+pub struct ServerProcess {
     pub name: String,
     pub listen: String,
     pub peer: String,
@@ -123,7 +123,7 @@ impl Processes {
         let flags = [&bootstrap, flags].concat();
         let servers = (0..count).map(|at| {
             let name = format!("n{}", at + 1);
-            NodeProcess::new(name, &listens[at], &peers[at], dir.path(), &flags)
+            ServerProcess::new(name, &listens[at], &peers[at], dir.path(), &flags)
         });
         Processes { servers: servers.collect(), dir, ports: vec![ports] }
     }
@@ -185,7 +185,7 @@ impl Processes {
         let at = self.servers.len();
         let flags = ["--seeds", &self.servers[seed].peer.clone()];
         let (peer, listen) = (&ports.addresses[0], &ports.addresses[1]);
-        let server = NodeProcess::new(format!("n{}", at + 1), listen, peer, self.dir.path(), &flags);
+        let server = ServerProcess::new(format!("n{}", at + 1), listen, peer, self.dir.path(), &flags);
         self.servers.push(server);
         self.ports.push(ports);
         self.spawn(at);
@@ -203,7 +203,8 @@ impl Processes {
         let server = &mut self.servers[at];
         assert!(server.child.is_none(), "{} is up", server.name);
         server.starts += 1;
-        let log = File::create(dir.join(format!("{}.{}.log", server.name, server.starts))).expect("a log file");
+        let log =
+            File::create(dir.join(format!("{}.{}.log", server.name, server.starts))).expect("a log file");
         let mut command = match server.descriptors_max {
             None => clean_command(server.binary(), &server.args),
             Some(most) => {
@@ -268,8 +269,9 @@ impl Processes {
     /// Waits until every running server is ready.
     pub async fn ready(&self) {
         for (at, _) in self.servers.iter().enumerate().filter(|(_, server)| server.child.is_some()) {
-            let ready =
-                eventually("the server is ready", async || self.status(at).await.filter(|status| status.ready));
+            let ready = eventually("the server is ready", async || {
+                self.status(at).await.filter(|status| status.ready)
+            });
             ready.await;
         }
     }
@@ -368,12 +370,12 @@ impl Processes {
     }
 }
 
-impl NodeProcess {
+impl ServerProcess {
     pub fn binary(&self) -> &Path {
         self.binary.as_deref().unwrap_or(Path::new(env!("CARGO_BIN_EXE_raftlock")))
     }
 
-    fn new(name: String, listen: &str, peer: &str, dir: &Path, flags: &[&str]) -> NodeProcess {
+    fn new(name: String, listen: &str, peer: &str, dir: &Path, flags: &[&str]) -> ServerProcess {
         let data = dir.join(&name);
         let own = [
             ("--listen", listen),
@@ -386,7 +388,7 @@ impl NodeProcess {
         let args = all.map(str::to_owned).collect();
         let (listen, peer) = (listen.to_owned(), peer.to_owned());
         let dial = ClientEnvironment::production().dial;
-        NodeProcess {
+        ServerProcess {
             name,
             listen,
             peer,

@@ -443,8 +443,10 @@ async fn hold(client: &Client, name: &str) -> LockGuard {
 
 /// Writes the CAs in `cas` into the `ca.crt` of each server and client.
 fn trust(cluster: &Processes, cas: &[&str]) {
-    let all: String =
-        cas.iter().map(|ca| fs::read_to_string(cluster.tls(ca).join("ca.crt")).expect("it was made")).collect();
+    let all: String = cas
+        .iter()
+        .map(|ca| fs::read_to_string(cluster.tls(ca).join("ca.crt")).expect("it was made"))
+        .collect();
     for name in ["n1", "n2", "n3", "client"] {
         fs::write(cluster.tls(name).join("ca.crt"), &all).expect("written");
     }

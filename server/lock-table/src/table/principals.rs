@@ -282,7 +282,9 @@ impl LockTable {
 
     /// Whether a `Lock` call would have to wait now.
     pub fn would_wait(&self, command: &Command) -> bool {
-        let (Some(acquire), Some(key)) = (AcquireArguments::of(command), unary_key(command)) else { return false };
+        let (Some(acquire), Some(key)) = (AcquireArguments::of(command), unary_key(command)) else {
+            return false;
+        };
         let obstacle = self.obstacle(acquire.names, acquire.mode, None);
         !self.unary.held.contains_key(&key) && obstacle.is_some_and(|it| it.kind != ContentionKind::Done)
     }
@@ -338,12 +340,20 @@ struct AcquireArguments<'a> {
 impl AcquireArguments<'_> {
     fn of(command: &Command) -> Option<AcquireArguments<'_>> {
         match command {
-            Command::Acquire { names, mode, wait, schedule, .. } => {
-                Some(AcquireArguments { names, mode: *mode, waits: !wait.is_none(), is_periodic: schedule.is_some() })
-            }
+            Command::Acquire { names, mode, wait, schedule, .. } => Some(AcquireArguments {
+                names,
+                mode: *mode,
+                waits: !wait.is_none(),
+                is_periodic: schedule.is_some(),
+            }),
             Command::UnaryLock { name, mode, wait_ms, schedule, .. } => {
                 let names = std::slice::from_ref(name);
-                Some(AcquireArguments { names, mode: *mode, waits: *wait_ms > 0, is_periodic: schedule.is_some() })
+                Some(AcquireArguments {
+                    names,
+                    mode: *mode,
+                    waits: *wait_ms > 0,
+                    is_periodic: schedule.is_some(),
+                })
             }
             _ => None,
         }
@@ -431,7 +441,11 @@ mod tests {
             let stored = before.stored(&command).map(|(size, _)| size).unwrap_or_default();
             let predicted = before.requested(&command).unwrap_or_default() - stored;
             let (was, is) = (before.team("a"), after.team("a"));
-            assert_eq!((predicted.locks, predicted.bytes), (is.locks - was.locks, is.bytes - was.bytes), "{command:?}");
+            assert_eq!(
+                (predicted.locks, predicted.bytes),
+                (is.locks - was.locks, is.bytes - was.bytes),
+                "{command:?}"
+            );
             assert_eq!(predicted.locks, growth, "{command:?}");
         }
         assert_eq!(before.all_but(["a", "b"].into_iter()), before.team(""));

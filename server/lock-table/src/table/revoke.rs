@@ -197,7 +197,11 @@ mod tests {
     #[test]
     fn pending_revocations_block_only_their_own_holder() {
         let (mut live, mut upgraded) = (full(3), full(2));
-        assert_eq!(rejected(&mut upgraded, 2, [revoke(REVOCATIONS_MAX + 3, false)]), 1, "version 2 is frozen");
+        assert_eq!(
+            rejected(&mut upgraded, 2, [revoke(REVOCATIONS_MAX + 3, false)]),
+            1,
+            "version 2 is frozen"
+        );
         let mut restore = Restore::new();
         live.snapshot_begin().expect("between batches");
         while let Some(chunk) = live.snapshot_step(1 << 20) {

@@ -173,7 +173,8 @@ impl LockTable {
     /// Removes the session immediately. Its requests are removed later, a bounded number at a time.
     pub(crate) fn end_session(&mut self, session: SessionId, cause: EndCause) {
         let Session { owner, principal, .. } = self.session(session);
-        self.work.ending = Some(EndingSession { id: session, owner: owner.clone(), principal: *principal, cause });
+        self.work.ending =
+            Some(EndingSession { id: session, owner: owner.clone(), principal: *principal, cause });
         self.remove_session(session);
     }
 
@@ -191,7 +192,8 @@ impl LockTable {
                 self.unary.remove(&UnaryKey { name, owner: session.owner, request_id });
             }
             SessionKind::Done => {
-                let request = self.live.get(id, ONLY_TICKET).expect("requests are removed after their session");
+                let request =
+                    self.live.get(id, ONLY_TICKET).expect("requests are removed after their session");
                 self.done_bytes -= self.request(request).memory_bytes();
                 self.done -= 1;
             }
@@ -217,7 +219,9 @@ impl LockTable {
     fn renew_stream(&mut self, id: SessionId, number: RenewalNumber, ttl: Option<Ttl>) -> RenewalNumber {
         let now = self.header.now;
         let session = self.session_mut(id);
-        let SessionKind::Stream(stream) = &mut session.kind else { unreachable!("the caller checked the kind") };
+        let SessionKind::Stream(stream) = &mut session.kind else {
+            unreachable!("the caller checked the kind")
+        };
         let is_newest = number >= stream.number;
         stream.number = stream.number.max(number);
         let number = stream.number;

@@ -25,15 +25,15 @@
 //! over with an unconfigured table, and `rules` sets the state machine version. In a value, `x*600` expands to 600 `x`
 //! characters.
 
+mod arguments;
 mod parse;
 mod render;
-mod arguments;
 
 use std::collections::BTreeMap;
 
 use crate::support::{apply, through_snapshot};
+use arguments::{LineArguments, expand, ms};
 use lock_table::*;
-use arguments::{LineArguments, ms, expand};
 
 /// The state of a script: a table, and what its clients know.
 pub struct Interpreter {

@@ -3,12 +3,17 @@
 use std::collections::BTreeMap;
 
 use super::arguments::{LineArguments, expand};
-use super::{Client, Part, Interpreter};
+use super::{Client, Interpreter, Part};
 use lock_table::*;
 
 impl Interpreter {
     /// Parses a line into a command or renewal. May first open a session, in a separate batch.
-    pub(super) fn part(&mut self, verb: &str, subject: &str, words: &LineArguments<'_>) -> Result<Part, Rejection> {
+    pub(super) fn part(
+        &mut self,
+        verb: &str,
+        subject: &str,
+        words: &LineArguments<'_>,
+    ) -> Result<Part, Rejection> {
         let token = words.number("token").map(Token::new);
         let ttl = Ttl::new(words.ms("ttl").unwrap_or(10_000));
         let call = CallId::new(words.number("call").unwrap_or(1));

@@ -19,8 +19,11 @@ impl Model {
         let known = self.sessions.iter().find(|its| its.kind == kind && its.owner == owner);
         let contention = self.contention(&arguments.0, mode, None);
         if let Some(session) = known.map(|known| known.id) {
-            let at =
-                self.requests.iter().position(|request| request.session == session).expect("its only request");
+            let at = self
+                .requests
+                .iter()
+                .position(|request| request.session == session)
+                .expect("its only request");
             if self.requests[at].arguments.as_ref().is_some_and(|before| before.1 != mode) {
                 return Err(Rejection::RequestIdReused);
             }
@@ -105,7 +108,8 @@ impl Model {
         if self.requests[at].revoked.is_some() {
             return Ok(Outcome::Revoked(Box::new(self.revoked_hold(&name, at))));
         }
-        let (session, token) = (self.requests[at].session, self.requests[at].token().expect("a held request"));
+        let (session, token) =
+            (self.requests[at].session, self.requests[at].token().expect("a held request"));
         let its = self.session_mut(session);
         (its.ttl, its.deadline) = match (ttl.map(Ttl::get), at_least.map(Ttl::get)) {
             (None, None) => (its.ttl, now + its.ttl),

@@ -29,13 +29,13 @@ const HEALTH_LIMIT: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub struct Identify {
     /// `None` if authorization is disabled: any client that can connect may do everything.
-    pub rights: Option<Arc<Acl>>,
+    pub acl: Option<Arc<Acl>>,
     pub edge: Arc<Edge>,
 }
 
 impl Step for Identify {
     fn take<S: Inner>(&self, inner: &mut S, request: Request<Body>) -> StepFuture<S::Future> {
-        let requester = match &self.rights {
+        let requester = match &self.acl {
             None => Ok(Requester::Trusted),
             Some(_) if request.uri().path().starts_with(HEALTH) => {
                 let response = timeout(HEALTH_LIMIT, inner.call(request));

@@ -23,7 +23,7 @@ use super::checks::{
 use super::obstacles::{ChangeObstacle, RecentVoters, check_replacement, voters_delay};
 use super::plan::{Change, ClusterView, KnownMember};
 use super::roster::Roster;
-use super::rules::{RulesCount, SERVED_FOR};
+use super::version_upgrade::{UpgradeCountdown, SERVED_FOR};
 use crate::config::{MEMBERS_MAX, VOTERS_MAX};
 use crate::proposer::{CommandClass, Proposer};
 use crate::raft::handle::MemberPosition;
@@ -56,7 +56,7 @@ struct ControllerShared {
     raft: RaftHandle,
     proposer: Proposer,
     roster: Roster,
-    rules: Arc<RulesCount>,
+    rules: Arc<UpgradeCountdown>,
     clock: Arc<dyn Clock>,
     remove_dead_after: Option<Duration>,
     election_max: Duration,
@@ -88,7 +88,7 @@ impl Controller {
         raft: RaftHandle,
         proposer: Proposer,
         roster: Roster,
-        rules: Arc<RulesCount>,
+        rules: Arc<UpgradeCountdown>,
         clock: Arc<dyn Clock>,
         remove_dead_after: Option<Duration>,
         election_max: Duration,
@@ -142,7 +142,7 @@ impl Controller {
         {
             return Ok(());
         }
-        self.0.proposer.raise_rules(rules);
+        self.0.proposer.upgrade_version(rules);
         // The upgrade takes effect with the next batch, so force one. Otherwise an idle cluster's `status` would still offer a
         // downgrade.
         self.set(self.settings()?).await?;

@@ -235,7 +235,7 @@ impl Machine {
     }
 
     /// The newest state machine version that all members support, according to the applied membership.
-    pub fn rules_known(&self) -> Option<u32> {
+    pub fn supported_version(&self) -> Option<u32> {
         self.lock().membership.membership().nodes().map(|(_, member)| member.rules).min()
     }
 
@@ -278,7 +278,7 @@ impl Machine {
 
     /// Rejects data that needs a newer state machine version than this server reports as supported. (A version that this binary
     /// does not know at all already fails to decode.)
-    fn check_rules(&self, found: u32) -> io::Result<()> {
+    fn check_version(&self, found: u32) -> io::Result<()> {
         let known = self.0.rules;
         if found <= known {
             return Ok(());
@@ -306,9 +306,9 @@ impl Machine {
 
     async fn apply_batch(&self, id: LogId, bytes: &[u8]) -> io::Result<()> {
         let batch = Batch::decode(bytes).map_err(|error| {
-            io::Error::other(format!("log entry {id} is no batch of the lock table: {error}"))
+            io::Error::other(format!("log entry {id} is not a valid lock table batch: {error}"))
         })?;
-        self.check_rules(batch.rules)?;
+        self.check_version(batch.rules)?;
         let (stamp, wall_ms) = (batch.stamp, batch.wall_ms);
         // The history also records the entries that this server catches up on, provided that they have a timestamp.
         let is_recorded = self.is_committed_since_start(id.index) || (wall_ms > 0 && id.index > self.0.logged_before);
@@ -442,7 +442,7 @@ impl RaftStateMachine<Types> for Machine {
             tokio::task::yield_now().await;
         }
         let table = restore.finish().map_err(|error| corrupt(info.chunks, error))?;
-        self.check_rules(table.rules())?;
+        self.check_version(table.rules())?;
         if store.current_snapshot().is_none_or(|current| current.id != info.id) {
             snapshot::make_current(store, info).await?;
         }

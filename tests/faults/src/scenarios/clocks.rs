@@ -105,9 +105,10 @@ fn lines_of_another_decade(log: &str) -> u64 {
 
 /// Makes the clocks of one server and one client drift in opposite directions.
 fn rates(testbed: &mut Testbed) -> anyhow::Result<()> {
-    let (fast, slow) = if testbed.rng.bool() { (1.0 + DRIFT, 1.0 - DRIFT) } else { (1.0 - DRIFT, 1.0 + DRIFT) };
+    let (fast, slow) =
+        if testbed.rng.bool() { (1.0 + DRIFT, 1.0 - DRIFT) } else { (1.0 - DRIFT, 1.0 + DRIFT) };
     let time = FakeTime::new(&testbed.dir, "rates")?;
-    testbed.servers.set_environment(Host::node(0), &time.rate(fast));
+    testbed.servers.set_environment(Host::server(0), &time.rate(fast));
     testbed.clients.set_environment(Host::client(0), &time.rate(slow));
     Ok(())
 }
@@ -121,15 +122,15 @@ async fn wait_for_library(pid: u32, library: &str) -> anyhow::Result<()> {
 }
 
 async fn at_rates(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
-    for pid in [testbed.servers.pid(Host::node(0))?, testbed.clients.pid(Host::client(0))?] {
+    for pid in [testbed.servers.pid(Host::server(0))?, testbed.clients.pid(Host::client(0))?] {
         wait_for_library(pid, "libfaketime").await?;
         testbed.count("processes with a false clock");
     }
     // A wrong clock matters most on the leader.
     let until = Until::over(length);
     while until.is_not_yet() {
-        if testbed.servers.leader().await? != Host::node(0) {
-            testbed.servers.run_cli(&["transfer-leader", &Host::node(0).name()]).await?;
+        if testbed.servers.leader().await? != Host::server(0) {
+            testbed.servers.run_cli(&["transfer-leader", &Host::server(0).name()]).await?;
         }
         testbed.pause(2_000..4_000).await?;
     }
@@ -161,7 +162,8 @@ fn slewed(testbed: &mut Testbed) -> anyhow::Result<()> {
 
 /// Checks that slewing makes a lease neither expire late on its holder nor early in the cluster.
 async fn while_slewed(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
-    let mut pids = initial_members().map(|host| testbed.servers.pid(host)).collect::<anyhow::Result<Vec<_>>>()?;
+    let mut pids =
+        initial_members().map(|host| testbed.servers.pid(host)).collect::<anyhow::Result<Vec<_>>>()?;
     for host in testbed.clients.up() {
         pids.push(testbed.clients.pid(host)?);
     }

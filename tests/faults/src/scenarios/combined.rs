@@ -7,8 +7,8 @@ use tokio::time::Instant;
 
 use super::super::hosts::Host;
 use super::super::servers::{ELECTION, initial_members};
-use super::super::testbed::{Scenario, Testbed, TTL};
-use super::network_faults::{drop_responses, random_partition, degrade_links};
+use super::super::testbed::{Scenario, TTL, Testbed};
+use super::network_faults::{degrade_links, drop_responses, random_partition};
 use super::pauses::slow_writes;
 use super::{Until, exits_and_rate_limit};
 

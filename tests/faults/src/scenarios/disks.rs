@@ -192,7 +192,8 @@ async fn damaged(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> 
         testbed.servers.start(host)?;
         // A server that detects the corruption refuses to start. Otherwise it reads an older state that was once valid. Either
         // way, the scenario then replaces the disk, as an operator would.
-        let ended = within(Duration::from_secs(3), async || testbed.servers.has_ended(host).transpose()).await;
+        let ended =
+            within(Duration::from_secs(3), async || testbed.servers.has_ended(host).transpose()).await;
         match ended.transpose()? {
             Some(Some(DISK_FAILED)) => testbed.count("damaged disks refused"),
             Some(code) => bail!("{}: {} ended with {code:?}", what, host.name()),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::super::testbed::{KEPT_TTL, Scenario, Testbed};
-use super::{Until, no_setup, exits_and_rate_limit};
+use super::{Until, exits_and_rate_limit, no_setup};
 
 pub(super) const ONE: Scenario = Scenario {
     name: "P1",

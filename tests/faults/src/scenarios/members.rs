@@ -9,7 +9,7 @@ use super::super::hosts::Host;
 use super::super::servers::{DISK_FAILED, PATIENCE, initial_members, within};
 use super::super::testbed::{Scenario, Testbed};
 use super::disks::replace_disk;
-use super::{Until, no_setup, no_revocations};
+use super::{Until, no_revocations, no_setup};
 
 pub(super) const WIPED: Scenario = Scenario {
     name: "P13",
@@ -51,7 +51,7 @@ async fn wiped(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
 
 async fn replaced(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
     let until = Until::over(length);
-    let mut spare = Host::node(3);
+    let mut spare = Host::server(3);
     while until.is_not_yet() {
         let mut members: Vec<Host> = testbed.members.clone();
         let at = testbed.rng.usize(0..members.len());

@@ -1,8 +1,8 @@
 //! The list of chaos scenarios, P1 to P18, and their shared setup functions.
 
 mod clocks;
-mod disks;
 mod combined;
+mod disks;
 mod kills;
 mod members;
 mod network_faults;

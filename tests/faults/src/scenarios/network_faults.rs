@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::super::hosts::Host;
-use super::super::links::Weather;
+use super::super::links::LinkFaults;
 use super::super::servers::initial_members;
 use super::super::testbed::{Scenario, Testbed};
 use super::{Until, no_setup};
@@ -48,29 +48,29 @@ async fn partitions(testbed: &mut Testbed, length: Duration) -> anyhow::Result<(
 
 /// Creates a random partition. The caller must heal it.
 pub(super) async fn random_partition(testbed: &mut Testbed) -> anyhow::Result<()> {
-    let blocked = Weather { blocked: true, ..Weather::default() };
+    let blocked = LinkFaults { blocked: true, ..LinkFaults::default() };
     let leader = testbed.servers.leader().await?;
     let followers: Vec<Host> = initial_members().filter(|host| *host != leader).collect();
     let (follower, client) = (testbed.any(&followers), testbed.any(&testbed.clients.up()));
     let clients = testbed.clients.up();
     match testbed.rng.u8(0..7) {
-        0 => testbed.links.part(&[leader], &followers),
+        0 => testbed.links.partition(&[leader], &followers),
         1 => {
             // Half of the clients are on the leader's side, and cannot reach the other servers either.
             let theirs = [&[leader], &clients[..clients.len() / 2]].concat();
             let others = [&followers, &clients[clients.len() / 2..]].concat();
-            testbed.links.part(&theirs, &others);
+            testbed.links.partition(&theirs, &others);
         }
         2 => {
             let others: Vec<Host> = initial_members().filter(|host| *host != follower).collect();
-            testbed.links.part(&[follower], &others);
+            testbed.links.partition(&[follower], &others);
         }
-        3 => testbed.links.part(&[leader], &[follower]),
+        3 => testbed.links.partition(&[leader], &[follower]),
         4 => testbed.links.set(leader, follower, &blocked),
         5 => followers.iter().for_each(|follower| testbed.links.set(*follower, leader, &blocked)),
         _ => {
             let servers: Vec<Host> = initial_members().collect();
-            testbed.links.part(&[client], &servers);
+            testbed.links.partition(&[client], &servers);
         }
     }
     testbed.count("partitions");
@@ -91,8 +91,11 @@ async fn bad(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
 /// Injects delays and packet loss on the clients' links (`kind` 0), between all servers (1), or on one follower's links (2). The
 /// caller must heal the links.
 pub(super) async fn degrade_links(testbed: &mut Testbed, kind: u8) -> anyhow::Result<()> {
-    let faults =
-        |from, to, lost_percent| Weather { delay_ms: Some((from, to)), lost_percent, ..Weather::default() };
+    let faults = |from, to, lost_percent| LinkFaults {
+        delay_ms: Some((from, to)),
+        lost_percent,
+        ..LinkFaults::default()
+    };
     let servers: Vec<Host> = initial_members().collect();
     match kind {
         0 => {
@@ -130,7 +133,7 @@ async fn lost_responses(testbed: &mut Testbed, length: Duration) -> anyhow::Resu
 /// Drops `cut_permille` of every thousand chunks of data from servers to clients, and closes the affected connections. The caller
 /// must heal the links.
 pub(super) fn drop_responses(testbed: &Testbed, cut_permille: u16) {
-    let faults = Weather { cut_permille, ..Weather::default() };
+    let faults = LinkFaults { cut_permille, ..LinkFaults::default() };
     for client in testbed.clients.up() {
         initial_members().for_each(|server| testbed.links.set(server, client, &faults));
     }

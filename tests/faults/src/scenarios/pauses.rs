@@ -7,7 +7,7 @@ use futures_util::future::try_join_all;
 use rustix::process::Signal;
 
 use super::super::servers::ELECTION;
-use super::super::testbed::{Scenario, Testbed, TTL};
+use super::super::testbed::{Scenario, TTL, Testbed};
 use super::{Until, no_revocations};
 
 pub(super) const LEADER: Scenario = Scenario {

@@ -6,7 +6,8 @@ use super::{compat_dir, keeps_since};
 
 #[test]
 fn the_helm_values_are_backward_compatible() {
-    let read = |file| std::fs::read_to_string(compat_dir().join("../../deploy/helm").join(file)).expect("a file");
+    let read =
+        |file| std::fs::read_to_string(compat_dir().join("../../deploy/helm").join(file)).expect("a file");
     let mut lines = defaults(&read("values.yaml"));
     accepted("", &serde_json::from_str(&read("values.schema.json")).expect("JSON"), &mut lines);
     keeps_since("b0a9be4", "helm-values", lines);

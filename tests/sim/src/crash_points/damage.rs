@@ -10,7 +10,7 @@ use crate::simdisk::Media;
 
 use super::rig::Rig;
 use super::run::{Progress, run};
-use super::script::{Content, SplitMix, Script};
+use super::script::{Content, Script, SplitMix};
 use crate::tally::Tally;
 use crate::world::lock;
 

@@ -6,8 +6,8 @@ use raftlock_server::store::{Store, StoreError};
 
 use super::rig::{Rig, bytes, now, rows};
 use super::run::{Progress, run};
-use super::script::{SplitMix, Script};
-use super::walk::{check, assert_writable};
+use super::script::{Script, SplitMix};
+use super::walk::{assert_writable, check};
 use crate::tally::Tally;
 use crate::world::lock;
 

@@ -180,7 +180,8 @@ impl Model {
         match op {
             Op::Committed(index) => self.committed = Some(index.clone()),
             // The store ignores a purge that does not raise the floor.
-            Op::Purge(floor) if self.floor.as_ref().is_some_and(|deferred| deferred.index >= floor.index) => {}
+            Op::Purge(floor) if self.floor.as_ref().is_some_and(|deferred| deferred.index >= floor.index) => {
+            }
             Op::Purge(floor) => self.floor = Some(floor.clone()),
             Op::Snapshot(..) | Op::Keep(_) => Self::change(&mut self.disk, op),
             Op::Close => self.write_deferred(),

@@ -8,7 +8,7 @@ use crate::simdisk::{Disk, DiskEvent, Media};
 
 use super::rig::{Rig, append, rows};
 use super::run::{Progress, run};
-use super::script::{Content, SplitMix, Script};
+use super::script::{Content, Script, SplitMix};
 use crate::tally::Tally;
 use crate::world::lock;
 

@@ -34,8 +34,8 @@ pub(super) fn batches(rng: &mut fastrand::Rng, tally: &mut Tally) -> Result<(), 
         count(tally, "batches", read.is_ok());
         let Ok(batch) = read else { continue };
         let wrong = |what: String| format!("{what}; the batch: {}", hex(&bytes));
-        let again =
-            Batch::decode(&batch.encode()).map_err(|error| wrong(format!("failed to decode after encoding: {error}")))?;
+        let again = Batch::decode(&batch.encode())
+            .map_err(|error| wrong(format!("failed to decode after encoding: {error}")))?;
         if again != batch {
             return Err(wrong(format!("{batch:?} round-trips to {again:?}")));
         }
@@ -200,7 +200,9 @@ fn some_command(rng: &mut fastrand::Rng) -> Command {
         9 => Command::UnaryLock {
             owner: some_owner(rng),
             name: some_name(rng),
-            request_id: rng.bool().then(|| RequestId::new(&format!("r{}", rng.u8(0..4))).expect("a valid id")),
+            request_id: rng
+                .bool()
+                .then(|| RequestId::new(&format!("r{}", rng.u8(0..4))).expect("a valid id")),
             ttl: some_ttl(rng),
             wait_ms: rng.u64(0..1_000),
             mode: some_mode(rng),

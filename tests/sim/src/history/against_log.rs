@@ -45,7 +45,13 @@ impl Timelines {
     }
 
     /// Whether the lock's holder satisfies `predicate` at some moment between `from` and `to`, inclusive.
-    fn ever(&self, lock: &str, from: Duration, to: Duration, predicate: impl Fn(Option<u64>) -> bool) -> bool {
+    fn ever(
+        &self,
+        lock: &str,
+        from: Duration,
+        to: Duration,
+        predicate: impl Fn(Option<u64>) -> bool,
+    ) -> bool {
         ever(self.changes.get(lock), from, to, predicate)
     }
 
@@ -80,13 +86,15 @@ fn ever<T: Copy + Default>(
     let changes = changes.map(Vec::as_slice).unwrap_or_default();
     let before = changes.partition_point(|(at, _)| *at < from);
     let at_first = before.checked_sub(1).map(|last| changes[last].1).unwrap_or_default();
-    predicate(at_first) || changes[before..].iter().take_while(|(at, _)| *at <= to).any(|(_, one)| predicate(*one))
+    predicate(at_first)
+        || changes[before..].iter().take_while(|(at, _)| *at <= to).any(|(_, one)| predicate(*one))
 }
 
 pub(super) fn beliefs(state: &State, log: &Timelines) -> Result<(), Violation> {
     for hold in &state.holds {
         let Some(over) = log.over.get(&hold.token).copied() else { continue };
-        let is_excused = was_paused(state, &hold.client, over) || state.was_revoked_immediately(hold.token, over);
+        let is_excused =
+            was_paused(state, &hold.client, over) || state.was_revoked_immediately(hold.token, over);
         if hold.ended.is_none_or(|ended| ended > over) && !is_excused {
             let seen = format!("{hold:?} was believed to be held, and was over at {over:?}");
             return Err(Violation { check: "H1", seen });
@@ -211,7 +219,8 @@ mod tests {
 
     #[test]
     fn responses_that_were_never_true_during_the_call_are_detected() {
-        for (token, asked, responded) in [(Some(1), 0, 9), (Some(1), 21, 30), (None, 11, 19), (Some(3), 0, 30)]
+        for (token, asked, responded) in
+            [(Some(1), 0, 9), (Some(1), 21, 30), (None, 11, 19), (Some(3), 0, 30)]
         {
             let (history, set) = history();
             set(responded);

@@ -19,7 +19,8 @@ pub(super) fn mutual_exclusion(state: &State) -> Result<(), Violation> {
                 let believed_until = before.ended.unwrap_or(Duration::MAX);
                 // An immediate revocation ends a hold before its client finds out, possibly even before the client learns of the
                 // grant.
-                let revoked_immediately = |hold: &Hold| state.was_revoked_immediately(hold.token, next.granted);
+                let revoked_immediately =
+                    |hold: &Hold| state.was_revoked_immediately(hold.token, next.granted);
                 let is_excused = was_paused(state, &before.client, next.granted)
                     || revoked_immediately(before)
                     || revoked_immediately(next);
@@ -31,7 +32,9 @@ pub(super) fn mutual_exclusion(state: &State) -> Result<(), Violation> {
                 }
             }
             let longer = |hold: &&Hold| hold.ended.unwrap_or(Duration::MAX);
-            latest = Some(latest.into_iter().chain([*next]).max_by_key(longer).expect("there is at least one hold"));
+            latest = Some(
+                latest.into_iter().chain([*next]).max_by_key(longer).expect("there is at least one hold"),
+            );
         }
     }
     Ok(())

@@ -88,10 +88,12 @@ fn calls(state: &State, lock: &str) -> Vec<Call> {
     }
     let reads = state.reads.iter().filter(|read| read.lock == lock);
     let reads = reads.map(|read| (read.token, read.asked, read.responded));
-    let rejections = state.rejections.iter().filter(|rejection| rejection.lock == lock && rejection.token.is_some());
+    let rejections =
+        state.rejections.iter().filter(|rejection| rejection.lock == lock && rejection.token.is_some());
     // A lock that is marked done has no holder.
-    let rejections = rejections
-        .map(|rejection| (rejection.token.filter(|_| !rejection.is_done), rejection.asked, rejection.responded));
+    let rejections = rejections.map(|rejection| {
+        (rejection.token.filter(|_| !rejection.is_done), rejection.asked, rejection.responded)
+    });
     for (found, asked, responded) in reads.chain(rejections) {
         // No client recorded this fencing token, so the response with the grant was lost. The grant, and later the end of the
         // hold, happened at unknown times after the request.

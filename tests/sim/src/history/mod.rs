@@ -39,9 +39,9 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+pub use against_log::Timelines;
 pub use records::AcquireOutcome;
 use records::{Acquire, Extension, Hold, Pause, Read, Rejection, RevokeCall, State, Write};
-pub use against_log::Timelines;
 
 /// Everything that clients observed in one run. Clones share the same records.
 #[derive(Clone)]

@@ -43,9 +43,14 @@ struct State {
 
 impl Connections {
     /// Creates connections to the server that reads from `accepted`.
-    pub(super) fn new(seed: u64, delay_ms: u64, accepted: mpsc::UnboundedSender<DuplexStream>) -> Connections {
+    pub(super) fn new(
+        seed: u64,
+        delay_ms: u64,
+        accepted: mpsc::UnboundedSender<DuplexStream>,
+    ) -> Connections {
         let rng = fastrand::Rng::with_seed(seed);
-        let state = State { rng, delay_ms, down: false, drops_responses: false, cut: CancellationToken::new() };
+        let state =
+            State { rng, delay_ms, down: false, drops_responses: false, cut: CancellationToken::new() };
         Connections(Arc::new(Shared { state: Mutex::new(state), accepted }))
     }
 

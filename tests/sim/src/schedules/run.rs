@@ -10,8 +10,8 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use super::app::{AT_THE_LAST_MOMENT, App, LOST, TTL_MAX};
-use super::leader::Leader;
 use super::connections::Connections;
+use super::leader::Leader;
 use crate::history::History;
 use crate::tally::Tally;
 use crate::world::lock;
@@ -50,7 +50,8 @@ async fn schedule(seed: u64) -> Result<Tally, String> {
     for at in 0..rng.usize(2..=3) {
         let (accepting, accepted) = mpsc::unbounded_channel();
         leader.serve(accepted);
-        let connections = Connections::new(rng.u64(..), if has_faults { rng.u64(0..400) } else { 1 }, accepting);
+        let connections =
+            Connections::new(rng.u64(..), if has_faults { rng.u64(0..400) } else { 1 }, accepting);
         let name = format!("c{at}");
         let client = client(&name, &connections, rng.u64(..)).map_err(|error| error.to_string())?;
         let app = App {
@@ -64,8 +65,10 @@ async fn schedule(seed: u64) -> Result<Tally, String> {
         apps.push(tokio::spawn(app.live()));
         clients.push((client, connections));
     }
-    let all_connections: Vec<Connections> = clients.iter().map(|(_, connections)| connections.clone()).collect();
-    let injector = has_faults.then(|| tokio::spawn(inject_faults(all_connections, rng.fork(), tally.clone())));
+    let all_connections: Vec<Connections> =
+        clients.iter().map(|(_, connections)| connections.clone()).collect();
+    let injector =
+        has_faults.then(|| tokio::spawn(inject_faults(all_connections, rng.fork(), tally.clone())));
     let operator = tokio::spawn(operator(leader.clone(), locks, rng.fork(), history.clone(), tally.clone()));
     for app in apps {
         let ended = timeout(LIMIT, app)

@@ -22,7 +22,7 @@ mod media;
 mod vfs;
 
 pub use disk::{Disk, Fault};
-pub use media::{SplitMix, DiskEvent, Media};
+pub use media::{DiskEvent, Media, SplitMix};
 pub use vfs::VFS;
 
 use crate::world::lock;

@@ -115,16 +115,22 @@ struct Process {
 }
 
 /// Runs the application on `host`. `incarnation` is the number of times that its process has been started.
-pub(crate) async fn work(host: &'static str, incarnation: u64, shared: Shared, freezer: Freezer) -> turmoil::Result {
+pub(crate) async fn work(
+    host: &'static str,
+    incarnation: u64,
+    shared: Shared,
+    freezer: Freezer,
+) -> turmoil::Result {
     let mut process = Process::start(host, incarnation, shared.clone(), freezer.clone())?;
-    freezer.around(async move {
-        while process.now() < process.shared.plan.chaos {
-            process.random_action().await;
-        }
-        process.calm().await;
-        process.client.close().await;
-    })
-    .await;
+    freezer
+        .around(async move {
+            while process.now() < process.shared.plan.chaos {
+                process.random_action().await;
+            }
+            process.calm().await;
+            process.client.close().await;
+        })
+        .await;
     lock(&shared.done).push(host);
     Ok(())
 }
@@ -168,7 +174,12 @@ pub(super) fn sdk_builder(
 }
 
 impl Process {
-    fn start(host: &'static str, incarnation: u64, shared: Shared, freezer: Freezer) -> Result<Process, Error> {
+    fn start(
+        host: &'static str,
+        incarnation: u64,
+        shared: Shared,
+        freezer: Freezer,
+    ) -> Result<Process, Error> {
         let plan = shared.plan.clone();
         let at = plan.client_at(host) as u64;
         let name = format!("{host}.{incarnation}");

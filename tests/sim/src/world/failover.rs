@@ -146,7 +146,10 @@ impl World {
             }
             for (what, last) in [("grant", seen.granted), ("read", seen.read)] {
                 if self.now() >= last.unwrap_or_default() + GAP_MAX {
-                    return Err(format!("no {what} for {GAP_MAX:?} without a fault; {}", self.describe_state()));
+                    return Err(format!(
+                        "no {what} for {GAP_MAX:?} without a fault; {}",
+                        self.describe_state()
+                    ));
                 }
             }
         }

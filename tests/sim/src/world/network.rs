@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use turmoil::net::{TcpListener, TcpStream};
 
 use super::conditions::Conditions;
-use super::hosts::{Moved, PEER_PORT, ClosedHosts};
+use super::hosts::{ClosedHosts, Moved, PEER_PORT};
 use super::lock;
 
 /// Linux's initial retransmission timeout.

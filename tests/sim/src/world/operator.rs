@@ -48,14 +48,19 @@ pub(crate) async fn operate(shared: Shared) -> turmoil::Result {
             ChangeMembersRequest { change: Some(Change::TransferLeader(String::new())), force: false };
         let asked = servers[at].change_members(request);
         let responded = tokio::time::timeout(at_random(&mut rng, PATIENCE_MS), asked).await;
-        shared.count(if responded.is_ok() { "transfer requests completed" } else { "transfer requests canceled" });
+        shared.count(if responded.is_ok() {
+            "transfer requests completed"
+        } else {
+            "transfer requests canceled"
+        });
     }
     std::future::pending().await
 }
 
 async fn revoke(shared: Shared) {
     let mut rng = fastrand::Rng::with_seed(shared.plan.seed ^ 0x0EE0);
-    let servers = shared.plan.hosts().iter().map(|host| RaftLockClient::new(channel(&shared, OPERATOR, host)));
+    let servers =
+        shared.plan.hosts().iter().map(|host| RaftLockClient::new(channel(&shared, OPERATOR, host)));
     let mut servers: Vec<_> = servers.collect();
     while shared.history.now() < shared.plan.chaos {
         tokio::time::sleep(Duration::from_millis(rng.u64(REVOKES_EVERY_MS))).await;

@@ -11,8 +11,8 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::clients::Shared;
 use super::hosts::CLIENT_PORT;
-use super::network::Network;
 use super::log_checker::LogChecker;
+use super::network::Network;
 use crate::history::AcquireOutcome;
 
 /// The reader's host name.

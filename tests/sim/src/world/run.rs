@@ -16,20 +16,20 @@ use crate::simdisk;
 use raftlock_server::node::{Environment, ExtraConfig, Node};
 use raftlock_server::store::{Valve, WriterMode};
 
+use super::acl::TempAclFile;
 use super::clients::{CALM_WAIT, Shared, work};
 use super::faults::Faults;
 use super::freeze::Freezer;
 use super::hosts::{
-    ExitErrors, LowDisks, Managers, RunningServers, PEER_PORT, ServiceManager, SimSpace, Valves, config, describe,
-    environment, serve,
+    ExitErrors, LowDisks, Managers, PEER_PORT, RunningServers, ServiceManager, SimSpace, Valves, config,
+    describe, environment, serve,
 };
+use super::log_checker::LogChecker;
 use super::network::Network;
 use super::operator::{OPERATOR, operate};
 use super::plan::{Mode, Plan};
 use super::probe::{PROBE, Probe};
 use super::reader::{READER, read};
-use super::acl::TempAclFile;
-use super::log_checker::LogChecker;
 use super::{align_task_ids, lock, unary};
 use crate::tally::Tally;
 
@@ -154,8 +154,12 @@ impl World {
             let network = network.clone();
             let (managers, low_disks, auth) = (managers.clone(), low_disks.clone(), auth.clone());
             sim.host(*host, move || {
-                let mut config =
-                    config(host, disk_id(plan.seed, host), &plan.hosts()[..plan.initial_voters], plan.initial_voters);
+                let mut config = config(
+                    host,
+                    disk_id(plan.seed, host),
+                    &plan.hosts()[..plan.initial_voters],
+                    plan.initial_voters,
+                );
                 if matches!(plan.mode, Mode::Healing | Mode::Liveness) {
                     config.snapshot_log_bytes = plan.snapshot_log_bytes;
                 }
@@ -200,7 +204,8 @@ impl World {
         }
         let freezers: Vec<Freezer> = plan.client_hosts().iter().map(|_| Freezer::default()).collect();
         for (host, freezer) in plan.client_hosts().iter().zip(&freezers) {
-            let (shared, freezer, incarnation) = (shared.clone(), freezer.clone(), Arc::new(AtomicU64::new(0)));
+            let (shared, freezer, incarnation) =
+                (shared.clone(), freezer.clone(), Arc::new(AtomicU64::new(0)));
             sim.host(*host, move || {
                 let (shared, freezer) = (shared.clone(), freezer.clone());
                 let incarnation = incarnation.fetch_add(1, Ordering::Relaxed) + 1;
@@ -373,7 +378,8 @@ impl World {
         tally.merge(&faults.tally);
         tally.merge(&self.checker.tally());
         if let Some(conditions) = &self.plan.conditions {
-            let has_slow_disk = conditions.fsyncs[..self.plan.initial_voters].iter().any(|time| !time.is_zero());
+            let has_slow_disk =
+                conditions.fsyncs[..self.plan.initial_voters].iter().any(|time| !time.is_zero());
             let is_distant = conditions.round_trip_max() > Duration::from_millis(60);
             tally.add("runs with five voters", (self.plan.initial_voters == 5).into());
             tally.add("runs with round trips over 60 ms", is_distant.into());

@@ -48,7 +48,12 @@ const LINGERS_FROM: Duration = Duration::from_secs(5);
 const RELIED_ON: f64 = 0.98;
 
 /// Runs the application on `host`. `incarnation` is the number of times that its process has been started.
-pub(crate) async fn work(host: &'static str, incarnation: u64, shared: Shared, freezer: Freezer) -> turmoil::Result {
+pub(crate) async fn work(
+    host: &'static str,
+    incarnation: u64,
+    shared: Shared,
+    freezer: Freezer,
+) -> turmoil::Result {
     let mut client = UnaryClient::start(host, incarnation, shared.clone());
     freezer.around(async move { client.work().await }).await;
     lock(&shared.done).push(host);
@@ -85,8 +90,11 @@ impl UnaryClient {
         let at = shared.plan.client_at(host);
         let mut rng =
             fastrand::Rng::with_seed(shared.plan.seed.wrapping_mul(37) ^ ((at as u64) << 32) ^ incarnation);
-        let servers =
-            shared.plan.hosts().iter().map(|server| RaftLockClient::new(channel_without_timeout(&shared, host, server)));
+        let servers = shared
+            .plan
+            .hosts()
+            .iter()
+            .map(|server| RaftLockClient::new(channel_without_timeout(&shared, host, server)));
         let servers: Vec<_> = servers.collect();
         let (rate, at) = (shared.plan.rates[1][at], rng.usize(0..servers.len()));
         UnaryClient {
@@ -395,7 +403,8 @@ impl UnaryClient {
             ..Default::default()
         };
         for _ in 0..3 {
-            let response: Result<_, Status> = self.servers[self.at].unlock(with_timeout(request.clone())).await;
+            let response: Result<_, Status> =
+                self.servers[self.at].unlock(with_timeout(request.clone())).await;
             if response.is_ok() {
                 return true;
             }

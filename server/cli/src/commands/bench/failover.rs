@@ -8,9 +8,9 @@ use std::time::Duration;
 use raftlock_proto::v1::change_members_request::Change;
 use raftlock_server::clock::Clock;
 
-use super::results::{histogram, micros};
 use super::load::Measured;
 use super::pairs::connect;
+use super::results::{histogram, micros};
 use super::{Args, Bench, Workload};
 use crate::commands::cluster::members;
 use crate::output::failure::Failure;
@@ -105,6 +105,8 @@ async fn change_leader(bench: &mut Bench, args: &Args) -> Result<(), Failure> {
             tokio::time::sleep(SETTLE / 2).await;
             local.begin(leader)
         }
-        _ => members::request_change(Change::TransferLeader(String::new()), false, &bench.target).await.map(drop),
+        _ => members::request_change(Change::TransferLeader(String::new()), false, &bench.target)
+            .await
+            .map(drop),
     }
 }

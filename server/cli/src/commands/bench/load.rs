@@ -57,7 +57,8 @@ where
         let times = Rc::new(RefCell::new(histogram()));
         let mut tasks: JoinSet<Result<(), Failure>> = JoinSet::new();
         for client in 0..clients {
-            let (op, clock, times, should_continue) = (op.clone(), clock.clone(), times.clone(), should_continue.clone());
+            let (op, clock, times, should_continue) =
+                (op.clone(), clock.clone(), times.clone(), should_continue.clone());
             tasks.spawn_local(async move {
                 loop {
                     let at = clock.monotonic();

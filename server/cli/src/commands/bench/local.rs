@@ -161,7 +161,9 @@ impl SpawnedCluster {
     pub async fn leader(&self) -> Result<usize, Failure> {
         let looking = async {
             loop {
-                for (at, server) in self.servers.iter().enumerate().filter(|(_, server)| server.child.is_some()) {
+                for (at, server) in
+                    self.servers.iter().enumerate().filter(|(_, server)| server.child.is_some())
+                {
                     if calls::status(&self.target, &server.address).await.is_ok_and(|status| leads(&status)) {
                         return at;
                     }

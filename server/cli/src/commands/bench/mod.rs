@@ -13,13 +13,13 @@
 //! ```
 
 mod cost;
-mod raw_sessions;
 mod failover;
-mod results;
 mod fsync;
 mod load;
 mod local;
 mod pairs;
+mod raw_sessions;
+mod results;
 mod scale;
 
 use std::path::{Path, PathBuf};
@@ -32,9 +32,9 @@ use raftlock_server::clock::{Clock, SystemClock};
 use raftlock_server::host::usage_of;
 
 use self::cost::{Cost, CostReading};
-use self::results::Measurement;
 use self::load::Measured;
 use self::local::SpawnedCluster;
+use self::results::Measurement;
 use crate::args::target::Target;
 use crate::os::signals::Signals;
 use crate::output::failure::Failure;
@@ -202,7 +202,10 @@ fn check(args: &Args, servers: u32) -> Result<(), Failure> {
         (is(&[Failover]) && servers < 3, "the failover workload kills servers: use --local 3 or more"),
         (is(&[Restart]) && servers == 0, "the restart workload kills servers: use --local 1 or more"),
         (is(&[Snapshot]) && servers < 3, "the snapshot workload kills a server: use --local 3 or more"),
-        (has_concurrent_clients && has_too_many_clients, "--clients: must be at most 100000 for this workload"),
+        (
+            has_concurrent_clients && has_too_many_clients,
+            "--clients: must be at most 100000 for this workload",
+        ),
         (
             is(&[Transfer]) && servers == 1,
             "the transfer workload needs more than one server: use --local 3 or more",
@@ -268,7 +271,11 @@ fn floor_rows(args: &Args, counts: &[u32]) -> Result<Vec<Measurement>, Failure> 
     measured.collect()
 }
 
-fn measure_fsyncs(directory: &Path, writers: usize, time: Duration) -> Result<hdrhistogram::Histogram<u64>, Failure> {
+fn measure_fsyncs(
+    directory: &Path,
+    writers: usize,
+    time: Duration,
+) -> Result<hdrhistogram::Histogram<u64>, Failure> {
     let failed = |error| Failure::Other(format!("cannot write to {}: {error}", directory.display()));
     fsync::measure_fsyncs(directory, writers, time).map_err(failed)
 }

@@ -10,8 +10,8 @@ use raftlock::{Client, LockGuard};
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{LockRequest, UnlockRequest};
 
-use super::results::{histogram, micros};
 use super::load::{self, Measured};
+use super::results::{histogram, micros};
 use super::{Api, Args, Bench, Workload};
 use crate::args::target::Target;
 use crate::output::failure::Failure;

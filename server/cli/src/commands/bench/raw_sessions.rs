@@ -130,7 +130,11 @@ impl RawStream {
     }
 
     /// Sends the operations, and waits until each has its response. `is_response` returns whether an event is such a response.
-    async fn execute(&mut self, ops: Vec<Op>, mut is_response: impl FnMut(Event) -> bool) -> Result<(), Failure> {
+    async fn execute(
+        &mut self,
+        ops: Vec<Op>,
+        mut is_response: impl FnMut(Event) -> bool,
+    ) -> Result<(), Failure> {
         let (mut ops, mut in_flight) = (ops.into_iter().peekable(), 0);
         while ops.peek().is_some() || in_flight > 0 {
             while in_flight < self.in_flight_max && ops.peek().is_some() {

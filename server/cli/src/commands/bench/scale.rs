@@ -8,9 +8,9 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use raftlock_server::host::usage_of;
 
+use super::load::{self, Measured};
 use super::raw_sessions::{RawSessions, STREAM_SESSIONS};
 use super::results::{histogram, micros};
-use super::load::{self, Measured};
 use super::{Args, Bench, Workload, pairs};
 use crate::output::failure::Failure;
 use crate::rpc::calls;
@@ -144,7 +144,8 @@ async fn connections(bench: &Bench, count: usize, time: Duration) -> Result<Meas
         None => 0,
     };
     let before = bench.rss();
-    let _raw_sessions = RawSessions::connect(&bench.target, &bench.addresses[leader], count, LONG_TTL).await?;
+    let _raw_sessions =
+        RawSessions::connect(&bench.target, &bench.addresses[leader], count, LONG_TTL).await?;
     measure_memory(bench, before, count, "rss_bytes_per_connection", time).await
 }
 

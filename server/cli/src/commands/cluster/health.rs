@@ -63,13 +63,15 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             print::line(in_words(healthy))?;
         }
     }
-    let members = statuses.iter().find(|server| is_healthy(server)).and_then(|(_, response)| response.as_ref().ok());
+    let members =
+        statuses.iter().find(|server| is_healthy(server)).and_then(|(_, response)| response.as_ref().ok());
     for member in members.iter().flat_map(|status| &status.members) {
         if member.role == "voter" && member.state == "dead" {
             print::aside(format_args!("warning: voter {} is down; restart or replace it", member.name));
         }
     }
-    for (address, warning) in statuses.iter().filter_map(|server| Some((&server.0, timing_warning(server)?))) {
+    for (address, warning) in statuses.iter().filter_map(|server| Some((&server.0, timing_warning(server)?)))
+    {
         print::aside(format_args!("warning: {address}: {warning}"));
     }
     let mut problems = if args.before_restart {

@@ -41,7 +41,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     if args.json {
         print::json(&Value::Array(statuses.iter().map(as_json).collect()))?;
     }
-    let responses: Vec<&StatusResponse> = statuses.iter().filter_map(|(_, response)| response.as_ref().ok()).collect();
+    let responses: Vec<&StatusResponse> =
+        statuses.iter().filter_map(|(_, response)| response.as_ref().ok()).collect();
     if responses.is_empty() {
         return Err(no_status_failure(&statuses));
     }
@@ -58,7 +59,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 
 /// Returns an error message if the servers do not all belong to one cluster, in which case two clients can hold the same lock.
 pub fn split_brain(statuses: &[ServerStatus]) -> Option<String> {
-    let responses = statuses.iter().filter_map(|(address, response)| Some((address, response.as_ref().ok()?)));
+    let responses =
+        statuses.iter().filter_map(|(address, response)| Some((address, response.as_ref().ok()?)));
     let bootstrapped: Vec<_> = responses.filter(|(_, status)| !status.cluster_id.is_empty()).collect();
     let (first, one) = bootstrapped.first()?;
     if let Some((other, _)) = bootstrapped.iter().find(|(_, status)| status.cluster_id != one.cluster_id) {

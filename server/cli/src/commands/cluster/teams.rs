@@ -48,8 +48,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         ));
     }
     let rows = principals.iter().map(|principal| {
-        let requests =
-            principal.requests - before.get(&principal.name).map_or(0, |principal| principal.requests).min(principal.requests);
+        let requests = principal.requests
+            - before.get(&principal.name).map_or(0, |principal| principal.requests).min(principal.requests);
         [
             if principal.name.is_empty() { "-".to_owned() } else { principal.name.clone() },
             of(principal.locks, principal.locks_max),

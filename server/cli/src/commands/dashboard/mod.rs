@@ -175,7 +175,10 @@ impl DashboardServer<'_> {
             |status, code: &str, message: &str| (status, json!({ "code": code, "message": message }));
         let headers = request.headers();
         let is_json = headers.get(CONTENT_TYPE).is_some_and(|kind| kind == "application/json");
-        if request.method() != Method::POST || !is_json || !is_loopback_host(headers) || !is_same_origin(headers)
+        if request.method() != Method::POST
+            || !is_json
+            || !is_loopback_host(headers)
+            || !is_same_origin(headers)
         {
             return reject(StatusCode::FORBIDDEN, "foreign", "the request did not come from the dashboard");
         }

@@ -52,7 +52,13 @@ mod tests {
             locks: 99,
             ..Default::default()
         };
-        let near = nearly_used(&[principal("a", 7), principal("a", 7), principal("b", 8), principal("c", 9), principal("c", 10)]);
+        let near = nearly_used(&[
+            principal("a", 7),
+            principal("a", 7),
+            principal("b", 8),
+            principal("c", 9),
+            principal("c", 10),
+        ]);
         let wanted = json!([
             { "team": "c", "used": "10 of 10 streams", "percent": 100 },
             { "team": "b", "used": "8 of 10 streams", "percent": 80 },

@@ -6,8 +6,8 @@ use std::time::Duration;
 use clap::{Args, Command, FromArgMatches};
 use futures_util::future::try_join_all;
 
-use super::servers::DemoServers;
 use super::scene::{AccountWrite, Button, DemoScene, short};
+use super::servers::DemoServers;
 use super::worker::DemoWorker;
 use crate::args::target::Target;
 use crate::commands::dashboard::{self, PageAddition};

@@ -74,7 +74,8 @@ mod tests {
 
     #[test]
     fn a_decreasing_fencing_token_fails_the_check() {
-        let error = check(&[hold("a", 2, 0, 1), hold("a", 1, 2, 3)]).expect_err("the fencing token decreases");
+        let error =
+            check(&[hold("a", 2, 0, 1), hold("a", 1, 2, 3)]).expect_err("the fencing token decreases");
         assert_eq!(error, "w1 acquired a with fencing token 1 after w2 had 2");
     }
 

@@ -3,10 +3,10 @@
 //! The servers are embedded, and the workers use the SDK to reach them over 127.0.0.1. At the end, `check.rs` verifies that no
 //! lock had two holders. With `--page`, the interactive demo in `browser.rs` runs instead.
 
-mod check;
-mod servers;
 mod browser;
+mod check;
 mod scene;
+mod servers;
 mod worker;
 
 use std::path::Path;

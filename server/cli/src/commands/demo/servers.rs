@@ -63,7 +63,8 @@ impl DemoServers {
     pub async fn leader(&self) -> Result<String, Failure> {
         let agreed = async {
             loop {
-                let leaders: Vec<String> = self.running.values().map(|server| server.status().leader_name).collect();
+                let leaders: Vec<String> =
+                    self.running.values().map(|server| server.status().leader_name).collect();
                 if leaders.iter().all(|leader| self.running.contains_key(leader) && *leader == leaders[0]) {
                     return leaders[0].clone();
                 }

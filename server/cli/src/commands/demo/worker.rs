@@ -147,7 +147,8 @@ impl<'a> DemoWorker<'a> {
         self.show(Activity::Refused, guard);
         let higher = short(higher);
         // demo.js highlights the line that starts with "Rejected".
-        self.scene.narrate(format!("Rejected: the account had already seen the higher fencing token {higher}."));
+        self.scene
+            .narrate(format!("Rejected: the account had already seen the higher fencing token {higher}."));
     }
 
     fn show(&self, activity: Activity, guard: &Arc<LockGuard>) {

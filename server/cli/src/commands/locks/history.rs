@@ -12,8 +12,8 @@ use raftlock_proto::v1::{HistoryRequest, HistoryResponse, ListLocksRequest, Lock
 use serde_json::{Value, json};
 
 use super::{get, list};
-use crate::args::timestamp;
 use crate::args::target::Target;
+use crate::args::timestamp;
 use crate::output::failure::Failure;
 use crate::output::{json, print};
 use crate::rpc::calls;
@@ -85,8 +85,9 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let asked = ask_each(&request, target).await;
     let missing: Vec<String> =
         asked.iter().filter(|(_, response)| response.is_err()).map(|(name, _)| name.clone()).collect();
-    let is_unreadable =
-        |response: &Result<HistoryResponse, Failure>| response.as_ref().is_ok_and(|response| response.unreadable);
+    let is_unreadable = |response: &Result<HistoryResponse, Failure>| {
+        response.as_ref().is_ok_and(|response| response.unreadable)
+    };
     let damaged: Vec<String> =
         asked.iter().filter(|(_, response)| is_unreadable(response)).map(|(name, _)| name.clone()).collect();
     let responses = calls::successful_responses(asked)?;

@@ -6,14 +6,14 @@
 //! SIGKILL before the lease expires (`plan.rs`). If this process is killed, stopped or stuck, the watchdog sends the SIGKILL by
 //! itself.
 
-mod reexec;
 mod capacity;
 pub mod elect;
-mod retention;
 mod lock;
 mod mode;
 pub mod once;
 mod plan;
+mod reexec;
+mod retention;
 mod terminal;
 mod tree;
 mod watchdog;
@@ -28,10 +28,10 @@ use std::time::Duration;
 use raftlock::{DEFAULT_TTL, LockGuard, Mode, Revocation};
 use tokio::time::Instant;
 
-use self::retention::Keep;
 use self::lock::CommandLock;
 use self::mode::PermitsArgs;
 use self::plan::{Next, Plan};
+use self::retention::Keep;
 use self::terminal::Terminal;
 use self::tree::Tree;
 pub use self::watchdog::kill_with_parent;

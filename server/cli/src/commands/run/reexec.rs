@@ -26,5 +26,8 @@ pub async fn begin(signals: &mut Signals, watchdog: i32) -> Result<ExitCode, Fai
     for program in [std::env::current_exe().unwrap_or_default(), PathBuf::from("/proc/self/exe")] {
         error = Some(Command::new(program).args(std::env::args_os().skip(1)).exec());
     }
-    Err(Failure::Other(format!("cannot restart to rejoin the election: {}", error.expect("the loop has run"))))
+    Err(Failure::Other(format!(
+        "cannot restart to rejoin the election: {}",
+        error.expect("the loop has run")
+    )))
 }

@@ -93,7 +93,8 @@ async fn a_waiting_call_keeps_its_queue_position_for_a_retry_with_a_new_token() 
     let key = SigningKey::p256();
     let files = IssuerFiles::new(ISSUER, &[&key]);
     let cluster = files.start(3).await;
-    let (leader, sdk) = (cluster.leader().await, Client::connect(cluster.endpoints()).await.expect("it serves"));
+    let (leader, sdk) =
+        (cluster.leader().await, Client::connect(cluster.endpoints()).await.expect("it serves"));
     let cases = [leader, (leader + 1) % 3].into_iter().flat_map(|at| [(at, 0), (at, 300_000)]);
     join_all(cases.map(async |(at, answer_ms)| {
         let (name, address) = (format!("job-{at}-{answer_ms}"), &cluster.servers[at].listen);

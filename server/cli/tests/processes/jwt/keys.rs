@@ -31,9 +31,12 @@ async fn a_server_starts_without_keys_and_an_invalid_file_keeps_the_previous_one
     assert_eq!(metric(&cluster, 0, RELOAD_FAILED).await, 0);
 
     replace_file(&files.jwks(), "{\"keys\": [");
-    eventually("the alert fires", async || (metric(&cluster, 0, RELOAD_FAILED).await == 1).then_some(())).await;
-    eventually("it is logged", async || cluster.log(0).contains("the previous keys stay in use").then_some(()))
+    eventually("the alert fires", async || (metric(&cluster, 0, RELOAD_FAILED).await == 1).then_some(()))
         .await;
+    eventually("it is logged", async || {
+        cluster.log(0).contains("the previous keys stay in use").then_some(())
+    })
+    .await;
     get(&mut client, "job").await.expect("a cached token");
     let uncached = key.sign(&claims(ISSUER, u32::MAX.into()));
     get(&mut connect(&address, &uncached).await, "job").await.expect("a new token of the previous key");

@@ -62,7 +62,8 @@ async fn locks_and_queue_positions_survive_a_killed_leader() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn locks_and_queue_positions_survive_a_frozen_leader() {
-    survives(Processes::start(3, &[]).await, async |cluster, leader| cluster.signal(leader, libc::SIGSTOP)).await;
+    survives(Processes::start(3, &[]).await, async |cluster, leader| cluster.signal(leader, libc::SIGSTOP))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -116,8 +117,10 @@ async fn sixteen_workers_keep_mutual_exclusion_through_ten_leader_crashes() {
     }
     let await_progress = async || {
         let before = written().lines().count();
-        eventually("the workers make progress", async || (written().lines().count() > before + 64).then_some(()))
-            .await;
+        eventually("the workers make progress", async || {
+            (written().lines().count() > before + 64).then_some(())
+        })
+        .await;
     };
     for _ in 0..10 {
         await_progress().await;

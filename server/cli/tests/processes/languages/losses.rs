@@ -18,7 +18,11 @@ const TTL: &str = "ttl=10000";
 
 /// Queues a Rust SDK waiter for each lock. Each task checks that it gets a higher fencing token, and returns the time of its
 /// grant.
-pub async fn successors(cluster: &Processes, sdk: &Client, held: &[(String, u64)]) -> Vec<JoinHandle<Instant>> {
+pub async fn successors(
+    cluster: &Processes,
+    sdk: &Client,
+    held: &[(String, u64)],
+) -> Vec<JoinHandle<Instant>> {
     let wait = |(name, token): (String, u64)| {
         let sdk = sdk.clone();
         tokio::spawn(async move {
@@ -32,7 +36,11 @@ pub async fn successors(cluster: &Processes, sdk: &Client, held: &[(String, u64)
     waiting
 }
 
-async fn is_notified_in_time(driver: &mut Driver, held: &[(String, u64)], successors: Vec<JoinHandle<Instant>>) {
+async fn is_notified_in_time(
+    driver: &mut Driver,
+    held: &[(String, u64)],
+    successors: Vec<JoinHandle<Instant>>,
+) {
     let mut least = Duration::MAX;
     for ((name, _), successor) in held.iter().zip(successors) {
         let (told, began) = (driver.says(name, "lost").await.1, successor.await.expect("no panic"));

@@ -117,8 +117,11 @@ async fn certificates_and_auth_tokens_get_their_permissions_and_rate_limits() {
     let (acl, token_file) = (dir.path().join("auth.toml"), dir.path().join("token"));
     let (token, hash) = raftlock_server::auth::new_token();
     let permissions = "lock = [\"lock-*\"]\nrate = 5";
-    std::fs::write(&acl, format!("[client]\n{permissions}\n[script]\ntokens = [\"{hash}\"]\n{permissions}\n"))
-        .expect("written");
+    std::fs::write(
+        &acl,
+        format!("[client]\n{permissions}\n[script]\ntokens = [\"{hash}\"]\n{permissions}\n"),
+    )
+    .expect("written");
     std::fs::write(&token_file, format!("{token}\r\n")).expect("written");
     let cluster = Processes::start_with_tls(1, &[&format!("--auth={}", acl.display())]).await;
     let (certificate, ca) = (cluster.tls("client"), cluster.ca_only());

@@ -96,7 +96,8 @@ impl PrincipalLoad {
                 }
                 count.fetch_add(1, Ordering::Relaxed);
                 let (client, held) = (client.clone(), held.clone());
-                let keep = move |guard: Result<LockGuard, _>| held.lock().expect("not poisoned").extend(guard.ok());
+                let keep =
+                    move |guard: Result<LockGuard, _>| held.lock().expect("not poisoned").extend(guard.ok());
                 match (greedy, number % 20) {
                     (false, _) => {
                         tokio::spawn(async move { client.lock(format!("tame-{number}")).await.map(drop) });
@@ -179,8 +180,12 @@ async fn quotas_keep_a_greedy_principal_from_slowing_down_others() {
     let mut usage = raftlock(["teams", "--json", "--endpoints", &endpoints, "--auth-token-file"]);
     usage.arg(token("billing"));
     let usage = finish(usage).exits(0).json();
-    let greedy =
-        usage.as_array().expect("a list").iter().find(|principal| principal["name"] == "wild").expect("it is there");
+    let greedy = usage
+        .as_array()
+        .expect("a list")
+        .iter()
+        .find(|principal| principal["name"] == "wild")
+        .expect("it is there");
     assert!(greedy["refused"].as_u64() > Some(100), "{greedy}");
     let [beside_normal, beside_greedy] = times.map(|mut times| {
         times.sort_unstable();

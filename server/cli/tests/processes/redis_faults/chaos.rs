@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use raftlock::CancellationToken;
-use raftlock_faults::{Host, Weather};
+use raftlock_faults::{Host, LinkFaults};
 use raftlock_harness::cluster::{eventually, soon};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
@@ -119,11 +119,11 @@ impl Run {
 
     fn break_gateway(&mut self, at: usize, fault: Fault) {
         let (links, gateway) = (&self.deployment.links, gateway_host(at));
-        let servers: Vec<Host> = (0..SERVERS).map(Host::node).collect();
+        let servers: Vec<Host> = (0..SERVERS).map(Host::server).collect();
         match fault {
             Fault::Kill => self.deployment.gateways[at].kill(),
             Fault::Freeze => self.deployment.gateways[at].process().signal(libc::SIGSTOP),
-            Fault::Partition => links.part(&[gateway], &servers),
+            Fault::Partition => links.partition(&[gateway], &servers),
             Fault::Delay => {
                 for other in servers.into_iter().chain([clients_host()]) {
                     links.set_both(gateway, other, &delays());
@@ -134,13 +134,13 @@ impl Run {
     }
 
     fn break_server(&mut self, at: usize, fault: Fault) {
-        let (links, server) = (&self.deployment.links, Host::node(at));
-        let peers: Vec<Host> = (0..SERVERS).map(Host::node).filter(|peer| *peer != server).collect();
+        let (links, server) = (&self.deployment.links, Host::server(at));
+        let peers: Vec<Host> = (0..SERVERS).map(Host::server).filter(|peer| *peer != server).collect();
         match fault {
             Fault::Kill => self.deployment.cluster.kill(at),
             Fault::Freeze => self.deployment.cluster.signal(at, libc::SIGSTOP),
             // The gateways and the native clients still reach the old leader.
-            Fault::Partition => links.part(&[server], &peers),
+            Fault::Partition => links.partition(&[server], &peers),
             Fault::Delay => peers.iter().for_each(|peer| links.set_both(server, *peer, &delays())),
             Fault::LoseResponses => peers.iter().for_each(|peer| links.set(server, *peer, &cuts())),
         }
@@ -192,12 +192,12 @@ impl Run {
     }
 }
 
-fn delays() -> Weather {
-    Weather { delay_ms: Some((20, 300)), lost_percent: 10, ..Weather::default() }
+fn delays() -> LinkFaults {
+    LinkFaults { delay_ms: Some((20, 300)), lost_percent: 10, ..LinkFaults::default() }
 }
 
-fn cuts() -> Weather {
-    Weather { cut_permille: 200, ..Weather::default() }
+fn cuts() -> LinkFaults {
+    LinkFaults { cut_permille: 200, ..LinkFaults::default() }
 }
 
 fn setting(name: &str) -> u64 {

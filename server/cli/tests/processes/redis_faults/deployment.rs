@@ -46,7 +46,7 @@ impl Deployment {
         let mut cluster = Processes::of(SERVERS, TIMEOUTS);
         let mut seeds = Vec::new();
         for (at, server) in cluster.servers.iter_mut().enumerate() {
-            seeds.push(open_proxy(&links, Sender::Peer(pids.clone()), Host::node(at), &server.peer).await);
+            seeds.push(open_proxy(&links, Sender::Peer(pids.clone()), Host::server(at), &server.peer).await);
             server.args.push(format!("--peer-advertise={}", seeds[at]));
         }
         for server in &mut cluster.servers {
@@ -57,7 +57,8 @@ impl Deployment {
         for at in 0..GATEWAYS {
             let (host, mut endpoints) = (gateway_host(at), Vec::new());
             for (to, server) in cluster.servers.iter().enumerate() {
-                endpoints.push(open_proxy(&links, Sender::Known(host), Host::node(to), &server.listen).await);
+                endpoints
+                    .push(open_proxy(&links, Sender::Known(host), Host::server(to), &server.listen).await);
             }
             let gateway = GatewayProcess::new(&endpoints.join(","));
             gateway_addresses
@@ -73,7 +74,7 @@ impl Deployment {
 
     pub fn start_server(&mut self, at: usize) {
         self.cluster.spawn(at);
-        self.pids.set(Host::node(at), self.cluster.pid(at));
+        self.pids.set(Host::server(at), self.cluster.pid(at));
     }
 
     pub fn start_gateway(&mut self, at: usize) {

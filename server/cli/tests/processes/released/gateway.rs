@@ -66,7 +66,13 @@ async fn start() -> (Processes, Running, String) {
         None => Processes::start(1, &[]).await,
     };
     let mut command = Command::new(cluster.servers[0].binary());
-    command.args(["redis", "--listen=127.0.0.1:0", "--ttl-if-missing=1h", "--endpoints", &cluster.endpoints()]);
+    command.args([
+        "redis",
+        "--listen=127.0.0.1:0",
+        "--ttl-if-missing=1h",
+        "--endpoints",
+        &cluster.endpoints(),
+    ]);
     let (running, address) = gateway(command);
     (cluster, running, address)
 }

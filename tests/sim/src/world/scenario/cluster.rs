@@ -28,15 +28,15 @@ use crate::world::clients::sdk_builder;
 use crate::world::conditions::Conditions;
 use crate::world::freeze::Freezer;
 use crate::world::hosts::{
-    self, CLIENT_PORT, ExitErrors, LowDisks, Managers, RunningServers, PEER_PORT, ServiceManager, SimSpace,
+    self, CLIENT_PORT, ExitErrors, LowDisks, Managers, PEER_PORT, RunningServers, ServiceManager, SimSpace,
 };
 use crate::world::lock;
+use crate::world::log_checker::LogChecker;
 use crate::world::network::Network;
 use crate::world::operator::OPERATOR;
 use crate::world::plan::SERVERS;
 use crate::world::reader::connect;
 use crate::world::run::{TICK, Trace};
-use crate::world::log_checker::LogChecker;
 
 /// A server's name, from `n1` to `n6`. It is also the name of its host and its disk.
 pub type Server = &'static str;

@@ -49,7 +49,11 @@ struct HoldToRevoke {
     owner: String,
 }
 
-pub async fn execute(selector: &RevokeSelector, options: RevokeOptions, target: &Target) -> Result<(), Failure> {
+pub async fn execute(
+    selector: &RevokeSelector,
+    options: RevokeOptions,
+    target: &Target,
+) -> Result<(), Failure> {
     let holds = find(selector, target).await?;
     let holders = holds.iter().map(|hold| &*hold.owner).collect::<BTreeSet<_>>().len();
     let count = holds.len();

@@ -1,11 +1,11 @@
 //! `raftlock revoke NAME`: takes a lock away from its holder.
 
-pub mod call;
 mod bulk;
+pub mod call;
 
 use raftlock_proto::v1::{LockHolder, RevokeRequest, RevokeResponse};
 
-use self::bulk::{RevokeSelector, RevokeOptions};
+use self::bulk::{RevokeOptions, RevokeSelector};
 use super::get;
 use crate::args::target::Target;
 use crate::args::values;
@@ -80,9 +80,14 @@ fn selector(text: &str) -> Result<String, &'static str> {
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let Some(name) = &args.resource else {
         let (prefix, holder) = (args.prefix.unwrap_or_default(), args.holder.unwrap_or_default());
-        let options = RevokeOptions { reason: args.reason, immediately: args.now, yes: args.yes, json: args.json };
-        return bulk::execute(&RevokeSelector { prefix, holder, exact: args.exact, done: args.done }, options, target)
-            .await;
+        let options =
+            RevokeOptions { reason: args.reason, immediately: args.now, yes: args.yes, json: args.json };
+        return bulk::execute(
+            &RevokeSelector { prefix, holder, exact: args.exact, done: args.done },
+            options,
+            target,
+        )
+        .await;
     };
     let holder = match args.token {
         Some(_) => None,

@@ -42,9 +42,9 @@ struct UpgradeProgress {
 
 /// This server's upgrade countdown.
 #[derive(Debug, Default)]
-pub struct RulesCount(Mutex<UpgradeProgress>);
+pub struct UpgradeCountdown(Mutex<UpgradeProgress>);
 
-impl RulesCount {
+impl UpgradeCountdown {
     /// The minimum time until the cluster can switch to the newest version that these members support.
     pub fn left(&self, membership: &MembershipState) -> Duration {
         let progress = *lock(&self.0);
