@@ -1,4 +1,4 @@
-//! Formats the outputs of a table as lines of a script.
+//! Formats the lock table's outputs as text, for comparison with the expected output of the golden scripts in `tests/scripts`.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ pub fn output(
             let label = commands.get(*command).map_or("", |label| label.as_str());
             match outcome {
                 Outcome::Configured => format!("{label}: configured"),
-                Outcome::AlreadyConfigured => format!("{label}: configured before"),
+                Outcome::AlreadyConfigured => format!("{label}: already configured"),
                 Outcome::Opened { session, number } => {
                     format!("{label}: opened session={session} number={number}")
                 }
@@ -46,17 +46,17 @@ pub fn output(
                 }
                 Outcome::Queued { session, ticket, place: 1 } => format!("{}: queued", who(session, ticket)),
                 Outcome::Queued { session, ticket, place } => {
-                    format!("{}: queued place={place}", who(session, ticket))
+                    format!("{}: queued position={place}", who(session, ticket))
                 }
                 Outcome::Refused { session, ticket, contention: why } => {
-                    format!("{}: refused, {}", who(session, ticket), contention(why))
+                    format!("{}: denied, {}", who(session, ticket), contention(why))
                 }
                 Outcome::Finished { session, ticket, how } => {
                     format!("{}: finished, {}", who(session, ticket), finished(*how))
                 }
                 Outcome::NotHolder { session, ticket, holder } => {
                     let holder = match holder {
-                        Some((owner, token)) => format!(", {owner} is token={token}"),
+                        Some((owner, token)) => format!(", {owner} has token={token}"),
                         None => String::new(),
                     };
                     format!("{}: not holder{holder}", who(session, ticket))
@@ -66,7 +66,7 @@ pub fn output(
                     version,
                 ),
                 Outcome::UnaryRefused { contention: why } => {
-                    format!("{label}: refused, {}", contention(why))
+                    format!("{label}: denied, {}", contention(why))
                 }
                 Outcome::Annotated { token } => format!("{label}: annotated token={token}"),
                 Outcome::Unlocked { token } => format!("{label}: unlocked token={token}"),
@@ -92,19 +92,19 @@ pub fn output(
                 format!("{}: not renewed, {rejection}", name(session))
             }
             Event::Granted { session, ticket, token, remaining_ms, renewal, .. } => {
-                let until_heard = if renewal.is_some() { " until it is heard" } else { "" };
-                grant(session, ticket, token, remaining_ms) + until_heard
+                let pending = if renewal.is_some() { " pending confirmation" } else { "" };
+                grant(session, ticket, token, remaining_ms) + pending
             }
             Event::WaitEnded { session, ticket, place, contention: why } => {
                 let why = why.as_ref().map_or(String::new(), |why| format!(", {}", contention(why)));
-                format!("{}: wait ended at place={place}{why}", who(session, ticket))
+                format!("{}: wait ended at position={place}{why}", who(session, ticket))
             }
             Event::Revoked(hold) => format!("{}: {}", who(&hold.session, &hold.ticket), revoked(hold)),
             Event::TakenBack { session, ticket, how: ReleaseCause::Revoked } => {
-                format!("{}: taken back", who(session, ticket))
+                format!("{}: ended by revocation", who(session, ticket))
             }
             Event::TakenBack { session, ticket, .. } => {
-                format!("{}: not heard in time", who(session, ticket))
+                format!("{}: not confirmed in time", who(session, ticket))
             }
             Event::SessionEnded { session, cause: EndCause::Expired } => {
                 format!("{}: expired", name(session))
@@ -113,9 +113,9 @@ pub fn output(
                 format!("{}: session ended", name(session))
             }
             Event::SessionEnded { session, cause: EndCause::Revoked } => {
-                format!("{}: taken back", name(session))
+                format!("{}: ended by revocation", name(session))
             }
-            Event::SessionEnded { cause: EndCause::Reopened, .. } => "open again".to_owned(),
+            Event::SessionEnded { cause: EndCause::Reopened, .. } => "done mark removed".to_owned(),
         },
     }
 }
@@ -142,7 +142,7 @@ pub fn lock(view: &LockView) -> Vec<String> {
     for waiter in &view.waiters {
         let waiting = seconds(waiter.waiting_ms);
         lines.push(format!(
-            "- {} waits at place={} since {waiting}{}",
+            "- {} waits at position={} for {waiting}{}",
             waiter.owner,
             waiter.place,
             mode(waiter.mode)
@@ -167,7 +167,7 @@ pub fn resumed(label: &str, view: Option<SessionView>) -> String {
         if items.is_empty() { "none".to_owned() } else { items.join(" ") }
     };
     let held = view.held.iter().map(|(ticket, token)| format!("{ticket}:token={token}")).collect();
-    let queued = view.queued.iter().map(|(ticket, place)| format!("{ticket}:place={place}")).collect();
+    let queued = view.queued.iter().map(|(ticket, position)| format!("{ticket}:position={position}")).collect();
     let finished = view.finished.iter().map(ToString::to_string).collect();
     let revoked =
         view.revoked.iter().map(|hold| format!(" ({} revoked{})", hold.ticket, by(&hold.revocation)));
@@ -189,8 +189,8 @@ pub fn counts(table: &LockTable) -> String {
         if done > 0 { format!(", {done} done") } else { String::new() },
         seconds(table.now().get()),
         table.last_token(),
-        if table.more_due() { ", more is due" } else { "" },
-        if sessions == 0 && table.needs_time() { ", ids are kept" } else { "" }
+        if table.more_due() { ", more expirations pending" } else { "" },
+        if sessions == 0 && table.needs_time() { ", request IDs retained" } else { "" }
     )
 }
 
@@ -204,7 +204,7 @@ fn held(holder: &HolderView) -> String {
 
 fn revoked(hold: &RevokedHold) -> String {
     let RevokedHold { name, owner, token, ends_in_ms, revocation, .. } = hold;
-    format!("{owner} is to free {name} token={token} in {}{}", seconds(*ends_in_ms), by(revocation))
+    format!("{owner} must release {name} token={token} in {}{}", seconds(*ends_in_ms), by(revocation))
 }
 
 fn by(revocation: &RevocationCause) -> String {
@@ -215,8 +215,8 @@ fn by(revocation: &RevocationCause) -> String {
 fn contention(why: &Contention) -> String {
     let by = match why.kind {
         ContentionKind::Held => format!("{} is held by {}", why.name, why.owner),
-        ContentionKind::QueuedBehind => format!("{} is for {} first", why.name, why.owner),
-        ContentionKind::Done => format!("{} was done by {}{}", why.name, why.owner, note(&why.metadata)),
+        ContentionKind::QueuedBehind => format!("{} has earlier waiter {}", why.name, why.owner),
+        ContentionKind::Done => format!("{} was marked done by {}{}", why.name, why.owner, note(&why.metadata)),
     };
     let token = why.token.map_or(String::new(), |token| format!(" token={token}"));
     let left = seconds(why.remaining_ms);
@@ -230,10 +230,10 @@ fn contention(why: &Contention) -> String {
 fn finished(how: ReleaseCause) -> &'static str {
     match how {
         ReleaseCause::Released => "released",
-        ReleaseCause::Cancelled => "cancelled",
+        ReleaseCause::Cancelled => "canceled",
         ReleaseCause::WaitEnded => "wait ended",
-        ReleaseCause::Refused => "refused",
-        ReleaseCause::Unconfirmed => "not heard after its grant",
+        ReleaseCause::Refused => "denied",
+        ReleaseCause::Unconfirmed => "grant not confirmed",
         ReleaseCause::Revoked => "revoked",
         ReleaseCause::Forgotten => "forgotten",
     }
