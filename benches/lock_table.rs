@@ -1,6 +1,6 @@
-//! Measures the state machine alone: how much one core can apply, without disk and network. The leader and every follower apply
-//! all commands, so this is an upper bound for a cluster. For comparison, the bench also measures the least possible work: a
-//! hash map that inserts and removes the names, and a checksum and a copy of the bytes.
+//! Measures the lock table's throughput on one core, without disk or network. Every server applies all commands, so this is an
+//! upper bound for a cluster. The `floor_*` benchmarks are baselines: inserting and removing the lock names in a hash map, and
+//! checksumming and copying an encoded batch.
 
 use std::collections::HashMap;
 use std::hint::black_box;

@@ -1,5 +1,5 @@
-//! Encodes and decodes messages of a session stream, as the client and the leader do for every operation. For comparison, it
-//! also measures a copy of the bytes.
+//! Measures encoding and decoding the messages of a session stream, which the client and the leader do for every operation. The
+//! baseline, `floor_copy`, only copies the encoded bytes.
 
 use std::hint::black_box;
 use std::time::Duration;

@@ -17,7 +17,7 @@ use raftlock::{Client, Error, FencingToken};
 /// The job's schedule. The first of the six fields is seconds: `0 0 2 * * *` is 02:00 UTC every day.
 const CRON: &str = "*/2 * * * * *";
 
-/// The retention period of the done mark. Must be longer than any scheduler can be late.
+/// How long the cluster remembers that a run is done. Must exceed the longest delay of any scheduler.
 const KEEP: Duration = Duration::from_secs(60 * 60);
 
 /// Runs the job whenever it is due, competing with the other schedulers. Start one such task per job.

@@ -68,8 +68,9 @@ pub const LEADER_KEY: &str = "raftlock-leader";
 /// Request metadata key that disables forwarding: a follower rejects the request instead of passing it to the leader.
 pub const NO_FORWARD_KEY: &str = "raftlock-no-forward";
 
-/// Request metadata key of a proxy that sends many clients' auth tokens over one connection. The server does not close the connection when
-/// this request's JWT expires, and rejects an expired JWT or an unknown key with `UNAUTHENTICATED` immediately.
+/// Request metadata key, set by a proxy that sends many clients' auth tokens over one connection. The server then keeps the
+/// connection open when this request's JWT expires, and immediately returns `UNAUTHENTICATED` for a JWT that has expired or has
+/// an unknown signing key.
 pub const SHARED_CONNECTION_KEY: &str = "raftlock-shared-connection";
 
 /// Maximum encoded size of a `SessionRequest`, in bytes. One log batch has room for 16 requests of this size.

@@ -29,7 +29,7 @@ fn generated_code_matches_the_proto_files() {
         let kept_bytes = fs::read(&kept).unwrap_or_default();
         assert!(
             kept_bytes == generated_bytes,
-            "{} is not what the .proto files give; run `UPDATE_GENERATED=1 cargo test -p raftlock-proto --features \
+            "{} does not match the .proto files; run `UPDATE_GENERATED=1 cargo test -p raftlock-proto --features \
              generate`",
             kept.display()
         );

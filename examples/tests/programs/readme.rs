@@ -100,7 +100,7 @@ async fn the_per_row_fencing_sql_rejects_an_earlier_holder() {
     database.execute_batch(column).expect("it is SQL");
     let write = |token: FencingToken| database.execute(update, (i64::from(token), 42)).expect("it is SQL");
     assert_eq!(write(late), 1);
-    assert_eq!(write(early), 0, "a later holder was there");
+    assert_eq!(write(early), 0, "a later holder has already written");
     cluster.end().await;
 }
 

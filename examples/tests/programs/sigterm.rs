@@ -1,4 +1,4 @@
-//! How an application that has called `stop_on_sigterm` shuts down on SIGTERM.
+//! Tests how an application that has called `stop_on_sigterm` shuts down on SIGTERM.
 
 use std::io::Read;
 use std::os::unix::process::ExitStatusExt;

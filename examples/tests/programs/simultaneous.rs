@@ -83,7 +83,7 @@ impl Terminals {
         loop {
             let left = PATIENCE.saturating_sub(begun.elapsed());
             let Ok(line) = self.lines.recv_timeout(left) else {
-                panic!("timed out: {what}; heard\n{}", self.transcript.join("\n"))
+                panic!("timed out: {what}; output:\n{}", self.transcript.join("\n"))
             };
             self.transcript.push(line.text.clone());
             if let Some(picked) = pick(&line) {
@@ -127,7 +127,7 @@ impl Terminals {
     fn leaves(&mut self, who: usize) {
         self.signal(who, libc::SIGINT);
         let ended = self.processes[who].take().expect("it runs").wait().expect("it ends");
-        assert!(ended.success(), "{ended}; heard\n{}", self.transcript.join("\n"));
+        assert!(ended.success(), "{ended}; output:\n{}", self.transcript.join("\n"));
     }
 }
 

@@ -19,7 +19,7 @@ pub const RULES_OLDEST: u32 = 1;
 
 /// The newest state machine version.
 ///
-/// - 2: a waiting unary call can still be canceled after it was retried; see `unary.rs`.
+/// - 2: a waiting unary call can still be canceled after it was retried; see `table/unary.rs`.
 /// - 3: unary leases have versions, unary locks can be annotated, the token floor of an existing cluster can be raised, and jobs
 ///   can be periodic.
 ///
@@ -59,8 +59,8 @@ pub struct Batch {
     pub stamp: u64,
     /// The cluster time elapsed since the previous batch, as measured and capped by the proposer.
     pub dt_ms: u64,
-    /// The proposer's wall clock, as Unix time; 0 if unknown, as in the batches of released servers. It dates the history and the runs
-    /// of periodic jobs. No lease depends on it.
+    /// The proposer's wall clock, as Unix time; 0 if unknown, because older servers do not set it. It provides the timestamps for
+    /// the lock history and for the runs of periodic jobs. No lease depends on it.
     pub wall_ms: u64,
     /// Whether the batch contains every renewal that the proposer had received. If not, cluster time does not advance, and no
     /// lease or wait expires in this batch.
@@ -138,7 +138,7 @@ pub enum Command {
         acked: Ticket,
         schedule: Option<Box<JobSchedule>>,
     },
-    /// Cancels a ticket, whether it is queued, held or not yet seen.
+    /// Cancels the request with this ticket (its number within the session), whether it is queued, held or not yet seen.
     Cancel { session: SessionId, ticket: Ticket, acked: Ticket },
     /// Releases the locks of a ticket, if the token is current.
     Release {
@@ -189,7 +189,7 @@ pub enum Command {
         ttl: Option<Ttl>,
         /// Instead of `ttl`: extends the lease and its TTL to at least this long, and never shortens either.
         at_least: Option<Ttl>,
-        /// The newest version that the caller has received. If the lease has another version by now, `ttl` acts like `at_least`.
+        /// The newest lease version that the caller has received. If it is outdated, `ttl` acts like `at_least`.
         version: LeaseVersion,
     },
     /// Revokes a hold: renewals no longer extend it, so it ends when the current lease expires, or earlier if the holder releases
@@ -205,7 +205,7 @@ pub enum Command {
     },
     /// Every later grant gets a fencing token above `floor`. Never lowers the tokens.
     RaiseTokenFloor { floor: Token },
-    /// Replaces the metadata of a unary lock, if the token is current and `number` is above that of the last update.
+    /// Replaces the metadata of a unary lock, if the token is current and the update's `number` is the highest so far.
     UnaryAnnotate { owner: Owner, name: Name, token: Token, metadata: Metadata, number: u64 },
 }
 

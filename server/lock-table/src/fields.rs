@@ -122,7 +122,7 @@ pub(crate) use {messages, oneof, read_fields};
 /// Appends a message, even if it is empty.
 pub(crate) fn message(out: &mut Vec<u8>, tag: u32, content: impl FnOnce(&mut Vec<u8>)) {
     encoding::encode_key(tag, WireType::LengthDelimited, out);
-    // Reserve one byte for the length, which is enough below 128 bytes and so for nearly all messages.
+    // Reserve one byte for the length prefix. That suffices for messages under 128 bytes, which is nearly all of them.
     out.push(0);
     let start = out.len();
     content(out);

@@ -1,4 +1,5 @@
-//! Request IDs that an `Unlock` has finished, so that a delayed duplicate of the `Lock` call cannot acquire the lock again.
+//! Remembers the request IDs of recent `Unlock` calls. Such an ID is *finished*: a delayed duplicate of the `Lock` call with that
+//! ID cannot acquire the lock again.
 //!
 //! Only `Unlock` finishes an ID. After an expired lease, a timed-out wait or an interrupted call, the caller may not know whether
 //! it held the lock, and may retry with the same ID.

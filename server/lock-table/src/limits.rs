@@ -1,7 +1,7 @@
 //! The limits that the lock table checks when it applies a command. They are replicated.
 //!
-//! The first command of a cluster sets them, and only commands change them. The lock table has no defaults
-//! for them: [`Limits::standard`] is what a leader proposes for a new cluster.
+//! A cluster's first command sets the limits, and only commands change them. The lock table never falls back to defaults: the
+//! leader of a new cluster explicitly proposes [`Limits::standard`].
 
 use crate::types::{NAME_BYTES_CEILING, OWNER_BYTES_CEILING, REQUEST_ID_BYTES_CEILING, Rejection};
 

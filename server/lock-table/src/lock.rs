@@ -1,7 +1,7 @@
 //! One lock: the sequence numbers of the requests that hold it and wait for it.
 //!
-//! Derived from the requests. A lock exists while a request holds it or waits for it. The common case, one
-//! holder and no waiter, is stored as a single number. [`Lock::shrink`] returns a lock to that form.
+//! Sequence numbers are assigned in arrival order. A lock is an index entry, derived from the table's requests, and exists only
+//! while a request holds it or waits for it. The common case, one holder and no waiter, is stored as a single number.
 
 use crate::types::{LockMode, Sequence};
 
@@ -141,9 +141,9 @@ impl HoldersAndWaiters {
     }
 }
 
-/// Maximum length of a chunk (2 KB). Shifting that many entries is faster than one map lookup.
+/// Maximum number of entries in one chunk of a [`SequenceSet`] (2 KB). Shifting that many entries is faster than one map lookup.
 const CHUNK_LEN: usize = 256;
-/// A shorter chunk is merged with its neighbor if together they fill at most half a chunk.
+/// A chunk shorter than this is merged with its neighbor if their combined length is at most half of [`CHUNK_LEN`].
 const CHUNK_LEN_LOW: usize = 64;
 
 /// A set of sequence numbers: the holders of one lock, or its queue.
@@ -278,7 +278,7 @@ impl Chunks {
         true
     }
 
-    /// Merges a chunk with the next if both together fill at most half a chunk.
+    /// Merges a chunk with the next if their combined length is at most half of [`CHUNK_LEN`].
     fn join(&mut self, index: usize) {
         if self.chunks[index].len() + self.chunks[index + 1].len() <= CHUNK_LEN / 2 {
             let next = self.chunks.remove(index + 1);

@@ -2,6 +2,9 @@
 //!
 //! Applying a command never fails: a lock that is already held is an ordinary outcome. A [`Rejection`] means that a command was
 //! not executed at all, and says why.
+//!
+//! A *ticket* identifies a lock request within its session. A *hold* is a granted request. A *unary lock* is acquired with a
+//! single RPC instead of a session stream. A *done mark* keeps a lock unavailable for a while after its work has been completed.
 
 use crate::types::{
     LeaseVersion, Metadata, Name, Owner, Rejection, RenewalNumber, RevocationCause, SessionId, Ticket, Token,
@@ -67,7 +70,7 @@ pub enum Outcome {
     Unlocked { token: Token },
     /// The lease of the unary lock is renewed.
     Renewed { token: Token, remaining_ms: u64, version: LeaseVersion },
-    /// The unary lock has the metadata of this update or of a later one.
+    /// The unary lock's metadata was updated, or a newer update had already been applied.
     Annotated { token: Token },
     /// The unary caller does not hold this lock, or holds it with a different fencing token. Nothing changed.
     UnaryNotHolder {

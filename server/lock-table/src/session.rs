@@ -12,7 +12,7 @@
 //! empties the queue of `b`. A ticket is the number of a request within its session. A released request leaves a finished ticket
 //! behind until the client acknowledges the response.
 //!
-//! The logic that operates on these records is in `tickets.rs`, `unary.rs` and `grant.rs`.
+//! The logic that operates on these records is in `table/tickets.rs`, `table/unary.rs` and `table/grant.rs`.
 
 use std::num::NonZeroU64;
 
@@ -79,7 +79,7 @@ impl Session {
         ClusterTime::new(self.deadline.get().saturating_sub(self.ttl.get()))
     }
 
-    /// How long the session keeps a lock that is granted to it now, after a wait, if its client does not confirm the grant.
+    /// How long the client has to confirm a grant (with a renewal or a retry) if one of its queued requests is granted at `now`.
     pub(crate) fn unconfirmed_ms(&self, now: ClusterTime) -> u64 {
         if now.since(self.heard_at()) > UNCONFIRMED_MS { ABSENT_MS } else { UNCONFIRMED_MS }
     }
@@ -117,7 +117,7 @@ pub(crate) enum SessionKind {
         call: CallId,
         /// Changes whenever the lease is confirmed to a caller.
         version: LeaseVersion,
-        /// The number of the last metadata update, or 0.
+        /// The sequence number of the last metadata update, or 0 if there was none.
         annotation: u64,
     },
     /// A done mark, which has no client. Its only request, under [`ONLY_TICKET`], holds the lock for the retention period.

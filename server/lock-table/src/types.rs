@@ -48,7 +48,7 @@ number_types! {
     pub RenewalNumber;
     /// Distinguishes unary calls by the same owner for the same lock. Chosen by the server that executes the call.
     pub CallId;
-    /// The version of a unary lease. Every response that confirms the lease has a new one, and no two holds share one.
+    /// The version of a unary lock's lease. Each response that confirms a lease carries a new version, unique across all locks.
     pub LeaseVersion;
     /// Cluster time in milliseconds. It does not advance while there is no leader.
     pub ClusterTime;
@@ -220,7 +220,7 @@ impl Wait {
 pub struct RevocationCause {
     /// The client that requested the revocation.
     pub by: Owner,
-    /// Its reason, if it gave one.
+    /// The reason that the client gave, if any.
     pub reason: Option<RevokeReason>,
 }
 
@@ -457,7 +457,7 @@ pub struct ScheduledRun {
     pub period_ms: u64,
     /// This run is due if the last one started at least this much earlier.
     pub min_gap_ms: u64,
-    /// When the client started, which may be long before it got the lock. Unix time by the leader's clock.
+    /// When the client started this run, which may be long before it got the lock. Unix time by the leader's clock.
     pub started_ms: u64,
 }
 

@@ -110,8 +110,8 @@ proptest! {
         prop_assert!(new == old);
     }
 
-    /// A caller sends renewals with the newest version that it has received. The network delays, reorders and duplicates them. No
-    /// renewal takes back time that was confirmed after the renewal was sent.
+    /// A caller sends each renewal with the newest lease version that it has received. The network delays, reorders and
+    /// duplicates the renewals. None of them may shorten a lease that was confirmed after that renewal was sent.
     #[test]
     fn a_delayed_renewal_never_shortens_a_lease_confirmed_later(
         steps in prop::collection::vec((0u8..4, 1u64..60, any::<prop::sample::Index>(), 0u64..20), 1..40),
@@ -146,7 +146,8 @@ proptest! {
         };
         let (mut version, end) = deliver(lock(Ttl::new(30_000)), 0);
         let mut promises = vec![end];
-        // Each command with the number of promises that the caller had received when it sent the command.
+        // Each command sent so far, paired with the number of lease confirmations (`promises`) that the caller had received by
+        // then.
         let mut in_flight = Vec::new();
         for (kind, seconds, pick, dt_ms) in steps {
             let ttl = Ttl::new(seconds * 1_000);
@@ -265,7 +266,8 @@ proptest! {
         prop_assert!(Batch::decode(&bytes).is_err());
     }
 
-    /// A sealed batch is only a little larger than its encoded parts, so that a proposer can fill it up to its limit.
+    /// `Batch::seal` adds a bounded overhead to the encoded parts, so a proposer can fill a batch without exceeding the size
+    /// limit.
     #[test]
     fn a_batch_can_be_built_from_already_encoded_parts(round in round()) {
         let batch = batch(&round, &Model::default());

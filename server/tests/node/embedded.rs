@@ -41,7 +41,7 @@ async fn a_leader_crash_loses_only_the_guards_of_its_own_client() {
     let orphan = guards.remove(leader);
     let survivor = (leader + 1) % 3;
     let next = in_time(clients[survivor].lock(orphan.name()).ttl(LONG).into_future()).await.expect("granted");
-    assert!(!orphan.is_held(), "its holder knew before another was granted it");
+    assert!(!orphan.is_held(), "the old guard must be lost before the next grant");
     assert!(next.token() > orphan.token());
     for guard in &guards {
         in_time(guard.extend(LONG)).await.expect("the new leader renews it");
@@ -106,7 +106,7 @@ async fn a_failed_server_reports_the_cause_and_loses_its_guards() {
         "nothing is wrong yet"
     );
 
-    // The next clock tick writes to the disk and finds the failure.
+    // The leader's next periodic log entry, which advances cluster time, hits the disk failure.
     disk.lock().expect("not poisoned").kill();
     let why = in_time(node.failed()).await;
     assert!(matches!(why, NodeError::Store(_)), "{why}");

@@ -50,7 +50,7 @@ async fn a_failed_server_is_live_and_reports_why_it_is_not_ready() {
     let port = port(&node);
     wait_for_status("it is ready", &port, "/readyz", 200).await;
 
-    // While there is a lock, each clock tick writes to the disk.
+    // While a lock is held, the leader periodically appends log entries to advance cluster time, so it will hit the disk failure.
     let _guard = node.client().lock("k").await.expect("granted");
     disk.lock().expect("not poisoned").kill();
     let error = node.failed().await;

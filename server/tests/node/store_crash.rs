@@ -72,7 +72,7 @@ fn a_corrupt_wal_is_never_replayed_over_newer_pages() {
             media.file_mut("raft.db-wal").unwrap()[byte] ^= 1;
             rig.boot(media);
             let store = rig.open().unwrap_or_else(|e| panic!("{what}, byte {byte}: {e}"));
-            assert!(whole_log(&store) == expected, "{what}, byte {byte} of the WAL: another log");
+            assert!(whole_log(&store) == expected, "{what}, byte {byte} of the WAL: the log differs");
             store.abandon();
         }
     }

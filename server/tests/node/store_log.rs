@@ -50,7 +50,8 @@ fn every_kind_of_write_survives_reopening() {
 fn an_append_is_readable_immediately_and_acknowledged_after_commit() {
     let rig = Rig::new();
     let store = rig.open().unwrap();
-    // The callback of the first append queues the second append. Its row is readable there, although it is not on disk yet.
+    // Queue the second append from the first one's callback, which blocks the writer. The second row must be readable before it
+    // is on disk.
     let seen = Arc::new(Mutex::new(Vec::new()));
     let (inner, log) = (store.clone(), Arc::clone(&seen));
     let first = Box::new(move |reply: Result<(), StoreError>| {

@@ -200,7 +200,7 @@ fn a_store_that_failed_keeps_its_files_locked() {
     assert!(now(store.read_chunk("s", 0)).is_err());
     store.abandon();
     drop(store);
-    // The store stays locked for this process: a new one could read the damaged page from the page cache instead of the disk.
+    // This process must not reopen a failed store: after an I/O error, the OS page cache may hold data that is not on the disk.
     assert!(matches!(Store::open(inline(dir.path())), Err(StoreError::InUse { .. })));
 }
 
@@ -265,7 +265,7 @@ fn the_error_names_a_directory_that_cannot_be_created() {
     assert!(error.to_string().contains("file/data"), "{error}");
 }
 
-/// SQLite would open the file read-only, and later report a disk failure.
+/// Without the store's own check, SQLite would open the file read-only, and the first write would look like a disk failure.
 #[cfg(target_os = "linux")]
 #[test]
 fn the_error_names_a_file_that_is_not_writable() {

@@ -170,7 +170,7 @@ fn discarded_snapshots_disappear_immediately_and_their_space_is_reused() {
     let size = rig.disk.lock().unwrap().file("snapshots.db").unwrap().len();
     assert!(size < 16 << 20, "{size} bytes for one snapshot of 4 MiB");
 
-    // The next run finds and deletes the incomplete snapshot that a crash left.
+    // After a crash, the reopened store deletes the incomplete snapshot and reuses its space.
     let store = rig.open().unwrap();
     write(&store, "partial", 4, CHUNK_BYTES_MAX);
     rig.power_cut(1, 100);
@@ -209,7 +209,8 @@ async fn an_idle_writer_thread_deletes_discarded_snapshots() {
         store.finish_snapshot(id).await.unwrap();
         let before = store.stats().snapshots.commits;
         store.keep_snapshots(&[]).await.unwrap();
-        // 20 rows are deleted in slices of 8, and one more transaction finds no rows.
+        // Wait for one commit that discards the snapshot, three that delete its 20 chunks (8 at a time), and one that finds none
+        // left.
         while store.stats().snapshots.commits < before + 1 + 4 {
             tokio::task::yield_now().await;
         }

@@ -147,8 +147,8 @@ fn uses(crate_dir: &str, sources: &[(String, String)]) -> imports::Uses {
     imports::uses(files.iter().map(|(name, code)| (name.as_str(), code.as_str())))
 }
 
-/// The modules that are in a dependency cycle or use one that is. Repeatedly removes the modules that use none of the remaining
-/// ones.
+/// Returns the modules that are in a dependency cycle or depend on one. These are what remains after repeatedly removing every
+/// module that has no remaining dependencies.
 fn dependency_cycle(mut uses: BTreeMap<String, BTreeSet<String>>) -> BTreeSet<String> {
     loop {
         let left: BTreeSet<String> = uses.keys().cloned().collect();
@@ -271,7 +271,7 @@ fn type_names_are_unique() {
         }
     }
     assert!(definitions.len() > 100, "{definitions:?}");
-    // Rust's own name for a crate's error, and clap's for the arguments of a command.
+    // Allow duplicates of two conventional names: `Error` for a crate's error type, and `Args` for a clap command's arguments.
     definitions.retain(|name, files| files.len() > 1 && !["Error", "Args"].contains(&name.as_str()));
     assert!(definitions.is_empty(), "one name for several types: {definitions:?}");
 }

@@ -8,11 +8,11 @@ use crate::{CLAMP, Lease, Response, Rule, TTL};
 pub struct Batch {
     /// The real time at which the leader closed the batch to further renewals.
     closed: u8,
-    /// How much it advances cluster time.
+    /// How many ticks the batch adds to cluster time.
     dt: u8,
     /// The numbers of the holder's renewals in this batch.
     renewals: Vec<u8>,
-    /// Whether it revokes the holder's lock.
+    /// Whether the batch revokes the holder's lock.
     revokes: bool,
 }
 
@@ -30,7 +30,7 @@ pub struct Cluster {
     pub(crate) arrived: Vec<u8>,
     /// Batches that are closed but not committed, the oldest first.
     pub proposed: Vec<Batch>,
-    /// Cluster time.
+    /// Cluster time: the replicated clock that leases are measured against.
     time: u8,
     /// The holder's lease as (deadline in cluster time, start in real time). `None` once it has expired.
     lease: Option<(u8, u8)>,

@@ -1,4 +1,5 @@
-//! Verifies the table's invariants. Tests run all checks after each batch. Restoring a snapshot ends with the record checks only.
+//! Verifies the lock table's invariants, on both its records (the replicated state) and the indexes derived from them. Tests run
+//! all checks after each batch. Restoring a snapshot checks only the records.
 //!
 //! The checks assume nothing, because the table may come from a forged snapshot. Their cost is proportional to the table's size.
 
@@ -27,8 +28,7 @@ impl LockTable {
         self.check_derived()
     }
 
-    /// Checks the records only. That is enough after a restore, which has just built the indexes from the
-    /// records, and it saves most of the time.
+    /// Checks only the records, which is much faster. That is enough after a restore, which has just built the indexes from them.
     pub(crate) fn check_records(&self) -> Result<(), String> {
         ensure!(!self.in_batch(), "a batch is in progress");
         ensure!(self.work.is_empty(), "a batch left work behind");
@@ -292,8 +292,8 @@ impl LockTable {
         Ok(())
     }
 
-    /// Compares the sizes of the indexes with the records. The checks above have found each entry once, so
-    /// equal sizes mean that no entry is missing or left over.
+    /// Compares each index's size with the size that the records imply. The other checks verify that the expected entries exist,
+    /// so equal sizes rule out stale entries.
     fn check_sizes(&self) -> Result<(), String> {
         let (mut held_names, mut due, mut waiters, mut names) = (0, 0, 0, 0);
         for (_, request) in self.requests.iter() {

@@ -52,8 +52,8 @@ impl LockTable {
     /// Processes the next waiter of a lock that was just marked done: ends its wait, unless it is a run of a periodic job that is
     /// already due. After the last waiter, removes the mark if any such run is still queued.
     ///
-    /// A completed run also stands in for all runs that were already waiting when it acquired the lock. Otherwise a job that
-    /// takes longer than its period would build an ever-growing queue.
+    /// Even a due run stops waiting if it was queued before the completed run acquired the lock, because the completed run has
+    /// covered its work. Otherwise a job that takes longer than its period would build an ever-growing queue.
     pub(crate) fn notify_next_waiter(&mut self, mut new_done_mark: NewDoneMark, out: &mut Vec<Output>) {
         let Some(lock) = self.locks.get(&new_done_mark.name) else { return };
         let Some(waiter) = lock.queue().partition(|waiter| Some(waiter) <= new_done_mark.last_due).1 else {

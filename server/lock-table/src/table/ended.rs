@@ -1,7 +1,7 @@
-//! Records the holds that have ended, for the lock history. Not part of the replicated state.
+//! Records ended holds for the lock history. A hold is one owner's possession of a lock. Not part of the replicated state.
 //!
-//! Lost and revoked holds are rare and always recorded. Normal releases are recorded only if [`LockTable::note_ended`] enables
-//! that.
+//! Holds that were lost (expired or unconfirmed) or revoked are rare and always recorded. Normal releases are recorded only if
+//! enabled with [`LockTable::note_ended`].
 
 use std::collections::BTreeMap;
 

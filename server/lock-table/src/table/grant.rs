@@ -1,9 +1,9 @@
 //! Decides whether a request can be granted, and grants released locks to waiters. Immediate grants of free locks are in
 //! `tickets.rs` and `unary.rs`.
 //!
-//! A request is granted when, on every lock it names, it is compatible with the holders and no earlier
-//! request waits. So the oldest waiter of the table is blocked by holders only: requests for several locks
-//! cannot deadlock, and writers do not starve.
+//! A request is granted when, on each of its locks, it is compatible with the holders and no earlier request is waiting. The
+//! oldest waiter in the table is therefore blocked only by holders, so requests for several locks cannot deadlock, and exclusive
+//! requests do not starve.
 //!
 //! The table never scans for grantable requests. When a holder or the first waiter leaves a lock, the head of the queue becomes a
 //! *candidate*. Candidates are checked in arrival order. The work is split into small units, so that even ending a session with a
@@ -46,7 +46,7 @@ pub(crate) struct NewDoneMark {
     pub(crate) name: Name,
     /// When the holder that did the work was granted the lock.
     pub(crate) granted: ClusterTime,
-    /// The last waiter so far that stays queued because it is a periodic job's run that is due.
+    /// The position of the scan through the queue: the last waiter that was left queued because it is a periodic job that is due.
     pub(crate) last_due: Option<Sequence>,
 }
 
@@ -295,7 +295,7 @@ impl LockTable {
         1
     }
 
-    /// Adds the next request of a session that was renewed after its deadline to the candidates.
+    /// For a session that was renewed after its deadline, makes its next request a candidate for a grant.
     fn recheck_next(&mut self, session: SessionId, from: Ticket) {
         let next = self.live.from(session, from).next();
         self.work.rechecking = next.and_then(|(ticket, _)| Some((session, ticket.next()?)));

@@ -198,8 +198,8 @@ impl LockTable {
         }
         self.header.rules = found;
         self.wall_ms = batch.wall_ms;
-        // If renewals did not fit into the batch, cluster time must not pass the deadlines of their sessions,
-        // and no session may be removed.
+        // If some renewals did not fit into the batch, stop cluster time and expire nothing. Otherwise a session could expire
+        // even though the leader had received its renewal in time.
         let (dt_ms, due_left) = if batch.renewals_complete { (batch.dt_ms, DUE_PER_BATCH) } else { (0, 0) };
         self.header.now = self.header.now.after(dt_ms);
         self.running = Some(Running {

@@ -1,5 +1,5 @@
-//! Usage per principal (called a `team` in the public API). An owner's principal is the part of its name before the first `/`, or
-//! the empty string if there is no `/`. Servers with an ACL file add that prefix.
+//! Lock table usage per principal (an authenticated identity, called a `team` in the public API). Servers with an ACL file prefix
+//! each owner name with `principal/`. An owner name without a `/` counts toward the principal with the empty name.
 //!
 //! The counts are derived from the sessions and requests, and never affect the table's decisions. The reads in this file let a
 //! server enforce quotas and permissions before it proposes a command.
@@ -215,7 +215,8 @@ impl LockTable {
         }
     }
 
-    /// The size and metadata of the existing record that a command would replace. Sized like [`requested`](Self::requested).
+    /// The size and metadata of the existing record that a command would replace. The size is computed as in
+    /// [`requested`](Self::requested).
     pub fn stored(&self, command: &Command) -> Option<(Growth, Metadata)> {
         let metadata = match command {
             Command::Open { secret, .. } if self.secrets.contains_key(secret) => Metadata::default(),
@@ -257,7 +258,8 @@ impl LockTable {
 
     /// Whether a command only renews, releases or retries something that its owner has already been granted.
     pub fn is_granted(&self, command: &Command) -> bool {
-        // `unary_held` fails if the owner has several holds. Count that as granted, so that the owner gets to see the error.
+        // `unary_held` fails if the call is ambiguous because the owner holds the lock several times. Count that as granted, so
+        // that the command is admitted and the owner receives that error.
         let holds = |key: &UnaryKey, token| !matches!(self.unary_held(key, token), Ok(None));
         match (command, unary_key(command)) {
             (Command::Open { secret, .. }, _) => self.secrets.contains_key(secret),

@@ -1,4 +1,4 @@
-//! Adding, changing and removing requests, together with the indexes that are derived from them.
+//! Adds, changes and removes lock requests, and keeps the indexes that are derived from them up to date.
 //!
 //! Only these functions update requests and their indexes. If the two disagree, look for the bug here.
 
@@ -208,7 +208,7 @@ impl LockTable {
     }
 }
 
-/// Index of the requests that are queued or held, by session and ticket.
+/// Index of the requests that are queued or held, by session and ticket (the request's number within its session).
 ///
 /// Each session has its own map, so that a new ticket is stored next to the recent tickets of its session. In one map
 /// for all sessions, with a million locks of a thousand sessions, an insert would cost about ten cache misses.
@@ -342,7 +342,7 @@ impl TicketRow {
         self.entries.range(start..).filter(|(_, sequence)| *sequence != HOLE).copied()
     }
 
-    /// Inserting a ticket that is not the highest moves all entries above it: at most one ticket window (1 MB).
+    /// Inserting a ticket out of order shifts all higher entries. The `ticket_window` limit bounds them to 1 MB.
     fn insert(&mut self, ticket: Ticket, sequence: Sequence) {
         if self.entries.len() == self.entries.capacity() {
             // Grow by 25%: the usual doubling would leave a quarter of the capacity unused on average.

@@ -30,7 +30,7 @@ impl Restore {
     pub fn push(&mut self, chunk: &[u8]) -> Result<(), DecodeError> {
         let mut fields = Fields(open(SNAPSHOT_FORMAT, chunk)?);
         let mut field = fields.next()?;
-        // The index and the header are the first fields. An index of 0 is omitted.
+        // A chunk begins with its index (omitted if 0) and, in the first chunk, the table header.
         let (mut index, mut header) = (0, None);
         while let Some(value) = field.take_if(|value| value.tag <= chunk::HEADER) {
             match value.tag {
@@ -143,7 +143,8 @@ impl Restore {
         }
         let session = table.sessions.get(request.session).ok_or("belongs to no session")?;
         let (is_unary, highest) = (matches!(session.kind, SessionKind::Unary { .. }), session.highest);
-        // Tickets usually appear in ascending order too, which avoids the lookup.
+        // A session's tickets usually appear in ascending order. One that is the highest so far cannot be a duplicate, so skip
+        // the lookup.
         if !highest.is_below(request.ticket) && table.live.get(request.session, request.ticket).is_some() {
             return Err("has a duplicate ticket");
         }

@@ -1,8 +1,8 @@
-//! Revocation: renewals stop extending a revoked hold.
+//! Revokes a hold (a granted lock request), so that renewals no longer extend it.
 //!
-//! The hold ends at the deadline that its session had when it was revoked, or earlier if the holder releases it. Renewals still
-//! extend the session's other locks. Safety therefore does not depend on reaching the holder, which keeps the lease that it was
-//! already promised. A holder that does receive the notification can finish its work in time.
+//! The hold ends at the deadline that its session had when it was revoked, or earlier if the holder releases it. The holder keeps
+//! the lease that it was already promised, so revoking is safe even if the holder cannot be notified. A holder that is notified
+//! can finish its work in time. Renewals still extend the session's other locks.
 
 use std::collections::BTreeMap;
 

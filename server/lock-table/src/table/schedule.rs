@@ -1,18 +1,20 @@
 //! Periodic jobs: decides whether a job is due.
 //!
-//! A schedule follows the wall clock, while cluster time stalls whenever there is no leader. So a request with a [`JobSchedule`] records when
-//! its run started by the leader's wall clock, and its done mark keeps that record. A later request that is due replaces such a mark.
+//! A completed run leaves a *done mark*, which keeps the job's lock unavailable. Marks expire in cluster time, which stalls
+//! whenever there is no leader, so a mark could outlast the job's period. A request with a [`JobSchedule`] therefore records its
+//! start time by the leader's wall clock, and its mark keeps that time. A later request is *due*, and replaces the mark, if it
+//! started at least its minimum gap (`min_gap_ms`) after that time.
 //!
-//! The wall clock can only remove a done mark early, never a holder. A mark still expires in cluster time, so a wrong clock cannot stop a
-//! job. A mark that was set without a schedule is never replaced.
+//! A wrong wall clock can remove a done mark early, but cannot take a lock from its holder. Nor can it block a job permanently,
+//! because marks still expire in cluster time. A mark that was set without a schedule is never replaced.
 
 use super::{HoldEnd, LockTable};
 use crate::command::{JobSchedule, RULES_OF_SCHEDULES};
 use crate::outcome::EndCause;
 use crate::types::{LockMode, Name, Owner, ScheduledRun, Sequence, Token};
 
-/// A done mark that a run replaced before the mark's own minimum gap had passed, because the run asked for a shorter gap. For the
-/// audit log: not part of the replicated state.
+/// Reports that a run replaced a done mark early by specifying a shorter minimum gap than the run that set the mark. Used for the
+/// audit log, and not part of the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "fields named after their types")]
 pub struct EarlyRun {
@@ -47,7 +49,7 @@ impl LockTable {
         applies.then(|| Box::new(ScheduledRun { period_ms, min_gap_ms, started_ms }))
     }
 
-    /// The done mark of this lock, if `run` is due to replace it.
+    /// Returns the lock's done mark if `run` is due and may therefore replace it.
     pub(crate) fn mark_to_replace(&self, name: &Name, run: Option<&ScheduledRun>) -> Option<Sequence> {
         let run = run?;
         let mark = self.done_mark(name)?;
@@ -73,7 +75,7 @@ impl LockTable {
         }
     }
 
-    /// Removes a done mark within the current unit of work, so that the lock can be granted in the same unit.
+    /// Removes a done mark immediately instead of in a later step of the batch, so that the caller can grant the lock right away.
     pub(crate) fn remove_mark(&mut self, mark: Sequence) {
         self.end_session(self.request(mark).session, EndCause::Reopened);
         let ended = self.work.ending.take();

@@ -1,7 +1,7 @@
 //! The session lifecycle (open, renew, close, expire), and the commands that change the cluster's settings.
 //!
-//! A session whose deadline has passed is *overdue* until a batch removes it. An overdue session can still be renewed, but is not
-//! granted any locks until then.
+//! A session whose deadline has passed is *overdue* until a batch removes it. An overdue session is granted no locks, but a
+//! renewal can still revive it.
 
 use std::collections::BTreeSet;
 
@@ -159,7 +159,7 @@ impl LockTable {
 
     /// Adds a session and updates the indexes.
     pub(crate) fn insert_session(&mut self, id: SessionId, mut session: Session) {
-        // The caller adds the key of a unary session to its index.
+        // A unary session is not indexed here: the caller adds it to `self.unary`.
         if let SessionKind::Stream(stream) = &session.kind {
             self.secrets.insert(stream.secret, id);
         }

@@ -1,8 +1,8 @@
-//! Writes a table as a snapshot, chunk by chunk, while batches are applied.
+//! Writes a point-in-time snapshot of the lock table, chunk by chunk, while the table continues to apply batches.
 //!
-//! Each chunk has a format byte, a checksum and its index. The chunks contain the header, then the sessions, requests, finished
-//! tickets, finished request IDs and revocations in the order of their keys, then an end mark. The indexes of the table are not written.
-//! `restore.rs` reads a snapshot.
+//! Each chunk has a format byte, a checksum and a chunk number. Together, the chunks contain the table header, then the sessions,
+//! requests, finished tickets, finished request IDs and revocations in key order, then an end marker. The table's indexes are not
+//! written, because `restore.rs` rebuilds them when it reads the snapshot.
 
 use std::ops::ControlFlow;
 

@@ -51,7 +51,8 @@ impl LockTable {
         };
         let info = self.acknowledge(info, acked);
         match self.find(info, ticket) {
-            // A retry means that the client never saw the grant. If told now, it would mistake a revoked hold for a full lease.
+            // The request was granted and then revoked. The retry shows that the client missed the grant, so report the request
+            // as finished: on seeing a grant now, the client would assume that it has a full lease.
             TicketState::Open(sequence) if self.revocations.get(sequence).is_some() => {
                 Ok(Outcome::Finished { session, ticket, how: ReleaseCause::Revoked })
             }
@@ -242,7 +243,8 @@ impl LockTable {
         out.push(Output::Event(event));
     }
 
-    /// Called at the deadline for confirming a grant. Releases the locks unless a renewal has confirmed the grant.
+    /// A client must confirm a grant that followed a wait, because it may have died while waiting. Called at the deadline for
+    /// that confirmation, this releases the locks unless the client has renewed its session in time.
     pub(crate) fn end_unconfirmed(&mut self, sequence: Sequence, out: &mut Vec<Output>) {
         let request = self.request(sequence);
         let confirm_by = request.state.due().expect("a due request has a deadline");

@@ -75,7 +75,7 @@ impl LockTable {
         self.check_ttl(ttl)?;
         let wait_ms_max = self.limits().wait_ms_max;
         if wait_ms > wait_ms_max {
-            // Frozen: released Go, JavaScript and Java clients match `wait_ms.* at most N `.
+            // Do not reword this message: released Go, JavaScript and Java clients match `wait_ms.* at most N `.
             let problem = format!("is {wait_ms}, at most {wait_ms_max} are allowed");
             return Err(Rejection::invalid("wait_ms", problem));
         }
@@ -109,11 +109,13 @@ impl LockTable {
                 return Ok(Outcome::UnaryRefused { contention: self.contention(&obstacle, None) });
             }
         }
-        // No call has been told of a grant yet, so a retry can take over the wait: the earlier calls have lost their connections.
-        // This needs a request ID, because without one the calls could come from different callers.
+        // The session stores the ID of the one call whose cancellation ends the request. While the request is queued, a retry
+        // takes over that role, because the earlier calls have lost their connections without receiving a grant. Only a call with
+        // a request ID counts as a retry: without one, the calls could come from different callers.
         let is_retry =
             self.request(sequence).is_queued() && key.request_id.is_some() && self.rules() >= RULES_OF_WAITS;
-        // After a waiter is granted the lock, its server proposes the call again with the same call ID. That is not another call.
+        // Detect a second call for the same request. A server that proposes its call again after a grant reuses the call ID, and
+        // so does not count.
         let is_another = match &mut self.session_mut(session).kind {
             SessionKind::Unary { call: known, .. } if *known != call => {
                 *known = if is_retry { call } else { CallId::NONE };

@@ -1,8 +1,8 @@
-//! Renews the lease of a unary lock, and keeps a delayed renewal from shortening a lease that was confirmed since.
+//! Renews the lease of a unary lock, and prevents a delayed renewal from shortening a lease that was confirmed in the meantime.
 //!
-//! A stream numbers its renewals. A unary caller may be stateless, so the table numbers the confirmations instead: every response that
-//! confirms a lease carries a new [`LeaseVersion`]. A renewal that names the current version was sent after all those responses, so
-//! its caller has given up the time that they promised. A renewal that names any other version can only extend the lease.
+//! A client on a session stream numbers its renewals, but a unary caller may be stateless. The table therefore numbers its
+//! responses instead: each one that confirms a lease carries a new [`LeaseVersion`]. A renewal with the current version must have
+//! been sent after the latest confirmation, so it may shorten the lease. A renewal with an outdated version can only extend it.
 
 use super::LockTable;
 use super::unary::UnaryKey;
@@ -66,7 +66,8 @@ impl LockTable {
 
     /// Gives a unary lease a new version. Every response that confirms the lease needs one, even if the deadline has not moved.
     ///
-    /// One counter serves the whole table, because a renewal without a fencing token can reach a later hold of the same owner.
+    /// All leases share one counter. A delayed renewal without a fencing token can arrive after its owner has released and
+    /// reacquired the lock, and its version must not match the new lease.
     pub(super) fn issue_lease_version(&mut self, session: SessionId) -> LeaseVersion {
         if self.rules() < RULES_OF_LEASE_VERSIONS {
             return LeaseVersion::NONE;

@@ -42,7 +42,7 @@ impl LockTable {
         Ok(Outcome::Annotated { token })
     }
 
-    /// The number of the last metadata update, or 0.
+    /// The sequence number of the session's last metadata update, or 0 if there was none.
     pub(super) fn annotation(&self, session: SessionId) -> u64 {
         match self.session(session).kind {
             SessionKind::Unary { annotation, .. } => annotation,

@@ -151,8 +151,8 @@ impl LockTable {
         found.filter_map(|(name, lock)| self.summary(name, lock)).collect()
     }
 
-    /// Like [`list`](Self::list), but returns only locks held by an owner whose name begins with `holder`. Only the newest 64
-    /// holders of a lock are compared. If it has more and none of those matches, it is listed anyway, showing a different holder.
+    /// Like [`list`](Self::list), but returns only locks held by an owner whose name begins with `holder`. Only a lock's newest
+    /// 64 holders are checked, so a lock with more holders is always listed, in case an older one matches.
     ///
     /// Scans at most `max` locks. If more remain, also returns the last name scanned, for pagination.
     pub fn list_held_by(

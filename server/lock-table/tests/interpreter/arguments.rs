@@ -1,8 +1,8 @@
-//! Parses the arguments of a script line: flags and `key=value` pairs.
+//! Parses the arguments on a line of a golden test script: flags and `key=value` pairs.
 
 use lock_table::*;
 
-/// The words after the command and its subject.
+/// The words after a line's command and subject, such as `name=k wait` in `acquire a name=k wait`.
 pub(super) struct LineArguments<'a>(pub(super) Vec<&'a str>);
 
 impl<'a> LineArguments<'a> {

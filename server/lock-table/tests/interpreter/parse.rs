@@ -1,4 +1,4 @@
-//! Translates the lines of a script into commands and renewals.
+//! Translates the lines of a golden test script into lock table commands and renewals. `mod.rs` documents the syntax.
 
 use std::collections::BTreeMap;
 

@@ -36,8 +36,8 @@ enum Kind {
     Done,
 }
 
-/// The lease of a unary call that waits, and its longest lease right after the grant. Also how long a session
-/// keeps a lock that was granted after a wait, if its client does not confirm the grant.
+/// This duration has three uses: the lease of a waiting unary call, the cap on that call's lease right after its grant, and the
+/// time that a stream client has to confirm a grant that followed a wait.
 const WAIT_LEASE_MS: u64 = 10_000;
 
 /// The time to confirm a grant if the client had already been silent for longer than [`WAIT_LEASE_MS`].
@@ -256,7 +256,7 @@ impl Model {
         Some(self.contention_by(kind, name, latest))
     }
 
-    /// What blocks a request. `own` is the request itself if it is queued already.
+    /// What blocks a request. `own` is the request's index if it is already queued.
     fn contention(&self, names: &[Name], mode: LockMode, own: Option<usize>) -> Option<Contention> {
         if let Some(done) = names.iter().find(|name| self.is_done(name)) {
             return self.holder(done);

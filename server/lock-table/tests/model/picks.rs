@@ -1,4 +1,4 @@
-//! Picks existing sessions and tickets for random histories, so that most commands have an effect.
+//! Picks existing sessions and tickets from the reference model, so that most randomly generated commands have an effect.
 
 use super::*;
 

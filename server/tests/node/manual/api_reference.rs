@@ -16,7 +16,7 @@ The client port (50051) serves these methods over gRPC. It also serves the unary
 /// A service, message or enum.
 struct Definition {
     kind: String,
-    /// Qualified, if the definition is nested.
+    /// The name, prefixed with the parent's name if the definition is nested.
     name: String,
     comment: String,
     /// The declaration and comment of each method, field or value.
@@ -99,7 +99,8 @@ fn the_api_reference_is_current() {
     let page = format!("{INTRODUCTION}## Services\n\n{}## Messages\n\n{}", sections(true), sections(false));
     keep_current("api.md", PROTO, &page);
 
-    // The parser above knows only the syntax that the file uses today. `wire` has a line for each method, field and value that protox found.
+    // Check that the simple parser above missed nothing. `gen/wire` has a line for each method, field and enum value that the
+    // protobuf compiler found.
     let compiled = read("proto/src/gen/wire");
     let compiled = compiled.lines().filter(|line| line.starts_with("raftlock.v1."));
     let is_map_entry = |line: &&str| line.contains("Entry.key = 1:") || line.contains("Entry.value = 2:");

@@ -115,7 +115,8 @@ aggregation and alerts.
 
 ";
 
-/// A server describes every metric, including those that have no sample. The process metrics need Linux.
+/// Scraping a new server is enough, because it emits `# HELP` even for metrics without samples. Process metrics exist only on
+/// Linux.
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn the_metrics_reference_is_current() {
