@@ -59,7 +59,7 @@ async fn the_membership_is_updated_when_a_server_restarts_at_a_new_address() {
     cluster.restart(other).await;
     wait_for_current_addresses(&cluster).await;
 
-    // A server that has moved becomes the leader, and its new address is reported to clients.
+    // Both remaining servers have moved, so whichever becomes the leader must be reported to clients with its new address.
     cluster.restart(moved).await;
     cluster.kill(leader).await;
     cluster.kill(other).await;

@@ -130,7 +130,7 @@ async fn odd_names_are_opaque_bytes() {
     let mut names = names.map(str::to_owned).to_vec();
     names.sort();
     listed.sort();
-    assert_eq!(listed, names, "no two of them are one lock");
+    assert_eq!(listed, names, "each name is a separate lock");
     cluster.end().await;
 }
 
@@ -302,7 +302,7 @@ async fn reusing_a_request_id_with_different_arguments_is_rejected() {
     let status = client.lock(other).await.expect_err("reused");
     assert_eq!((status.code(), reason(&status).as_str()), (Code::InvalidArgument, "REQUEST_ID_REUSED"));
     let longer = LockRequest { request_id: "r".into(), ttl_seconds: 60, ..good("k") };
-    assert!(client.lock(longer).await.expect("TTL excepted").into_inner().success);
+    assert!(client.lock(longer).await.expect("the TTL may differ").into_inner().success);
     let unlock = UnlockRequest { resource_id: "k".into(), client_id: "me".into(), ..Default::default() };
     assert!(client.unlock(unlock).await.expect("held").into_inner().success);
     let late = LockRequest { request_id: "r".into(), ..good("k") };

@@ -183,7 +183,8 @@ async fn an_acquire_that_joins_a_long_queue_lingers_to_share_a_commit() {
     let cluster = TestCluster::start(1).await;
     let (mut client, mut number) = (cluster.client(0).await, 0);
     client.lock(lock("k", "ann")).await.expect("a response");
-    // The measurement is retried, because a periodic tick or the renewal that ends the previous poll can cut the lingering short.
+    // The measurement is retried, because another commit can cut the lingering short: the leader's periodic tick, or the renewal
+    // that it proposes at the end of the previous long poll.
     eventually("one of the later waiters lingers", async || {
         number += 1;
         let before = counters(&cluster).await.queued_us;

@@ -170,7 +170,7 @@ async fn a_partitioned_leader_grants_nothing() {
 #[tokio::test]
 async fn a_server_without_a_quorum_serves_neither_writes_nor_reads() {
     let mut cluster = TestCluster::start(3).await;
-    // With the default timeouts the leader may change meanwhile, so the call is retried.
+    // The call is retried in case the leader changes.
     let granted = eventually("a lock is granted", async || {
         Some(cluster.client(0).await.lock(lock("k", "a")).await.ok()?.into_inner())
     })
@@ -184,7 +184,7 @@ async fn a_server_without_a_quorum_serves_neither_writes_nor_reads() {
     cluster.restart(alone).await;
     let mut client = cluster.client(alone).await;
     let watched = tokio::time::Instant::now();
-    // Two seconds is a little more than three times the maximum election timeout.
+    // Keep checking for two seconds, which is this cluster's minimum election timeout.
     while watched.elapsed() < Duration::from_secs(2) {
         let read = client.get_lock(GetLockRequest { resource_id: "k".into(), ..Default::default() }).await;
         assert_eq!(read.expect_err("no quorum").code(), Code::Unavailable);
@@ -233,9 +233,10 @@ async fn a_clock_that_runs_too_fast_is_reported_in_the_status() {
     let cluster = TestCluster::start_on(3, |_| {}, wrong).await;
     let leader = cluster.leader().await;
     assert!(cluster.client(leader).await.lock(lock("k", "a")).await.expect("granted").into_inner().success);
-    // Cluster time only matters while a session is open, hence the lock above. If the server with the fast clock is the leader,
-    // the others see cluster time run ahead. If it is a follower, it sees cluster time lag, and the others see no difference. The
-    // servers compare clocks every few seconds, so a busy machine, on which cluster time really lags, only delays the result.
+    // Each server compares its own clock with cluster time, which follows the leader's clock. Cluster time only matters while a
+    // lease exists, hence the lock above. If the server with the fast clock is the leader, the others see cluster time run ahead.
+    // If it is a follower, it sees cluster time lag, and the others see no difference. On a busy machine cluster time can really
+    // lag, but that only delays the result, because the comparison runs every few seconds.
     eventually("every server reports its clock comparison", async || {
         let leads = |at| cluster.status(at).node.is_some_and(|server| server.role == "leader");
         let wrong_leads = leads(0);

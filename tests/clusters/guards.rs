@@ -143,7 +143,7 @@ async fn shared_semaphore_and_multi_lock_guards_work_against_a_real_cluster() {
     // Acquiring several locks is all or nothing.
     let held = b.lock("y").await.expect("granted");
     assert!(a.lock_all(["x", "y"]).try_acquire().await.expect("a response").is_none());
-    assert!(a.get("x").await.expect("read").is_free(), "nothing of it was taken");
+    assert!(a.get("x").await.expect("read").is_free(), "neither lock was acquired");
     held.release().await.expect("released");
     let all = a.lock_all(["x", "y"]).await.expect("granted");
     assert_eq!(a.get("x").await.expect("read").holders[0].token, all.token());

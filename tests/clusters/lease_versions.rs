@@ -1,5 +1,6 @@
-//! Lease versions keep a delayed unary `Renew` from shortening a lease that a later one has confirmed. Before state machine
-//! version 3, `lease_version` and `at_least_ms` have no effect.
+//! Each grant and renewal returns a `lease_version`, which the next unary `Renew` passes back. This keeps a delayed `Renew` from
+//! shortening a lease that has been renewed since. Before state machine version 3, `lease_version` and `at_least_ms` have no
+//! effect.
 
 use lock_table::RULES_NEWEST;
 use raftlock_harness::cluster::TestCluster;

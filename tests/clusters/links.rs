@@ -59,7 +59,7 @@ async fn a_partitioned_follower_rejoins_without_an_election() {
     let (leader, term) = leader_and_term(&cluster).await;
     let follower = cluster.follower().await;
     cluster.switchboard.isolate(&cluster.peers()[follower], &cluster.peers());
-    // Two seconds are long enough to start three elections. The follower must not raise its term meanwhile.
+    // The partition lasts at least two seconds, this cluster's minimum election timeout. The follower must not raise its term.
     let mut client = cluster.client(leader).await;
     for n in 0..20 {
         client.lock(lock(&format!("k{n}"))).await.expect("the other two are a quorum");

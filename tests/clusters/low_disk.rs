@@ -81,7 +81,7 @@ async fn a_server_low_on_disk_rejects_new_locks_and_serves_existing_ones() {
     let status = cluster.status(0);
     assert!(status.disk_low && status.ready, "{status:?}");
     assert_eq!(status.disk_free_bytes, 20 << 20);
-    // Session streams are rejected too, both for an acquire in an open session and for a new session.
+    // Requests on session streams are rejected too: both an acquire in an open session, and opening a new session.
     let error = sdk.lock("new").wait(Duration::from_secs(5)).await.expect_err("rejected");
     assert!(format!("{error:?}").contains("DISK_LOW"), "{error:?}");
     let other = Client::connect(&cluster.endpoints()).await.expect("connecting opens no session");

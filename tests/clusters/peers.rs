@@ -211,8 +211,8 @@ async fn restored(cluster: &mut TestCluster, at: usize, copied: &std::path::Path
     (server, failed)
 }
 
-/// An old copy replaces the real data directory. The peers have seen a higher boot counter, and tell the server so. It stops with
-/// an error that says what to do, and refuses to start again.
+/// An old copy replaces the real data directory. Its boot counter (the number of starts) is lower than the one that the peers
+/// have seen, and they tell the server so. The server stops with an error that says what to do, and refuses to start again.
 #[tokio::test]
 async fn a_server_on_a_rolled_back_disk_stops_and_says_what_to_do() {
     let mut cluster = TestCluster::start(3).await;
@@ -256,7 +256,7 @@ async fn a_follower_that_lost_acknowledged_entries_stops_and_the_leader_continue
         cluster.status(leader).applied_index,
         cluster.status(at).node.expect("a status describes its server").id,
     );
-    eventually("the leader knows that it has the lock too", async || {
+    eventually("the follower has acknowledged the entry", async || {
         let members = cluster.status(leader).members;
         members.iter().any(|member| member.id == id && member.matched_index >= Some(newest)).then_some(())
     })
@@ -265,7 +265,7 @@ async fn a_follower_that_lost_acknowledged_entries_stops_and_the_leader_continue
     let (server, failed) = restored(&mut cluster, at, &copied).await;
     assert!(matches!(&failed, NodeError::StaleStorage(_)), "{failed}");
     server.shutdown().await;
-    assert_eq!(cluster.leader().await, leader, "the server still serves");
+    assert_eq!(cluster.leader().await, leader, "the leader is unchanged");
     let request = GetLockRequest { resource_id: "k".into(), ..Default::default() };
     let seen = cluster.client(leader).await.get_lock(request).await.expect("a response").into_inner();
     assert_eq!(seen.holders[0].fencing_token, held.fencing_token);

@@ -187,8 +187,8 @@ async fn only_one_of_three_clones_of_a_single_server_serves() {
     hosts.end().await;
 }
 
-/// Sets up a split brain in which n1 serves and n2 has yielded. n2 is on state machine version 2, and in its data `cron` holds
-/// the lock `nightly`. Also returns n1's latest fencing token, which is higher than all of n2's.
+/// Sets up a split brain in which n1 serves and n2 has yielded. n2 is on state machine version 2, and its data says that the
+/// client `cron` holds the lock `nightly`. Also returns n1's latest fencing token, which is higher than all of n2's.
 async fn split_brain() -> (Hosts, u64) {
     let mut hosts = Hosts::new(2).await;
     let config = Config { seeds: Vec::new(), ..hosts.configs[1].clone() };

@@ -19,7 +19,7 @@ pub struct Driver {
     stub: Option<Stub>,
     skips: tokio::sync::Mutex<Skips>,
     held: Mutex<HashMap<String, LockGuard>>,
-    /// Commands that wait for `cancel`, `finish` or `fail`. They get `true` for `finish`.
+    /// The running commands that wait for a `cancel`, `finish` or `fail` command, by ID. Only `finish` sends `true`.
     waiting: Mutex<HashMap<String, oneshot::Sender<bool>>>,
 }
 
@@ -209,8 +209,8 @@ impl Driver {
     }
 }
 
-/// Prints `lost` when an elected leader loses its lock. This must happen on drop, because the SDK cancels the work by dropping
-/// it.
+/// Prints `lost` when an elected leader loses its lock. It prints on drop, because the SDK cancels the leader's work by dropping
+/// the future.
 struct Term<'a> {
     id: &'a str,
     guard: &'a LockGuard,

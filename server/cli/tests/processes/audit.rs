@@ -1,4 +1,5 @@
-//! The audit log: how servers log revocations, cluster changes, and done marks that are cleared early.
+//! The audit log: how servers log revocations, cluster changes, and done marks that are cleared early. A done mark records that a
+//! job has run, and keeps it from running again for a while.
 
 use raftlock_harness::cluster::eventually;
 

@@ -197,7 +197,7 @@ async fn a_principal_can_access_only_its_own_locks_on_every_server_and_after_a_f
             denied(reports.admin.status(v1::StatusRequest {}).await);
             denied(reports.admin.change_members(v1::ChangeMembersRequest::default()).await);
 
-            // Another principal's session cannot be resumed, either with its secret or with the form of it that is stored on
+            // Another principal's session cannot be resumed, either with the original secret or with the derived one that is on
             // disk.
             for stolen in [&secret[..], &on_disk] {
                 let response = reports.resume(session, stolen).await;
@@ -510,7 +510,7 @@ async fn a_rate_limited_principal_keeps_its_locks_and_does_not_delay_others() {
     assert_eq!(rejected.code(), Code::ResourceExhausted, "{rejected:?}");
     guard.extend(Duration::from_secs(60)).await.expect("renewals are free");
     for name in ["payment:1", "payment:2", "payment:3", "payment:4"] {
-        billing.lock(name).await.expect("another client has no rate").release().await.expect("held");
+        billing.lock(name).await.expect("billing has no rate limit").release().await.expect("held");
     }
     guard.release().await.expect("releases are free");
 }
@@ -527,7 +527,7 @@ async fn a_holder_can_retry_renew_and_release_whatever_its_rate_and_permissions(
             (RawClient::new(&cluster, at, "slow").await, [at as u8; 16], format!("a{at}"));
         let session = slow.open(&secret).await;
         let token =
-            eventually("it has waited for its turn", async || slow.acquire(session, 1, &[&name]).await.ok())
+            eventually("the rate limit allows it", async || slow.acquire(session, 1, &[&name]).await.ok())
                 .await;
         assert_eq!(slow.acquire(session, 1, &[&name]).await, Ok(token), "the same grant");
         assert_eq!(slow.open(&secret).await, session, "the same session");
@@ -539,7 +539,7 @@ async fn a_holder_can_retry_renew_and_release_whatever_its_rate_and_permissions(
         assert_eq!(rejected.await, "RATE_LIMITED");
 
         let unary = format!("c{at}");
-        let granted = eventually("its turn again", async || slow.lock(&unary, "w").await.ok()).await;
+        let granted = eventually("the rate allows it", async || slow.lock(&unary, "w").await.ok()).await;
         let again = slow.lock(&unary, "w").await.expect("a retry");
         assert_eq!((again.success, again.fencing_token), (true, granted.fencing_token));
         clients.push((slow, session, name, token, granted.fencing_token));

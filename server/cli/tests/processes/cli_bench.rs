@@ -56,7 +56,7 @@ fn a_mix_of_renewals_reads_and_pairs_is_measured() {
         raftlock(["bench", "mixed", "--clients", "100", "--secs", "1", "--local", "1", "--json"]);
     command.current_dir(dir.path());
     let rows = lines(&finish(command).exits(0).stdout);
-    assert!(rows[0]["ops"].as_u64() >= Some(100), "each kind of operation came up: {}", rows[0]);
+    assert!(rows[0]["ops"].as_u64() >= Some(100), "every kind of operation ran: {}", rows[0]);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use crate::cli_support::{Done, Server, dead_endpoint, finish, raftlock};
 
-/// The kernel accepts connections, but no process reads from them, as with a frozen server.
+/// A port that imitates a frozen server: the kernel accepts connections, but no process reads from them.
 struct FrozenPort(TcpListener);
 
 impl FrozenPort {

@@ -22,7 +22,8 @@ pub fn start_dashboard(command: Command) -> (Running, String, String) {
     (dashboard, address.0, address.1)
 }
 
-/// Calls the dashboard's API, and returns the HTTP status and the body. The headers in `other` extend or override the valid ones.
+/// Calls the dashboard's API, and returns the HTTP status and the body. The request has valid headers by default, which `other`
+/// extends or overrides.
 pub fn call(address: &str, key: &str, path: &str, body: &str, other: &[(&str, &str)]) -> (String, String) {
     let (authorization, length) = (format!("Bearer {key}"), body.len().to_string());
     let right = [

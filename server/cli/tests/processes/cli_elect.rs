@@ -105,7 +105,7 @@ pub async fn outlast_an_outage() -> Duration {
     processes.kill(0);
     leader.run.line(|line| line.contains("waiting for the lock again").then_some(()));
     fs::remove_file(leader.dir.path().join("child")).expect("it is there");
-    // The lease expires on the client's clock, but not in the cluster: cluster time does not advance during an outage.
+    // The lease expires on the client's clock, but not on the server, which does not count its downtime against leases.
     tokio::time::sleep(TTL).await;
     processes.spawn(0);
     processes.ready().await;

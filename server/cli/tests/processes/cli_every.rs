@@ -1,6 +1,7 @@
 //! `raftlock once --every` runs a job that is due, even after an outage or a restore, and warns about unexpected skips.
 //!
-//! `--started-at` moves runs into the past, so that no test has to wait for a period.
+//! A successful run leaves a done mark on its lock, which makes later runs skip the job until it is due again. `--started-at`
+//! backdates a run, so that no test has to wait for a whole period.
 
 #![cfg(target_os = "linux")]
 
@@ -23,7 +24,8 @@ async fn an_outage_between_two_runs_skips_neither() {
         format!("once job --every 12s --min-gap 3s --endpoints {} -- echo ran", processes.servers[0].listen);
     assert_eq!(finish(raftlock(line.split(' '))).exits(0).stdout, "ran\n");
     let due = Instant::now() + Duration::from_secs(3);
-    // The server is down until the job is due. Cluster time stalls meanwhile, so the done mark has not expired after the restart.
+    // The server is down until the job is due. It does not count its downtime, so the done mark has not expired after the
+    // restart.
     processes.kill(0);
     tokio::time::sleep_until(due).await;
     processes.spawn(0);

@@ -1,4 +1,5 @@
-//! `raftlock history` reports past holds accurately, and says so when its data is incomplete. Also covers a full `history.db`.
+//! `raftlock history` reports accurately who held a lock and when, and says so when its data is incomplete. Also covers a
+//! `history.db` that has reached its size limit.
 
 #![cfg(target_os = "linux")]
 
@@ -83,8 +84,8 @@ async fn a_file_that_cannot_be_opened_is_reported() {
 /// SQLite accepts this as its temporary directory, but cannot create files in it, even as root.
 const NO_TEMP_FILES: &str = "/proc/self/fd";
 
-/// The history is stored in parts, and a full history drops its oldest part. This is the part size with `--history=1GiB`. Smaller
-/// parts would prove nothing, because SQLite can drop them without a temporary file.
+/// The history is split into tables called parts, and a full history drops its oldest part. This is the size of a part with
+/// `--history=1GiB`. It must be this large to test a missing temporary directory: SQLite drops small tables without using one.
 const PART_BYTES: i64 = 64 << 20;
 
 /// Fills a new history file with 15 parts that are recorded as full, so that the next hold makes the server drop the oldest part.
@@ -121,7 +122,7 @@ fn fill(file: &Path, filled: i64, owner_bytes: usize) -> i64 {
             begins_ms += rows;
         }
     }
-    // Filling took a while, and the last minute must not be empty.
+    // Filling took a while. Add holds up to the present, because the tests query the last minute.
     insert(15, begins_ms, (unix_ms() - begins_ms).max(1));
     db.execute_batch("PRAGMA journal_mode=WAL").expect("writable");
     println!("{} holds in {} MiB", filled * rows, size() >> 20);

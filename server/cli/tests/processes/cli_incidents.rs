@@ -90,7 +90,7 @@ fn the_longest_queue_comes_first_whatever_the_limit() {
     for name in ["a", "b"] {
         server.run(["lock", name, "--ttl=1h"]).exits(0);
     }
-    // Servers group queue lengths by powers of two, so queues of two and three waiters have the same rank there.
+    // Servers sort locks by queue length only roughly, in power-of-two buckets. Queues of two and three waiters share a bucket.
     let _waiting =
         ["a", "a", "b", "b", "b"].map(|name| Running::start(server.command(["lock", name, "--wait=10m"])));
     let waiters = |name| server.run(["get", name, "--json"]).exits(0).json()["queue_length"].clone();
@@ -135,7 +135,7 @@ fn the_restore_script_keeps_done_marks_under_any_limits() {
 
     let commands = list_stopped(&old, &["--commands", "--json"]).json();
     assert_eq!(commands[0], "raftlock limits table_bytes_max 2147483648");
-    // The data has no lease from which to derive a delay, so the only safe suggestion is the maximum TTL.
+    // The data contains no lease from which to derive `--grant-after`, so the only safe suggestion is the maximum TTL.
     list_stopped(&old, &[]).complains(&["--grant-after 10s "]);
 }
 

@@ -1,4 +1,4 @@
-//! `raftlock once`: one of many hosts runs the command, and no host runs it again after it has succeeded.
+//! `raftlock once`: one of many hosts runs the command. If it succeeds, the lock is marked done, so that no host runs it again.
 
 #![cfg(target_os = "linux")]
 

@@ -221,7 +221,7 @@ async fn a_clients_expired_jwt_does_not_close_the_shared_connection() {
     let exp = unix_now();
     let reply = ask(&mut expired, &format!("AUTH {}", key.sign(&claims(ISSUER, exp))));
     assert!(reply.starts_with("-NOAUTH") && reply.contains("expired"), "{reply}");
-    // A server keeps every connection for at least a second, so wait longer than that.
+    // A server never closes a connection within a second of its first request, so wait longer than that.
     sleep_until_unix(exp + 3).await;
     assert_eq!(ask(&mut other, "DEL job"), ":1");
     assert_eq!(proxy.connections(), 1);

@@ -243,7 +243,7 @@ fn a_blocked_stderr_does_not_delay_the_release() {
     assert_eq!(server.run(["get", "k"]).exits(0).stdout, "k is free\n");
 }
 
-/// The last process of a shell pipeline may still have a line to write.
+/// The grace period exists because the last process of a shell pipeline may still have output to write.
 #[test]
 fn leftover_processes_get_one_second_to_exit() {
     let server = Server::start();
@@ -447,7 +447,7 @@ fn all_are_dead_before_the_next_holder_starts_though_run_is_frozen() {
 #[test]
 fn run_suspends_and_resumes_together_with_its_command() {
     let server = Server::start();
-    // `exec` leaves a single process. A shell that has just forked a child that is also stopped would not appear as stopped.
+    // `exec` replaces the shell. A shell can be blocked in vfork on a stopped child, and would then not appear as stopped itself.
     let mut held =
         hold(&server, &["--ttl", "30s"], "echo $$ > child.new; mv child.new child; exec sleep 600");
     let (run, child) = (held.run.id(), held.process("child"));

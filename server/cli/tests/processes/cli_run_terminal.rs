@@ -99,12 +99,11 @@ fn pseudo_terminal() -> (OwnedFd, OwnedFd) {
     }
 }
 
-/// The parent of this process.
 fn parent(process: i32) -> Option<i32> {
     field(process, 1)
 }
 
-/// The foreground process group of this process's terminal.
+/// The foreground process group of the terminal that `process` is attached to.
 fn in_the_foreground(process: i32) -> Option<i32> {
     field(process, 5)
 }

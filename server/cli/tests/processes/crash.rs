@@ -1,5 +1,6 @@
 //! Kills and freezes real server processes. Acknowledged locks must survive, the queue must keep its order, and a holder must
-//! notice when it loses its lock. H1, H2 and so on are the history checks in `tests/sim/README.md`.
+//! notice when it loses its lock. H1, H2 and so on are the safety properties listed under "History checks" in
+//! `tests/sim/README.md`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -152,7 +153,7 @@ async fn all_servers_are_killed_under_load_and_nothing_acknowledged_is_lost() {
     let reader = client(&processes, "reader").await;
     let standing = history.check_durable(&held(&reader).await).expect("H10");
     println!("{standing} grants stand");
-    assert!(standing > 100, "a load this small shows nothing: {standing} grants stand");
+    assert!(standing > 100, "too little load: only {standing} locks are still held");
     assert_eq!(standing, guards.len());
     assert!(guards.iter().all(LockGuard::is_held));
     drop(guards);
@@ -204,7 +205,7 @@ async fn if_all_servers_freeze_the_holder_knows_before_its_lease_can_expire() {
     let guard = holder.lock("k").ttl(ttl).await.expect("granted");
     let lost = tokio::spawn(guard.lost());
     (0..3).for_each(|at| processes.signal(at, libc::SIGSTOP));
-    // Every renewal that the cluster has applied was sent before this sleep.
+    // Every renewal that the cluster has applied was sent before the freeze, so the client must give up the lock within one TTL.
     tokio::time::sleep(ttl).await;
     assert!(!guard.is_held());
     soon("the holder is told", lost).await.expect("no panic");

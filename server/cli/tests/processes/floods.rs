@@ -136,7 +136,7 @@ async fn idle_connections_are_limited_per_address_and_time_out() {
     for _ in 0..400 {
         crowd.push(dial(&address, LOCALHOST).await);
     }
-    // Without that limit, the oldest connection would be the first to time out.
+    // Without that limit, the server would close connections only when they time out, starting with the oldest.
     assert!(!first_closed(&mut crowd, 320).await.contains(&0), "the newest ones are rejected");
     serves(&address, [127, 0, 0, 2], "meanwhile").await;
     first_closed(&mut crowd, 400).await;
@@ -167,7 +167,8 @@ pub async fn ignore_pings() -> Duration {
     // The client reads every frame, but never acknowledges a ping.
     soon("the server closes it", async { while raw.read_frame().await.is_some() {} }).await;
     let took = begun.elapsed();
-    // The first ping must not come before a renewal is due, at up to 11 s. The server then waits 10 s for the response.
+    // Connections that carry renewals should need no pings, so the ping interval exceeds the renewal interval of up to 11 s. The
+    // server then waits another 10 s for the acknowledgment.
     assert!(took > Duration::from_secs(21), "{took:?}");
     took
 }
@@ -209,7 +210,7 @@ async fn malformed_and_unsupported_requests_get_the_appropriate_status() {
     for version in ["v1", "v1alpha"] {
         let path = format!("/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo");
         let result = ask(&path, &GRPC, Bytes::new()).await;
-        assert_eq!(result.expect("a response"), (200, Some("0".to_owned())), "tools ask in {version}");
+        assert_eq!(result.expect("a response"), (200, Some("0".to_owned())), "reflection {version}");
     }
     let html = [("content-type", "text/html")];
     let result = ask(LOCK, &html, Bytes::from_static(b"<html>")).await;

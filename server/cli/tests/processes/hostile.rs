@@ -1,7 +1,8 @@
 //! Random sequences of valid API calls against a leader with an ACL file and quotas, while it applies large batches.
 //!
-//! The calls mix up the names, owners and fencing tokens of all known holds, including those of a large session that keeps being closed.
-//! The server must survive, return only documented errors, and bound its responses and its memory. `SEED` selects other sequences.
+//! The calls reuse the lock names, owners and fencing tokens of recent grants. Some of these belong to a large session, which the
+//! test keeps opening and closing. The server must survive, return only documented errors, and bound its responses and its
+//! memory. The environment variable `SEED` selects other sequences.
 
 #![cfg(target_os = "linux")]
 
@@ -39,7 +40,8 @@ const TICKETS: u64 = 192;
 const RESPONSE_BYTES_MAX: usize = 512 * 1024;
 const MEMORY_BYTES_MAX: usize = 256 << 20;
 
-/// A lock that is marked done with the largest possible metadata, which every rejection includes.
+/// A lock that is marked done, so every acquire of it is rejected. Each rejection includes its metadata, which has the maximum
+/// size.
 const DONE: &str = "done";
 
 type Client = RaftLockClient<ServerChannel>;

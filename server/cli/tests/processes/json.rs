@@ -113,8 +113,8 @@ async fn open_poll(cluster: &Processes, owner: &str, headers: &str) -> Call {
     poll
 }
 
-/// Opens a live poll for a request and then a stale one, as a delayed follower could forward it. The stale poll has `headers`,
-/// and `end` ends it. The request must keep its queue position.
+/// Opens two polls for the same request: a live one, and then a stale one, like a poll that a follower has forwarded late. The
+/// stale poll is sent with `headers`, and passed to `end`, which terminates it. The request must keep its queue position.
 async fn a_stale_poll_ends(headers: &str, end: impl AsyncFnOnce(Call)) {
     let cluster = Processes::start(1, &[]).await;
     let at = &cluster.servers[0].listen;

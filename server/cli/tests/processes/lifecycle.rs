@@ -1,5 +1,5 @@
 //! The lifecycle of a cluster of real processes: rolling restarts, upgrades and downgrades, failover, and failure detection. H1
-//! to H3 are history checks from `tests/sim/README.md`.
+//! to H3 are safety properties, listed under "History checks" in `tests/sim/README.md`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -123,7 +123,7 @@ async fn servers_of_two_versions_work_together_through_an_upgrade_and_a_downgrad
     let mut help = Command::new(released::program());
     help.args(["serve", "--help"]);
     let has_history = finish(help).exits(0).stdout.contains("--history");
-    // A token floor that was left in the settings must not prevent the downgrade.
+    // A `--token-floor` flag that was left in the settings must not prevent the downgrade.
     let mut flags = [PATIENT, &["--snapshot-log-bytes=4096", "--token-floor=1000"]].concat();
     flags.extend(has_history.then_some("--history=64MiB"));
     let mut processes = Processes::start_released(3, &flags).await;

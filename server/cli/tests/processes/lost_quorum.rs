@@ -90,6 +90,6 @@ async fn a_new_cluster_grants_no_lock_until_the_old_clusters_leases_have_expired
         let began = eventually("the new cluster grants it", async || times(&after).first().copied()).await;
         old_worker.wait();
         let ended = times(&before).last().copied().expect("it worked");
-        assert!(ended < began, "two held {name}: {} ms", (ended - began) / 1_000_000);
+        assert!(ended < began, "{name} had two holders for {} ms", (ended - began) / 1_000_000);
     }
 }

@@ -64,7 +64,7 @@ async fn uses_version_3(processes: &Processes, at: usize, name: &str) {
     run(processes, &format!("renew {name} --ttl 1h --extend-only")).exits(0);
 }
 
-/// A server that implements `Batch` must execute it even if the leader does not. An older server rejects it.
+/// A server that implements `Batch` must accept the call even if the leader does not implement it. An older server rejects it.
 async fn batches(processes: &Processes, at: usize, name: &str, has_batch: bool) {
     let mut client = RaftLockClient::new(processes.channel(at).await.expect("it listens"));
     let lock = |number| {

@@ -216,7 +216,8 @@ impl Processes {
                 shell
             }
         };
-        // Fix the thread count, whose default depends on the machine. Released binaries do not have this setting.
+        // Set the thread count explicitly, because its default depends on the machine. Released binaries do not have this
+        // setting.
         if server.binary.is_none() || server.binary == Some(chosen_binary()) {
             command.env("RAFTLOCK_THREADS", std::env::var_os("SERVER_THREADS").unwrap_or("3".into()));
         }

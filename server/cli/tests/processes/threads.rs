@@ -1,4 +1,4 @@
-//! `serve --threads`: client traffic, whether direct or forwarded, is served off the thread that runs Raft.
+//! `serve --threads`: client requests, whether direct or forwarded, are served on connection threads, not on the Raft thread.
 
 #![cfg(target_os = "linux")]
 
@@ -44,6 +44,6 @@ async fn the_leader_serves_forwarded_calls_on_a_connection_thread() {
             .await
             .expect("read");
     }
-    // No machine serves a call in 10 µs, and an idle thread uses no time.
+    // Serving a call takes more than 10 µs on any machine, whereas an idle thread would use no CPU time.
     assert!(spent() - before > 500 * 10_000, "{} ns", spent() - before);
 }

@@ -122,7 +122,7 @@ async fn try_certificate(address: &str, ca: &str, (certificate, key): &(String, 
     let stream = TcpStream::connect(address).await.expect("it listens");
     let name = ServerName::try_from("localhost").expect("a name");
     let mut stream =
-        TlsConnector::from(Arc::new(config)).connect(name, stream).await.expect("the server is right");
+        TlsConnector::from(Arc::new(config)).connect(name, stream).await.expect("a trusted server");
     // The HTTP/2 connection preface, including an empty SETTINGS frame (RFC 9113, section 3.4).
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
     // If the server rejects the certificate, the read below returns the reason.
@@ -165,7 +165,8 @@ async fn clients_and_servers_reject_each_invalid_certificate_with_a_specific_err
     let early = ca.certify(|params| params.not_before = date_time_ymd(2100, 1, 1));
     let half = ca.certify(|params| params.extended_key_usages.truncate(1));
     let other_half = ca.certify(|params| drop(params.extended_key_usages.remove(0)));
-    // Each certificate with three errors: from a server that receives it, a client that receives it, and a server that loads it.
+    // The last three columns are the expected errors: from a server that receives the certificate, from a client that receives
+    // it, and from a server that loads it as its own.
     let table = [
         ("ended", &ended, "CertificateExpired", "expired ", "expired "),
         ("early", &early, "CertificateExpired", "is not valid for another ", "is not valid for another "),
@@ -226,7 +227,7 @@ async fn clients_and_servers_reject_each_invalid_certificate_with_a_specific_err
     let locked = good.1.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY");
     fs::write(stranger.join("tls.key"), locked).expect("written");
     status(&server.address, &stranger).exits(2).complains(&["tls.key: key is encrypted"]);
-    // With a byte order mark, as some editors write it.
+    // A key file may start with a byte order mark, which some editors add.
     fs::write(stranger.join("tls.key"), format!("\u{feff}{}", good.1)).expect("written");
     status(&server.address, &stranger).exits(0);
     fs::write(stranger.join("crl.pem"), "").expect("written");

@@ -1,5 +1,5 @@
-//! A waiter that loses its permission leaves the queue and never gets the lock, however it waits and whichever server it uses. Its
-//! other waits and its locks are not affected.
+//! A waiter that loses its permission leaves the queue and never gets the lock, whichever API and server it uses. The locks that
+//! it holds and its other waits are not affected.
 
 use raftlock_harness::batch;
 use raftlock_harness::cluster::soon;

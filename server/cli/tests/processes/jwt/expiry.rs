@@ -59,8 +59,9 @@ async fn streams_end_with_unavailable_and_their_connection_closes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_sdk_sends_no_expired_token_on_its_standby_connection() {
-    // Sending the expired JWT would add a second verification in every attempt. A slow standby server can occasionally add one
-    // too, because the SDK then also dials the leader. So one attempt with a single verification is enough.
+    // The standby connection is the SDK's spare connection to a second server. If the SDK sent the expired JWT on it, every
+    // attempt would count two signature verifications. A slow second server can occasionally cause that too, because the SDK then
+    // also dials the leader. So the test passes as soon as one attempt counts only one.
     let is_one = async || (verifications_of_a_reconnect().await == 1).then_some(());
     eventually("only the new token is verified", is_one).await;
 }

@@ -25,8 +25,8 @@ use tonic::Status;
 
 use crate::support::{CALM, Processes};
 
-/// An issuer's JWKS file, and an ACL file that maps its tokens to `payments`. `[anonymous]` may use every lock, so a token that fell back to
-/// that principal would be accepted.
+/// An issuer's JWKS file, and an ACL file that maps the issuer's JWTs to the principal `payments`. `[anonymous]` may use every
+/// lock, so the tests notice if a server treats an invalid JWT as anonymous instead of rejecting it.
 pub struct IssuerFiles {
     pub issuer: String,
     directory: TempDir,

@@ -128,7 +128,7 @@ async fn invalid_tokens_are_rejected_with_their_cause_and_no_token_is_logged() {
     get(&mut connect(&address, &with_200_groups).await, "job").await.expect("as large as Entra ID's tokens");
     assert!(get_as_json(&address, &with_200_groups).await.starts_with("HTTP/1.1 200"));
     assert!(get_as_json(&address, &oversized).await.contains("the limit is 15360"));
-    // Go and Node.js clients do not mark the header as sensitive. It must not appear in the log even then.
+    // Go and Node.js clients do not mark the `authorization` header as sensitive. It must not appear in the log even then.
     let mut plain = tonic::Request::new(ListLocksRequest::default());
     plain.metadata_mut().insert("authorization", format!("Bearer {valid}").parse().expect("ASCII"));
     let channel = cluster.channel(0).await.expect("it serves");

@@ -1,4 +1,4 @@
-//! The event hook and the log report what happens to each lock, and why. A hook that fails or blocks must not affect any lock.
+//! A client's event hook and log report what happens to each lock, and why. A hook that fails or blocks must not affect any lock.
 
 use raftlock_testing::wait::eventually;
 

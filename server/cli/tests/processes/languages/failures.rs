@@ -1,4 +1,5 @@
-//! Clients keep their locks and their queue positions when servers fail.
+//! Clients keep their locks and their queue positions when servers fail. The driver is the process that wraps the client under
+//! test.
 
 use std::time::Duration;
 

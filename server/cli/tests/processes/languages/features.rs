@@ -1,4 +1,5 @@
 //! Queries, changes to a held lock, the maximum hold time, client settings and test support work the same way in every client.
+//! The driver is the process that wraps the client under test.
 
 use std::time::Duration;
 
@@ -85,8 +86,8 @@ async fn a_lease_is_extended_and_its_remaining_time_is_known() {
 #[ignore = "needs a client: tests/conformance/run"]
 async fn a_lock_without_renewal_expires_and_is_never_reacquired() {
     let (_cluster, mut driver, sdk) = start(1).await;
-    // The lock delay gives the driver time to report the loss: the Rust and Python clients expire this lease only 50 ms before
-    // the cluster does.
+    // The lock delay postpones the next grant, which gives the driver time to report the loss: the Rust and Python clients expire
+    // this lease only 50 ms before the cluster does.
     driver.ask("1", "lock job ttl=5000 renew=0 delay=2000", "held").await;
     let began = acquired_at(&sdk, "job").await;
     assert!(driver.says("1", "lost expired").await.1 < began);

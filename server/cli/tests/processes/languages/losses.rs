@@ -1,4 +1,5 @@
-//! A holder that loses its lock is notified before the next holder acquires it.
+//! A holder that loses its lock is notified before the next holder acquires it. The driver is the process that wraps the client
+//! under test.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! How a client behaves while its application is out of threads or file descriptors, and afterwards.
+//! How a client behaves while its application is out of threads or file descriptors, and afterwards. The application is the
+//! driver: the process that wraps the client under test.
 //!
 //! The thread shortage is injected into libc with `LD_PRELOAD`. Go starts its threads without libc, so it is unaffected. At a
 //! real thread limit, the Go runtime exits the process.
@@ -15,8 +16,8 @@ use super::failures::are_renewed;
 use super::losses::successors;
 use crate::support::Processes;
 
-/// The lock delay gives the driver time to report a loss: the Rust and Python clients expire this lease only 50 ms before the
-/// cluster does.
+/// The lock delay postpones the next grant, which gives the driver time to report a loss: the Rust and Python clients expire this
+/// lease only 50 ms before the cluster does.
 const LEASE: &str = "ttl=5000 delay=2000";
 
 #[derive(Clone, Copy, PartialEq)]
@@ -98,7 +99,7 @@ async fn holders_are_notified_in_time(resource: Resource) {
         driver.tell(&format!("watch-{number}"), "watch busy");
         driver.tell(&format!("wait-{number}"), "lock busy");
     }
-    // Renewals are only required without threads. Without descriptors, a client may be unable to open a connection for them.
+    // Renewals must continue during a thread shortage. During a descriptor shortage, a client may be unable to open a connection.
     if resource == Resource::Threads {
         are_renewed(&sdk, &held).await;
     }

@@ -140,7 +140,7 @@ async fn certificates_and_auth_tokens_get_their_permissions_and_rate_limits() {
     Driver::with(&cluster.endpoints(), &by_token).await.ask("1", "lock lock-1", "error").await;
 }
 
-/// Clients parse the maximum wait from the server's error message.
+/// A client learns the new maximum wait by parsing the server's error message.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn lowering_the_limits_breaks_neither_held_locks_nor_unbounded_waits() {

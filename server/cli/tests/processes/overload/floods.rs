@@ -48,7 +48,8 @@ pub enum FloodKind {
     RedisAcquires,
     /// JSON batches of 64 renewals of one lock.
     Renewals,
-    /// JSON batches of 256 acquires of a lock whose done mark has the largest metadata, from 32 connections.
+    /// JSON batches of 256 acquires of a lock that is marked done, from 32 connections. Each result includes maximum-size
+    /// metadata.
     LargeResponses,
 }
 

@@ -28,7 +28,7 @@ use crate::cli_support::Running;
 use crate::support::{Processes, chosen_binary, largest_metadata, peak_memory};
 use floods::{DONE, Flood, FloodKind};
 
-/// Long enough for a lock to expire twice.
+/// The duration of a flood: twice the TTL of the holders' locks.
 const DURATION: Duration = Duration::from_secs(10);
 const MEMORY_BYTES_MAX: usize = 1 << 30;
 
@@ -215,7 +215,8 @@ async fn benchmark_throughput_is_at_least_half_of_the_release() {
                 let began = Instant::now();
                 sleep(DURATION).await;
                 flood.stop();
-                // Includes the backlog, which can take seconds to commit.
+                // The measurement includes the requests that are still queued when the flood stops, which can take seconds to
+                // commit.
                 let grants = deployment.status().await.last_token - before;
                 rates.push((grants as f64 / began.elapsed().as_secs_f64()) as u64);
                 rates.sort_unstable();

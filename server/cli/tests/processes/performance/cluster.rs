@@ -66,7 +66,7 @@ async fn a_dead_peer_costs_the_leader_almost_no_cpu_time() {
     assert!(beside < alone + 2.0, "{alone:.1} % of a core became {beside:.1} %");
 }
 
-/// A ping is due after the minimum election timeout, here 2 s, and times out after the same time again.
+/// An idle peer connection is pinged after the minimum election timeout, here 2 s, and the ping times out after another 2 s.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "performance suite"]
 async fn a_peer_connection_with_a_one_way_partition_is_replaced_within_nine_seconds() {

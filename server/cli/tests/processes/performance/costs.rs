@@ -93,7 +93,8 @@ async fn unary_calls_cost_little_more_than_empty_ones() {
     let [sdk, empty, grpc, _] = middle(|[sdk, empty, grpc, _]| grpc / (sdk + 3.0 * empty));
     let [.., beside_json, json] = middle(|[.., grpc, json]| json / grpc);
     println!("SDK {sdk:?}, two empty calls {empty:?}, gRPC {grpc:?}; JSON {json:?}, beside {beside_json:?}");
-    // On top of the SDK's cost, a unary pair costs up to 2.6 times as much as two empty calls, depending on the machine.
+    // An "empty" call is a health check, which measures the overhead of gRPC itself. A unary pair costs as much as an SDK pair,
+    // plus up to 2.6 times the cost of two empty calls, depending on the machine.
     at_most("gRPC", grpc, sdk + 3 * empty);
     at_most("JSON", json, beside_json * 3 / 2);
 }

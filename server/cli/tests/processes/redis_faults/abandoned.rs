@@ -10,7 +10,8 @@ use tokio::time::sleep;
 use super::calls::{DEL, RELEASES, Rig, SET_NX, call, connect, receive};
 use super::redis::{RELEASE, RedisConnection, Reply};
 
-/// How long a client waits for a release before its next try: redsync's default.
+/// How long a client waits for the reply to a release before it tries to acquire again. This is the default of the redsync
+/// library.
 const TIMEOUT: Duration = Duration::from_millis(400);
 
 const SLOW_READ: &[&str] = &["GET", "other"];
@@ -143,7 +144,8 @@ async fn shortening_a_lease_on_a_slow_cluster_needs_a_retry_only_for_another_gat
         assert_eq!(call(&mut connect(&rig.gateways[acquirer]).await, SET_NX).await, Reply::Okay);
         let mut replies = Vec::new();
         for _ in 0..=acquirer {
-            // Make the lease version from the previous command clearly older than the next command, even if the gateway stalls.
+            // A gateway shortens a lease only if it learned the lease's version before the command arrived. This pause ensures
+            // that order, even if the gateway stalls.
             sleep(TIMEOUT).await;
             let mut trap = rig.interceptor.trap("GetLock");
             send(&mut rig.ann, &[&["PEXPIRE", "job", "60000"]]).await;

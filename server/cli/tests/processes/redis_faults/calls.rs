@@ -1,6 +1,6 @@
-//! Each test loses, delays or duplicates one call between a gateway and its server. There are two Redis clients: Ann uses the
-//! gateway whose calls are intercepted, and Bob uses another gateway. Both use the same value, so only fencing tokens can tell
-//! their holds apart.
+//! Each test loses, delays or duplicates one gRPC call between a Redis gateway and its server. There are two Redis clients: Ann
+//! uses the gateway whose calls are intercepted, and Bob uses another gateway. Both set the lock's key to the same value, so only
+//! fencing tokens can tell their holds apart.
 
 use std::time::Duration;
 
@@ -55,8 +55,9 @@ impl Rig {
         call(&mut self.bob, command).await
     }
 
-    /// Sends Ann's command, catches its first call of `method`, and runs `meanwhile`, while any retries are held back. Then fails the
-    /// call unless `meanwhile` has responded to it. Returns Ann's reply, and the call for a late delivery.
+    /// Sends Ann's command, and catches the gateway's first call of `method`. Runs `meanwhile` with all retries held back, and
+    /// then fails the call unless `meanwhile` has responded to it. Returns Ann's reply and the caught call, which can be
+    /// delivered later.
     async fn intercept(
         &mut self,
         command: &[&str],
@@ -291,7 +292,7 @@ async fn a_response_that_arrives_after_the_lease_is_not_reported_as_success() {
     assert_eq!(rig.intercept(SET_NX_BRIEFLY, "Lock", respond_late).await.0, Reply::Nil);
     assert_eq!(rig.bob(DEL).await, Reply::Integer(1));
 
-    // Retry, because the gateway also withholds Bob's grant if it takes longer than its short lease.
+    // Retry, because the gateway also reports Bob's acquire as failed if the response takes longer than his short lease.
     eventually("Bob acquires the lock", async || {
         (rig.bob(SET_NX_BRIEFLY).await == Reply::Okay).then_some(())
     })

@@ -1,4 +1,4 @@
-//! Redis clients and native clients that contend for the same locks, and record what they observe in one history.
+//! Redis clients and native (Rust SDK) clients that contend for the same locks, and record what they observe in one history.
 //!
 //! A Redis client behaves like a lock library: a unique value for each acquisition, conditional renewal and release, and a lease that
 //! it counts from before it sent the command. It gets no loss signal, so it believes that it holds the lock until that lease is over.
@@ -59,7 +59,7 @@ impl Observations {
         }
     }
 
-    /// Holds are recorded when they end, so the history can be checked at any time.
+    /// The history so far. It can be checked at any time, because a hold is recorded only once it has ended.
     pub fn history(&self) -> &History {
         &self.history
     }
@@ -297,7 +297,7 @@ impl RedisContender {
             }
             sleep(self.contender.any_duration(WORK_MS)).await;
         }
-        // Some holders use their whole lease, and release when the lock may have its next holder.
+        // Some holders use their whole lease, and release only when another client may already hold the lock.
         if self.reliance > 1.0 || self.contender.rng.random_ratio(1, 12) {
             sleep_until(tenure.deadline + self.contender.any_duration(0..400)).await;
         }

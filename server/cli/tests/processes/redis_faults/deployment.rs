@@ -19,7 +19,7 @@ use crate::support::Processes;
 pub const SERVERS: usize = 3;
 pub const GATEWAYS: usize = 2;
 
-/// Longer than the defaults, for a busy machine, but shorter than a fault.
+/// Raft timeouts that are longer than the defaults, to tolerate a busy machine, but short enough for an election during a fault.
 const TIMEOUTS: &[&str] = &["--heartbeat=100ms", "--election-min=500ms", "--election-max=1s"];
 
 pub fn gateway_host(at: usize) -> Host {

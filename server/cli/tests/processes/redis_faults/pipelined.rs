@@ -5,7 +5,7 @@ use raftlock_harness::cluster::{eventually, soon};
 use super::calls::{DEL, Rig, SET_NX, SET_NX_BRIEFLY, receive};
 use super::redis::Reply;
 
-/// A command that waits for its `Renew`, which the test holds back.
+/// The slow command. The gateway turns it into a `Renew` call, which the test holds back.
 const SLOW: &[&str] = &["PEXPIRE", "other", "900000"];
 
 async fn start() -> Rig {
@@ -71,8 +71,8 @@ async fn a_release_does_not_wait_for_a_slow_command_on_another_lock() {
     );
 }
 
-/// If each lease were renewed only when its reply is next, the renewals would run sequentially, and the connection would never
-/// catch up after a stall.
+/// The gateway renews a lease whose reply is delayed. If it did so only when that reply is next in line, the renewals would run
+/// sequentially, and the connection would never catch up after a stall.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_lease_is_renewed_while_its_reply_waits() {
     let mut rig = start().await;

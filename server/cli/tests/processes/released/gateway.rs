@@ -1,6 +1,7 @@
 //! What Redis clients and gateways of other versions depend on: the gateway's replies, and how it stores a key as a lock.
 //!
-//! A case that a release has recorded must stay as it is. Add new cases beside it.
+//! The results are compared with those recorded for each release in `tests/compat`, so never edit an existing case. Add a new
+//! one.
 
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
