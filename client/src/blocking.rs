@@ -1,4 +1,4 @@
-//! Runs DNS lookups and file reads off the keeper's thread.
+//! Runs DNS lookups and file reads on separate threads, so that they cannot block lease renewals.
 //!
 //! `tokio::task::spawn_blocking` panics if the process cannot start a thread. The calling task would never report a result, so
 //! even briefly hitting the thread limit would leave a lookup pending forever. This module returns an ordinary error instead, and
@@ -8,7 +8,7 @@ use std::io;
 
 use tokio::sync::{Semaphore, oneshot};
 
-/// Bounds the threads that hang on a dead name server or mount. Tokio's pool has the same limit.
+/// Limits how many threads can hang on an unresponsive name server or file system. Tokio's blocking pool has the same limit.
 static THREADS: Semaphore = Semaphore::const_new(512);
 
 /// Runs `work` on a new thread. If the future is dropped, the work continues.

@@ -2,10 +2,10 @@
 //!
 //! This module does no I/O and reads no clock. Its only randomness is the start index, which the caller provides.
 //!
-//! - Each address of a DNS name is a separate endpoint. Names are resolved again in every round, and the known addresses are used
-//!   until the lookup completes.
 //! - In a *round*, every endpoint is tried once before any is retried. Attempts may run concurrently. A round does not wait for
 //!   an endpoint that is still being dialed, and the next round skips that endpoint.
+//! - Each address of a DNS name is a separate endpoint. Names are resolved again in every round, and the known addresses are used
+//!   until the lookup completes.
 //! - The first response pins the client's cluster ID, and an endpoint with a different ID counts as failed. The client switches
 //!   clusters only if a majority of the endpoints report the new ID, none reports the old ID, and no session could hold a lock.
 //! - A server's *leader hint* may point to an address that is not configured. That address is used only for the next attempt, and
@@ -194,7 +194,8 @@ impl EndpointRotation {
         self.at(target).into_iter().for_each(|known| known.tried = false);
     }
 
-    /// Chooses the endpoint for the standby connection. Rotates on every call, because the previous choice may be down.
+    /// Chooses the endpoint for the standby connection, which is kept ready for a failover. Rotates on every call, because the
+    /// previous choice may be down.
     pub(crate) fn choose_standby(&mut self, in_use: &str) -> Option<ConnectTarget> {
         let in_turn = (0..self.known.len()).map(|i| (self.next_standby + i) % self.known.len());
         let index = in_turn.into_iter().find(|&i| self.known[i].target.address != in_use)?;

@@ -1,8 +1,11 @@
 //! The SDK's dependencies on the operating system: the lease clock, an executor, DNS, connections and randomness.
 //!
-//! Nothing else in the crate reads the lease clock, sends a DNS query, opens a socket, starts a thread or draws a random number.
-//! Production uses [`ClientEnvironment::production`]. A simulation passes its own, so that the same seed gives the same run. Not
-//! part of the stable API.
+//! A client measures leases, runs its background task, resolves names, connects to servers and draws random numbers only through
+//! this module. Production uses [`ClientEnvironment::production`]. A simulation passes its own environment, so that the same seed
+//! gives the same run. Not part of the stable API.
+//!
+//! The environment does not control the helper threads in `blocking.rs`, `events/queue.rs` and `sigterm.rs`, or the listening
+//! sockets in `listen.rs`.
 
 use std::fmt;
 use std::future::Future;

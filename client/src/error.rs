@@ -157,7 +157,7 @@ impl Error {
         match self {
             Error::LimitReached(_) | Error::QueueFull(_) => true,
             Error::Refused { reason: why, .. } => why == reason::DISK_LOW,
-            // A full `streams` quota rejects the client's stream, which looks like an outage.
+            // A server rejects the client's stream if the `streams` quota is exhausted, which the client sees as an outage.
             Error::Unavailable(outage) => outage.endpoints.iter().any(|failure| {
                 let status =
                     failure.source.as_deref().and_then(|source| source.downcast_ref::<tonic::Status>());
@@ -213,7 +213,7 @@ pub struct WaitTimeout {
     pub queue_length: u32,
     /// The request's queue position, where 1 is the front.
     pub place: Option<u32>,
-    /// The failure of each endpoint, if no server reported the timeout. Empty otherwise.
+    /// Each endpoint's last failure, if the wait timed out on the client's clock. Empty if the cluster reported the timeout.
     pub unreachable: Vec<EndpointFailure>,
 }
 
@@ -275,7 +275,8 @@ pub struct Done {
     pub remaining: Duration,
     /// The lock's metadata when it was marked done.
     pub metadata: BTreeMap<String, String>,
-    /// For a [scheduled](crate::LockBuilder::scheduled) request: how long before this run the last run started, if known.
+    /// For a [scheduled](crate::LockBuilder::scheduled) request: the time between the starts of the last run and this run, if
+    /// known.
     pub last_run: Option<Duration>,
 }
 

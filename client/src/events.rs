@@ -8,8 +8,8 @@ use std::time::Duration;
 use crate::error::LostReason;
 use crate::info::FencingToken;
 
-/// An event for the hook set with [`ClientBuilder::on_event`](crate::ClientBuilder::on_event). Each hold produces one `Acquired`,
-/// followed by exactly one of `Released` or `Lost`.
+/// An event for the hook set with [`ClientBuilder::on_event`](crate::ClientBuilder::on_event). Each grant produces one
+/// `Acquired`, followed by exactly one of `Released` or `Lost`.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -64,7 +64,7 @@ pub enum LockEvent {
     Skipped {
         /// The lock name.
         name: String,
-        /// For `every`: how long before this run the last run started, if known.
+        /// For `every`: the time from the start of the previous run to the start of this run, if known.
         last_run: Option<Duration>,
     },
     /// The server in use failed or is shutting down, so the client moves to another one.

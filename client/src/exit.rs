@@ -1,8 +1,9 @@
 //! Delays process exit until pending releases are confirmed, both when `main` returns and on SIGTERM.
 //!
-//! Each client's keeper thread dies with the process, so an `atexit` handler waits until the cluster has confirmed every release.
-//! The handler runs when `main` returns and in `std::process::exit`. It does not run after a fatal signal or an abort, in which
-//! case the locks are freed when their leases expire. [`crate::stop_on_sigterm`] enables a graceful exit on SIGTERM.
+//! Releases are sent by each client's background thread, the *keeper*. That thread dies with the process, so an `atexit` handler
+//! waits until the cluster has confirmed every release. The handler runs when `main` returns and in `std::process::exit`. It does
+//! not run after a fatal signal or an abort, in which case the locks are freed when their leases expire.
+//! [`crate::stop_on_sigterm`] enables a graceful exit on SIGTERM.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Once, TryLockError, Weak};
@@ -26,7 +27,7 @@ type Keepers = Vec<(ProcessId, Weak<ExitSignal>)>;
 /// The stages that an exiting process waits for, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum EndStage {
-    /// All work has completed or been dropped, so no guard holds a lock, and every done mark is confirmed or has timed out.
+    /// No guard holds a lock anymore, and every request to mark a lock done has been confirmed or has timed out.
     Work = 1,
     /// The cluster has confirmed every release.
     Releases = 2,

@@ -443,7 +443,7 @@ impl LockGuard {
     ///
     /// See [`release`](LockGuard::release).
     pub fn finish_within_lease(self, keep: Duration) -> impl Future<Output = Result<(), Error>> + Send {
-        // The work completed within the maximum hold time, so the confirmation may take the rest of the lease.
+        // Wait for the rest of the lease, ignoring the maximum hold time, which limits only the work itself.
         let left = self.cell.leased().unwrap_or_default();
         let finished = self.finish_within(keep, Some(left));
         async move { finished.await.map_err(|error| Error::MayRunAgain(Box::new(error))) }
@@ -549,7 +549,7 @@ fn check_renewed(cell: &GuardCell) -> Result<(), Error> {
 
 impl Drop for LockGuard {
     fn drop(&mut self) {
-        // A forked child must not use its copy of the channel: the parent's keeper may have locked it during the fork.
+        // A forked child must not send commands: a thread in the parent may have held the channel's mutex during the fork.
         if self.is_release_sent || self.handle.check_process().is_err() {
             return;
         }

@@ -1,7 +1,8 @@
 //! Computes when a lease expires for its holder, which must never be later than it expires on the cluster.
 //!
-//! [`Lease`] computes one session's deadline. The keeper publishes the deadline in a [`LeaseCell`], which guards read from any
-//! thread. A guard that sees the deadline pass marks the cell as permanently expired. [`GuardCell`] is one lock under a lease.
+//! [`Lease`] computes one session's deadline. The keeper (the client's background thread) publishes the deadline in a
+//! [`LeaseCell`], which guards read from any thread. A guard that sees the deadline pass marks the cell as permanently expired.
+//! [`GuardCell`] holds the state of one lock under a lease.
 
 mod grant;
 
@@ -25,7 +26,7 @@ pub(crate) struct Now {
     pub at: Instant,
 }
 
-/// A reading of the lease clock.
+/// A reading of the lease clock, which, unlike timers, keeps running while the machine is suspended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BootTime(Duration);
 
@@ -199,7 +200,8 @@ const RESPONSE_LIMIT_MIN: Duration = Duration::from_millis(100);
 
 /// The maximum response timeout, regardless of the TTL. A stream that does not acknowledge a renewal for this long delivers
 /// nothing else either, so waiters would not learn of their grants. HTTP/2 pings (`transport.rs`) detect dead connections, but
-/// not a live server that cannot reach the leader. Five seconds is longer than an election, and failing over costs only one read.
+/// not a live server that cannot reach the leader. Five seconds is longer than an election, and a needless failover is cheap,
+/// because resuming a session costs the cluster only one read.
 const RESPONSE_LIMIT_MAX: Duration = Duration::from_secs(5);
 
 /// How long to wait for a renewal response before trying the next endpoint: a ninth of the TTL, but at most an equal share of the

@@ -55,7 +55,7 @@ pub(crate) fn terms(LeaseTerms { ttl, lock_delay }: LeaseTerms) -> Result<(), Er
     check(both <= TTL_MAX, || format!("TTL plus lock delay must be at most 24h, got {both:?}"))
 }
 
-/// Validates a done mark's retention period. For the Python package; not part of the stable API.
+/// Validates how long a lock stays marked done. Public for the Python package; not part of the stable API.
 pub fn keep(keep: Duration) -> Result<(), Error> {
     let is_valid = (KEEP_MIN..=KEEP_MAX).contains(&keep);
     check(is_valid, || format!("retention period (keep) must be between 1s and 366 days, got {keep:?}"))

@@ -386,7 +386,8 @@ impl LockBuilder {
         let guard = match self.for_run(run.clone()).acquire_job().await? {
             Ok(guard) => guard,
             Err(done) => {
-                // Skipping is routine when hosts start together, so warn only if the last run is old: a period may be missed.
+                // Skipping is routine when several hosts trigger the job together. Warn only if the last run is old, because the
+                // job may then not run at all in this period.
                 if let Some(last_run) = done.last_run.filter(|&ago| ago > run.schedule.period() / 2) {
                     let (name, owner, last_run) = (&done.name, &done.owner, HumanDuration(last_run));
                     tracing::warn!(name, owner, %last_run, "job skipped, although its last run is over half a period old");
@@ -399,7 +400,7 @@ impl LockBuilder {
         Ok(Some(output))
     }
 
-    /// Acquires the lock of a job, or reports that the job is skipped and returns its done mark.
+    /// Acquires a job's lock. If the lock is marked done, emits a `Skipped` event and returns the done mark instead.
     async fn acquire_job(self) -> Result<Result<LockGuard, Box<Done>>, Error> {
         let handle = self.handle.clone();
         match self.await {

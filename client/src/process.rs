@@ -1,5 +1,5 @@
-//! Detects forks. A forked child inherits copies of the client and its guards, but not the keeper thread. Clients and guards
-//! therefore check which process they are in before every operation, so the check must be very cheap.
+//! Detects forks. A forked child inherits copies of the client and its guards, but not the thread that renews leases. Clients and
+//! guards therefore check which process they are in before every operation, so the check must be very cheap.
 
 #[cfg(target_os = "linux")]
 use std::sync::OnceLock;

@@ -29,7 +29,7 @@ impl Schedule {
     }
 
     /// Sets the minimum time between the starts of two successful runs, which must be at least 1 ms and less than the period.
-    /// Lower it for a timer with a random delay. Default: five sixths of the period.
+    /// Lower it if your timer adds a random delay. Default: five sixths of the period.
     #[doc(alias = "lockAtLeastFor")]
     #[must_use = "this returns a new schedule"]
     pub const fn min_gap(self, gap: Duration) -> Schedule {
@@ -43,12 +43,12 @@ impl Schedule {
 
     /// Returns the minimum gap that was set, or the default.
     pub fn gap(&self) -> Duration {
-        // The remaining sixth is slack. For periods above 6 hours, it covers a daylight saving change.
+        // A run may start up to a sixth of the period early. For periods above 6 hours, that covers a daylight saving change.
         self.min_gap.unwrap_or(self.period / 6 * 5)
     }
 
-    /// Returns the retention period for the done mark of a run that started `elapsed` ago: the rest of the minimum gap, but at
-    /// least a twelfth of the period and 1 s, so that a host that starts late does not rerun a long job.
+    /// Returns how long to keep the lock marked done after a run that started `elapsed` ago: the rest of the minimum gap, but at
+    /// least a twelfth of the period and at least 1 s, so that a host that starts late does not rerun a long job.
     pub fn keep(&self, elapsed: Duration) -> Duration {
         self.gap().saturating_sub(elapsed).max(self.period / 12).max(KEEP_MIN)
     }
@@ -65,7 +65,8 @@ impl From<Duration> for Schedule {
 pub(crate) struct RunStart {
     pub schedule: Schedule,
     clock: LeaseClock,
-    /// A reading of `clock`, at which time the run was `age` old. The start itself may predate the clock's zero.
+    /// A reading of `clock`, taken when the run was `age` old. The start is not stored directly, because it may predate the
+    /// clock's zero.
     measured: Duration,
     age: Duration,
 }

@@ -1,12 +1,12 @@
 //! The state machine of one session: its lease, its requests (tickets), and whether it is attached to a stream.
 //!
-//! An open or a resume *attaches* the session. There is no I/O here: the keeper passes in the time, renewal numbers and
-//! responses, and sends the resulting operations.
+//! An open or a resume operation *attaches* the session to a stream. There is no I/O here: the keeper (the client's background
+//! thread) passes in the time, renewal numbers and responses, and sends the resulting operations.
 //!
-//! - When the cluster ends a session or its local deadline passes, its locks are permanently lost. Cluster time stops during an
-//!   outage, though, so the cluster may still consider the locks held. The client then resumes the session once more, only to
-//!   close it. See [`ClientSession::left_behind`].
-//! - Other operations are sent only while attached. Those lost in an outage are recreated from the resume response.
+//! - When the cluster ends a session or its local deadline passes, its locks are permanently lost. The cluster's clock stops
+//!   during an outage, though, so the cluster may still consider the locks held. The client then resumes the session once more,
+//!   only to close it. See [`ClientSession::left_behind`].
+//! - Only an attached session sends lock operations and renewals. Those lost in an outage are recreated from the resume response.
 
 mod end;
 mod idle;
@@ -36,8 +36,8 @@ const ATTACH_LIMIT_MAX: Duration = Duration::from_secs(2);
 /// every server just before it responds. A follower can take three times as long as a nearby leader.
 const LATENCY_FACTOR: u32 = 4;
 
-/// The maximum renewal interval while waiting for a lock. The cluster initially grants a lock to a waiter for only ten seconds,
-/// because the waiter may be gone. This interval leaves time for three renewals.
+/// The maximum renewal interval while waiting for a lock. A waiter may have died, so its grant lasts only ten seconds unless a
+/// later renewal *confirms* it. This interval leaves time for three renewals.
 const RENEWAL_INTERVAL_WAITING: Duration = Duration::from_secs(3);
 
 /// The maximum renewal interval until a renewal confirms a grant to a waiter. Only a confirmed lock survives an outage. One
@@ -59,7 +59,7 @@ enum Stage {
 /// Which locks use the lease of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LeaseUse {
-    /// All locks with the same terms. The lease is renewed as long as the session is used.
+    /// All locks with the same TTL and lock delay. The lease is renewed as long as the session is used.
     Shared,
     /// One lock with `auto_renew(false)`. The lease is renewed only while waiting, once after the grant, and on `extend`.
     Manual,
@@ -93,7 +93,8 @@ pub(crate) struct ClientSession {
     busy_since: Option<Instant>,
     attach_at: Option<Instant>,
     attached_at: Option<Instant>,
-    /// Until when the session may exist on the cluster without a local lease, because its open got no response or it was lost.
+    /// Until when the cluster may keep a session that has no local lease, because its open got no response or it expired
+    /// locally.
     exists_until: Option<Instant>,
     idle_since: Option<Instant>,
     closing: CloseState,
@@ -568,7 +569,7 @@ impl ClientSession {
             self.tickets.ends_at().map(|until| now.at + now.boot.until(until)),
             self.hold_ends_at().map(|until| now.at + now.boot.until(until)),
             self.tickets.wakes_at().filter(|_| is_attached && (!is_closing || self.must_stay_open())),
-            // While the session is detached, this only marks the lease as at risk, once.
+            // A detached session cannot renew, so this timer fires only once, to mark the lease as at risk.
             self.renew_at
                 .filter(|&at| if is_attached { !is_closing } else { at > now.at })
                 .filter(|_| self.is_renewed()),

@@ -58,7 +58,7 @@ pub(crate) fn stop_of_inner_wait() -> Option<CancellationToken> {
 /// # let _keeps_the_test_alive = client.lock("other").await?;
 /// client.lock("scheduler").lead(async |_| stop.run_until_cancelled(schedule()).await).await?;
 /// # assert!(client.get("scheduler").await?.is_free());
-/// # // Without a return, after which the signal would end the test.
+/// # // Exit directly, because returning would release the last lock and let the signal terminate the test.
 /// # cluster.kill(0).await; drop(cluster); low_level::exit(0)
 /// # }
 /// ```

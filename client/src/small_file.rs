@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-/// Leaves room for an ACL file with 100,000 principals at 600 bytes each.
+/// The size limit, which is enough for an ACL file with 100,000 principals at 600 bytes each.
 const SIZE_MAX_MIB: u64 = 64;
 
 /// Like [`std::fs::read`].

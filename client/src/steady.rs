@@ -11,8 +11,8 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// How long the two clocks are compared from the same starting point. A longer span admits a larger slewing error. A shorter span
-/// accumulates the error of reading the clocks, a few nanoseconds, more often.
+/// Time is measured in spans of this length, and one of the two clocks is chosen for each span. Longer spans would admit a larger
+/// slewing error. Shorter spans would accumulate more measurement error, because each span adds a few nanoseconds.
 const SPAN: Duration = Duration::from_millis(100);
 
 /// Whether to use the larger or the smaller of the two elapsed times.
@@ -78,12 +78,12 @@ fn read(counts: ClockChoice) -> [Duration; 2] {
         ClockChoice::AtLeast => [libc::CLOCK_BOOTTIME, libc::CLOCK_MONOTONIC_RAW],
         ClockChoice::AtMost => [libc::CLOCK_MONOTONIC, libc::CLOCK_MONOTONIC_RAW],
     };
-    // On these systems, CLOCK_MONOTONIC counts suspended time if any clock does.
+    // These systems use CLOCK_MONOTONIC, because none of their other clocks is better at counting suspended time.
     #[cfg(target_vendor = "apple")]
     let clocks = [libc::CLOCK_MONOTONIC, libc::CLOCK_MONOTONIC_RAW];
     #[cfg(not(any(target_os = "linux", target_os = "android", target_vendor = "apple")))]
     let clocks = [libc::CLOCK_MONOTONIC; 2];
-    let _ = counts; // only some systems have a clock that counts suspended time
+    let _ = counts; // only Linux and Android use this argument
     clocks.map(clock)
 }
 
@@ -130,9 +130,9 @@ mod tests {
         let cases: [(&str, Rate); 5] = [
             ("fast", |_| 1.0833),
             ("slow", |_| 0.9167),
-            ("one, then the other", |second| if second < 30 { 0.9167 } else { 1.0833 }),
-            ("in turn", |second| if second % 2 == 0 { 1.0833 } else { 0.9167 }),
-            ("suspended, by the raw clock", |second| if second == 7 { 100.0 } else { 1.0 }),
+            ("slow, then fast", |second| if second < 30 { 0.9167 } else { 1.0833 }),
+            ("alternating", |second| if second % 2 == 0 { 1.0833 } else { 0.9167 }),
+            ("machine suspended", |second| if second == 7 { 100.0 } else { 1.0 }),
         ];
         for (what, slewed) in cases {
             let (least, most) = (counted(ClockChoice::AtLeast, slewed), counted(ClockChoice::AtMost, slewed));

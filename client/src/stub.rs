@@ -25,7 +25,7 @@ use crate::session::LeaseUse;
 use crate::tickets::AcquireId;
 use crate::transport::{Query, QueryResponse};
 
-/// How often leases are renewed and checked while a lock is held: too short for a test to notice.
+/// How often leases are renewed and checked while a lock is held. The interval is short enough that tests notice no delay.
 const TICK: Duration = Duration::from_millis(10);
 
 /// A lock client for unit tests that needs no server. It grants every request, with increasing fencing tokens, until you tell it

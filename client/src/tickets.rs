@@ -104,8 +104,8 @@ struct PendingTicket {
 }
 
 impl PendingTicket {
-    /// The effect of a release when the lock is gone for an unknown reason. If the lock was revoked first, no done mark was set,
-    /// so success must not be reported. [`LockGuard::finish`](crate::LockGuard::finish) then reads the lock to check.
+    /// The result of a release whose lock is gone for an unknown reason. A release that marks the lock done must not report
+    /// success, because the lock may have been revoked first. [`LockGuard::finish`](crate::LockGuard::finish) then checks.
     fn unknown_release_effect(&self) -> Effect {
         if self.keep.is_some() { Effect::Lost(LostReason::NotHolder) } else { Effect::Done }
     }
@@ -154,12 +154,12 @@ impl Tickets {
         self.held
     }
 
-    /// Whether every ticket is a held lock that a renewal has confirmed.
+    /// Whether every ticket is a held lock that needs no confirmation (see `is_unconfirmed`).
     pub(crate) fn only_holds(&self) -> bool {
         self.held == self.entries.len() && !self.is_unconfirmed()
     }
 
-    /// Whether a lock was granted after a wait, and the cluster frees it unless it applies a renewal.
+    /// Whether any grant to a waiter is still provisional: the cluster frees the lock unless a later renewal confirms the grant.
     pub(crate) fn is_unconfirmed(&self) -> bool {
         !self.unconfirmed.is_empty()
     }
@@ -425,7 +425,7 @@ impl Tickets {
                 return self.await_response(ticket, None);
             }
 
-            // This responds to the acquire. The cancellation undoes the acquire, and gets its own response later.
+            // This response belongs to the acquire. The cancellation undoes the acquire, and gets its own response later.
             (
                 Phase::Canceling,
                 TicketResponse::Granted(_)
@@ -442,7 +442,7 @@ impl Tickets {
                 return;
             }
 
-            // This responds to a metadata update that was sent before the release.
+            // This response belongs to a metadata update that was sent before the release.
             (Phase::Releasing(_), TicketResponse::Granted(_) | TicketResponse::Error(_))
                 if entry.update.take_if(|update| update.is_sent).is_some() =>
             {
@@ -487,7 +487,7 @@ impl Tickets {
                 // the retry shows the cluster that this client is alive.
                 (Phase::Asking | Phase::Queued, _) if is_held => self.enter(ticket, Phase::Asking),
                 (Phase::Asking | Phase::Queued, Some(&position)) => self.queued(ticket, position, effects),
-                // A queued request was known to the cluster, so one that is unknown now has ended.
+                // The cluster had queued this request, so its absence from the response means that it has completed.
                 (Phase::Queued, None) => self.end(ticket, Effect::Over, effects),
                 (Phase::Asking, None) if is_over(ticket) => self.end(ticket, Effect::Over, effects),
 

@@ -38,7 +38,7 @@ use crate::environment::{Connection, Dial};
 /// The ALPN name of HTTP/2 (RFC 9113, 3.2).
 pub const HTTP2: &[u8] = b"h2";
 
-/// The minimum interval between reloads, which new connections trigger. A rotated Kubernetes secret takes effect promptly.
+/// The minimum interval between reloads, which new connections trigger. It is short, so that rotated certificates apply promptly.
 const READ_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a connection waits for a reload. A hung file system must not block clients and servers that already have a
@@ -319,7 +319,7 @@ pub fn over(dial: Dial, directory: Arc<TlsDirectory<TlsConfig>>) -> Dial {
     })
 }
 
-/// `config` provides the configuration for each connection.
+/// Like [`over`], but calls `config` to get the configuration for each connection.
 fn over_with<F>(dial: Dial, config: impl Fn() -> F + Send + Sync + 'static) -> Dial
 where
     F: Future<Output = Arc<TlsConfig>> + Send + 'static,

@@ -175,11 +175,12 @@ async fn greet(
     let channel = endpoint.connect_with_connector(connector).await;
     match greeting.await {
         Ok(Ok(greeting)) => check_greeting(&greeting)?,
-        // TLS 1.3: a server checks the client's certificate after the client's handshake.
+        // In TLS 1.3, the server checks the client's certificate after the client's handshake completes, so a rejection appears
+        // here.
         Ok(Err(error)) => return Err(tls::in_words(error)),
         // The connection was dropped before anything was read.
         Err(_) if channel.is_ok() => check_greeting(&[])?,
-        // The channel's error says why.
+        // Creating the channel failed, and that error is returned below.
         Err(_) => {}
     }
     Ok((channel.map_err(failed)?, closed))
@@ -339,7 +340,7 @@ async fn watch(
         let ended = || CallFailure::Again(ServerFailure::new("the server closed the watch stream"));
         let message = message.map_err(CallFailure::from_status)?.ok_or_else(ended)?;
         let locks = message.locks.into_iter().map(lock_info).collect();
-        // An error means that the watch was dropped, in which case the keeper aborts this task.
+        // An error means that the watch was dropped, in which case this task is about to be aborted.
         let _ = states.send(WatchedStates { begins, locks, complete: message.complete }).await;
         begins = false;
     }

@@ -41,7 +41,7 @@ pub struct Watch {
     handle: KeeperHandle,
     request: AcquireId,
     states: mpsc::Receiver<WatchedStates>,
-    /// Receives the keeper's reason for terminating the watch, which is then stored in `error`.
+    /// Receives the error that terminates the watch, which is then stored in `error`.
     end: Option<oneshot::Receiver<Result<QueryResponse, Error>>>,
     error: Error,
     /// Whether the `Stream` implementation has already yielded the error.

@@ -49,12 +49,13 @@ pub(crate) struct LockArguments {
     pub mode: Mode,
     pub metadata: BTreeMap<String, String>,
     pub run: Option<Arc<RunStart>>,
-    /// Enforced by the client alone.
+    /// The maximum hold time, which the client enforces without telling the cluster.
     pub max_hold: Option<Duration>,
 }
 
 impl LockArguments {
-    /// Builds the acquire operation. Call this again for every retry, because the operation contains the age of a scheduled run.
+    /// Builds the acquire operation. Call this again for every retry, because for a periodic job the operation contains the time
+    /// since the run started.
     pub(crate) fn acquire(&self, session: SessionId, ticket: Ticket, wait: WaitLimit, acked: Ticket) -> Op {
         let (mode, permits, capacity) = match self.mode {
             Mode::Exclusive => (v1::Mode::Exclusive, 0, 0),
@@ -112,8 +113,8 @@ impl SendQueue {
         self.ordinary.clear();
     }
 
-    /// The next message: as many operations, in order, as fit into its limit. One operation always fits, because names and
-    /// metadata are limited.
+    /// Returns the next message: as many operations, in order, as fit within the size limit. One operation always fits, because
+    /// names and metadata are limited.
     pub(crate) fn message(&mut self) -> Option<v1::SessionRequest> {
         let mut ops = Vec::new();
         let mut bytes = 0;
@@ -179,7 +180,7 @@ pub(crate) enum TicketResponse {
     Error(OpError),
 }
 
-/// A grant to a waiter, which the cluster cannot be sure is still alive. The cluster frees the lock after `lasts`, unless it
+/// A provisional grant to a waiter, which may have died while it was queued. The cluster frees the lock after `lasts`, unless it
 /// first applies a renewal newer than `renewal` or a retry of the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct UnconfirmedGrant {

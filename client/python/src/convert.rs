@@ -49,7 +49,7 @@ impl From<Pem> for Vec<u8> {
     }
 }
 
-/// A period and an optional minimum gap.
+/// The schedule of a periodic job: its period, and an optional minimum gap between runs.
 pub type ScheduleArguments<'py> = (Bound<'py, PyAny>, Option<Bound<'py, PyAny>>);
 
 pub fn schedule((period, min_gap): ScheduleArguments<'_>) -> PyResult<Schedule> {
@@ -96,7 +96,7 @@ fn class_name(error: &Error) -> &'static str {
         Error::Closed => "ClientClosed",
         Error::QueueFull(_) | Error::LimitReached(_) => "LimitReached",
         Error::PermissionDenied(_) => "PermissionDenied",
-        // No server responded before the lease expired.
+        // No server confirmed the done mark before the lease expired, so the lock is lost.
         Error::MayRunAgain(why) if matches!(**why, Error::Unavailable(_)) => "LockLost",
         Error::MayRunAgain(why) => class_name(why),
         _ => "RaftLockError",

@@ -19,7 +19,7 @@ pub struct Guard {
     #[pyo3(get)]
     token: u64,
     held: OfProcess<Mutex<Option<LockGuard>>>,
-    /// The explanation of the loss, saved if the guard was removed from `held` after its maximum hold time.
+    /// The explanation of the loss. `take_overdue` saves it here when it removes the guard from `held`.
     overdue: OnceLock<String>,
 }
 
@@ -43,7 +43,8 @@ impl Guard {
         }
     }
 
-    /// Takes the guard if it is past its maximum hold time: such a lock is lost, but still leased.
+    /// Takes the guard if it has exceeded its maximum hold time. Such a guard reports its lock as lost, but the cluster keeps the
+    /// lock held until it is released or its lease expires.
     fn take_overdue(&self) -> Option<LockGuard> {
         let is_overdue = |guard: &mut LockGuard| guard.state() == GuardState::Lost(LostReason::MaxHold);
         let guard = lock(self.held.get()?).take_if(is_overdue)?;
@@ -51,7 +52,8 @@ impl Guard {
         Some(guard)
     }
 
-    /// Takes the guard in order to release it. A lost guard that is no longer leased is kept, so that its state remains readable.
+    /// Takes the guard in order to release it. If the lock is lost and there is nothing left to release, fails and keeps the
+    /// guard, so that its state remains readable.
     fn take(&self, py: Python<'_>) -> PyResult<LockGuard> {
         if let Err(lost) = self.check(py) {
             return self.take_overdue().ok_or(lost);

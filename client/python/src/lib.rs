@@ -90,7 +90,8 @@ impl Client {
         if let Some(limit) = default_max_hold {
             settings = settings.default_max_hold(convert::limit(&limit, "default_max_hold")?);
         }
-        // Leave a default timeout unset, because the SDK excludes the first DNS lookup only if no timeout was set explicitly.
+        // Do not pass the default value to the builder: an explicit timeout includes the first DNS lookup, whereas the SDK's
+        // default timeout does not.
         let connect_timeout =
             connect_timeout.map(|timeout| duration(&timeout, "connect_timeout")).transpose()?;
         if let Some(timeout) = connect_timeout.filter(|&timeout| timeout != raftlock::DEFAULT_CONNECT_TIMEOUT)
@@ -260,7 +261,7 @@ fn check_keep(py: Python<'_>, keep: Bound<'_, PyAny>) -> PyResult<()> {
     raftlock::check_keep(duration(&keep, "keep")?).map_err(|error| convert::error(py, &error))
 }
 
-/// The retention period, in seconds, of a periodic job's done mark, `elapsed` after the run started.
+/// Returns how many seconds to keep a periodic job's lock marked done, for a run that started `elapsed` ago.
 #[pyfunction]
 fn keep_of_run(schedule: ScheduleArguments<'_>, elapsed: Bound<'_, PyAny>) -> PyResult<f64> {
     Ok(convert::schedule(schedule)?.keep(duration(&elapsed, "elapsed")?).as_secs_f64())

@@ -1,4 +1,5 @@
-//! The queue from the keeper to an event hook, and the hook's thread. The keeper never waits for room in the queue.
+//! The queue that carries lock events from the keeper (the client's background thread) to the application's event hook, and the
+//! thread that calls the hook. If the queue is full, the keeper drops events instead of waiting.
 //!
 //! The Python package reads these queues directly. Not part of the stable API.
 

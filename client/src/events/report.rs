@@ -1,4 +1,5 @@
-//! Reports changes to a client's locks: first signals any loss to the guard, then queues an event, and then logs. Reads no clock.
+//! Reports lock events to the application's event hook and to the log. A loss is signaled to the lock's guard before it is
+//! reported. Callers pass in the current time.
 
 use std::time::Duration;
 
@@ -70,7 +71,7 @@ impl Reporter {
         (reason, detail)
     }
 
-    /// Reports a lock that was still held when the client closed, or whose release had not reached the keeper yet.
+    /// Reports a lock when the client closes: as released if the application has just released its guard, and otherwise as lost.
     pub(crate) fn closed(&self, now: BootTime, cell: &GuardCell) {
         match cell.end(LostReason::ClientClosed) {
             LostReason::Released => self.released(now, cell),
@@ -89,7 +90,8 @@ impl Reporter {
         info!(endpoint, reason, "failing over to another server");
     }
 
-    /// Resolves when the hooks have received all events, which requires dropping `self`, or after [`DELIVERY_LIMIT`].
+    /// Resolves when the hooks have received all events, or after [`DELIVERY_LIMIT`]. Drop `self` before awaiting the future,
+    /// because a hook's thread exits only when its queue is closed.
     pub(crate) fn delivered(&self) -> impl Future<Output = ()> + Send + use<> {
         let queues: Vec<_> = self.0.iter().map(|queue| queue.delivered.clone()).collect();
         async move {

@@ -1,4 +1,5 @@
-//! Tracks the application's calls in progress: their states, timeouts and responses.
+//! Tracks the application's pending calls inside the keeper (the client's background thread): their states, timeouts and
+//! responses.
 
 use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
@@ -43,7 +44,7 @@ pub(super) enum CallState {
     Connecting { reply: ReplySender<()> },
     Acquiring { slot: Slot, wanted: AcquireRequest, position: Option<u32>, reply: ReplySender<Acquired> },
     Holding { slot: Slot, cell: Arc<GuardCell> },
-    // The lock has exceeded its maximum hold time. It has been reported as lost, but is still leased.
+    // The guard has reported a loss because its maximum hold time elapsed, but the cluster still considers the lock held.
     Overdue { slot: Slot },
     // The outcome of the release decides whether the lock in `unreported` is reported as released or as lost.
     Releasing { reply: Option<ReplySender<()>>, unreported: Option<Arc<GuardCell>>, marks_done: bool },
@@ -55,12 +56,13 @@ pub(super) enum CallState {
 }
 
 impl Call {
-    /// Returns `false` for calls that belong to a session, because `Keeper::need` accounts for sessions separately.
+    /// Whether the call needs a stream to a server. `false` for calls in a session, because `Keeper::need` checks sessions
+    /// itself.
     pub(super) fn needs_stream(&self) -> bool {
         matches!(self.state, CallState::Connecting { .. } | CallState::Reading { .. })
     }
 
-    /// Whether the caller waits for the server.
+    /// Whether the caller is waiting for a server's response.
     pub(super) fn is_pending(&self) -> bool {
         !matches!(
             self.state,
@@ -162,7 +164,7 @@ impl Keeper {
             }
             KeeperCommand::EndRead { request } => drop(self.finish(request)),
             KeeperCommand::Pause { request, limit, reply } => {
-                // Jitter, because all candidates are rejected together.
+                // Add jitter, because a cluster that is out of capacity rejects all election candidates at the same time.
                 let pause =
                     self.streams.random.around(CAPACITY_PAUSE, 0.5).min(limit.unwrap_or(Duration::MAX));
                 self.begin(now, request, CallState::Pausing { reply });
@@ -266,7 +268,8 @@ impl Keeper {
         match stage {
             EndStage::Work => !self.calls.values().any(|call| match &call.state {
                 CallState::Holding { .. } => true,
-                // Without its done mark, the work would run again. The caller's time limit bounds this wait.
+                // Wait until the lock is marked done, or another client would rerun the work. The call's timeout bounds this
+                // wait.
                 CallState::Releasing { reply, marks_done, .. } => *marks_done && reply.is_some(),
                 _ => false,
             }),

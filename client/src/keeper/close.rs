@@ -1,4 +1,4 @@
-//! Keeper shutdown: closing its sessions and delivering its last events.
+//! Shuts down the keeper (the client's background thread): closes its sessions and delivers its last events.
 
 use std::time::Duration;
 
@@ -18,7 +18,8 @@ impl Keeper {
         let now = self.now();
         self.closing_until.get_or_insert(now.at + CLOSE_LIMIT);
         self.closers.extend(done);
-        // Check maximum hold times first, so that a lock that has just exceeded its limit keeps its lock delay.
+        // Check maximum hold times first. A lock that has just exceeded its limit and has a lock delay must be left to expire,
+        // because closing its session would free the lock without that delay.
         self.sessions.wake_all();
         self.end_overdue_holds(now);
         self.end_calls();
@@ -46,7 +47,7 @@ impl Keeper {
 }
 
 impl Drop for Keeper {
-    /// Also runs when the runtime was dropped: without a keeper no lease is renewed, so no guard may stay held.
+    /// Marks all guards as lost, because no lease is renewed without the keeper. Also runs if the keeper's runtime is dropped.
     fn drop(&mut self) {
         self.sessions.iter().filter_map(ClientSession::cell).for_each(|cell| cell.end());
         self.end_calls();

@@ -61,11 +61,11 @@ pub(crate) enum KeeperCommand {
         guard: AcquireId,
         why: Revocation,
     },
-    // Sent instead of `Release` if a lock has exceeded its maximum hold time and its work may still be running.
+    // Leaves a lock to expire. Replaces `Release` if the maximum hold time has elapsed and the work may still be running.
     LetExpire {
         guard: AcquireId,
     },
-    // `once` or `every` found its lock marked done.
+    // Reports that `once` or `every` skipped its work, because the lock was marked done.
     Skipped {
         name: String,
         last_run: Option<Duration>,
@@ -79,7 +79,7 @@ pub(crate) enum KeeperCommand {
     EndRead {
         request: AcquireId,
     },
-    // Replies after about a second, or after `limit` if that is shorter.
+    // Provides a retry delay: replies after about a second, or after `limit` if that is shorter.
     Pause {
         request: AcquireId,
         limit: Option<Duration>,
@@ -215,7 +215,7 @@ impl KeeperHandle {
         self.post(command)?.await.unwrap_or(Err(Error::Closed))
     }
 
-    /// A forked child has no keeper thread, and must not use its parent's sessions.
+    /// Fails in a forked child, which has no keeper thread and must not use its parent's sessions.
     pub(crate) fn check_process(&self) -> Result<(), Error> {
         if ProcessId::current() == self.shared.process { Ok(()) } else { Err(Error::Forked) }
     }

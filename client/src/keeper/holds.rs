@@ -1,8 +1,8 @@
 //! The ways in which a client stops holding a lock: release, loss, or the maximum hold time. Each outcome is reported exactly
 //! once.
 //!
-//! At its maximum hold time a lock becomes *overdue*: its guard reports a loss and its private session is no longer renewed, but
-//! nothing is sent. The lock stays leased until its holder releases it or the lease expires.
+//! At its maximum hold time a lock becomes *overdue*: its guard reports a loss, and its session, which no other lock shares, is
+//! no longer renewed. Nothing is sent to the cluster, which keeps the lock held until it is released or its lease expires.
 
 use std::time::Duration;
 
@@ -64,7 +64,8 @@ impl Keeper {
     /// Reports the outcome of a release that its caller waited for.
     pub(super) fn report_release(&self, cell: &GuardCell, marks_done: bool, result: &Result<(), Error>) {
         match *result {
-            // Setting a done mark reports `NotHolder` if the response was lost. The mark has almost always been set in that case.
+            // A release that marks the lock done yields `NotHolder` if its response was lost. Such a release has almost always
+            // succeeded, so do not report a loss.
             Err(Error::Lost(LostReason::NotHolder)) if marks_done => self.reporter.released(self.turn, cell),
             Err(Error::Lost(reason)) => self.reporter.lost(self.turn, cell, reason, &self.why_expired(None)),
             _ => self.reporter.released(self.turn, cell),
@@ -98,7 +99,8 @@ impl Keeper {
             if cell.end_quietly(LostReason::MaxHold) != LostReason::Released {
                 self.reporter.lost(now.boot, cell, LostReason::MaxHold, "");
                 call.state = CallState::Overdue { slot };
-                // A release would cut the lock delay short.
+                // The lock delay applies only when a lease expires, so a release would let another client acquire the lock too
+                // early.
                 if has_lock_delay {
                     self.let_expire(now, request);
                 }
@@ -106,7 +108,8 @@ impl Keeper {
         }
     }
 
-    /// Forgets an overdue lock without releasing it, so that it stays leased until its lease expires, even if the client is closed.
+    /// Forgets an overdue lock without releasing it. The cluster frees it only when its lease expires, even if the client is
+    /// closed.
     pub(super) fn let_expire(&mut self, now: Now, request: AcquireId) {
         if let Some(&CallState::Holding { slot, .. }) = self.calls.get(&request).map(|call| &call.state) {
             self.end_overdue_hold(now, slot);

@@ -1,4 +1,5 @@
-//! How the keeper acquires, extends and annotates locks, and handles revocations and lost sessions. Releases are in `holds.rs`.
+//! How the keeper (the client's background thread) acquires and extends locks, updates their metadata, and handles revocations
+//! and lost sessions. Releases are in `holds.rs`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -301,8 +302,8 @@ impl Keeper {
         }
     }
 
-    /// Handles the renewal that confirms a grant to a waiter. The lock now lasts as long as its session, unless the guard has
-    /// already seen the confirmation deadline pass, in which case the lock is lost.
+    /// Handles the renewal that confirms a waiter's provisional grant (see `tickets/expiry.rs`). The lock now lasts as long as
+    /// its session, unless the guard has already seen the confirmation deadline pass, in which case the lock is lost.
     fn confirmed(&mut self, slot: Slot, request: AcquireId) {
         if let Some(CallState::Holding { cell, .. }) = self.calls.get(&request).map(|call| &call.state)
             && !cell.confirm()

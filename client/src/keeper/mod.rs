@@ -80,7 +80,7 @@ const RENEWAL_SPREAD: f64 = 0.1;
 /// The maximum number of sessions per renewal operation, which keeps it far below the message size limit.
 const RENEWED_TOGETHER: usize = 1_000;
 
-/// With up to this many calls, every loop iteration scans them, and skips the health check timer if none awaits the server.
+/// The health check timer is skipped if no call awaits a response. With more calls than this, it is set without scanning them.
 const CALLS_SCANNED_MAX: usize = 8;
 
 /// The keeper's local ID for a session. Unlike the [`SessionId`], which the cluster assigns, it exists from the start.
@@ -100,7 +100,7 @@ pub(crate) struct Keeper {
     /// See [`ClientConfig::waits_for_dns`].
     waits_for_dns: bool,
     clock: LeaseClock,
-    /// A recent reading of the clock, for the hold times in events. Never used for a lease.
+    /// A recent clock reading, used only to report how long a lock was held, and never to measure a lease.
     turn: BootTime,
     reporter: Reporter,
     streams: ServerStreams,
@@ -492,8 +492,8 @@ impl Keeper {
         }
     }
 
-    /// Handles one server event. Renewals, revocations and lost sessions are accepted from any stream: a stream reports a
-    /// revocation before all later renewals, so neither kind may be skipped. Other events count only on the current stream, whose
+    /// Handles one server event. Renewals, revocations and lost sessions are accepted from any stream: accepting a renewal but
+    /// not an earlier revocation would wrongly extend the revoked lock. Other events count only on the current stream, whose
     /// resume supersedes older streams. `effects` is a scratch buffer for the whole message, and is left empty.
     fn on_event(&mut self, now: Now, stream: Attachment, event: ServerEvent, effects: &mut Effects) {
         match event {

@@ -17,7 +17,7 @@ const WAITING_DELAY: Duration = Duration::from_secs(1);
 pub(super) struct Probe {
     /// When the server last responded, or when the client last found that it expects no response.
     quiet_since: Instant,
-    /// When the first request since the stream's last response was sent.
+    /// When the client sent its first request after the server's last response.
     asked_at: Option<Instant>,
     /// The health check in flight, and when it was sent.
     running: Option<(Instant, AbortOnDropHandle<()>)>,
@@ -57,7 +57,7 @@ impl Probe {
         self.asked_at.is_none() && self.running.is_none() && !self.is_suspect
     }
 
-    /// Whether the next step is due because a request has no response.
+    /// Whether a [`ProbeStep`] is due while a request is awaiting a response.
     pub(super) fn is_due_for_request(&self, now: Instant) -> bool {
         self.asked_at.is_some() && self.wakes_at().is_some_and(|at| at <= now)
     }
@@ -95,7 +95,7 @@ impl Probe {
         self.running.take().is_some()
     }
 
-    /// Returns whether the value changed.
+    /// Sets whether the server is suspect. Returns whether the value changed.
     pub(super) fn set_suspect(&mut self, is_suspect: bool) -> bool {
         std::mem::replace(&mut self.is_suspect, is_suspect) != is_suspect
     }

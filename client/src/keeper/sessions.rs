@@ -1,8 +1,8 @@
 //! A client's sessions and their timers. A client may have thousands of sessions, one per lock with `auto_renew(false)`, so
 //! handling an event must touch only the affected sessions.
 //!
-//! A session that may have changed is *awake* until the end of the keeper's current loop iteration. The keeper then sets the
-//! session's *alarm*: the time at which it next needs attention.
+//! The client's background thread (the keeper) runs an event loop. A session that may have changed is *awake* until the end of
+//! the current iteration. The keeper then sets the session's *alarm*: the time at which it next needs attention.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

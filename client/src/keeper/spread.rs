@@ -1,12 +1,11 @@
-//! Keeps a large fleet from overloading the servers after a failover.
+//! Keeps a large fleet of clients from overloading the servers after a failover.
 //!
-//! If thousands of clients reconnect together, responses slow down. Each client then suspects its server and dials more
-//! connections, until no client is served in time. However, an *idle* client, which only holds locks, does not need a server
+//! If thousands of clients reconnect together, responses slow down. Each client then assumes that its server has failed and dials
+//! more connections, until no client is served in time. However, an *idle* client, which only holds locks, does not need a server
 //! until its next renewal. A leader with many clients therefore sends a *spread hint*: the period over which to spread
 //! reconnects. An idle client then pauses before it reconnects or resumes its sessions, and waits longer for responses.
 //!
-//! Only availability depends on this file, because a lease expires at its deadline regardless. Any call from the application
-//! cancels the pause.
+//! A pause cannot affect safety, because a lease still expires at its deadline. Any call from the application cancels the pause.
 
 use std::time::Duration;
 
@@ -31,7 +30,7 @@ impl Keeper {
         self.streams.spread = self.streams.spread.max(spread.min(SPREAD_MAX));
     }
 
-    /// Halves the spread after each renewal. If the fleet is still large, a new hint follows the renewal and restores the spread.
+    /// Halves the stored hint after each renewal. If the fleet is still large, the leader sends a new hint after the renewal.
     pub(super) fn fade_spread(&mut self) {
         self.streams.spread /= 2;
     }
@@ -63,7 +62,8 @@ impl Keeper {
             None => random,
         });
         self.paused_until = pauses.min().map(|pause| now.at + pause.min(slack));
-        // A TLS handshake costs more than a resume, so the standby connection waits until the fleet has resumed.
+        // Postpone dialing the standby connection until the fleet has resumed its sessions, because TLS handshakes cost the
+        // servers more than resumes do.
         self.streams.standby.postpone(now.at, spread, &mut self.streams.random);
     }
 
@@ -84,7 +84,7 @@ impl Keeper {
         self.paused_until.is_some_and(|until| now.at < until)
     }
 
-    /// Gives overdue responses more time, once.
+    /// If the client is idle, extends the timeout of each overdue response, at most once.
     pub(super) fn wait_longer_if_idle(&mut self, now: Now) {
         let slack = self.slack(now);
         if !slack.is_zero() {

@@ -1,7 +1,7 @@
 //! A standby connection to a second server, so that a failover does not have to wait for a handshake.
 //!
-//! The connection carries no stream, so no secret is sent on it. The server's cluster ID is verified when the client starts using
-//! the connection.
+//! The connection carries no gRPC stream, so no session secret is sent on it. The server's cluster ID is verified when the client
+//! starts using the connection.
 
 use std::time::Duration;
 
@@ -16,8 +16,9 @@ use crate::transport::{Conn, Connector};
 /// The delay before redialing after a failed attempt or a closed connection.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// The mean delay before dialing a standby connection, as a multiple of the leader's spread hint (see `spread.rs`). The delay is
-/// never shorter than the hint, so that holders without any connection can connect first.
+/// The mean delay before dialing a standby connection, as a multiple of the *spread hint*: the period over which the leader asks
+/// clients to spread their reconnects (see `spread.rs`). The delay is never shorter than the hint, so that lock holders without
+/// any connection can connect first.
 const SPREAD_FACTOR: u32 = 4;
 
 #[derive(Default)]
@@ -104,7 +105,7 @@ impl Standby {
 mod tests {
     use super::*;
 
-    /// One failover postpones the attempt several times.
+    /// A single failover calls `postpone` several times.
     #[test]
     fn the_attempts_of_a_fleet_stay_evenly_spread() {
         let (now, spread) = (Instant::now(), Duration::from_secs(10));

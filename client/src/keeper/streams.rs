@@ -1,15 +1,15 @@
-//! Manages the keeper's streams: the current stream, the attempts to open a new stream, and the previous (retired) stream.
+//! Manages a client's session streams: the current stream, the attempts to open a new stream, and the previous (retired) stream.
 //! This is one file because connecting, health checks and failover all modify the same connection attempts and endpoint rotation.
 //!
-//! This file decides when and where to connect, and the keeper decides what to send. Each task is aborted when its handle is
-//! dropped. A *round* tries every endpoint once; see `endpoints.rs`.
+//! This file decides when and where to connect, and the keeper's event loop (`mod.rs`) decides what to send. Each spawned task is
+//! aborted when its handle is dropped. A *round* tries every endpoint once; see `endpoints.rs`.
 //!
 //! The client starts with one endpoint. If no stream is open after [`HEAD_START`], it tries the next endpoint in parallel, so a
 //! black-holed address or a frozen server adds at most that delay. An overdue attempt counts as failed but keeps running, so a
 //! slow handshake can still complete.
 //!
-//! When the current server is suspect (`probe.rs`), the client tries all endpoints while it keeps using the current stream. The
-//! suspect address is also tried, last, because it may be a load balancer in front of other servers.
+//! A server that fails a health check is *suspect* (`probe.rs`). The client then tries all endpoints while it keeps using the
+//! current stream. The suspect address is also tried, last, because it may be a load balancer in front of other servers.
 //!
 //! A client's first stream may reach a follower, which reports the leader's address. If that address is a known endpoint, the
 //! client tries it once, while still using the first stream, to avoid forwarding. After that, the client stays with its server,
@@ -49,8 +49,9 @@ const SHARES_MAX: u32 = 5;
 /// Otherwise, endpoints that accept a stream, respond and then close it would be retried in a busy loop.
 const STEADY: Duration = Duration::from_secs(1);
 
-/// The longest that an idle client waits for a stream on its standby connection. Longer than for a dial, because giving up costs a busy
-/// cluster another TLS handshake. A lease with the default TTL has less slack than this.
+/// The longest that an idle client (see `spread.rs`) waits for a stream to open on its standby connection. It exceeds the dial
+/// timeout, because giving up costs a busy cluster another TLS handshake. With the default TTL, [`Need::slack`] is the tighter
+/// limit.
 const STANDBY_SLACK_MAX: Duration = Duration::from_secs(10);
 
 /// Whether, and how urgently, the client currently needs a stream.
@@ -131,7 +132,7 @@ pub(super) struct ServerStreams {
     lookups: Lookups,
     round_since: Option<Instant>,
     pub standby: Standby,
-    /// The leader's spread hint: see `spread.rs`.
+    /// The period over which the leader has asked clients to spread their reconnects: see `spread.rs`.
     pub spread: Duration,
     pub send_queue: SendQueue,
     /// The last ID assigned to a stream or a connection attempt.
@@ -282,7 +283,8 @@ impl ServerStreams {
         self.look_names_up();
         let Some(target) = chosen else { return };
         let conn = self.standby.take(&target);
-        // A draining stream stays in use. Without this delay, the client would dial a new standby connection during the failover.
+        // While a draining stream stays in use, the standby connection would be redialed right away. Wait until after the
+        // failover.
         self.standby.postpone(need.now, self.spread, &mut self.random);
         let slack = need.slack.min(if conn.is_some() { STANDBY_SLACK_MAX } else { DIAL_LIMIT });
         let usual_patience = (slack > HEAD_START).then(|| self.patience(need));
@@ -602,8 +604,8 @@ impl ServerStreams {
     }
 
     /// Called when the server of stream `id` has found a leader. If that stream is retired and the client has no other, makes it
-    /// current again and returns `true`. After a full outage, a load balancer may reject new connections until its health checks
-    /// pass.
+    /// current again and returns `true`. This is faster than reconnecting: after a full outage, a load balancer may reject new
+    /// connections until its health checks pass.
     pub(super) fn return_to(&mut self, id: Attachment, now: Instant) -> bool {
         let has_none = self.current.is_none();
         let Some(stream) = self.retired.take_if(|stream| has_none && stream.id == id) else { return false };

@@ -12,8 +12,8 @@ use crate::error::LostReason;
 use crate::info::{FencingToken, Revocation};
 use crate::wire::LockArguments;
 
-/// The state of one grant, shared by the guard, the keeper and any futures that wait for the lock to be lost or released. Either
-/// the guard or the keeper can end the grant, and the first reason recorded wins.
+/// The state of one grant, shared by the guard, the keeper (the client's background thread) and any futures that wait for the
+/// lock to be lost or released. Either the guard or the keeper can end the grant, and the first reason recorded wins.
 #[derive(Debug)]
 pub(crate) struct GuardCell {
     pub lock: Arc<LockArguments>,
@@ -22,7 +22,8 @@ pub(crate) struct GuardCell {
     pub granted: BootTime,
     /// When the maximum hold time expires.
     hold_limit: Deadline,
-    /// The confirmation deadline of a lock that was granted after waiting. Applies until the cluster has applied a newer renewal.
+    /// A grant to a waiter is provisional, because the waiter may have died. The grant expires at this *confirmation deadline*
+    /// unless the cluster first applies a newer renewal.
     unconfirmed: Deadline,
     /// Created lazily, when the lock is revoked or a caller first waits for a revocation.
     revoked: OnceLock<Box<SetOnce<RevokedLock>>>,
@@ -77,7 +78,7 @@ impl GuardCell {
         self.revoked.get_or_init(Box::default).wait().await.why.clone()
     }
 
-    /// The first of the lock's names.
+    /// The lock name, or the first name if the grant covers several locks.
     pub(crate) fn name(&self) -> &str {
         &self.lock.names[0]
     }

@@ -31,7 +31,7 @@ impl LockBuilder {
                 report(&error);
                 reported = Some(Instant::now());
             }
-            // The keeper times the pause, because the caller's runtime may have no timers.
+            // The client's background thread times the pause, because the caller's runtime may have no timers.
             let (request, limit) = (self.handle.next_request(), wait_left());
             let pause = self.handle.ask(|reply| KeeperCommand::Pause { request, limit, reply });
             unless_stopped(self.stop.clone(), pause).await?;

@@ -9,8 +9,9 @@ use crate::guard::LockGuard;
 use crate::{exit, sigterm};
 
 impl LockBuilder {
-    /// Like [`try_acquire`](LockBuilder::try_acquire), but `None` always means that another client holds the lock or is waiting for
-    /// it. Use this in a queue consumer that acknowledges messages whose lock is taken.
+    /// Like [`try_acquire`](LockBuilder::try_acquire), but `None` always means that another client holds the lock or is waiting
+    /// for it, never that this process is shutting down. Use this in a queue consumer that discards a message as a duplicate on
+    /// `None`.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -24,7 +24,7 @@ impl ClientSession {
         self.hold_limit = HoldLimit::At(until);
     }
 
-    /// When the keeper must call [`stop_renewing`](Self::stop_renewing).
+    /// When the maximum hold time elapses, at which point the caller must call [`stop_renewing`](Self::stop_renewing).
     pub(crate) fn hold_ends_at(&self) -> Option<BootTime> {
         if let HoldLimit::At(until) = self.hold_limit { Some(until) } else { None }
     }
@@ -51,7 +51,8 @@ impl ClientSession {
         was_paused.then_some("the process was paused or had no CPU time")
     }
 
-    /// Whether the close must wait, because a done mark is still unconfirmed, or a lost lock must not be granted to others yet.
+    /// Whether closing must wait, because it would free a lock that is still being marked done, or a lost lock that must not be
+    /// granted to another client yet.
     pub(super) fn must_stay_open(&self) -> bool {
         self.tickets.finishing().next().is_some() || self.tickets.has_lost()
     }
@@ -84,7 +85,8 @@ impl ClientSession {
     ///
     /// The close is delayed slightly, so that the gap between the loss and the next grant is as long as after a normal expiry.
     pub(crate) fn left_behind(self, now: Now) -> Option<ClientSession> {
-        // An unreleased lock that has exceeded its maximum hold time must stay leased until its lease expires.
+        // A lock that has exceeded its maximum hold time may still be in use, so let its lease expire instead of closing the
+        // session.
         if self.is_overdue() && self.holds_locks() {
             return None;
         }

@@ -1,4 +1,4 @@
-//! The session methods that let an idle client delay reconnecting after a failover. See `keeper/spread.rs`.
+//! Session methods that let an idle client, which only holds locks, delay reconnecting after a failover. See `keeper/spread.rs`.
 
 use std::time::Duration;
 
@@ -18,13 +18,13 @@ impl ClientSession {
         Some(at - now.at)
     }
 
-    /// Clears an elapsed timer for retrying an open or resume, which would make the keeper spin while reconnecting is paused. The
-    /// open or resume is sent after the pause.
+    /// Clears the timer for retrying an open or resume if it has elapsed. While reconnecting is paused, an elapsed timer would
+    /// make the client's event loop spin. The open or resume is sent after the pause.
     pub(crate) fn skip_attach_timer(&mut self, now: Now) {
         self.attach_at.take_if(|at| *at <= now.at);
     }
 
-    /// Postpones the time limit for an overdue response, once.
+    /// Extends the timeout of an overdue response, at most once.
     pub(crate) fn wait_longer(&mut self, now: Now, by: Duration) {
         if self.has_timed_out(now) && !std::mem::replace(&mut self.has_waited_longer, true) {
             self.response_by = Some(now.at + by);

@@ -165,7 +165,7 @@ fn a_renewal_cannot_revive_a_lease_that_a_guard_saw_expire() {
     let moment = rig.now();
     rig.pass(6_000);
     assert_eq!(rig.session.cell().unwrap().remaining(), None);
-    // The keeper read the clock before the guard did.
+    // The response is handled with a timestamp from before the guard saw the lease expire.
     assert_eq!(rig.session.renewed(moment, Number(number), &mut Vec::new()), Err(Over));
 }
 

@@ -9,7 +9,7 @@ use crate::wire::OpError;
 /// What happened to a request.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Effect {
-    // If `unconfirmed` is set, the lock expires at that time unless `Confirmed` arrives first.
+    // If `unconfirmed` is set, the grant is provisional: the lock expires at that time unless `Confirmed` arrives first.
     Granted { token: FencingToken, attempts: u32, unconfirmed: Option<BootTime> },
     // The cluster has applied a renewal since the grant: the lock lasts as long as the session.
     Confirmed,

@@ -1,4 +1,7 @@
-//! Locks that can expire before their session does: revoked locks, and grants to waiters that no renewal has confirmed yet.
+//! Tracks the locks that can expire before their session does: revoked locks and unconfirmed grants.
+//!
+//! A waiter may have died by the time it is granted a lock. Its grant is therefore provisional, and expires at a *confirmation
+//! deadline* unless a later renewal *confirms* it.
 
 use std::time::Duration;
 

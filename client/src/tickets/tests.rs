@@ -1,4 +1,6 @@
 //! Tests how responses and session resumes change the state of a session's requests (tickets).
+//!
+//! A grant to a waiter is provisional: it expires at a *confirmation deadline* unless a later renewal confirms it.
 
 use super::*;
 use crate::environment::LeaseClock;
@@ -301,7 +303,7 @@ fn a_resume_response_reconciles_requests_in_every_state() {
         ("canceling", &[], &[(1, 2)], &[], 1, "", "C1/1"),
         ("canceling", &[(1, 5)], &[], &[], 1, "", "C1/1"),
         ("canceling", &[], &[], &[1], 1, "", ""),
-        // The acquire may still be on its way: the cancel must reach the cluster first.
+        // The acquire may still be in flight, so the client resends the cancellation to keep it from taking effect.
         ("canceling", &[], &[], &[], 1, "", "C1/1"),
         ("unsent", &[], &[], &[], 1, "", "A1/1"),
     ];
@@ -530,7 +532,7 @@ fn a_lost_lock_is_released_once_it_would_have_expired_on_the_cluster() {
     rig.tickets.end_overdue(rig.boot(), &mut effects);
     assert_eq!(effects, [(request(101), Effect::Lost(LostReason::Expired))]);
     assert_eq!(rig.sent(), "");
-    assert_eq!(rig.boot().until(rig.tickets.ends_at().expect("its release")), Duration::from_millis(100));
+    assert_eq!(rig.boot().until(rig.tickets.ends_at().expect("a timer")), Duration::from_millis(100));
     rig.now += Duration::from_millis(100);
     rig.tickets.end_overdue(rig.boot(), &mut effects);
     assert_eq!((effects.len(), rig.sent()), (1, "R1=5/2".to_owned()));

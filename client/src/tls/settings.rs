@@ -60,7 +60,7 @@ impl TlsSettings {
     }
 }
 
-/// Unreadable files are ignored as long as some roots are found, as other TLS clients do.
+/// Loads the system's root certificates. Like other TLS clients, ignores unreadable files as long as some roots are found.
 fn system_roots() -> io::Result<Vec<super::CertificateDer<'static>>> {
     let found = rustls_native_certs::load_native_certs();
     if found.certs.is_empty() {

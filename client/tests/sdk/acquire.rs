@@ -184,8 +184,8 @@ async fn a_wait_times_out_locally_if_the_cluster_does_not_respond() {
     }
     assert_eq!(stream.cancel().await.ticket, 1);
 
-    // Without a stream, the wait times out with no grace period. The error is `Unavailable`, because no server received the
-    // request and the lock may be free.
+    // A disconnected client does not wait an extra 0.5 s for the cluster's response. The error is `Unavailable`, because no
+    // server received the request and the lock may be free.
     server.set(State::Down);
     drop(stream);
     settle().await;

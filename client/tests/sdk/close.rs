@@ -1,4 +1,5 @@
-//! Tests closing and dropping a client: which locks are released, how long that takes, and that all background tasks exit.
+//! Tests closing and dropping a client: which locks are released, how long that takes, and that the keeper (the client's
+//! background task) exits.
 
 use std::sync::{Arc, Mutex};
 
@@ -34,7 +35,7 @@ async fn closing_frees_all_locks_and_later_calls_fail() {
         let client = client.clone();
         tokio::spawn(async move { client.close().await })
     };
-    // The holder learns of the loss before the cluster does.
+    // The guard reports the loss before the cluster frees the lock.
     assert_eq!(guard.lost().await, LostReason::ClientClosed);
     assert_eq!(guard.state(), GuardState::Lost(LostReason::ClientClosed));
     assert_eq!(waiting.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);

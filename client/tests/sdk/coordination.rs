@@ -469,7 +469,7 @@ async fn a_closing_client_sends_its_done_marks_before_closing_the_session() {
     stream.error(1, 1, "QUEUE_BUSY").await;
     settle().await;
     let closing = tokio::spawn(async move { client.close().await });
-    assert_eq!(stream.release().await.keep_ms, 60_000, "the end of the session would free the lock");
+    assert_eq!(stream.release().await.keep_ms, 60_000, "the done mark is retried before the close");
     // The session expires before the done mark is applied.
     stream.lost(1, v1::session_lost::Reason::Expired).await;
     assert!(finishing.await.unwrap().is_err(), "the lock is free, not marked done");

@@ -11,7 +11,7 @@ use raftlock_testing::{Cluster, PATIENCE};
 
 use crate::support::*;
 
-/// A client whose events the test reads itself, because a hook's thread does not follow paused time.
+/// Creates a client whose event queue the test reads directly, because a hook's thread would not follow tokio's paused clock.
 async fn observed() -> (Node, Script, Client, EventReceiver) {
     let (net, (sender, events)) = (Net::default(), raftlock::event_queue(EventFilter::All));
     let (mut server, client) = (net.server("a:1"), net.builder("a:1").event_queue(sender).lazy().unwrap());

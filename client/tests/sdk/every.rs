@@ -1,4 +1,5 @@
-//! Periodic jobs, against real and scripted servers.
+//! Tests periodic jobs (`every`) against real and scripted servers. A successful run marks the job's lock done, and this *done
+//! mark* makes other hosts skip the job until it is due again.
 
 use std::cell::RefCell;
 
@@ -15,7 +16,8 @@ async fn succeed(_: &LockGuard) -> Result<(), Error> {
     Ok(())
 }
 
-/// The example from ShedLock: a 3-minute job runs every 15 minutes, at least 14 minutes apart. A minute is scaled to 100 ms.
+/// Follows the example of the Java library ShedLock: a 3-minute job runs every 15 minutes, with starts at least 14 minutes apart.
+/// A minute is scaled to 100 ms.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shedlocks_example_runs_once_in_each_of_eight_periods() {
     let cluster = Cluster::start(1).await;
@@ -28,7 +30,7 @@ async fn shedlocks_example_runs_once_in_each_of_eight_periods() {
         Ok::<_, Error>(())
     };
     for round in 1..=8 {
-        // Counted from the actual start, so that a slow machine cannot shorten a period.
+        // Count from the actual start of the last run, so that a slow machine cannot shorten a period.
         let last = starts.borrow().last().copied();
         sleep_until(last.map_or_else(Instant::now, |last| last + schedule.period())).await;
         let outcomes = join_all(hosts.iter().map(|host| host.every("job", schedule, job))).await;

@@ -114,7 +114,7 @@ async fn an_open_whose_response_was_lost_is_retried_with_the_same_secret() {
     let Some(Op::Open(second)) = next.op().await else { panic!("expected an open") };
     assert_eq!(first.secret, second.secret);
     assert!(second.number > first.number);
-    // The lease still counts from the first renewal number.
+    // The response acknowledges the first open, so the lease counts from when that open was sent.
     next.send(Event::Opened(v1::SessionOpened { key: second.key, session: 1, number: first.number })).await;
     next.renews = false;
     next.acquire().await;

@@ -342,7 +342,7 @@ async fn the_start_and_end_of_an_outage_are_each_logged_once() {
     server.set(State::Down);
     drop(stream);
     tokio::time::sleep(s(2.0)).await;
-    assert_eq!(log.count("no server answers"), 0, "it may be an election");
+    assert_eq!(log.count("no server answers"), 0, "a short outage may be only an election");
     tokio::time::sleep(s(10.0)).await;
     assert_eq!(log.count("no server answers"), 1);
     for part in ["locks=1 ", "left=26.", "why=\"a:1: connection refused\""] {

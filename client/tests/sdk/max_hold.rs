@@ -103,7 +103,7 @@ async fn aborted_work_leaves_its_lease_to_expire() {
         grant(&mut stream, 1).await;
         stream.renews = false;
         if call == "lead" {
-            assert!(matches!(stream.op().await, Some(Op::Open(_))), "it rejoins without a release");
+            assert!(matches!(stream.op().await, Some(Op::Open(_))), "`lead` must not release first");
         } else {
             assert!(matches!(working.await.unwrap(), Err(Error::Lost(LostReason::MaxHold))), "{call}");
             client.close().await;

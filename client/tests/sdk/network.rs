@@ -150,7 +150,7 @@ async fn a_waiter_leaves_a_frozen_server_and_keeps_its_queue_position() {
     stream.open(1).await;
     stream.acquire().await;
     stream.queued(1, 1, 1).await;
-    assert!(stream.is_quiet_for(s(9.5)).await && !b.has_stream(), "a healthy server is not left");
+    assert!(stream.is_quiet_for(s(9.5)).await && !b.has_stream(), "the client must not fail over");
     assert!(a.health.checks() <= 10, "{} checks", a.health.checks());
     a.health.set(Readiness::Frozen);
     let frozen = Instant::now();

@@ -1,4 +1,5 @@
-//! Tests graceful shutdown: after SIGTERM, a process still sets its done mark, and `try_acquire_or_stop` reports the shutdown.
+//! Tests graceful shutdown: after SIGTERM, a running job still marks its lock done, and `try_acquire_or_stop` reports the
+//! shutdown.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};

@@ -1,5 +1,5 @@
-//! Tests how a large fleet spreads out its reconnects. A client that only holds locks delays reconnecting, but other clients do
-//! not.
+//! Tests how a large fleet of clients spreads out its reconnects after a failover. An *idle* client, which only holds locks,
+//! delays reconnecting, but other clients do not. A *standby connection* is a spare connection to a second server.
 
 use raftlock::{Client, GuardState, LockGuard};
 use raftlock_proto::v1;
@@ -63,7 +63,7 @@ async fn a_release_cancels_the_reconnect_delay() {
     assert!(released.elapsed() < s(0.01), "{:?}", released.elapsed());
 }
 
-/// With paused time, a keeper that spins would keep the clock from advancing.
+/// Also detects a busy loop in the client, which would keep tokio's paused clock from advancing and hang the test.
 #[tokio::test(start_paused = true)]
 async fn a_resume_that_becomes_due_during_the_reconnect_delay_is_deferred() {
     let Holder { mut stream, second, guard, client: _client, first: _first, .. } = holder(30.0).await;

@@ -1,5 +1,5 @@
-//! Tests with the keeper on its own thread and in real time: an application that blocks its runtime loses no lock. The server
-//! has its own thread.
+//! Tests the client with its real background thread and clock: a blocked or dropped runtime, a panic, and a fork. The fake server
+//! runs on a separate thread.
 
 use crate::support::table::Table;
 use crate::support::*;
@@ -107,7 +107,8 @@ fn block_on<F: std::future::Future>(future: F) -> F::Output {
     }
 }
 
-/// The child process has copies of the client and the guard but no keeper: it must not believe that it holds a lock.
+/// The child inherits copies of the client and the guard, but not the thread that renews leases, so it must not consider the lock
+/// held.
 #[test]
 fn a_forked_child_holds_no_locks_and_cannot_use_the_client() {
     let (_net, table, client) = cluster();

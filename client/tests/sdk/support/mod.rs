@@ -86,7 +86,7 @@ impl Net {
             };
             port.dials += 1;
             // In paused time, a client that dials without a pause would stop the clock, and the test would never end.
-            assert!(port.dials < 10_000, "the client spins");
+            assert!(port.dials < 10_000, "the client dials in a busy loop");
             match port.state {
                 State::Up | State::Slow(_) => {
                     let (ours, theirs) = tokio::io::duplex(1 << 20);
@@ -147,7 +147,7 @@ impl Net {
         }
     }
 
-    /// A client environment for this network, on the caller's runtime. The second value receives the keeper's task handle.
+    /// A client environment for this network, on the caller's runtime. The second value receives the client's background task.
     pub fn environment(&self) -> (ClientEnvironment, Arc<Mutex<Option<JoinHandle<()>>>>) {
         let keeper = Arc::new(Mutex::new(None));
         let started = Instant::now();
@@ -164,7 +164,7 @@ impl Net {
         (environment, keeper)
     }
 
-    /// The production environment, with its real clock and keeper thread, but connected to this network.
+    /// The production environment, with its real clock and background thread, but connected to this network.
     pub fn threaded_environment(&self) -> ClientEnvironment {
         let net = self.clone();
         ClientEnvironment {
@@ -226,7 +226,7 @@ pub struct UnaryResponses {
 impl Node {
     /// Waits for the next stream that a client opens to this server.
     pub async fn stream(&mut self) -> Script {
-        let opened = tokio::time::timeout(PATIENCE, self.opened.recv()).await.expect("a stream comes");
+        let opened = tokio::time::timeout(PATIENCE, self.opened.recv()).await.expect("a stream opens");
         opened.expect("the server is running")
     }
 
@@ -236,7 +236,7 @@ impl Node {
         begun.expect("the server is running")
     }
 
-    /// Whether a stream was opened that the test has not taken.
+    /// Whether a client has opened a stream that `stream` has not returned yet.
     pub fn has_stream(&self) -> bool {
         !self.opened.is_empty()
     }
@@ -373,7 +373,7 @@ pub struct Script {
 impl Script {
     /// Returns the next operation, or `None` if the stream has closed.
     pub async fn op(&mut self) -> Option<Op> {
-        tokio::time::timeout(PATIENCE, self.next_op()).await.expect("an operation comes")
+        tokio::time::timeout(PATIENCE, self.next_op()).await.expect("an operation arrives")
     }
 
     async fn next_op(&mut self) -> Option<Op> {
@@ -519,7 +519,7 @@ impl Script {
         self.send(Event::Lost(v1::SessionLost { session, key: 0, reason: reason.into() })).await;
     }
 
-    /// Opens session 1 and grants its next acquire under `token`. Returns the guard.
+    /// Makes `client` acquire a lock, which this server grants in a new session 1 with fencing token `token`.
     pub async fn grant(&mut self, client: &Client, name: &str, ttl: Duration, token: u64) -> LockGuard {
         let waiting = tokio::spawn(client.lock(name).ttl(ttl).into_future());
         self.open(1).await;
@@ -548,7 +548,7 @@ pub async fn open_stream(server: &mut Node, client: &Client) -> Script {
     stream
 }
 
-/// Collects what is logged on the current thread, down to INFO.
+/// Collects the current thread's log messages of level INFO and above.
 #[derive(Clone, Default)]
 pub struct Warnings(Arc<Mutex<Vec<String>>>);
 
@@ -592,7 +592,7 @@ impl tracing::Subscriber for Warnings {
     fn exit(&self, _: &tracing::span::Id) {}
 }
 
-/// Lets all tasks run until they wait.
+/// Lets all tasks run until they are idle.
 pub async fn settle() {
     tokio::time::sleep(Duration::from_millis(1)).await;
 }
