@@ -107,7 +107,7 @@ mod tests {
 
     /// A single failover calls `postpone` several times.
     #[test]
-    fn the_attempts_of_a_fleet_stay_evenly_spread() {
+    fn postponing_several_times_keeps_the_dials_of_many_clients_evenly_spread() {
         let (now, spread) = (Instant::now(), Duration::from_secs(10));
         let mut random = Random::new(Some(1)).expect("a seeded generator cannot fail");
         let mut attempts = [0; 6];

@@ -267,7 +267,7 @@ async fn an_unresponsive_server_causes_unavailable_rather_than_a_wait_timeout() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_the_first_contact_a_wait_outlasts_any_outage() {
+async fn an_acquire_waits_through_a_long_outage_if_the_client_has_connected_before() {
     let (_net, mut server, client) = pair().await;
     drop(open_stream(&mut server, &client).await);
     server.set(State::Down);

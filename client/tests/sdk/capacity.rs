@@ -12,7 +12,7 @@ use crate::support::*;
 const RETRYING: &str = "cannot join the election yet";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lead_outlasts_a_full_quota() {
+async fn lead_retries_until_a_full_quota_has_room() {
     let acl = format!("{}/quota-{}.toml", env!("CARGO_TARGET_TMPDIR"), std::process::id());
     std::fs::write(&acl, "[anonymous]\nlock = [\"*\"]\nlocks = 1\n").unwrap();
     let cluster = Cluster::start_with(1, |config| config.auth = Some(acl.clone().into())).await;
@@ -71,7 +71,7 @@ async fn a_candidate_returns_the_capacity_error_when_its_wait_times_out() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_client_outlasts_a_full_stream_quota() {
+async fn a_new_candidate_keeps_retrying_while_the_stream_quota_is_full() {
     let (_net, mut server, client) = pair().await;
     server.reject(Some(Status::resource_exhausted("too many streams")));
     let leading = tokio::spawn(client.lock("k").lead(async |_| ()));

@@ -166,7 +166,7 @@ async fn dropping_an_unused_client_stops_its_keeper() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn when_the_keepers_runtime_is_gone_its_guards_are_lost() {
+async fn locks_are_lost_if_the_keeper_task_is_aborted() {
     let (mut server, client, keeper) = watched().await;
     let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;

@@ -33,7 +33,7 @@ fn kinds(events: &[LockEvent]) -> Vec<&str> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_result_of_a_release_decides_between_released_and_lost() {
+async fn a_release_emits_a_released_or_lost_event_depending_on_the_response() {
     for (outcome, kind) in [
         (Outcome::Finished(v1::Finished::default()), "released"),
         (Outcome::NotHolder(Default::default()), "lost"),
@@ -72,7 +72,7 @@ async fn an_outage_emits_one_failover_event_and_then_a_loss_with_the_last_server
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_loss_says_that_automatic_renewal_is_off() {
+async fn the_loss_detail_explains_that_automatic_renewal_is_off() {
     let (_server, mut stream, client, _events) = observed().await;
     let acquiring = tokio::spawn(client.lock("k").ttl(s(9.0)).auto_renew(false).acquire());
     stream.open(1).await;

@@ -19,7 +19,7 @@ async fn succeed(_: &LockGuard) -> Result<(), Error> {
 /// Follows the example of the Java library ShedLock: a 3-minute job runs every 15 minutes, with starts at least 14 minutes apart.
 /// A minute is scaled to 100 ms.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn shedlocks_example_runs_once_in_each_of_eight_periods() {
+async fn a_job_triggered_on_three_hosts_runs_once_per_period() {
     let cluster = Cluster::start(1).await;
     let hosts = [cluster.connect().await, cluster.connect().await, cluster.connect().await];
     let schedule = Schedule::every(s(1.5)).min_gap(s(1.4));

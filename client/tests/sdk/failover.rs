@@ -52,7 +52,7 @@ async fn held_locks_and_queue_positions_survive_a_failover() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_resume_on_a_new_stream_has_a_higher_attachment_number() {
+async fn a_resume_on_a_new_stream_carries_the_same_secret_and_a_higher_stream_number() {
     let (_net, a, mut b, client, mut stream) = two().await;
     let waiting = tokio::spawn(client.lock("k").into_future());
     let open = stream.open(1).await;
@@ -426,7 +426,7 @@ async fn a_not_attached_error_causes_a_resume() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_resume_that_finds_no_session_loses_the_guards() {
+async fn locks_are_lost_if_a_resume_finds_that_the_session_has_expired() {
     let (_net, a, mut b, client, mut stream) = two().await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     a.set(State::Down);

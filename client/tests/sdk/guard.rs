@@ -94,7 +94,7 @@ async fn lost_fires_in_time_when_the_server_falls_silent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_at_risk_is_held_and_recovers() {
+async fn a_lock_stays_held_while_a_renewal_is_overdue_and_then_recovers() {
     let (net, mut server, client) = pair().await;
     let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
@@ -141,7 +141,7 @@ async fn run_drops_its_work_when_the_lock_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_lock_can_be_spawned_and_releases() {
+async fn with_lock_can_be_spawned_and_releases_its_lock() {
     let (_net, mut server, client) = pair().await;
     let running = tokio::spawn(async move {
         client

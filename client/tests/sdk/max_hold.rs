@@ -23,7 +23,7 @@ async fn overdue(stream: &mut Script, request: LockBuilder) -> LockGuard {
 }
 
 #[tokio::test(start_paused = true)]
-async fn at_the_limit_only_this_lock_stops_being_renewed_and_nothing_is_sent() {
+async fn reaching_the_limit_stops_renewing_only_that_lock_and_sends_no_release() {
     let (_net, mut server, client) = pair().await;
     let mut stream = open_stream(&mut server, &client).await;
     let other = stream.grant(&client, "other", s(9.0), 5).await;
@@ -113,7 +113,7 @@ async fn aborted_work_leaves_its_lease_to_expire() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_can_lift_the_default_limit_but_not_set_zero() {
+async fn a_request_can_disable_the_default_limit_but_cannot_set_it_to_zero() {
     let net = Net::default();
     let (mut server, client) =
         (net.server("a:1"), net.builder("a:1").default_max_hold(s(1.0)).lazy().unwrap());

@@ -77,7 +77,7 @@ async fn a_lock_is_acquired_after_a_slow_lookup_and_kept_when_dns_hangs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_handshake_completes_late_in_a_lease() {
+async fn a_slow_handshake_is_not_aborted_when_the_lease_is_nearly_expired() {
     let (_net, mut server, client) = pair().await;
     let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(10.0), 5).await;

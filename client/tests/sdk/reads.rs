@@ -86,7 +86,7 @@ async fn a_read_retries_transient_errors_on_another_server_and_returns_permanent
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_read_completes_with_five_endpoints() {
+async fn a_slow_read_completes_even_if_five_endpoints_share_the_connect_timeout() {
     let (net, endpoints) = (Net::default(), "a:1,b:1,c:1,d:1,e:1");
     let servers: Vec<Node> = endpoints.split(',').map(|address| net.server(address)).collect();
     servers.iter().for_each(|server| server.responses.lock().unwrap().read_delay = s(1.2));

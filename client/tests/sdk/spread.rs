@@ -107,7 +107,7 @@ async fn leaving_a_draining_server_needs_no_new_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_close_of_a_drained_stream_starts_no_second_attempt() {
+async fn an_idle_holder_keeps_waiting_for_a_slow_dial_when_the_draining_server_stops() {
     let Holder { net, first, mut second, mut stream, guard, client: _client } =
         holder_with(30.0, State::Down).await;
     second.set(State::Slow(s(4.0)));
