@@ -118,7 +118,7 @@ async fn invalid_utf8_is_rejected() {
 }
 
 #[tokio::test]
-async fn odd_names_are_opaque_bytes() {
+async fn unusual_lock_names_are_neither_normalized_nor_interpreted() {
     let cluster = single_server().await;
     let mut client = cluster.client(0).await;
     let names = ["é", "e\u{301}", "É", "../x", "'; DROP TABLE log; --", "%s%n", "a/b//c/../../d"];

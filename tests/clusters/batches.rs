@@ -218,7 +218,7 @@ async fn a_writer_keeps_waiting_until_the_last_reader_releases() {
 }
 
 #[tokio::test]
-async fn operations_finish_although_the_client_reads_no_response() {
+async fn operations_finish_even_if_the_client_reads_no_response() {
     let cluster = TestCluster::start(1).await;
     let mut client = cluster.client(0).await;
     client.lock(lock("k", "ann")).await.expect("a response");

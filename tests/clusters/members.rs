@@ -5,7 +5,7 @@ use std::time::Duration;
 use raftlock_harness::cluster::{TestCluster, eventually};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wiped_leader_replaces_its_old_member_and_can_leave() {
+async fn a_wiped_leader_rejoins_under_a_new_id_and_can_then_leave_the_cluster() {
     let mut cluster = TestCluster::start(3).await;
     let client = cluster.connect().await;
     let guard = client.lock("k").ttl(Duration::from_secs(600)).await.expect("granted");

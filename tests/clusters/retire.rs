@@ -42,7 +42,7 @@ async fn until_closed(mut socket: TcpStream) -> String {
 }
 
 #[tokio::test]
-async fn a_partitioned_server_retires_old_and_new_connections_but_not_those_of_sessions() {
+async fn a_partitioned_server_closes_old_and_new_connections_unless_they_carry_a_session_stream() {
     let cluster = TestCluster::start_with(3, lively).await;
     let follower = cluster.follower().await;
     let address = cluster.address(follower);

@@ -248,7 +248,7 @@ async fn a_takeover_from_a_wiped_server_waits_for_its_leases_and_exceeds_its_tok
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_the_other_seed_was_removed_a_takeover_waits_too_and_later_restarts_do_not() {
+async fn grant_after_delays_a_takeover_from_a_removed_seed_but_not_later_restarts() {
     let (mut hosts, _) = split_brain().await;
     // After a power failure, n2 starts before n1. It must still yield, because clients may hold locks granted by n1.
     hosts.stop(0).await;

@@ -64,7 +64,7 @@ async fn cluster_changes_are_logged_once_in_command_line_syntax() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_done_mark_that_a_shorter_period_clears_is_logged() {
+async fn clearing_a_done_mark_early_with_a_shorter_period_is_logged() {
     let cluster = Processes::start(1, &[]).await;
     let once = |flags: &str| {
         let line = format!("once --endpoints {} {flags} -- echo ran", cluster.endpoints());

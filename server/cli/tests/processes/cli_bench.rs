@@ -48,7 +48,7 @@ fn the_failover_workload_measures_the_gap_between_grants() {
 }
 
 #[test]
-fn a_mix_of_renewals_reads_and_pairs_is_measured() {
+fn the_mixed_workload_runs_every_kind_of_operation() {
     let dir = tempdir_on_disk();
     // The mix is a cycle of 100 operations, and each client starts at a different offset, so even a short run includes every
     // kind.

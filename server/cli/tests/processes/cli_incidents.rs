@@ -166,7 +166,7 @@ fn the_dashboard_keeps_large_fencing_tokens_exact() {
 }
 
 #[test]
-fn an_endless_file_is_an_error() {
+fn oversized_config_acl_and_auth_token_files_are_rejected() {
     let data = tempfile::tempdir().expect("a directory");
     for flag in ["--config", "--auth"] {
         let mut serve = crate::cli_support::serve(data.path());

@@ -232,7 +232,7 @@ async fn a_job_runs_once_even_if_the_leader_dies_before_confirming_the_done_mark
 }
 
 #[test]
-fn the_line_in_the_readme_runs_a_report_once() {
+fn the_readme_example_runs_its_job_only_once() {
     let readme = include_str!("../../../../README.md");
     let line =
         readme.lines().find(|line| line.starts_with("raftlock once ")).expect("it is the second recipe");

@@ -229,7 +229,7 @@ async fn a_clients_expired_jwt_does_not_close_the_shared_connection() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn many_greedy_scripts_share_one_memory_cap() {
+fn concurrent_lua_scripts_share_one_memory_limit() {
     let mut command = raftlock(["redis", "--listen=127.0.0.1:0", "--endpoints", &dead_endpoint()]);
     command.stderr(std::process::Stdio::null());
     let (running, address) = gateway(command);

@@ -430,7 +430,7 @@ async fn frame_floods_close_the_connection_and_cost_little_memory() {
 }
 
 #[tokio::test]
-async fn callers_that_cancel_together_keep_their_connection() {
+async fn a_moderate_burst_of_cancellations_does_not_close_the_connection() {
     let cluster = Processes::start(1, &[]).await;
     let received = Raw::connect(&cluster.servers[0].listen).await.flood(canceled_calls(200)).await;
     assert!(!received.hung_up && received.goaway.is_none(), "{received:?}");

@@ -60,7 +60,7 @@ impl RawClient {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_stops_waiting_when_it_loses_the_permission() {
+async fn a_wait_on_a_session_stream_is_canceled_when_its_permission_is_removed() {
     let (cluster, file) = start(BEFORE).await;
     let mut billing = RawClient::new(&cluster, 0, "billing").await;
     for name in ["lost", "kept"] {
@@ -108,7 +108,7 @@ async fn a_stream_stops_waiting_when_it_loses_the_permission() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_stops_waiting_when_it_loses_the_permission() {
+async fn a_waiting_unary_call_is_canceled_when_its_permission_is_removed() {
     let (cluster, file) = start(BEFORE).await;
     let mut billing = RawClient::new(&cluster, 0, "billing").await;
     for name in ["lost", "shared"] {

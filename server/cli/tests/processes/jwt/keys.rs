@@ -13,7 +13,7 @@ use crate::cli_support::{Running, finish, raftlock};
 const RELOAD_FAILED: &str = "raftlock_reload_failed{file=\"jwks\"}";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_starts_without_keys_and_an_invalid_file_keeps_the_previous_ones() {
+async fn a_server_starts_without_a_jwks_file_and_keeps_its_keys_if_the_file_becomes_invalid() {
     let (key, next) = (SigningKey::rsa(), SigningKey::p256());
     let files = IssuerFiles::new(ISSUER, &[]);
     std::fs::remove_file(files.jwks()).expect("removed");

@@ -211,7 +211,7 @@ async fn a_release_after_the_maximum_hold_time_frees_the_lock() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
-async fn the_maximum_hold_time_fails_a_job_and_ends_a_term() {
+async fn exceeding_the_maximum_hold_time_fails_a_job_and_deposes_an_elected_leader() {
     let cluster = Processes::start(1, &[]).await;
     let mut driver = Driver::configured(&cluster.endpoints(), &[("DRIVER_EVENTS", "print")]).await;
     driver.ask("1", "once report keep=600000 ttl=3000 max=500", "working").await;

@@ -104,7 +104,7 @@ async fn restart_with_seed(cluster: &mut Processes, seed: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "performance suite"]
-async fn a_server_that_ran_alone_serves_within_ten_seconds_whatever_its_seeds_do() {
+async fn a_single_server_cluster_restarts_within_ten_seconds_despite_foreign_or_dead_seeds() {
     let (mut one, mut other) = (Processes::start(1, &[]).await, Processes::start(1, &[]).await);
     let stranger = Processes::start(1, &["--cluster-name=another"]).await;
     let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");

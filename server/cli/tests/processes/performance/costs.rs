@@ -52,7 +52,7 @@ async fn cost(cluster: &Processes, pair: impl AsyncFn(&str)) -> f64 {
 
 #[tokio::test]
 #[ignore = "performance suite"]
-async fn unary_calls_cost_little_more_than_empty_ones() {
+async fn unary_calls_have_a_bounded_cpu_overhead_compared_to_the_sdk() {
     let cluster = Processes::start(3, CALM).await;
     let leader = &cluster.servers[cluster.leader().await].listen;
     let client = raftlock::Client::connect(leader.as_str()).await.expect("it serves");

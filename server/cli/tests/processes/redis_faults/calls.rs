@@ -164,7 +164,7 @@ async fn a_release_does_not_report_success_if_the_lock_expired_during_a_lost_att
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_busy_leader_keeps_its_connection_and_only_acquires_give_up() {
+async fn the_gateway_stays_connected_to_a_busy_leader_and_gives_up_only_on_acquires() {
     let mut rig = Rig::start().await;
     assert_eq!(rig.ann(SET_NX).await, Reply::Okay);
     let (connections, mut trap) = (rig.interceptor.connections(), rig.interceptor.trap("Lock"));
@@ -192,7 +192,7 @@ async fn a_busy_leader_keeps_its_connection_and_only_acquires_give_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn excess_acquires_wait_in_the_gateway_while_a_release_passes() {
+async fn a_saturated_gateway_rejects_further_acquires_but_still_executes_a_release() {
     const ACQUIRE_ALL: &str = "if redis.call('EXISTS', unpack(KEYS)) > 0 then return 0 end \
                                for _, key in ipairs(KEYS) do redis.call('SET', key, 1, 'EX', 600) end return 1";
     let mut rig = Rig::start().await;
