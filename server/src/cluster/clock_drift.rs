@@ -1,4 +1,5 @@
-//! Clock drift detection: compares cluster time with this server's clock. Drift is only logged and shown in `status`.
+//! Clock drift detection: compares this server's clock with cluster time, the clock for leases that the leader advances through
+//! the log. Drift is only logged and shown in `status`.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use crate::system::mutex::lock;
 /// A server with more unapplied entries than this is catching up. Its cluster time jumps, so it is not measured.
 const BEHIND_MAX: u64 = 64;
 
-/// The length of one measurement span. Batches are up to two ticks apart, which is less than a tenth of a span.
+/// The length of one measurement span. Cluster time advances in steps of up to two ticks, which is less than a tenth of a span.
 const PACE_SPAN: Duration = Duration::from_secs(5);
 
 /// How far the rate of cluster time may differ from this server's clock, in percent. Healthy clocks differ by up to 0.5%, and a

@@ -1,9 +1,9 @@
 //! Warns when the election timeouts are too short for this server's network and disk, and suggests longer ones. Advisory only.
 //!
-//! A leader accepts writes only while a quorum has acknowledged a heartbeat that was sent less than `election_max` ago. One
-//! heartbeat is in flight per follower, so that age reaches two round trips plus a heartbeat interval. A follower acknowledges
-//! only after its pending fsync, which adds up to two fsyncs. Every server checks this for itself, because every voter may become
-//! the leader.
+//! A leader accepts writes only while a quorum has acknowledged a heartbeat that was sent less than `election_max` ago. Only one
+//! heartbeat is in flight per follower, so the last acknowledged one can be two round trips plus a heartbeat interval old. A
+//! follower acknowledges only after its pending fsync, which adds up to one fsync per round trip. Every server runs this check,
+//! because any voter may become the leader.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -56,7 +56,8 @@ pub async fn run(report: &TimingReport, roster: &Roster, store: &Store, config: 
     }
 }
 
-/// The round trip to the voter that completes this server's quorum. `None` if it needs no other voter, or too few respond.
+/// The round-trip time to the slowest voter in this server's fastest quorum. `None` if it needs no other voter, or too few
+/// respond.
 fn quorum_round_trip(mut round_trips: Vec<Duration>, voters: usize) -> Option<Duration> {
     round_trips.sort_unstable();
     round_trips.get((voters / 2).checked_sub(1)?).copied()

@@ -71,8 +71,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets the address that other servers use to reach this server. Default: the `bind` address, with the host name in
-    /// place of 0.0.0.0.
+    /// Sets the address that other servers use to reach this server. Default: the `bind` address, with the host name
+    /// instead of 0.0.0.0.
     pub fn bind_advertise(mut self, address: impl Into<String>) -> NodeBuilder {
         self.config.peer_advertise = Some(address.into());
         self

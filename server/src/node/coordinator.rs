@@ -377,7 +377,8 @@ impl Coordinator {
         }
     }
 
-    /// Removes the guard, if it is still that of `token`. The caller holds its `turn`, so no other task has a clone of it.
+    /// Removes and returns the guard, if its fencing token is still `token`. The caller holds `HeldName::turn`, so no other task
+    /// has a clone of the guard.
     fn take(&self, name: &str, token: FencingToken) -> Option<LockGuard> {
         let mut locks = lock(&self.locks);
         match locks.remove(name)? {

@@ -12,7 +12,8 @@ const STORAGE_ID: &str = "storage_id";
 const BOOT: &str = "boot";
 const CLUSTER_NAME: &str = "cluster_name";
 
-/// The store key for the reason why this data directory is stale. Present once a member has proved that it is.
+/// A store key that is present once a peer has proved that this data directory was rolled back or cloned. Its value is the
+/// reason.
 pub const STALE: &str = "stale";
 
 /// A store key that is present once the server has been removed from its cluster.
@@ -35,8 +36,8 @@ pub async fn open_store(config: &Config, environment: &Environment) -> Result<St
     }
 }
 
-/// Stores the cluster name, and rejects a change once the server belongs to a cluster. The server would stay in its cluster,
-/// while new servers would look for a cluster with the new name.
+/// Stores the cluster name, and rejects a change once the server belongs to a cluster. A renamed server would stay in its old
+/// cluster, while new servers would look for a cluster with the new name.
 pub async fn check_cluster_name(store: &Store, name: &str, is_member: bool) -> Result<(), NodeError> {
     let known = store.value(CLUSTER_NAME);
     if known.as_deref() == Some(name.as_bytes()) {

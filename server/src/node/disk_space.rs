@@ -1,9 +1,10 @@
 //! Monitors free disk space, and reacts long before a write would fail.
 //!
 //! A write to a full disk stops the server (see `store`). Below the low watermark, the server therefore rejects new locks and
-//! sessions, which saves the remaining space for renewals and releases. It also gets the worst leader rank, so that `placement`
-//! moves leadership to a server with more space. Below the critical watermark, it deletes its ballast file, so that both database
-//! files can be checkpointed. Above the high watermark, it returns to normal. Only this task measures the free space.
+//! sessions, which saves the remaining space for renewals and releases. It also becomes the least preferred leader, so that
+//! `placement.rs` moves leadership to a server with more space. Below the critical watermark, it deletes its ballast file (space
+//! reserved for this case), so that both database files can be checkpointed. Above the high watermark, it returns to normal. Only
+//! this task measures the free space.
 //!
 //! A server whose files were deleted also counts as low on space, because a restart would lose its votes and acknowledged
 //! entries.
@@ -19,8 +20,8 @@ use crate::system::log_throttle::LogThrottle;
 /// The minimum interval between errors about an emptied data directory.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
-/// Measures the free space before each round of `placement`, and acts on it. Never returns. At full load a server writes about ten
-/// megabytes in a round; the low watermark is far above that.
+/// Measures the free space before each round of `placement` (about once per second), and acts on it. Never returns. At full load
+/// a server writes about ten megabytes per round, which is far less than the low watermark.
 pub async fn run(
     raft: &RaftHandle,
     mut placement: Placement<'_>,
@@ -56,7 +57,7 @@ pub async fn run(
                 }
                 failing = false;
             }
-            // If the disk failed, the next write will show it. Until then nothing changes.
+            // Keep the previous state. If the disk has failed, the next write will detect it.
             Err(error) if !failing => {
                 failing = true;
                 tracing::warn!(%error, "failed to check free disk space");

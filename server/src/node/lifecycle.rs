@@ -201,8 +201,8 @@ impl NodeTask {
             biased;
             why = first_some(&mut stale) => {
                 tracing::error!("this server has stopped serving: {why}");
-                // First stop voting and acknowledging. Then store the reason, because after a restart the boot counter would be
-                // higher, and the other servers would accept this data directory again.
+                // Stop voting and acknowledging first. Then store the reason, which blocks restarts: each restart increments the
+                // boot counter, so the other servers would eventually accept this stale data directory again.
                 raft.shutdown().await;
                 store.put_value(STALE, why.clone().into()).await?;
                 Err(NodeError::StaleStorage(why))

@@ -197,7 +197,7 @@ pub struct Node {
     election_max: Duration,
     in_process: Arc<InProcessClient>,
     _connection_threads: ConnectionThreads,
-    /// Must be the last field: dropping the runtime ends the tasks that run on it.
+    /// Must be the last field, so that it is dropped last: dropping the runtime cancels its tasks.
     runtime: Option<DedicatedRuntime>,
 }
 
@@ -220,8 +220,8 @@ impl Node {
         extra: ExtraConfig,
         environment: Environment,
     ) -> BoxFuture<'static, Result<Node, NodeError>> {
-        // Boxed, so that the code of Raft is compiled once, in this crate. With an `async fn`, each crate that starts
-        // a server would compile it again.
+        // The future is boxed so that the Raft code is compiled once, in this crate. With an `async fn`, each crate that starts a
+        // server would compile it again.
         Box::pin(Self::open(config, extra, environment))
     }
 

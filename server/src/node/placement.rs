@@ -1,4 +1,5 @@
-//! Leader placement: keeps leadership on a server of the best available [`LeaderRank`].
+//! Leader placement: keeps leadership on a server of the best available [`LeaderRank`]. From best to worst, the ranks are normal,
+//! last resort (`--last-resort-leader`), and low on disk space.
 //!
 //! A server of a worse rank stands for election late, and as the leader it transfers leadership to a better one. It always votes,
 //! and stands eventually, because it may be the only live server with the newest log.
@@ -19,15 +20,15 @@ use crate::raft::handle::MemberPosition;
 use crate::raft::rank::LeaderRank;
 use crate::raft::{RaftHandle, ServingTerm};
 
-/// How often ranks are acted on.
+/// The length of one round, see [`Placement::round`].
 const ROUND: Duration = Duration::from_secs(1);
 
 /// How often per round a last-resort server checks whether to stand for election. It checks often, because any delay can prolong
 /// a failover.
 const LAST_RESORT_CHECKS: u32 = 10;
 
-/// A last-resort server stands for election after this many maximum election timeouts without a leader. The other servers start
-/// within two, and their vote requests may need time to reach a distant server.
+/// A last-resort server stands for election after this many maximum election timeouts without a leader. The other servers stand
+/// within two timeouts, and their vote requests may need time to reach a distant server.
 const LAST_RESORT_ELECTIONS: u32 = 3;
 
 /// The corresponding delay for a server that is low on disk space. It must stand eventually, because the cluster has to serve
@@ -51,8 +52,7 @@ const HEALTHY_ROUNDS: u32 = 3;
 /// The pause before the next transfer to the same server. It doubles with each transfer.
 const BACKOFF_MIN: Duration = Duration::from_secs(5);
 
-/// The longest pause for a server that did take over. Adding one round and the transfer itself, leadership still moves within 30
-/// s.
+/// The longest pause after a successful transfer. Even with one more round and the next transfer, leadership moves within 30 s.
 const BACKOFF_MAX: Duration = Duration::from_secs(20);
 
 /// The longest pause for a server that looks healthy but fails to take over, since each attempt interrupts the service.
@@ -177,7 +177,7 @@ impl<'a> Placement<'a> {
     }
 
     /// The voters of normal rank that could lead and have the log up to `last_log`. That index is from the previous round,
-    /// because under load a distant follower never has the whole log until the proposer pauses.
+    /// because a distant follower never has the newest entry while writes keep arriving.
     fn healthy(&self, last_log: u64) -> Vec<u64> {
         let could_lead = |id| {
             self.raft

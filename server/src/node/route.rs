@@ -83,8 +83,8 @@ fn destination(leadership: &Leadership) -> (Option<u64>, bool) {
     (leadership.leader.as_ref().map(|(id, _)| *id), leadership.serving.is_some())
 }
 
-/// Waits until `leader` has neither sent a heartbeat nor responded to a ping for `silence_max`. Either alone is not enough: pings
-/// are far apart, and a leader that cannot dial this server can still serve its calls.
+/// Waits until `leader` has neither sent a heartbeat nor responded to a ping for `silence_max`. Both conditions are needed: pings
+/// are infrequent, and a leader that cannot dial this server to send heartbeats can still serve its forwarded calls.
 async fn silent(leader: u64, raft: &RaftHandle, roster: &Roster, silence_max: Duration) {
     let mut ping_rounds = roster.views();
     // The sender lives as long as `roster`.

@@ -1,8 +1,9 @@
 //! This server's identity in the cluster, and the checks of other servers' identities.
 //!
-//! Every peer message has an envelope: cluster, sender, boot of the sender's data directory, target. [`PeerGuard`] rejects
-//! messages for other servers, and messages from a disk that was rolled back or cloned. A rejected message never counts as a vote
-//! or an acknowledgement. Neither addresses nor the membership are checked: a lagging server does not know the newest members.
+//! Every peer message has an envelope that names the cluster, the sender, the target, and the sender's [`Boot`] (a restart
+//! counter and a random nonce). [`PeerGuard`] rejects messages meant for other servers, and messages from a server whose disk was
+//! rolled back or cloned. A rejected message never counts as a vote or an acknowledgement. Neither addresses nor the membership
+//! are checked, because a lagging server does not know the newest members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,7 +16,7 @@ use tokio::sync::watch;
 use crate::store::{Store, StoreError};
 use crate::system::mutex::lock;
 
-/// The random id of a cluster, made once by the server that bootstraps it.
+/// The random id of a cluster, generated once by the server that bootstraps it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub [u8; 16]);
 
@@ -46,7 +47,7 @@ impl fmt::Debug for ClusterId {
 pub struct Boot {
     /// The number of starts from this directory, including this one. Stored on disk before the first message is sent.
     pub count: u64,
-    /// Random, made at this start and never stored. Two clones of one disk have the same count, but not the same nonce.
+    /// A random number, generated at each start. Two clones of one disk have the same count, but different nonces.
     pub nonce: u64,
 }
 

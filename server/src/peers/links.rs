@@ -127,8 +127,8 @@ struct Unreachable {
 /// peer for each of them would cost the leader a few percent of a core.
 const REDIAL_AFTER: Duration = Duration::from_millis(200);
 
-/// Failed dials are evicted once there are this many entries, because servers may keep restarting at new addresses. 64 members
-/// with one connection per lane need fewer.
+/// Failed dials are evicted once the pool has this many entries, because servers may keep restarting at new addresses. The limit
+/// is well above what 64 members need with one connection per lane.
 const DIALS_MAX: usize = 1_024;
 
 impl PeerLinks {
@@ -201,7 +201,7 @@ impl PeerLinks {
         }
         let dial = self.dial(lane, address.to_owned(), was_down);
         dials.insert(key, dial.clone());
-        // The dial has its own task too, because a caller may give up while others still wait.
+        // Also drive the dial from its own task, so that it completes even if its callers give up.
         tokio::spawn(dial.clone());
         dial
     }
@@ -279,7 +279,7 @@ impl PeerLinks {
         let dialed = async move {
             match task.await {
                 Ok(dialed) => dialed,
-                // The server has been dropped, and the caller will be too.
+                // The runtime has shut down because the server was dropped, so the caller is about to be canceled too.
                 Err(_) => std::future::pending().await,
             }
         };
@@ -331,7 +331,7 @@ impl ClusterLinks {
         self.guard.identity
     }
 
-    /// Rejects a reply that `target` did not send to us.
+    /// Checks that a reply comes from `target` and is addressed to this server.
     pub async fn check(
         &self,
         address: &str,

@@ -1,7 +1,7 @@
 //! Counts grants, rejections, waits, ended sessions and elections, for metrics.
 //!
-//! Every server applies every batch, but only the server that proposed a batch counts it, so the sum over all servers is the
-//! cluster's total. That total may miss the last few batches of a leader that died or lost its quorum.
+//! Every server applies every batch of commands, but only the leader that proposed a batch counts it, so the sum over all servers
+//! is the cluster's total. That total may miss the last few batches of a leader that died or lost its quorum.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Converts openraft's types to the messages of peer.proto and back. The log rows are the same messages, so disk and
-//! network use the same bytes.
+//! Converts openraft's types to the messages of peer.proto and back. The log is stored as these same messages, so the disk and
+//! the network share one encoding.
 //!
 //! Encoding cannot fail. Decoding returns [`Malformed`], which names the field, and never panics.
 

@@ -1,5 +1,6 @@
-//! Tracks which followers have accepted this leader since a linearizable read began. `network` records each response together
-//! with the newest read that preceded its request, and `read_index` waits for a quorum.
+//! Tracks which followers have accepted this leader since a linearizable read began. Reads are numbered in order. For each
+//! response to an append or heartbeat, `network.rs` records the newest read that began before the request was sent.
+//! `read_index.rs` then waits until a quorum has confirmed its read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +24,7 @@ pub struct Confirmations {
 type ByFollower = BTreeMap<u64, (LeaderId, ReadNumber)>;
 
 impl Confirmations {
-    /// The newest read that a request can confirm. Call this before the request is sent.
+    /// The number of the newest read. Call this before sending a request: the response confirms all reads up to that number.
     pub fn newest_read(&self) -> ReadNumber {
         ReadNumber(self.reads_begun.load(Ordering::SeqCst))
     }

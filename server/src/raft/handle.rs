@@ -1,4 +1,4 @@
-//! The interface of Raft for the rest of the server, without openraft's types.
+//! [`RaftHandle`], through which the rest of the server uses Raft. It hides openraft's types.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -159,8 +159,8 @@ impl RaftHandle {
         })
     }
 
-    /// Creates a new cluster with these members. The caller must hold a bootstrap promise from each of them (see
-    /// `cluster/bootstrap`). Returns `false` and changes nothing if this server already has a vote or a log.
+    /// Creates a new cluster with these members, each of which must have promised to join it (see `cluster/bootstrap`). Returns
+    /// `false` and changes nothing if this server already has a vote or a log.
     pub async fn initialize(&self, members: BTreeMap<u64, Member>) -> io::Result<bool> {
         // Queries Raft directly, because right after startup its metrics do not reflect the disk. An error means that Raft has
         // stopped.
@@ -279,7 +279,7 @@ impl RaftHandle {
         now.last_log_index.unwrap_or(0).saturating_sub(matched.min().unwrap_or(0))
     }
 
-    /// The ranks of this server and its peers.
+    /// How suitable this server and its peers are as the leader.
     pub fn ranks(&self) -> &Ranks {
         &self.ranks
     }
@@ -418,8 +418,8 @@ fn publish(
 
 /// The time since a quorum last responded to this leader. Heartbeats count too, so this also works in an idle cluster.
 ///
-/// openraft may date a delayed acknowledgement as late as its arrival (see `read_index.rs`), so only availability may depend on
-/// this.
+/// The result can be too short, because openraft may credit a delayed acknowledgement to a later request (see `read_index.rs`).
+/// Safety must therefore not depend on it.
 fn quorum_silence(me: u64, now: &RaftMetrics<Types>) -> Option<Duration> {
     match now.membership_config.membership().voter_ids().all(|voter| voter == me) {
         true => Some(Duration::ZERO),

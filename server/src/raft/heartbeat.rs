@@ -1,13 +1,13 @@
 //! Decides when a leader resends a heartbeat, and when it pauses heartbeats altogether. `network` sends them.
 //!
 //! openraft has one heartbeat in flight per follower, and a follower responds only after its pending fsync. While that response
-//! is late, the heartbeat is resent, so that a stalled disk does not cause an election. The response to a resent heartbeat may
-//! count for the original, which was sent earlier. Counting an old response for a newer heartbeat would break ReadIndex, so all
-//! outstanding requests are dropped when the first one completes.
+//! is late, the heartbeat is resent, so that a stalled disk does not cause an election. A response to a resent heartbeat can
+//! safely count for the earlier original. The reverse, counting an old response for a newer heartbeat, would break ReadIndex, so
+//! all outstanding requests are dropped when the first one completes.
 //!
-//! A follower that hears heartbeats rejects pre-votes. A leader without a quorum could thereby keep the majority from electing a
-//! new one: with five voters, it takes one dead server and two cut links. Such a leader pauses its heartbeats (CheckQuorum, Raft
-//! thesis 6.2), and resumes them now and then in case its quorum is back.
+//! A follower that receives heartbeats rejects pre-votes. A leader without a quorum could thereby keep the majority from electing
+//! a new one: with five voters, one dead server and two broken links are enough. Such a leader pauses its heartbeats
+//! (CheckQuorum, Raft thesis 6.2), and resumes them periodically in case its quorum is back.
 
 use std::sync::Mutex;
 use std::time::Duration;

@@ -31,7 +31,8 @@ const READERS_MAX: usize = 1;
 /// The time limit for a search, including the wait for other searches. The CLI waits twice as long for a response.
 const SEARCH_LIMIT: Duration = Duration::from_secs(1);
 
-/// The maximum number of clock offsets to keep. Cluster time stalls during an outage, so each outage adds a new offset.
+/// The maximum number of [`ClockOffset`]s to keep. Cluster time (the lease clock) stalls during an outage, so each outage adds
+/// one.
 const OFFSETS_MAX: usize = 1_000;
 
 /// A change in the offset between cluster time and the wall clock is ignored up to this size.
@@ -97,7 +98,7 @@ struct PastState {
     is_after_snapshot: bool,
 }
 
-/// How far the wall clock was ahead of cluster time for the grants from `first_token` on.
+/// How far the wall clock was ahead of cluster time, for grants with a fencing token of `first_token` or higher.
 #[derive(Clone, Copy, Debug)]
 struct ClockOffset {
     first_token: u64,
@@ -291,7 +292,8 @@ impl Past {
     }
 }
 
-/// The fencing tokens of the done marks that a batch revoked. A mark has the token of the hold that set it.
+/// The fencing tokens of the done marks that a batch revoked. A done mark blocks a lock after its holder has finished a job, and
+/// keeps that holder's fencing token.
 pub fn revoked_marks(outputs: &[Output]) -> Vec<Token> {
     let mut last_revoked = None;
     let marks = outputs.iter().filter_map(|output| match output {
@@ -318,7 +320,7 @@ fn past_hold(hold: &EndedHold, batch: &AppliedBatch, state: &PastState, at_ms: i
     };
     let done_mark = revocation.is_some() && batch.revoked_marks.contains(token);
     let end_estimated = batch.wall_ms == 0;
-    // The end time is part of a row's key, so a mark's row must not have the same one as the hold that set the mark.
+    // The end time is part of a row's key. Add 1 ms if the row of a done mark would collide with that of the hold that set it.
     let to_ms = at_ms.saturating_add((done_mark && *held_ms == 0).into());
     let (from_ms, start_estimated) = match done_mark {
         // The lock was not held while it was marked done, so this row has no duration.

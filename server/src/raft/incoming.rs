@@ -1,4 +1,4 @@
-//! Converts Raft messages from peers and passes them to openraft. The caller (`api/peer`) has checked the envelope.
+//! Converts Raft messages from peers and passes them to openraft. The caller (`api/peer`) has verified the sender's identity.
 
 use std::future::ready;
 use std::sync::{Arc, OnceLock};
@@ -110,9 +110,9 @@ impl RaftHandle {
             false => self.raft.vote(wanted).await,
         };
         let voted = voted.map_err(stopped)?;
-        // A last-resort server normally lets others campaign first. If the candidate's log is behind its own, it campaigns
-        // immediately, because it may be the only server that can win. openraft ignores the trigger while the leader's lease is
-        // valid.
+        // A server with `--last-resort-leader` normally lets others campaign first. If the candidate's log is behind its own, it
+        // campaigns immediately, because it may be the only server that can win. openraft ignores the trigger while the leader's
+        // lease is valid.
         let is_waiting =
             self.ranks.own() == LeaderRank::LastResort && self.leadership.borrow().role == "follower";
         if is_waiting && request.pre_vote && last_log < voted.last_log_id {
@@ -126,10 +126,12 @@ impl RaftHandle {
         })
     }
 
-    /// Whether this server has moved on from the leader that transferred leadership to a candidate whose log ends at `last_log`.
+    /// Whether a leadership transfer is outdated, because this server has since voted for or followed a newer leader. `last_log`
+    /// is the last log entry of the transfer's candidate.
     ///
-    /// openraft (0.10.0-alpha.37) lets a transfer's vote request override the lease of any leader, so a delayed request would depose
-    /// a newer one. The request does not name the old leader, but the candidate has that leader's whole log, so its last entry does.
+    /// openraft (0.10.0-alpha.37) lets a transfer's vote request override the lease of any leader, so a delayed request would
+    /// depose a newer one. The request does not name the leader that started the transfer. But the candidate has that leader's
+    /// whole log, so `last_log` identifies the leader.
     async fn is_transfer_outdated(&self, last_log: Option<LogId>) -> Result<bool, MessageRejected> {
         let current = self.raft.with_raft_state(|state| state.vote_ref().leader_id).await.map_err(stopped)?;
         Ok(last_log.is_none_or(|last| last.leader_id < current))
@@ -179,10 +181,10 @@ impl RaftHandle {
 
     /// Installs a snapshot, and returns this server's vote once everything that the snapshot covers is on disk.
     ///
-    /// This guards against two faults of openraft 0.10.0-alpha.37:
+    /// This works around two bugs in openraft 0.10.0-alpha.37:
     ///
-    /// - It skips a snapshot whose entries are committed here, and responds even if they are not on disk yet. The response to an
-    ///   empty append waits for all earlier writes.
+    /// - It skips a snapshot whose entries this server knows to be committed, and responds even if they are not on disk yet. So
+    ///   an empty append follows the snapshot, because its response waits for all earlier writes.
     /// - If it accepts a snapshot while the commands of an earlier one are still queued, it may apply entries that the new snapshot
     ///   has replaced, and panic. So snapshots are installed one at a time.
     async fn install_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Result<Vote, MessageRejected> {
@@ -355,7 +357,7 @@ mod tests {
         Entry::new(id(index), Payload::Blank)
     }
 
-    /// Paused time advances only when every task is idle.
+    /// Waits until every task is idle, because tokio's paused clock advances only then.
     async fn settle() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -389,7 +391,7 @@ mod tests {
         follower.append(SECOND, 0..0, None).await;
         follower.disk.shut();
         let first = follower.install(SECOND, 3).await;
-        // The new leader finds entries that the follower already has, and then purges them.
+        // The new leader probes with entries that the follower already has. It then purges its log, and has to send a snapshot.
         follower.append(SECOND, 4..6, None).await;
         follower.append(SECOND, 6..8, None).await;
         let second = follower.install(SECOND, 20).await;

@@ -43,8 +43,8 @@ const TRIES: u32 = 5;
 const STABLE_AFTER: Duration = Duration::from_millis(500);
 
 impl RaftHandle {
-    /// Call this when `leader` closed an append stream. Returns when a new leader is stable, when the old leader turns
-    /// out to be alive, or when only the election timeout can help; within a few seconds.
+    /// Call this when `leader` has closed an append stream. Returns within a few seconds: when a new leader is stable, when the
+    /// old leader turns out to be alive, or after giving up and leaving the election to the normal timeout.
     pub async fn on_append_stream_closed(&self, leader: u64, links: &PeerLinks) {
         let is_known = self.leadership().borrow().leader.as_ref().is_some_and(|(known, _)| *known == leader);
         if is_known {
@@ -82,7 +82,7 @@ impl RaftHandle {
         };
         let has_new_leader =
             |now: &Leadership| now.leader.as_ref().is_some_and(|(id, _)| (*id, now.term) != (leader, term));
-        // A last-resort server takes its turn after all the others.
+        // A server with `--last-resort-leader` takes its turn after all the others.
         let skipped = if self.ranks.is_last_resort() { voters.len() - 1 } else { 0 };
         let turn_number = u32::try_from(position + skipped).unwrap_or(u32::MAX).saturating_add(1);
         let fsync = self.machine().store().fsync_times().mean();

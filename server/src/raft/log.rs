@@ -65,9 +65,10 @@ impl RaftLogReader<Types> for LogStore {
         if start >= end || part.first().is_some_and(|entry| entry.log_id.index == start) {
             return Ok(part);
         }
-        // A closed replication stream may still read entries that were purged since, or truncated by the next leader. Later entries
-        // do not follow the target's log, so return none: openraft then sends a heartbeat or ends the stream. An error would stop
-        // this server. The store itself reports a row that was lost.
+        // The entry at `start` is gone. That is legitimate: a closed replication stream may still request entries that have since
+        // been purged, or truncated by the next leader. Returning later entries would leave a gap in the follower's log, and an
+        // error would stop this server. So return nothing, and openraft sends a heartbeat or ends the stream. Rows lost to
+        // corruption are reported by the store itself.
         Ok(Vec::new())
     }
 

@@ -1,7 +1,7 @@
 //! Cluster membership without openraft's types: the members' addresses, and membership changes. Only the controller in
 //! `cluster/members` changes the membership, on the leader.
 //!
-//! Each change names the serving term and the membership that it is based on. openraft rejects the change if either is outdated,
+//! Each change names the leader's term and the membership that it is based on. openraft rejects the change if either is outdated,
 //! so if two leaders or two changes race, only one succeeds.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -98,12 +98,12 @@ impl RaftHandle {
         }
         let listed = self.membership().members;
         if !listed.contains_key(&id) {
-            return; // A new member resends its report several times per second.
+            return; // Not a member yet. The server resends its addresses several times per second.
         }
         self.addresses.send_if_modified(|book| {
             let is_newer = !is_known(book);
             if is_newer {
-                // Removes servers that are no longer members, so the book is never larger than the membership.
+                // Drop servers that are no longer members, so that the address book never outgrows the membership.
                 book.retain(|known, _| listed.contains_key(known) || *known == self.me());
                 book.insert(id, member.clone());
             }

@@ -9,7 +9,7 @@
 //! machine       committed entries -> lock table -> outcomes
 //! activity      counts what the lock table does, for metrics
 //! watches       which locks have changed, for clients that watch them
-//! history       records the holds that have ended
+//! history       lock history: which client held each lock, and when
 //! last_state    reads the lock table of a stopped server, for disaster recovery
 //! snapshot      stores snapshots of the table, and sends them to other servers
 //! compaction    when a snapshot is taken, and which part of the log is deleted then
@@ -25,7 +25,7 @@
 //! quorum        whether a leader still hears from its quorum
 //! rank          how suitable each server is as the leader: normal, last resort, or low on disk space
 //! transfer      leadership transfer, and the choice of the successor
-//! witness       observes applied entries, for the suites that check histories
+//! witness       observes applied entries, for the test suites that check correctness
 //! runtime       tokio, with election timeouts from a random generator that a simulation can seed
 //! ```
 //!
@@ -86,7 +86,8 @@ openraft::declare_raft_types!(
         AsyncRuntime = runtime::NodeRuntime,
 );
 
-/// A batch of the lock table as the log holds it. The proposer encodes it once; every server stores and sends the same bytes.
+/// An encoded batch of lock table commands: the payload of a log entry. The leader encodes it once, and every server stores and
+/// sends the same bytes.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct EncodedBatch(pub Bytes);
 
@@ -102,7 +103,7 @@ impl fmt::Display for EncodedBatch {
     }
 }
 
-/// An alias for each of openraft's generic types that we name.
+/// Aliases for openraft's generic types, with our type parameters filled in.
 pub(crate) mod types {
     use super::{Member, Types};
 

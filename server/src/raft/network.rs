@@ -1,9 +1,9 @@
 //! The sending end of the peer protocol: openraft's network, with one [`PeerNetwork`] per target and purpose.
 //!
-//! A dead peer must not cost CPU time. openraft sleeps for its replication backoff *inside the stream of requests*. If a
-//! transport connected before reading a request and failed immediately, openraft would retry in a busy loop. This transport
-//! therefore reads the first request before it connects. A failed connection is reported as `Unreachable`, which starts the
-//! backoff immediately.
+//! A dead peer must not cost CPU time. openraft implements its replication backoff by delaying the next item of the request
+//! stream. If a transport tried to connect before reading a request, a failure would skip that delay, and openraft would retry in
+//! a busy loop. This transport therefore reads the first request before it connects. A failed connection is reported as
+//! `Unreachable`, which starts the backoff immediately.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
@@ -48,13 +48,13 @@ pub struct NetworkFactory {
     /// because a follower with a slow disk replies late, and resending the same entries does not help.
     pub append_limit: Duration,
     pub heartbeats: Arc<Heartbeats>,
-    /// Records the ranks that the targets report in their replies.
+    /// Records how suitable each target is as the leader, as reported in its replies.
     pub ranks: Arc<Ranks>,
     /// The targets' current addresses, if they differ from the membership.
     pub addresses: watch::Receiver<AddressBook>,
     /// How much of our log each target has acknowledged.
     pub acknowledged: Acknowledged,
-    /// Records which reads each reply confirms.
+    /// Records the linearizable reads for which each reply confirms this server's leadership.
     pub confirmations: Arc<Confirmations>,
 }
 
@@ -155,9 +155,10 @@ impl PeerNetwork {
         }
     }
 
-    /// Handles a follower's reply to an append. `floor` is the last index that the follower had acknowledged before the
-    /// request. If it now lacks this entry, it runs on an older copy of its disk. openraft would stop the leader's
-    /// process for such a reply, so it gets an error instead. `read` is the newest read that had begun before the request.
+    /// Handles a follower's reply to an append. `read` is the newest linearizable read that had begun before the request.
+    ///
+    /// `floor` is the last index that the follower had acknowledged before the request. A follower that now lacks this entry is
+    /// running on an older copy of its disk. Such a reply would make openraft crash the leader, so it is replaced by an error.
     async fn appended(
         &self,
         reply: peer::AppendReply,
@@ -256,7 +257,7 @@ impl PeerNetwork {
         pre_vote: bool,
     ) -> RpcResult<VoteResponse<Types>> {
         self.look_up();
-        // Otherwise the winner's first append would wait for a dial, three round trips with TLS.
+        // Dial now, so that if this server wins, its first append does not wait for a connection (three round trips with TLS).
         self.links().links.dial_ahead(Lane::Replication, &self.address);
         let request = peer::VoteRequest {
             envelope: self.envelope(),
@@ -378,9 +379,9 @@ impl NetBackoff<Types> for PeerNetwork {
 /// The replies of one append stream.
 ///
 /// - If a reply does not arrive in time, the stream ends, because a stream can hang while its connection still responds to pings.
-/// - When the replies end, the requests end immediately. Otherwise hyper would keep reading requests for as long as the
-///   connection lasts, including those that openraft meant for the next stream. openraft would then rerun an old replication, or
-///   its entries would go to the old stream.
+/// - When the reply stream ends, the request stream ends immediately. Otherwise hyper would keep reading requests for as long as
+///   the connection lasts, including those that openraft meant for the next stream. openraft would then rerun an old replication,
+///   or its entries would go to the old stream.
 /// - It is an error if the stream ends before every request has a reply. After a request that only carried the commit index,
 ///   openraft (0.10.0-alpha.37, `select_next_payload`) reacts to a clean end by rerunning the last replication of log entries,
 ///   however long ago it was stopped. Those entries may have been purged.
@@ -396,7 +397,7 @@ struct Replies<'s> {
     /// same order. The reply timeout bounds the length of this queue.
     pending: watch::Sender<VecDeque<ReadNumber>>,
     has_replied: bool,
-    /// The requests end when this is dropped.
+    /// Dropping this ends the request stream.
     _session: oneshot::Sender<()>,
 }
 

@@ -4,8 +4,8 @@
 //! that it has already appended stay uncommitted. Clients must not hang on those entries, so such a leader stops serving. It
 //! begins a new [`ServingTerm`](super::ServingTerm) if the quorum is restored.
 //!
-//! A leader counts itself in its quorum, but cannot vouch for an entry that its own disk has not stored. So a leader whose
-//! stalled disk blocks the commits has lost its quorum too, although its heartbeats are acknowledged.
+//! A leader counts toward the quorum for an entry only once its own disk has stored that entry. A leader whose stalled disk
+//! blocks commits is therefore treated as having lost its quorum too, even though its heartbeats are acknowledged.
 //!
 //! Safety does not depend on any of this: a write needs its commit, and a read needs its own confirmation (`read_index.rs`).
 
@@ -25,7 +25,7 @@ const ELECTIONS_IN_SILENCE: u32 = 3;
 pub struct QuorumContact {
     silence_max: Duration,
     leads_since: Option<(LeaderId, Instant)>,
-    /// The commit index that has been waiting for this leader's own disk, and since when.
+    /// Set while this leader's own disk blocks commits: the commit index, and when it got stuck.
     blocked_since: Option<(Option<u64>, Instant)>,
     lost: bool,
     losses: u64,
@@ -68,8 +68,8 @@ impl QuorumContact {
         left
     }
 
-    /// How many times the quorum was lost. The serving term before a loss differs from the one after it, even if no
-    /// task observed the time between them.
+    /// How many times the quorum was lost. The count is part of a `ServingTerm`, so a task can detect a loss even if the quorum
+    /// was restored before the task looked.
     pub fn losses(&self) -> u64 {
         self.losses
     }

@@ -1,4 +1,4 @@
-//! How suitable each server is as the leader. Followers report it in their responses to appends and heartbeats.
+//! Leader ranks: how suitable each server is as the leader. Followers report their rank in responses to appends and heartbeats.
 //!
 //! This module only stores the ranks. `node/disk_space.rs` measures the free space, and `node/placement.rs` acts on the ranks.
 
@@ -22,7 +22,7 @@ pub enum LeaderRank {
     Normal,
     /// Started with `--last-resort-leader`.
     LastResort,
-    /// Low on disk space, whether marked as last resort or not. As the leader, it grants no new locks.
+    /// Low on disk space, which takes precedence over `LastResort`. As the leader, such a server grants no new locks.
     LowDisk,
 }
 
@@ -36,7 +36,7 @@ impl LeaderRank {
     }
 }
 
-/// What a follower reports about itself. An older server sends only `disk_low`, so it is normal if it has space.
+/// What a follower reports about itself. An older server sends only `disk_low`, so its rank is `Normal` or `LowDisk`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RankReport {
     pub rank: LeaderRank,
@@ -54,7 +54,7 @@ pub struct Ranks {
     lacks_quorum: AtomicBool,
     /// When a leader last sent an append or a heartbeat.
     leader_heard: Mutex<Option<Instant>>,
-    /// By server ID; at most one for each member that ever responded to this leader.
+    /// The latest report of each member that has ever responded to this leader, by server ID.
     peers: Mutex<BTreeMap<u64, (RankReport, Instant)>>,
 }
 
@@ -110,7 +110,7 @@ impl Ranks {
         *lock(&self.leader_heard)
     }
 
-    /// A response to an append that contains only this server's report.
+    /// An append response in which only the fields of this server's report are set.
     pub fn report(&self) -> AppendReply {
         AppendReply {
             disk_low: self.disk_is_low(),

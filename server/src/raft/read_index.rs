@@ -23,10 +23,10 @@ impl RaftHandle {
         if self.leadership.borrow().serving.is_none() {
             return Err(ReadError::NotLeader);
         }
-        // Numbered first, so that the heartbeats which openraft sends for this read count for it.
+        // Register the read first, so that the heartbeats that openraft sends for it count as confirmations.
         let read = self.confirmations.begin_read();
         let leader = match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
-            // The read index is never before the leader's first entry, so it names the term of the read.
+            // The read index is never before the leader's first entry, so its log ID identifies the current leader and term.
             Ok(read_index) => *read_index.committed_leader_id(),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
                 return Err(ReadError::NotLeader);

@@ -1,10 +1,10 @@
-//! openraft's runtime: tokio, except for the random numbers and the timeouts of calls.
+//! The async runtime for openraft: tokio, with seedable random numbers and a minimum for RPC timeouts.
 //!
 //! openraft draws election timeouts from the runtime's thread-local generator. In production that is the operating
 //! system's; a simulation seeds one for its thread ([`seed_thread_rng`]) and gets the same elections every time.
 //!
-//! openraft cancels a heartbeat after one heartbeat interval, and a vote request after the shortest election timeout. On a network
-//! with a longer round trip it would never see a response, so these timeouts have a floor.
+//! openraft cancels a heartbeat after one heartbeat interval, and a vote request after the shortest election timeout. On a
+//! network with a longer round trip it would never see a response, so this runtime enforces a minimum timeout.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -26,7 +26,8 @@ pub fn seed_thread_rng(seed: u64) {
     SEEDED.set(Some(StdRng::seed_from_u64(seed)));
 }
 
-/// A random number for storage ids and batch stamps: from the thread's seeded generator, or else from the operating system's.
+/// A random number, for example for an ID. It comes from this thread's seeded generator if there is one, or else from the
+/// system's.
 pub fn random_u64() -> u64 {
     SEEDED.with_borrow_mut(|seeded| seeded.as_mut().map_or_else(rand::random, Rng::next_u64))
 }

@@ -1,8 +1,8 @@
-//! Snapshots of the lock table: taken while the table keeps changing, kept by the store, sent in chunks.
+//! Snapshots of the lock table: tracks the current one, and sends it to followers in chunks. `machine/builder.rs` takes them.
 //!
-//! openraft handles only a [`SnapshotRef`], never the bytes. After all chunks are on disk, one small transaction makes
-//! the snapshot current. A transfer has a time limit for each chunk and none as a whole. An interrupted transfer
-//! continues at the first chunk that the receiver lacks.
+//! openraft handles only a [`SnapshotRef`], never the bytes. After all chunks are on disk, one small transaction makes the
+//! snapshot current. A transfer has a timeout for each chunk, but no overall timeout. An interrupted transfer resumes at the
+//! first chunk that the receiver lacks.
 
 use std::io;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::store::{SnapshotPointer, Store};
 /// How long the receiver may take for one chunk: it writes a megabyte to a disk that may stall for several seconds.
 pub const CHUNK_IDLE_LIMIT: Duration = Duration::from_secs(20);
 
-/// How many chunks are sent ahead of the acknowledgements: enough to keep a disk busy while the next one travels.
+/// The maximum number of unacknowledged chunks: enough to keep the receiver's disk busy while the next chunk is in transit.
 const CHUNKS_IN_FLIGHT: u64 = 4;
 
 /// A snapshot in a store.
@@ -124,7 +124,7 @@ pub async fn send(
             let (envelope, crc) = (envelope.clone(), crc32c::crc32c(&data));
             let request = peer::SnapshotRequest { envelope, chunk: *next, data, crc, ..Default::default() };
             if requests.send(request).await.is_err() {
-                break; // the stream is over; its status comes with the next reply
+                break; // the stream has closed, and reading the next reply returns the reason
             }
             *next += 1;
         }

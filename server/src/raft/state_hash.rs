@@ -1,9 +1,9 @@
 //! State hash checks: detects when the lock tables of two servers have diverged.
 //!
-//! A table keeps a running hash of everything that it did (see `lock-table`, `fingerprint.rs`). Each server records it as
-//! a mark at every [`MARK_EVERY`]th log entry, and the leader sends its newest mark with heartbeats and appends. A
-//! follower compares the marks when it has applied the same entry. Once two tables differ, their hashes differ from
-//! then on, so a difference that is missed at one mark is found at the next.
+//! A table keeps a running hash of everything that it has done (`fingerprint.rs` in the `lock-table` crate). Each server records
+//! that hash at every [`MARK_EVERY`]th log entry; such a record is a *mark*. The leader sends its newest mark with heartbeats and
+//! appends, and a follower compares it with its own once it has applied the same entry. Once two tables differ, their hashes
+//! differ from then on, so a difference that is missed at one mark is found at the next.
 //!
 //! ```text
 //! after entry        256    512    768
@@ -23,7 +23,7 @@ use tokio::sync::watch;
 
 use crate::system::mutex::lock;
 
-/// Log entries between two marks. An idle cluster, which writes only ticks, reaches the next mark in under a minute.
+/// The number of log entries between two marks. Even a cluster whose entries only advance time reaches a mark in under a minute.
 pub const MARK_EVERY: u64 = 256;
 
 /// How many of its own marks a server keeps, and how many from leaders. With 16, a follower can still compare when it is up to

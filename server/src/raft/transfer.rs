@@ -41,8 +41,8 @@ enum TransferReadiness {
 }
 
 impl RaftHandle {
-    /// Transfers leadership to another live voter that has the whole log (`to`, if given), and waits for the new leader. Each of
-    /// the two steps takes at most `limit`. Call this when no more batches are proposed. Does nothing if this server is not the
+    /// Transfers leadership to another live voter (`to`, if given). Waits up to `limit` for that voter to have the whole log, and
+    /// then up to `limit` for the new leader. The caller must have stopped proposing. Does nothing if this server is not the
     /// leader or is the only voter.
     pub async fn hand_over(&self, to: Option<u64>, limit: Duration) {
         let me = self.me();
@@ -64,8 +64,8 @@ impl RaftHandle {
         let _ = timeout(limit, moved).await;
     }
 
-    /// Waits until another live voter (`to`, if given) has the whole log. Until `best_until`, only a voter of the best rank is
-    /// accepted. Returns `None` if no such voter is alive.
+    /// Waits until another live voter (`to`, if given) has the whole log. Until `best_until`, keeps waiting if a voter with a
+    /// better [`LeaderRank`] may still catch up. Returns `None` if no eligible voter is alive.
     async fn target(&self, to: Option<u64>, best_until: Instant) -> Option<u64> {
         let mut metrics = self.raft.metrics();
         loop {
@@ -102,7 +102,7 @@ impl RaftHandle {
             let is_connected = self.links.is_connected(Lane::Control, &address);
             Some(TransferTarget { id, rank: self.ranks.of_peer(id), silence, matched, is_connected })
         });
-        // Silence counts from when the last heartbeat was sent, so it reaches two round trips when all is well.
+        // `silence` counts from when the last acknowledged heartbeat was sent, so even a healthy voter reaches two round trips.
         targets.filter(|target| target.silence <= self.election_max).collect()
     }
 }
@@ -159,7 +159,7 @@ mod tests {
         let low = TransferTarget { rank: LeaderRank::LowDisk, ..target(6, 5, 90) };
         assert_eq!(readiness(&[low, far, ready]), Ready(4));
         assert_eq!(readiness(&[low, far]), Ready(5));
-        assert_eq!(readiness(&[low]), Ready(6), "a voter without a current report is better than nobody");
+        assert_eq!(readiness(&[low]), Ready(6), "a voter without a current report is still accepted");
         assert_eq!(readiness(&[far, behind]), SecondBest(5));
         assert_eq!(transfer_readiness(&[far], 2, 90), SecondBest(5), "one voter has not responded yet");
         assert_eq!(transfer_readiness(&[far, ready], 4, 90), Ready(4));

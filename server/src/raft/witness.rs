@@ -1,5 +1,5 @@
-//! An observer of applied entries, for tests that check histories; production has none. It sees every entry, even those that
-//! compaction removes from the log before a test could read them.
+//! A test hook that observes applied log entries. It is not used in production, and is unrelated to Raft witness members. It sees
+//! every entry, even those that compaction removes from the log before a test could read them.
 //!
 //! A witness only observes: it changes nothing and makes no decisions.
 

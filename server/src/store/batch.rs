@@ -33,7 +33,7 @@ const FRAME_BYTES: u64 = 4096 + 24;
 /// metadata, and so does each commit while the file grows again. Overwriting costs neither.
 const TRUNCATE_FRAMES: i64 = 65_536;
 
-/// The operations on one of the two SQLite files: the log's or the snapshots'.
+/// The operations on one of the two SQLite files, `raft.db` or `snapshots.db`.
 pub(super) trait FileOps: Send + 'static {
     /// A request whose caller waits for a reply.
     type Work: Send;
@@ -243,9 +243,9 @@ impl<F: FileOps> Core<F> {
 }
 
 impl<F: FileOps> Drop for Core<F> {
-    /// Without [`Core::close`] the file stays as after a crash: the connection was told at open not to checkpoint when
-    /// it is dropped. After an error the connection is not dropped at all. So the file stays locked, and nothing in
-    /// this process can open it again and read the page cache as if it were the disk.
+    /// Without [`Core::close`], the file is left as a crash would leave it, because the connection is configured not to
+    /// checkpoint on drop. After an error, the connection is leaked so that the file stays locked. Otherwise this process could
+    /// reopen it, and read data from the page cache that never reached the disk.
     fn drop(&mut self) {
         if self.poison.error().is_none() {
             // SAFETY: this is the only drop, and `self.db` is not used after `drop`.

@@ -57,7 +57,7 @@ pub(super) fn connect(file: &DatabaseFile, options: &StoreOptions) -> Result<(Co
         schema::create(&db, file)?;
         checkpoint(&db, file.name, "TRUNCATE")?;
     }
-    // SQLite checks the WAL's frames but not the file's pages.
+    // SQLite has checksums for WAL frames, but not for the pages of the main file, so check their structure.
     let health = pragma(&db, file.name, "PRAGMA quick_check(1)")?;
     if health != [[text("ok")]] {
         return Err(StoreError::bad_row(file.name, "-", "-", format!("quick_check returned {health:?}")));
@@ -68,11 +68,11 @@ pub(super) fn connect(file: &DatabaseFile, options: &StoreOptions) -> Result<(Co
     Ok((db, is_new))
 }
 
-/// Restarts the WAL after a complete checkpoint, by a write that changes nothing.
+/// Restarts the WAL after a complete checkpoint, with a no-op write.
 ///
-/// The old frames stay valid until the next write. If one of them is corrupted while the server is down, the next start reads
-/// only the frames before it. Those contain old pages, which then hide newer pages of the main file. The result is a state that
-/// never existed, and no checksum detects it.
+/// Without this write, the checkpointed frames would stay valid. If one of them were corrupted while the server is down, the next
+/// start would read only the frames before it. Those contain old pages, which would hide newer pages of the main file. The result
+/// would be a state that never existed, and no checksum would detect it.
 pub(super) fn restart_wal(db: &Connection, file: &'static str) -> Result<(), StoreError> {
     let version = pragma(db, file, "PRAGMA user_version")?;
     match version.first().map(Vec::as_slice) {

@@ -143,7 +143,7 @@ impl FileLocation {
         matches!(self, Self::Directory(dir) if !dir.join(schema::RAFT.name).exists())
     }
 
-    /// Deletes the ballast file, so that a full disk has room for a last checkpoint. `false`: there is none.
+    /// Deletes the ballast file, so that a full disk has room for a final checkpoint. Returns `false` if there is no such file.
     pub(super) fn drop_ballast(&self) -> Result<bool, StoreError> {
         let Self::Directory(dir) = self else {
             return Ok(false);
@@ -236,7 +236,7 @@ fn fill(path: &Path, bytes: u64) -> io::Result<()> {
 
 #[cfg(target_os = "linux")]
 fn file_system(dir: &Path) -> io::Result<i64> {
-    // The type is signed on some machines, and the large numbers of CIFS and SMB then come out negative.
+    // `f_type` is signed on some platforms, where the magic numbers of CIFS and SMB would be negative without the mask.
     #[allow(clippy::unnecessary_cast, reason = "its width differs between machines")]
     let magic = rustix::fs::statfs(dir)?.f_type as i64;
     Ok(magic & 0xFFFF_FFFF)

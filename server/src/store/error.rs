@@ -132,8 +132,8 @@ impl StoreError {
         }
     }
 
-    /// SQLite reports a write that exceeds a quota or a file size limit as an I/O error. Such a write is as harmless as
-    /// a full disk. A failed sync is not, whatever its reason.
+    /// Reclassifies a write that exceeded a quota or a file size limit, which SQLite reports as an I/O error, as `DiskFull`. Such
+    /// a write leaves the data intact. A failed fsync may not, so it is never reclassified.
     pub(super) fn with_errno(self, errno: i32) -> Self {
         let is_write = |source: &(dyn std::error::Error + 'static)| {
             let code = source.downcast_ref().and_then(rusqlite::Error::sqlite_extended_error_code);

@@ -1,5 +1,5 @@
-//! The lock history file, `history.db`, which records ended holds so that operators can find out who held a lock. No locking
-//! decision depends on it.
+//! The lock history file, `history.db`, in which operators can look up who held a lock. It records each *hold* (the period from a
+//! grant to its end) once the hold has ended. No locking decision depends on it.
 //!
 //! A thread writes the queued holds once per second (`history_writer.rs`). A corrupt file is renamed and replaced by a new one.
 //! While the file cannot be written, the thread keeps retrying, and afterwards records the gap. The server keeps serving in both
@@ -25,7 +25,7 @@ const SHORT_PER_WRITE_MAX: usize = 10_000;
 /// Holds below this duration count as short, and are the first to be skipped under load.
 const SHORT_MS: i64 = 1_000;
 
-/// How often the queue is written. Longer than most bursts.
+/// How often the queue is written. The interval is long enough to combine most bursts into one transaction.
 const WRITE_EVERY: Duration = Duration::from_secs(1);
 
 /// The thread checks that the file still exists once per this many writes.

@@ -1,4 +1,5 @@
-//! Writes ended holds to the lock history file, `history.db`, and keeps the file within its size limit.
+//! Writes the lock history file, `history.db`, and keeps it within its size limit. Each row is a *hold*: the period from a lock's
+//! grant to its end.
 //!
 //! The history is partitioned into *parts*, each with its own `hold` table. New rows go to the newest part. When that part is
 //! full, a new one is started, and when the total size exceeds the limit, the oldest one is dropped. Expiring old rows therefore
@@ -20,7 +21,7 @@ pub(super) const FILE: &str = "history.db";
 /// The number of parts in a full file. Old history is dropped one part at a time.
 const PARTS: u64 = 16;
 
-/// How many gaps are kept.
+/// The maximum number of gaps in the history to keep, see [`HistoryUpdate::gaps`].
 pub(super) const GAPS_MAX: u32 = 100;
 
 /// The estimated size of a row and its index entry, excluding strings. It covers the integer columns, and the third of each page
@@ -75,7 +76,7 @@ impl HistoryWriter {
         db.execute_batch(
             "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; PRAGMA journal_size_limit=4194304;",
         )?;
-        // Dropping a large part needs a statement journal, and a read-only root has no directory for a temporary file.
+        // Dropping a large part needs a statement journal, and a read-only root file system has no directory for temporary files.
         db.execute_batch("PRAGMA temp_store=MEMORY")?;
         let health: String = db.query_row("PRAGMA quick_check(1)", [], |row| row.get(0))?;
         if health != "ok" {
@@ -146,7 +147,7 @@ impl HistoryWriter {
             let PastHold { name, owner, token, from_ms, to_ms, waited_ms, end, by, reason, flags } = hold;
             let token = token.cast_signed();
             insert.execute(params![name, to_ms, token, from_ms, waited_ms, owner, end, by, reason])?;
-            // The name is also in the index.
+            // The name counts twice, because the index stores it too.
             let texts = [Some(name), Some(name), Some(owner), by.as_ref(), reason.as_ref()];
             self.part_bytes +=
                 ROW_BYTES + texts.into_iter().flatten().map(|text| text.len() as u64).sum::<u64>();

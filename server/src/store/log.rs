@@ -142,8 +142,8 @@ impl Store {
         lock(&self.inner.memory).committed.clone()
     }
 
-    /// Saves a small value under a name (identity, boot counter, promise); returns when it is on disk. Once polled, it
-    /// is saved even if the future is dropped.
+    /// Saves a small named value, such as the server's ID or boot counter, and returns once it is on disk. Once polled, the write
+    /// completes even if the future is dropped.
     pub async fn put_value(&self, name: &str, value: Bytes) -> Result<(), StoreError> {
         let memory = Arc::clone(&self.inner.memory);
         let (key, new) = (name.to_owned(), value.clone());

@@ -169,7 +169,7 @@ pub(super) fn checked_row(row: &rusqlite::Row<'_>, wanted: u64) -> Result<Bytes,
     Ok(Bytes::copy_from_slice(data))
 }
 
-/// Reads from the start of the range. The range is in the log, so a missing row was lost.
+/// Reads up to `bytes_max` from the start of `range`. The range is known to be in the log, so a missing row means corruption.
 fn read(db: &Connection, range: Range<u64>, bytes_max: usize) -> Result<Entries, StoreError> {
     let failed = |e| StoreError::from_sqlite(LogFile::FILE, "reading the log", e);
     let mut select = db

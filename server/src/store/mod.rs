@@ -15,8 +15,8 @@
 //! # Guarantees
 //!
 //! - Nothing is acknowledged before COMMIT has returned.
-//! - Votes, appends, truncations, the floor and the snapshot pointer share one queue, so the disk always reflects a prefix
-//!   of the calls.
+//! - Votes, appends, truncations, purges and snapshot pointer updates share one queue, so the disk always reflects a prefix of
+//!   the calls.
 //! - The log on disk has no gaps, even after a crash. At startup, every unpurged row is read and verified (`scan.rs`). A
 //!   store with a corrupt row fails to open and is never repaired.
 //! - After the first disk error (`error.rs`), the store returns that error from every call and writes nothing more. It

@@ -1,4 +1,4 @@
-//! Options for opening a store. Every field says how to choose it.
+//! Options for opening a store.
 
 use std::path::PathBuf;
 

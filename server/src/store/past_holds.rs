@@ -12,7 +12,7 @@ const SHORT_HOLD_MS: i64 = 10_000;
 /// The number of SQLite VM steps between checks of whether a query may continue: a few tens of microseconds.
 const STEPS_PER_CHECK: i32 = 10_000;
 
-/// A hold that has ended. Timestamps are Unix time in milliseconds.
+/// A hold (the period from a lock's grant to its end) that has ended. Timestamps are Unix time in milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PastHold {
     pub name: String,

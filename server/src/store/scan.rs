@@ -18,7 +18,8 @@ pub(super) struct Memory {
     pub(super) vote: Option<Bytes>,
     pub(super) committed: Option<Bytes>,
     pub(super) pointer: Option<SnapshotPointer>,
-    /// The last index that the newest queued snapshot pointer covers: a snapshot that covers less never replaces it.
+    /// The last log index that the newest snapshot covers, even if its pointer is not on disk yet. Prevents an older snapshot
+    /// from becoming the current one.
     pub(super) covers_newest: Option<u64>,
     /// The values from `Store::put_value`, by name without the prefix.
     pub(super) values: BTreeMap<String, Bytes>,

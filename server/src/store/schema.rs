@@ -1,5 +1,5 @@
-//! What the two files contain: their tables, the newest format that this server reads, and how numbers and small records are
-//! stored in columns.
+//! The schema of `raft.db` and `snapshots.db`: their tables, their format version, and how numbers and small records are stored
+//! in columns.
 //!
 //! A newer server can read older files, while an older server rejects newer files with [`StoreError::Newer`]. A file whose first
 //! transaction was never committed counts as absent, and is created again.
@@ -15,7 +15,8 @@ pub(super) struct DatabaseFile {
     tables: &'static str,
 }
 
-/// The data that needs a sync per commit: the log and small named values (vote, floor, snapshot pointer, identity).
+/// The Raft log, and small named values: the vote, the floor (the last purged entry), the snapshot pointer and the server's
+/// identity.
 ///
 /// Log rows are appended at the end of one B-tree and deleted at its beginning.
 pub(super) const RAFT: DatabaseFile = DatabaseFile {

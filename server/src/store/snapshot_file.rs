@@ -1,7 +1,7 @@
 //! The writer's operations on `snapshots.db`: write, finish, read and delete snapshots.
 //!
 //! - A snapshot's number is not reused while any of its chunks remain.
-//! - A snapshot is complete once its row has the number of chunks. Incomplete snapshots are deleted at startup.
+//! - A snapshot is finished once its row records the number of chunks. Unfinished snapshots are deleted at startup.
 //! - Deleting a snapshot removes its row immediately. Its chunks become garbage, which is deleted incrementally while the writer
 //!   is idle.
 

@@ -93,7 +93,7 @@ pub(super) fn chunk(db: &Connection, number: u64, seq: u64) -> Result<Bytes, Sto
     }
 }
 
-/// The checksum of a snapshot's row. Covers the id, the number of chunks once it is known, and the caller's bytes.
+/// The checksum of a snapshot's row. Covers the id, the number of chunks once it is known, and the metadata.
 pub(super) fn row_checksum(id: &str, chunks: Option<u64>, meta: &[u8]) -> i64 {
     let mut key = id.as_bytes().to_vec();
     key.extend(chunks.map_or([0xFF; 8], u64::to_le_bytes));

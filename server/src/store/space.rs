@@ -6,8 +6,8 @@
 use super::batch::CHECKPOINT_BYTES;
 use super::{Store, StoreError};
 
-/// Free space that a checkpoint of both files needs: each has a WAL of this size, and a checkpoint copies it into the
-/// main file, which may grow by as much again.
+/// The free space needed to checkpoint both database files. Each has a WAL of [`CHECKPOINT_BYTES`], and a checkpoint copies the
+/// WAL into the main file, which may grow by the same amount.
 const CHECKPOINT_ROOM_BYTES: u64 = 2 * 2 * CHECKPOINT_BYTES;
 
 /// The size and free space of the data directory's file system.
@@ -21,7 +21,7 @@ pub struct Space {
 
 /// Measures free disk space. Tests can supply their own implementation.
 pub trait FreeSpace: std::fmt::Debug + Send + Sync + 'static {
-    /// The space of the file system that `store` writes to. Called about once a second, so it must be short.
+    /// Measures the file system that `store` writes to. Called about once per second, so it must return quickly.
     fn space(&self, store: &Store) -> Result<Space, StoreError>;
 }
 

@@ -1,7 +1,8 @@
 //! The writer of one SQLite file: a job queue, served by a dedicated thread or, in inline mode, by the calling thread.
 //!
 //! - Jobs run in queue order. All jobs that are pending when a transaction ends go into the next one.
-//! - Piggyback data is kept outside the queue, and is written with the next transaction that a job triggers.
+//! - *Piggyback* data, such as the commit index, never triggers a transaction. It is kept outside the queue, and written with the
+//!   next job's transaction.
 //! - The queue itself is unbounded. An append waits for capacity before it is queued (`log.rs`), and all other callers wait for
 //!   their reply, so there are at most as many jobs as callers.
 //! - In inline mode, a job that is queued from a reply callback is picked up by the loop that is already running. A batch can
@@ -144,8 +145,8 @@ impl<F: FileOps> Writer<F> {
         self.shared.commit_times.clone()
     }
 
-    /// Queues a job; [`start_jobs`](Self::start_jobs) must follow. These are two steps, so that a caller can queue under a lock
-    /// that the reply callbacks take too.
+    /// Queues a job. The caller must then call [`start_jobs`](Self::start_jobs). The steps are separate so that the caller can
+    /// enqueue while holding a mutex that the reply callbacks also take.
     pub(super) fn enqueue(&self, job: Job<F>) -> Result<(), StoreError> {
         let mut queue = self.open_queue()?;
         queue.jobs.push(job);
@@ -214,7 +215,7 @@ impl<F: FileOps> Writer<F> {
         drop(pending);
         self.start_jobs();
         if let Some(thread) = lock(&self.thread).take() {
-            // If the writer panicked, its callers already got closed channels.
+            // A panic can be ignored here: it has closed the reply channels, so the callers already got errors.
             drop(thread.join());
         }
     }

@@ -57,9 +57,9 @@ impl Seen {
         expect * 2 > self.seeds + usize::from(!self.among_seeds)
     }
 
-    /// For a server that is to replace a lost cluster (`--grant-after`). If it has made no promise and none of `members` is
-    /// serving, clears `members` and returns one of their names. If the server joined them, it would wait for the lost cluster
-    /// forever.
+    /// Ignores the surviving servers of a lost cluster, which this server is meant to replace (`--grant-after`): joining them
+    /// would mean waiting forever. If this server has made no promise and none of `members` is serving, clears `members` and
+    /// returns the name of one of them.
     pub fn leave_out_lost_cluster(&mut self) -> Option<String> {
         if self.promise.is_some() || self.members.iter().any(|member| member.serves) {
             return None;

@@ -54,7 +54,7 @@ struct PromiseState {
     abandoned: Vec<Bytes>,
     /// Every seed has been contacted at least once since startup, whether or not it responded.
     asked: bool,
-    /// The rest of `--grant-after`. The server makes no promise until this is zero.
+    /// How much of `--grant-after` remains. The server makes no promise until this is zero.
     waits_for: Duration,
     /// A server that still has the data of a lost cluster.
     has_lost_data: Option<String>,
@@ -62,7 +62,7 @@ struct PromiseState {
     /// unreachable.
     knows_cluster: bool,
     disclosure: Disclosure,
-    /// Where another cluster serves, if this server is the only member of its own.
+    /// During a split brain, the seed address and member name of the other cluster. Set only in a single-server cluster.
     other_cluster: Option<String>,
     /// Why this server has not taken over yet, if `other_cluster` is gone.
     takeover: Option<String>,
@@ -130,12 +130,12 @@ impl Bootstrap {
         lock(&self.state).takeover = why_not_yet;
     }
 
-    /// Why this server has not yet taken over from the other cluster of a split brain, which is gone. For operators.
+    /// Explains to the operator why this server has not taken over yet, although the other cluster of a split brain is gone.
     pub fn pending_takeover(&self) -> Option<String> {
         lock(&self.state).takeover.clone()
     }
 
-    /// Where another cluster serves, if this server is the only member of its own and its seeds know one.
+    /// During a split brain, the seed address and member name of the other cluster. Set only in a single-server cluster.
     pub fn other_cluster(&self) -> Option<String> {
         lock(&self.state).other_cluster.clone()
     }

@@ -177,7 +177,7 @@ impl Bootstrap {
     /// Warns the operator while this initial member has received nothing from its new cluster. If the proposer fails permanently
     /// right after creating the cluster, it may have been the only server with the membership, and then no server can lead.
     /// Wiping the data is safe in that case: any other server with the membership would become leader and contact this one, so if
-    /// none does, the cluster has never acknowledged anything.
+    /// none does, the cluster has never acknowledged a write.
     pub async fn report_unheard(&self, raft: &RaftHandle) {
         loop {
             tokio::time::sleep(LOG_EVERY).await;
@@ -493,7 +493,7 @@ mod tests {
         one.search(&[], 2, |server| server.cluster() == Some(cluster(1))).await;
     }
 
-    /// TCP in which a name resolves to several addresses, like the DNS name of a service with several servers.
+    /// A TCP network in which every name resolves to these addresses, like the DNS name of a service with several servers.
     #[derive(Debug)]
     struct OneName(Vec<String>);
 

@@ -93,7 +93,7 @@ struct SoleMember {
     probing_since: Option<Instant>,
     /// The seed at which another cluster was last seen serving, and the name of the member there. Only a takeover erases it.
     other: Option<(String, String)>,
-    /// Since when that cluster is known to grant and renew nothing.
+    /// When this server found the other cluster gone, and therefore unable to grant or renew locks.
     gone_since: Option<Instant>,
     /// The longest lease that the other cluster may have confirmed. Zero if `--grant-after` is not set.
     grant_after: Duration,
@@ -126,7 +126,8 @@ impl SoleMember {
         } else if is_gone {
             self.gone_since.get_or_insert(round.end);
         }
-        // A takeover announces its probe only after the wait, so that only one of several waiting servers takes over.
+        // During a takeover, the server announces that it is probing only once `--grant-after` has passed. It then needs one more
+        // round, so only one of several waiting servers takes over.
         let has_leases = self.other.is_some() && self.wait_left(round.end) != Some(Duration::ZERO);
         let probed_since = self.probing_since;
         self.probing_since = match yields || has_leases {
@@ -272,8 +273,8 @@ impl Bootstrap {
         let Some(cluster) = ClusterId::from_slice(&hello.cluster_id) else {
             return if hello.knows_cluster { ProbeResult::Nobody } else { ProbeResult::Empty(name) };
         };
-        // An older server sends no nonce, and does not report whether it serves. If it is another server of this cluster, it
-        // cannot be serving without this one: it was removed, or is waiting to join.
+        // An older server sends no nonce, and does not report whether it serves. If it has this cluster's id but a different
+        // server id, it cannot be serving, because this server is the only member. It was removed, or is waiting to join.
         let says_nothing = hello.nonce == 0;
         let is_other = Some(cluster) != self.cluster() || me.id == self.me().0;
         let serves = hello.serves || (says_nothing && is_other && !hello.members.is_empty());
@@ -282,7 +283,7 @@ impl Bootstrap {
         }
         match hello.members.iter().filter(|member| member.id != me.id).count() {
             0 => ProbeResult::Serves(name),
-            // The others keep serving if this member loses its data, so use a name that `ProbeResult::Empty` can never match.
+            // The other members keep serving if this one loses its data, so record a name that no `ProbeResult::Empty` can match.
             others => ProbeResult::Serves(format!("{name} and {others} more")),
         }
     }
@@ -338,8 +339,8 @@ mod tests {
         assert!(!server.round(later, at("a:1", ProbeResult::Probing(worse))));
         assert!(!server.round(later + SILENCE_MAX - MS, at("a:1", ProbeResult::Unclear)));
         assert!(server.clone().round(later + SILENCE_MAX, at("a:1", ProbeResult::Unclear)));
-        // After yielding to a higher rank, this server probes for another full round, so it finds whatever made that server
-        // yield.
+        // After yielding to a server with a higher rank, this server must probe for another full round. That server may have
+        // yielded in turn, to a cluster that this one has not seen yet.
         assert!(!server.round(later, at("a:1", ProbeResult::Probing(better))));
         assert_eq!(server.probing_since, None);
         assert!(!server.round(later, at("a:1", ProbeResult::Nobody)));

@@ -1,5 +1,5 @@
-//! The entries that the only member of a cluster commits before it serves: a floor for fencing tokens and, when it takes over
-//! after a split brain, the time that it has waited.
+//! The log entries that the only member of a cluster commits before it serves. They raise the floor for fencing tokens and, in a
+//! takeover after a split brain, advance cluster time so that this server's old leases expire.
 //!
 //! `sole_member.rs` decides when the server may serve. No requests or new members are accepted during these steps, so no grant
 //! precedes the floor, and no older server joins while the state machine version is being upgraded. The record of the split brain
@@ -59,8 +59,8 @@ async fn raise_floor(raft: &RaftHandle, floor: Token) {
     }
 }
 
-/// Adds the wait to cluster time, which has stalled since this server last served. Otherwise a retried `Lock` would find a hold
-/// from before the split brain, whose fencing token may be below the other cluster's.
+/// Advances cluster time, which has stalled since this server last served, by `waited`. Otherwise a retried `Lock` could get back
+/// a lock from before the split brain, with a fencing token below those of the other cluster.
 async fn expire_own_leases(raft: &RaftHandle, waited: Duration) {
     let machine = raft.machine();
     lead(raft).await;

@@ -1,7 +1,7 @@
 //! Derives the liveness of each member from the time of its last response. Pure: the time is an argument.
 //!
-//! At most [`STEP_MAX`] counts between two calls of [`Contacts::look`]. So a server that was frozen does not report the others as
-//! dead when it resumes.
+//! Each call of [`Contacts::look`] advances the time by at most [`STEP_MAX`], so a server that was frozen does not report the
+//! others as dead when it resumes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +18,7 @@ pub const SUSPECT_AFTER: Duration = Duration::from_millis(750);
 /// A member that has not responded for this long is dead: six ping intervals. It is reported within two seconds.
 pub const DEAD_AFTER: Duration = Duration::from_millis(1_500);
 
-/// The most time that counts between two calls of [`Contacts::look`].
+/// The maximum by which one call of [`Contacts::look`] advances the time.
 const STEP_MAX: Duration = Duration::from_millis(500);
 
 /// Tracks when each member last responded to this server, the observer.

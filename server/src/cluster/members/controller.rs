@@ -1,8 +1,8 @@
 //! Membership changes. Only the leader makes them, one at a time.
 //!
-//! The operator's changes and the automatic ones (see [`plan`](super::plan)) take the same mutex. Each change names the serving
-//! term and the membership that it is based on; if either has changed, openraft rejects it. The next leader finds and finishes a
-//! change that was left half done.
+//! The operator's changes and the automatic ones (see [`plan`](super::plan)) take the same mutex. Each change names the leader's
+//! term and the membership that it is based on; if either has changed, openraft rejects it. The next leader finishes a change
+//! that was interrupted.
 //!
 //! Each change runs in its own task, so it completes even if its caller is gone.
 
@@ -45,7 +45,7 @@ const NEAR_FOR: Duration = Duration::from_secs(1);
 /// How long an operator's call without a deadline waits for the previous change to finish, or for a learner to catch up.
 const OPERATOR_WAIT: Duration = Duration::from_secs(60);
 
-/// Timeout of one change. Without a quorum no change completes, and the leader stops serving before this time.
+/// The timeout of one change. A change cannot complete without a quorum, but a leader without one stops serving sooner than this.
 const CHANGE_LIMIT: Duration = Duration::from_secs(60);
 
 /// Makes the membership changes while this server leads.
@@ -143,8 +143,8 @@ impl Controller {
             return Ok(());
         }
         self.0.proposer.upgrade_version(rules);
-        // The upgrade takes effect with the next batch, so force one. Otherwise an idle cluster's `status` would still offer a
-        // downgrade.
+        // The upgrade takes effect with the next batch, so force one by rewriting the settings. Otherwise `status` on an idle
+        // cluster would still report that a downgrade is possible.
         self.set(self.settings()?).await?;
         tracing::info!(
             rules,
@@ -387,7 +387,7 @@ impl Controller {
         }
     }
 
-    /// Transfers leadership to the member `to` or, if `to` is empty, to a voter of the best available rank.
+    /// Transfers leadership to the member `to` or, if `to` is empty, to the most suitable voter (see [`LeaderRank`]).
     async fn transfer(&self, to: &str) -> Result<ChangeProgress, ChangeRejected> {
         self.serving().ok_or(ChangeRejected::NotLeader)?;
         let membership = self.0.raft.membership();
@@ -516,8 +516,8 @@ impl Controller {
         }
     }
 
-    /// Records whose logs are near the leader's. Starts over in each serving term, because a member's log may have been truncated
-    /// since.
+    /// Records which members' logs are near the leader's. Starts over in each serving term, because another leader may have
+    /// truncated those logs in between.
     fn note_near_members(&self, serving: ServingTerm) {
         let (positions, now) = (self.0.raft.positions(), self.0.clock.monotonic());
         let mut near = lock(&self.0.near);

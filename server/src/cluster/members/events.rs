@@ -84,7 +84,7 @@ impl MemberEvents {
             seen = now;
             stream::iter(changes)
         });
-        // `next` may be called again after the end.
+        // Fuse the stream, because `next` may be called again after it has ended.
         MemberEvents(changes.fuse().boxed())
     }
 

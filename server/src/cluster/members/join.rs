@@ -18,7 +18,7 @@ use crate::store::{Store, StoreError};
 /// The timeout of one request. The leader responds only once the new membership is committed.
 const RESPONSE_LIMIT: Duration = Duration::from_secs(12);
 
-/// How long a round waits for a connection before it asks the next seed. The dial continues, for the next round.
+/// How long to wait for a connection before asking the next seed. The dial continues, and the next round can use its result.
 const DIAL_WAIT: Duration = Duration::from_secs(1);
 
 /// The maximum number of servers to ask per seed: a member, the leader that it names, and one more if the leader has changed
@@ -68,7 +68,7 @@ pub async fn run(
         let mut pause = ASK_EVERY;
         for address in links.resolve_all(&others).await {
             match ask(links, &request, address).await {
-                // Store this without waiting for the first log entry, because the server may be removed before that arrives.
+                // Record the admission without waiting for a log entry, because the server may be removed before one arrives.
                 Ok(cluster) if cluster == bootstrap.cluster() => {
                     return store.put_value(MEMBER, vec![1].into()).await;
                 }

@@ -1,15 +1,15 @@
 //! Cluster membership: voters, learners and their liveness.
 //!
 //! ```text
-//! contacts    every server pings every other server: alive, suspect, dead
-//! roster      the known state of all members, for `status` and for embedding applications
-//! events      the differences between two views
-//! plan        a pure function that decides the next membership change
-//! checks      validation before a change
-//! obstacles   what a manual change waits for, and when it is rejected instead
-//! controller  applies manual and automatic changes on the leader, one at a time
-//! join        how a new server joins
-//! rules       how long all members have supported a newer state machine version
+//! contacts         every server pings every other server: alive, suspect, dead
+//! roster           the known state of all members, for `status` and for embedding applications
+//! events           the differences between two views of the members
+//! plan             a pure function that decides the next membership change
+//! checks           validation before a change
+//! obstacles        what a manual change waits for, and when it is rejected instead
+//! controller       applies manual and automatic changes on the leader, one at a time
+//! join             how a new server joins
+//! version_upgrade  how long all members have supported a newer state machine version
 //! ```
 //!
 //! Liveness never affects locks. A dead member is removed only if the operator asked for it (`--remove-dead-after`), or if
@@ -24,7 +24,7 @@ pub(crate) mod join;
 mod obstacles;
 mod plan;
 pub(crate) mod roster;
-pub(crate) mod rules;
+pub(crate) mod version_upgrade;
 
 use std::time::Duration;
 

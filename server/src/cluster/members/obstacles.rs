@@ -21,7 +21,7 @@ pub enum ChangeObstacle {
 }
 
 impl ChangeObstacle {
-    /// Fails once a call with this time `limit` has waited long enough.
+    /// Fails if the call should stop waiting for this obstacle to clear. `limit` is the call's timeout.
     pub fn check_wait(&self, waited: Duration, limit: Duration) -> Result<(), ChangeRejected> {
         let is_late = waited >= limit - RESPONSE_MARGIN.min(limit / 2);
         match self {
@@ -41,9 +41,9 @@ impl ChangeObstacle {
 
 /// The last two sets of voters that this server has seen.
 ///
-/// If the leader fails during a replacement, the next one finishes it but keeps the old member as a learner. The retried request
-/// then looks like one with swapped names, and only the previous voters tell them apart. After a restart they are unknown, and
-/// the retry is rejected.
+/// If the leader fails during `members replace OLD NEW`, the next leader finishes promoting NEW, but keeps OLD as a learner. A
+/// retry of the request then looks as if the operator had swapped the two names by mistake. Only the previous set of voters
+/// distinguishes the two cases. A restart loses that set, and the retry is then rejected.
 #[derive(Debug, Default)]
 pub struct RecentVoters {
     previous: BTreeSet<u64>,
@@ -72,7 +72,8 @@ pub fn check_replacement(
 ) -> Result<Option<ChangeObstacle>, ChangeRejected> {
     let (old_name, new_name) = (&old.name, &new.name);
     let (old_word, new_word) = (argument(old, new), argument(new, old));
-    // A dead member with the same name is the same server's previous data directory.
+    // `old` may be left over from an interrupted replacement. Or, if it is dead and has the same name as `new`, it is the same
+    // server's identity from before its data directory was wiped.
     let is_leftover = recent.vote_moved(old.id, new.id)
         || old.name == new.name && old.dead_for.is_some() && new.dead_for.is_none();
     match (old.voter, new.voter) {
@@ -100,7 +101,7 @@ fn argument(member: &KnownMember, other: &KnownMember) -> String {
     }
 }
 
-/// What the cluster must wait for before it can have the wanted number of voters, as a sentence.
+/// Explains why the cluster cannot reach the target number of voters yet. `None` if nothing prevents it.
 pub fn voters_delay(view: &ClusterView) -> Option<String> {
     let wanted = view.voters_wanted;
     if view.members.iter().filter(|member| member.voter).count() == wanted {

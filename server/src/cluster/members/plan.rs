@@ -28,7 +28,7 @@ pub struct ClusterView {
     /// Whether the membership is a joint configuration.
     pub joint: bool,
     pub members: Vec<KnownMember>,
-    /// The current values of the members whose entries in the membership are outdated.
+    /// The up-to-date records of the members whose records in the membership are outdated, for example after an address change.
     pub moved: BTreeMap<u64, Member>,
     /// How long a member may be dead before it is removed.
     pub remove_dead_after: Option<Duration>,

@@ -69,9 +69,11 @@ impl Roster {
         }
     }
 
-    /// Pings every member every [`PING_EVERY`]. Returns only when the leader reports that this server was removed, which counts
-    /// only if the server was already a member when it sent the ping. A member that does not list this server names its leader,
-    /// and this server pings that leader too, because after a long absence it may not know the current leader.
+    /// Pings every member every [`PING_EVERY`]. Returns only when the leader reports that this server was removed. That report is
+    /// ignored if the server had not joined yet when it sent the ping.
+    ///
+    /// A peer whose membership does not list this server names the leader in its response. This server then pings that leader
+    /// too, because after a long absence it may not know the current one.
     pub async fn run(
         &self,
         raft: &RaftHandle,

@@ -68,7 +68,8 @@ impl UpgradeCountdown {
             let Some(index) = members.index() else { continue };
             let newer = (members.rules() > Some(used)).then_some(index);
             let progress = lock(&self.0).after(passed, newer);
-            // Store before publishing, so that a restart cannot lose a countdown that has already been observed.
+            // Store the progress before publishing it, so that a restart cannot undo the start of a countdown that was already
+            // reported.
             if progress.membership != stored.membership || progress.time >= stored.time + STORE_EVERY {
                 store.put_value(PROGRESS_KEY, progress.encode()).await?;
                 stored = progress;

@@ -1,11 +1,11 @@
-//! The lines of the audit log that come from applying a batch.
+//! Audit log messages that are written while a log entry is applied to the lock table.
 
 use lock_table::{EarlyRun, Event, Output, RevokedHold};
 
 use crate::auth::AUDIT;
 
-/// Logs who revoked which hold. Every server that is running at the time does so. All strings are quoted, because clients control
-/// them.
+/// Logs each revoked lock and who revoked it. Every server that is running at the time logs this. All strings are quoted, because
+/// clients control them.
 pub(super) fn log_revocations(index: u64, outputs: &[Output]) {
     for output in outputs {
         let Output::Event(Event::Revoked(hold)) = output else { continue };
@@ -18,8 +18,8 @@ pub(super) fn log_revocations(index: u64, outputs: &[Output]) {
     }
 }
 
-/// Logs periodic jobs that ran early. Shortening a job's period clears its done mark without the `force` permission, so it is
-/// audited like a revocation.
+/// Logs periodic jobs that ran early. A done mark normally blocks a job until its next period. A client can clear that mark
+/// without the `force` permission by shortening the period, so this is audited like a revocation.
 pub(super) fn log_early_runs(index: u64, early_runs: &[EarlyRun]) {
     for early in early_runs {
         let (name, holder, by) = (early.name.as_str(), early.mark_owner.as_str(), early.owner.as_str());

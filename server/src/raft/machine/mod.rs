@@ -38,8 +38,8 @@ use crate::system::priority_mutex::{PriorityGuard, PriorityMutex};
 use audit::{log_early_runs, log_revocations};
 use builder::SnapshotBuilder;
 
-/// Work units of a batch per step. After each step other tasks run. A unit takes about a microsecond, so a step is well
-/// below the few milliseconds that a heartbeat can wait.
+/// A batch is applied in steps of this many work units, and other tasks run between steps. A unit takes about a microsecond, so a
+/// step does not noticeably delay a heartbeat.
 const STEP_BUDGET: usize = 2_048;
 
 /// The step budget for a batch that no client of this server waits for, as on a follower: about 50 us. After each step, the
@@ -51,7 +51,7 @@ const STEP_BUDGET_UNAWAITED: usize = 128;
 /// so busy that the server would fall behind if it yielded at each step.
 const YIELD_LIMIT: Duration = Duration::from_millis(1);
 
-/// How many records of a snapshot are encoded while the table is locked: half a millisecond.
+/// The number of snapshot records to encode each time the table is locked. This takes about half a millisecond.
 const SNAPSHOT_STEP_RECORDS: usize = 4_096;
 
 /// The lock table on this server. Clones share it.
@@ -121,7 +121,7 @@ impl Machine {
         }))
     }
 
-    /// The history of ended holds.
+    /// The lock history.
     pub fn past(&self) -> &Arc<Past> {
         &self.0.past
     }
@@ -154,12 +154,12 @@ impl Machine {
                 }
                 applied.mark_unchanged();
             }
-            // The batch ends with a change of `applied`; the sender lives as long as `self`.
+            // `applied` changes when the batch is complete. This cannot fail, because the sender lives as long as `self`.
             let _ = applied.changed().await;
         }
     }
 
-    /// Reads the table immediately, even in the middle of a batch. For admission, the proposer and status.
+    /// Reads the table immediately, even in the middle of a batch. For admission control, the proposer and `status`.
     pub fn read_unsynchronized<T>(&self, read: impl FnOnce(MidBatchView<'_>) -> T) -> T {
         read(self.lock().table.mid_batch())
     }
@@ -288,7 +288,7 @@ impl Machine {
         )))
     }
 
-    /// The next chunk of the snapshot that was begun at `generation`. `Err`: the table was replaced since then.
+    /// The next chunk of the snapshot that was started at `generation`. Fails if the table has been replaced since.
     fn snapshot_chunk(&self, generation: u64) -> Result<Option<Vec<u8>>, Replaced> {
         let mut state = self.lock();
         match state.generation == generation {
@@ -335,7 +335,7 @@ impl Machine {
                     }
                     // The hash includes the batch itself, so that it also differs if different commands had the same outputs.
                     state.table.hash_entry(&[id.index, crc32c::crc32c(bytes).into()]);
-                    // The first batch of a cluster sets the first token, and grants nothing.
+                    // Skip the first batch of a cluster, which sets the initial fencing token without granting any lock.
                     if awaited && token_before > 0 {
                         self.0.activity.add(state.table.last_token().get() - token_before, &outputs);
                     }
@@ -513,7 +513,7 @@ mod tests {
         }));
         {
             let mut state = machine.lock();
-            state.table.begin(Batch { commands, ..Batch::new(0) }).expect("known rules");
+            state.table.begin(Batch { commands, ..Batch::new(0) }).expect("a supported version");
             while !state.table.step(usize::MAX, &mut Vec::new()) {}
             state.applied = Some(LogId::new(LeaderId { term: 1, node_id: 1 }, index));
         }
