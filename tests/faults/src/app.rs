@@ -19,7 +19,8 @@ use raftlock_sim::world::lock;
 /// killed process, plus one hold by every other client.
 const CALM_WAIT: Duration = Duration::from_secs(30);
 
-/// The retention period of a done mark, in milliseconds. It is short, so that other clients can soon acquire the lock again.
+/// How long a lock stays marked done after its job has finished, in milliseconds. It is short, so that other clients can soon
+/// acquire the lock again.
 const KEEP_MS: std::ops::Range<u64> = 1_000..3_000;
 
 /// The timeout for `raftlock revoke --now`.
@@ -130,7 +131,7 @@ pub(super) struct App {
     writes: u64,
     /// All faults have ended.
     is_calm: bool,
-    /// Locks that the client holds until it closes.
+    /// The locks that the client holds until it closes, each with the number that identifies the hold in reports.
     kept: Vec<(u64, LockGuard)>,
 }
 
@@ -201,11 +202,11 @@ impl App {
         self.pause(1..30).await;
     }
 
-    /// An acquire that the application drops while it waits, or just when it is granted.
+    /// Starts an acquire, and drops it while it is waiting or just as the lock is granted.
     async fn cancel_acquire(&mut self) {
         let (name, ttl) = (self.some_lock(), self.some_ttl());
         let patience = Duration::from_millis(self.rng.u64(0..100));
-        // The outcome is ignored: the acquire stays open in the history.
+        // The outcome is not reported, so the acquire stays pending in the harness's history.
         self.asks(std::slice::from_ref(&name));
         let acquire = self.shared.client.lock(&name).ttl(ttl).into_future();
         let _ = tokio::time::timeout(patience, acquire).await;
@@ -292,7 +293,7 @@ impl App {
             Ok(Some(hold)) => {
                 self.report(ClientReport::Finished { hold, keep: keep.as_nanos() as u64 });
                 if self.shared.args.ends {
-                    // `once` must have sent the done mark before it returned, because the SDK gets no further chance.
+                    // Killing the process here tests that `once` marks the lock done before it returns.
                     let _ = kill_process(getpid(), Signal::KILL);
                 }
             }
@@ -447,8 +448,8 @@ impl App {
         self.is_held(hold, guard)
     }
 
-    /// A write that arrives after a random delay. It is sent while the guard is held, and arrives even if the lock is lost
-    /// meanwhile.
+    /// Writes to the fenced resource after a random delay. The delay models a write in flight, which arrives even if the lock is
+    /// lost in the meantime.
     async fn write(&mut self, name: &str, token: u64) {
         self.pause(0..self.shared.args.write_ms).await;
         self.writes += 1;

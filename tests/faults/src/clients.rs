@@ -32,13 +32,14 @@ pub(crate) const LOCKS: usize = 4;
 /// The timeout for the calm phase after the faults, in which every client must acquire every lock.
 const CALM_LIMIT: Duration = Duration::from_secs(60);
 
-/// The fraction of a reported remaining lease that is guaranteed, provided the client's clock drifts by less than one percent.
+/// The fraction of a client's reported remaining lease that the cluster must honor. The other 1% allows for clock drift.
 const GUARANTEED_FRACTION: f64 = 0.99;
 
-/// The threshold, in nanoseconds, above which a sample is excluded from the measurement of a client's clock rate.
+/// A client's clock rate is measured by comparing its elapsed lease time with real time. Samples in which the two differ by this
+/// many nanoseconds or more are discarded.
 ///
-/// Between two guard checks 10 ms apart, a drift of 0.5% amounts to only 50 µs. A larger difference comes from a renewal, or from
-/// a thread that was descheduled between two clock readings. Scheduling errors cancel out in the next sample.
+/// Between two guard checks 10 ms apart, a drift of 0.5% amounts to only 50 µs. A much larger difference comes from a renewal, or
+/// from a thread that was descheduled between two clock readings. Smaller scheduling errors cancel out in the next sample.
 const OUTLIER_NS: i64 = 2_000_000;
 
 /// How long a client may take to release everything and exit.
@@ -68,7 +69,7 @@ pub(crate) struct Clients {
     environment: BTreeMap<Host, Vec<(String, String)>>,
 }
 
-/// One process. A restarted client is a new process with a new name.
+/// A running client process.
 struct Process {
     host: Host,
     name: String,
@@ -121,7 +122,7 @@ struct Pace {
 }
 
 impl Pace {
-    /// Adds the time between two checks of one guard. Ignores it if the lease was renewed in between.
+    /// Adds the interval between two checks of one guard, unless it is an outlier (see [`OUTLIER_NS`]).
     fn add(&mut self, real: u64, left_before: u64, left: u64) {
         let (real, own) = (real as i64, left_before as i64 - left as i64);
         if (real - own).abs() < OUTLIER_NS {
@@ -183,7 +184,8 @@ impl Clients {
         command.args(self.ends.then_some("--ends"));
         command.envs(self.environment.get(&host).into_iter().flatten().map(|(name, value)| (name, value)));
         let errors = std::fs::File::create(self.dir.join(format!("{name}.log")))?;
-        // The input is a blocking pipe: messages are short, and any thread sends them.
+        // The child's stdin becomes a blocking pipe, so that any thread can write to it. Messages are short, so writes return
+        // quickly.
         let mut command = tokio::process::Command::from(command);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(errors).kill_on_drop(true);
         let mut child = command.spawn().context("ip, of iproute2")?;
@@ -213,7 +215,7 @@ impl Clients {
 
     /// The process id of the client on a host.
     pub(crate) fn pid(&self, host: Host) -> anyhow::Result<u32> {
-        self.client(host)?.child.id().context("it is up")
+        self.client(host)?.child.id().context("the client is not running")
     }
 
     /// Freezes a client for some time with SIGSTOP and SIGCONT.
@@ -227,7 +229,7 @@ impl Clients {
 
     /// Kills a client with `kill -9`, and starts a new one on the same host.
     pub(crate) async fn kill(&mut self, host: Host) -> anyhow::Result<()> {
-        let at = self.clients.iter().position(|client| client.host == host).context("no client is there")?;
+        let at = self.clients.iter().position(|client| client.host == host).context("the host has no client")?;
         self.clients[at].child.kill().await?;
         self.seen.count("clients killed");
         self.replace(at).await
@@ -242,7 +244,7 @@ impl Clients {
     }
 
     fn client(&self, host: Host) -> anyhow::Result<&Process> {
-        self.clients.iter().find(|client| client.host == host).context("no client is there")
+        self.clients.iter().find(|client| client.host == host).context("the host has no client")
     }
 
     /// Makes a client acquire one more lock and hold it until it closes. Waits until the client has the lock.
@@ -286,9 +288,9 @@ impl Clients {
         self.clients.iter().try_for_each(|client| client.tell(&HarnessCommand::Close))?;
         for mut client in std::mem::take(&mut self.clients) {
             let ended = tokio::time::timeout(CLOSE_LIMIT, client.child.wait()).await;
-            let status = ended.with_context(|| format!("{} does not end", client.name))??;
+            let status = ended.with_context(|| format!("{} did not exit", client.name))??;
             client.listener.await?;
-            ensure!(status.success(), "{} ended with {status}", client.name);
+            ensure!(status.success(), "{} exited with {status}", client.name);
             ensure!(lock(&self.seen.state).closed.contains(&client.name), "{} did not close", client.name);
         }
         Ok(())
@@ -305,8 +307,8 @@ impl Clients {
         self.seen.history.lines()
     }
 
-    /// History check H10 (durability): the cluster has every hold that is open in the history, with the same fencing token, and
-    /// no hold that has ended.
+    /// Checks durability (H10 in `tests/sim/README.md`): the cluster's `holders` include every hold that is still active in the
+    /// history, with the same fencing token, and no hold that has ended.
     pub(crate) fn check_durable(&self, holders: &BTreeSet<(String, u64)>) -> anyhow::Result<()> {
         self.seen.history.check_durable(holders).map_err(|violation| anyhow!("{violation}"))?;
         Ok(())
@@ -315,11 +317,11 @@ impl Clients {
     /// Replaces the clients that killed themselves after a run-once job. Any other exit is an error.
     pub(crate) async fn check_alive(&mut self) -> anyhow::Result<()> {
         for host in self.up() {
-            let at = self.clients.iter().position(|client| client.host == host).context("it is up")?;
+            let at = self.clients.iter().position(|client| client.host == host).context("the client is not running")?;
             let client = &mut self.clients[at];
             let Some(status) = client.child.try_wait()? else { continue };
             let is_killed = status.signal() == Some(Signal::KILL.as_raw());
-            ensure!(self.ends && is_killed, "{} ended by itself: {status}", client.name);
+            ensure!(self.ends && is_killed, "{} exited unexpectedly: {status}", client.name);
             self.seen.count("clients that ended right after their work");
             self.replace(at).await?;
         }

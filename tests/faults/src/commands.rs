@@ -15,7 +15,7 @@ const TTL: Duration = Duration::from_secs(5);
 /// The safety margin for clock drift: the client stops relying on a lease this long before it expires.
 const RESERVE: Duration = Duration::from_millis(100);
 
-/// The timeout for one command. It exceeds the command's own timeouts for the lock and for a response.
+/// The timeout for one command. It exceeds the command's own wait time and request timeout.
 const LIMIT: Duration = Duration::from_secs(30);
 
 impl App {
@@ -78,7 +78,7 @@ impl App {
                 Err(_) => format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr)),
             },
             Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("no end within {LIMIT:?}"),
+            Err(_) => format!("timed out after {LIMIT:?}"),
         };
         let what = format!("raftlock {}: {error}", arguments.join(" "));
         self.report(ClientReport::Failed { what, kind: "a failed command".to_owned() });

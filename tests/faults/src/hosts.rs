@@ -1,4 +1,5 @@
-//! Hosts: each is a network namespace that is connected only to the harness's own namespace.
+//! The hosts of a chaos run. Each server and client runs in a network namespace that is connected only to the namespace of the
+//! test harness.
 //!
 //! Host `h` has the address `10.77.h.2`, and the harness has `10.77.h.1`. Other hosts reach a server at its shared address,
 //! `10.77.0.h`, which belongs to the harness. So all traffic between hosts goes through the harness's proxies, which recognize

@@ -1,4 +1,5 @@
-//! Runs processes of the release binary on a real network and disk, and injects faults: scenarios P1 to P18.
+//! The chaos suite: runs real server and client processes on a real network and disks, and injects faults. Its scenarios are
+//! named P1 to P18.
 //!
 //! Every server and every client is a process in its own network namespace. All their traffic goes through the harness's proxies,
 //! which can block, delay and cut each direction. Clients report what they observe, with timestamps from a clock that no fault
@@ -22,7 +23,7 @@
 //! scenarios     the faults that each scenario injects
 //! ```
 //!
-//! Half of the scenarios run with TLS and an ACL file. The halves swap with each consecutive seed.
+//! Half of the scenarios run with TLS and an ACL file: one half for odd seeds, and the other half for even seeds.
 //!
 //! The suite needs root, `ip`, `unshare`, `strace` and libfaketime (`tests/faults/install` installs them), and fails without them.
 
@@ -47,7 +48,7 @@ pub use hosts::Host;
 pub use links::{LinkFaults, Links};
 use raftlock_sim::tally::Tally;
 
-/// Counters of client features that a run must exercise, in addition to its faults.
+/// The counters of the client features that a run must exercise. Each must be nonzero at the end.
 const REQUIRED_FEATURES: [&str; 7] = [
     "annotations",
     "holders told of their revocation",
@@ -107,7 +108,7 @@ pub fn run(binary: &Path, only: &[String], seed: u64, scale: f64) -> anyhow::Res
         }
         ensure!(
             failed.is_empty(),
-            "failed: {}; again: tests/faults/chaos --seed {seed} --only {}",
+            "failed: {}; to rerun: tests/faults/chaos --seed {seed} --only {}",
             failed.join(", "),
             failed.join(",")
         );

@@ -1,4 +1,5 @@
-//! `chaos`: runs real server and client processes through faults. `tests/faults/chaos` builds and runs it.
+//! The `chaos` binary, which runs real server and client processes under injected faults. The script `tests/faults/chaos` builds
+//! and runs it.
 
 use std::path::PathBuf;
 

@@ -1,5 +1,6 @@
-//! Records the history of work that runs under the SDK's `lead` and `once`. These acquire the lock themselves, run the work while
-//! it is held, and cancel the work if the lock is lost.
+//! The work that a chaos client passes to the SDK's `lead` and `once`. The SDK acquires the lock, runs the work, and cancels it
+//! if the lock is lost. The application does not see the acquires, so this module reports them to the harness on the SDK's
+//! behalf.
 
 use std::slice::from_ref;
 
@@ -15,7 +16,8 @@ pub(super) struct ManagedWork<'a> {
     lock: String,
     /// The SDK's current or next acquire.
     ask: PendingAcquire,
-    /// The number of the current hold, and a future for its loss. Stays set after a loss until that has been reported.
+    /// The number that identifies the current hold in reports, and a future that resolves if the lock is lost. After a loss, this
+    /// stays set until the loss has been reported.
     hold: Option<(u64, BoxFuture<'static, LostReason>)>,
 }
 
@@ -30,7 +32,7 @@ impl ManagedWork<'_> {
     /// Does the work. The caller then releases the lock. Returns the number of the hold.
     pub(super) async fn run(&mut self, guard: &LockGuard) -> u64 {
         self.end_lost().await;
-        // If the lock is lost, the SDK requests it again without notice, so that acquire is reported in advance.
+        // If the lock is lost, the SDK reacquires it without telling the application. So report the next acquire in advance.
         let next = self.app.asks(from_ref(&self.lock));
         let ask = std::mem::replace(&mut self.ask, next);
         let hold = self.app.granted(vec![self.lock.clone()], guard.token().get(), ask);

@@ -17,7 +17,7 @@ pub(crate) struct Line {
     pub(crate) what: ClientReport,
 }
 
-/// An event in a client.
+/// An event in a client. Each client numbers its acquires (`call`) and its grants (`hold`). `asked` is when a request was sent.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ClientReport {
     /// The client is about to request locks.
@@ -52,7 +52,7 @@ pub(crate) enum ClientReport {
     Failed { what: String, kind: String },
     /// The client read a lock's state. `token` is the holder's fencing token, if there is a holder.
     Read { name: String, token: Option<u64>, asked: u64 },
-    /// A write arrives at the resource.
+    /// A write arrives at the fenced resource, which the harness simulates.
     Write { number: u64, name: String, token: u64 },
     /// The client has finished the calm phase, in which it acquires every lock once after the faults have ended.
     Served,
@@ -71,7 +71,7 @@ pub(crate) enum HarnessCommand {
     Keep { name: String, ttl_ms: u64 },
     /// All faults have ended: take every lock once.
     Calm,
-    /// Release the kept locks, and exit.
+    /// Release the locks acquired for `Keep`, and exit.
     Close,
 }
 

@@ -28,7 +28,7 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 /// The timeout for connecting to a server, and for a status request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The exit code of a server whose disk failed, or whose data no longer belongs to a member.
+/// The exit code of a server whose disk failed, or whose data directory belongs to a former member.
 pub(crate) const DISK_FAILED: i32 = 74;
 
 /// The exit code of a server whose disk was full. Such a server only needs a restart.
@@ -236,7 +236,7 @@ impl Servers {
         tokio::time::timeout(RESPONSE_TIMEOUT, asked).await.ok()?
     }
 
-    /// The token of the holder of an exclusive lock, if there is one.
+    /// The fencing token of an exclusive lock's holder, if there is one.
     pub(crate) async fn holder(&self, name: &str) -> anyhow::Result<Option<u64>> {
         let host = *self.up().first().context("no server is up")?;
         let mut server = RaftLockClient::new(self.connect(host).await?);
@@ -244,7 +244,7 @@ impl Servers {
             .get_lock(GetLockRequest { resource_id: name.to_owned(), ..Default::default() })
             .await?
             .into_inner();
-        // A done mark is listed as a holder, but does not count as one.
+        // A lock that is marked done still lists its last holder, although it is no longer held.
         let holder = response.holders.first().filter(|holder| !holder.done);
         Ok(holder.map(|holder| holder.fencing_token))
     }

@@ -1,5 +1,5 @@
-/* What a time service does that slews, for one process: CLOCK_MONOTONIC and CLOCK_BOOTTIME go SLEWED_RATE times as fast as
- * CLOCK_MONOTONIC_RAW, from the start of the process on. */
+/* A preloaded library that simulates clock slewing by a time daemon, for one process. From the start of the process,
+ * CLOCK_MONOTONIC and CLOCK_BOOTTIME run SLEWED_RATE times as fast as CLOCK_MONOTONIC_RAW. */
 #define _GNU_SOURCE
 #include <stdlib.h>
 #include <sys/syscall.h>

@@ -176,7 +176,7 @@ impl Testbed {
         self.servers.ready().await
     }
 
-    /// Checks that every kept lock is still held, with the same fencing token.
+    /// Checks that every lock from `keep_lock_per_client` is still held, with the same fencing token.
     pub(crate) async fn check_kept(&mut self) -> anyhow::Result<()> {
         for (name, token) in self.clients.kept() {
             let holder = self.servers.holder(&name).await?;
@@ -226,7 +226,7 @@ impl Testbed {
         self.clients.close().await?;
         let quiet = within(QUIET_LIMIT, async || self.servers.is_quiet().await.then_some(())).await;
         if quiet.is_none() {
-            bail!("H6, H9: something is left or differs {QUIET_LIMIT:?} after all have closed");
+            bail!("H6, H9: servers differ or are not empty {QUIET_LIMIT:?} after all clients closed");
         }
         self.servers.check_logs()?;
         self.clients.check()

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 
 use super::servers::{signal_process, within};
 
-/// Limit for strace to attach to a process.
+/// The timeout for strace to attach to a process.
 const ATTACH_LIMIT: Duration = Duration::from_secs(5);
 
 /// A fault to inject into fsync calls. SQLite may use either `fsync` or `fdatasync`, so both are affected.
@@ -93,7 +93,7 @@ pub(crate) struct FakeTime {
 }
 
 impl FakeTime {
-    /// `name` is the name of the file with the clock's offset.
+    /// Locates libfaketime, and creates `{name}.offset` in `dir` to hold the wall clock's offset.
     pub(crate) fn new(dir: &Path, name: &str) -> anyhow::Result<FakeTime> {
         let libraries = std::fs::read_dir("/usr/lib")?.flatten();
         let mut libraries = libraries.map(|dir| dir.path().join("faketime/libfaketime.so.1"));
@@ -129,7 +129,7 @@ impl FakeTime {
 pub(crate) struct Slewed(PathBuf);
 
 impl Slewed {
-    /// Part of the library's file name.
+    /// The library's file name, without its extension.
     pub(crate) const NAME: &str = "libslewed";
 
     /// Compiles the library into `dir`.
@@ -153,7 +153,7 @@ pub(crate) fn probe() -> anyhow::Result<()> {
     for (program, option) in [("ip", "-V"), ("strace", "-V"), ("unshare", "-V")] {
         let found = Command::new(program).arg(option).stdout(Stdio::null()).stderr(Stdio::null()).status();
         let is_there = found.is_ok_and(|status| status.success());
-        ensure!(is_there, "{program} is not there: tests/faults/install installs it");
+        ensure!(is_there, "{program} is missing: tests/faults/install installs it");
     }
     Ok(())
 }

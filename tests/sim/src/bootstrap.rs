@@ -1,17 +1,18 @@
 //! Tests cluster bootstrap under random faults, on the simulated network and disks of [`crate::world`].
 //!
-//! Five servers start at random times, each with one of two overlapping lists of seed servers. To bootstrap, one server collects
-//! promises to join its cluster until there are three members. During the chaos phase, links are cut or delayed, servers lose
-//! power or restart with empty disks, and one server may die permanently. A calm phase without faults follows. The checks are:
+//! Five servers start at random times, each with one of two overlapping lists of seed servers. To bootstrap, one server proposes
+//! a cluster and asks the others to *promise* to join it, until it has three members. During the chaos phase, links are cut or
+//! delayed, servers lose power or restart with empty disks, and one server may die permanently. A calm phase without faults
+//! follows. The checks are:
 //!
 //! - *Safety*: at most one cluster forms during the whole run.
 //! - *Liveness*: a cluster forms in the calm phase, unless servers are waiting for a server that made a promise and then
 //!   disappeared. In that case they log instructions, and the cluster must form once an operator has followed them.
 //!
-//! No protocol can tolerate servers that forget their promises at arbitrary times (see `server/src/cluster/bootstrap`). So a disk
-//! is wiped only before the test has observed a cluster, and its server stays down for longer than a round of promises. A wipe
-//! can still fall between the last promise and the test's first observation of the cluster. The cluster has then lost an initial
-//! member, and the run ends as inconclusive.
+//! Wiping a disk erases its server's promise, and no protocol can tolerate that at arbitrary times (see
+//! `server/src/cluster/bootstrap`). So a disk is wiped only before the test has observed a cluster, and its server stays down for
+//! longer than it takes to collect promises. A wipe can still fall between the last promise and the test's first observation of
+//! the cluster. The cluster has then lost an initial member, and the run ends as inconclusive.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,7 +41,7 @@ const CALM: Duration = Duration::from_secs(40);
 /// How long each phase continues once a cluster is serving, to check that no second cluster forms.
 const AFTER: Duration = Duration::from_millis(1_500);
 
-/// How long a wiped server stays down: longer than a round of promises.
+/// How long a wiped server stays down: longer than it takes to collect promises.
 const WIPED_FOR: Duration = Duration::from_millis(2_500);
 
 const HOSTS: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];

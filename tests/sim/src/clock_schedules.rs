@@ -1,5 +1,6 @@
-//! Tests the leader's clock with random leader changes, rapid batches and stalls. Cluster time (the sum of the elapsed times that
-//! leaders record in their batches) must not outrun real time over any interval, not just over the whole run.
+//! Tests the leader's clock with random leader changes and stalls. A leader records the elapsed time in each batch (log entry)
+//! that it proposes. The sum of these times is *cluster time*, in which leases are measured. Cluster time must not outrun real
+//! time over any interval, not just over the whole run.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

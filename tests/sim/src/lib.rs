@@ -1,4 +1,4 @@
-//! Deterministic simulation: the same seed produces the same run.
+//! RaftLock's deterministic simulator and its test suites. The same seed always produces the same run.
 //!
 //! - [`world`]: a whole cluster in one thread, with simulated time, network and disks.
 //! - [`world::scenario`]: scripted tests of such a cluster, like those in `tests/sim/tests/scenarios`.
@@ -12,7 +12,7 @@
 //! - [`schedules`]: runs the SDK without a cluster, over faulty connections, with thousands of random timings.
 //! - [`tally`]: event counts that can be summed over runs.
 //!
-//! The history checks rely on what clients observed. They use a server's own reports only for the final state.
+//! The history checks rely on what clients observed and on the Raft log. They use a server's status only for the final state.
 
 pub mod bootstrap;
 pub mod clock_schedules;

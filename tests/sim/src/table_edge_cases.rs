@@ -1,7 +1,8 @@
 //! Tests two edge cases of the lock table that clients of a healthy cluster never reach:
 //!
 //! - An unlock with a stale fencing token.
-//! - A command from an expired session that is still in the table, because more sessions expired than one batch can remove.
+//! - A command from an expired session that is still in the table, because more sessions expired than one batch (log entry) can
+//!   remove.
 //!
 //! The lock table's other tests are in its own crate.
 

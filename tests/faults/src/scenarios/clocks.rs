@@ -72,7 +72,7 @@ async fn jumps(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
             clock.jump(offset)?;
             testbed.count("jumps of wall clocks");
         }
-        // The timestamps in a server's log output prove that the server sees the wrong time.
+        // Transfer leadership to make a server log something. The log's timestamps prove that the server sees the wrong time.
         if offset.ends_with('y') {
             let follower = testbed.servers.follower().await?;
             testbed.servers.run_cli(&["transfer-leader", &follower.name()]).await?;
@@ -160,7 +160,7 @@ fn slewed(testbed: &mut Testbed) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that slewing makes a lease neither expire late on its holder nor early in the cluster.
+/// Checks that slewing neither makes a lease expire late on its holder, nor makes it expire early in the cluster.
 async fn while_slewed(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
     let mut pids =
         initial_members().map(|host| testbed.servers.pid(host)).collect::<anyhow::Result<Vec<_>>>()?;

@@ -58,7 +58,7 @@ async fn start_random_fault(testbed: &mut Testbed, undo: &mut Vec<(Instant, Undo
     match testbed.rng.u8(0..12) {
         0..=2 => {
             let up = testbed.servers.up();
-            // Do not kill a paused server: the pending SIGCONT would go to a different process.
+            // Kill no server while one is paused, because the pending SIGCONT needs the paused process to still exist.
             if up.len() == initial_members().count() && !is_stopped {
                 let host = testbed.any(&up);
                 testbed.kill(host)?;
@@ -91,7 +91,7 @@ async fn start_random_fault(testbed: &mut Testbed, undo: &mut Vec<(Instant, Undo
             testbed.clients.kill(host).await?;
         }
         8 | 9 => {
-            // The sides of a partition are chosen relative to the leader, and other active faults could prevent an election.
+            // `random_partition` waits for a leader, so call it only while no other fault could prevent an election.
             if undo.is_empty() {
                 random_partition(testbed).await?;
                 undo.push((after(testbed, 500..4_000), Undo::Heal));

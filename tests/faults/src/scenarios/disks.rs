@@ -86,10 +86,11 @@ async fn full(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
         }
         testbed.pause(2_000..3_000).await?;
         for host in &hosts {
-            // Either the server noticed in time and grants no new locks, or it wrote meanwhile and had to exit.
+            // Either the server detected the full disk in time and rejects new locks, or a write failed first and the server
+            // exited.
             let ended = testbed.servers.has_ended(*host)?;
             let is_low = testbed.servers.status(*host).await.is_some_and(|seen| seen.disk_low);
-            ensure!(ended.is_none_or(|code| code == Some(DISK_FULL)), "{} ended with {ended:?}", host.name());
+            ensure!(ended.is_none_or(|code| code == Some(DISK_FULL)), "{} exited with {ended:?}", host.name());
             ensure!(ended.is_some() || is_low, "{} did not notice that its disk is full", host.name());
             testbed.count("nodes that felt their disk");
         }
@@ -130,7 +131,7 @@ async fn errors(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
         let host = if *leads { testbed.servers.leader().await? } else { testbed.servers.follower().await? };
         let traced = Traced::begin(testbed.servers.pid(host)?, fault, &testbed.dir).await?;
         let code = testbed.servers.wait_for_exit(host, FAILED_FOR).await?;
-        ensure!(code == Some(DISK_FAILED), "{} ended with {code:?}", host.name());
+        ensure!(code == Some(DISK_FAILED), "{} exited with {code:?}", host.name());
         ensure!(traced.hits() > 0, "invalid: no call failed");
         drop(traced);
         testbed.count("nodes that ended with their disk");
@@ -158,7 +159,7 @@ async fn slow(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
         times.into_iter().zip([true, true, false, true]).cycle().take_while(|_| until.is_not_yet())
     {
         let host = if leads { testbed.servers.leader().await? } else { testbed.servers.follower().await? };
-        let term = testbed.servers.status(host).await.context("it is up")?.term;
+        let term = testbed.servers.status(host).await.context("the server does not respond")?.term;
         let time = Duration::from_millis(ms);
         let fault = if ms == 5_000 { SyncFault::LastsOnce(time) } else { SyncFault::Lasts(time) };
         let traced = Traced::begin(testbed.servers.pid(host)?, &fault, &testbed.dir).await?;
@@ -168,11 +169,11 @@ async fn slow(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
         testbed.add("slow flushes", hits);
         testbed.servers.ready().await?;
         let leader = testbed.servers.leader().await?;
-        let elections = testbed.servers.status(leader).await.context("it is up")?.term.saturating_sub(term);
+        let elections = testbed.servers.status(leader).await.context("the server does not respond")?.term.saturating_sub(term);
         testbed.add("elections under slow disks", elections);
         ensure!(elections <= ELECTIONS_OF_A_SLOW_DISK, "{elections} elections with an fsync of {time:?}");
     }
-    // Leases of ten seconds last longer than every stall.
+    // The 10 s TTL exceeds every stall, so the locks acquired at the start must still be held.
     testbed.check_kept().await
 }
 
@@ -196,7 +197,7 @@ async fn damaged(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> 
             within(Duration::from_secs(3), async || testbed.servers.has_ended(host).transpose()).await;
         match ended.transpose()? {
             Some(Some(DISK_FAILED)) => testbed.count("damaged disks refused"),
-            Some(code) => bail!("{}: {} ended with {code:?}", what, host.name()),
+            Some(code) => bail!("{}: {} exited with {code:?}", what, host.name()),
             None if everywhere => bail!("{}: {} started despite the corruption", what, host.name()),
             None => testbed.kill(host)?,
         }

@@ -95,8 +95,8 @@ async fn complete(testbed: &mut Testbed, old: Host, new: Host, members: &[Host])
     let done = within(PATIENCE, async || {
         // If the replacement is already complete, the command fails because the old member no longer exists.
         let said = testbed.servers.run_cli(&replacement(old, new)).await;
-        // If the leader restarted after the new member became a voter, it rejects the retry because the two names look swapped.
-        // Only the removal of the old member is left to do.
+        // If the leader restarted after the new member became a voter, it rejects the retry and suggests swapping the two names.
+        // In that case, only the removal of the old member remains to be done.
         if said.is_err_and(|error| error.to_string().contains("Did you mean")) {
             let _ = testbed.servers.run_cli(&["members", "remove", &old.name()]).await;
         }
@@ -107,8 +107,8 @@ async fn complete(testbed: &mut Testbed, old: Host, new: Host, members: &[Host])
     });
     done.await.with_context(|| format!("{} is not replaced by {}", old.name(), new.name()))?;
     testbed.servers.wait_for_voters(members).await?;
-    let code = testbed.servers.wait_for_exit(old, PATIENCE).await.context("the old member does not end")?;
-    ensure!(code == Some(0) || code == Some(DISK_FAILED), "the old member ended with {code:?}");
+    let code = testbed.servers.wait_for_exit(old, PATIENCE).await.context("the old member did not exit")?;
+    ensure!(code == Some(0) || code == Some(DISK_FAILED), "the old member exited with {code:?}");
     testbed.servers.wipe(old)
 }
 
@@ -117,7 +117,7 @@ async fn rolling(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> 
     for host in initial_members().collect::<Vec<_>>().into_iter().cycle().take_while(|_| until.is_not_yet()) {
         testbed.servers.signal(host, Signal::TERM)?;
         let code = testbed.servers.wait_for_exit(host, PATIENCE).await?;
-        ensure!(code == Some(0), "{} ended with {code:?}", host.name());
+        ensure!(code == Some(0), "{} exited with {code:?}", host.name());
         testbed.servers.start(host)?;
         testbed.servers.ready().await?;
         testbed.count("nodes stopped in order");

@@ -43,7 +43,7 @@ async fn leader(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
         testbed.pause(1_000..2_500).await?;
         if half_timeouts == 1 {
             let lost = testbed.clients.losses().split_off(losses);
-            ensure!(lost.is_empty(), "a stop below the election timeout cost leases: {lost:?}");
+            ensure!(lost.is_empty(), "a short leader pause caused lost leases: {lost:?}");
             testbed.count("leaders stopped, short");
         }
     }

@@ -1,5 +1,5 @@
-//! Tests the store against disk failures: each disk call that a script causes fails in turn, with an I/O error, a full disk or a
-//! power cut.
+//! Tests the store against disk failures. A script (a random sequence of store operations) runs many times, and in each run a
+//! different disk call fails with an I/O error, a full disk or a power cut.
 
 use crate::simdisk::Fault;
 use raftlock_server::store::{Store, StoreError};

@@ -89,7 +89,7 @@ impl Content {
             == Self { snapshots: BTreeMap::new(), ..other.clone() }
     }
 
-    /// The index that the next row gets.
+    /// The index of the next log entry.
     pub fn next(&self) -> u64 {
         let last = self.log.keys().next_back().copied().or(self.floor.as_ref().map(|f| f.index));
         last.map_or(0, |last| last + 1)

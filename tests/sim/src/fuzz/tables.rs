@@ -15,7 +15,7 @@ const BATCH: u8 = 0x11;
 const SNAPSHOT: u8 = 0x22;
 const ENVELOPE: usize = 5;
 
-/// The number of distinct lock names, sessions and tickets. It is small so that commands interact.
+/// The number of distinct lock names, sessions and tickets (request numbers). It is small so that commands interact.
 const FEW: u64 = 6;
 
 pub(super) fn batches(rng: &mut fastrand::Rng, tally: &mut Tally) -> Result<(), String> {

@@ -1,5 +1,9 @@
 //! Compares what clients observed with the Raft log, which shows the actual state of every exclusive lock over time. A change is
-//! dated to when the first server applied it, by which time it was committed. The parent module defines the check numbers.
+//! timestamped when the first server applies it, by which time it is committed. The parent module defines the checks (H1 and so
+//! on).
+//!
+//! A *hold* is the period for which one grant of a lock lasts. A holder that has finished its job may leave a *done mark*, which
+//! prevents the lock from being acquired for a retention period.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

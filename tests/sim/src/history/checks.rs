@@ -1,5 +1,5 @@
-//! History checks that compare pairs of records, such as two holds, or a read and a hold. The parent module defines the checks
-//! and their numbers (H1 and so on).
+//! History checks that compare pairs of records, such as two holds (periods in which a client held a lock), or a read and a hold.
+//! The parent module defines the checks and their numbers (H1 and so on).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -73,13 +73,13 @@ pub(super) fn fenced_resource(state: &State) -> Result<(), Violation> {
 pub(super) fn token_order(state: &State) -> Result<(), Violation> {
     let mut by_token: Vec<&Hold> = state.holds.iter().collect();
     by_token.sort_by_key(|hold| hold.token);
-    // One grant may cover several locks.
+    // An acquire of several locks gets one fencing token for all of them.
     let same_grant = |one: &Hold, other: &Hold| one.client == other.client && one.lock != other.lock;
     let twice = |pair: &&[&Hold]| pair[0].token == pair[1].token && !same_grant(pair[0], pair[1]);
     if let Some(twice) = by_token.windows(2).find(twice) {
         return Err(Violation { check: "H3", seen: format!("one token, two grants: {twice:?}") });
     }
-    // Going down from the highest fencing token: no hold may have been requested after a client received a higher token.
+    // Visit the holds in descending token order. None may have been requested after a higher token was already granted.
     let mut earliest_grant_above: Option<&Hold> = None;
     for hold in by_token.iter().rev() {
         if let Some(above) = earliest_grant_above
@@ -145,7 +145,7 @@ pub(super) fn leases(state: &State) -> Result<(), Violation> {
 pub(super) fn done_marks(state: &State) -> Result<(), Violation> {
     for done in &state.holds {
         let (Some(keep), Some(sent)) = (done.done_for, done.ended) else { continue };
-        // The cluster starts the retention period after the release was sent, but its clock may run faster than the history's.
+        // The retention period starts no earlier than the release was sent. Shorten it to allow for a fast clock on the leader.
         let until = sent + keep.div_f64(CLOCK_RATE_MAX);
         let is_again =
             |next: &&Hold| next.lock == done.lock && next.token > done.token && next.granted < until;

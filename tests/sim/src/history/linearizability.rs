@@ -95,8 +95,8 @@ fn calls(state: &State, lock: &str) -> Vec<Call> {
         (rejection.token.filter(|_| !rejection.is_done), rejection.asked, rejection.responded)
     });
     for (found, asked, responded) in reads.chain(rejections) {
-        // No client recorded this fencing token, so the response with the grant was lost. The grant, and later the end of the
-        // hold, happened at unknown times after the request.
+        // If no client recorded the fencing token that this read saw, the response with its grant was lost. Add the grant and the
+        // end of the hold as calls without a response.
         if let Some(token) = found
             && known.insert(token)
             && let Some(asked) = may_have_asked(state, lock, token)
@@ -109,9 +109,9 @@ fn calls(state: &State, lock: &str) -> Vec<Call> {
     calls
 }
 
-/// For a fencing token that no client recorded, returns the request time of the earliest acquire that could have been granted it,
-/// if any. An acquire that returned a higher token qualifies: it may have been granted `token` first, and have lost its session
-/// before the response arrived.
+/// Returns the request time of the earliest acquire that could have been granted `token`, a fencing token that no client
+/// recorded. An acquire that returned a higher token qualifies: it may have been granted `token`, lost its session before the
+/// response arrived, and then been retried.
 fn may_have_asked(state: &State, lock: &str, token: u64) -> Option<Duration> {
     if state.acquires.is_empty() {
         // This history does not record acquires, so any request time is possible.

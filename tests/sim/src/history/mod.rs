@@ -65,7 +65,7 @@ pub struct ExtensionId(usize);
 /// The highest clock rate that RaftLock's guarantees allow: 0.5% fast.
 const CLOCK_RATE_MAX: f64 = 1.005;
 
-/// The counts of one run.
+/// The event counts of one run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
     /// Grants seen by clients.
@@ -119,7 +119,8 @@ impl History {
         History { now: Arc::new(now), state: Arc::default() }
     }
 
-    /// The current time, to be passed as `asked` to [`History::granted`].
+    /// The current time on the history's clock. Read it before sending a request, and pass it as `asked` when recording the
+    /// response.
     pub fn now(&self) -> Duration {
         (self.now)()
     }
@@ -210,8 +211,8 @@ impl History {
     }
 
     /// Records a request to revoke the hold with this fencing token, or to clear the done mark that the hold left. Call this
-    /// before the request is sent. With `immediate`, the hold ends without waiting for its lease, even if its client still relies
-    /// on it.
+    /// before the request is sent. With `immediate`, the hold ends before its lease expires, even if the client still relies on
+    /// the lock.
     pub fn revoking(&self, token: u64, immediate: bool) {
         let asked = self.now();
         self.lock().revokes.push(RevokeCall { token, immediate, asked });

@@ -1,5 +1,6 @@
 //! The record types of a client history, and their serialization as JSON lines. In each record, `asked` is when the request was
-//! sent.
+//! sent. A *hold* is the period for which one grant of a lock lasts. A holder that has finished its job may *mark the lock done*,
+//! which prevents the lock from being acquired for a retention period.
 
 use std::time::Duration;
 
@@ -63,10 +64,10 @@ pub(super) struct Rejection {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct RevokeCall {
     pub(super) token: u64,
-    /// Whether the hold ends without waiting for its lease, even if its client still relies on it.
+    /// Whether the hold ends before its lease expires, even if the client still relies on the lock.
     #[serde(rename = "at_once")]
     pub(super) immediate: bool,
-    /// The request may take effect at any time after this.
+    /// When the request was sent. It may take effect at any later time.
     pub(super) asked: Duration,
 }
 

@@ -20,16 +20,16 @@ pub(super) const TTL_MAX: Duration = Duration::from_millis(TTL_MS[3].end);
 /// If a guard is released with less time than this left, its lease may expire before the release is sent.
 const LAST_MOMENT: Duration = Duration::from_millis(20);
 
-/// The retention period of a lock that is marked done. It is short, so that other clients can acquire the lock again.
+/// How long a lock stays marked done after `finish`. It is short, so that other clients can acquire the lock again.
 const KEEP: Duration = Duration::from_secs(1);
 
-/// The tally key for acquires that found the lock marked done.
+/// The counter of acquires that found the lock marked done.
 pub(super) const FOUND_DONE: &str = "locks found marked done";
 
-/// The tally key for guards that were released with less than [`LAST_MOMENT`] left.
+/// The counter of guards that were released with less than [`LAST_MOMENT`] left.
 pub(super) const AT_THE_LAST_MOMENT: &str = "guards ended at the last moment";
 
-/// The tally key for guards whose lock was lost.
+/// The counter of guards whose lock was lost.
 pub(super) const LOST: &str = "guards lost";
 
 pub(super) struct App {

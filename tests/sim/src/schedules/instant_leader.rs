@@ -12,7 +12,7 @@ use raftlock_server::session_streams::{
     EventQueue, Leader, Origin, StreamId, Streams, respond_to_resume, take_op,
 };
 
-/// A leader that commits immediately. Each client operation becomes its own batch.
+/// A leader that commits immediately. It applies each client operation to the lock table as a separate batch.
 #[derive(Debug)]
 pub struct InstantLeader {
     table: LockTable,
@@ -59,7 +59,8 @@ impl InstantLeader {
         self.streams.close(stream.id);
     }
 
-    /// Advances cluster time by `dt_ms`, which must be at most `raftlock_server::clock::DT_MAX`.
+    /// Advances cluster time, in which leases are measured, by `dt_ms`. The step must be at most
+    /// `raftlock_server::clock::DT_MAX`.
     pub fn pass(&mut self, dt_ms: u64) {
         self.apply(Batch::new(dt_ms), Vec::new());
     }
@@ -73,7 +74,7 @@ impl InstantLeader {
         }
     }
 
-    /// Revokes a lock, or clears its done mark. Returns whether the lock was held.
+    /// Revokes a lock, or clears the mark if the lock is marked done. Returns whether the lock was held.
     pub fn revoke(&mut self, name: &str) -> bool {
         let Some(holder) = self.table.get(name, 1).holders.pop() else { return false };
         let (name, by) = (Name::new(name).expect("a held lock has a valid name"), holder.owner);

@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::history::Timelines;
 use crate::world::lock;
 
-/// The interval at which an idle leader advances cluster time, as in the real server.
+/// The interval at which an idle leader advances cluster time (the clock for leases), as in the real server.
 const TICK: Duration = raftlock_server::clock::TICK;
 
 /// A handle to the simulated leader. Clones share its state.
@@ -83,7 +83,7 @@ impl Leader {
         Ok(state.log.clone())
     }
 
-    /// The fencing token of the lock's holder, or of the hold that marked it done.
+    /// The fencing token of the lock's holder, or of its last holder if the lock is marked done.
     pub(super) fn token(&self, name: &str) -> Option<u64> {
         let state = lock(&self.0);
         state.instant.table().get(name, 1).holders.first().map(|holder| holder.token.get())

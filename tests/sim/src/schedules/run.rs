@@ -1,5 +1,5 @@
-//! Runs one random schedule of the SDK tests. Two or three applications use locks over faulty connections. The connections are
-//! then healed, the clients close, and their history is checked.
+//! Runs one schedule of the SDK tests: a random sequence of client actions and network faults. Two or three applications use
+//! locks over faulty connections. The connections are then healed, the clients close, and their history is checked.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -23,7 +23,7 @@ const LIMIT: Duration = Duration::from_secs(120);
 /// The time limit for closing a client over healthy connections, which takes a few round trips.
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
 
-/// The tally key for held locks that the operator revoked.
+/// The counter of held locks that the `operator` task revoked.
 const REVOKED: &str = "locks revoked";
 
 /// Runs the schedule of one seed.

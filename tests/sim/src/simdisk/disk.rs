@@ -18,7 +18,8 @@ pub enum Fault {
 }
 
 /// A simulated disk. `seen` holds the file contents that the process reads, and `media` tracks what would survive a power cut.
-/// Both receive the same changes in the same order. `ops` counts the mutating calls, including one that an injected fault fails.
+/// Both receive the same changes in the same order. `ops` counts the mutating calls, including the one at which a fault is
+/// injected.
 #[derive(Debug, Default)]
 pub struct Disk {
     seen: BTreeMap<Inode, Vec<u8>>,

@@ -297,7 +297,7 @@ unsafe extern "C" fn current_time(_: *mut sqlite3_vfs, days: *mut f64) -> c_int 
 }
 
 unsafe extern "C" fn current_time_ms(_: *mut sqlite3_vfs, ms: *mut i64) -> c_int {
-    // This is the constant of `current_time`, in milliseconds.
+    // The same constant time as in `current_time`, in milliseconds.
     // SAFETY: SQLite passes a valid output pointer.
     unsafe { *ms = 212_544_043_200_000 };
     ffi::SQLITE_OK

@@ -15,7 +15,7 @@ pub(crate) struct TempAclFile {
 }
 
 impl TempAclFile {
-    /// Creates the file. Returns `None` if the plan has no ACL file.
+    /// Creates the file. Returns `None` if this run uses no ACL file.
     pub(crate) fn of(plan: &Plan) -> Option<TempAclFile> {
         let directory = tempfile::tempdir().expect("a directory for the ACL file");
         let acl = TempAclFile { directory, rate: plan.rate?, locks: plan.locks };

@@ -28,8 +28,8 @@ pub(crate) const CALM_WAIT: Duration = Duration::from_secs(50);
 /// The lock delay that some acquires use: how long a lost lock stays unavailable after its lease expires.
 const LOCK_DELAY: Duration = Duration::from_millis(500);
 
-/// The retention period of a lock that is marked done, in milliseconds. It is short, so that other clients can acquire the lock
-/// again.
+/// The retention period: how long a lock stays marked done after its job has finished, in milliseconds. It is short, so that
+/// other clients can acquire the lock again.
 const KEEP_MS: std::ops::Range<u64> = 1_000..3_000;
 
 /// The retention period when all servers lose power just before the lock is marked done. It is longer than most leases, so if the
@@ -347,9 +347,9 @@ impl Process {
         self.hold(&names, guard.map(Some), asked, acquire).await;
     }
 
-    /// Builds an acquire with a lock delay, which the SDK resends to confirm a grant that follows a wait. These acquires all have
-    /// the same TTL, and so share a session. If the SDK leaks one of the grants, that session keeps the lock held, which exposes
-    /// the leak.
+    /// Builds an acquire with a lock delay. If such an acquire has to wait, the SDK sends it again to confirm the grant. These
+    /// acquires all have the same TTL, so they share a session that is continually renewed. A grant that the SDK leaks therefore
+    /// never expires, which exposes the leak.
     fn delayed(&self, name: &str) -> LockBuilder {
         let ttl = Duration::from_millis(self.shared.plan.ttl_ms.start);
         self.client.lock(name).ttl(ttl).lock_delay(LOCK_DELAY)

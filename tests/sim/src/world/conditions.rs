@@ -1,4 +1,4 @@
-//! The steady conditions of a run: link latency, fsync time and DNS lookup time. Unlike a fault, they never end.
+//! The steady conditions of a simulated run: link latency, fsync time and DNS lookup time. Unlike faults, they are never healed.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -77,7 +77,7 @@ impl Conditions {
         self.round_trips.get(&(one.min(other), one.max(other))).copied().unwrap_or_default()
     }
 
-    /// The one-way delay of a message between two hosts. The simulation rounds each delay up to a whole step.
+    /// The range of one-way delays between two hosts. The simulation rounds each delay up to a multiple of its 5 ms step.
     pub(crate) fn delay(&self, one: &str, other: &str) -> RangeInclusive<Duration> {
         let least = self.round_trip(one, other) / 2;
         least..=least.mul_f64(1.0 + JITTER)

@@ -9,11 +9,11 @@ use super::faults::late_responses::{DELIVERED_DURING_A_READ, LASTS};
 use super::probe::Load;
 use super::run::{QUIET_LIMIT, World};
 
-/// How long the cluster serves before the fault, so that the leader has leases and appends entries.
+/// How long the cluster serves before the fault, so that locks are held and the leader is appending entries.
 const WARM_UP: Duration = Duration::from_secs(1);
 
-/// How long the leader's requests still reach its followers while their responses are held back. This is long enough for the
-/// leader to reach its limit of uncommitted batches, so that it later appends no entries that the followers lack.
+/// How long the leader's requests still reach its followers while their responses are held back. In this time the leader reaches
+/// its limit of uncommitted entries and stops appending, so the held responses acknowledge its whole log.
 const ONE_WAY: Duration = Duration::from_millis(400);
 
 /// The time from the election until the first follower's responses are delivered. The new leader has granted the lock by then.

@@ -1,8 +1,8 @@
 //! A scripted failover test with default server settings, on a slow network or slow disks. The cluster bootstraps, idles, and
 //! then loses one leader to SIGKILL and one to SIGSTOP, while a client acquires, reads and holds locks.
 //!
-//! Between the faults, there must be no election, and neither grants nor reads may pause for 2 s. A failover may take at most 4
-//! s. The client must never lose the lock that it holds with a 10 s TTL.
+//! Between the faults, there must be no election, and neither grants nor reads may pause for 2 s.
+//! A failover may take at most 4 s. The client must never lose the lock that it holds with a 10 s TTL.
 
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ pub const SETUPS: [Setup; 12] = [
 ];
 
 impl Setup {
-    /// The setup of a seed.
+    /// The setup that `seed` selects.
     pub fn of(seed: u64) -> Setup {
         SETUPS[(seed.saturating_sub(1) % SETUPS.len() as u64) as usize]
     }

@@ -32,7 +32,7 @@ pub(crate) type ExitErrors = Arc<Mutex<BTreeMap<&'static str, NodeError>>>;
 /// The service manager of each host. A restarted server gets a new one.
 pub(crate) type Managers = Arc<Mutex<BTreeMap<&'static str, ServiceManager>>>;
 
-/// Asks a server to stop, as SIGTERM does.
+/// A stand-in for a service manager such as systemd. It can ask its server to stop, as SIGTERM does.
 #[derive(Clone, Default)]
 pub(crate) struct ServiceManager {
     pub(crate) stop: Arc<Notify>,
@@ -114,7 +114,7 @@ pub(crate) async fn serve(
                 manager.has_stopped.store(true, Ordering::Relaxed);
                 return std::future::pending().await;
             };
-            // The process exits.
+            // Simulate the exit of the process: stop the server without a graceful shutdown.
             if let Some(server) = Arc::into_inner(server) {
                 server.abandon().await;
             }

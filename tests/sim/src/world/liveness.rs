@@ -19,10 +19,10 @@ use super::run::{CALM_LIMIT, QUIET_LIMIT, World};
 /// How long a healthy majority may take to serve a grant and a read.
 pub(super) const SERVES_WITHIN: Duration = Duration::from_secs(10);
 
-/// How long the cluster stays idle after the pause: longer than a leader serves without a quorum.
+/// The length of the idle phase. It is longer than a leader keeps serving without hearing from a quorum.
 const IDLE: Duration = Duration::from_secs(3);
 
-/// A pause of the network that makes a heartbeat late, and is too short for an election.
+/// How long the network pauses in the idle phase: long enough to delay a heartbeat, but too short to cause an election.
 const LATE_HEARTBEAT: Duration = Duration::from_millis(150);
 
 impl World {
@@ -91,7 +91,8 @@ impl World {
         })
     }
 
-    /// Whether the probe client has exited, and one of `hosts` has applied the whole log and has no session, lock or waiter.
+    /// Whether the client that measures availability (`probe`) has exited, and one of `hosts` has applied the whole log and has
+    /// no session, lock or waiter.
     pub(super) fn is_idle(&self, hosts: &[&str]) -> bool {
         let servers = lock(&self.servers);
         let mut views = hosts.iter().filter_map(|host| Some(servers.get(host)?.status()));

@@ -89,7 +89,7 @@ impl LogChecker {
         lock(&self.0).foremost
     }
 
-    /// The counts of the run.
+    /// The event counts of the run.
     pub(crate) fn tally(&self) -> Tally {
         let state = lock(&self.0);
         let mut tally = Tally::default();

@@ -1,8 +1,8 @@
-//! Dials and DNS lookups that take as long as real ones, for runs with steady [`Conditions`].
+//! Simulated dials and DNS lookups that take as long as real ones. They are used in runs that specify latencies ([`Conditions`]).
 //!
-//! In turmoil, a dial takes half a round trip, and fails immediately across a partition. Here a dial takes as many round trips as
-//! TCP and TLS would, and hangs if there is a partition in either direction. To model this, a listener sends one byte on each new
-//! connection, which represents the SYN-ACK.
+//! In turmoil, the network simulator, a dial takes half a round trip, and fails immediately across a partition. Here a dial takes
+//! as many round trips as TCP and TLS would, and hangs if there is a partition in either direction. To model this, a listener
+//! sends one byte on each new connection, which represents the SYN-ACK.
 
 use std::io;
 use std::net::SocketAddr;
@@ -39,7 +39,7 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// The network as `host` sees it, if the run has steady conditions.
+    /// The network as `host` sees it, or `None` if the run has no [`Conditions`].
     pub(crate) fn of(&self, host: &'static str) -> Option<HostNet> {
         let conditions = self.conditions.clone()?;
         Some(HostNet { host, conditions, network: self.clone() })
@@ -103,8 +103,8 @@ impl HostNet {
             }
             match timeout_at(sent + SYN_RETRY_AFTER, handshake(to)).await {
                 Ok(Ok(stream)) => return Ok(stream),
-                // turmoil also reports "connection refused" when a partition drops the SYN, but instantly. Only a delayed error
-                // is real.
+                // turmoil also reports "connection refused" when a partition drops the SYN, but does so instantly. Only a delayed
+                // error means that the port is closed.
                 Ok(Err(_)) if Instant::now() > sent => return Err(io::ErrorKind::ConnectionRefused.into()),
                 Ok(Err(_)) | Err(_) => sleep_until(sent + SYN_RETRY_AFTER).await,
             }

@@ -1,6 +1,6 @@
-//! A simulated operator who requests leadership transfers and disconnects after a random time, which must not leave a server
-//! stuck in mid-transfer. The operator also revokes locks immediately (`raftlock revoke --now`), while their holders may still
-//! rely on them.
+//! A simulated operator who requests leadership transfers and disconnects after a random time. A disconnect must not leave a
+//! server stuck in mid-transfer. The operator also revokes locks immediately (`raftlock revoke --now`), while their holders may
+//! still rely on them.
 
 use std::time::Duration;
 

@@ -18,7 +18,7 @@ const MOVES_WITHIN: Duration = Duration::from_secs(30);
 /// How long a near leader must then remain the leader: longer than a last-resort leader takes to transfer leadership.
 const STAYS_FOR: Duration = Duration::from_secs(6);
 
-/// How long the last-resort server must keep leading in a star topology, where no other server can reach a quorum.
+/// How long the last-resort server must keep leading while the near servers can reach it but not each other (a star topology).
 const STAR_FOR: Duration = Duration::from_secs(10);
 
 /// The longest time from the loss of a leader until the next one has committed an entry.
@@ -99,7 +99,7 @@ impl World {
     }
 
     fn until_near_leads(&mut self, faults: &mut Faults) -> Result<u64, String> {
-        self.until("an unmarked server leads", MOVES_WITHIN, faults, |world| {
+        self.until("a near server leads", MOVES_WITHIN, faults, |world| {
             world.serving_leader().is_some_and(|(host, _)| Some(host) != world.plan.last_resort)
         })?;
         Ok(self.term())
@@ -128,7 +128,7 @@ impl World {
             faults.kill(self, leader, Duration::from_secs(1));
             return self.expect_successor(term, true, faults);
         }
-        // Every near server can reach the last-resort server, but none of them can win an election.
+        // With five voters, a near server that reaches only the last-resort server has no quorum, and so cannot win an election.
         self.expect_successor(term, true, faults)?;
         self.until_served(faults)?;
         self.stay_steady(star_for, self.term(), faults)?;
@@ -138,7 +138,8 @@ impl World {
         Ok(())
     }
 
-    /// Waits for a leader with a term above `old_term`. `is_last_resort` says whether it must be the last-resort server.
+    /// Waits for a leader with a term above `old_term`. The new leader must be the last-resort server if `is_last_resort` is set,
+    /// and a near server otherwise.
     fn expect_successor(
         &mut self,
         old_term: u64,
@@ -150,8 +151,8 @@ impl World {
         self.until("an election", limit, faults, |world| successor(world).is_some())?;
         let host = successor(self).map(|(host, _)| host);
         self.say(&format!("{host:?} leads after {:?}", self.now() - began));
-        // Four near servers can split the vote for so long that the last-resort server also becomes a candidate, so accept any
-        // winner.
+        // With five voters, the near servers can split the vote for so long that the last-resort server also becomes a candidate.
+        // So accept any winner where a near server is expected.
         let is_open = !is_last_resort && self.plan.initial_voters > 3;
         match is_open || (host == self.plan.last_resort) == is_last_resort {
             true => Ok(()),
@@ -159,7 +160,7 @@ impl World {
         }
     }
 
-    /// The leader of the highest term, once it serves.
+    /// The leader of the highest term, and that term. `None` until the leader is ready.
     fn serving_leader(&self) -> Option<(&'static str, u64)> {
         let term = self.checker.last_term();
         let host = self.plan.hosts().iter().find(|host| self.leads(host, term))?;

@@ -22,9 +22,9 @@ const EXCESSIVE_DRIFT: f64 = 0.1;
 /// What a run requires of the cluster, in addition to the safety checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// After random faults everything is healed, and every client must get every lock.
+    /// The `safety` suite: after random faults, everything is healed, and every client must acquire every lock.
     Healing,
-    /// After random faults only a majority is healed, and must serve.
+    /// The `liveness` suite: after random faults, only a majority is healed, and it must serve requests.
     Liveness,
     /// The scripted test in [`failover`](super::failover).
     Failover,
@@ -80,7 +80,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The plan of a seed.
+    /// Derives the plan from the mode and seed.
     pub fn of(mode: Mode, seed: u64) -> Plan {
         match mode {
             Mode::Healing => Plan::healing(seed),
@@ -143,8 +143,8 @@ impl Plan {
             chaos: bootstrap + Duration::from_millis(rng.u64(8_000..18_000)),
             remove_dead: false,
             late_responses: false,
-            // Keep unary clients rare. While the lock table remembers a finished unary request, the leader keeps appending
-            // entries to advance cluster time, so the cluster is not really idle.
+            // Keep unary clients rare, because this mode tests an idle cluster. The lock table remembers a finished unary request
+            // for a while, and the leader keeps appending entries until that record expires.
             unary: usize::from(rng.u8(0..4) == 0),
             rates: [SERVERS.len(), CLIENTS.len()]
                 .map(|count| (0..count).map(|_| 1.0 + DRIFT_MAX * (2.0 * rng.f64() - 1.0)).collect()),
@@ -184,8 +184,8 @@ impl Plan {
         }
     }
 
-    /// Like the failover plan, on a fast network. Here `chaos` limits how long the test may try to get a read to a deposed
-    /// leader.
+    /// Like the failover plan, on a fast network. Here `chaos` limits how long the test retries its fault until a read reaches a
+    /// deposed leader.
     fn deposed(seed: u64) -> Plan {
         Plan {
             mode: Mode::Deposed,

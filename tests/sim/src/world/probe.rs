@@ -71,7 +71,7 @@ impl Probe {
         lock(&self.seen).clone()
     }
 
-    /// Runs the probe's host.
+    /// The main task of the probe's host. Runs one process for each call to [`start`](Self::start).
     pub(crate) async fn run(self, shared: Shared) -> turmoil::Result {
         for incarnation in 1_u64.. {
             let load = *self.load.subscribe().wait_for(|load| *load != Load::Idle).await?;

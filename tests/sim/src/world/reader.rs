@@ -31,7 +31,7 @@ const POLL_EVERY: Duration = Duration::from_millis(20);
 /// response arrives.
 const TTL: Duration = Duration::from_secs(3);
 
-/// The tally key that counts how often the reader acquired a lock from a new leader and then read it from all servers.
+/// The counter of locks that the reader acquired from a new leader and then read from all servers.
 pub(super) const READS_AFTER_ELECTIONS: &str = "reads after elections";
 
 /// Reads from each server in a separate task, so that a silent server does not delay the others.
@@ -42,7 +42,7 @@ pub(crate) async fn read(shared: Shared, log: LogChecker) -> turmoil::Result {
     for (at, host) in shared.plan.hosts().iter().enumerate() {
         tokio::spawn(of_one(host, at as u64, shared.clone()));
     }
-    // The host's tasks run only as long as this future does not end.
+    // Never return, because the simulator would then stop running the spawned tasks.
     std::future::pending().await
 }
 
@@ -115,7 +115,8 @@ async fn read_own_write(leader: &'static str, lock: String, shared: Shared) {
     assert!(response.success, "nobody else acquires {lock}: {}", response.message);
     history.responded(acquire, AcquireOutcome::Granted(response.fencing_token));
     history.granted(READER, &lock, response.fencing_token, asked);
-    // The reader does not rely on the lock, and lets its lease expire.
+    // The reader lets the lease expire instead of releasing the lock. Record that as a client exit, which ends the hold in the
+    // history.
     history.died(READER, history.now());
 
     shared.count(READS_AFTER_ELECTIONS);

@@ -39,7 +39,8 @@ pub(super) const TICK: Duration = Duration::from_millis(5);
 /// The time limit for the whole calm phase, in which each client waits for several locks in turn.
 pub(super) const CALM_LIMIT: Duration = Duration::from_secs(3 * CALM_WAIT.as_secs());
 
-/// The time limit for the quiet phase: the longest TTL, plus the time for which cluster time may stall, plus a margin.
+/// The time limit for the quiet phase: the longest TTL, plus the time for which an election may delay lease expiry, plus a
+/// margin.
 pub(super) const QUIET_LIMIT: Duration = Duration::from_secs(30);
 
 /// The number of steps between polls for a log violation. Polling in every step would slow the simulation down.
@@ -60,7 +61,7 @@ impl Trace {
 pub struct Outcome {
     /// Everything that happened, one line each, with its simulated time.
     pub trace: Vec<String>,
-    /// The counts of the run.
+    /// The event counts of the run.
     pub tally: Tally,
 }
 
@@ -75,7 +76,7 @@ pub struct Failure {
     pub history: String,
 }
 
-/// Runs the plan of one seed to its end.
+/// Runs the simulation for one seed.
 ///
 /// # Errors
 /// Describes the first check that failed.
@@ -404,7 +405,7 @@ impl World {
     }
 }
 
-/// Gives each link its steady latency.
+/// Sets the baseline latency of each link.
 fn set_latencies(sim: &turmoil::Sim<'_>, plan: &Plan) {
     let hosts = [plan.hosts(), plan.client_hosts(), &[READER, OPERATOR, PROBE]].concat();
     for (at, one) in hosts.iter().enumerate() {

@@ -41,7 +41,7 @@ const TTL_STEP: Duration = Duration::from_millis(500);
 /// How long a long poll lasts, in milliseconds.
 const POLL_MS: std::ops::Range<i64> = 100..3_000;
 
-/// The shortest TTL for which the leader delays routine renewals, so that several can share a commit.
+/// The shortest TTL for which the leader delays routine renewals (those that keep the TTL), so that several can share a commit.
 const LINGERS_FROM: Duration = Duration::from_secs(5);
 
 /// The fraction of its lease that a client relies on. The rest is a margin for clock rates that differ by up to 1%.
@@ -71,7 +71,7 @@ struct UnaryClient {
     /// The index of the server that receives the next call.
     at: usize,
     requests: u64,
-    /// The `lease_version` of the latest response that confirmed a lease.
+    /// The `lease_version` of the latest grant or renewal. Sending it back lets the server recognize outdated renewals.
     lease_version: u64,
 }
 
@@ -251,8 +251,7 @@ impl UnaryClient {
         true
     }
 
-    /// Whether the current request travels in `Batch` calls, with long polls, as those of the Go, JavaScript and
-    /// Java clients do.
+    /// Whether the current request uses `Batch` calls and long polling, as the Go, JavaScript and Java clients do.
     fn uses_batch(&self) -> bool {
         self.requests.is_multiple_of(3)
     }

@@ -45,7 +45,7 @@ fn a_cluster_grows_and_shrinks_under_load() {
         load.continues().await;
         load.finish().await;
 
-        // Neither server rejoins by itself, and the error says what to do.
+        // Neither removed server rejoins when it is restarted, and the error says what to do.
         for server in ["n1", followers[0]] {
             let error = cluster.try_start(server).await.expect_err("it refuses to start");
             assert!(matches!(error, NodeError::Removed), "{error}");
@@ -240,7 +240,7 @@ fn a_learner_replaces_a_dead_voter_after_remove_dead_after() {
         let killed = now();
         cluster.kill(dead).await;
         until_members(cluster, &[leader, follower, "n4"], &[]).await;
-        // The 10 s count from the dead server's last response to a ping, which was shortly before the kill.
+        // The 10 s period starts at the dead server's last response to a ping, which was shortly before the kill.
         assert_elapsed(killed, 9_500..=11_000);
         cluster.start(dead).await;
         assert_removed(cluster, dead).await;

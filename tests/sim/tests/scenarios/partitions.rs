@@ -35,7 +35,8 @@ fn a_partitioned_leader_responds_to_every_call() {
 
         cluster.isolate(old);
         let isolated = now();
-        // The old leader appends some of these calls and only queues others. Some arrive when it no longer serves.
+        // Spread the calls over time, so that the old leader appends some to its log, only queues others, and receives the rest
+        // after it has stopped serving.
         stream.say([acquire(session, 1, "s".into())]).await;
         let call = |at: u32| lock_after(at * Duration::from_millis(60), lock(&format!("x-{at}"), "a"));
         let calls: Vec<_> = (0..CALLS).map(call).chain([parked]).collect();
@@ -103,8 +104,8 @@ fn an_idle_leader_keeps_serving() {
     scenario(async |cluster| {
         let [leader, ..] = cluster.bootstrap::<3>().await;
         let mut stream = Stream::over(cluster.raw_client(leader)).await;
-        // There is no session, so nothing is proposed, and followers respond only to heartbeats. The wait is much longer than a leader
-        // may go without responses.
+        // Without a session, the leader appends no entries, so only heartbeats confirm its quorum. Wait much longer than a leader
+        // serves without that confirmation. The stream would receive an event if the leader stopped serving.
         let event = timeout(Duration::from_secs(10), stream.hear()).await;
         assert!(event.is_err(), "the stream received {event:?}");
     });
@@ -165,7 +166,7 @@ pub async fn holders(cluster: &Cluster, server: Server, name: &str) -> Vec<u64> 
     lock.into_inner().holders.iter().map(|holder| holder.fencing_token).collect()
 }
 
-/// Resumes a session on `stream`, and retries its acquire of `s`.
+/// Resumes a session on `stream`, retries its acquire of the lock `s`, and asserts that the retry causes no second grant.
 async fn assert_granted_once(stream: &mut Stream, session: u64) {
     let held = stream.resume(session).await;
     stream.say([acquire(session, 1, "s".into())]).await;

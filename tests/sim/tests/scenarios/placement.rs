@@ -35,8 +35,8 @@ fn a_crash_of_the_leader_elects_the_unmarked_server_within_a_second() {
         // No lock is held, so the log does not grow and both followers can win.
         let [leader, far, near] = cluster.bootstrap().await;
         mark(cluster, far).await;
-        // Wait for the restarted server to finish probing the leader's port. Unlike a real kernel, the simulator does not fail a
-        // dial that is in flight when its target is killed.
+        // The restarted server briefly dials the leader to check that it is alive. Wait for that to finish: unlike a real kernel,
+        // the simulator does not fail a dial that is in flight when its target is killed.
         sleep(Duration::from_millis(500)).await;
         let killed = now();
         cluster.kill(leader).await;
@@ -99,7 +99,7 @@ fn a_cluster_of_marked_servers_serves_and_prefers_the_first_that_loses_its_mark(
         acquire(cluster, "k", &[one, other]).await;
 
         let term = cluster.status(one).term;
-        // Wait longer than a marked leader does before it transfers leadership.
+        // Wait longer than a marked leader takes to start a transfer, to check that none happens.
         sleep(Duration::from_secs(6)).await;
         cluster.configure(leader, |settings| settings.extra.last_resort_leader = false);
         cluster.start(leader).await;

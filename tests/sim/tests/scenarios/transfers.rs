@@ -30,7 +30,8 @@ fn leadership_moves_to_the_named_voter_or_to_any_other() {
     });
 }
 
-/// The old leader misses the vote request, so it never sees a cluster without a leader.
+/// The successor's vote request to the old leader is dropped, so the old leader learns of its successor without first noticing an
+/// election. It must not report itself as ready until it can forward requests to the successor.
 #[test]
 fn a_former_leader_is_not_ready_until_it_reaches_its_successor() {
     scenario(async |cluster| {
@@ -83,7 +84,7 @@ fn no_transfer_starts_to_a_server_that_is_low_on_disk_space() {
         for target in [one, ""] {
             let rejected = assert_rejected(cluster.change(leader, transfer_to(target)).await, "disk space");
             assert_eq!(rejected.code(), Code::FailedPrecondition);
-            // A leader that has started a transfer commits nothing more in its term.
+            // A leader that has started a transfer commits nothing more in its term, so a commit proves that no transfer started.
             replicate(cluster, &[one, other]).await;
             assert_eq!(cluster.status(leader).term, term);
         }

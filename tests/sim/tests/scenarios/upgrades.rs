@@ -86,7 +86,7 @@ fn the_version_is_upgraded_a_day_after_the_last_member_supports_it() {
     });
 }
 
-/// Restarts a server with the newest version, and waits until all servers know that.
+/// Restarts a server with support for the newest state machine version, and waits until every server lists that version for it.
 async fn upgrade(cluster: &Cluster, server: Server) {
     cluster.configure(server, |settings| settings.rules = RULES_NEWEST);
     cluster.restart(server).await;

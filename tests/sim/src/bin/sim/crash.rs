@@ -8,8 +8,8 @@ use anyhow::anyhow;
 use super::Tally;
 use super::jobs::run_parallel;
 
-/// The maximum number of crash images (disk contents after a power cut) to check per script. A script with checkpoints and large
-/// snapshots has more disk events than this.
+/// The maximum number of crash images (disk contents after a power cut) to check per seed. Scripts with SQLite checkpoints and
+/// large snapshots would otherwise produce more.
 const IMAGES_PER_SCRIPT_MAX: u64 = 4_000;
 
 #[derive(clap::Args)]

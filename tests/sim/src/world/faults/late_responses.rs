@@ -15,11 +15,11 @@ use crate::world::lock;
 use crate::world::reader::READS_AFTER_ELECTIONS;
 use crate::world::run::World;
 
-/// The tally key for this fault.
+/// The counter of these faults.
 pub(super) const HELD_BACK: &str = "acknowledgements held back";
 
-/// The tally key for the case that risks a stale read: the deposed leader is still serving, and the late responses acknowledge
-/// its whole log.
+/// The counter of deliveries that risk a stale read: the deposed leader is still serving, and the late responses acknowledge its
+/// whole log.
 pub(crate) const DELIVERED_DURING_A_READ: &str =
     "acknowledgements delivered to a deposed leader during a read";
 
@@ -46,7 +46,8 @@ pub(super) struct LateResponses {
     deliveries: Vec<(&'static str, Duration)>,
     /// The last log index that any other server had received from the leader.
     replicated: u64,
-    /// The count of [`READS_AFTER_ELECTIONS`] before the fault. `None` after the first delivery.
+    /// The value of the [`READS_AFTER_ELECTIONS`] counter before the fault, to tell whether a read has been sent since. `None`
+    /// after the first delivery.
     reads_before: Option<u64>,
 }
 
@@ -125,8 +126,8 @@ impl Faults {
     }
 }
 
-/// Delivers the held messages between two servers that `passes` selects. Its argument is whether a message is a response to
-/// `leader`.
+/// Delivers the held messages between two servers for which `passes` returns `true`. `passes` is told whether the message is a
+/// response to `leader`.
 fn deliver(world: &World, leader: &str, other: &str, passes: impl Fn(bool) -> bool) {
     let (leader, other): (IpAddr, IpAddr) = (world.sim.lookup(leader), world.sim.lookup(other));
     world.sim.links(|links| {

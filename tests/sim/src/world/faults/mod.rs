@@ -27,7 +27,7 @@ use late_responses::{HELD_BACK, LateResponses};
 /// How long a server may continue to serve after its disk has failed.
 const FAILED_FOR: Duration = Duration::from_secs(2);
 
-/// How long an operator takes to insert an empty disk, in milliseconds.
+/// How long an operator takes to replace a failed disk, in milliseconds.
 const REPLACED_AFTER_MS: std::ops::Range<u64> = 1_000..2_000;
 
 /// How long a resumed client still counts as frozen. Waking up and reacting take one simulation step each.
@@ -59,7 +59,7 @@ struct ScheduledDiskFault {
 pub(crate) struct Faults {
     pub(crate) tally: Tally,
     rng: fastrand::Rng,
-    /// Chooses the new ports of restarted servers, in runs in which servers move.
+    /// Chooses the new ports of restarted servers. `None` if servers keep their addresses in this run.
     ports: Option<fastrand::Rng>,
     next: Duration,
     undo: Vec<(Duration, Undo)>,
@@ -73,7 +73,7 @@ pub(crate) struct Faults {
     incarnations: BTreeMap<&'static str, u64>,
     /// Servers that were asked to stop, and are not down yet.
     stopping: Vec<&'static str>,
-    /// In liveness mode, the servers outside the healed majority. Their faults are permanent.
+    /// The servers whose faults are permanent. Only the `liveness` suite has any, because it heals just a majority.
     abandoned: Vec<&'static str>,
     late_responses: Option<LateResponses>,
     next_late_responses: Duration,
@@ -106,7 +106,7 @@ enum Kind {
     PermissionWithdrawn,
 }
 
-/// Every kind of fault, with its tally key.
+/// Every kind of fault, with the name of its counter.
 const KINDS: [(Kind, &str); 23] = [
     (Kind::Partition, "partitions of two"),
     (Kind::OneWay, "one-way partitions"),
@@ -170,7 +170,7 @@ impl Faults {
         !self.abandoned.is_empty() || names.any(|name| self.tally.get(name) > 0)
     }
 
-    /// Injects and heals the faults that are due. Called before each simulation step of the chaos phase.
+    /// Injects and heals the faults that are due. Called before each simulation step, until the run stops injecting faults.
     pub(crate) fn inject_due(&mut self, world: &mut World) -> Result<(), String> {
         self.maintain(world)?;
         if world.shared.blackout.swap(false, Ordering::Relaxed) {
@@ -544,7 +544,7 @@ impl Faults {
 
     /// Wipes or corrupts a server's disk, or schedules an I/O error. Does nothing unless the cluster is fully healthy.
     fn lose_a_disk(&mut self, world: &mut World, kind: Kind) -> bool {
-        // A server with an empty disk replaces its old member automatically only if it has the old address.
+        // Skip runs in which addresses change: a wiped server replaces its old member automatically only at the same address.
         if self.ports.is_some() || self.disk_fault.is_some() || !self.is_fully_healthy(world) {
             return false;
         }
@@ -615,7 +615,7 @@ impl Faults {
         }
     }
 
-    /// Restarts each server that has exited with an empty disk. Fails unless the server exited because it was removed, had stale
+    /// Gives each exited server an empty disk, and restarts it. Fails unless the server exited because it was removed, had stale
     /// data, or suffered an injected disk failure.
     fn replace_exited(&mut self, world: &mut World) -> Result<(), String> {
         let ended: Vec<(&'static str, NodeError)> =

@@ -1,4 +1,4 @@
-//! Permanent faults for liveness mode, which heals a majority of the voters and leaves the other servers faulty.
+//! Permanent faults for the `liveness` suite, which heals a majority of the voters and leaves the other servers faulty.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ enum Fate {
     OneLinkLeft,
 }
 
-/// The fates to choose from, with their tally keys. `LinksCut` has the most variations, so it is listed twice.
+/// The fates to choose from, with the names of their counters. `LinksCut` has the most variations, so it is listed twice.
 const FATES: [(Fate, &str); 8] = [
     (Fate::Unchanged, "servers left as they were"),
     (Fate::Killed, "servers killed permanently"),
@@ -93,8 +93,8 @@ impl Faults {
         }
     }
 
-    /// The smallest majority of the voters. A server that lost its disk may not be a voter again yet, so it is never chosen. The
-    /// leader is left out more often than by chance, because a faulty leader can do the most harm.
+    /// Chooses a bare majority of the voters at random. A server that lost its disk may not be a voter again yet, so it is never
+    /// chosen. The choice is biased against the leader, because a faulty leader can do the most harm.
     fn choose_majority(&mut self, world: &World, leader: Option<&'static str>) -> Vec<&'static str> {
         let mut voters = world.plan.hosts()[..world.plan.initial_voters].to_vec();
         self.rng.shuffle(&mut voters);

@@ -71,7 +71,7 @@ pub struct Cluster {
     checker: LogChecker,
 }
 
-/// Servers.
+/// Starting, stopping and configuring servers.
 impl Cluster {
     /// Bootstraps a cluster of the first `N` servers, and makes them the seeds of all others. Returns them once they are ready: first
     /// the leader, then the followers in the order of their member IDs.
@@ -155,7 +155,7 @@ impl Cluster {
     }
 }
 
-/// Disks, links and clocks.
+/// Disk, network and clock faults.
 impl Cluster {
     /// Gives a stopped server an empty disk.
     pub fn wipe(&self, server: Server) {
@@ -173,7 +173,7 @@ impl Cluster {
         simdisk::mount(server, Disk::boot(copy));
     }
 
-    /// Takes away a server's free disk space, and waits until the server notices. Its writes still succeed.
+    /// Makes a server's disk report no free space, and waits until the server notices. Writes still succeed.
     pub async fn fill_disk(&self, server: Server) {
         lock(&self.low_disks).insert(server);
         self.until("the disk is low", || self.status(server).disk_low).await;
@@ -208,7 +208,7 @@ impl Cluster {
     }
 }
 
-/// Clients.
+/// Connecting clients and sending requests.
 impl Cluster {
     /// An SDK client that knows all servers.
     pub fn client(&self, owner: &str) -> Client {
@@ -256,7 +256,7 @@ impl Cluster {
     }
 }
 
-/// Observations and waits.
+/// Inspecting servers and waiting for conditions.
 impl Cluster {
     /// The servers that are running.
     pub fn running(&self) -> Vec<Server> {
@@ -348,7 +348,7 @@ impl Cluster {
         cluster
     }
 
-    /// The process of one server.
+    /// Runs one server. This is the main task of its simulated host.
     async fn serve(self, server: Server) -> turmoil::Result {
         let ServerSettings { config, extra, rules } = self.settings.borrow()[server].clone();
         let Network { closed_hosts, moved, .. } = self.network.clone();

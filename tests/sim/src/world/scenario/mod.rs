@@ -3,8 +3,8 @@
 //! The script, its clients and the tasks that it spawns share one simulated host. `tokio::time` is simulated, and advances in
 //! steps of 5 ms. The Raft log invariants in `log_checker.rs` are checked throughout.
 //!
-//! A scenario does the same thing in every run. Set `SCENARIO_SEED` to a number to vary member IDs and timeouts. A failed scenario prints the
-//! servers' log, which `RUST_LOG` filters.
+//! Scenarios are deterministic. Set `SCENARIO_SEED` to a number to vary member IDs and timeouts. A failed scenario prints the
+//! server logs, which `RUST_LOG` filters.
 
 mod cluster;
 mod load;

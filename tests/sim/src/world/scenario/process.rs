@@ -25,7 +25,8 @@ const CPU_SECONDS_MAX: i64 = 600;
 /// The real-time limit, which catches deadlocks.
 const REAL_SECONDS_MAX: u32 = 3_600;
 
-/// Starts this test binary again with only the current test, which then calls `test`. Each `part` of a test gets a new process.
+/// Reruns the current test in a child process, and calls `test` there. A test may call this several times with different `part`
+/// names, and each part gets its own process.
 pub(super) fn in_own_process(part: &str, test: impl FnOnce()) {
     match std::env::var(CHILD_PART) {
         Ok(chosen) if chosen == part => return run_as_child(test),
