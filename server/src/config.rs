@@ -82,8 +82,8 @@ pub struct Config {
     /// the same resources. An existing cluster applies it when this server is the leader and the state machine version is at
     /// least 3.
     pub token_floor: u64,
-    /// How long to wait before bootstrapping a cluster, or before taking over after a split brain, so that the previous
-    /// cluster's leases expire first. Zero disables takeover. Ignored on ordinary restarts.
+    /// How long to wait before bootstrapping a cluster, or before taking over from the other cluster after a split brain, so that
+    /// the previous cluster's leases expire first. Zero disables takeover. Ignored on ordinary restarts.
     pub grant_after: Duration,
     /// Take a snapshot after this many bytes of log. Larger values slow down restarts; smaller values cause more disk
     /// writes.
@@ -148,7 +148,7 @@ const ELECTION_MIN: Duration = Duration::from_millis(300);
 /// The lower bound of `remove_dead_after`, so that a member is not removed while it merely restarts.
 const REMOVE_DEAD_AFTER_MIN: Duration = Duration::from_secs(10);
 
-/// The minimum size of the history file, which is divided into tables of one sixteenth of its size.
+/// The minimum size of the history file. Each of its SQLite tables gets only a sixteenth of the size.
 const HISTORY_BYTES_MIN: u64 = 1 << 20;
 
 /// An invalid configuration value.

@@ -24,7 +24,7 @@ use crate::cluster::bootstrap::Bootstrap;
 use crate::cluster::clock_drift::PaceReport;
 use crate::cluster::members::Liveness;
 use crate::cluster::members::roster::Roster;
-use crate::cluster::members::rules::UpgradeCountdown;
+use crate::cluster::members::version_upgrade::UpgradeCountdown;
 use crate::cluster::timing::TimingReport;
 use crate::leader::LocalLeader;
 use crate::leader::status;
@@ -128,7 +128,7 @@ impl AdminService {
         let views = self.roster.views();
         let views = views.borrow();
         let members = positions.members.into_iter().map(|at| {
-            // A member that joined since the last ping round is not in the views yet.
+            // A member that joined since the last round of pings has no entry in `views` yet.
             let view = views.iter().find(|view| view.id == at.id);
             let round_trip = self.roster.contact(at.id).and_then(|contact| contact.round_trip);
             MemberStatus {
@@ -194,8 +194,8 @@ impl Admin for AdminService {
         let remote = async |leader, request| AdminClient::new(leader).change_members(request).await;
         let change = request.get_ref().change.as_ref().map(in_words).unwrap_or_default();
         let audited = requester(&request)?.audit(change);
-        // The call may wait for a learner to catch up. It is still not a `CallKind::Wait`, because clients that wait for locks
-        // could use up the permits for those, and operators make few such calls.
+        // This call may wait for a learner to catch up, but it is not forwarded as a `CallKind::Wait`. Those calls share a
+        // concurrency limit, which clients that wait for locks could exhaust. Membership changes are too rare to need a limit.
         let response = execute(&self.edge, CallKind::Write, request, LocalLeader::change_members, remote).await;
         if let Some(mut line) = audited {
             line.answer = match &response {

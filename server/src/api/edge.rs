@@ -1,4 +1,5 @@
-//! This server's current [`Route`] to the leader, which all calls and streams follow, and the registry of open session streams.
+//! [`Edge`] is the client-facing state of a server: its current [`Route`] to the leader, which all calls and streams use, and the
+//! registry of open session streams.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -121,7 +122,7 @@ impl Edge {
     /// Waits until a leader is reachable or this server is stopping, and returns the route. Cancel safe.
     pub async fn wait_for_leader(&self) -> Route {
         let mut route = self.watch_route();
-        // The sender lives as long as `self`.
+        // Cannot fail, because `self` owns the sender.
         let _ = route.wait_for(|route| !is_lost(route)).await;
         route.borrow().clone()
     }
@@ -176,7 +177,7 @@ impl Edge {
     /// Waits until there has been no route to a leader for [`LEADERLESS_LIMIT`]. Cancel safe.
     pub async fn leaderless(&self) {
         let mut route = self.watch_route();
-        // The sender lives as long as `self`.
+        // `wait_for` cannot fail, because `self` owns the sender.
         while route.wait_for(is_lost).await.is_ok() {
             let back = tokio::time::timeout(LEADERLESS_LIMIT, route.wait_for(|route| !is_lost(route)));
             let still_lost = back.await.is_err();

@@ -1,8 +1,8 @@
 //! The gRPC health service, which clients use to probe a server that has stopped responding.
 //!
 //! A partitioned leader stays ready for three election timeouts, so that a short pause does not make every client resume its
-//! sessions. But the majority may elect a new leader after a single timeout. `Check` therefore reports NOT_SERVING after the
-//! first timeout, so that a probing client tries another server.
+//! sessions. But the majority may elect a new leader after a single timeout. So once a leader has not heard from a quorum for one
+//! timeout, `Check` reports NOT_SERVING, and a probing client tries another server.
 
 use std::sync::{Arc, OnceLock};
 
@@ -40,8 +40,8 @@ impl Health for QuorumHealth {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        // Wait for Raft's thread. If it has stalled, the statuses are stale, so the probe should time out and the client switch
-        // servers.
+        // Run an empty task on Raft's thread. If that thread has stalled, the health status is stale. The probe then times out
+        // here, and the client switches servers.
         if is_connection_thread() {
             let _ = self.raft_runtime.spawn(async {}).await;
         }

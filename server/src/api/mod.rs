@@ -9,7 +9,7 @@
 //! stream/       session streams, which the SDK uses
 //! watch         streams of lock states, from this server's own lock table
 //! history       past holders of a lock
-//! admin         the operator's service, with `log_level` and `principals`
+//! admin         the service for operators; `log_level` and `principals` implement two of its methods
 //! health        the gRPC health service
 //! peer          the receiving end of the peer protocol: Raft, discovery, joining, pings
 //! edge          the current route to the leader, and the open streams that follow it

@@ -1,5 +1,5 @@
-//! The server side of the peer protocol. Before a message is processed, the identity guard (`peers/identity.rs`) checks its
-//! envelope, which names the cluster, the sender and the recipient.
+//! The receiving side of the peer protocol, which servers use to talk to each other. Before a message is processed, the identity
+//! guard (`peers/identity.rs`) checks its envelope, a header that names the cluster, the sender and the recipient.
 //!
 //! Until this server belongs to a cluster, it responds only to `Hello`. It becomes a member when it receives the first Raft
 //! message from the cluster that it promised to join.
@@ -34,8 +34,8 @@ use crate::raft::{ChangeRejected, Leadership, RaftHandle, snapshot};
 /// The maximum number of replies queued for one peer, which never has more unacknowledged appends than this.
 const REPLIES_QUEUED_MAX: usize = 64;
 
-/// How long a follower's `Lead` call waits for a server that was elected but is not serving yet, because its first entry is not
-/// committed. Shorter than the follower's own timeout of 2 seconds.
+/// A follower calls `Lead` to confirm that it can forward requests to this server. If this server was elected but has not
+/// committed its first entry yet, the call waits up to this long. Shorter than the follower's own timeout of 2 seconds.
 const SERVES_WITHIN: Duration = Duration::from_secs(1);
 
 /// The components that exist once this server belongs to a cluster.
@@ -116,7 +116,8 @@ impl Context {
     }
 }
 
-/// Converts a failed identity check to a status. `stale_proof` tells a sender that its data directory is stale, which stops it.
+/// Converts a failed identity check to a status. `stale_proof` shows the sender that its data directory was rolled back or
+/// cloned, which makes the sender shut down.
 fn rejection_status(rejection: &PeerRejection, stale_proof: Option<peer::StaleStorage>) -> Status {
     let (code, reason) = match rejection {
         PeerRejection::NoEnvelope => (Code::InvalidArgument, reason::NO_ENVELOPE),
@@ -382,8 +383,8 @@ impl Peer for PeerService {
         let member = self.0.member(request.envelope.as_ref()).await?;
         let sender = request.envelope.as_ref().map_or(0, |envelope| envelope.sender);
         member.members.ask_at(members::introduced(request.envelope.as_ref(), request.me.as_ref()));
-        // `removed` is final for the sender. So only a leader reports it, only after a ReadIndex, and not while a membership that
-        // lists the sender is still being committed.
+        // A server that is told `removed` treats that as permanent. So only a leader reports a removal, only after a ReadIndex,
+        // and never while a membership that lists the sender is still being committed.
         let listed =
             || member.raft.machine().lists(sender) || member.raft.membership().members.contains_key(&sender);
         let removed = !listed() && member.raft.read_point().await.is_ok() && !listed();

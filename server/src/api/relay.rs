@@ -124,8 +124,8 @@ impl RelayLink {
         let _ = self.broken.run_until_cancelled(leads).await;
     }
 
-    /// Fails the calls that wait for a leader that has stopped responding, so that they can be retried with the next leader. A
-    /// keepalive would fail them only after the election is long over.
+    /// Fails the pending calls to a leader that has stopped responding, so that they can be retried on the next leader. Keepalive
+    /// pings would detect the dead connection only long after the election.
     pub fn abandon_calls(&self) {
         self.abandoned.cancel();
     }
@@ -237,8 +237,9 @@ impl RelayLink {
     }
 }
 
-/// Whether the leader's service returned `status`. Only that service sends the cluster ID. But if the connection breaks after the
-/// response headers, tonic adds those headers to its own error, which has a source.
+/// Whether `status` came from the leader's service rather than from the transport. Only that service sends the cluster ID. But if
+/// the connection breaks after the response headers, tonic copies them, with the ID, into its own error. Such an error is
+/// recognized by its `source()`.
 fn is_from_leader(status: &Status) -> bool {
     status.metadata().contains_key(CLUSTER_ID_KEY) && std::error::Error::source(status).is_none()
 }
@@ -258,7 +259,7 @@ mod tests {
 
     use super::*;
 
-    /// The error of a `Lock` call whose response has the leader's headers, and then `frame`.
+    /// Returns the error of a `Lock` call whose response consists of the leader's headers, followed by `frame`.
     async fn error_after_headers(frame: fn() -> io::Result<Frame<Bytes>>) -> Status {
         let leader = tower::service_fn(move |_: http::Request<tonic::body::Body>| async move {
             let body = StreamBody::new(futures_util::stream::iter([frame()]));

@@ -1,8 +1,9 @@
 //! Enforces permissions and the `rate` and `streams` quotas, as defined in `policy.rs`, on the server that the client is
 //! connected to.
 //!
-//! Some operations need no permission if the caller holds the lock. This server checks that exemption in its own lock table. It
-//! cannot leave the check to the leader, because a 0.1.0 leader ignores the `unless_repeated` field and would grant the lock.
+//! Some operations need no permission if the caller already holds the lock. This server checks that exemption in its own lock
+//! table. A quota error is instead passed to the leader in the request's `unless_repeated` field, and applies unless the request
+//! is a retry. That would be unsafe for permissions, because a 0.1.0 leader ignores the field and would grant the lock.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -33,7 +34,8 @@ struct KnownClient {
 #[derive(Debug, PartialEq, Eq)]
 pub enum Admitted {
     Permitted,
-    /// The request concerns something that the principal was already granted. Contains the denial that would otherwise apply.
+    /// The permission is missing, but the principal already holds the lock or session. Contains the denial that would otherwise
+    /// apply.
     AsHolder(AccessDenied),
 }
 

@@ -190,8 +190,8 @@ impl AclFile {
         ends
     }
 
-    /// Describes each `jwt` entry that looks like a pattern. Treating one as a pattern would grant permissions that released servers do
-    /// not, and rejecting it would keep upgraded servers from starting.
+    /// Returns a warning for each `jwt` entry that contains `*`, which is matched literally. Treating it as a wildcard would
+    /// grant permissions that earlier releases do not grant, and rejecting it would keep upgraded servers from starting.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         self.principals().flat_map(|principal| {
             let claims = principal.table().jwt.iter().flat_map(|rule| {
@@ -267,7 +267,7 @@ impl AclFile {
         self.by_token.get(hash).map(|principal| Identified::Principal(principal.clone()))
     }
 
-    /// The principal that accepts a JWT with these identities, one for each of its audiences.
+    /// Looks up the principal of a JWT. `identities` contains one [`jwt_identity`] for each of the token's audiences.
     ///
     /// # Errors
     /// No principal matches, or more than one does.

@@ -220,8 +220,8 @@ impl Acl {
         read.unwrap_or_else(|end| Err(end.to_string()))
     }
 
-    /// Reloads the ACL file and the JWKS files, each independently. An invalid file changes nothing. Never returns. With `inline`, it reads
-    /// on the caller's thread, for a simulation on one thread.
+    /// Periodically reloads the ACL file and each JWKS file. If a file is invalid, its last valid version stays in effect. Never
+    /// returns. With `inline`, files are read on the caller's thread, as the single-threaded simulation requires.
     pub async fn keep_current(&self, inline: bool) {
         futures_util::future::join(self.keep_acl_current(inline), self.jwts.keep_current(inline)).await;
     }

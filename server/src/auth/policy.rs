@@ -11,7 +11,7 @@
 pub enum Permission {
     /// No permission. The operation requires a session secret, which gives access only to the principal's own sessions.
     Nothing,
-    /// `lock`, or `share` in shared mode.
+    /// The `lock` permission, or the `share` permission if the lock is requested in shared mode.
     Acquire,
     /// `lock` or `share` for at least one lock.
     AnyLock,
@@ -22,7 +22,7 @@ pub enum Permission {
     Operate,
 }
 
-/// A key of the ACL file that limits a principal.
+/// A limit that the ACL file can set for a principal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Quota {
     Rate,

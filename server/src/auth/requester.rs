@@ -76,7 +76,8 @@ impl Requester {
     /// Rereads the JWKS file of `issuer`, which may have just published the token's key, and identifies the client again. Cancel safe.
     ///
     /// # Errors
-    /// The same errors as [`identify`](Self::identify). All of them are meant for the client, without another reload.
+    /// The same errors as [`identify`](Self::identify), except that `UnknownKey` is now final and should be returned to the
+    /// client.
     pub async fn identify_after_reload(
         acl: &Arc<Acl>,
         remote: RemoteEnd,

@@ -1,5 +1,5 @@
-//! Implements [`Guarded`] for each request type, which tells authorization the request's operation (see `policy.rs`), lock names,
-//! owner names and session secrets. A request type without this trait cannot be served.
+//! Implements [`Guarded`] for each request type. The trait exposes what authorization needs to know about a request: its
+//! operation (see `policy.rs`), lock names, owner names and session secrets. A request type without this trait cannot be served.
 
 use std::slice::from_ref;
 
@@ -17,7 +17,7 @@ use crate::responses::convert;
 /// The locks that a request concerns.
 #[derive(Clone, Copy)]
 pub enum LockScope<'a> {
-    /// These locks, and the mode in which the request acquires them, if it does.
+    /// Specific locks, and the requested mode. The mode matters only for acquires.
     Names(&'a [String], Mode),
     Prefix(&'a str),
 }
@@ -36,7 +36,7 @@ pub trait Guarded {
 
     fn scope(&self) -> LockScope<'_>;
 
-    /// Changes the owners and secrets in the request, so that they belong to the principal.
+    /// Rewrites the request's owner name and session secret so that they are scoped to the principal.
     fn bind(&mut self, _: &Principal) -> Result<(), AccessDenied> {
         Ok(())
     }
@@ -46,9 +46,9 @@ pub trait Guarded {
         None
     }
 
-    /// The field that carries a `rate` or `streams` rejection to the leader, which applies it unless the request is a retry. Only
-    /// the leader can tell. A retry must not be rejected, because the first attempt may have acquired the lock, and the client
-    /// would never learn that.
+    /// The field that carries a `rate` or `streams` quota error to the leader, which returns the error unless the request is a
+    /// retry. Only the leader can reliably recognize a retry. A retry must not be rejected, because the first attempt may have
+    /// acquired the lock, and the client would never learn that.
     fn unless_repeated(&mut self) -> Option<&mut Option<OpError>> {
         None
     }

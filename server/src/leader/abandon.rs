@@ -1,10 +1,10 @@
 //! Abandons a `Lock` call that ends without a response: proposes a `UnaryAbandon` command, which releases the call's lock or
 //! queue position.
 //!
-//! The lock table honors that command only for the request's most recently applied call. That is not always the call that the
-//! client sent last, because a frozen follower can wake up and forward an old long poll. So a long poll is abandoned only if no
-//! other call for its request is open, and only after [`ABANDON_GRACE`], during which the client's next poll can supersede it.
-//! None of the state here is replicated.
+//! One request can span several calls, because clients retry and use long polling. The lock table honors `UnaryAbandon` only for
+//! the request's most recently applied call. That is not always the call that the client sent last, because a frozen follower can
+//! wake up and forward an old long poll. So a long poll is abandoned only if no other call for its request is open, and only
+//! after [`ABANDON_GRACE`], during which the client's next poll can supersede it. None of the state here is replicated.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -31,8 +31,8 @@ struct Calls {
     open: usize,
     /// Numbers the calls in the order of their arrival.
     arrivals: u64,
-    /// The newest long poll that was canceled while another call was open. If the lock table applied this call last, it ignores a
-    /// `UnaryAbandon` for any other call.
+    /// The newest long poll that was canceled while another call was open. If the last open call is canceled too, both are
+    /// abandoned, because either could be the one that the lock table applied last.
     deferred: Option<(u64, CallId)>,
 }
 
@@ -70,7 +70,8 @@ impl OpenWaits {
                 calls.deferred = calls.deferred.max(interrupted.map(|call| (arrival, call)));
                 [None, None]
             }
-            // The other call may be stale, and stay open for ten minutes. It must not keep a departed client in the queue.
+            // Do not wait for the request's other call. It may be stale and stay open for ten minutes, which would keep a
+            // disconnected client in the queue.
             WaitKind::Whole => [interrupted, None],
         }
     }

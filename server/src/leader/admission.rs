@@ -6,8 +6,9 @@ use super::LocalLeader;
 use crate::proposer::{CommandClass, CommandRejected};
 use crate::raft::Shortage;
 
-/// A lease counts as fresh for the first tenth of its TTL, up to this limit. The limit is needed because clients add their lock
-/// delay to the TTL that they request, but do not renew any later.
+/// Under overload, the renewal of a fresh lease may be rejected. A lease is fresh for the first tenth of its TTL, but at most
+/// this long. The cap is needed because clients add their lock delay (extra time before an expired lock is granted again) to the
+/// TTL that they request, but still renew on the schedule of the original TTL.
 const FRESH_MS_MAX: u64 = 500;
 
 impl LocalLeader {
@@ -22,8 +23,8 @@ impl LocalLeader {
         has_room
     }
 
-    /// The class in which the proposal queue admits a command. Call this before the quota check, which records the command as in flight
-    /// and would make it look like a retry.
+    /// Returns the class under which the proposal queue admits a command, or an error if the queue is too full. Call this before
+    /// the quota check, which records the command as in flight and would make it look like a retry.
     pub(super) fn classify(&self, command: &Command) -> Result<CommandClass, CommandRejected> {
         let class = match command {
             Command::UnaryRenew { .. } => CommandClass::Renewal,
@@ -53,8 +54,8 @@ fn grows_table(command: &Command) -> bool {
     )
 }
 
-/// Whether the command renews a lease that is no longer fresh. This excludes a flood of renewals, whose leases are either fresh
-/// or nonexistent.
+/// Whether the command renews an existing lease that is no longer fresh (see [`FRESH_MS_MAX`]). A client that floods the leader
+/// with renewals fails this check, because its leases were just renewed or do not exist.
 fn is_due_renewal(table: MidBatchView<'_>, command: &Command) -> bool {
     let Command::UnaryRenew { owner, name, .. } = command else { return false };
     table.unary_lease(owner, name).is_some_and(|(ttl, remaining_ms)| is_due(ttl, remaining_ms))

@@ -1,13 +1,13 @@
 //! Enforces the `locks` and `memory` quotas of `auth/policy.rs`.
 //!
-//! A principal's usage is its count in the lock table, plus what the table does not attribute to it, which a ledger tracks here:
-//! commands in flight, and receipts. A receipt is the record that the table keeps of a finished request in order to recognize
-//! retries. There is one for each unacknowledged ticket, and for each request ID that an `Unlock` finishes without releasing a
-//! lock.
+//! A principal's usage is what the lock table counts for it, plus two things that its ledger tracks here: commands in flight, and
+//! receipts. A receipt is the record that the table keeps of a finished request in order to recognize retries. There is one for
+//! each ticket (a numbered request of a session) whose outcome the client has not acknowledged, and one for each stray request
+//! ID: the ID of an `Unlock` that had no lock to release.
 //!
-//! - A command in flight reserves the whole record that it could create, even if it is a retry or its lock is busy: the table may have
-//!   changed by the time the command is applied.
-//! - A command that adds nothing to a stored or reserved record is never rejected.
+//! - A command in flight reserves quota for the whole table record that it could create, even if it is a retry or its lock is
+//!   held by someone else: the table may have changed by the time the command is applied.
+//! - A command that needs no more than is already stored or reserved for its record is never rejected.
 //! - Nothing here is replicated. A new leader counts receipts from zero.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -32,11 +32,11 @@ const RECEIPT_BYTES: u64 = 64;
 /// How long the lock table keeps a finished request ID.
 const ID_KEPT: Duration = Duration::from_secs(60);
 
-/// The maximum number of request IDs that one principal may finish without a lock within [`ID_KEPT`]: 1% of the table's total.
+/// The maximum number of stray request IDs per principal within [`ID_KEPT`]: 1% of the IDs that the lock table can keep.
 const STRAY_IDS_MAX: usize = 10_000;
 
-/// Before a command is rejected, the principal's usage is recounted exactly. That locks the table, so it is done only up to this
-/// many requests in flight, and this many sessions. Beyond that, a retry in flight counts twice.
+/// The fast quota check can overestimate, for example by counting a retry in flight twice. So usage is recounted exactly before a
+/// command is rejected. The table is locked meanwhile, so this is done only for up to this many requests in flight, or sessions.
 const RECOUNTED_MAX: usize = 256;
 
 /// How often the tickets of sessions that have ended are forgotten.
@@ -198,7 +198,7 @@ struct Ledger {
     tickets: BTreeMap<SessionId, BTreeSet<Ticket>>,
     ticket_count: usize,
     tickets_swept: Option<Instant>,
-    /// When each request ID was finished without a lock.
+    /// When each stray request ID was recorded, oldest first.
     stray_ids: VecDeque<Instant>,
 }
 
@@ -266,7 +266,8 @@ impl Ledger {
         let mut replaced = BTreeSet::new();
         let mut sum = Growth::default();
         for (command, size) in others.map(|(_, it)| (&it.command, it.size)).chain([this]) {
-            // The next run of a periodic job can acquire its lock only by replacing the previous run's done mark.
+            // The next run of a periodic job replaces the record that marks the previous run as done, so only the difference
+            // counts.
             let mark = table.mark_to_succeed(command).filter(|(name, owner, _)| {
                 file.principal_of(owner.as_str()).is_some_and(|of| of.name() == principal.name())
                     && replaced.insert(*name)

@@ -1,30 +1,31 @@
 //! Decides which unary commands may linger, that is, wait a few milliseconds to share a commit: routine renewals, and acquires
 //! that join a long queue.
 //!
-//! A client that renews many locks in one sequential loop would manage only 25 renewals a second if each of them waited. So only a
-//! renewal that is on schedule waits. Once a loop is half a second behind, it runs at full speed again, whatever TTLs its locks have.
+//! Lingering takes up to 40 ms, so a client that renews many locks one after another would manage only 25 renewals per second if
+//! all of them lingered. Therefore only a renewal that arrives on schedule lingers. Once such a client is half a second behind,
+//! its renewals are proposed immediately, regardless of their TTLs.
 
 use lock_table::{Command, LockMode, MidBatchView, Ttl};
 
 /// Renewals of leases shorter than this never linger, because they have no time to spare.
 const TTL_MS_MIN: u64 = 5_000;
 
-/// A renewal is on schedule if a third of the TTL has elapsed, within this tolerance. Cluster time advances in steps of up to 200
-/// ms.
+/// A renewal is on schedule if a third of the TTL has elapsed, within this tolerance. The tolerance allows for the cluster's
+/// clock, which advances in steps of up to 200 ms.
 const TOLERANCE_MS: u64 = 500;
 
 /// Acquires with a shorter timeout never linger, because they would noticeably overrun it.
 const WAIT_MS_MIN: u64 = 1_000;
 
-/// An acquire lingers only behind this many waiters. The batches in flight can serve at most two waiters of an exclusive lock,
-/// because each must learn of its grant before it releases. So the new waiter loses nothing by sharing the batch of a later
-/// release.
+/// An acquire lingers only if at least this many waiters are ahead of it. The commits in flight can serve at most two waiters of
+/// an exclusive lock, because each waiter must learn of its grant before it can release. So the new waiter's turn depends on a
+/// later release anyway, and it loses nothing by sharing that release's commit.
 const QUEUE_LENGTH_MIN: usize = 4;
 
 /// Whether the command may linger, because its outcome is not needed immediately.
 pub fn may_linger(table: MidBatchView<'_>, command: &Command) -> bool {
     match command {
-        // A renewal that changes the TTL has an application waiting for it.
+        // A renewal that changes the TTL never lingers, because the application is waiting for the result.
         Command::UnaryRenew { owner, name, ttl: None, at_least: None, .. } => table
             .unary_lease(owner, name)
             .is_some_and(|(ttl, remaining_ms)| is_on_schedule(ttl, remaining_ms)),
@@ -51,7 +52,8 @@ mod tests {
         assert!(!is_on_schedule(Ttl::new(3_000), 2_000));
     }
 
-    /// 300 ten-minute locks fall due together, and a short one is behind them in the same loop.
+    /// A client renews 300 ten-minute leases in a row. The total delay must stay small, because a short lease may be next in its
+    /// loop.
     #[test]
     fn a_sequential_loop_falls_behind_by_at_most_a_second() {
         for due_at_ms in (150_000..300_000).step_by(100) {

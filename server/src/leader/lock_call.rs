@@ -164,7 +164,8 @@ fn next_step(result: CallResult, is_long_poll: bool) -> Result<LockStep, Status>
         CallResult::Parked(TableEvent::SessionEnded { cause: EndCause::Closed, .. }) if is_long_poll => {
             convert::not_acquired("Lock not acquired: the wait was given up", None)
         }
-        // If the lock is not free after all, the call must keep waiting.
+        // The holder is about to release the lock. Keep `wait_ms` positive, so that the call keeps waiting if it is not granted
+        // after all.
         CallResult::UpNext => return Ok(LockStep::ProposeAgain { wait_ms_min: 1 }),
         CallResult::Parked(TableEvent::Granted { .. } | TableEvent::SessionEnded { .. }) => {
             return Ok(LockStep::ProposeAgain { wait_ms_min: 0 });

@@ -106,8 +106,8 @@ impl LocalLeader {
         }
     }
 
-    /// Waits for a ReadIndex, which resumes share when there are many clients. Returns whether a quorum has confirmed this
-    /// leader.
+    /// Waits for a ReadIndex, and returns whether a quorum has confirmed this leader. With many clients, it first waits briefly,
+    /// so that concurrent resumes share one ReadIndex.
     async fn may_resume(&self) -> bool {
         if let Some(at) = self.streams.join_resume_group(Instant::now()) {
             sleep_until(at).await;
@@ -121,7 +121,7 @@ impl LocalLeader {
         for ((command, over), contention) in acquires.into_iter().zip(blocked) {
             let Command::Acquire { session, ticket, .. } = command else { continue };
             let event = match contention {
-                // A retry was admitted meanwhile, and gets the response.
+                // A retry of this acquire was admitted in the meantime, so the client will get that retry's response.
                 _ if self.is_repeat(&command) => continue,
                 Some(contention) => convert::ticket_outcome(
                     session,
@@ -323,7 +323,8 @@ pub fn respond_to_resume(
     if !table.is_session(session, secret) && !is_older() {
         return streams.push(stream, convert::lost(resume.key, session, Reason::Expired));
     }
-    // A view can be as large as its session, so no second view is built while the client has not read the first.
+    // The view lists all of the session's requests and can be large. So `streams.resume` returns false if an earlier view is
+    // still queued for the client, and reuses that one.
     if streams.resume(stream, session, resume.attachment, resume.key)
         && let Some(view) = table.resume(session)
     {

@@ -1,5 +1,5 @@
-//! Property tests of `auth/policy.rs`: random calls, unary and on a stream, go through the real checks into the real lock table. Commands
-//! stay in flight for a while, and the ACL file changes.
+//! Property tests of permissions and quotas (`auth/policy.rs`). Random unary calls and session operations pass through the real
+//! checks into a real lock table. Commands are applied after a random delay, and the ACL file changes during the test.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -283,7 +283,7 @@ async fn run(seed: u64) -> (usize, usize) {
         assert!(!response.as_ref().is_err_and(|error| error.contains("rival")), "seed {seed}: {response:?}");
         if !world.may_lock && !is_granted && response.is_ok() {
             let is_unlock = matches!(world.in_flight.back(), Some((Command::UnaryUnlock { .. }, _)));
-            assert!(is_unlock, "seed {seed}: without a permission, only a wait can be given up");
+            assert!(is_unlock, "seed {seed}: without permission, a caller may only cancel a wait");
         }
         counts =
             (counts.0 + usize::from(response.is_err()), counts.1 + usize::from(!world.may_lock && is_granted));

@@ -43,9 +43,9 @@ impl LocalLeader {
         }
     }
 
-    /// For each over-quota command that would be neither granted nor queued anyway, returns the contention that blocks it. The
-    /// client receives that instead of a quota error. This uses a linearizable read, because a proposed command could find the
-    /// lock free and exceed the quota.
+    /// For each over-quota acquire that would fail anyway because its lock is unavailable, returns what blocks it. The client
+    /// then receives that result instead of a quota error. This uses a linearizable read instead of proposing the command, which
+    /// could find the lock free, acquire it and exceed the quota.
     pub(super) async fn blocked_anyway(&self, commands: &[&Command]) -> Vec<Option<Contention>> {
         let read =
             |table: &LockTable| commands.iter().map(|command| table.refusal(command)).collect::<Vec<_>>();

@@ -24,7 +24,7 @@ const DOMAIN: &str = "raftlock";
 /// failed, the election takes longer, and the caller retries a few times.
 const ELECTION_WAIT: Duration = Duration::from_millis(50);
 
-/// Retry delay when the proposal queue is full. The queue drains thousands of commands per tick.
+/// Retry delay when the proposal queue is full. The leader drains the queue by thousands of commands at a time.
 const BUSY_WAIT: Duration = Duration::from_millis(100);
 
 /// Builds a status with a reason and an optional retry delay.
@@ -96,7 +96,7 @@ pub fn access_denied(error: &AccessDenied) -> Status {
         AccessDenied::Unknown(_) | AccessDenied::Expired(_) | AccessDenied::UnknownKey { .. } => {
             Code::Unauthenticated
         }
-        // Every client, including released ones, retries and reads its token file again.
+        // `UNAVAILABLE` makes clients of all versions reread their token file and retry.
         AccessDenied::Expiring(_) | AccessDenied::KeysUnavailable(_) | AccessDenied::NewKey(_) => {
             Code::Unavailable
         }
@@ -106,8 +106,8 @@ pub fn access_denied(error: &AccessDenied) -> Status {
     with_reason(code, error.reason(), error.to_string(), error.retry_after())
 }
 
-/// Ends a watch whose credentials were removed from the ACL file. After a rotation the client has new ones, and every client, including
-/// released ones, reconnects after `UNAVAILABLE`. A client without new credentials is then rejected.
+/// Closes a watch whose credentials were removed from the ACL file. `UNAVAILABLE` makes clients of all versions reconnect, so a
+/// watch survives a credential rotation. A client that has no new credentials is rejected when it reconnects.
 pub fn credentials_removed() -> Status {
     not_serving("the credentials of this watch were removed from the ACL file; reconnect with current ones")
 }

@@ -1,4 +1,4 @@
-//! Keeps DNS off the path of a failover: a [`Net`] that remembers the addresses of each name.
+//! A [`Net`] that caches the addresses of each host name, so that slow DNS cannot delay a failover.
 //!
 //! With one of two DNS servers down, every lookup takes 5 s, which is longer than most calls between servers may take. So lookups
 //! run in tasks of their own, where no caller's timeout cancels them, and callers fall back on the last known addresses. A stale
@@ -20,7 +20,7 @@ use super::{BoxFuture, Connection, Listen, Net};
 use crate::system::log_throttle::LogThrottle;
 use crate::system::mutex::lock;
 
-/// How long after the start of a lookup callers prefer its result to the last known one. A healthy resolver responds sooner.
+/// How long callers wait for a new lookup before they fall back on the previous result. A healthy resolver responds sooner.
 const FRESH_WAIT: Duration = Duration::from_millis(100);
 
 /// Timeout of a lookup. The system's resolver spends 5 s on each dead DNS server, for each search domain.

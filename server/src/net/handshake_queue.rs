@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The longest that a handshake may wait to start. It passes through the queue twice, and must complete within 5 s.
+/// The maximum time that a handshake may wait to start. A handshake must complete within 5 s, and waits for a thread twice: once
+/// for each flight of messages from the client.
 const WAIT_MAX: Duration = Duration::from_millis(1_500);
 
 /// Shorter queues are never shed. If they are slow, the machine is busy with other work, and shedding would not help.

@@ -60,9 +60,9 @@ const RESULTS: [&str; 5] = ["ok", "no_tls", "certificate", "refused", "broken"];
 
 struct NodeTlsConfigs {
     accept: Arc<ServerConfig>,
-    /// For the client port. `accept` is for the peer port.
+    /// The server configuration for the client port. `accept` is the one for the peer port.
     accept_clients: Arc<ServerConfig>,
-    /// For the HTTP port.
+    /// The server configuration for the HTTP port, which requires no client certificate.
     accept_anybody: Arc<ServerConfig>,
     dial: Arc<ClientConfig>,
     /// Verifies client certificates.

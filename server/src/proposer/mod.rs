@@ -1,4 +1,5 @@
-//! Batches commands into Raft log entries. All queued commands become one batch, which also advances cluster time.
+//! Batches commands into Raft log entries. Closing a batch takes the queued commands, and adds the time that has elapsed since
+//! the previous batch. The sum of those times is cluster time, in which leases are measured.
 //!
 //! A server proposes only while it is a serving leader (see [`ServingTerm`]). A batch belongs to one serving term, and is never
 //! proposed twice or in another term. If openraft rejects a batch before appending it, the commands return to the queue, and go
@@ -6,8 +7,8 @@
 //! that renewals and other non-urgent commands linger briefly, to share a batch with others.
 //!
 //! Invariants:
-//! - A batch contains all renewals that had arrived when it was closed, or is flagged as incomplete. The task that dequeues the
-//!   renewals reads the elapsed time (`dt`) afterwards. So cluster time never advances while a renewal is still in the queue.
+//! - A batch contains all renewals that had arrived when it was closed, or is flagged as incomplete and adds no time. The elapsed
+//!   time is read after the renewals are dequeued. So cluster time never advances while a renewal is still in the queue.
 //! - A caller is registered before its batch is proposed, and gets exactly one of: the outcome, *not proposed*, *unknown*.
 //! - *Not proposed* means that the command was never appended to the log.
 //! - The commands of one caller stay in order, even if batches are rejected.
@@ -132,7 +133,7 @@ impl Proposer {
         self.enqueue(&command, origin, class, 0)
     }
 
-    /// Like [`submit`](Self::submit), for a command that may wait a little for others, as the renewals of sessions do.
+    /// Like [`submit`](Self::submit), but the command may wait briefly to share a batch, as session renewals do.
     pub fn submit_lingering(
         &self,
         command: Command,
@@ -165,7 +166,8 @@ impl Proposer {
         Ok(())
     }
 
-    /// Queues a follow-up to an admitted command, even if the queue is full. Each command has at most two follow-ups.
+    /// Queues a follow-up to an admitted command, such as the confirmation of a grant, even if the queue is full. The queue stays
+    /// bounded, because each command has at most two follow-ups.
     pub fn follow_up(&self, command: Command, origin: Origin) -> Result<(), CommandRejected> {
         self.0.lock_open()?.queue.push(&command, origin, CommandClass::Upkeep);
         notify_when_idle(&self.0.wake);
@@ -214,7 +216,7 @@ impl Proposer {
 
     /// Waits until this server is the leader and accepts commands. Cancel safe.
     pub async fn opened(&self) {
-        // The sender lives as long as `self`.
+        // Cannot fail, because `self` owns the sender.
         let _ = self.0.is_open.subscribe().wait_for(|open| *open).await;
     }
 
@@ -249,7 +251,8 @@ impl Proposer {
         self.0.rules.load(Ordering::Relaxed)
     }
 
-    /// How many times the gap between two of this server's batches exceeded three ticks while ticks were due.
+    /// How often this server has stalled as leader: it should have closed a batch every [`TICK`], but took more than three times
+    /// as long.
     pub fn stalls(&self) -> u64 {
         self.0.stalls.load(Ordering::Relaxed)
     }

@@ -1,4 +1,4 @@
-//! Decides how many batches may be in flight.
+//! Decides how many batches (Raft log entries) the leader may have in flight, that is, proposed but not yet applied.
 //!
 //! Two batches are always allowed: one being written to disk, and one being sent. With only two, under moderate load on a real
 //! network, a command would wait for a third of the commit latency before it is proposed. So the pipeline is deeper while its
@@ -12,15 +12,15 @@ use crate::system::clock::TICK;
 
 const DEPTH_MIN: usize = 2;
 
-/// Enough for a commit of 3 ms at 4,000 commands per second.
+/// The maximum number of batches in flight. Enough to propose 4,000 commands per second one by one, if a commit takes 3 ms.
 const DEPTH_MAX: usize = 16;
 
 /// With this many commands or bytes in flight, the load counts as heavy.
 const COMMANDS_MAX: usize = 32;
 const BYTES_MAX: usize = 64 * 1024;
 
-/// The maximum cluster time that a deep pipeline may span. The time that reads see lags by this much, and released Redis gateways
-/// allow for 400 ms.
+/// The maximum time that the batches of a deep pipeline may span. The lock table's clock advances only when a batch is applied,
+/// so a read can overstate a remaining lease by this much. Released versions of the Redis gateway tolerate at most 400 ms.
 const SPAN_MAX: Duration = TICK;
 
 /// The pipeline stays shallow while any member lags by more entries than this. A deep pipeline produces more entries per second,
@@ -36,7 +36,7 @@ pub(super) struct BatchInFlight {
     pub commands: usize,
     pub bytes: usize,
     pub closed: Instant,
-    /// The cluster time that the batch adds.
+    /// How far the batch advances the lock table's clock.
     pub dt: Duration,
 }
 

@@ -1,8 +1,9 @@
 //! The queue of commands and renewals that are waiting to be proposed, and its admission control.
 //!
-//! Commands form one FIFO queue, and an admitted command is never dropped while its caller waits. Cluster time advances while a unary
-//! renewal waits here, so the queue must stay short: under overload, new acquires are rejected early. Each [`CommandClass`] has its own
-//! limits, so a flood of one class cannot exclude another. A priority queue for unary renewals would let a flood of them starve acquires.
+//! Commands form one FIFO queue, and an admitted command is never dropped while its caller waits. Session renewals skip that
+//! queue, but a unary `Renew` is an ordinary command, whose lease keeps running out while it waits. So the queue must stay short:
+//! under overload, new acquires are rejected early. Each [`CommandClass`] has its own limits, so a flood of one class cannot
+//! crowd out another. Unary renewals get no priority, because a flood of them would then starve acquires.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -15,8 +16,8 @@ use crate::responses::streams::Origin;
 /// The maximum number of queued commands per class: a few seconds' worth at full load.
 pub(super) const QUEUED_COMMANDS_MAX: usize = 65_536;
 
-/// The queue is delayed once its oldest command has waited this long. A lock with a 5 s TTL has about 3 s for each renewal, which
-/// also passes through the batches in flight and the client port.
+/// The queue counts as delayed once its oldest command has waited this long. A renewal of a 5 s lease must complete within about
+/// 3 s, which also has to cover waiting at the client port and behind the batches in flight.
 const DELAY_MAX: Duration = Duration::from_millis(250);
 
 /// This many commands of each class are admitted regardless of the delay. A slow disk or network delays even a short queue, and
@@ -29,11 +30,11 @@ const ADMITTED_MIN: usize = 256;
 pub enum CommandClass {
     /// Opens a session, acquires a lock or sets metadata.
     New,
-    /// Retries an acquire that the cluster knows. Its client may hold the lock, or have a queue position to keep.
+    /// Retries an acquire that the cluster has already seen. Its client may hold the lock, or have a queue position to keep.
     Retry,
-    /// Renews a unary lock.
+    /// Renews a lock through a unary call.
     Renewal,
-    /// Renews a unary lock whose renewal is due, releases, cancels or revokes, or comes from the server itself.
+    /// A release, a cancellation, a revocation, a unary renewal that is due, or a command from the server itself.
     Upkeep,
 }
 
@@ -233,7 +234,7 @@ mod tests {
         assert_eq!(origins.len(), 4);
         let newest =
             Renewal { session: SessionId::new(1), number: RenewalNumber::new(2), ttl: Some(Ttl::new(9_000)) };
-        assert_eq!(again.renewals, [newest], "the newest covers the older ones");
+        assert_eq!(again.renewals, [newest], "the newest renewal supersedes older ones");
         assert!(queue.encoded.is_empty());
         assert_eq!(queue.backlogs, [Backlog::default(); 4]);
     }

@@ -1,5 +1,8 @@
 //! Proposes batches during one serving term, which lasts from when a new leader applies its first entry until it loses
 //! leadership.
+//!
+//! A batch is one Raft log entry. Closing a batch takes the queued commands, and records the time since the previous batch. While
+//! any lease is running, a batch is closed at least once per [`TICK`], even without commands, so that leases expire on time.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -20,7 +23,7 @@ use crate::responses::streams::{Origin, Streams};
 use crate::system::clock::{Clock, LeaderClock, TICK, ticker};
 
 /// How long renewals wait to share a batch. Long enough to put thousands of sessions into one entry, but less than half of the
-/// 100 ms after which a client with the shortest lease suspects its server.
+/// 100 ms after which a client with the shortest lease suspects that its server has failed.
 const RENEWAL_LINGER: Duration = Duration::from_millis(40);
 
 /// A leader that commits nothing for this long while commands are pending reports that it is not ready. Long enough to tolerate a
@@ -199,7 +202,8 @@ impl<'a> Term<'a> {
     fn propose(&self, bytes: Bytes) -> impl Future<Output = Proposed> + use<> {
         let (raft, serving, stamp, began) = (self.raft.clone(), self.serving, self.stamp, Instant::now());
         async move {
-            // If tokio's budget interrupted a proposal before it reaches openraft, the next one could overtake it.
+            // Disable tokio's cooperative yielding. If a proposal yielded before it reached openraft, the next one could overtake
+            // it.
             let result = tokio::task::unconstrained(raft.propose(serving, bytes.clone())).await;
             Proposed { stamp, bytes, result, took: began.elapsed() }
         }

@@ -1,4 +1,4 @@
-//! Raises the fencing tokens of an existing cluster to `--token-floor`.
+//! Applies `--token-floor` to an existing cluster, so that all new fencing tokens are above that value.
 //!
 //! The floor is committed in a batch of its own before the leader accepts requests, so that no grant precedes it. Such a batch
 //! bypasses the proposer's queue, and may only be committed while the proposer is not accepting commands.
@@ -16,7 +16,7 @@ pub fn above_earlier_clusters(token_floor: u64, clock: &dyn Clock) -> Token {
     Token::new(token_floor.max(clock.unix_seconds() << 20))
 }
 
-/// Whether `floor` would raise the tokens. A table without settings gets its floor from `Configure`.
+/// Whether `floor` still has to be committed. False for a new cluster, whose initial `Configure` command includes the floor.
 pub fn is_pending(table: MidBatchView<'_>, floor: Token) -> bool {
     table.settings().is_some() && table.last_token() < floor
 }

@@ -95,7 +95,8 @@ pub fn unlock_command(request: v1::UnlockRequest) -> Checked<Command> {
     })
 }
 
-/// Validates the retention period of a done mark. The caller's cast turns a negative value into a huge one, which is rejected.
+/// Validates how long a released lock stays marked done. The caller's cast turns a negative value into a huge one, which is
+/// rejected.
 fn keep(ms: u64) -> Checked<Option<Ttl>> {
     if ms == 0 || (KEEP_MIN..=KEEP_MAX).contains(&Duration::from_millis(ms)) {
         return Ok((ms > 0).then(|| Ttl::new(ms)));
@@ -131,13 +132,13 @@ pub fn revoke_command(request: v1::RevokeRequest) -> Checked<Command> {
     })
 }
 
-/// Omits fields that the cluster's state machine version (`rules`) does not support, as an older leader would.
+/// Converts a renewal. Like an older leader, ignores fields that the cluster's state machine version (`rules`) does not support.
 pub fn renew_command(request: v1::RenewRequest, rules: u32) -> Checked<Command> {
     let (owner, name) = (owner(&request.client_id)?, name(&request.resource_id)?);
     let ttl = ttl(request.ttl_seconds, request.ttl_ms)?;
     let at_least = match request.at_least_ms {
         0 => None,
-        // An older server would ignore `at_least_ms`, and shorten the lease to that TTL.
+        // Reject the combination, because an older server would ignore `at_least_ms` and could shorten the lease to `ttl`.
         _ if ttl.is_some() => {
             return Err(invalid("at_least_ms", "cannot be combined with ttl_seconds or ttl_ms"));
         }
@@ -458,8 +459,8 @@ pub fn open_rejected(key: u64, outcome: &Outcome) -> Event {
     session_error(key, 0, error)
 }
 
-/// The error event for an open or resume with the client's request `key`, or for a renewal (`key` 0). For an open, `session` is
-/// 0.
+/// The error event for opening, resuming or renewing a session. `key` identifies the client's request, and is 0 for a renewal.
+/// `session` is 0 if the session could not be opened.
 pub fn session_error(key: u64, session: u64, error: v1::OpError) -> Event {
     Event::Error(v1::SessionError { key, session, error: Some(error) })
 }
@@ -534,7 +535,7 @@ pub fn ticket_revoked(hold: &RevokedHold) -> Event {
     ticket_event_of(session.get(), ticket.get(), WireOutcome::Revoked(revoked))
 }
 
-/// Converts an asynchronous event of a ticket: a grant after a wait, a revocation, the loss of a hold, or the end of a wait.
+/// Converts a later event of an acquire: a grant after a wait, a revocation, the loss of the lock, or the end of the wait.
 pub fn ticket_event(event: &TableEvent) -> StreamEvent {
     match event {
         TableEvent::WaitEnded { session, ticket, place, contention } => {
@@ -561,7 +562,7 @@ pub fn ticket_event(event: &TableEvent) -> StreamEvent {
     }
 }
 
-/// Converts a contention, except for its metadata, which [`StreamEvent`] adds later.
+/// Converts the description of what blocks an acquire, except for its metadata, which [`StreamEvent`] adds later.
 fn wire_contention(what: &Contention, position: u32) -> v1::Contention {
     let kind = match what.kind {
         ContentionKind::Held => contention::Kind::Held,

@@ -3,8 +3,8 @@
 //! The task that applies log entries pushes events, and never blocks. The connection's task takes as many events at a time as fit
 //! into one message. If a client stops reading, its stream is closed once the queue is full, so it cannot delay the lock table.
 //!
-//! The response to a session resume may exceed the queue's size limit. It is therefore queued as a view of the session's tickets,
-//! and each part is built only after the client has read the previous one.
+//! When a client resumes a session, the response lists all of the session's requests, and may exceed the queue's size limit. It
+//! is therefore queued as an iterator over its parts, and each part is built only after the client has read the previous one.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -32,7 +32,8 @@ pub const QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// unread is closed at its next event.
 const ALL_QUEUES_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// The backlog that every stream is always allowed, and that a healthy client rarely exceeds. Totals 1 GiB at the stream limit.
+/// The backlog that every stream is always allowed, and that a healthy client rarely exceeds. With the maximum number of streams,
+/// this adds up to 1 GiB.
 const UNREAD_BYTES_FREE: usize = 16 * 1024;
 
 /// The total number of bytes in all of a server's event queues.

@@ -1,7 +1,8 @@
-//! An event for a session stream. The metadata of a done mark is copied into the event only when the event is sent.
+//! An outgoing event of a session stream, whose lock metadata is copied only when the event is sent.
 //!
-//! One batch can reject thousands of acquires with the same mark, whose metadata can have thousands of entries. Copying them for each
-//! acquire while the batch is applied would stall the leader for seconds.
+//! When an acquire is rejected because its lock is marked done, the event includes that lock's metadata, which can have thousands
+//! of entries. One log entry can reject thousands of such acquires. Copying the metadata for each of them while the entry is
+//! applied would stall the leader for seconds.
 
 use std::collections::BTreeMap;
 

@@ -7,9 +7,11 @@
 //! - The recipients of a batch's outcomes are registered under the batch's ID (its stamp) before the batch is proposed.
 //! - [`Streams::deliver`] is called with the outputs of every batch, in log order, while the table is locked. So by the time a
 //!   reader sees a state of the table, all outputs that led to that state have been sent.
-//! - A session is attached to at most one stream: the one for which the client sent the highest attachment number.
-//! - A resume does not overtake another stream's `Cancel`. That `Cancel` may come from a server (`api/stream/wait_gate.rs`), and
-//!   would release a lock that the new stream reports as granted.
+//! - A session is attached to at most one stream: the one with the highest attachment number, which the client increments for
+//!   each new stream.
+//! - A session cannot be resumed on a new stream while a `Cancel` from its old stream is in flight. A server may have sent that
+//!   `Cancel` without the client's knowledge (`api/stream/wait_gate.rs`), and it would release a lock that the new stream reports
+//!   as granted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,8 +33,8 @@ use crate::responses::resumed_session::ResumedSession;
 use crate::responses::stream_event::StreamEvent;
 use crate::system::priority_mutex::PriorityMutex;
 
-/// The number of streams from which clients are told to stagger their reconnects. Fewer clients can all reconnect immediately,
-/// and the last one is still served before it suspects its server.
+/// With at least this many streams, clients are told to stagger their reconnects. With fewer, all clients can reconnect
+/// simultaneously, and the last one is still served before it suspects a server failure.
 const SPREAD_STREAMS_MIN: usize = 256;
 
 /// The approximate server CPU time for one client that reconnects with TLS.
@@ -66,7 +68,7 @@ pub enum Origin {
     Session {
         /// The session that sent the operation.
         session: SessionId,
-        /// The operation's ticket, because not every outcome includes it.
+        /// The operation's ticket (its number within the session). Stored here because not every outcome includes it.
         ticket: u64,
     },
     /// Wraps another origin whose principal has a quota, and holds the command's quota reservation.
@@ -219,8 +221,9 @@ impl Streams {
         self.while_attached(stream, |is_attached| is_attached(session))
     }
 
-    /// Runs `submit`, which can ask whether a session is attached to `stream`. No session moves meanwhile. Otherwise another thread could
-    /// resume the session on a new stream, and a command of the old stream would be queued after those of the new one.
+    /// Runs `submit` with a function that tells whether a session is attached to `stream`. No session can change streams until
+    /// `submit` returns. Otherwise another thread could resume the session on a new stream, and a command of the old stream would
+    /// be queued after those of the new one.
     pub fn while_attached<T>(
         &self,
         stream: StreamId,

@@ -1,9 +1,10 @@
 //! The only module in the server that reads the system clocks.
 //!
-//! Leases are measured in cluster time, which each batch advances by its `dt`. [`LeaderClock`] computes `dt` from the leader's
-//! monotonic clock. Invariant: over any interval, the sum of the `dt`s is at most the elapsed time. Cluster time therefore never
-//! runs faster than real time, and no lease expires early. Later batches never make up for time lost in a stall (etcd issue 15247
-//! shows what happens otherwise). Leases do not depend on the wall clock; fencing tokens use it only for their starting value.
+//! Leases are measured in cluster time. Each batch (Raft log entry) advances it by `dt`, the time since the previous batch, which
+//! [`LeaderClock`] computes from the leader's monotonic clock. Invariant: over any interval, the sum of the `dt`s is at most the
+//! elapsed time. Cluster time therefore never runs faster than real time, and no lease expires early. Later batches never make up
+//! for time lost in a stall (etcd issue 15247 shows what happens otherwise). Leases do not depend on the wall clock; fencing
+//! tokens use it only for their starting value.
 
 use std::fmt;
 use std::sync::Arc;
@@ -86,8 +87,8 @@ impl LeaderClock {
         LeaderClock { clock, closed: None, rest: Duration::ZERO, stalls: 0 }
     }
 
-    /// Returns the `dt`, in milliseconds, of the batch that was just closed. Call it once per batch, after closing the
-    /// batch, so that any renewal that arrived before the clock was read is included.
+    /// Returns the `dt` of a new batch, in milliseconds. Call it once per batch, after closing the batch (taking its contents
+    /// from the queue), so that the batch includes any renewal that arrived before the clock was read.
     ///
     /// `ticking` says whether a tick was due since the previous batch, in which case a long gap is a stall rather than idle
     /// time.

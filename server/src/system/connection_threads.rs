@@ -1,7 +1,7 @@
-//! The threads that serve client connections, so that sockets, TLS, HTTP and protobuf do not use the time of the thread that runs Raft.
+//! The threads that serve client connections. They keep socket I/O, TLS, HTTP and protobuf off the thread that runs Raft.
 //!
-//! Each thread has a single-threaded runtime, and a connection stays on its thread. Such a runtime's local queue is FIFO, which the pacing
-//! of requests relies on. A server without connection threads serves its clients on its own runtime.
+//! Each thread has a single-threaded tokio runtime, and a connection stays on its thread. Such a runtime runs its tasks in FIFO
+//! order, which `api/middleware/pacing.rs` relies on. A server without connection threads serves its clients on Raft's runtime.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -15,14 +15,15 @@ use tokio::sync::{Notify, oneshot};
 use super::mutex::lock;
 use super::wakeups;
 
-/// The longest that a busy thread defers a notification. Far below the 40 ms for which renewals wait anyway.
+/// The maximum delay of [`notify_when_idle`] on a busy thread. Far below the 40 ms that renewals wait anyway to share a log
+/// entry.
 const DEFERRAL_MAX: Duration = Duration::from_millis(8);
 
-/// The number of polls after which a busy thread checks tokio's global queue. That queue holds the wakeups that are not
-/// [`wakeups::batched`], such as those of reads. With the default of 31, such a wakeup can wait for seconds during a flood.
+/// The number of polls after which a busy thread checks tokio's global queue. That queue holds the tasks that other threads wake
+/// without [`wakeups::batched`], such as reads. With tokio's default of 31, such a task can wait for seconds under overload.
 const REMOTE_WAKE_INTERVAL: u32 = 2;
 
-/// How long a drop waits for a thread to close its connections. A blocked thread must not block the shutdown.
+/// How long `drop` waits for a thread to close its connections, so that a stuck thread cannot block the shutdown.
 const EXIT_LIMIT: Duration = Duration::from_secs(1);
 
 thread_local! {
@@ -78,7 +79,8 @@ impl ConnectionThread {
         let (stop, stopped) = oneshot::channel();
         let (exits, exited) = mpsc::channel();
         let (started, runtime) = mpsc::sync_channel(1);
-        // The thread builds its own runtime. If the thread failed to start, dropping a runtime inside the caller's would panic.
+        // Build the runtime on the new thread. If it were built here and the spawn failed, it would be dropped in an async
+        // context, which panics.
         std::thread::Builder::new().name("raftlock-conn".into()).spawn(move || {
             let _exits = exits;
             let mut builder = Builder::new_current_thread();
@@ -118,8 +120,9 @@ pub fn is_connection_thread() -> bool {
     DEFERRED.try_with(|deferred| deferred.borrow().is_some()).unwrap_or(false)
 }
 
-/// On a connection thread, notifies once the thread has run all of its ready tasks, so that their commands share a batch. An immediate
-/// notification would make a batch for every few commands, and cost more CPU time than the threads save. Other threads notify immediately.
+/// Wakes the task that batches commands into log entries. A connection thread first runs all of its ready tasks, so that their
+/// commands share a batch. Notifying immediately would produce many tiny batches, which cost more CPU time than the connection
+/// threads save. On any other thread, this notifies immediately.
 pub fn notify_when_idle(notify: &Arc<Notify>) {
     if !is_connection_thread() {
         return notify.notify_one();

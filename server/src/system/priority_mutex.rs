@@ -1,7 +1,7 @@
-//! A mutex on which connection threads cannot starve the thread that runs Raft.
+//! A mutex that gives the thread that runs Raft priority over the connection threads, which serve clients.
 //!
-//! A standard mutex is unfair: threads that lock it in quick succession can starve a sleeping thread for seconds. Here the thread that
-//! runs Raft waits for the current holder, and for at most one more.
+//! A standard mutex is unfair: threads that lock it in quick succession can starve a sleeping thread for seconds. With this
+//! mutex, Raft's thread waits only for the current holder and at most one other thread.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Mutex, MutexGuard};
@@ -11,7 +11,8 @@ use super::mutex::lock;
 
 #[derive(Debug, Default)]
 pub struct PriorityMutex<T> {
-    /// Held by a connection thread until it unlocks `value`, so that only one of them competes.
+    /// A connection thread locks this first and holds it until it unlocks `value`, so that only one of them competes with Raft's
+    /// thread.
     among_connections: Mutex<()>,
     /// Held by the thread that waits for `value`, so that no other thread overtakes it.
     next: Mutex<()>,

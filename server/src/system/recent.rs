@@ -1,9 +1,9 @@
-//! The median of the last few durations, which ignores a single stall and follows a lasting change.
+//! A moving median of durations, such as ping and fsync times. It ignores a single outlier, but follows a lasting change.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// How many durations are kept: four seconds of pings.
+/// The size of the window. For pings between servers, it covers four seconds.
 const SAMPLES_MAX: usize = 16;
 
 /// With fewer durations, one outlier could be the median.

@@ -1,4 +1,4 @@
-//! Tokio runtimes with threads of their own, for work that must not wait for other work, or must not delay it.
+//! Tokio runtimes with their own threads, which isolate an embedded server from its application, and TLS handshakes from Raft.
 
 use std::io;
 

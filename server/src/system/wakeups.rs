@@ -1,4 +1,4 @@
-//! Coalesces the wakeups that the Raft thread sends to a connection thread.
+//! Coalesces the wakeups that the Raft thread sends to the connection threads, which serve clients.
 //!
 //! tokio makes a system call for each task that another thread wakes. The Raft thread wakes one task per response, so those calls would be
 //! a fifth of its work. Instead, the Raft thread queues the wakers in the connection thread's inbox, and wakes that thread only if
@@ -21,7 +21,8 @@ thread_local! {
 
 #[derive(Default)]
 struct Inbox {
-    /// Has at most one waker per stream or waiting operation, so the limits on connections, streams and `Batch` calls bound it.
+    /// There is at most one waker per stream or waiting operation, so the limits on connections, streams and `Batch` calls bound
+    /// this list.
     wakers: Mutex<Vec<Waker>>,
     filled: Notify,
 }

@@ -44,8 +44,8 @@ pub async fn outcomes(
     outcomes.into_iter().collect::<Option<_>>().ok_or_else(|| Status::unavailable("the call ended early"))
 }
 
-/// Sends a `Lock` request in a batch. The batch also renews a free lock, which has no effect but makes a follower forward both
-/// operations as a `Batch` too.
+/// Sends a `Lock` request in a batch. A follower forwards a single operation as a unary call. So to exercise batch forwarding,
+/// the batch also renews a lock that is not held, which has no effect.
 pub async fn lock(
     client: &mut RaftLockClient<impl BatchTransport>,
     request: LockRequest,

@@ -48,8 +48,8 @@ impl TestCluster {
         TestCluster(cluster)
     }
 
-    /// Servers with these configurations, which are down until `restart` starts them. For tests of how servers discover or reject
-    /// each other.
+    /// Creates a cluster with these configurations, without starting any server. Start each one with `restart`. For tests of how
+    /// servers discover or reject each other.
     pub async fn of(
         configs: Vec<Config>,
         environment: impl Fn(usize, Environment) -> Environment + Send + Sync + 'static,
@@ -94,8 +94,8 @@ impl DerefMut for TestCluster {
     }
 }
 
-/// Sets election timeouts that are longer than the delay of a heartbeat when many tests share two cores. An unplanned election
-/// fails the calls of clients that do not retry.
+/// Sets long election timeouts, because heartbeats are delayed when many tests share two cores. An unplanned election would fail
+/// the calls of clients that do not retry.
 pub fn calm(config: &mut Config) {
     config.heartbeat = Duration::from_millis(200);
     config.election_min = Duration::from_secs(2);

@@ -83,7 +83,8 @@ impl SigningKey {
         self.sign_with(&json!({ "alg": self.jwk()["alg"], "kid": self.id() }), claims)
     }
 
-    /// Signs with the algorithm in `header`. `HS256` uses the public key as its secret.
+    /// Signs with the algorithm in `header`. `HS256` uses the public key as its secret, to test that servers reject algorithm
+    /// confusion.
     pub fn sign_with(&self, header: &Value, claims: &Value) -> String {
         let signed = format!("{}.{}", encode(header.to_string()), encode(claims.to_string()));
         let (message, random) = (signed.as_bytes(), SystemRandom::new());

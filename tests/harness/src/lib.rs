@@ -8,8 +8,8 @@
 //! - [`proxy`]: a link between a client and a server that a test can cut.
 //! - [`raw`]: unary calls and session streams without the SDK.
 //! - [`raw_codec`]: a gRPC codec that sends bytes without encoding them.
-//! - [`released`]: the interfaces and binaries of the releases.
-//! - [`manual`]: reads the manual, for the tests that keep it in step with the code.
+//! - [`released`]: checks backward compatibility with earlier releases.
+//! - [`manual`]: reads the documentation, for the tests that keep it in sync with the code.
 
 pub mod batch;
 pub mod cluster;

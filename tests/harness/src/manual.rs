@@ -1,4 +1,4 @@
-//! Reads the manual and the sources that it describes, for the tests that keep the two in step.
+//! Reads the manual (the Markdown documentation) and the source files that it describes, for the tests that keep them in sync.
 //!
 //! `UPDATE_MANUAL=1 cargo test --workspace manual` regenerates the pages in `docs/reference`.
 
@@ -105,7 +105,8 @@ pub fn anchor(heading: &str) -> String {
     heading.to_lowercase().chars().filter(is_kept).collect::<String>().replace(' ', "-")
 }
 
-/// Each line of code in `source`, trimmed, with the comment above it as one line. `marker` starts a comment: `//` or `///`.
+/// Returns each line of code in `source`, trimmed, together with the comment above it, joined into one line. `marker` is the
+/// comment prefix: `//` or `///`.
 pub fn commented_lines<'a>(source: &'a str, marker: &str) -> Vec<(&'a str, String)> {
     let (mut lines, mut comment) = (Vec::new(), Vec::new());
     for line in source.lines().map(str::trim).filter(|line| !line.starts_with("#[")) {

@@ -30,7 +30,8 @@ pub fn program() -> PathBuf {
     std::env::var_os("RELEASED_PROGRAM").expect("RELEASED_PROGRAM has the path of a released binary").into()
 }
 
-/// Panics unless `current`, the lines that describe the current interface, includes every line of each release's file `list`.
+/// Asserts that an interface is backward compatible. `current` describes the interface as it is now, and must include every line
+/// that each release recorded in the file named `list`.
 pub fn keeps(list: &str, current: impl IntoIterator<Item = impl Into<String>>) {
     keeps_since("23e4108", list, current);
 }
@@ -51,7 +52,7 @@ pub fn keeps_since(first: &str, list: &str, current: impl IntoIterator<Item = im
         let gone: Vec<&str> = released.lines().filter(|line| !current.contains(*line)).collect();
         assert!(
             gone.is_empty(),
-            "programs written for {commit} depend on this, and it is gone or different. Add the new beside the old:\n{}",
+            "programs written for {commit} depend on this, but it was removed or changed. Keep it, and add the new form alongside:\n{}",
             gone.join("\n")
         );
     }

@@ -231,10 +231,10 @@ mod tests {
         let ports = FreePorts::take(1);
         let address = ports.addresses[0].as_str();
         for _ in 0..2 {
-            let refused = TcpNet.dial(address).await.err().expect("nobody listens");
+            let refused = TcpNet.dial(address).await.err().expect("nothing is listening");
             assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
-            let _port = TcpNet.listen(address).await.expect("it is ours");
-            TcpNet.dial(address).await.expect("somebody listens");
+            let _port = TcpNet.listen(address).await.expect("the port is available");
+            TcpNet.dial(address).await.expect("the listener accepts");
         }
     }
 }

@@ -155,7 +155,8 @@ pub fn encode(message: &[u8]) -> Option<Vec<u8>> {
     Some(json)
 }
 
-/// The method, message, fencing token, remaining lease and lease version of a successful operation that has no other fields.
+/// Splits a successful outcome into its method, message and `[fencing token, remaining_ms, lease version]`. Returns `None` if the
+/// operation failed, or if any other field is set.
 fn success(outcome: Outcome) -> Option<(&'static str, String, [u64; 3])> {
     match outcome {
         Outcome::Lock(mut lock) => {
@@ -198,7 +199,7 @@ mod tests {
             "mode": "MODE_PERMITS", "permits": 1, "capacity": 4, "metadata": { "k": "v" },
         });
         let usual = json!({ "operations": [{ "lock": lock }, { "lock": {} }, { "unlock": hold }, { "renew": hold }] });
-        let fast = decode(usual.to_string().as_bytes()).expect("the fast path takes it");
+        let fast = decode(usual.to_string().as_bytes()).expect("the fast path applies");
         assert_eq!(BatchRequest::decode(&*fast), BatchRequest::decode(&*reflected("BatchRequest", &usual)));
         for unusual in [
             json!({ "lock": { "schedule": { "periodMs": 1 } } }),
@@ -220,7 +221,7 @@ mod tests {
             { "index": 1, "unlock": { "success": true, "message": "c" } },
             { "index": 2, "renew": { "success": true, "message": "d", "remainingMs": "8" } },
         ] });
-        let fast = encode(&reflected("BatchResponse", &usual)).expect("the fast path takes it");
+        let fast = encode(&reflected("BatchResponse", &usual)).expect("the fast path applies");
         assert_eq!(serde_json::from_slice::<Value>(&fast).expect("JSON"), usual);
         for unusual in [
             json!({ "lock": { "queued": true } }),

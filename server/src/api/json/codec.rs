@@ -157,7 +157,8 @@ impl Codec {
     }
 }
 
-/// The path of a field with an invalid value, and what is wrong with it. serde reports only a position, so each field is parsed alone.
+/// Finds a field with an invalid value, and returns its path and the error. serde reports only a line and column, so this parses
+/// each field separately.
 fn invalid_field(message: &MessageDescriptor, fields: &Map<String, Value>) -> Option<String> {
     fields.iter().find_map(|(name, value)| {
         let field = message.get_field_by_json_name(name).or_else(|| message.get_field_by_name(name))?;

@@ -1,4 +1,5 @@
-//! Formats errors as the Connect protocol specifies.
+//! Formats the errors of the JSON API, which follows the Connect RPC protocol, and the errors of the operations in a `Batch`
+//! call.
 
 use std::time::Duration;
 
@@ -84,7 +85,7 @@ pub fn as_json(status: &Status) -> Value {
     error
 }
 
-/// The error of one operation in a `Batch`. Its code has the same name as in the error of a call.
+/// Converts a status to the error of one operation in a `Batch`, which also uses Connect's names for the codes.
 pub fn as_batch_error(status: &Status) -> BatchError {
     let retry = status.get_details_retry_info().and_then(|info| info.retry_delay).unwrap_or_default();
     BatchError {

@@ -1,5 +1,6 @@
-//! Server-streaming responses of the JSON API. Generated clients get Connect envelopes. All others get newline-delimited JSON,
-//! which any language can read without a library. If the stream fails, its last message has an `error` field.
+//! Server-streaming responses of the JSON API. Generated clients for the Connect RPC protocol get length-prefixed messages,
+//! called envelopes. All other clients get newline-delimited JSON, which any language can read without a library. If the stream
+//! fails, its last message has an `error` field.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -53,7 +54,7 @@ fn response(kind: ContentKind, body: Body) -> Response<Body> {
     };
     let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(name));
-    // Otherwise nginx buffers the stream, and the client receives nothing.
+    // Without this header, an nginx proxy buffers the stream, and the client receives nothing.
     response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
     response
 }

@@ -1,8 +1,8 @@
 //! Tracks the JWT that a connection has used last, so that the connection can be closed when that token expires.
 //!
-//! The Rust SDK and the CLI read their token file only when they connect. A client or proxy that has already sent a newer token
-//! keeps its connection, and only the calls and streams with the old token fail. A proxy that sets [`SHARED_CONNECTION_KEY`]
-//! always keeps its connection.
+//! Closing the connection makes the Rust SDK and the CLI pick up a new token, because they read their token file only when they
+//! connect. A client that has already sent a newer token keeps its connection, and only its calls and streams with the old token
+//! fail. A proxy that sends many clients' tokens over one connection sets [`SHARED_CONNECTION_KEY`], and is never disconnected.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -28,7 +28,8 @@ enum LastJwt {
 }
 
 impl ConnectionJwt {
-    /// Links a request that may carry a JWT to its connection. Static auth tokens contain no dot, so they skip the allocation.
+    /// Adds this tracker to the extensions of a request that may carry a JWT. Static auth tokens contain no dot, so their
+    /// requests are skipped, which saves an allocation.
     pub fn attach(&self, request: &mut Request<Body>) {
         let has_jwt =
             request.headers().get(AUTHORIZATION).is_some_and(|header| header.as_bytes().contains(&b'.'));

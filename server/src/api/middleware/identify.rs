@@ -22,7 +22,8 @@ use crate::net::RemoteEnd;
 /// The path prefix of health checks, which need no credentials.
 const HEALTH: &str = "/grpc.health.v1.Health/";
 
-/// How long a health check may take to send its request. Without a limit, unauthenticated clients could keep any number open.
+/// How long a client may take to send a health check request. Without a timeout, unauthenticated clients could keep any number of
+/// these calls open.
 const HEALTH_LIMIT: Duration = Duration::from_secs(5);
 
 /// Adds the [`Requester`] to each request. Rejects requests whose credentials match no principal.
@@ -59,7 +60,8 @@ impl Step for Identify {
     }
 }
 
-/// Serves a request whose JWT names a key that `issuer` may have just published.
+/// Reloads the keys of `issuer`, and then authenticates and serves the request. Used when a JWT is signed with an unknown key,
+/// which the issuer may have just published.
 async fn after_reload(
     acl: &Arc<Acl>,
     edge: &Edge,
@@ -76,7 +78,8 @@ async fn after_reload(
         }
         Err(denial) => {
             let mut status = status::access_denied(&denial);
-            // A new client keeps retrying only once it knows that it has reached a cluster.
+            // Include the cluster ID. A client that is connecting for the first time keeps retrying only if the response shows
+            // that it has reached a cluster.
             if let (AccessDenied::NewKey(_), Some(cluster)) = (&denial, edge.cluster()) {
                 status.metadata_mut().insert(CLUSTER_ID_KEY, cluster.clone());
             }

@@ -1,15 +1,15 @@
 //! Limits how long the client requests of a port may occupy a thread before they yield to other tasks.
 //!
-//! Without connection threads, Raft shares its thread with every client request, and tokio runs ready tasks in FIFO order. With a
+//! With `--threads 1`, Raft shares its thread with every client request, and tokio runs ready tasks in FIFO order. With a
 //! thousand expensive requests ready, each step of a heartbeat would wait for all of them, and the followers would elect a new
-//! leader. So every poll of a request is timed. After [`SLICE`], further polls wait here instead of in tokio's run queue, and are
-//! resumed in groups after all other tasks have run.
+//! leader. So every poll of a request's future is timed. Once the polls have used up a time slice ([`SLICE`]), further polls wait
+//! here instead of in tokio's run queue, and are resumed in groups after all other tasks have run.
 //!
 //! Waiting polls are sorted into FIFO queues called lanes, by the approximate size of their connection's recent requests and
 //! responses. The lanes are served round-robin, so a holder's renewals do not wait behind other clients' large requests. Sizes
 //! predict cost better than past durations, which include any time for which the thread was preempted.
 //!
-//! Nothing here rejects a request or delays its cancellation. The simulation's clock stops during a poll, so nothing ever waits there.
+//! Pacing never rejects a request or delays its cancellation. It has no effect in simulation tests, where polls take no time.
 
 use std::collections::BTreeMap;
 use std::pin::{Pin, pin};
@@ -31,7 +31,8 @@ use tonic::body::Body;
 use crate::api::middleware::{Inner, Step, StepFuture};
 use crate::system::mutex::lock;
 
-/// How long client requests run before Raft does. A commit takes about ten steps of Raft's tasks, each of which can wait this long.
+/// How long client requests may run before they yield to Raft. A commit takes about ten steps of Raft's tasks, and each step can
+/// be delayed by this long.
 const SLICE: Duration = Duration::from_millis(2);
 
 /// The maximum number of polls resumed per slice. Enough to fill a slice with ordinary requests, whose responses then share
@@ -59,7 +60,7 @@ struct PacerState {
     slice: u64,
     /// How long requests have run in this slice.
     spent: Duration,
-    /// Has at most one entry per request, so the limits on connections and streams bound it.
+    /// The waiting polls. There is at most one per request, so the limits on connections and streams bound this map.
     waiting: BTreeMap<LanePosition, Waker>,
     arrivals: u64,
     /// Whether [`Pacer::dispatch`] is running. Until it ends, only resumed polls run.
@@ -107,7 +108,7 @@ struct ConnectionShare {
 }
 
 impl PacedConnection {
-    /// Each lane's frames are four times as large as those of the lane before. New connections have lane 0.
+    /// Returns the connection's lane. The frame size quadruples from one lane to the next, and new connections start in lane 0.
     fn lane(&self) -> u32 {
         self.0.frame_bytes.load(Ordering::Relaxed).checked_ilog(4).map_or(0, |lane| lane + 1)
     }
@@ -144,7 +145,7 @@ impl Step for PacedConnection {
     }
 }
 
-/// Spawns a task that works for the current request, and is paced as that request is.
+/// Spawns a task on behalf of the current request. The task is paced like the request itself.
 pub fn spawn(task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
     match CURRENT.try_with(PacedConnection::request) {
         Ok(mut paced) => tokio::spawn(async move { paced.run(pin!(task)).await }),
@@ -162,8 +163,8 @@ impl Breaks {
         Breaks { last: Instant::now() }
     }
 
-    /// Returns the loop's next input. Waiting for input counts as a yield. An extra yield would split commands that arrive together
-    /// into two batches.
+    /// Returns the loop's next input. Having to wait for it counts as a yield, because an unnecessary yield would split commands
+    /// that arrive together across two log entries.
     pub async fn next_input<T>(&mut self, input: impl Future<Output = T>) -> T {
         let (mut input, mut polls) = (pin!(input), 0u64);
         let input = poll_fn(|context| {
@@ -188,7 +189,7 @@ impl Breaks {
 /// The state of one request or spawned task.
 struct PacedRequest {
     connection: PacedConnection,
-    /// Set from when a poll has to wait until it runs. The dispatcher resumes the poll by removing this position from `waiting`.
+    /// The request's key in `waiting`, while one of its polls is delayed. The dispatcher resumes the poll by removing that entry.
     position: Option<LanePosition>,
     /// The slice in which the request last ran. It may continue in that slice, for example with the body of its response.
     slice: Option<u64>,
@@ -246,7 +247,7 @@ impl Drop for PacedRequest {
     }
 }
 
-/// A response body, which is encoded as it is polled.
+/// A paced response body. Responses are encoded as the body is polled, so those polls use CPU time too.
 struct PacedBody {
     body: Body,
     paced: PacedRequest,

@@ -175,7 +175,7 @@ impl Drop for ConnectionSlot {
     }
 }
 
-/// A connection within the limits.
+/// An admitted connection. Enforces the deadline for the preface, and the size limit for HTTP/1 requests.
 pub struct LimitedConnection {
     stream: Connection,
     remote: RemoteEnd,

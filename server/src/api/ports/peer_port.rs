@@ -1,8 +1,9 @@
 //! Serves the peer port, to which the other servers connect.
 //!
-//! A connection starts on the thread that runs Raft, so that heartbeats and appends never wait for a connection thread. A follower forwards
-//! its clients' requests on separate connections (`Lane` in `peers/links.rs`). Such a connection moves to a connection thread at its first
-//! request. Only the readiness events of its socket still pass through Raft's thread.
+//! Each connection starts on the thread that runs Raft, so that heartbeats and appends never wait behind client traffic. A
+//! follower forwards its clients' requests on separate connections (`Lane` in `peers/links.rs`). At its first request, such a
+//! connection moves to one of the threads that serve clients. After that, Raft's thread handles only the socket's readiness
+//! events.
 
 use std::sync::Arc;
 
@@ -23,7 +24,8 @@ use crate::api::ports::port_threads::PortThreads;
 use crate::api::ports::serve::{self, HttpServer};
 use crate::net::Listen;
 
-/// Serves until `stop`, then until the open connections close. The caller must limit that time.
+/// Accepts connections until `stop` is canceled, and then waits for the open ones to close. The caller must put a timeout on that
+/// wait.
 pub async fn serve(
     server: HttpServer,
     service: impl Inner,
@@ -50,7 +52,8 @@ async fn serve_peer(
 ) {
     let forwards = Arc::new(Notify::new());
     let noted = forwards.clone();
-    // A pacer serves one thread. If there are several, the thread of this connection is not known yet.
+    // Each thread has a pacer, which limits how long client requests occupy it. With several threads, this connection's thread is
+    // not known yet, so the connection gets a pacer of its own.
     let service = Around(threads.only_pacer().unwrap_or_default().connection()).layer(service);
     let service = service.map_request(move |request: Request<Body>| {
         if is_for_clients(request.uri().path()) {

@@ -20,7 +20,7 @@ pub struct PortThread {
 }
 
 impl PortThreads {
-    /// Without connection threads, clients are served on the current runtime.
+    /// Uses the runtimes in `connection_threads`, or the current runtime if that list is empty.
     pub fn new(connection_threads: &[Handle]) -> PortThreads {
         let current = [Handle::current()];
         let runtimes = if connection_threads.is_empty() { &current } else { connection_threads };
@@ -32,7 +32,7 @@ impl PortThreads {
         PortThreads(runtimes.iter().map(thread).collect())
     }
 
-    /// The pacer of the only thread, if there is only one.
+    /// If there is exactly one thread, returns its [`Pacer`], which limits how long requests occupy the thread.
     pub fn only_pacer(&self) -> Option<Pacer> {
         if let [only] = &self.0[..] { Some(only.pacer.clone()) } else { None }
     }

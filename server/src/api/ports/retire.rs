@@ -25,7 +25,8 @@ use crate::net::Listen;
 /// How long a server must be unready before it retires connections. Longer than an election, so a failover causes no reconnects.
 const UNREADY_LIMIT: Duration = Duration::from_secs(3);
 
-/// How long a connection stays usable after its first request. Bounds how often a client reconnects during a full outage.
+/// The minimum time between a connection's first request and its retirement. Limits how often a client reconnects during a full
+/// outage.
 const USE_MIN: Duration = Duration::from_secs(1);
 
 const SESSION_PATH: &str = "/raftlock.v1.RaftLock/Session";
@@ -42,7 +43,8 @@ enum Usage {
     Session,
 }
 
-/// Serves clients until `stop`, then until the open connections close. The caller must limit that time.
+/// Accepts connections until `stop` is canceled, and then waits for the open ones to close. The caller must put a timeout on that
+/// wait.
 pub async fn serve(
     server: HttpServer,
     service: impl Inner,
@@ -129,7 +131,7 @@ async fn due(mut usage: watch::Receiver<Usage>, mut retiring: watch::Receiver<bo
     tokio::select! {
         biased;
         () = unready => {}
-        // The SDK uses one auth token per connection, so its session stream closes at the same time.
+        // This also applies to a connection with a session stream: the stream uses the same JWT, so it closes at the same time.
         () = jwt.expired() => {}
     }
 }

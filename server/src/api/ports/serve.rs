@@ -43,7 +43,8 @@ const HEADERS_MAX: usize = 64;
 /// Pause after a connection could not be accepted, for example because the process has no file descriptors left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// The maximum number of streams per connection to the HTTP port. For this value, [`builder`] uses HTTP/2's initial window size.
+/// The maximum number of streams per connection to the HTTP port, which serves probes and metrics. With this value, the
+/// flow-control window that [`builder`] computes is HTTP/2's default of 64 KiB.
 const HTTP_STREAMS: u32 = 128;
 
 /// How long a connection to the HTTP port may stay open, so that a client that leaks connections cannot lock out health probes.

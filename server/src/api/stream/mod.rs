@@ -26,8 +26,8 @@ use crate::raft::RaftHandle;
 use crate::responses::event_queue::{Ending, EventQueue};
 use crate::responses::streams::StreamId;
 
-/// How long a message waits for this server to catch up with the leader, including the ReadIndex.
-/// Renewals wait behind the message, so this is half of the shortest TTL.
+/// How long a message whose authorization needs the lock table waits for this server to catch up with the leader, including the
+/// ReadIndex. The stream's renewals are blocked behind that message, so the limit is half of the shortest TTL.
 const STREAM_CATCH_UP_LIMIT: Duration = Duration::from_millis(500);
 
 impl Edge {
@@ -70,7 +70,8 @@ impl Edge {
         Ok(responses)
     }
 
-    /// Sends a stream's requests, and the `cancels` of its [`WaitGate`], along the route until the client ends the stream.
+    /// Sends a stream's requests to the current leader until the stream closes. `cancels` carries the requests with which the
+    /// [`WaitGate`] cancels acquires that are no longer permitted.
     async fn take_requests(
         &self,
         mut incoming: Streaming<SessionRequest>,
@@ -135,8 +136,8 @@ impl Edge {
         let Some(raft) = raft.filter(|_| needs_table) else {
             return Ok(access.admit_all(message, slot, None));
         };
-        // Continue even if catching up fails. A stale table is safe, because a ticket (a request's number within its session) is
-        // executed only once, and a denial never revokes a grant that was already sent.
+        // Continue even if catching up fails. A stale table cannot cause harm: a retry that is wrongly admitted is not executed a
+        // second time, and a retry that is wrongly denied does not revoke a grant that was already sent.
         let _ = tokio::time::timeout(STREAM_CATCH_UP_LIMIT, Box::pin(self.caught_up(Some(raft)))).await;
         Ok(raft.machine().read(|table| access.admit_all(message, slot, Some(table))).await)
     }

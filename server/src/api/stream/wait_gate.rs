@@ -29,8 +29,8 @@ use crate::raft::Machine;
 use crate::responses::convert::ticket_error;
 use crate::responses::event_queue::{Ending, EventQueue};
 
-/// The delay before a new waiter is checked, which usually lets it reach this server's lock table. Also the retry delay of
-/// `Cancel`.
+/// The delay before a new waiter is checked, by which time it has usually been replicated to this server's lock table. Also the
+/// delay before a `Cancel` is retried.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// The maximum number of tickets that one round checks or cancels, so that the round locks the table only briefly and its errors
@@ -97,7 +97,8 @@ impl WaitGate {
         }
     }
 
-    /// Checks or cancels the first tickets that are due. The next round follows immediately if this one completed them all.
+    /// Checks or cancels up to [`ROUND_MAX`] tickets that are due. If none of them is left over, the next round follows
+    /// immediately.
     async fn round(&mut self, queue: &EventQueue) {
         let tickets: Vec<TicketKey> = self.waits.due.iter().take(ROUND_MAX).copied().collect();
         self.check(&tickets, queue).await;
@@ -142,7 +143,8 @@ impl WaitGate {
     }
 }
 
-/// The part of a ticket's request that decides which permission it needs. It never changes, so an outdated table is good enough.
+/// Reconstructs the lock names and mode of a ticket's acquire, which determine the permission that it needs. They never change,
+/// so a stale table is good enough.
 fn acquire_of(table: &LockTable, (session, ticket): TicketKey) -> Option<Op> {
     let (names, mode) = table.locks_of(SessionId::new(session), Ticket::new(ticket))?;
     let mode = if mode == LockMode::Shared { v1::Mode::Shared } else { v1::Mode::Exclusive };
@@ -229,7 +231,7 @@ impl QueuedTickets {
                     return self.passes((*session, *ticket), outcome);
                 }
                 Some(Event::Resumed(part)) => self.filter_resumed(part),
-                // A `Lost` event with a nonzero key only reports a failed resume, and does not affect a session that is attached.
+                // Key 0 means that this stream has lost the session. A nonzero key only identifies a resume request that failed.
                 Some(Event::Lost(lost)) if lost.key == 0 => {
                     let tickets = self.all.range((lost.session, 0)..=(lost.session, u64::MAX));
                     tickets
@@ -238,7 +240,8 @@ impl QueuedTickets {
                         .into_iter()
                         .for_each(|key| self.forget(key));
                 }
-                // Events may have been lost. The resumes that follow list the tickets that are left.
+                // The leader changed, so events may have been lost. The client will resume its sessions, and the responses list
+                // the remaining tickets.
                 Some(Event::Moved(_)) => {
                     self.all.retain(|_, standing| *standing == WaitStanding::Denied);
                     self.due.clear();

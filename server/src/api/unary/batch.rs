@@ -32,11 +32,11 @@ use crate::leader::status;
 /// few kilobytes. The first operation of each call does not count, because the connection's stream limit already covers it.
 const RUNNING_MAX: usize = 65_536;
 
-/// A response takes no further results once their metadata reaches this size in memory. Encoding a response as JSON then takes
-/// about a millisecond.
+/// No more results are added to a response once their metadata takes this much memory. Encoding a response of that size as JSON
+/// takes about a millisecond.
 const RESPONSE_BYTES_MAX: usize = 128 * 1024;
 
-/// The memory limit for the metadata in one call's unread results. Fits 256 results with a few entries each.
+/// The memory limit for the metadata in one call's unread results. Enough for 256 results with a few metadata entries each.
 const UNREAD_BYTES_MAX: usize = 256 * 1024;
 
 /// How long a client may stay at [`UNREAD_BYTES_MAX`] without reading. Equals the default timeout of a call without a deadline.
@@ -62,7 +62,7 @@ pub(crate) struct BatchCall {
     pub room: Arc<BatchRoom>,
     pub requester: Requester,
     pub options: CallOptions<'static>,
-    /// `None` on the peer port: the follower has counted the operations.
+    /// The call metrics. `None` for a forwarded call, whose operations the follower has already counted.
     pub counts: Option<Arc<CallCounts>>,
 }
 
@@ -132,7 +132,8 @@ impl BatchCall {
     }
 }
 
-/// Keeps the operations running even if the client does not read its responses. They would otherwise hold their permits forever.
+/// Keeps the operations running even if the client does not read its responses. Otherwise they would hold their [`BatchRoom`]
+/// permits forever.
 ///
 /// If the unread results reach [`UNREAD_BYTES_MAX`], the operations pause. After [`UNREAD_LIMIT`] they are canceled, and each one
 /// that has no result yet (`is_open`) reports an unknown outcome, which clients retry.

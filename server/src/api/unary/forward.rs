@@ -1,7 +1,7 @@
 //! Forwards `Lock`, `Unlock` and `Renew` to the leader: the operations of a `Batch` together, and all others one by one.
 //!
-//! After a leader change, the operations of a call that are resent at the same time form a new batch. A leader that runs an older
-//! release without `Batch` receives unary calls instead.
+//! When operations are resent after a leader change, those of the same call that are ready together form a new batch. A leader
+//! that runs an older release without `Batch` receives unary calls instead.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -102,7 +102,7 @@ struct PendingOperation {
 }
 
 impl BatchRelay {
-    /// Takes the pending operations for one leader.
+    /// Removes the pending operations that are addressed to the same leader as the first one, and returns them as one call.
     pub fn next_call(&self) -> Option<ForwardedBatch> {
         let mut pending = lock(&self.pending);
         let link = pending.first()?.link.clone();
@@ -110,8 +110,8 @@ impl BatchRelay {
         Some(ForwardedBatch { link, operations, cancel: lock(&self.cancel).clone() })
     }
 
-    /// Cancels the forwarded calls, which is the only way to abandon one of their operations on the leader. The other operations
-    /// get an unknown outcome. Those that were waiting for a lock are resent, and keep their queue positions.
+    /// Cancels all forwarded calls, because a single operation cannot be canceled on the leader. The other operations of those
+    /// calls get an unknown outcome. Any that were waiting for a lock are resent, and keep their queue positions.
     pub fn cancel_calls(&self) {
         std::mem::take(&mut *lock(&self.cancel)).cancel();
     }
@@ -170,8 +170,8 @@ async fn deliver_results(
     while let Some(response) = responses.message().await? {
         missing = missing.saturating_sub(response.results.len());
         if missing == 0 {
-            // Read the trailers first. The last result completes the client's call, which would reset this stream if they were
-            // unread.
+            // Read the trailers before delivering the last result. That result completes the client's call and drops this stream,
+            // which causes an HTTP/2 reset if the stream has not been read to the end.
             let _ = responses.message().await;
         }
         let has_metadata = response.results.iter().any(|result| metadata_bytes(result) > 0);
@@ -191,7 +191,8 @@ async fn deliver_results(
     Ok(Response::new(BatchSupport::Present))
 }
 
-/// Estimates the memory used by a result's metadata, which comes from a done mark. No other part of a result can be large.
+/// Estimates the memory used by a result's metadata, which is present if the lock is marked done. No other part of a result can
+/// be large.
 pub(crate) fn metadata_bytes(result: &BatchResult) -> usize {
     const ENTRY_BYTES: usize = 100;
     let Some(Outcome::Lock(response)) = &result.outcome else { return 0 };

@@ -128,8 +128,9 @@ impl UnaryCalls {
         self.write(request, options, local).await
     }
 
-    /// Serves the retry of a granted `Lock` whose principal has since lost the permission. If the hold ends just before the retry
-    /// is applied, the table grants the lock again, so this function releases it.
+    /// Serves the retry of a granted `Lock` whose principal has since lost the permission. If the lock expires or is released
+    /// just before the retry is applied, the retry acquires it again. That is not permitted, so this function then releases the
+    /// lock.
     async fn retry_as_holder(
         &self,
         request: v1::LockRequest,
@@ -144,7 +145,7 @@ impl UnaryCalls {
         if response.success {
             let fencing_token = response.fencing_token;
             let unlock = v1::UnlockRequest { resource_id, client_id, fencing_token, ..Default::default() };
-            // If this fails, the lease expires.
+            // If this fails, the lock is freed when its lease expires.
             let _ = self.write(unlock, options, LocalLeader::unlock).await;
         }
         Err(denied(denial))

@@ -47,7 +47,7 @@ const KEEP_POSITION_LIMIT: Duration = Duration::from_secs(1);
 /// A `Lock` call that may wait, on the server that its client is connected to.
 pub struct WaitingCall {
     pub request: LockRequest,
-    /// `None` until this server is a member.
+    /// This server's state machine. `None` until the server belongs to a cluster.
     pub machine: Option<Machine>,
 }
 
@@ -87,9 +87,9 @@ impl Guarded for WaitingCall {
 
 /// Serves a `Lock` call with a positive `wait_ms`.
 ///
-/// Only a call that actually waits counts toward the `streams` quota. If the principal has that quota, the call first tries
-/// without waiting when the lock seems available or the quota is exhausted. That attempt also serves any retry of a granted
-/// request.
+/// Only a call that actually waits counts toward its principal's `streams` quota. So if such a quota is set, and either the lock
+/// seems available or the quota is exhausted, the call first tries to acquire the lock without waiting. That attempt also lets
+/// the retry of a granted request succeed when the quota is exhausted.
 ///
 /// Cancel safe: dropping the future gives up the queue position.
 pub async fn lock(
@@ -144,8 +144,8 @@ pub async fn lock(
 
 /// Like [`send_until_expiry`], but also stops waiting when the requester loses its permission.
 ///
-/// The call is then dropped, which abandons only this call. An `Unlock` could release a grant that a retry through another server has
-/// already reported to the client.
+/// In that case the call is dropped, which does not affect any retry of the same request. Sending an `Unlock` instead would be
+/// unsafe: it could release a lock that the client has meanwhile acquired by retrying through another server.
 async fn send_while_permitted(
     edge: &Edge,
     requester: &Requester,
@@ -261,7 +261,7 @@ async fn follow_leaders(
             }
             response => return response,
         }
-        // Never send 0, which would only try the lock and leave the queue position without a waiting call.
+        // Keep `wait_ms` positive. With 0, the call would return immediately, and leave its queue position behind.
         if !wait.is_zero() {
             request.wait_ms = wait.saturating_sub(began.elapsed()).as_millis().max(1) as i64;
         }

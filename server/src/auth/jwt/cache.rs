@@ -1,6 +1,7 @@
 //! Caches accepted JWTs by their hash, so that each signature is verified only once.
 //!
-//! A full cache evicts from the principal that has the most tokens. So no principal can push out the tokens of one that has fewer.
+//! When the cache is full, it evicts a token of the principal that has the most. A principal with many tokens therefore cannot
+//! displace those of other principals.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

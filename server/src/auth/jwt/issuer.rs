@@ -18,7 +18,7 @@ use crate::auth::{AUDIT, READ_INTERVAL};
 use crate::config::IssuerKeys;
 use crate::system::mutex::lock;
 
-/// The shortest time between two reads of a file. Anyone can cause a read, with a token that names an unknown key.
+/// The minimum interval between reads of the file, because anyone can trigger a read by sending a token with an unknown key ID.
 const READ_PAUSE: Duration = Duration::from_millis(200);
 
 /// How long a request waits for the JWKS file to be reread. The file system may hang.
@@ -72,7 +72,8 @@ struct IssuerState {
 }
 
 impl Issuer {
-    /// An invalid file is not fatal: running servers tolerate it, so it must not keep them from restarting.
+    /// Loads the issuer's keys. An invalid file is not fatal: a running server tolerates it, so it must not prevent a restart
+    /// either.
     pub fn open(config: &IssuerKeys) -> Issuer {
         let issuer = Issuer {
             name: config.issuer.clone(),
@@ -167,7 +168,8 @@ impl Issuer {
 }
 
 impl IssuerState {
-    /// Returns whether a key was added or removed. A trusted key stays if the only entry with its ID is malformed.
+    /// Replaces the keys with `published`, and returns whether any was added or removed. An existing key is kept if the file
+    /// still lists its ID, but only in a malformed entry.
     fn replace(&mut self, published: Vec<PublishedKey>, malformed_ids: &[String]) -> bool {
         let old = std::mem::take(&mut self.keys);
         let mut has_changed = false;

@@ -53,7 +53,7 @@ struct JwkJson {
     usage: Option<String>,
     key_ops: Option<Vec<String>>,
     alg: Option<String>,
-    // Some issuers write unused members as null.
+    // These fields are `Option`s because some issuers set unused fields to null.
     crv: Option<String>,
     n: Option<String>,
     e: Option<String>,
@@ -109,7 +109,8 @@ impl KeySet {
 }
 
 impl JwkJson {
-    /// A `kid` of the wrong type must not count as absent: a key without an ID verifies tokens with any ID.
+    /// Parses one key. A `kid` of the wrong type is an error. Ignoring it would leave a key without an ID, which matches every
+    /// token.
     fn read(jwk: &Value) -> Result<JwkJson, UnusableKey> {
         let read = JwkJson::deserialize(jwk).ok().filter(|_| jwk.is_object());
         read.ok_or_else(|| {
@@ -152,7 +153,7 @@ impl JwkJson {
             return Err(UnusableKey::Unsupported("is not a signing key"));
         }
         let implied = match (self.kty.as_str(), self.crv.as_deref().unwrap_or_default()) {
-            // The default of OpenID Connect. Some issuers omit `alg`.
+            // Some issuers omit `alg`. RS256 is the default in OpenID Connect.
             ("RSA", _) => Algorithm::RS256,
             ("EC", "P-256") => Algorithm::ES256,
             ("EC", "P-384") => Algorithm::ES384,

@@ -43,10 +43,10 @@ use crate::system::mutex::lock;
 /// one. Clients cache their token file for a second, so their first retries can still carry the old token.
 pub(super) const GRACE: Duration = Duration::from_secs(5);
 
-/// How far the issuer's clock may be ahead of this server's, for `nbf`.
+/// How far the issuer's clock may be ahead of this server's when the `nbf` (not before) claim is checked.
 pub(super) const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 
-/// Bounds the size of a cache entry, and the lookups for each request.
+/// The maximum number of audiences in a token. Bounds the size of a cache entry, and the number of lookups per request.
 const AUDIENCES_MAX: usize = 32;
 
 /// The cache capacity: one token per session stream at the server's stream limit. An entry takes a few hundred bytes.
@@ -210,7 +210,7 @@ impl JwtVerifier {
     }
 }
 
-/// Whether a token that is not in the ACL file is meant as a JWT, which has three parts.
+/// Whether a token looks like a JWT: three parts, separated by dots.
 pub(super) fn is_jwt(token: &[u8]) -> bool {
     token.iter().filter(|byte| **byte == b'.').count() == 2
 }

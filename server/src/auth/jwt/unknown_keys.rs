@@ -9,7 +9,8 @@ use tokio::time::Instant;
 
 use crate::auth::table::{Sha256, sha256};
 
-/// How long the tokens of an unknown key get a retryable error. Covers a job that updates the file every minute.
+/// The grace period, during which tokens with an unknown key ID get a retryable error. Long enough for a job that updates the
+/// file every minute.
 pub(in crate::auth) const NEW_KEY_GRACE: Duration = Duration::from_secs(120);
 
 /// The maximum number of tracked IDs. Anyone can invent key IDs, so a full map is cleared, which only prolongs grace periods.

@@ -9,7 +9,7 @@ use crate::auth::AccessDenied;
 use crate::auth::table::Sha256;
 use crate::system::clock::Clock;
 
-/// How often an open call rereads the wall clock, which can jump.
+/// How often the wall clock is reread while waiting for a token to expire, in case the clock jumps.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What the server remembers of a JWT. It contains neither the token nor its claims.
@@ -49,7 +49,8 @@ impl VerifiedJwt {
         expired.max(removed).map(|(since, why)| (since, format!("{why}; retry with a current token")))
     }
 
-    /// Checks the token of a new request. The rejection becomes final after [`GRACE`].
+    /// Checks the token of a new request. The error is retryable for [`GRACE`] after the token becomes invalid, and final after
+    /// that.
     pub(super) fn check_new(&self) -> Result<(), AccessDenied> {
         match self.lapse() {
             None => Ok(()),
@@ -58,7 +59,8 @@ impl VerifiedJwt {
         }
     }
 
-    /// Checks the token of an open call or stream. The rejection is never final, however late the server notices.
+    /// Checks the token of an open call or stream. The error is always retryable, no matter how late the server notices the
+    /// expiry.
     pub(in crate::auth) fn check_open(&self) -> Result<(), AccessDenied> {
         self.lapse().map_or(Ok(()), |(_, why)| Err(AccessDenied::Expiring(why)))
     }
