@@ -240,13 +240,13 @@ impl App {
         let name = self.some_lock();
         let Ok(info) = self.shared.client.get(&name).await else { return };
         let Some(holder) = info.holders.first() else { return };
-        let at_once = !holder.done && self.rng.bool();
-        self.report(ClientReport::Revoking { token: holder.token.get(), at_once });
-        if at_once {
+        let immediate = !holder.done && self.rng.bool();
+        self.report(ClientReport::Revoking { token: holder.token.get(), immediate });
+        if immediate {
             return self.revoke_immediately(&name, &holder.token.to_string()).await;
         }
         match self.shared.client.revoke(&name, holder.token, "it takes too long").await {
-            Ok(_) if holder.done => self.count("closed locks opened"),
+            Ok(_) if holder.done => self.count("done marks cleared"),
             // Zero means that the hold had already ended.
             Ok(ends_in) if !ends_in.is_zero() => self.count("holds revoked"),
             Ok(_) => {}
@@ -260,7 +260,7 @@ impl App {
         // The hold may have ended even if the command fails, because the response can be lost.
         let ended = tokio::time::timeout(REVOKE_LIMIT, command.status()).await;
         if matches!(ended, Ok(Ok(status)) if status.success()) {
-            self.count("holds ended at once");
+            self.count("holds revoked immediately");
         }
     }
 
@@ -271,7 +271,7 @@ impl App {
         let led = client.lock(&name).ttl(ttl).lead(async |term| managed.lock().await.run(term).await).await;
         let ask = managed.into_inner().end().await;
         match led {
-            Ok(_) => self.count("leaders who finished"),
+            Ok(_) => self.count("lead calls completed"),
             Err(error) => self.not_granted(&error, ask),
         }
     }
@@ -360,7 +360,7 @@ impl App {
         let guard = match guard {
             Ok(Some(guard)) => guard,
             Ok(None) => {
-                return self.report(ClientReport::Refused { call: ask.call, names, asked: ask.asked });
+                return self.report(ClientReport::Rejected { call: ask.call, names, asked: ask.asked });
             }
             Err(error) => return self.not_granted(&error, ask),
         };
@@ -412,7 +412,7 @@ impl App {
     /// Reports why an acquire ended without a grant.
     fn not_granted(&self, error: &Error, ask: PendingAcquire) {
         match error {
-            Error::Done(done) => self.report(ClientReport::FoundClosed {
+            Error::Done(done) => self.report(ClientReport::FoundDone {
                 call: ask.call,
                 name: done.name.clone(),
                 token: done.token.map(|token| token.get()),

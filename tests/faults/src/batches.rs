@@ -46,8 +46,8 @@ impl App {
         if !response.success {
             let token = Some(response.fencing_token).filter(|token| *token != 0);
             return self.report(match response.done {
-                true => ClientReport::FoundClosed { call: ask.call, name, token, asked: ask.asked },
-                false => ClientReport::Refused { call: ask.call, names: vec![name], asked: ask.asked },
+                true => ClientReport::FoundDone { call: ask.call, name, token, asked: ask.asked },
+                false => ClientReport::Rejected { call: ask.call, names: vec![name], asked: ask.asked },
             });
         }
         // A tenth of the lease is reserved for clock drift.

@@ -322,7 +322,7 @@ impl Clients {
             let Some(status) = client.child.try_wait()? else { continue };
             let is_killed = status.signal() == Some(Signal::KILL.as_raw());
             ensure!(self.ends && is_killed, "{} exited unexpectedly: {status}", client.name);
-            self.seen.count("clients that ended right after their work");
+            self.seen.count("clients that exited right after their work");
             self.replace(at).await?;
         }
         Ok(())
@@ -379,8 +379,8 @@ impl Seen {
             ClientReport::Asks { call, names } => {
                 state.calls.insert(key(call), self.history.asks(client, &names));
             }
-            ClientReport::Refused { call, names, asked } => {
-                state.tally.add("refusals", 1);
+            ClientReport::Rejected { call, names, asked } => {
+                state.tally.add("acquires rejected", 1);
                 self.history.responded(state.calls[&key(call)], AcquireOutcome::Rejected);
                 let asked = Duration::from_nanos(asked);
                 names.iter().for_each(|name| self.history.rejected(client, name, None, asked));
@@ -421,7 +421,7 @@ impl Seen {
             }
             ClientReport::Releasing { hold } => self.end(state.hold(key(hold)), History::releasing),
             ClientReport::Released { hold } => {
-                state.tally.add("releases answered", 1);
+                state.tally.add("releases confirmed", 1);
                 let held = state.hold(key(hold));
                 held.ids.iter().for_each(|id| self.history.released(*id));
             }
@@ -430,15 +430,15 @@ impl Seen {
                 let held = state.hold(key(hold));
                 held.ids.iter().for_each(|id| self.history.finished(*id, Duration::from_nanos(keep)));
             }
-            ClientReport::FoundClosed { call, name, token, asked } => {
-                state.tally.add("locks found closed", 1);
+            ClientReport::FoundDone { call, name, token, asked } => {
+                state.tally.add("locks found marked done", 1);
                 self.history.responded(state.calls[&key(call)], AcquireOutcome::Rejected);
                 self.history.found_done(client, &name, token, Duration::from_nanos(asked));
             }
             ClientReport::Withdrawn { call } => {
                 self.history.responded(state.calls[&key(call)], AcquireOutcome::Rejected);
             }
-            ClientReport::Revoking { token, at_once } => self.history.revoking(token, at_once),
+            ClientReport::Revoking { token, immediate } => self.history.revoking(token, immediate),
             ClientReport::Counted { what } => state.tally.add(&what, 1),
             ClientReport::Lost { hold, why } => {
                 state.tally.add("guards lost", 1);
@@ -459,7 +459,7 @@ impl Seen {
                 let highest = state.resources.entry(name.clone()).or_default();
                 let accepted = token >= *highest;
                 *highest = token.max(*highest);
-                state.tally.add(if accepted { "writes accepted" } else { "stale writes refused" }, 1);
+                state.tally.add(if accepted { "writes accepted" } else { "stale writes rejected" }, 1);
                 self.history.wrote(&name, client, token, accepted);
                 drop(state);
                 // Sending fails if the client has been killed meanwhile.

@@ -41,9 +41,9 @@ impl App {
             return self.report(match response["done"] == true {
                 true => {
                     let token = Some(token).filter(|token| *token != 0);
-                    ClientReport::FoundClosed { call: ask.call, name, token, asked: ask.asked }
+                    ClientReport::FoundDone { call: ask.call, name, token, asked: ask.asked }
                 }
-                false => ClientReport::Refused { call: ask.call, names: vec![name], asked: ask.asked },
+                false => ClientReport::Rejected { call: ask.call, names: vec![name], asked: ask.asked },
             });
         }
         // The client cannot tell when during the wait the lease began. So it renews, and counts the lease from before the

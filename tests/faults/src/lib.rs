@@ -52,10 +52,10 @@ use raftlock_sim::tally::Tally;
 const REQUIRED_FEATURES: [&str; 7] = [
     "annotations",
     "holders told of their revocation",
-    "holds ended at once",
+    "holds revoked immediately",
     "holds revoked",
-    "leaders who finished",
-    "locks found closed",
+    "lead calls completed",
+    "locks found marked done",
     "work finished",
 ];
 
@@ -97,7 +97,7 @@ pub fn run(binary: &Path, only: &[String], seed: u64, scale: f64) -> anyhow::Res
                     println!("{:4} {took:>4} s: {}: {tally}", scenario.name, scenario.what);
                     all.merge(&tally);
                     all.add("chaos scenarios", 1);
-                    all.add("chaos scenarios with TLS and rights", has_tls.into());
+                    all.add("chaos scenarios with TLS and ACLs", has_tls.into());
                     all.add("chaos seconds", took);
                 }
                 Err(error) => {

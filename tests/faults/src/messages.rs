@@ -23,7 +23,7 @@ pub(crate) enum ClientReport {
     /// The client is about to request locks.
     Asks { call: u64, names: Vec<String> },
     /// The request failed: the locks are held, or other clients wait for them.
-    Refused { call: u64, names: Vec<String>, asked: u64 },
+    Rejected { call: u64, names: Vec<String>, asked: u64 },
     /// The client got the locks that it requested at `asked`, and has a guard.
     Granted { call: u64, hold: u64, names: Vec<String>, token: u64, asked: u64 },
     /// The client checked the guard: it is held for `left` more nanoseconds.
@@ -41,11 +41,11 @@ pub(crate) enum ClientReport {
     /// The client was told that the guard is lost.
     Lost { hold: u64, why: String },
     /// The request failed: the lock was marked done by the holder of fencing token `token`.
-    FoundClosed { call: u64, name: String, token: Option<u64>, asked: u64 },
+    FoundDone { call: u64, name: String, token: Option<u64>, asked: u64 },
     /// The client has stopped requesting the locks of this call.
     Withdrawn { call: u64 },
     /// The client is about to revoke the hold with this fencing token, or to clear its done mark.
-    Revoking { token: u64, at_once: bool },
+    Revoking { token: u64, immediate: bool },
     /// An event that is counted, but not recorded in the history.
     Counted { what: String },
     /// A call failed with an error.

@@ -156,7 +156,7 @@ impl Testbed {
 
     /// Kills a server with `kill -9`.
     pub(crate) fn kill(&mut self, host: Host) -> anyhow::Result<()> {
-        self.count("nodes killed");
+        self.count("servers killed");
         self.servers.kill(host)
     }
 

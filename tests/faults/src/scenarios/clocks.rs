@@ -18,7 +18,7 @@ pub(super) const JUMPS: Scenario = Scenario {
     secs: 60,
     prepare: wall_clocks,
     run: |testbed, length| Box::pin(jumps(testbed, length)),
-    min_counts: &[("jumps of wall clocks", 20), ("log lines of another decade", 1)],
+    min_counts: &[("wall clock jumps", 20), ("log lines dated in another decade", 1)],
 };
 
 pub(super) const RATES: Scenario = Scenario {
@@ -27,7 +27,7 @@ pub(super) const RATES: Scenario = Scenario {
     secs: 60,
     prepare: rates,
     run: |testbed, length| Box::pin(at_rates(testbed, length)),
-    min_counts: &[("processes with a false clock", 2), ("clients whose leases go by a false clock", 1)],
+    min_counts: &[("processes with clock drift", 2), ("clients with measured lease drift", 1)],
 };
 
 pub(super) const SLEWED: Scenario = Scenario {
@@ -66,11 +66,11 @@ async fn jumps(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
     {
         let one = testbed.rng.usize(0..servers.len());
         clocks[one].jump(offset)?;
-        testbed.count("jumps of wall clocks");
+        testbed.count("wall clock jumps");
         testbed.pause(500..1_500).await?;
         for clock in &clocks {
             clock.jump(offset)?;
-            testbed.count("jumps of wall clocks");
+            testbed.count("wall clock jumps");
         }
         // Transfer leadership to make a server log something. The log's timestamps prove that the server sees the wrong time.
         if offset.ends_with('y') {
@@ -78,7 +78,7 @@ async fn jumps(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
             testbed.servers.run_cli(&["transfer-leader", &follower.name()]).await?;
             ensure!(testbed.servers.leader().await? == follower, "the leadership was not handed over");
             let log = testbed.servers.log(follower);
-            testbed.add("log lines of another decade", lines_of_another_decade(&log));
+            testbed.add("log lines dated in another decade", lines_of_another_decade(&log));
         }
         testbed.pause(500..1_500).await?;
     }
@@ -124,7 +124,7 @@ async fn wait_for_library(pid: u32, library: &str) -> anyhow::Result<()> {
 async fn at_rates(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
     for pid in [testbed.servers.pid(Host::server(0))?, testbed.clients.pid(Host::client(0))?] {
         wait_for_library(pid, "libfaketime").await?;
-        testbed.count("processes with a false clock");
+        testbed.count("processes with clock drift");
     }
     // A wrong clock matters most on the leader.
     let until = Until::over(length);
@@ -145,7 +145,7 @@ async fn at_rates(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()>
             100.0 * pace
         );
     }
-    testbed.count("clients whose leases go by a false clock");
+    testbed.count("clients with measured lease drift");
     Ok(())
 }
 

@@ -18,7 +18,7 @@ pub(super) const OVERLAPPING: Scenario = Scenario {
     secs: 240,
     prepare: |testbed| slow_writes(testbed).and_then(|()| exits_and_rate_limit(testbed)),
     run: |testbed, length| Box::pin(overlapping(testbed, length)),
-    min_counts: &[("nodes killed", 20), ("leaders stopped", 5), ("clients killed", 3), ("partitions", 10)],
+    min_counts: &[("servers killed", 20), ("servers paused", 5), ("clients killed", 3), ("partitions", 10)],
 };
 
 /// An action that ends a fault.
@@ -75,7 +75,7 @@ async fn start_random_fault(testbed: &mut Testbed, undo: &mut Vec<(Instant, Undo
             if !is_stopped && up.len() == initial_members().count() {
                 let host = testbed.any(&up);
                 testbed.servers.signal(host, Signal::STOP)?;
-                testbed.count("leaders stopped");
+                testbed.count("servers paused");
                 let longest = (ELECTION * 4).as_millis() as u64;
                 undo.push((after(testbed, 50..longest), Undo::Continue(host)));
             }

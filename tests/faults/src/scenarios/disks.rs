@@ -21,7 +21,7 @@ pub(super) const FULL: Scenario = Scenario {
     secs: 60,
     prepare: small_disks,
     run: |testbed, length| Box::pin(full(testbed, length)),
-    min_counts: &[("disks filled", 12), ("nodes that felt their disk", 12)],
+    min_counts: &[("disks filled", 12), ("full disks detected", 12)],
 };
 
 pub(super) const ERRORS: Scenario = Scenario {
@@ -30,7 +30,7 @@ pub(super) const ERRORS: Scenario = Scenario {
     secs: 60,
     prepare: no_setup,
     run: |testbed, length| Box::pin(errors(testbed, length)),
-    min_counts: &[("nodes that ended with their disk", 2)],
+    min_counts: &[("exits after a disk failure", 2)],
 };
 
 pub(super) const SLOW: Scenario = Scenario {
@@ -39,7 +39,7 @@ pub(super) const SLOW: Scenario = Scenario {
     secs: 90,
     prepare: no_setup,
     run: |testbed, length| Box::pin(slow(testbed, length)),
-    min_counts: &[("slow flushes", 20)],
+    min_counts: &[("slow fsyncs", 20)],
 };
 
 pub(super) const DAMAGED: Scenario = Scenario {
@@ -48,7 +48,7 @@ pub(super) const DAMAGED: Scenario = Scenario {
     secs: 60,
     prepare: no_setup,
     run: |testbed, length| Box::pin(damaged(testbed, length)),
-    min_counts: &[("damaged disks", 4), ("damaged disks refused", 2)],
+    min_counts: &[("damaged disks", 4), ("damaged disks rejected", 2)],
 };
 
 /// Sizes of a disk sector and of a database page, in bytes.
@@ -92,7 +92,7 @@ async fn full(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
             let is_low = testbed.servers.status(*host).await.is_some_and(|seen| seen.disk_low);
             ensure!(ended.is_none_or(|code| code == Some(DISK_FULL)), "{} exited with {ended:?}", host.name());
             ensure!(ended.is_some() || is_low, "{} did not notice that its disk is full", host.name());
-            testbed.count("nodes that felt their disk");
+            testbed.count("full disks detected");
         }
         fills.iter().try_for_each(fs::remove_file)?;
         for host in &hosts {
@@ -134,7 +134,7 @@ async fn errors(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
         ensure!(code == Some(DISK_FAILED), "{} exited with {code:?}", host.name());
         ensure!(traced.hits() > 0, "invalid: no call failed");
         drop(traced);
-        testbed.count("nodes that ended with their disk");
+        testbed.count("exits after a disk failure");
         let asked = within(Duration::from_secs(5), async || testbed.servers.holder("lock-0").await.ok());
         asked.await.context("the other servers stopped serving")?;
         replace_disk(testbed, host).await?;
@@ -166,7 +166,7 @@ async fn slow(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
         testbed.pause(5_000..7_000).await?;
         let hits = traced.hits();
         drop(traced);
-        testbed.add("slow flushes", hits);
+        testbed.add("slow fsyncs", hits);
         testbed.servers.ready().await?;
         let leader = testbed.servers.leader().await?;
         let elections = testbed.servers.status(leader).await.context("the server does not respond")?.term.saturating_sub(term);
@@ -196,7 +196,7 @@ async fn damaged(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> 
         let ended =
             within(Duration::from_secs(3), async || testbed.servers.has_ended(host).transpose()).await;
         match ended.transpose()? {
-            Some(Some(DISK_FAILED)) => testbed.count("damaged disks refused"),
+            Some(Some(DISK_FAILED)) => testbed.count("damaged disks rejected"),
             Some(code) => bail!("{}: {} exited with {code:?}", what, host.name()),
             None if everywhere => bail!("{}: {} started despite the corruption", what, host.name()),
             None => testbed.kill(host)?,

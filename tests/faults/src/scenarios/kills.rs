@@ -11,7 +11,7 @@ pub(super) const ONE: Scenario = Scenario {
     secs: 120,
     prepare: exits_and_rate_limit,
     run: |testbed, length| Box::pin(one(testbed, length)),
-    min_counts: &[("nodes killed", 15), ("clients that ended right after their work", 2)],
+    min_counts: &[("servers killed", 15), ("clients that exited right after their work", 2)],
 };
 
 pub(super) const ALL_TOGETHER: Scenario = Scenario {
@@ -20,7 +20,7 @@ pub(super) const ALL_TOGETHER: Scenario = Scenario {
     secs: 60,
     prepare: no_setup,
     run: |testbed, length| Box::pin(all_together(testbed, length)),
-    min_counts: &[("deaths of all nodes", 5), ("kept locks found", 30)],
+    min_counts: &[("crashes of all servers", 5), ("kept locks found", 30)],
 };
 
 async fn one(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
@@ -42,7 +42,7 @@ async fn all_together(testbed: &mut Testbed, length: Duration) -> anyhow::Result
     while until.is_not_yet() {
         testbed.pause(2_000..6_000).await?;
         testbed.kill_all().await?;
-        testbed.count("deaths of all nodes");
+        testbed.count("crashes of all servers");
         testbed.check_kept().await?;
     }
     Ok(())

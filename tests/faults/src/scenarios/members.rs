@@ -26,7 +26,7 @@ pub(super) const REPLACED: Scenario = Scenario {
     secs: 120,
     prepare: no_setup,
     run: |testbed, length| Box::pin(replaced(testbed, length)),
-    min_counts: &[("members replaced", 4), ("nodes killed in a replacement", 4)],
+    min_counts: &[("members replaced", 4), ("servers killed in a replacement", 4)],
 };
 
 pub(super) const ROLLING: Scenario = Scenario {
@@ -35,7 +35,7 @@ pub(super) const ROLLING: Scenario = Scenario {
     secs: 60,
     prepare: no_revocations,
     run: |testbed, length| Box::pin(rolling(testbed, length)),
-    min_counts: &[("nodes stopped in order", 9)],
+    min_counts: &[("servers stopped gracefully", 9)],
 };
 
 async fn wiped(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
@@ -64,7 +64,7 @@ async fn replaced(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()>
         // The command is aborted early, but the cluster continues the replacement.
         let _ = tokio::time::timeout(patience, testbed.servers.run_cli(&replacement(old, spare))).await;
         testbed.kill(victim)?;
-        testbed.count("nodes killed in a replacement");
+        testbed.count("servers killed in a replacement");
         testbed.pause(300..1_000).await?;
         testbed.servers.start(victim)?;
         complete(testbed, old, spare, &members).await?;
@@ -120,7 +120,7 @@ async fn rolling(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> 
         ensure!(code == Some(0), "{} exited with {code:?}", host.name());
         testbed.servers.start(host)?;
         testbed.servers.ready().await?;
-        testbed.count("nodes stopped in order");
+        testbed.count("servers stopped gracefully");
         testbed.pause(500..1_500).await?;
     }
     let failures = testbed.clients.failures();

@@ -16,7 +16,7 @@ pub(super) const LEADER: Scenario = Scenario {
     secs: 120,
     prepare: no_revocations,
     run: |testbed, length| Box::pin(leader(testbed, length)),
-    min_counts: &[("leaders stopped", 24), ("leaders stopped, short", 8)],
+    min_counts: &[("servers paused", 24), ("short leader pauses", 8)],
 };
 
 pub(super) const CLIENTS: Scenario = Scenario {
@@ -25,7 +25,7 @@ pub(super) const CLIENTS: Scenario = Scenario {
     secs: 120,
     prepare: slow_writes,
     run: |testbed, length| Box::pin(clients(testbed, length)),
-    min_counts: &[("clients frozen", 40), ("stale writes refused", 1)],
+    min_counts: &[("clients frozen", 40), ("stale writes rejected", 1)],
 };
 
 /// Delays writes to the fenced resource, so that some are in flight when their client is paused.
@@ -44,7 +44,7 @@ async fn leader(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
         if half_timeouts == 1 {
             let lost = testbed.clients.losses().split_off(losses);
             ensure!(lost.is_empty(), "a short leader pause caused lost leases: {lost:?}");
-            testbed.count("leaders stopped, short");
+            testbed.count("short leader pauses");
         }
     }
     Ok(())
@@ -59,7 +59,7 @@ pub(super) async fn stop(
     testbed.servers.signal(host, Signal::STOP)?;
     tokio::time::sleep(time).await;
     testbed.servers.signal(host, Signal::CONT)?;
-    testbed.count("leaders stopped");
+    testbed.count("servers paused");
     Ok(())
 }
 

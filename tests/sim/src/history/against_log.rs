@@ -108,7 +108,7 @@ pub(super) fn beliefs(state: &State, log: &Timelines) -> Result<(), Violation> {
 }
 
 pub(super) fn leases(state: &State, log: &Timelines) -> Result<(), Violation> {
-    for hold in state.holds.iter().filter(|hold| !hold.gave_back) {
+    for hold in state.holds.iter().filter(|hold| !hold.release_sent) {
         let Some(over) = log.over.get(&hold.token).copied() else { continue };
         if over < state.relied_on_until(hold) && !state.was_revoked_immediately(hold.token, over) {
             let seen = format!("the lease of {hold:?} ended at {over:?}");

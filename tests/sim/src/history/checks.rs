@@ -130,7 +130,7 @@ pub(super) fn leases(state: &State) -> Result<(), Violation> {
         holds.sort_by_key(|hold| hold.token);
         let early = |pair: &&[&Hold]| {
             let (before, next) = (pair[0], pair[1]);
-            let is_early = !before.gave_back && next.granted < state.relied_on_until(before);
+            let is_early = !before.release_sent && next.granted < state.relied_on_until(before);
             is_early && !state.was_revoked_immediately(before.token, next.granted)
         };
         if let Some(early) = holds.windows(2).find(early) {

@@ -65,7 +65,7 @@ fn calls(state: &State, lock: &str) -> Vec<Call> {
             responded: Some(hold.granted),
         });
         let free = |asked, responded| Call { effect: Effect::Free(hold.token), asked, responded };
-        if hold.gave_back {
+        if hold.release_sent {
             // If an immediate revocation has already ended the hold, the release has no effect but may still be confirmed.
             let had_effect = |released: &Duration| !state.was_revoked_immediately(hold.token, *released);
             calls.push(free(hold.ended.unwrap_or(hold.granted), hold.released.filter(had_effect)));
@@ -78,7 +78,7 @@ fn calls(state: &State, lock: &str) -> Vec<Call> {
         let of_its_client = state.pauses.iter().filter(|pause| pause.client == hold.client);
         let frozen =
             of_its_client.filter(|pause| pause.to.is_none_or(|to| to > hold.granted)).map(|pause| pause.from);
-        let stopped = hold.ended.filter(|_| !hold.gave_back);
+        let stopped = hold.ended.filter(|_| !hold.release_sent);
         let may_end = stopped.into_iter().chain(frozen).min().filter(|_| hold.released.is_none());
         if let Some(may_end) = may_end {
             let promised = state.relied_on_until(hold);

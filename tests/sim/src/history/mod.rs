@@ -150,7 +150,7 @@ impl History {
             asked,
             granted,
             ended: None,
-            gave_back: false,
+            release_sent: false,
             released: None,
             surely_over: false,
             promised: Duration::ZERO,
@@ -193,7 +193,7 @@ impl History {
     /// Records a release. Call this before the client sends it.
     pub fn releasing(&self, hold: HoldId) {
         self.end(hold, false);
-        self.lock().holds[hold.0].gave_back = true;
+        self.lock().holds[hold.0].release_sent = true;
     }
 
     /// Records that the cluster confirmed the release.
@@ -201,7 +201,7 @@ impl History {
         self.end(hold, true);
         let now = self.now();
         let hold = &mut self.lock().holds[hold.0];
-        (hold.gave_back, hold.released) = (true, Some(now));
+        (hold.release_sent, hold.released) = (true, Some(now));
     }
 
     /// Records that the cluster confirmed the release, and marked the lock done for the retention period `keep`.

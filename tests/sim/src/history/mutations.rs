@@ -82,7 +82,7 @@ impl Generator {
             asked,
             granted,
             ended: None,
-            gave_back: false,
+            release_sent: false,
             released: None,
             surely_over: true,
             promised: granted + ms(self.rng.u64(100..300)),
@@ -108,7 +108,7 @@ impl Generator {
         let stops = granted + ms(self.rng.u64(50..90));
         hold.ended = Some(stops);
         let over = if self.rng.bool() {
-            (hold.gave_back, hold.released) = (true, self.rng.bool().then_some(stops + ms(10)));
+            (hold.release_sent, hold.released) = (true, self.rng.bool().then_some(stops + ms(10)));
             stops + ms(8)
         } else {
             // The client was killed, and its lease expires later.
@@ -218,7 +218,7 @@ const MUTATIONS: [(&str, Mutation); 13] = [
     ("a lease that ends early", |state, at| {
         let next = state.holds[next_of(state, at)?].granted;
         let hold = &mut state.holds[at];
-        (!hold.gave_back).then(|| hold.promised = next + ms(1))
+        (!hold.release_sent).then(|| hold.promised = next + ms(1))
     }),
     ("a stale read", |state, at| {
         let (lock, token) = (state.holds[at].lock.clone(), state.holds[at].token);

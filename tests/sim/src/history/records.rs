@@ -26,7 +26,6 @@ enum Line {
     Write(Write),
     Pause(Pause),
     Read(Read),
-    #[serde(rename = "Refusal")]
     Rejection(Rejection),
     Acquire(Acquire),
     Extension(Extension),
@@ -41,7 +40,6 @@ pub(super) struct Read {
     /// The holder's fencing token, or `None` if the lock was free.
     pub(super) token: Option<u64>,
     pub(super) asked: Duration,
-    #[serde(rename = "answered")]
     pub(super) responded: Duration,
 }
 
@@ -53,10 +51,8 @@ pub(super) struct Rejection {
     /// The holder's fencing token, if the response included it.
     pub(super) token: Option<u64>,
     /// Whether the lock was marked done rather than held. If so, `token` identifies the hold that marked it.
-    #[serde(rename = "is_closed")]
     pub(super) is_done: bool,
     pub(super) asked: Duration,
-    #[serde(rename = "answered")]
     pub(super) responded: Duration,
 }
 
@@ -65,7 +61,6 @@ pub(super) struct Rejection {
 pub(super) struct RevokeCall {
     pub(super) token: u64,
     /// Whether the hold ends before its lease expires, even if the client still relies on the lock.
-    #[serde(rename = "at_once")]
     pub(super) immediate: bool,
     /// When the request was sent. It may take effect at any later time.
     pub(super) asked: Duration,
@@ -78,7 +73,6 @@ pub(super) struct Acquire {
     pub(super) locks: Vec<String>,
     pub(super) asked: Duration,
     /// `None` if no response arrived. The locks may then have been granted, and freed again, at any time after the request.
-    #[serde(rename = "answer")]
     pub(super) response: Option<(Duration, AcquireOutcome)>,
 }
 
@@ -88,7 +82,6 @@ pub enum AcquireOutcome {
     /// The client holds the lock, with this fencing token.
     Granted(u64),
     /// The client neither holds the lock nor waits for it.
-    #[serde(rename = "Refused")]
     Rejected,
 }
 
@@ -99,7 +92,6 @@ pub(super) struct Extension {
     pub(super) ttl: Duration,
     pub(super) asked: Duration,
     /// `None` if no response arrived.
-    #[serde(rename = "answered")]
     pub(super) responded: Option<Duration>,
 }
 
@@ -114,7 +106,7 @@ pub(super) struct Hold {
     /// When the client stopped believing that it holds the lock: it sent the release, or saw the loss.
     pub(super) ended: Option<Duration>,
     /// Whether the client has sent a release.
-    pub(super) gave_back: bool,
+    pub(super) release_sent: bool,
     /// When the cluster confirmed the release.
     pub(super) released: Option<Duration>,
     /// Whether the hold has definitely ended. Sending a release is not enough, because the release may be lost if the client
@@ -123,7 +115,6 @@ pub(super) struct Hold {
     /// The earliest time at which the lease can expire. The client counts from just before it sent its last renewal.
     pub(super) promised: Duration,
     /// The retention period, if the cluster confirmed that this hold marked the lock done.
-    #[serde(rename = "closed_for")]
     pub(super) done_for: Option<Duration>,
 }
 
@@ -152,7 +143,7 @@ impl State {
     /// The time until which the client may rely on its lease. For a revoked lock, this is slightly before the lease expires,
     /// because the SDK releases the lock as soon as it has reported the loss to the application.
     pub(super) fn relied_on_until(&self, hold: &Hold) -> Duration {
-        let is_lost = hold.surely_over && !hold.gave_back;
+        let is_lost = hold.surely_over && !hold.release_sent;
         let lost = hold.ended.filter(|_| is_lost && self.revokes_of(hold.token).next().is_some());
         lost.map_or(hold.promised, |lost| lost.min(hold.promised))
     }
@@ -163,7 +154,7 @@ impl State {
 
     pub(super) fn unknown(&self) -> usize {
         let acquires = self.acquires.iter().filter(|acquire| acquire.response.is_none()).count();
-        let releases = self.holds.iter().filter(|hold| hold.gave_back && hold.released.is_none()).count();
+        let releases = self.holds.iter().filter(|hold| hold.release_sent && hold.released.is_none()).count();
         let extensions = self.extensions.iter().filter(|extension| extension.responded.is_none()).count();
         acquires + releases + extensions
     }

@@ -247,7 +247,7 @@ fn a_read_that_returns_a_former_holder_or_misses_the_current_one_is_detected() {
 }
 
 #[test]
-fn a_lost_grant_or_release_is_detected() {
+fn a_grant_or_release_missing_from_the_final_state_is_detected() {
     let history = history();
     let released = grant(&history, "a", 1);
     history.released(released);

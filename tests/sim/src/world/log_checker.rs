@@ -44,8 +44,8 @@ struct State {
     installs: u64,
     leaders: u64,
     /// The host that was the first to apply the newest entry.
-    foremost: Option<&'static str>,
-    seen_gone: u64,
+    last_leader: Option<&'static str>,
+    leader_exits: u64,
     broken: Option<String>,
 }
 
@@ -86,7 +86,7 @@ impl LogChecker {
 
     /// The server that first applied the last entry, and was therefore the leader at that time.
     pub(crate) fn last_leader(&self) -> Option<&'static str> {
-        lock(&self.0).foremost
+        lock(&self.0).last_leader
     }
 
     /// The event counts of the run.
@@ -96,7 +96,7 @@ impl LogChecker {
         tally.add("log entries", state.log.len() as u64);
         tally.add("snapshots installed", state.installs);
         tally.add("leader changes", state.leaders);
-        tally.add("leader exits detected", state.seen_gone);
+        tally.add("leader exits detected", state.leader_exits);
         tally
     }
 
@@ -364,7 +364,7 @@ impl Witness for HostWitness {
     }
 
     fn leader_gone(&self) {
-        lock(&self.checker.0).seen_gone += 1;
+        lock(&self.checker.0).leader_exits += 1;
     }
 }
 
@@ -384,7 +384,7 @@ impl State {
                 (false, _) => Err(format!("{host}: entry {index} is not what others have applied there")),
             };
         }
-        self.foremost = Some(host);
+        self.last_leader = Some(host);
         self.first(host, entry, now)
     }
 

@@ -153,7 +153,7 @@ fn a_replacement_with_swapped_arguments_is_rejected_even_with_force() {
 }
 
 #[test]
-fn a_member_that_was_replaced_while_down_finds_out_from_a_leader_that_it_never_knew() {
+fn a_member_replaced_while_down_learns_of_its_removal_even_if_the_leader_joined_later() {
     scenario(async |cluster| {
         let [leader, follower, down] = cluster.bootstrap().await;
         cluster.kill(down).await;
@@ -212,7 +212,7 @@ fn a_live_voter_is_not_removed_if_that_would_lose_the_quorum() {
 }
 
 #[test]
-fn a_learner_succeeds_the_only_voter_and_the_last_member_keeps_its_data() {
+fn a_learner_takes_over_when_the_only_voter_leaves_and_the_last_member_keeps_its_data() {
     scenario(async |cluster| {
         cluster.bootstrap::<1>().await;
         cluster.start("n2").await;
@@ -233,7 +233,7 @@ fn a_learner_succeeds_the_only_voter_and_the_last_member_keeps_its_data() {
 }
 
 #[test]
-fn a_learner_replaces_a_dead_voter_after_remove_dead_after() {
+fn a_learner_replaces_a_dead_voter_after_the_configured_delay() {
     scenario(async |cluster| {
         cluster.configure_all(|settings| settings.config.remove_dead_after = Some(Duration::from_secs(10)));
         let [leader, follower, dead] = with_learner(cluster).await;
@@ -294,7 +294,7 @@ fn a_retried_join_does_not_undo_a_removal() {
 }
 
 #[test]
-fn a_server_that_is_removed_before_its_first_log_entry_finds_out() {
+fn a_server_removed_before_receiving_any_log_entry_learns_of_its_removal() {
     scenario(async |cluster| {
         cluster.bootstrap::<1>().await;
         // n2 advertises the address of n3, which is not running, so no log entry reaches n2.

@@ -67,7 +67,7 @@ fn transfers_and_shutdowns_avoid_the_marked_server() {
 }
 
 #[test]
-fn low_disk_takes_precedence_over_the_mark() {
+fn a_marked_server_leads_while_the_others_are_low_on_disk_space() {
     scenario(async |cluster| {
         let [leader, far, near] = cluster.bootstrap().await;
         mark(cluster, far).await;

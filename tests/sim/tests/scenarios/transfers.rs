@@ -54,7 +54,7 @@ fn a_former_leader_is_not_ready_until_it_reaches_its_successor() {
 }
 
 #[test]
-fn a_server_that_has_just_restarted_takes_over() {
+fn a_transfer_to_a_server_that_has_just_restarted_succeeds() {
     scenario(async |cluster| {
         let [first, second, _] = cluster.bootstrap().await;
         // While the target is down, the leader backs off from redialing the connection that carries heartbeats and transfers,

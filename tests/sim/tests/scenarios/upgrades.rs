@@ -22,8 +22,8 @@ fn a_new_cluster_starts_with_the_newest_version() {
 fn the_version_is_upgraded_a_day_after_the_last_member_supports_it() {
     const TOKEN_FLOOR: u64 = 1 << 60;
     scenario(async |cluster| {
-        let all_use = |rules| cluster.running().iter().all(|server| cluster.status(server).rules == rules);
-        cluster.configure_all(|settings| settings.rules = RULES_OLDEST);
+        let all_use = |version| cluster.running().iter().all(|server| cluster.status(server).rules == version);
+        cluster.configure_all(|settings| settings.max_version = RULES_OLDEST);
         grow_to_three(cluster).await;
         let load = Load::start(cluster);
         // The token floor (a lower bound for fencing tokens) requires the newer version, so it takes effect only after the
@@ -68,7 +68,7 @@ fn the_version_is_upgraded_a_day_after_the_last_member_supports_it() {
         load.continues().await;
 
         // From now on, an older server can neither read the log nor join.
-        cluster.configure("n3", |settings| settings.rules = RULES_OLDEST);
+        cluster.configure("n3", |settings| settings.max_version = RULES_OLDEST);
         cluster.stop("n3").await;
         let error = match cluster.try_start("n3").await {
             Ok(()) => cluster.exit_error("n3").await,
@@ -88,7 +88,7 @@ fn the_version_is_upgraded_a_day_after_the_last_member_supports_it() {
 
 /// Restarts a server with support for the newest state machine version, and waits until every server lists that version for it.
 async fn upgrade(cluster: &Cluster, server: Server) {
-    cluster.configure(server, |settings| settings.rules = RULES_NEWEST);
+    cluster.configure(server, |settings| settings.max_version = RULES_NEWEST);
     cluster.restart(server).await;
     let knows =
         |observer| cluster.member(observer, server).is_some_and(|member| member.rules == RULES_NEWEST);

@@ -49,7 +49,7 @@ pub struct ServerSettings {
     /// The settings that are not in `config`.
     pub extra: ExtraConfig,
     /// The newest state machine version that the server supports.
-    pub rules: u32,
+    pub max_version: u32,
 }
 
 /// A crash or restart of a host, which turmoil allows only between simulation steps.
@@ -323,7 +323,7 @@ impl Cluster {
         let settings = SERVERS.map(|server| {
             let config =
                 Config { bootstrap_expect: None, ..hosts::config(server, server.to_owned(), &[], 0) };
-            (server, ServerSettings { config, extra: ExtraConfig::default(), rules: RULES_NEWEST })
+            (server, ServerSettings { config, extra: ExtraConfig::default(), max_version: RULES_NEWEST })
         });
         let conditions = Conditions::uniform(Duration::from_millis(2), Duration::ZERO);
         let cluster = Cluster {
@@ -350,14 +350,14 @@ impl Cluster {
 
     /// Runs one server. This is the main task of its simulated host.
     async fn serve(self, server: Server) -> turmoil::Result {
-        let ServerSettings { config, extra, rules } = self.settings.borrow()[server].clone();
+        let ServerSettings { config, extra, max_version } = self.settings.borrow()[server].clone();
         let Network { closed_hosts, moved, .. } = self.network.clone();
         let usual = hosts::environment(1.0, Some(self.checker.of(server)), closed_hosts, moved);
         let environment = Environment {
             net: Arc::new(self.network.of(server).expect("the network has conditions")),
             clock: Arc::new(OffsetClock { clock: usual.clock.clone(), offset: self.clock_offset }),
             space: Arc::new(SimSpace { host: server, low_disks: self.low_disks }),
-            rules,
+            rules: max_version,
             ..usual
         };
         let manager = ServiceManager::default();
