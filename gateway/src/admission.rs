@@ -1,5 +1,5 @@
-//! Limits how many acquires run at a time. Renewals and releases share the event loop and the leader connection with them, and would
-//! otherwise wait behind one acquire for each client.
+//! Limits how many acquires run at a time. Renewals and releases use the same event loop and leader connection, so without a
+//! limit they could queue behind an acquire from every client.
 
 use std::time::Duration;
 
@@ -9,11 +9,11 @@ use tokio::time::timeout;
 use crate::rejection::Rejection;
 use crate::work::Work;
 
-/// How many keys the running commands may use before acquires wait. One full `Batch` call, which keeps the gateway busy even if a commit
-/// takes 50 ms.
+/// How many keys the running commands may use before acquires wait. This is the size of one full `Batch` call, which is enough to
+/// keep the gateway busy even if a commit takes 50 ms.
 const RUNNING_KEYS_MAX: usize = 256;
 
-/// How long an acquire waits. Longer than an election, and leaves most of the command's time for the cluster.
+/// How long an acquire waits for admission. This outlasts an election, but leaves most of the command's timeout for its calls.
 const WAIT_LIMIT: Duration = Duration::from_secs(2);
 
 /// A limit on the keys that running commands use. At the limit, acquires wait in FIFO order, and other commands run anyway.
@@ -29,8 +29,8 @@ impl Admission {
 
     pub async fn admit(&self, work: &Work) -> Result<Admitted<'_>, Rejection> {
         let keys = u32::try_from(work.declared_keys().clamp(1, RUNNING_KEYS_MAX)).expect("it was clamped");
-        // Recognizing an acquire takes an extra run of its script. So while permits are available, every command simply takes
-        // them.
+        // Finding out whether a script is an acquire takes a dry run. To avoid that cost, any command takes permits while they
+        // are available.
         if let Ok(permit) = self.0.try_acquire_many(keys) {
             return Ok(Admitted(Some(permit)));
         }

@@ -18,7 +18,7 @@ const TICK: Duration = Duration::from_millis(20);
 /// whose task has just yielded.
 const TURNS: usize = 4;
 
-/// Stands in for a turn on a runtime with several threads, where a yield does not wait for the other threads' tasks.
+/// The sleep that replaces a yield on a multithreaded runtime, where yielding does not wait for the tasks of other threads.
 const PARALLEL_TURN: Duration = Duration::from_millis(1);
 
 /// If [`TURNS`] turns take less than this, the event loop has no backlog.

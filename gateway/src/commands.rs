@@ -1,4 +1,4 @@
-//! The Redis commands on keys, as a client or a script sends them. They change only a [`Draft`].
+//! The Redis commands on keys, as a client or a script sends them. They change only a [`Draft`], a local copy of the keys.
 
 use std::time::Duration;
 
@@ -154,7 +154,7 @@ impl<'a> SetOptions<'a> {
 }
 
 fn set(draft: &mut Draft, key: &[u8], value: &[u8], options: &SetOptions<'_>) -> Result<Reply, Stop> {
-    // A lock library's script reads the key before it writes unconditionally. A cache client does not.
+    // Allow an unconditional write only after a read of the key, as in a lock library's script. Otherwise it is a cache write.
     if options.condition == Condition::Always && !draft.has_used(key)? {
         let why = "unconditional writes are not supported, because RaftLock stores only locks; use SET NX for locks, and keep your cache in Redis";
         return Err(Rejection::NotALock(why.to_owned()).into());

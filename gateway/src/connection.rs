@@ -1,5 +1,5 @@
-//! The loop of one Redis client: reads requests, starts their commands, and writes the replies in order. Reading continues throughout, so
-//! that each request has its own arrival time.
+//! Serves one Redis client: reads requests, starts their commands, and writes the replies in order. Reading continues while
+//! commands run, so that the arrival time of each request is recorded accurately.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -40,11 +40,12 @@ struct ClientLoop<'a> {
 
 enum NextRequest {
     Concurrent(KeyCommand),
-    /// May change the session, so it waits until all earlier replies are written. An error closes the connection.
+    /// A request that may change the session's state, and therefore waits until all earlier replies are written. `Err` closes the
+    /// connection.
     Serial(Result<RedisRequest, Rejection>),
 }
 
-/// Serves one client until it leaves, or until `stop`. A command that has started is always finished.
+/// Serves one client until it disconnects or `stop` is canceled. A command that has started always runs to completion.
 ///
 /// A client may send a release and close the connection without waiting. So buffered commands, except acquires, still start for
 /// [`PATIENCE`] after a reply could not be written.
@@ -80,7 +81,7 @@ impl ClientLoop<'_> {
             let unwritable_until = self.outbox.failed_at.map(|since| since + PATIENCE);
             let idle_until = unwritable_until.or(self.anonymous_since.map(|since| since + HANDSHAKE_LIMIT));
             let can_reply = self.outbox.is_empty();
-            // Input comes first, so that an acquire sees that its client has already left.
+            // Poll the input first, so that an acquire notices if its client has already disconnected.
             tokio::select! {
                 biased;
                 () = self.inbox.read() => {}

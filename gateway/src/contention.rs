@@ -1,5 +1,5 @@
-//! Remembers the locks that a connection has just failed to acquire. Waiting libraries poll, so their next `SET NX` reads first: a read
-//! costs no log entry.
+//! Remembers the locks that a connection has just failed to acquire. Redis libraries wait for a lock by polling with `SET NX`.
+//! For such a poll, the gateway first reads the lock, because a read does not write to the Raft log as a failed acquire does.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 /// How long after an attempt the next one counts as polling.
 const MEMORY: Duration = Duration::from_secs(1);
 
-/// The most locks per connection. A full map is cleared.
+/// The maximum number of locks remembered per connection. The map is cleared when it is full.
 const LOCKS_MAX: usize = 16;
 
 /// When the connection last tried each lock.

@@ -1,4 +1,5 @@
-//! Copies of the keys that a command or script uses, and the lock operations that its writes amount to. Nothing here does I/O.
+//! Each run of a command or script works on a [`Draft`]: local copies of the keys that it uses. Afterwards, its writes are
+//! translated into lock operations. Nothing here does I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ pub type Snapshot = BTreeMap<String, Option<Hold>>;
 /// Why a run ended without a reply.
 #[derive(Debug)]
 pub enum Stop {
-    /// Read these locks, and run again.
+    /// The run needs locks that are not in the snapshot. The caller must read them and start over.
     Unread(Vec<String>),
     Rejected(Rejection),
 }
@@ -27,7 +28,7 @@ impl From<Rejection> for Stop {
     }
 }
 
-/// One run of a command or script.
+/// The state of the keys during one run of a command or script.
 #[derive(Clone)]
 pub struct Draft {
     pub database: u16,
@@ -38,7 +39,7 @@ pub struct Draft {
 
 #[derive(Clone)]
 pub struct Key {
-    /// The hold as it was read from the cluster.
+    /// The lock's current grant as it was read from the cluster, or `None` if the lock was free.
     pub hold: Option<Hold>,
     pub value: Option<Vec<u8>>,
     pub expiry: Expiry,
@@ -56,7 +57,7 @@ pub enum Expiry {
 pub enum Changes {
     Nothing,
     Acquire(Vec<Acquisition>),
-    /// Releases or renewals. Each of the holds belongs to a Redis client.
+    /// Releases or renewals. Each of these locks is held by a Redis client.
     Update(Vec<(String, Hold, HoldUpdate)>),
 }
 
@@ -107,7 +108,8 @@ impl Draft {
         }))
     }
 
-    /// Asks for all unread keys together, so that they are read concurrently.
+    /// Fails with [`Stop::Unread`] if any of the keys is not in the snapshot. Lists all such keys, so that they are read
+    /// concurrently.
     pub fn need<'a>(&self, keys: impl ExactSizeIterator<Item = &'a Word>) -> Result<(), Stop> {
         check_key_count(keys.len())?;
         let mut names: Vec<_> = keys.map(|key| lock_name(key, self.database)).collect::<Result<_, _>>()?;
@@ -128,8 +130,8 @@ impl Draft {
 
     /// Translates the writes into lock operations.
     ///
-    /// Several locks change one after the other. That is safe only if the run acquires all keys that it used, renews all of them, or
-    /// only releases.
+    /// Changes to several locks are applied one at a time, not atomically. That is safe only if the run acquires all keys that it
+    /// used, renews all of them, or only releases.
     pub fn into_changes(self, ttl_if_missing: Option<Duration>) -> Result<Changes, Rejection> {
         let (used, mut acquisitions, mut updates) = (self.keys.len(), Vec::new(), Vec::new());
         for (name, key) in self.keys {

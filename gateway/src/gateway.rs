@@ -144,8 +144,8 @@ impl Gateway {
         let _ = timeout(SHUTDOWN_LIMIT, finish).await;
     }
 
-    /// Accepts the next connection. Requests can arrive while a connection waits in the accept queue, so `backlog` keeps the time
-    /// at which that queue was last empty.
+    /// Accepts the next connection. Requests can arrive while a connection waits in the accept queue, so `backlog` records when
+    /// that queue was last empty, as a lower bound on their arrival time.
     async fn accept(&self, backlog: &mut ArrivalClock) -> Accepted {
         coop::consume_budget().await;
         if let Some(accepted) = coop::unconstrained(self.listener.accept()).now_or_never() {

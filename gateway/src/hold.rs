@@ -7,10 +7,11 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use raftlock_proto::v1::{GetLockResponse, LockHolder, Mode};
 use tokio::time::Instant;
 
-/// The longest value. In base64 and with the other entries, it fits into a lock's 4 KiB of metadata.
+/// The maximum size of a value. Even in base64, it fits into a lock's 4 KiB of metadata together with the other entries.
 pub const VALUE_BYTES_MAX: usize = 3_000;
 
-/// How far a read can overstate a lease. Cluster time advances with each batch: every 200 ms, and by at most 400 ms.
+/// How much a read can overstate the remaining lease. The cluster's clock advances only with each log entry: at least every 200
+/// ms, and by at most 400 ms.
 pub const CLOCK_LAG: Duration = Duration::from_millis(400);
 
 // Gateways of different versions serve the same locks, so these metadata keys never change.
@@ -18,11 +19,11 @@ const TEXT_VALUE: &str = "redis-value";
 const BINARY_VALUE: &str = "redis-value-base64";
 /// The TTL in milliseconds that `--ttl-if-missing` gave the lock.
 const DEFAULT_TTL: &str = "redis-default-ttl";
-/// The fencing token that a resent `Lock` was meant to renew. If the hold has another token, the call created it by accident, and
-/// no client knows about it.
+/// Older clusters can extend a lease only through a resent `Lock` call. This entry is the fencing token that such a call was
+/// meant to renew. If the holder has another token, the call acquired the lock again by accident, and no client knows about it.
 const RENEWED_TOKEN: &str = "redis-token";
 
-/// A key that exists. Its value never changes under one fencing token.
+/// One grant of a lock, seen as a Redis key. The value never changes while the fencing token stays the same.
 #[derive(Clone, Debug)]
 pub struct Hold {
     pub value: Vec<u8>,
@@ -49,7 +50,7 @@ impl Claim {
     pub fn new(client: &str, value: &[u8], default_ttl: Option<Duration>) -> Claim {
         let mut random = [0; 12];
         aws_lc_rs::rand::fill(&mut random).expect("AWS-LC aborts rather than fail");
-        // A slash separates the principal from the rest of an owner.
+        // The servers report an owner as `PRINCIPAL/CLIENT_ID`, so the client ID must not contain a slash.
         let client_id = format!("{}#{}", client.replace('/', "_"), hex(&random));
         let value = match str::from_utf8(value) {
             Ok(text) if !text.contains(char::is_control) => (TEXT_VALUE.to_owned(), text.to_owned()),
@@ -75,7 +76,7 @@ impl Hold {
         };
         let remaining = Duration::from_millis(holder.remaining_ms.max(0).cast_unsigned());
         let remaining = remaining.saturating_sub(CLOCK_LAG);
-        // Cluster time never outruns real time, apart from rounding.
+        // The cluster's clock never runs faster than real time, so `held_ms` is a lower bound, apart from 1 ms of rounding.
         let (now, held) =
             (Instant::now(), Duration::from_millis((holder.held_ms.max(1) - 1).cast_unsigned()));
         let granted_by = now.checked_sub(held).unwrap_or(now);
@@ -96,7 +97,7 @@ impl Hold {
         })
     }
 
-    /// A lock that is unavailable for any reason but a Redis client's hold.
+    /// A hold with a placeholder value and no claim, for example for a lock that a native client holds.
     pub fn opaque(owner: &str, token: u64) -> Hold {
         let value = format!("raftlock:{owner}:{token}").into_bytes();
         let now = Instant::now();

@@ -16,7 +16,7 @@ use crate::resp::{Framer, REQUEST_BYTES_MAX, Word};
 /// The minimum free buffer space for one read. Most requests are much smaller.
 const READ_BYTES: usize = 2 << 10;
 
-/// The most arrival times that are kept for buffered input. Further input shares the last one, which only makes it seem older.
+/// The maximum number of arrival times kept for buffered input. Further input reuses the last time, which is still a lower bound.
 const ARRIVALS_MAX: usize = 256;
 
 pub struct RedisRequest {

@@ -24,13 +24,13 @@
 //! | `inbox`, `arrival`, `outbox` | reads requests, bounds when each arrived, and writes replies |
 //! | `transaction` | reads locks, runs a command or script on the copies, and commits its changes |
 //! | `window` | runs a connection's commands concurrently, and keeps their order |
-//! | `admission` | makes a flood of acquires wait, so that renewals and releases do not |
-//! | `work` | what a command or script would do to given locks |
+//! | `admission` | queues acquires under load, so that they do not delay renewals and releases |
+//! | `work` | dry runs of a command or script |
 //! | `recent`, `contention` | what the gateway remembers of recent grants, and of failed acquires |
 //! | `cluster` | unary calls with retries, over one shared connection to the leader; health |
 //! | `script` | the script cache and the Lua sandbox |
-//! | `commands`, `draft` | the commands on keys, and the lock operations that their writes amount to; no I/O |
-//! | `hold` | a lock as a key |
+//! | `commands`, `draft` | the commands on keys, and the translation of their writes into lock operations; no I/O |
+//! | `hold` | how a held lock is represented as a Redis key |
 //! | `resp`, `rejection`, `settings` | the Redis protocol, errors and configuration |
 
 #![warn(missing_docs)]

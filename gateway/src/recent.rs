@@ -1,8 +1,9 @@
 //! A cache of the locks that were acquired through this gateway. Releasing such a lock needs no read, and its age is known
 //! exactly.
 //!
-//! The cache also has each lease's last version, with which a command can shorten the lease however slow the cluster is. Entries
-//! are only hints: the calls are still conditional on the fencing token and the version.
+//! The cache also stores the last known lease version, which a `Renew` must pass to shorten a lease. This lets a command shorten
+//! the lease even if the cluster is too slow to return a version in time. Entries are only hints: the calls are still conditional
+//! on the fencing token and the version.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -12,7 +13,7 @@ use tokio::time::Instant;
 use crate::cluster::{Credentials, IssuedVersion, Lease};
 use crate::hold::Hold;
 
-/// The most grants that are remembered. Locks that expire leave their entries behind, so a full map is cleared.
+/// The maximum number of entries. Expired locks leave their entries behind, so the map is cleared when it is full.
 const GRANTS_MAX: usize = 8_192;
 
 /// The longest value that is cached. Libraries use random values of a few dozen bytes, and longer values are not worth the
@@ -22,7 +23,7 @@ const VALUE_BYTES_MAX: usize = 128;
 #[derive(Default)]
 pub struct RecentGrants(Mutex<HashMap<String, Remembered>>);
 
-/// When a hold was granted, and to which connection.
+/// When a lock was granted, and to which connection.
 #[derive(Clone, Copy)]
 pub struct Grant {
     pub granted_by: Instant,
@@ -35,7 +36,7 @@ struct Remembered {
     /// `None` if the lock was only renewed through this gateway.
     grant: Option<Grant>,
     version: Option<IssuedVersion>,
-    /// The hold and the credentials that acquired it, unless a release needs a read anyway.
+    /// The credentials that acquired the lock, and its state. `None` if the state is not cached, so that a release must read it.
     hold: Option<(Credentials, Hold)>,
 }
 
@@ -44,8 +45,8 @@ impl RecentGrants {
         let (name, version) = (lease.name.clone(), lease.version);
         let hold = lease.into_hold(value);
         let (token, grant) = (hold.token, Some(Grant { granted_by: hold.granted_by, connection }));
-        // A hold with a default TTL is not cached: `TTL` replies -1 for it, which becomes wrong when any gateway sets an explicit
-        // TTL.
+        // Do not cache a lock whose TTL came from `--ttl-if-missing`: `TTL` replies -1 for it, which becomes wrong when any
+        // gateway sets an explicit TTL.
         let hold = (hold.value.len() <= VALUE_BYTES_MAX && !hold.has_default_ttl())
             .then(|| (credentials.clone(), hold));
         insert(&mut self.grants(), name, Remembered { token, grant, version, hold });
@@ -75,7 +76,7 @@ impl RecentGrants {
         self.grants().get(name).filter(|known| known.token == token)?.version
     }
 
-    /// Returns a hold only for the credentials that acquired it: others may lack the permission to read it.
+    /// Returns the cached lock only for the credentials that acquired it: other clients may lack the permission to read it.
     pub fn hold(&self, name: &str, credentials: &Credentials) -> Option<Hold> {
         let grants = self.grants();
         let (holder, hold) = grants.get(name)?.hold.as_ref()?;

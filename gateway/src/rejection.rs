@@ -8,8 +8,8 @@ use tokio::time::Instant;
 /// How much of a client's own text an error quotes.
 const QUOTED_CHARS_MAX: usize = 200;
 
-/// The most rejections that are logged per [`LOG_PERIOD`]: enough to show each problem of an application that has just migrated
-/// from Redis.
+/// The maximum number of rejections logged per [`LOG_PERIOD`]: enough to show each problem of an application that has just
+/// migrated from Redis.
 const LOG_LINES_MAX: u32 = 10;
 const LOG_PERIOD: Duration = Duration::from_secs(10);
 
@@ -19,7 +19,7 @@ const LOG_PERIOD: Duration = Duration::from_secs(10);
 /// "someone else holds the lock".
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
-    /// Redis would reject the command with the same words.
+    /// Redis would reject the command with the same message.
     #[error("ERR {0}")]
     Malformed(String),
     #[error(
@@ -29,7 +29,7 @@ pub enum Rejection {
     /// Redis would execute the command, but it is not a lock operation.
     #[error("NOTALOCK {0}")]
     NotALock(String),
-    /// The command exceeds a limit or a quota, or is too late.
+    /// The command exceeds a limit or a quota, or was delayed for too long to be executed safely.
     #[error("REFUSED {0}")]
     Refused(String),
     /// Redis Cluster has the same code, so some clients retry by themselves.

@@ -1,8 +1,9 @@
 //! The Redis protocol: requests are arrays of bulk strings, and replies are RESP2 or RESP3.
 //!
-//! redis-protocol's decoder recurses into nested arrays, trusts declared lengths and rescans incomplete input. So [`Framer`] first finds
-//! the end of a request in one pass, and the decoder sees only complete, flat requests. The only inline commands are those of health
-//! checks. Any other line closes the connection, so that a web page cannot send commands to the port.
+//! The decoder of the redis-protocol crate recurses into nested arrays, trusts declared lengths and rescans incomplete input. So
+//! [`Framer`] first finds the end of a request in one pass, and the decoder sees only complete, flat requests. Inline commands
+//! (plain lines of text) are accepted only for health checks. Any other line closes the connection, so that a web page cannot
+//! send commands to the port in an HTTP request.
 
 use bytes::{Buf, BytesMut};
 use redis_protocol::resp2::types::{BorrowedFrame, OwnedFrame};
@@ -13,10 +14,10 @@ use crate::rejection::Rejection;
 /// The largest request: room for the largest script and its arguments.
 pub const REQUEST_BYTES_MAX: usize = 64 << 10;
 
-/// The most words in a request: a script with 64 keys, and a few arguments for each.
+/// The maximum number of [`Word`]s in a request: enough for a script with 64 keys and a few arguments for each.
 pub const WORDS_MAX: usize = 256;
 
-/// More digits than any accepted length has, and too few to overflow.
+/// The maximum number of digits in a length: more than any valid length needs, but too few to overflow.
 const DIGITS_MAX: usize = 9;
 
 /// Room for the type, the length or number, and the line ends of one encoded value.
@@ -72,7 +73,7 @@ impl Reply {
                 out.extend(format!("*{}\r\n", items.len()).bytes());
                 items.iter().for_each(|item| item.encode(protocol, out));
             }
-            // The library's maps are unordered, and some clients read the fields of HELLO by position.
+            // Encoded here because redis-protocol's maps are unordered, and some clients read the fields of HELLO by position.
             Reply::Map(fields) => {
                 let header = match protocol {
                     Protocol::Resp2 => format!("*{}\r\n", 2 * fields.len()),

@@ -21,10 +21,11 @@ use crate::transaction::{CommandOrigin, Transaction};
 use crate::window::{Executed, Scope, Vacancy, Window};
 use crate::work::{Program, Work};
 
-/// The version that libraries see. Below 8.4, StackExchange.Redis uses a transaction instead of `DELEX` and `SET IFEQ`.
+/// The Redis version that the gateway reports. Below 8.4, StackExchange.Redis uses a transaction instead of `DELEX` and `SET
+/// IFEQ`.
 const REDIS_VERSION: &str = "8.4.0";
 
-/// How much of a client's name goes into the owner of its locks, which has at most 256 bytes.
+/// A client's name is truncated to this length, because it becomes part of the lock owner, which is limited to 256 bytes.
 const NAME_BYTES_MAX: usize = 100;
 
 /// How long a client may run scripts before its password is checked again. The servers check the password on every lock call, but
@@ -59,7 +60,7 @@ pub struct KeyCommand {
 
 pub enum Handled {
     Replied(Reply),
-    /// The script is loaded, and the password is checked.
+    /// The request is a command on keys that has yet to run. Its script, if any, is loaded, and the password has been checked.
     Prepared(KeyCommand),
 }
 
@@ -196,8 +197,9 @@ impl Session {
         }
     }
 
-    /// The deadline of a command. After a timeout it counts from the arrival, so that pipelined commands fail together in an
-    /// outage. Otherwise it counts from now, so that time spent waiting in a long pipeline is excluded.
+    /// The deadline of a command. If the previous command timed out, the time counts from the request's arrival, so that
+    /// pipelined commands fail together in an outage. Otherwise it counts from now, which excludes time spent waiting in a long
+    /// pipeline.
     fn deadline(&self, arrived: Instant) -> Instant {
         let start = if self.has_timed_out { arrived } else { Instant::now() };
         start + PATIENCE

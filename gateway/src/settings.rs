@@ -19,9 +19,9 @@ pub struct Settings {
     pub listen_tls: Option<PathBuf>,
     /// Allows a non-loopback address without `listen_tls`. Clients still need a password.
     pub insecure: bool,
-    /// The TTL of a lock that has none. Without it, such locks are rejected.
+    /// The TTL for locks that are acquired without one. If this is `None`, such locks are rejected.
     pub ttl_if_missing: Option<Duration>,
-    /// The most Redis clients at a time. Each can make the gateway buffer a request and a reply.
+    /// The maximum number of concurrent Redis clients. Each can make the gateway buffer a request and a reply.
     pub connections_max: usize,
     /// The servers, as `HOST:PORT`.
     pub endpoints: Vec<String>,
@@ -55,7 +55,7 @@ pub enum StartError {
     /// The address is invalid or in use.
     #[error("--listen {0}: {1}")]
     Listen(String, io::Error),
-    /// The certificate directory of this flag is invalid.
+    /// A certificate directory is invalid. The first field is the flag that specified it.
     #[error("{0} {1}")]
     Tls(&'static str, io::Error),
     /// Passwords would cross the network unencrypted.
@@ -68,7 +68,7 @@ pub enum StartError {
         "{0} accepts any password, because it has no ACL file; start the servers with --auth, or let the gateway listen on a loopback address"
     )]
     NoAclFile(String),
-    /// No server could show that it checks passwords.
+    /// No server responded, so the gateway could not verify that the servers check passwords.
     #[error(
         "no server responded ({0}), so the gateway cannot verify that the servers check passwords. On a non-loopback address, it needs running servers with --auth, and connects without a client certificate"
     )]

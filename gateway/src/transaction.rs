@@ -1,14 +1,16 @@
-//! Executes a command or script optimistically: runs it on copies of the locks, then commits on condition that they have not changed.
+//! Executes a command or script optimistically: runs it on copies of the locks, then commits on condition that they have not
+//! changed. A [`Hold`] is one grant of a lock, identified by its fencing token.
 //!
 //! - A run that needs an unread lock stops, and starts over once the lock is read. So no script ever waits for the cluster.
-//! - An acquire that finds its lock taken reads again.
-//! - A release or renewal is bound to the fencing token that it first read. If that hold is gone, the run is repeated as if the key had
-//!   expired, and the lock is never read again: that could free the next holder's lock.
-//! - A release frees only a hold that is older than the command. Redlock libraries use one value for all attempts, and release
-//!   after each failed attempt. A release that its client has given up on must not free the hold of the next attempt.
-//! - Likewise, a shorter TTL replaces only renewals that are older than the command.
-//! - Success is reported only while every lease that it promises is running, because most libraries do not time their calls. A
-//!   reply can wait behind others on its connection, so the leases are checked when the reply is the next to be written.
+//! - If an acquire finds its lock taken, the locks are read again and the run starts over.
+//! - A release or renewal is bound to the fencing token that it first read. If that hold is gone, the run starts over as if the
+//!   key had expired. The lock is not read again, because the command could then release the next holder's lock.
+//! - A release frees only a hold that was granted before the command arrived. Redlock libraries use one value for all attempts,
+//!   and release after each failed attempt. A delayed release must not free the hold of the next attempt.
+//! - Likewise, a command that shortens a TTL must not undo a renewal that happened after the command arrived.
+//! - Success is reported only while the leases involved are still running, because most libraries do not check how long a call
+//!   took. A reply can wait behind others on its connection, so the leases are checked at the command's turn: when its reply is
+//!   the next to be written.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,12 +32,12 @@ use crate::script::KeyUse;
 use crate::window::Position;
 use crate::work::{Plan, Work};
 
-/// How often an acquire may find a lock taken that it had read as free.
+/// How many times a command may start over because a lock changed after it was read.
 const CONFLICTS_MAX: u32 = 16;
 
-/// How long after a command's arrival a grant or renewal may appear to have happened, and still count as older than the command.
-/// Neither time is known exactly, and a client can release right after the grant. The tolerance is shorter than a library takes
-/// to give up on a release, pause, and acquire again.
+/// A grant or renewal up to this long after a command's arrival still counts as older than the command. Neither time is known
+/// exactly, and a client can release right after the grant. The tolerance is shorter than the time that a library takes to give
+/// up on a release, pause, and acquire again.
 const RELEASE_TOLERANCE: Duration = Duration::from_millis(100);
 
 /// What the commands of one connection share.
@@ -85,7 +87,7 @@ impl Knowledge {
         self.learn(name, None);
     }
 
-    /// Whether the run only read, and has seen a Redis client's lease that may have expired since.
+    /// Whether the transaction has only read so far, and one of the Redis clients' leases that it read may have expired since.
     fn may_be_outdated(&self) -> bool {
         let mut holds = self.snapshot.values().flatten().filter(|hold| hold.claim.is_some());
         self.settled.is_empty()
@@ -177,9 +179,10 @@ impl Transaction<'_> {
         true
     }
 
-    /// Keeps the leases running until the reply is next. Returns the name of a lock whose hold is gone.
+    /// Keeps renewing the leases until the command's turn. If a hold is gone, returns the name of its lock.
     ///
-    /// If each command renewed only at its turn, one stall would make every later command wait for so long that it had to renew too.
+    /// Renewing only at the turn would cascade after a stall: each renewal would delay the later commands until they had to renew
+    /// too.
     async fn confirm_until_turn(&mut self, leases: &mut [Lease]) -> Result<Option<String>, Rejection> {
         loop {
             let lost = self.caller.confirm(leases).await?;
@@ -195,8 +198,8 @@ impl Transaction<'_> {
         }
     }
 
-    /// Waits until the reply is next, and checks that the reads are still valid. A library may treat its own value in a reply as
-    /// proof of a running lease, or rely on a `PTTL`. Returns false if the work must run again.
+    /// Waits for the command's turn, and checks that its reads are still valid. A library may treat its own value in a reply as
+    /// proof of a running lease, or rely on a `PTTL`. Returns false if the command must run again.
     async fn confirm_reads(&mut self, has_shown_lease: bool, known: &mut Knowledge) -> bool {
         if !self.turn().await {
             return true;
@@ -215,7 +218,8 @@ impl Transaction<'_> {
         !has_shown_lease
     }
 
-    /// Executes the work if it only releases a lock that was acquired through this gateway.
+    /// A fast path for a command that only releases a lock that was acquired through this gateway. Returns `None` if it does not
+    /// apply.
     async fn release_without_read(&mut self, known: &mut Knowledge) -> Result<Option<Reply>, Rejection> {
         let started = Instant::now();
         let Some(name) = self.work.conditional_release() else { return Ok(None) };
@@ -276,8 +280,8 @@ impl Transaction<'_> {
             }
             return Ok(true);
         }
-        // If the work is reentrant, the client's retry through any gateway may be using the locks by now. Releasing them would
-        // allow a second holder.
+        // If the command is reentrant (it recognizes a lock with its own value), the client may have retried it through any
+        // gateway, and be using the locks by now. Releasing them would allow a second holder.
         let is_kept = (was_granted || !doubtful.is_empty())
             && self.work.is_reentrant(locks, reply, known.snapshot.clone()).await;
         if !is_kept {
@@ -294,7 +298,8 @@ impl Transaction<'_> {
         }
     }
 
-    /// Releases granted locks before it returns, if it can: the next run would read them as taken.
+    /// Undoes a failed acquire. Waits for the release of the granted `leases`, because the next run would otherwise read them as
+    /// taken. The `doubtful` locks, whose outcome is unknown, are released in the background.
     async fn give_back(&mut self, leases: Vec<Lease>, mut doubtful: Vec<(String, Claim)>) {
         for Lease { name, claim, token, .. } in leases {
             if self.caller.give_back(&name, &claim, token).await.is_err() {
@@ -344,8 +349,9 @@ impl Transaction<'_> {
         Ok(is_complete)
     }
 
-    /// Extends or shortens a lease. The client may have given up on this command and renewed the lease since, through any gateway. So
-    /// a shorter TTL needs a lease version that is older than `cutoff`, or that came with the grant to an earlier command of this connection.
+    /// Extends or shortens a lease. The client may have given up on this command and renewed the lease since, through any
+    /// gateway. So shortening is conditional on a lease version, which every renewal changes. The version must have been received
+    /// by `cutoff`, or with the grant to an earlier command of this connection.
     async fn set_ttl(&self, lease: &mut Lease, ttl: Duration, cutoff: Instant) -> Result<Updated, Rejection> {
         let grant = self.grants.grant(&lease.name, lease.token);
         let is_own_grant = grant.is_some_and(|grant| grant.connection == self.origin.connection);
@@ -381,8 +387,8 @@ impl Transaction<'_> {
         {
             return Ok(());
         }
-        // A reply of 0 would tell a waiting client that its lock is gone. TRYAGAIN could make a library retry for a caller that
-        // has left.
+        // Other replies would mislead: 0 tells a waiting client that its lock is gone, and TRYAGAIN could make a library retry a
+        // release that the application has already given up on.
         Err(Rejection::Refused(format!(
             "{name:?} was not released, because it may have been acquired after this command arrived; if you hold it, release it again"
         )))

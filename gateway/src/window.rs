@@ -15,12 +15,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use crate::rejection::Rejection;
 use crate::resp::Reply;
 
-/// The most locks that one connection's commands use at a time. Half of what `admission` lets all connections use. Each lock can take a call
-/// of its own, so counting commands would not protect other clients.
+/// The maximum number of locks that one connection's commands use at a time: half of the gateway-wide limit in `admission`. Each
+/// lock can need a call of its own, so limiting the number of commands would not protect other clients.
 const CONNECTION_KEYS_MAX: usize = 128;
 
-/// The most locks that the commands of all connections use at a time, not counting each connection's first command. Every command
-/// can hold a request and a reply, so pipelining at most doubles the memory that the default number of connections can use.
+/// The maximum number of locks that the commands of all connections use at a time, not counting each connection's first command.
+/// Every command can buffer a request and a reply. This limit equals the default connection limit, so pipelining at most doubles
+/// the memory for those buffers.
 pub const PIPELINED_KEYS_MAX: usize = 4_096;
 
 pub type Executed = Result<Reply, Rejection>;
@@ -36,7 +37,7 @@ pub struct Window {
     running: FuturesUnordered<BoxFuture<'static, (u64, Executed)>>,
     /// The commands without a reply, oldest first.
     slots: VecDeque<Slot>,
-    /// The number of the first slot.
+    /// The sequence number of the command in the first slot.
     first: u64,
     reserved: Arc<Mutex<Reservations>>,
     /// [`PIPELINED_KEYS_MAX`] permits, shared by all connections.
@@ -45,7 +46,7 @@ pub struct Window {
 
 struct Slot {
     names: Vec<String>,
-    /// Dropped when this becomes the first slot.
+    /// Dropped when this slot becomes the first, which wakes [`Position::turn`].
     turn: Option<oneshot::Sender<()>>,
     result: Option<Executed>,
     _room: Option<OwnedSemaphorePermit>,
@@ -53,13 +54,13 @@ struct Slot {
 
 #[derive(Default)]
 struct Reservations {
-    /// The number of the command that uses each lock.
+    /// The sequence number of the command that uses each lock.
     by_name: HashMap<String, u64>,
-    /// The number of a command that must have its reply before any further command starts.
+    /// The sequence number of a command that must have its reply before any further command starts.
     barrier: Option<u64>,
 }
 
-/// A command's position in its window.
+/// A command's position among the running commands of its connection.
 pub struct Position {
     number: u64,
     /// `None` once the command is the first.
@@ -121,7 +122,7 @@ impl Window {
         self.slots.push_back(Slot { names: scope.names, turn: sender, result: None, _room: room });
     }
 
-    /// Runs the commands. If the caller `can_reply` immediately, returns the next results as soon as there are any.
+    /// Polls the running commands. If `can_reply` is set, returns the results that are ready, in request order.
     pub fn poll_results(&mut self, context: &mut Context<'_>, can_reply: bool) -> Poll<Vec<Executed>> {
         let mut results = Vec::new();
         loop {

@@ -1,4 +1,5 @@
-//! A command or script with its arguments, and what it would do to given locks. Nothing here calls the cluster.
+//! [`Work`] is a command or script with its arguments. Its methods use dry runs to find out what it would do to the locks.
+//! Nothing here calls the cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -42,7 +43,7 @@ impl Work {
         Ok(Plan { reply, changes: draft.into_changes(self.ttl_if_missing)?, has_shown_lease })
     }
 
-    /// The locks that a command uses, or that a script declares. None for a command that is invalid.
+    /// The locks that a command uses, or that a script declares in `KEYS`. Empty for an invalid command.
     pub fn declared_names(&self) -> Vec<String> {
         match &self.program {
             Program::Command(command, arguments) => {
@@ -106,7 +107,7 @@ impl Work {
         lock_name(commands::blind_acquire(command, arguments)?, self.database).ok()
     }
 
-    /// The lock that the work may release if the lock has a certain value.
+    /// The lock name, if the work could be a compare-and-delete. For a script, this is its first key.
     pub fn conditional_release(&self) -> Option<String> {
         let key = match &self.program {
             Program::Command(command, arguments) => match (command.as_str(), arguments.as_slice()) {
@@ -119,8 +120,8 @@ impl Work {
     }
 
     /// Whether a retry of the work might recognize the locks of an earlier attempt as its own, as reentrant scripts and `SET NX
-    /// GET` do. Only the client knows what a reply means, so it is enough that the reply differs from the reply for another
-    /// client's locks.
+    /// GET` do. The gateway cannot interpret replies, so it assumes so whenever the reply for locks held with the client's own
+    /// value equals `success`, or differs from the reply for another value.
     pub async fn is_reentrant(
         &self,
         locks: &[Acquisition],

@@ -1,7 +1,8 @@
 //! Combines concurrent `Lock`, `Unlock` and `Renew` calls into `Batch` calls, which cost the gateway and the leader much less CPU time.
 //!
-//! No call waits for more to arrive, and only calls with the same credentials share a batch. A lone call is sent as it is, and so are all
-//! calls to a server without `Batch`. A batched call that its caller abandons is still executed, like any call that is delivered late.
+//! A call is never delayed to fill a batch, and only calls with the same credentials share one. A lone call is sent unbatched, as
+//! are all calls to a server that does not implement `Batch`. Once a batch is sent, its calls are executed even if their callers
+//! have given up.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};

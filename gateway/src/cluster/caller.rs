@@ -12,14 +12,14 @@ use super::link::{Credentials, Link, LockClient, Miss, greet};
 use super::servers::Servers;
 use crate::rejection::Rejection;
 
-/// How long one Redis command may take: several elections.
+/// The timeout of one Redis command. It is long enough for several elections.
 pub const PATIENCE: Duration = Duration::from_secs(5);
 
 /// The pause before a retry, and between two checks on a call whose server is silent.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
 
-/// The longest pause before each retry of an acquire that an overloaded leader has rejected. Together they outlast a slow commit, and
-/// slow down clients that retry immediately. Then the client gets an error.
+/// The maximum pause before each retry of an acquire that an overloaded leader has rejected. Together, the pauses outlast a slow
+/// commit, and throttle clients that retry immediately. If the last retry is rejected too, the client gets an error.
 const BUSY_PAUSES_MS: [u64; 4] = [100, 200, 400, 800];
 
 /// Makes the calls of one Redis command.
@@ -96,7 +96,7 @@ impl Caller {
         // How many attempts in a row have found the leader busy.
         let mut busy_count = 0;
         let attempts = async {
-            // A call that would be abandoned immediately is not sent.
+            // If the deadline has already passed, let the timeout fire without sending the call.
             if self.deadline <= Instant::now() {
                 std::future::pending::<()>().await;
             }

@@ -1,7 +1,8 @@
 //! Determines whether the gateway is partitioned from the cluster, so that health checks can send its clients elsewhere.
 //!
-//! A check never waits, and an election does not fail it. The probe uses the credentials of the client that caused it, because the gateway
-//! may have none of its own.
+//! A health check never waits, and does not fail during an ordinary election. If no leader has responded recently, the check
+//! starts a probe in the background. The probe uses the checking client's credentials, because the gateway may have none of its
+//! own.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

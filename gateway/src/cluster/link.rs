@@ -54,7 +54,7 @@ fn header(text: &str) -> Option<AsciiMetadataValue> {
     Some(header)
 }
 
-/// Why one attempt has no response.
+/// Why one attempt of a call failed.
 pub enum Miss {
     /// The server did not execute the call. Another server may.
     NotExecuted(String),
@@ -93,8 +93,8 @@ pub struct Link {
 }
 
 impl Dialer {
-    /// Connects to `target`. A public gateway also checks that the server has an ACL file. A server cannot lose that file without
-    /// a restart, so one check per connection is enough.
+    /// Connects to `target`. A public gateway also checks that the server has an ACL file. Turning off authorization takes a
+    /// server restart, so one check per connection is enough.
     pub async fn dial(&self, target: &ConnectTarget) -> Result<Link, DialError> {
         let own_token = self.own_token(target).await?;
         let open = async {
@@ -116,7 +116,7 @@ impl Dialer {
         }
     }
 
-    /// Reads the auth token file again.
+    /// The `authorization` header for the gateway's own auth token. A token file is reread on each call.
     async fn own_token(&self, target: &ConnectTarget) -> Result<Option<AsciiMetadataValue>, DialError> {
         let Some(token) = &self.environment.auth_token else { return Ok(None) };
         let text =
@@ -179,7 +179,7 @@ fn classify(status: &Status) -> Miss {
         Some(source) => raftlock::innermost_text(source),
         None => status.message().to_owned(),
     };
-    // Without a reason, the status is from a proxy or from the transport.
+    // RaftLock servers attach an `ErrorInfo`, so a status without one comes from a proxy or from the transport.
     let Some(info) = status.get_details_error_info() else { return Miss::Unknown(message) };
     match (status.code(), info.reason.as_str()) {
         (_, reason::NO_LEADER | reason::NOT_LEADER | reason::NOT_CONFIGURED) => Miss::NotExecuted(message),

@@ -1,4 +1,7 @@
-//! The lock operations of Redis clients, as unary calls. Each is safe to retry and to deliver late.
+//! The lock operations of Redis clients, as unary calls. Each call is safe to retry, and harmless if it is delivered late.
+//!
+//! A [`Hold`] is one grant of a lock, identified by its fencing token. A [`Claim`] is the client ID and metadata with which the
+//! gateway acquires it. An attempt is "lost" if it got no response, so the cluster may or may not have executed it.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -22,14 +25,14 @@ use crate::rejection::Rejection;
 /// cancels delayed copies of the `Lock` call, and cannot affect a native client.
 const REQUEST_ID: &str = "redis";
 
-/// The most releases that wait for the cluster in the background, and for how long. Beyond that, the leases expire.
+/// How many releases may be retried in the background, and for how long. Beyond these limits, the leases are left to expire.
 const BACKGROUND_MAX: usize = 4_096;
 const BACKGROUND_PATIENCE: Duration = Duration::from_secs(60);
 
-/// The number and spacing of the reads that determine when a lock was granted. Cluster time advances every 200 ms, so only a read
-/// just after such a step is accurate. The reads span three steps, and do not wait for each other: the result must not depend on
-/// the round-trip time. If too many are running, all but the last are skipped. A cluster with that much traffic advances its time
-/// with each commit anyway.
+/// The number and spacing of the reads that determine when a lock was granted. The cluster reports a hold's age by its own clock,
+/// which advances in steps of 200 ms, so only a read just after a step is accurate. The reads span three steps, and do not wait
+/// for each other: the result must not depend on the round-trip time. If too many reads are running, all but the last are
+/// skipped. A cluster with that much traffic advances its clock with each commit anyway.
 const DATING_READS: u32 = 20;
 const DATING_INTERVAL: Duration = Duration::from_millis(30);
 
@@ -47,7 +50,7 @@ pub struct Lease {
     ttl: Duration,
     /// When the last successful `Lock` or `Renew` of this command was sent.
     confirmed: Option<Instant>,
-    /// Whether a slow response has already made it necessary to confirm the lease again.
+    /// Whether this command has already renewed the lease because the previous response was slow.
     is_reconfirmed: bool,
     /// The lease version in the last response. `None` before state machine version 3.
     pub version: Option<IssuedVersion>,
@@ -55,13 +58,13 @@ pub struct Lease {
     is_longer: bool,
 }
 
-/// A lease version. A `Renew` that names it can shorten the lease, unless another call has confirmed the lease since.
+/// Identifies the last acquire or renewal of a lease. A `Renew` can shorten the lease only if it passes the current version.
 #[derive(Clone, Copy)]
 pub struct IssuedVersion {
     number: u64,
-    /// Every call that the version supersedes was sent before this.
+    /// When the gateway received this version. All earlier renewals of the lease were sent before this time.
     pub received: Instant,
-    /// The version came with the grant, so it supersedes no other call.
+    /// Whether the version came with the grant itself, so that no renewal precedes it.
     pub is_initial: bool,
 }
 
@@ -103,8 +106,8 @@ impl Lease {
         self.confirmed.map_or_else(Instant::now, |sent| sent + self.ttl / 2)
     }
 
-    /// Whether the lease needs a renewal, because less than half of it is left. After a reconfirmation any remaining time is
-    /// enough, or a consistently slow cluster would cause endless renewals.
+    /// Whether the lease needs a renewal, because less than half of it is left. If `is_reconfirmed` is set, any remaining time is
+    /// enough. Otherwise a consistently slow cluster would cause endless renewals.
     fn is_due(&self) -> bool {
         let usable = if self.is_reconfirmed { self.ttl } else { self.ttl / 2 };
         self.confirmed.is_none_or(|sent| sent.elapsed() >= usable)
@@ -194,7 +197,7 @@ impl Caller {
         if response?.success {
             return Ok(Updated::Done);
         }
-        // A lost attempt explains why the hold is gone, unless its lease can have expired.
+        // The hold was already gone. If its lease cannot have expired yet, assume that the lost attempt released it.
         let is_released = has_lost_attempt && Instant::now() < lasts_until;
         self.check_gone(name, token).await?;
         Ok(if is_released { Updated::Done } else { Updated::Gone })
@@ -311,7 +314,7 @@ impl Releaser {
         Releaser { tasks: TaskTracker::new(), room: Arc::new(Semaphore::new(BACKGROUND_MAX)) }
     }
 
-    /// Ends whatever hold the claim has, or is about to get.
+    /// Releases the claim's lock in the background, and cancels its `Lock` call if that is still in flight.
     pub fn release(&self, caller: &Caller, name: String, claim: Claim) {
         let Ok(room) = self.room.clone().try_acquire_owned() else { return };
         let caller = Caller { deadline: Instant::now() + BACKGROUND_PATIENCE, ..caller.clone() };

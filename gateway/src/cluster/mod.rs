@@ -4,7 +4,7 @@
 //! - `locks`: read, acquire, renew and release, as unary calls.
 //! - `caller`: retries a call until a deadline.
 //! - `servers`: finds the leader, and keeps the connections.
-//! - `link`: one connection, which all Redis clients share. Credentials belong to each call.
+//! - `link`: one connection, which all Redis clients share. Each call carries its own credentials.
 //! - `batch`: combines concurrent calls on a connection.
 
 mod batch;

@@ -1,7 +1,7 @@
 //! Chooses the server that gets all calls: the leader if the gateway can reach it, or else a follower, which forwards them.
 //!
-//! A search asks every address whether it leads, so the endpoints need not match the addresses that the servers advertise. It uses the
-//! credentials of the call that needs a server, because the gateway may have none of its own.
+//! To find the leader, the gateway asks every address directly, so its endpoints need not match the addresses that the servers
+//! advertise. This search uses the credentials of the call that triggered it, because the gateway may have none of its own.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,20 +27,20 @@ const SEARCH_PAUSE: Duration = Duration::from_millis(50);
 /// How often a busy gateway checks that its server is still the leader, and how long it then looks for the leader.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The interval after a search that did not find the leader, which can happen behind a load balancer.
+/// Replaces [`CHECK_INTERVAL`] after a search that did not find the leader, which can happen behind a load balancer.
 const CHECK_BACKOFF: Duration = Duration::from_secs(10);
 
-/// The limit on concurrent optional reads in `was_granted_by`. After a stall, many releases are late and need such reads, which
-/// must not prolong the stall.
+/// The limit on the concurrent reads with which `Caller::was_granted_by` determines when a lock was granted. After a stall, many
+/// delayed releases need that check, and their reads must not prolong the stall.
 const DATING_READS_MAX: usize = 32;
 
 pub struct Servers {
     pub(super) dialer: Dialer,
-    /// Permits for the reads that determine the age of a hold.
+    /// [`DATING_READS_MAX`] permits.
     pub(super) dating_reads: Semaphore,
     endpoints: Vec<String>,
     state: Mutex<ServersState>,
-    /// One search for a server at a time. Its result serves all calls that wait.
+    /// Allows one search at a time. All waiting calls use its result.
     searching: Semaphore,
 }
 
@@ -72,7 +72,7 @@ impl Servers {
         }
     }
 
-    /// Checks that a server responds, and that none of those that respond accepts an invented password.
+    /// Checks that at least one server responds, and that no responding server accepts an invalid password.
     pub async fn check_acl_files(&self) -> Result<(), StartError> {
         let check = |name| async move {
             let targets = timeout(DIAL_LIMIT, self.resolve(name)).await.unwrap_or_default();
@@ -183,7 +183,8 @@ impl Servers {
         Ok(link)
     }
 
-    /// Asks all servers until one is the leader or rejects the credentials. Reports followers meanwhile.
+    /// Polls all servers until one is the leader or rejects the credentials. Meanwhile, sends the followers it finds to
+    /// `followers`.
     async fn find_leader(&self, credentials: &Credentials, followers: &mpsc::Sender<Arc<Link>>) -> Found {
         let mut endpoints = FuturesUnordered::new();
         for name in &self.endpoints {

@@ -1,8 +1,9 @@
-//! Lua scripts: the cache, and where a script runs.
+//! Caches Lua scripts, and decides on which thread they run.
 //!
-//! A run has no effect beyond its [`Draft`], so it can be repeated. Each script first runs on the connection's own thread, with a budget
-//! so small that no other connection notices. Lock scripts finish there. Any other script starts over with the full budget on a
-//! background thread, one script at a time. So Lua uses one small state per runtime thread, and one large one.
+//! A script changes only a [`Draft`], a local copy of the keys, so it can safely be restarted. Each script first runs inline, on
+//! the connection's own thread, with a budget too small to delay other connections. That is enough for the scripts of lock
+//! libraries. A script that exceeds it starts over with the full budget on a background thread, one script at a time. So there is
+//! at most one small Lua state per runtime thread, plus one large state.
 
 mod sandbox;
 mod values;
@@ -24,16 +25,17 @@ use crate::rejection::Rejection;
 use crate::resp::Word;
 use sandbox::{Budget, OverBudget, Ran, Sandbox};
 
-/// The longest script. Those of lock libraries have up to 2 KiB.
+/// The maximum size of a script. The scripts of lock libraries are at most 2 KiB.
 const SOURCE_BYTES_MAX: usize = 32 << 10;
 
-/// The most cached scripts. The oldest is evicted, and its library loads it again after `NOSCRIPT`.
+/// The capacity of the cache. The oldest script is evicted first, and its client loads it again after a `NOSCRIPT` error.
 const CACHED_MAX: usize = 256;
 
 /// The budget on the connection's own thread. A lock script takes a few dozen instructions for each key.
 const INLINE: Budget = Budget { instructions: 1_000, memory_bytes: 64 << 10, time: Duration::from_millis(1) };
 
-/// A connection runs many scripts in one task. Charging their time to tokio's budget of 128 units makes that task yield every millisecond.
+/// The script time that consumes one unit of tokio's cooperative scheduling budget. A task has 128 units, so a connection that
+/// runs many scripts yields about every millisecond.
 const BUDGET_UNIT_MICROS: u128 = 8;
 
 /// Compiling cannot be interrupted, so a longer script does not run inline.
@@ -58,11 +60,11 @@ pub struct Script {
     source: Vec<u8>,
     /// Whether a run has shown that the script acquires locks.
     pub is_acquire: AtomicBool,
-    /// The greatest [`KeyUse`] of any run, or 0.
+    /// The highest [`KeyUse`] value of any run so far, or 0 before the first run.
     key_use: AtomicU8,
 }
 
-/// Which keys a run has used.
+/// Whether a run used only the keys declared in `KEYS`, or others too.
 #[derive(Clone, Copy)]
 pub enum KeyUse {
     Declared = 1,
@@ -74,7 +76,7 @@ impl Script {
         self.key_use.fetch_max(key_use as u8, Ordering::Relaxed);
     }
 
-    /// Whether the script has run, and never with a key that is not in `KEYS`.
+    /// Whether the script has run at least once, and has only ever used keys from `KEYS`.
     pub fn declares_its_keys(&self) -> bool {
         self.key_use.load(Ordering::Relaxed) == KeyUse::Declared as u8
     }

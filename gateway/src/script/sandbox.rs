@@ -1,7 +1,7 @@
 //! A Lua state that runs scripts under a [`Budget`].
 //!
-//! Creating a state costs several times as much as running a lock script, so a state serves many runs. No run can leave anything for the
-//! next: `sandbox.lua` makes the shared tables read-only, and [`PROLOGUE`] hides the one variable that a compiled script keeps.
+//! Creating a state costs several times as much as running a lock script, so states are reused. No run can affect the next one:
+//! `sandbox.lua` makes the shared tables read-only, and [`PROLOGUE`] shadows `_ENV`, the only upvalue of a compiled script.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -25,7 +25,7 @@ const PROLOGUE: &[u8] = b"local _ENV, KEYS, ARGV = ...; ";
 /// Instructions between two checks of the budget. Few, because one instruction can copy or compare a long string.
 const CHECK_INTERVAL: u32 = 4;
 
-/// More Lua values than the Rust side refers to at a time.
+/// An upper bound on the number of Lua values that Rust code references at a time.
 const REFERENCES_MAX: usize = 64;
 
 /// What one run may use.
@@ -159,8 +159,8 @@ impl Run {
         None
     }
 
-    /// Charges the instructions since the last check, and returns whether the script may continue. The longest interval is free,
-    /// because the operating system may have paused the thread.
+    /// Charges the instructions and the time since the last check to the budget, and returns whether the script may continue. The
+    /// longest interval between two checks is not charged, because the operating system may have paused the thread.
     fn charge(&mut self) -> bool {
         let interval = std::mem::replace(&mut self.checked, Instant::now()).elapsed();
         self.left.time = self.left.time.saturating_sub(interval.min(self.longest_interval));

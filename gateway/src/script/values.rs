@@ -1,5 +1,5 @@
-//! Converts between Lua values and Redis values, as Redis does. A Lua table can refer to one string or table many times, so each
-//! conversion has its own size limit.
+//! Converts between Lua values and Redis values, as Redis does. A Lua table can refer to one string or table many times, and so
+//! expand far beyond the script's memory limit when it is copied. Each conversion from Lua therefore has its own size limit.
 
 use mlua::{Error, Lua, Result, Table, Value};
 

@@ -1,4 +1,5 @@
-//! Passwords, permissions and quotas. A gateway on `0.0.0.0` counts as reachable by other machines, but the tests use only loopback.
+//! Passwords, permissions and quotas. A gateway is "public" if other machines can reach it. These tests bind such a gateway to
+//! `0.0.0.0`, but connect only over loopback.
 
 use std::path::Path;
 

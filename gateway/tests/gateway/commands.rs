@@ -90,7 +90,7 @@ async fn a_lease_is_never_overstated_and_is_shortened_from_state_machine_version
         assert_eq!(redis.eval(RENEW, "1 k v 600000").await, "1");
         let after_pttl = "redis.call('pttl', KEYS[1]) return redis.call('pexpire', KEYS[1], 1000)";
         assert_eq!(redis.eval(after_pttl, "1 k").await, "1");
-        // The servers count a lease in cluster time, which is up to `DT_MAX` behind. `PTTL` must allow for that.
+        // The servers' lease clock lags real time by up to `DT_MAX`, so `PTTL` must report that much less than they do.
         let client = cluster.connect().await;
         for _ in 0..20 {
             let on_server = client.get("k").await.expect("a response").holders[0].remaining;

@@ -22,7 +22,7 @@ async fn replies_keep_their_order_and_so_do_the_commands_on_each_lock() {
     let keys: Vec<String> = (0..200).map(|at| format!("k{at}")).collect();
     let values: Vec<String> = keys.iter().map(|key| format!("\"{key}\"")).collect();
     let mut dialog = Vec::new();
-    // First the same step for many locks, then all steps for one lock.
+    // The first 190 locks go through each step together. The other locks go through all steps one lock at a time.
     for group in keys.chunks(190) {
         let steps = |key| {
             let value = &values[keys.iter().position(|other| other == key).expect("listed")];
@@ -57,7 +57,7 @@ async fn other_names_for_a_lock_and_undeclared_keys_keep_their_order_too() {
         (vec!["DEL", "job"], "1"),
         (vec!["SELECT", "0"], "OK"),
     ];
-    // The gateway knows the scripts in the second round.
+    // In the second round, the scripts are already cached.
     check(&mut redis, &[round.clone(), round].concat()).await;
 }
 

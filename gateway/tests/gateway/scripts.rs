@@ -114,7 +114,8 @@ async fn several_keys_are_acquired_together_or_not_at_all() {
         "-REFUSED a command or script may use at most 64 keys",
     );
 
-    // On a busy machine, 64 commits in a row can exceed the gateway's 5 s. That outcome is unknown, so each attempt has its own keys.
+    // On a busy machine, 64 commits in a row can exceed the gateway's 5 s timeout. The locks may then still be held, so each
+    // attempt uses new keys.
     let mut attempt = 0;
     let reply = eventually("the script finishes in time", async || {
         attempt += 1;

@@ -40,7 +40,8 @@ pub fn request<W: AsRef<[u8]>>(words: &[W]) -> Vec<u8> {
     request
 }
 
-/// Shows replies as text: `OK`, `-NOAUTH …`, `1`, `nil`, `"value"`, `[1, nil]`, or `closed` at the end of the connection.
+/// A Redis client that returns replies as text: `OK`, `-NOAUTH …`, `1`, `nil`, `"value"`, `[1, nil]`, or `closed` at the end of
+/// the connection.
 pub struct Redis(pub BufReader<TcpStream>);
 
 impl Redis {
@@ -67,8 +68,8 @@ impl Redis {
         self.call(&["EVAL", script].into_iter().chain(rest.split(' ')).collect::<Vec<_>>()).await
     }
 
-    /// Like [`eval`](Self::eval), for a script that is within its budget. The budget includes elapsed time, so a stall can exceed it. The
-    /// script has then changed nothing, and is sent again.
+    /// Like [`eval`](Self::eval), but retries if the script exceeds the gateway's execution budget. The budget includes wall
+    /// time, so even a short script can exceed it on a busy machine. Such a run changes nothing.
     pub async fn eval_in_budget(&mut self, script: &str, rest: &str) -> String {
         let over_budget = ["-REFUSED the script exceeded", "-REFUSED too many long scripts"];
         eventually("the script stays within its budget", async || {

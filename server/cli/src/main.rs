@@ -159,8 +159,8 @@ fn abort_on_panic() {
     }));
 }
 
-/// How many free bytes glibc keeps at the top of the heap. With the default of 128 KiB, each batch would return its memory to the
-/// kernel, and the next batch would have to fault it back in.
+/// How many free bytes glibc keeps at the top of the heap. With the default of 128 KiB, a server would return memory to the
+/// kernel after each batch of requests, and fault it back in for the next.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 const TRIM_THRESHOLD: libc::c_int = 8 * 1024 * 1024;
 

@@ -25,7 +25,7 @@ pub fn with_variables(command: Command) -> Command {
     with_own.mut_subcommands(with_variables)
 }
 
-/// The (command, flag) pairs without a variable, because a forgotten variable would do harm.
+/// The (command, flag) pairs that have no variable, because a value left over in the environment would be dangerous.
 const FLAG_ONLY: [(&str, &str); 6] = [
     ("run", "shared"),
     ("run", "permits"),

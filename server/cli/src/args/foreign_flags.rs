@@ -17,7 +17,7 @@ pub fn explain(error: &mut clap::Error, program: &Command, line: &[OsString]) {
 }
 
 fn equivalent(command: &str, argument: &str) -> Option<&'static str> {
-    // `-w10` has its value attached.
+    // Strip the dashes, and an attached value as in `-w10`.
     let flag = argument
         .strip_prefix('-')
         .map(|flag| flag.trim_start_matches('-').trim_end_matches(char::is_numeric));

@@ -157,7 +157,7 @@ impl Target {
         if self.has_id { self.id.clone() } else { raftlock::default_owner() }
     }
 
-    /// The name to record as the author of a revocation: `--id` if it was given, otherwise USER@HOST.
+    /// The name under which revocations are recorded: `--id` if it was given, otherwise USER@HOST.
     pub fn person(&self) -> String {
         let user = ["USER", "LOGNAME", "USERNAME"].into_iter().find_map(|name| std::env::var(name).ok());
         match user.filter(|user| !self.has_id && !user.is_empty()) {

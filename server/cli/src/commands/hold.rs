@@ -92,7 +92,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 }
 
 /// Prints the grant, and any later revocation or loss. Releases the locks when `asked_to_end` completes. A closed stdout needs no
-/// handling, because stdin closes next.
+/// handling: if the parent has exited, stdin is closed too.
 async fn hold(guard: LockGuard, asked_to_end: impl Future<Output = ()> + Clone) -> Result<(), Failure> {
     // The fencing token is a string, because JavaScript may round a number of this size.
     print::line(json!({ "token": guard.token().to_string(), "names": guard.names() }))?;
@@ -139,7 +139,7 @@ pub async fn close(client: &Client) {
 /// parent application that could keep working after the same signal.
 fn asked_to_end() -> Result<impl Future<Output = ()>, Failure> {
     let mut signals = Signals::listen()?;
-    // At a terminal, or as PID 1 of a container, this process holds the locks for no other application.
+    // On a terminal, or as PID 1 of a container, there is no such parent application.
     let ends_on_signals = std::io::stdin().is_terminal() || signals::is_pid_1();
     let (sender, ended) = oneshot::channel();
     std::thread::spawn(move || {

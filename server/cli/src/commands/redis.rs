@@ -1,4 +1,4 @@
-//! `raftlock redis`: runs the gateway of the `raftlock-redis` crate until a signal stops it.
+//! `raftlock redis`: runs the Redis protocol gateway (the `raftlock-redis` crate) until a signal stops it.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -68,7 +68,7 @@ pub async fn execute(args: Args, target: Target) -> Result<(), Failure> {
     // The gateway adds TLS itself, because it must not present its client certificate if it listens on a non-loopback address.
     settings.environment = ClientEnvironment { dial: settings.environment.dial, ..target.environment };
     settings.tls = target.tls;
-    // If this fails, the lower limit applies.
+    // Raise the open file limit. If that fails, the gateway just accepts fewer connections.
     #[cfg(unix)]
     let _ = host::raise_descriptors_max();
     let descriptors = host::descriptors_max().saturating_sub(DESCRIPTORS_RESERVED);

@@ -183,7 +183,8 @@ impl Stops {
     }
 }
 
-/// Defers reload signals until [`Signals::listen`] handles them, also across an `exec`.
+/// Blocks the signals in [`RELOADING`] until [`Signals::listen`] has installed their handlers. They stay blocked across an
+/// `exec`.
 pub fn defer_reloads() {
     mask_reloads(libc::SIG_BLOCK);
 }

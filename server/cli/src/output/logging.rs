@@ -23,7 +23,8 @@ pub const FILTER_ENV: &str = "RAFTLOCK_LOG";
 /// stopped, and logs a dead peer once.
 pub const SERVER_FILTER: &str = "warn,openraft=off,raftlock_server=info,raftlock=info,audit=info";
 
-/// The default filter of commands that hold a lock. It hides the SDK's warnings about the lock, because they print their own.
+/// The default filter of commands that hold a lock. It hides the SDK's warnings about the lock, because these commands print
+/// their own.
 pub const HOLDER_FILTER: &str = "warn,raftlock::keeper::locks=error";
 
 /// How a log line is written.

@@ -5,7 +5,8 @@
 //! broken connection, the outcome is *unknown*, and the call is retried only if it is idempotent.
 //!
 //! While an idempotent call waits for its response, the server is health-checked. If a check fails, the call is retried on
-//! another server. The old attempt stays open, because canceling it could give up a waiter's queue position, or a grant.
+//! another server. The old attempt stays open, because canceling it could make the leader drop the caller from the lock's queue,
+//! or release a lock that it has just granted.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -261,9 +262,9 @@ enum AttemptError {
 /// Tries all endpoints, round after round, until the time limit is reached.
 struct Rounds<'a> {
     target: &'a Target,
-    /// Time for the rounds, in addition to [`PATIENCE`].
+    /// How long the call may wait for a lock. Added to [`PATIENCE`] to give the overall time limit.
     wait: Duration,
-    /// Additional time for each response.
+    /// Added to the time limit of each attempt.
     lasts: Duration,
     /// Whether the call can be retried after an unknown outcome.
     is_idempotent: bool,
@@ -380,7 +381,7 @@ impl Rounds<'_> {
 async fn until_unhealthy(channel: ServerChannel) {
     loop {
         sleep(PROBE_DELAY).await;
-        // Allow a distant server more time than the SDK's probe does, because a failed check abandons the attempt.
+        // Wait longer than the SDK's health check does, so that an attempt on a distant but healthy server is not abandoned.
         if timeout(PROBE_DELAY + PROBE_DELAY / 2, raftlock::is_serving(channel.clone())).await != Ok(true) {
             return;
         }
@@ -466,7 +467,7 @@ mod tests {
         assert_eq!(miss(Code::Unimplemented, None), "not done", "another endpoint may be a RaftLock server");
     }
 
-    /// Two names whose lookups take `lookup`. `a:1` is black-holed, and connecting to `b:1` takes `dial`.
+    /// A target with two endpoints whose DNS lookups take `lookup`. `a:1` is black-holed, and connecting to `b:1` takes `dial`.
     fn distant(lookup: Duration, dial: Duration) -> Target {
         #[derive(clap::Parser)]
         struct Line {

@@ -22,7 +22,7 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 /// The interval and timeout of HTTP/2 pings. They detect a dead connection while a call is silently waiting for a lock.
 const PING: Duration = Duration::from_secs(2);
 
-/// An endpoint as the user sees it, and its connection or why there is none.
+/// An endpoint's display name, and the result of connecting to it.
 pub type Dialed = (String, io::Result<ServerChannel>);
 
 /// A host name, and the result of its DNS lookup.
@@ -142,7 +142,7 @@ impl Dials {
     }
 }
 
-/// An endpoint as the user sees it.
+/// An endpoint's display name: `NAME (ADDRESS)`, or only the name if both are the same.
 fn endpoint(ConnectTarget { name, address }: &ConnectTarget) -> String {
     if name == address { name.clone() } else { format!("{name} ({address})") }
 }

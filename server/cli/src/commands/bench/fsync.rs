@@ -1,4 +1,4 @@
-//! Measures fsync latency by repeatedly overwriting 4 KiB. No replicated write can be faster.
+//! Measures the latency of a 4 KiB write and fsync, which is a lower bound on the latency of a replicated write.
 
 use std::fs::File;
 use std::io;

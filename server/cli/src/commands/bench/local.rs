@@ -16,7 +16,8 @@ use crate::os::scratch::{ScratchDir, free_ports};
 use crate::output::failure::Failure;
 use crate::rpc::calls;
 
-/// How long the servers may take to start and elect a leader, on a busy machine. They may have ten million locks to load.
+/// How long the servers may take to start and elect a leader, on a busy machine. The largest benchmarks restart them with ten
+/// million locks.
 const READY_LIMIT: Duration = Duration::from_secs(120);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -85,7 +86,7 @@ impl SpawnedCluster {
             local.begin(at)?;
         }
         local.ready().await?;
-        // Remove the memory limit, so that ten million locks fit.
+        // Remove the memory limit, so that the locks of the largest benchmarks fit.
         let limit = SetLimit { name: "table_bytes_max".to_owned(), value: u64::MAX };
         members::request_change(Change::Limit(limit), false, &local.target).await?;
         Ok(local)

@@ -1,4 +1,4 @@
-//! `raftlock bench`: measures a cluster under load from its clients, and what the load costs the servers.
+//! `raftlock bench`: puts a cluster under load, and measures its throughput, latency and resource usage.
 //!
 //! ```text
 //! fsync         measures the disk: no replicated write can be faster
@@ -227,7 +227,7 @@ async fn measure(
     target: Result<Target, Failure>,
 ) -> Result<Vec<Measurement>, Failure> {
     let counts = match (args.clients.is_empty(), args.rate) {
-        // With --rate, the number of clients follows from the rate.
+        // With --rate, the number of clients is not used, so one run is enough.
         (true, Some(_)) => &[1],
         (true, None) => args.workload.clients_by_default(),
         (false, _) => &args.clients[..],

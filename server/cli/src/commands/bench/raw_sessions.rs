@@ -1,5 +1,5 @@
-//! Opens thousands of sessions on a few streams, to put load on the cluster. Bypasses the SDK, which has only one session per
-//! TTL.
+//! Opens thousands of sessions (leases) on a few gRPC streams, to put load on the cluster. Bypasses the SDK, which shares one
+//! session among all locks with the same TTL.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -52,7 +52,7 @@ pub struct RawStream {
     /// The maximum number of in-flight operations on this stream.
     in_flight_max: usize,
     number: u64,
-    /// The last ticket that was used in each session.
+    /// The highest ticket used so far. A ticket is the sequence number of a request within its session.
     ticket: u64,
 }
 
@@ -86,7 +86,7 @@ impl RawSessions {
 }
 
 impl RawStream {
-    /// Opens one of `streams` streams, with `sessions` sessions.
+    /// Opens a stream with `sessions` sessions. `streams` is the total number of streams that share [`TOTAL_IN_FLIGHT_MAX`].
     async fn open(
         target: &Target,
         address: &str,

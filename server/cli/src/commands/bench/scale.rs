@@ -15,7 +15,7 @@ use super::{Args, Bench, Workload, pairs};
 use crate::output::failure::Failure;
 use crate::rpc::calls;
 
-/// TTL of sessions that are renewed or expire.
+/// The session TTL in the `renew` and `expire` workloads.
 const TTL: Duration = Duration::from_secs(10);
 
 /// A TTL that outlasts a typical run, so that locks stay held without renewals.

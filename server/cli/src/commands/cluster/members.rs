@@ -16,7 +16,7 @@ use crate::rpc::calls;
 /// How long a change may take: a learner may have to catch up first.
 const CHANGE_WAIT: Duration = Duration::from_secs(60);
 
-/// When a slow change first reports what it is waiting for. An ordinary change has finished by then.
+/// How long to wait before reporting what a change is waiting for. An ordinary change has finished by then.
 const PROGRESS_AFTER: Duration = Duration::from_secs(3);
 
 /// Interval between further reports.

@@ -1,4 +1,4 @@
-//! Whether a server's status says that it is ready, and how to describe that.
+//! Decides from a server's status whether it is ready, and describes the result for `raftlock health`.
 
 use raftlock_proto::v1::StatusResponse;
 use raftlock_server::lacks_voters;

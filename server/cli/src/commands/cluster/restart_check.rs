@@ -1,7 +1,7 @@
 //! `raftlock health --before-restart`: decides whether the given servers can restart one at a time without losing the quorum.
 //!
-//! Plain `health` judges the endpoints. This check judges the voters, so an endpoint that is not a voter may be down. It needs only
-//! status fields that every release reports.
+//! Plain `health` requires every endpoint to be ready. This check requires that of every voter instead, so an endpoint that is
+//! not a voter may be down. It uses only status fields that every release reports.
 
 use raftlock_proto::v1::{MemberStatus, StatusResponse};
 use raftlock_server::LAG_MAX;
@@ -19,8 +19,8 @@ pub fn objections(statuses: &[ServerStatus], first: Option<&str>) -> Vec<String>
     let Some(view) = newest_view(statuses) else { return statuses.iter().map(in_words).collect() };
     let mut voters: Vec<_> = view.members.iter().filter(|member| member.role == "voter").collect();
     voters.sort_by_key(|voter| &voter.name);
-    // `first` is exempt only while it is not ready. Otherwise it must pass every check: its restart would not repair a broken
-    // link.
+    // `first` is exempt from the checks only if it is not ready. If it is ready but other voters cannot reach it, the network is
+    // at fault, and a restart would not fix that.
     let is_excused = |voter: &MemberStatus| {
         first == Some(&voter.name) && own_status(voter, statuses).is_some_and(|own| !is_healthy(own))
     };
@@ -39,7 +39,7 @@ pub fn objections(statuses: &[ServerStatus], first: Option<&str>) -> Vec<String>
     objections
 }
 
-/// The status of the ready server that knows the membership best.
+/// The status of the ready server with the most up-to-date view of the membership.
 fn newest_view(statuses: &[ServerStatus]) -> Option<&StatusResponse> {
     let ready = statuses.iter().filter_map(|(_, response)| response.as_ref().ok()).filter(|view| view.ready);
     ready.max_by_key(|view| (view.term, is_from(view, view.leader_id), view.last_log_index))
@@ -53,7 +53,7 @@ fn is_from(status: &StatusResponse, id: u64) -> bool {
 fn own_status<'a>(voter: &MemberStatus, statuses: &'a [ServerStatus]) -> Option<&'a ServerStatus> {
     statuses.iter().find(|(endpoint, response)| match response {
         Ok(status) => is_from(status, voter.id),
-        // An endpoint with a DNS name is followed by the address that it resolved to.
+        // An endpoint with a DNS name has the form `NAME (ADDRESS)`.
         Err(_) => endpoint.split(' ').next() == Some(voter.address.as_str()),
     })
 }

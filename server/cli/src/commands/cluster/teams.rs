@@ -1,4 +1,4 @@
-//! `raftlock teams`: usage, quotas and request rates by principal.
+//! `raftlock teams`: shows usage, quotas and request rates for each principal (a client identity in the ACL file).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -91,12 +91,12 @@ pub async fn ask_each(target: &Target) -> Result<Vec<TeamUsage>, Failure> {
     Ok(calls::successful_responses(results)?.into_iter().flat_map(|response| response.teams).collect())
 }
 
-/// The quota applies per server, so it is compared with the busiest server and not with the total.
+/// The STREAMS cell. The quota applies per server, so it is compared with the count on the busiest server, not with the total.
 fn streams(total: &TeamUsage, busiest: &BTreeMap<&str, u64>) -> String {
     of(if total.streams_max > 0 { busiest[total.name.as_str()] } else { total.streams }, total.streams_max)
 }
 
-/// The streams of each principal on the server where it has the most.
+/// Each principal's highest stream count on any one server.
 fn most_streams(reports: &[TeamUsage]) -> BTreeMap<&str, u64> {
     let mut most = BTreeMap::new();
     for principal in reports {

@@ -1,4 +1,5 @@
-//! Lock history for the dashboard: the past grants of one lock, and all grants lost in the last hour.
+//! Lock history for the dashboard: the past grants of one lock, and all grants that were lost (expired or revoked) in the last
+//! hour.
 
 use raftlock_proto::v1::past_hold::End;
 use raftlock_proto::v1::{HistoryRequest, HistoryResponse, PastHold};
@@ -40,7 +41,7 @@ pub async fn of_lock(name: String, target: &Target) -> Result<Value, Failure> {
     }))
 }
 
-/// The grants that were lost or revoked in the last hour.
+/// The grants that expired or were revoked in the last hour.
 pub async fn lost(prefix: String, target: &Target) -> Result<Value, Failure> {
     let since_ms = print::unix_ms() - HOUR_MS;
     let request =

@@ -1,4 +1,4 @@
-//! The principals that are close to a quota, for the dashboard.
+//! Finds the principals (client identities) that are close to exhausting a quota, for the dashboard.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

@@ -1,4 +1,5 @@
-//! A worker of `raftlock demo --page`: acquires the lock with the SDK, writes to the account, and releases the lock.
+//! A worker of `raftlock demo --page`: acquires a lock with the SDK, writes to a simulated account that checks fencing tokens,
+//! and releases the lock.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -20,7 +21,7 @@ const WRITE_PAUSE: Duration = Duration::from_millis(1_500);
 /// How long a worker keeps the lock: three writes.
 const TURN: Duration = Duration::from_millis(4_400);
 
-/// Time for the user to read one line of the story (see `scene.rs`).
+/// Time for the user to read one line of the narration.
 const READING_PAUSE: Duration = Duration::from_secs(2);
 
 pub struct DemoWorker<'a> {

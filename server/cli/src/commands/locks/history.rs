@@ -1,7 +1,7 @@
 //! `raftlock history`: past and current holders of locks.
 //!
-//! A server's history can be incomplete, because the server was down or skipped short holds. So this command queries all servers
-//! and merges their results.
+//! A *hold* is one grant of a lock, from its acquisition to its end. A server's history can be incomplete, because the server was
+//! down or skipped short holds under load. So this command queries all servers and merges their results.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
@@ -95,11 +95,11 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let responses = most_complete(responses);
     let timed_out = responses.iter().all(|response| response.timed_out);
     let unreadable = responses.iter().all(|response| response.unreadable);
-    // Current holders fill the rest of --limit. For a single lock they matter most, so they take priority over past grants.
+    // Current holds fill the rest of --limit. For a single lock they matter most, so they take priority over past holds.
     let room = args.limit as usize - if args.resource.is_some() { 0 } else { holds.len() };
-    // Past grants need no leader, and matter most during an outage.
+    // Reading the current holds needs a leader. Without one, still print the past holds, which matter most during an outage.
     let (mut now, outcome) = match current_holds(&args, room, target).await {
-        // Still a failure: a script must not take the partial result for the whole.
+        // Exit with an error afterwards, so that a script does not mistake the partial result for a complete one.
         Err(failure @ Failure::NoLeader(_)) => (Vec::new(), Err(failure)),
         now => (now?, Ok(())),
     };
@@ -127,7 +127,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         true if unreadable || timed_out => {
             print::line("Unknown: the history could not be searched completely")?
         }
-        // A hold is recorded when it ends, so a later gap can hide it too.
+        // A hold is recorded only when it ends, so even a gap after the requested time can hide it.
         true if args.at.is_some() && !unseen.is_empty() => {
             print::line("Unknown: these servers' history has a gap at that time or later")?
         }
@@ -205,11 +205,12 @@ pub fn span(hold: &PastHold) -> TimeSpan {
 
 /// Merges the responses, and returns the newest holds up to the limit `most`, oldest first.
 pub fn merged(responses: &[HistoryResponse], most: usize) -> Vec<PastHold> {
-    // Among duplicates, prefer the earliest end time: a time that a server takes from its own clock can only be too late.
+    // If several servers report a hold, prefer the earliest end time, because an estimated time can only be too late.
     let doubt = |hold: &PastHold| (span(hold).to_ms, hold.end_estimated, hold.start_estimated);
     let mut all: BTreeMap<(u64, &str, i32), &PastHold> = BTreeMap::new();
     for hold in responses.iter().flat_map(|response| &response.holds) {
-        // The revocation of a done mark has the same token as the hold that set the mark.
+        // The key includes how the hold ended, because a hold that marks a lock done and the later revocation of that mark are
+        // two records with one fencing token.
         let best = all.entry((hold.fencing_token, &hold.resource_id, hold.end)).or_insert(hold);
         if doubt(hold) < doubt(best) {
             *best = hold;
@@ -220,8 +221,8 @@ pub fn merged(responses: &[HistoryResponse], most: usize) -> Vec<PastHold> {
     holds.split_off(holds.len().saturating_sub(most))
 }
 
-/// Keeps only the most complete responses, from which the coverage of the history is reported. A server that records or searched
-/// less cannot fill another server's gaps.
+/// Keeps only the most complete responses, for reporting which periods the history covers. A server that records only lost holds,
+/// or whose search timed out, cannot fill another server's gaps.
 pub fn most_complete(mut responses: Vec<HistoryResponse>) -> Vec<HistoryResponse> {
     let lack = |response: &HistoryResponse| (response.only_lost, !response.unreadable, response.timed_out);
     let least = responses.iter().map(lack).min();

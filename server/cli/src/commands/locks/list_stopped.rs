@@ -61,7 +61,7 @@ impl StoppedServer {
         ));
     }
 
-    /// Prints a shell script that restores the limits and done marks.
+    /// Prints a shell script that restores the cluster's limits, and the locks that are marked done.
     pub fn print_commands(&self, prefix: &str) -> Result<(), Failure> {
         // The script must fail if the new cluster is not ready yet, or rejects a command.
         print::line("set -e")?;

@@ -69,7 +69,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         let mut response = attempt.client.lock(request).await?;
         // A retry may find the grant of an earlier attempt. To the user, both are one call.
         if attempt.is_retry && response.get_ref().success {
-            // Frozen: scripts match this message.
+            // Do not reword this message: scripts match it.
             response.get_mut().message = "Lock acquired".to_owned();
         }
         Ok(response)

@@ -1,8 +1,8 @@
 //! `raftlock renew NAME`: renews the lease of a held lock.
 //!
-//! A request may be delayed until after a later invocation has confirmed a longer lease. So `--ttl` takes two calls, and neither
-//! can shorten such a lease: the first only extends the lease and returns its version, and the second sets the TTL if that
-//! version is still current.
+//! A delayed request must not shorten a lease that a later invocation has extended. So `--ttl` takes two calls. The first only
+//! extends the lease, and returns its version, which changes with every renewal. The second sets the exact TTL, but shortens the
+//! lease only if that version is still current.
 
 use std::time::Duration;
 
@@ -74,7 +74,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
 }
 
-/// Extends the lease, which returns its version, and then sets the TTL under that version.
+/// Extends the lease to learn its version, and then sets the TTL conditionally on that version.
 async fn set_ttl(
     hold: RenewRequest,
     ttl_ms: i64,

@@ -1,4 +1,5 @@
-//! `raftlock list --stopped DIR --commands`: the commands that restore a lost cluster's limits and done marks in a new one.
+//! `raftlock list --stopped DIR --commands`: the commands that restore a lost cluster's limits and done marks in a new one. A
+//! *done mark* on a lock records that a job has completed, and keeps it from running again during a retention period.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -16,8 +17,8 @@ const PAGE_SIZE: usize = 1_000;
 /// The default number of voters in a new cluster.
 const VOTERS_DEFAULT: u32 = 3;
 
-/// Limits that are looser than the defaults come first, because a done mark may need them. Stricter limits come last, because they could
-/// reject the commands that restore the marks.
+/// The commands, in the order in which they must run. Limits that are looser than the defaults come first, because a done mark
+/// may need them. Stricter limits come after the marks, because they could reject the commands that restore the marks.
 pub fn commands<'a>(state: &'a LastState, prefix: &'a str) -> impl Iterator<Item = String> + 'a {
     let limits = |stricter: bool| {
         let chosen =

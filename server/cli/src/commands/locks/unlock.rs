@@ -75,7 +75,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     {
         // This fencing token no longer holds the lock, so an earlier attempt released it, or its lease has expired. With --keep,
         // the server itself recognizes the retry.
-        // Frozen: scripts match this message.
+        // Do not reword this message: scripts match it.
         response = UnlockResponse { success: true, message: "Lock released".to_owned() };
     }
     if args.json {

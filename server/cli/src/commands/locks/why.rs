@@ -216,7 +216,7 @@ async fn is_still_there(cycle: &[WaitLink<'_>], target: &Target) -> Result<bool,
     Ok(true)
 }
 
-/// Prints a deadlock, and suggests revoking its newest hold, which loses the least work.
+/// Prints a deadlock, and suggests revoking the most recently acquired lock in it, which loses the least work.
 fn print_deadlock(cycle: &[WaitLink<'_>]) -> Result<(), Failure> {
     print::line("Deadlock: none of these holders can proceed until one releases a lock or stops waiting.")?;
     cycle.iter().try_for_each(|link| print::line(format_args!("  {link}")))?;

@@ -11,10 +11,10 @@ use crate::output::print;
 /// The average pause between attempts. Capacity returns when other clients release locks or an operator acts, so faster retries gain little.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// How often the reason is repeated, so that it shows in the recent log of a service that is still waiting.
+/// How often the error is printed again, so that it shows in the recent log of a service that is still waiting.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Sends the request that `request` builds until it is not rejected for lack of capacity, for at most `limit`.
+/// Sends the request that `request` builds. Retries for at most `limit` while it is rejected for lack of capacity.
 pub async fn retry(request: impl Fn() -> LockBuilder, limit: Duration) -> Result<LockGuard, Error> {
     let started = Instant::now();
     let mut reported: Option<Instant> = None;
@@ -27,7 +27,7 @@ pub async fn retry(request: impl Fn() -> LockBuilder, limit: Duration) -> Result
             print::aside(format_args!("raftlock: {error}; retrying"));
             reported = Some(Instant::now());
         }
-        // Jitter, because all hosts of a job start together.
+        // Add jitter, because a cron job starts on all of its hosts at the same time.
         let pause = RETRY_PAUSE.mul_f64(0.5 + rand::random::<f64>());
         tokio::time::sleep(pause.min(limit.saturating_sub(started.elapsed()))).await;
     }

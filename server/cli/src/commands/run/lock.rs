@@ -1,4 +1,5 @@
-//! The lock that a command holds: how `run`, `once` and `elect` acquire and release it.
+//! How `run`, `once` and `elect` acquire and release the lock for their child command. If the command succeeds, `once` marks the
+//! lock done instead of releasing it, so that other hosts skip the job.
 
 use std::io::IsTerminal as _;
 use std::pin::pin;
@@ -83,7 +84,8 @@ impl CommandLock {
         }
     }
 
-    /// Usually prints nothing: cron mails a job's output, and all hosts but one skip every run.
+    /// Reports that `once` skipped the job, but only on a terminal or if the skip is unexpected. All hosts but one skip every
+    /// run, and cron would mail their output.
     fn report_skip(&self, done: &Done) {
         let (name, owner, next) = (&done.name, &done.owner, print::in_utc(done.remaining));
         match (self.at_end, done.last_run) {
@@ -101,9 +103,9 @@ impl CommandLock {
         }
     }
 
-    /// Waits until the lock is granted and more than half of its TTL is left, as after any renewal, so that there is time to
-    /// terminate the command. A waiter's first lease lasts only a few seconds. If a busy machine lets that lease expire, this
-    /// function waits for the lock again.
+    /// Waits for the lock, and renews it if at most half of its TTL is left, so that there is always time to terminate the
+    /// command. This is needed because a lock that is granted after waiting starts with a lease of only a few seconds. If that
+    /// lease expires first, as it can on a busy machine, this function waits for the lock again.
     async fn acquire_and_renew(&self) -> Result<LockGuard, Error> {
         let started = Instant::now();
         loop {
@@ -199,7 +201,8 @@ impl CommandLock {
     }
 
     /// Whether the lock must be left to expire instead of being released. This is necessary if the command's processes may still
-    /// be running, or if the lock delay must cover the in-flight requests of a terminated command.
+    /// be running. It is also necessary if the command was terminated and `--lock-delay` is set, because a release would skip
+    /// that delay.
     pub fn stays_held(&self, outcome: &Result<ExitCode, Failure>) -> bool {
         match outcome {
             Err(Failure::NotReleased(_)) => true,
@@ -277,8 +280,8 @@ impl CommandLock {
     /// After the lock was lost, waits until the cluster is available again. Returns the signal if a termination signal arrives
     /// before or during the wait.
     ///
-    /// After an outage that outlasted the lease, the cluster still considers this process the holder. The client gives up the
-    /// lock as soon as a server responds.
+    /// Leases do not expire on the servers during an outage, so the cluster may still consider this process the holder. The
+    /// client gives up the lock as soon as a server responds.
     pub async fn outlast_outage(&self, signals: &mut Signals) -> Option<i32> {
         if let Some(signal) = signals.asked_to_end().await {
             return Some(signal);

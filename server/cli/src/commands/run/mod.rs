@@ -58,8 +58,8 @@ const KILLED: i32 = 128 + libc::SIGKILL;
 /// How often the command's processes are checked while they are being terminated.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// After the command exits, its leftover processes have this long to exit before they get SIGTERM. For example, the `tee` in `cmd
-/// | tee log` still has to write its last line.
+/// After the command exits, its leftover processes have this long to exit before they get SIGTERM. For example, in `cmd | tee
+/// log`, `tee` still has to write its last line.
 const FINISH_LIMIT: Duration = Duration::from_secs(1);
 
 const EXAMPLES: &str = "Examples:
@@ -372,8 +372,8 @@ impl Supervisor<'_> {
             }
             self.watchdog.kill_at(self.guard.remaining(), self.plan.watchdog_at());
             let is_time = self.plan.next(self.guard.remaining()) == Next::Kill;
-            // Skip SIGTERM if SIGKILL is due. The watchdog sends SIGCONT along with it, which would resume a stopped command too
-            // late.
+            // Skip SIGTERM if SIGKILL is already due. The watchdog sends SIGCONT along with SIGTERM, which could let a stopped
+            // command run after its lease has expired.
             if terminated.is_none() && !is_time && began.elapsed() >= patience {
                 if !patience.is_zero() {
                     self.report_leftovers();
@@ -417,8 +417,9 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Handles Ctrl-Z, which stops only the command because the command is in the foreground, by stopping the whole job. If the
-    /// command is running again by now, the watchdog's report was about a stop that `suspend` itself caused.
+    /// Handles the watchdog's report that the command was stopped. Ctrl-Z reaches only the command, which is in the foreground,
+    /// so this process must stop the rest of the shell job. If the command is running again, the report is stale: it refers to a
+    /// stop that `suspend` itself caused.
     fn suspended_by_terminal(&mut self) {
         if self.terminal.is_some() && self.tree.is_command_stopped() {
             self.suspend(signals::suspend_job);
@@ -478,6 +479,6 @@ impl Supervisor<'_> {
 }
 
 fn exit_code(code: i32) -> ExitCode {
-    // Exit statuses have eight bits, and 128 + the highest signal, 64, fits too.
+    // Every code fits in eight bits, including 128 + 64 for the highest signal.
     ExitCode::from(u8::try_from(code).unwrap_or(u8::MAX))
 }

@@ -1,7 +1,7 @@
-//! `--shared` and `--permits` of `run` and `elect`.
+//! The lock mode of `run` and `elect`, as set by `--shared` and `--permits`.
 //!
-//! These flags have no environment variables. Released versions ignored RAFTLOCK_SHARED and RAFTLOCK_PERMITS here, so a variable that was
-//! set for `raftlock lock` must not let a job start running concurrently after an upgrade.
+//! These flags have no environment variables. Earlier releases of `run` and `elect` ignored RAFTLOCK_SHARED and RAFTLOCK_PERMITS.
+//! If they were honored now, a variable that was set for `raftlock lock` could let a job run concurrently after an upgrade.
 
 use raftlock::Mode;
 
@@ -22,7 +22,7 @@ impl PermitsArgs {
     }
 }
 
-/// Warns about variables that look as if they changed the mode of an exclusive lock.
+/// Warns if RAFTLOCK_SHARED or RAFTLOCK_PERMITS is set although the lock will be acquired exclusively.
 pub fn warn_of_ignored_variables(mode: Mode) {
     let is_set =
         |name: &&str| std::env::var(name).is_ok_and(|value| !["", "0", "false", "no"].contains(&&*value));

@@ -1,4 +1,4 @@
-//! When to terminate a command whose lease is not being renewed. Pure arithmetic.
+//! Computes when `raftlock run` must terminate its command if the lease cannot be renewed.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ impl Plan {
         Plan { terminate_at: kill_at + grace, kill_at }
     }
 
-    /// The remaining lease time at which the watchdog sends SIGKILL, if `run` has not ordered it by then.
+    /// The remaining lease time at which the watchdog process sends SIGKILL on its own, in case `run` is stuck or stopped.
     pub fn watchdog_at(&self) -> Duration {
         self.kill_at / 2
     }

@@ -1,5 +1,5 @@
-//! Lets `elect` rejoin the election after losing its lock. The process re-executes itself, keeping its process ID, because it
-//! must be single-threaded when it forks the next watchdog.
+//! Lets `elect` rejoin the election after losing its lock. Each run of the command needs a new watchdog process (`watchdog.rs`),
+//! which can only be forked from a single-threaded process. So `elect` re-executes itself, which keeps its process ID.
 
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;

@@ -1,4 +1,5 @@
-//! The retention period of the done mark that `once` sets. Pure arithmetic on times that the caller has measured.
+//! After a successful run, `raftlock once` marks its lock done, so that other hosts skip the job. This module computes the
+//! retention period: how long that done mark lasts.
 
 use std::time::Duration;
 
@@ -20,8 +21,8 @@ impl Keep {
         Keep::Every { schedule: schedule.into(), backdated: Duration::ZERO }
     }
 
-    /// The retention period from now on. `since_start` counts from the start of this process, not of its command: if a host fails after
-    /// hours and the next one does the work, the next run must still be due on time.
+    /// The retention period, counted from now. `since_start` is the time since this process started, including its wait for the
+    /// lock. That keeps the next run on schedule even if this host took over from another that failed after hours.
     pub fn left(self, since_start: Duration) -> Duration {
         match self {
             Keep::For(time) => time,

@@ -1,7 +1,8 @@
 //! Finds and signals the command's process tree: the command and all its descendants.
 //!
-//! On Linux all of them are found, even after a double fork or in another process group or session: the watchdog is a subreaper, so
-//! orphans become its children. On other systems orphans become children of init, and only the command's process group is known.
+//! The command's parent is the watchdog process (`watchdog.rs`). On Linux the watchdog is a subreaper, so orphans become its
+//! children, and all descendants are found, even after a double fork or in another process group or session. On other systems
+//! orphans become children of init, and only the command's process group is known.
 
 use std::fmt;
 use std::io;
@@ -75,7 +76,7 @@ impl fmt::Display for Process {
     }
 }
 
-/// Lists processes for a message, only the first five by name.
+/// Formats a list of processes for a message. Names the first five, and counts the rest.
 pub fn names(processes: &[Process]) -> String {
     const NAMED_MAX: usize = 5;
     let mut names: Vec<String> = processes.iter().take(NAMED_MAX).map(Process::to_string).collect();

@@ -1,6 +1,8 @@
-//! A simulated year of cron jobs on three hosts, against the real lock table and the real retention periods of `once`.
+//! Simulates a year of `raftlock once` cron jobs on three hosts, with the real lock table and the real retention logic. A
+//! successful run leaves a *done mark* on the lock, which makes the other hosts skip that run.
 //!
-//! Cluster time stalls during an outage, while the wall clock keeps running. A host retries until the cluster is back, as with a long `--wait`.
+//! The lock table's clock stops during an outage, while the wall clock keeps running. A host retries until the cluster is back,
+//! as with a long `--wait`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -28,7 +30,7 @@ const NEW_YEAR: u64 = 1_767_225_600 * SECOND;
 /// One start of `raftlock once --every` on one host.
 #[derive(Clone, Copy)]
 struct JobStart {
-    /// Which run of the schedule this is. All hosts start every run.
+    /// The sequence number of the scheduled run. Every host attempts every run.
     run: u64,
     at: u64,
     keep: Keep,
@@ -40,7 +42,7 @@ struct JobStart {
 enum YearStep {
     Finish(SessionId),
     Arrive(usize),
-    /// The cluster is lost, and a new one gets its done marks from `restore.sh`.
+    /// Replaces a lost cluster with a new one, and restores the done mark as the script from `list --stopped --commands` does.
     Restore,
 }
 
@@ -88,7 +90,7 @@ impl Year {
         let stalled: u64 = stalls.map(|outage| outage.end.min(at) - outage.start.max(self.now)).sum();
         let dt_ms = at - self.now - stalled;
         self.now = at;
-        // Hosts renew their leases all the time.
+        // Hosts renew continuously, so their leases never expire.
         let renewal = |session: &SessionId| lock_table::Renewal {
             session: *session,
             number: Default::default(),
@@ -275,7 +277,7 @@ fn cron_times(period: u64) -> Vec<u64> {
     (1..=YEAR / period).map(|run| run * period).map(|at| if is_summer(at) { at - HOUR } else { at }).collect()
 }
 
-/// An outage in one period of ten, for up to two thirds of the period. Outages begin anywhere: before a start, or during the work.
+/// One outage in every tenth period, lasting up to two thirds of a period. It can begin before a job starts, or while it runs.
 fn outages(times: &[u64], period: u64, random: &mut StdRng) -> Vec<Range<u64>> {
     let outage = |time: &u64| {
         let start = time + random.random_range(0..period);
@@ -305,7 +307,8 @@ fn every_run_of_a_year_happens_once_despite_outages_disasters_and_daylight_savin
     }
 }
 
-/// Shows that the scenario above passes only because the lock table knows the schedule, which version 2 does not.
+/// Shows that the test above passes only because the lock table stores the job's schedule, which state machine version 2 does not
+/// do.
 #[test]
 fn outages_cause_skipped_runs_under_state_machine_version_2() {
     let (mut random, times) = (StdRng::seed_from_u64(0), cron_times(DAY));

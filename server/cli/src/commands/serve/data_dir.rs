@@ -1,5 +1,5 @@
 //! Detects data directory paths with unexpanded shell syntax, such as `--data-dir=~/locks`, or stray quotes from a settings file.
-//! A server would create a directory with that literal name, and bootstrap a new cluster in it.
+//! Without this check, a server would create a directory with that literal name, and bootstrap a new cluster in it.
 
 use std::path::Path;
 

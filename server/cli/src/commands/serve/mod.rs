@@ -100,8 +100,8 @@ fn start(
     let home = std::env::var("HOME").ok();
     let odd_dir = data_dir::oddity(&config.data_dir, home.as_deref()).map(|why| format!("--data-dir: {why}"));
     let warnings: Vec<String> = [empty, odd_dir].into_iter().flatten().collect();
-    // A suspicious setting is fatal for a new server, which would bootstrap its own cluster. A server that has data only warns,
-    // because it must still start after an upgrade.
+    // A suspicious setting is fatal for a new server, which might otherwise bootstrap a separate cluster by accident. A server
+    // that has data only warns, because settings that an earlier release accepted must keep working after an upgrade.
     if !has_data(&config.data_dir)
         && let Some(warning) = warnings.first()
     {

@@ -222,7 +222,7 @@ pub fn extra_config(file: &ServeSettings, flags: &ServeSettings) -> Result<Extra
     Ok(extra)
 }
 
-/// Leaves one core to the log writer and the kernel. Fifteen connection threads are more than Raft's thread can keep busy.
+/// Leaves one core for the log writer and the kernel. With 16 threads, the single Raft thread is already the bottleneck.
 fn default_threads(cores: usize) -> usize {
     cores.saturating_sub(1).clamp(1, 16)
 }
@@ -250,7 +250,8 @@ pub fn layered(
     let hosts = hosts.unwrap_or_default();
     from_compose(name, &hosts).lay_over(&mut config);
     flags.lay_over(&mut config);
-    // The host name of a container may be a random id that other hosts cannot resolve and that changes with the next container.
+    // Prefer this server's entry in CLUSTER_NODES. A container's own host name may be a random ID, which other hosts cannot
+    // resolve and which changes when the container is recreated.
     let host = hosts.iter().find(|known| **known == config.node_name).map_or(host, String::as_str);
     config.advertise = config.advertise.or_else(|| behind_wildcard(&config.listen, host));
     config.peer_advertise = config.peer_advertise.or_else(|| behind_wildcard(&config.peer_listen, host));

@@ -1,4 +1,5 @@
-//! Bulk revocation. Each grant is identified by its fencing token, so a client that acquires a lock in the meantime is unaffected.
+//! `raftlock revoke` with `--prefix`, `--holder` or `--all`. First lists the matching holds (current grants of locks), then
+//! revokes each by its fencing token, so a client that acquires a lock in the meantime is unaffected.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -20,8 +21,8 @@ use crate::rpc::calls::NoResponse;
 /// How many `Revoke` calls run concurrently.
 const CONCURRENCY: usize = 64;
 
-/// The cluster limits how many revoked holds of one principal may be waiting to expire. Revocations beyond that limit are retried
-/// after this pause.
+/// A revocation is pending until the holder releases the lock or its lease expires, and the cluster limits the pending
+/// revocations per principal. Revocations beyond that limit are retried after this pause.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Selects the holds to revoke.
@@ -30,7 +31,7 @@ pub struct RevokeSelector {
     pub holder: String,
     /// `holder` is a whole name, not a prefix.
     pub exact: bool,
-    /// Also clears done marks, so that the work can run again.
+    /// Also selects locks that are marked done, so that their jobs can run again.
     pub done: bool,
 }
 
@@ -135,7 +136,8 @@ struct RevokeCounts {
     longest: i64,
 }
 
-/// Works in rounds, so that a holder at the cluster's limit delays no other holder.
+/// Revokes the holds in rounds. If a principal reaches the limit on pending revocations, its remaining holds are deferred to the
+/// next round, so that they do not delay those of other principals.
 async fn revoke_all(
     mut holds: Vec<HoldToRevoke>,
     options: &RevokeOptions,

@@ -1,4 +1,4 @@
-//! The `Revoke` call. A retry after a lost response finds the grant already gone, which counts as success.
+//! Makes the `Revoke` call, with retries. If a retry finds the grant already gone, that counts as success.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -67,7 +67,7 @@ impl Revoker<'_> {
         // An earlier attempt has revoked the grant, or its lease has expired.
         Ok(RevokeResponse {
             success: true,
-            // Frozen: `message` is part of the --json output.
+            // Do not reword this message: it is part of the --json output.
             message: "Lock revoked".to_owned(),
             ends_in_ms: 0,
             holder: holder.to_owned(),

@@ -69,7 +69,7 @@ pub struct Args {
     json: bool,
 }
 
-/// An unset shell variable must not select every lock.
+/// Parses `--prefix` or `--holder`. Rejects an empty value, so that an unset shell variable cannot select every lock.
 fn selector(text: &str) -> Result<String, &'static str> {
     match text {
         "" => Err("an empty value would match every lock; if you mean that, use --all"),
@@ -107,7 +107,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             call::ask(request, owner, target).await.map_err(|reason| reason.into_failure(&unknown))?
         }
         None => {
-            // Frozen: `message` is part of the --json output.
+            // Do not reword this message: it is part of the --json output.
             RevokeResponse { message: "Nobody holds the lock: it is free".to_owned(), ..Default::default() }
         }
     };
