@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_callers_deadline_is_read_in_every_unit() {
+    fn timeouts_are_parsed_with_their_unit_and_invalid_ones_are_ignored() {
         let of = |text: &str| {
             let mut headers = HeaderMap::new();
             headers.insert("grpc-timeout", text.parse().expect("ASCII"));

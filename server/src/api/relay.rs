@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_breaks_after_the_headers_is_not_a_response_of_the_leader() {
+    async fn a_connection_failure_after_the_headers_is_not_mistaken_for_an_error_from_the_leader() {
         let broken = error_after_headers(|| Err(io::ErrorKind::ConnectionReset.into())).await;
         assert!(broken.metadata().contains_key(CLUSTER_ID_KEY) && !is_from_leader(&broken), "{broken:?}");
 

@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_jwt_rule_is_complete_and_belongs_to_one_named_principal() {
+    fn a_jwt_entry_must_be_complete_and_belong_to_one_named_principal() {
         let rule = r#"jwt = [{ issuer = "i", audience = "a", subject = "s" }]"#;
         assert!(wrong(&format!("[a]\n{rule}\n[b]\n{rule}")).contains("[b] and [a]"));
         assert!(wrong(&format!("[anonymous]\n{rule}")).contains("`jwt`"));

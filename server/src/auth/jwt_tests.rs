@@ -169,7 +169,7 @@ async fn key_rotation_invalidates_a_token_only_when_its_own_key_is_removed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unknown_keys_share_rate_limited_reloads_and_delay_no_new_key() {
+async fn reloads_for_unknown_keys_are_shared_and_rate_limited_but_still_find_a_new_key() {
     let [old, new, unknown] = [(); 3].map(|()| SigningKey::ed25519());
     let (server, began) = (Verifying::with(&[&old]), Instant::now());
     let forged = unknown.sign(&claims(ISSUER, EXP));
@@ -184,7 +184,7 @@ async fn unknown_keys_share_rate_limited_reloads_and_delay_no_new_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cached_token_follows_the_acl_file() {
+async fn acl_file_changes_apply_to_cached_tokens() {
     let key = SigningKey::ed25519();
     let (server, token) = (Verifying::with(&[&key]), key.sign(&claims_with("aud", [AUDIENCE, "other"])));
     let open = server.identify(&token).expect("valid");
@@ -239,7 +239,7 @@ async fn a_new_key_causes_a_reload_even_if_the_token_has_no_key_id() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unknown_key_id_is_retryable_for_two_minutes_and_a_bad_signature_never() {
+async fn an_unknown_key_id_is_retryable_for_two_minutes_but_a_bad_signature_is_final() {
     let (trusted, unknown) = (SigningKey::ed25519(), SigningKey::ed25519());
     let server = Verifying::with(&[&trusted]);
     let reason =

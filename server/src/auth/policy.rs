@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn the_manual_shows_this_table() {
+    fn the_manual_matches_the_policy_table() {
         let mut rows: Vec<(Vec<String>, String)> = Vec::new();
         for operation in Operation::ALL {
             let (name, policy) = (format!("`{operation:?}`"), documented(operation.policy()));

@@ -302,7 +302,7 @@ async fn holders_are_never_rejected_and_quotas_are_never_exceeded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_retry_that_overtakes_the_grant_is_not_rejected() {
+async fn a_retry_is_not_rejected_while_the_first_attempt_is_in_flight() {
     for limits in ["locks = 1", "rate = 2"] {
         let mut world = PolicyWorld::new(limits);
         (0..3).for_each(|_| world.lock(lock_request("k", "w")).expect("the same request"));

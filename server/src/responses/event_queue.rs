@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_stay_within_their_bound_and_keep_the_order() {
+    fn events_are_split_into_messages_within_the_size_limit() {
         let queue = EventQueue::new();
         for _ in 0..5 {
             queue.push(large_event());
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_with_300_000_locks_resumes_within_the_bound() {
+    fn a_session_with_300_000_locks_resumes_within_the_size_limits() {
         const LOCKS: usize = 300_000;
         let queue = EventQueue::new();
         queue.push_resumed(resumed(1, LOCKS));

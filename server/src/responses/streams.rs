@@ -467,7 +467,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_the_clients_of_a_large_fleet_are_told_to_spread_their_reconnects() {
+    async fn reconnects_are_staggered_only_when_there_are_many_clients() {
         let (streams, session, queue) = (Streams::default(), SessionId::new(7), EventQueue::new());
         assert!(streams.resume(streams.open(queue.clone()), session, 1, 1));
         let after_renewal = async || {
@@ -481,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_resumes_of_a_large_fleet_wait_for_each_other() {
+    fn resumes_wait_to_share_a_read_index_only_when_there_are_many_clients() {
         let (streams, start) = (Streams::default(), Instant::now());
         let after = |ms| start + Duration::from_millis(ms);
         assert_eq!(streams.join_resume_group(start), None);

@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn cheap_requests_do_not_starve_an_expensive_one_and_cancelled_ones_leave_nothing_behind() {
+    async fn cheap_requests_do_not_starve_an_expensive_one_and_canceled_ones_leave_the_queue() {
         let (pacer, events) = (Pacer::default(), Events::default());
         let (cheap, expensive) = (connection(&pacer, 100), connection(&pacer, 60_000));
         expensive.charge(SLICE);

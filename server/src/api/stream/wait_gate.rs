@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_that_was_sent_is_never_cancelled() {
+    fn a_grant_that_was_sent_is_never_canceled() {
         for grant in [granted(), resumed(&[KEY.1], &[])] {
             let (mut waits, events) = (QueuedTickets::default(), [queued(), grant, denial()]);
             assert_eq!(sent(&mut waits, &events), events);
