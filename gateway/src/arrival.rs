@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn input_that_waited_during_a_stall_is_dated_to_its_start() {
+    async fn input_read_after_a_stall_counts_as_having_arrived_before_the_stall() {
         let watermark = Watermark::new();
         let mut clock = ArrivalClock::new(watermark.clone());
         tokio::spawn(watermark.advance());
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn input_is_dated_to_a_pause_until_the_watermark_has_passed_its_end() {
+    fn the_arrival_bound_does_not_advance_until_the_watermark_passes_the_end_of_a_pause() {
         let watermark = Watermark::new();
         let mut clock = ArrivalClock::new(watermark.clone());
         let paused = clock.earliest();

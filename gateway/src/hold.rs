@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_value_fits_and_comes_back_with_its_client_id() {
+    fn the_largest_value_and_its_client_id_round_trip_through_the_metadata() {
         let value = vec![0xff; VALUE_BYTES_MAX];
         let claim = Claim::new("a/b", &value, Some(raftlock_proto::limits::TTL_MAX)).renewing(u64::MAX);
         let bytes: usize = claim.metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hold_that_a_late_renewal_created_does_not_have_the_value() {
+    fn a_lock_reacquired_by_a_late_renewal_does_not_show_the_clients_value() {
         let hold = read(Claim::new("a", b"v", None).renewing(7), 8);
         assert!(hold.claim.is_none() && hold.value.starts_with(b"raftlock:billing/a#"), "{hold:?}");
     }

@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn fuzzed_input_parses_the_same_in_any_pieces_and_as_the_library_parses_it() {
+    fn parsing_fuzzed_input_is_independent_of_chunking_and_matches_redis_protocol() {
         const BYTES: &[u8] = b"*$\r\n-+:_%0123456789a\0\xff";
         for seed in 0..5_000 {
             let mut random = fastrand::Rng::with_seed(seed);

@@ -59,7 +59,7 @@ async fn until_rejected(address: &str, password: &str) {
 }
 
 #[tokio::test]
-async fn a_public_gateway_needs_a_valid_password_despite_an_anonymous_table_and_its_own_token() {
+async fn a_public_gateway_never_falls_back_to_anonymous_access_or_its_own_auth_token() {
     for anonymous in ["", ANONYMOUS] {
         let (cluster, _acl) = with_acl(&(billing("rlk_right") + anonymous)).await;
         let mut settings = public(&cluster);

@@ -45,7 +45,7 @@ async fn a_key_is_acquired_read_renewed_and_released() {
 }
 
 #[tokio::test]
-async fn whatever_is_not_a_lock_is_rejected_without_effect() {
+async fn commands_that_are_not_lock_operations_are_rejected_without_effect() {
     let (_cluster, _, mut redis) = simple().await;
     redis
         .check(
@@ -111,7 +111,7 @@ async fn a_lease_is_never_overstated_and_is_shortened_from_state_machine_version
 }
 
 #[tokio::test]
-async fn adding_to_pttl_gives_at_least_the_sum() {
+async fn extending_a_lease_relative_to_its_pttl_loses_no_time() {
     let (cluster, _, mut redis) = simple().await;
     let (client, started) = (cluster.connect().await, Instant::now());
     assert_eq!(redis.ask("SET k v NX EX 100").await, "OK");
@@ -168,7 +168,7 @@ async fn native_and_redis_clients_exclude_each_other() {
 }
 
 #[tokio::test]
-async fn a_release_finds_a_hold_that_was_acquired_through_another_gateway() {
+async fn a_release_frees_a_lock_that_was_reacquired_through_another_gateway() {
     let (cluster, _, mut one) = simple().await;
     let mut other = Redis::connect(&start(settings(&cluster)).await).await;
     one.check("SET k v NX EX 600 => OK").await;

@@ -44,7 +44,7 @@ async fn replies_keep_their_order_and_so_do_the_commands_on_each_lock() {
 }
 
 #[tokio::test]
-async fn other_names_for_a_lock_and_undeclared_keys_keep_their_order_too() {
+async fn commands_on_one_lock_stay_ordered_across_databases_and_undeclared_script_keys() {
     let (_cluster, _, mut redis) = simple().await;
     let in_database = "redis.call('select', 3) return redis.call('get', KEYS[1])";
     let undeclared = "return redis.call('del', ARGV[1])";

@@ -64,7 +64,7 @@ async fn a_huge_ttl_does_not_wrap_around_and_release_the_lock() {
 }
 
 #[tokio::test]
-async fn an_error_shows_its_message_and_no_address() {
+async fn a_script_error_shows_its_message_but_no_memory_address() {
     let (_cluster, _, mut redis) = simple().await;
     for (script, message) in [
         ("error('oops')", "script:1: oops"),

@@ -106,7 +106,7 @@ async fn a_lock_with_an_unknown_outcome_is_kept_if_a_retry_can_recognize_it() {
 }
 
 #[tokio::test]
-async fn calls_go_to_the_leader_also_after_a_failover() {
+async fn calls_go_to_the_leader_before_and_after_a_failover() {
     let mut cluster = Cluster::start(3).await;
     let mut settings = settings(&cluster);
     let counts = &tap(&mut settings).sent;
