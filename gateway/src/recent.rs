@@ -1,7 +1,7 @@
 //! A cache of the locks that were acquired through this gateway. Releasing such a lock needs no read, and its age is known
 //! exactly.
 //!
-//! The cache also stores the last known lease version, which a `Renew` must pass to shorten a lease. This lets a command shorten
+//! The cache also stores the last known lease version, which is needed to shorten a lease safely. This lets a command shorten
 //! the lease even if the cluster is too slow to return a version in time. Entries are only hints: the calls are still conditional
 //! on the fencing token and the version.
 

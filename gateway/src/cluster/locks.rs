@@ -58,7 +58,7 @@ pub struct Lease {
     is_longer: bool,
 }
 
-/// Identifies the last acquire or renewal of a lease. A `Renew` can shorten the lease only if it passes the current version.
+/// Identifies the last acquire or renewal of a lease. A `Renew` that passes an outdated version cannot shorten the lease.
 #[derive(Clone, Copy)]
 pub struct IssuedVersion {
     number: u64,
