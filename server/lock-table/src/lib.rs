@@ -37,7 +37,7 @@
 //! // Applies one batch to completion.
 //! fn apply(table: &mut LockTable, dt_ms: u64, command: Option<Command>) -> Vec<Output> {
 //!     let batch = Batch { commands: command.into_iter().collect(), ..Batch::new(dt_ms) };
-//!     table.begin(batch).expect("made under the rules of this code");
+//!     table.begin(batch).expect("a supported state machine version");
 //!     let mut out = Vec::new();
 //!     while !table.step(1000, &mut out) {}
 //!     out

@@ -196,7 +196,8 @@ impl Admin for AdminService {
         let audited = requester(&request)?.audit(change);
         // This call may wait for a learner to catch up, but it is not forwarded as a `CallKind::Wait`. Those calls share a
         // concurrency limit, which clients that wait for locks could exhaust. Membership changes are too rare to need a limit.
-        let response = execute(&self.edge, CallKind::Write, request, LocalLeader::change_members, remote).await;
+        let response =
+            execute(&self.edge, CallKind::Write, request, LocalLeader::change_members, remote).await;
         if let Some(mut line) = audited {
             line.answer = match &response {
                 Ok(_) => Some("done".to_owned()),

@@ -58,7 +58,8 @@ pub(super) async fn execute<Q: Guarded, A>(
     remote: impl AsyncFnOnce(Channel, Request<Q>) -> Result<Response<A>, Status>,
 ) -> Result<Response<A>, Status> {
     let options = CallOptions::of(request.metadata());
-    let remote = async |relay: Arc<RelayLink>, request| relay.call(kind, request, options.limit, remote).await;
+    let remote =
+        async |relay: Arc<RelayLink>, request| relay.call(kind, request, options.limit, remote).await;
     admitted(edge, request, async |request| route(edge, options, request, local, remote).await).await
 }
 

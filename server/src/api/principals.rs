@@ -49,8 +49,7 @@ pub fn all(raft: &RaftHandle, acl: Option<&Acl>, tls: Option<&NodeTls>) -> Vec<T
     rows.sort_by(|(name, counts, _), (other, others, _)| {
         others.bytes.cmp(&counts.bytes).then_with(|| name.cmp(other))
     });
-    rows
-        .into_iter()
+    rows.into_iter()
         .map(|(name, counts, principal)| {
             let certificate_end = ends.get(&name).map_or(0, |end| end.cast_signed());
             TeamUsage { certificate_end, ..usage(name, counts, principal.as_deref(), acl) }

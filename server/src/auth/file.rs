@@ -155,7 +155,11 @@ impl AclFile {
 
     /// Collects the per-principal metrics. `seen` lists the names and expiry time of each client certificate. `counts_of` returns
     /// a principal's usage of the lock table.
-    pub fn usage(&self, seen: Vec<(Vec<String>, u64)>, counts_of: impl Fn(&Principal) -> TeamCounts) -> AclUsage {
+    pub fn usage(
+        &self,
+        seen: Vec<(Vec<String>, u64)>,
+        counts_of: impl Fn(&Principal) -> TeamCounts,
+    ) -> AclUsage {
         let ends = self.certificate_ends(seen);
         let mut principals: Vec<PrincipalUsage> = Vec::new();
         for principal in self.principals() {
@@ -213,7 +217,12 @@ impl AclFile {
     ///
     /// # Errors
     /// The principal or the permission does not exist, or a required lock name is missing.
-    pub fn check(&self, client: &str, permission: &str, lock: &str) -> Result<Result<(), AccessDenied>, String> {
+    pub fn check(
+        &self,
+        client: &str,
+        permission: &str,
+        lock: &str,
+    ) -> Result<Result<(), AccessDenied>, String> {
         let known = self.principals().find(|principal| principal.name() == client);
         let principal = known.ok_or_else(|| format!("the ACL file has no principal [{client}]"))?;
         if lock.is_empty() && ["lock", "share", "read", "force"].contains(&permission) {

@@ -79,7 +79,10 @@ impl Principal {
             (LockPermission::Read, &self.table.read),
         ];
         let force = self.table.force.iter().filter(move |_| permission == LockPermission::Read);
-        all.into_iter().filter(move |(has, _)| *has <= permission).flat_map(|(_, patterns)| patterns).chain(force)
+        all.into_iter()
+            .filter(move |(has, _)| *has <= permission)
+            .flat_map(|(_, patterns)| patterns)
+            .chain(force)
     }
 
     /// Returns a denial of `action` unless `is_permitted`. Any client-supplied text in `action` must be truncated with
@@ -92,7 +95,12 @@ impl Principal {
     }
 
     /// Checks a permission for one lock name. `action` is the verb for the error message.
-    pub fn check_name(&self, permission: LockPermission, action: &str, name: &str) -> Result<(), AccessDenied> {
+    pub fn check_name(
+        &self,
+        permission: LockPermission,
+        action: &str,
+        name: &str,
+    ) -> Result<(), AccessDenied> {
         let is_permitted = self.patterns(permission).any(|pattern| pattern.has(name));
         self.check(is_permitted, format_args!("{action} {:?}", bounded(name)))
     }
@@ -108,7 +116,9 @@ impl Principal {
         let is_permitted = self.patterns(LockPermission::Read).any(|pattern| pattern.has_all(prefix));
         match prefix {
             "" => self.check(is_permitted, "read all locks; specify a prefix"),
-            _ => self.check(is_permitted, format_args!("read all locks with the prefix {:?}", bounded(prefix))),
+            _ => {
+                self.check(is_permitted, format_args!("read all locks with the prefix {:?}", bounded(prefix)))
+            }
         }
     }
 

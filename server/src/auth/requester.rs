@@ -57,8 +57,7 @@ impl Requester {
             })
         });
         let token = token.transpose()?;
-        let mut client =
-            ClientCredentials { acl: acl.clone(), remote, token: token.map(sha256), jwt: None };
+        let mut client = ClientCredentials { acl: acl.clone(), remote, token: token.map(sha256), jwt: None };
         if client.find().is_none() {
             let jwt = token.filter(|token| is_jwt(token)).zip(client.token);
             let (token, hash) = jwt.ok_or_else(|| client.unknown())?;

@@ -156,9 +156,8 @@ impl LocalLeader {
         let after = Some(request.page_token.as_str()).filter(|token| !token.is_empty());
         self.read_point().await?;
         if !request.holder.is_empty() {
-            let read = |table: &LockTable| {
-                table.list_held_by(&request.holder, &request.prefix, after, SCANNED_MAX)
-            };
+            let read =
+                |table: &LockTable| table.list_held_by(&request.holder, &request.prefix, after, SCANNED_MAX);
             let (found, last) = self.raft.machine().read(read).await;
             let (found, last) = match found.get(size as usize) {
                 Some(_) => {

@@ -350,9 +350,7 @@ fn over(principal: &Principal, used: Growth, pending: Growth, growth: Growth) ->
                 format!("{principal} has reached its lock quota: {locks} in use, limit {max}")
             }
             locks => {
-                format!(
-                    "the request would exceed the lock quota of {principal}: {locks} in use, limit {max}"
-                )
+                format!("the request would exceed the lock quota of {principal}: {locks} in use, limit {max}")
             }
         });
     }

@@ -285,8 +285,10 @@ async fn run(seed: u64) -> (usize, usize) {
             let is_unlock = matches!(world.in_flight.back(), Some((Command::UnaryUnlock { .. }, _)));
             assert!(is_unlock, "seed {seed}: without permission, a caller may only cancel a wait");
         }
-        counts =
-            (counts.0 + usize::from(response.is_err()), counts.1 + usize::from(!world.may_lock && is_granted));
+        counts = (
+            counts.0 + usize::from(response.is_err()),
+            counts.1 + usize::from(!world.may_lock && is_granted),
+        );
     }
     counts
 }
@@ -343,7 +345,9 @@ async fn periodic_jobs_replace_their_own_done_marks_at_the_quota() {
         assert!(world.apply(2).iter().all(|outcome| matches!(outcome, Outcome::Granted { .. })));
         for name in ["x", "y"] {
             let unlock = unlock_request(name, "w", String::new());
-            world.call(v1::UnlockRequest { keep_ms: TTL_MS as i64, ..unlock }).expect("the owner may release");
+            world
+                .call(v1::UnlockRequest { keep_ms: TTL_MS as i64, ..unlock })
+                .expect("the owner may release");
         }
         world.apply(2);
     }

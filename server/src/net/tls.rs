@@ -97,7 +97,8 @@ impl NodeTls {
         let (expected, has_tokens) = (peer_name.clone(), config.auth.is_some());
         let directory =
             TlsDirectory::open(directory, move |files| NodeTlsConfigs::new(files, &expected, has_tokens));
-        let directory = directory.map_err(|error| ConfigError { field: "tls", problem: error.to_string() })?;
+        let directory =
+            directory.map_err(|error| ConfigError { field: "tls", problem: error.to_string() })?;
         let threads = |count| {
             let threads = DedicatedRuntime::for_handshakes(count);
             threads.map_err(|error| ConfigError {
@@ -286,8 +287,9 @@ impl NodeTlsConfigs {
         let servers = files.server_verifier()?;
         let as_server = servers.verify_server_cert(own, intermediates, peer_name, &[], now);
         as_server.map_err(|error| tls::wrong_certificate(&error))?;
-        let certificate_end =
-            client_certificates::expiry(|at| servers.verify_server_cert(own, intermediates, peer_name, &[], at));
+        let certificate_end = client_certificates::expiry(|at| {
+            servers.verify_server_cert(own, intermediates, peer_name, &[], at)
+        });
         let as_client = clients.verify_client_cert(own, intermediates, now);
         as_client.map_err(|error| tls::wrong_certificate(&error))?;
 

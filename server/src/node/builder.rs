@@ -377,8 +377,7 @@ mod tests {
 
     #[test]
     fn a_wildcard_address_is_advertised_with_the_host_name() {
-        let config =
-            good().insecure().bind("0.0.0.0:7946").listen("0.0.0.0:50051").config().expect("valid");
+        let config = good().insecure().bind("0.0.0.0:7946").listen("0.0.0.0:50051").config().expect("valid");
         assert_eq!(config.peer_advertise, Some(format!("{}:7946", host_name())));
         assert_eq!(config.advertise, Some(format!("{}:50051", host_name())));
     }

@@ -179,7 +179,10 @@ impl PeerGuard {
         checked.await.inspect_err(|rejection| self.log_once(envelope, rejection))
     }
 
-    fn check_cluster_and_target<'a>(&self, envelope: Option<&'a Envelope>) -> Result<&'a Envelope, PeerRejection> {
+    fn check_cluster_and_target<'a>(
+        &self,
+        envelope: Option<&'a Envelope>,
+    ) -> Result<&'a Envelope, PeerRejection> {
         let envelope = envelope.ok_or(PeerRejection::NoEnvelope)?;
         if envelope.cluster_id != self.identity.cluster.0[..] {
             let theirs =
@@ -257,7 +260,8 @@ impl PeerGuard {
 
     /// Builds the proof that tells a rejected sender that its data directory is stale.
     pub fn stale_proof(&self, rejection: &PeerRejection) -> Option<StaleStorage> {
-        let (PeerRejection::RolledBack { sender, seen, .. } | PeerRejection::Cloned { sender, seen, .. }) = rejection
+        let (PeerRejection::RolledBack { sender, seen, .. } | PeerRejection::Cloned { sender, seen, .. }) =
+            rejection
         else {
             return None;
         };
@@ -346,7 +350,10 @@ mod tests {
         let dir = temp_dir();
         let guard = guard(&dir);
         let foreign = Identity { cluster: ClusterId([8; 16]), me: 2, ..US }.envelope(1);
-        assert!(matches!(guard.check_request(foreign.as_ref()).await, Err(PeerRejection::WrongCluster { .. })));
+        assert!(matches!(
+            guard.check_request(foreign.as_ref()).await,
+            Err(PeerRejection::WrongCluster { .. })
+        ));
         let misled = guard.check_request(from(2, 1, 0, 9).as_ref()).await;
         assert!(matches!(misled, Err(PeerRejection::WrongNode { meant: 9, me: 1 })));
         assert!(matches!(guard.check_request(None).await, Err(PeerRejection::NoEnvelope)));

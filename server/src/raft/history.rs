@@ -115,14 +115,19 @@ impl PastState {
             self.push_offset(ClockOffset { first_token: self.last_token + 1, ahead_ms, is_estimated: true });
         }
         if after > before {
-            self.push_offset(ClockOffset { first_token: before + 1, ahead_ms, is_estimated: batch.wall_ms == 0 });
+            self.push_offset(ClockOffset {
+                first_token: before + 1,
+                ahead_ms,
+                is_estimated: batch.wall_ms == 0,
+            });
         }
         self.last_token = after;
     }
 
     fn push_offset(&mut self, offset: ClockOffset) {
         let is_same = |last: &ClockOffset| {
-            last.is_estimated == offset.is_estimated && last.ahead_ms.abs_diff(offset.ahead_ms) <= OFFSET_TOLERANCE_MS
+            last.is_estimated == offset.is_estimated
+                && last.ahead_ms.abs_diff(offset.ahead_ms) <= OFFSET_TOLERANCE_MS
         };
         if !self.offsets.back().is_some_and(is_same) {
             self.offsets.push_back(offset);

@@ -100,7 +100,9 @@ fn group_limits(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Vec<u64
         let group = Path::new(root).join(path.trim_start_matches('/'));
         let directories = group.ancestors().take_while(|directory| directory.starts_with(root));
         // Without a limit, the file contains "max" or a number larger than any real memory size.
-        limits.extend(directories.filter_map(|directory| read(&directory.join(file))?.trim().parse::<u64>().ok()));
+        limits.extend(
+            directories.filter_map(|directory| read(&directory.join(file))?.trim().parse::<u64>().ok()),
+        );
     }
     limits
 }

@@ -229,7 +229,8 @@ impl Clients {
 
     /// Kills a client with `kill -9`, and starts a new one on the same host.
     pub(crate) async fn kill(&mut self, host: Host) -> anyhow::Result<()> {
-        let at = self.clients.iter().position(|client| client.host == host).context("the host has no client")?;
+        let at =
+            self.clients.iter().position(|client| client.host == host).context("the host has no client")?;
         self.clients[at].child.kill().await?;
         self.seen.count("clients killed");
         self.replace(at).await
@@ -317,7 +318,11 @@ impl Clients {
     /// Replaces the clients that killed themselves after a run-once job. Any other exit is an error.
     pub(crate) async fn check_alive(&mut self) -> anyhow::Result<()> {
         for host in self.up() {
-            let at = self.clients.iter().position(|client| client.host == host).context("the client is not running")?;
+            let at = self
+                .clients
+                .iter()
+                .position(|client| client.host == host)
+                .context("the client is not running")?;
             let client = &mut self.clients[at];
             let Some(status) = client.child.try_wait()? else { continue };
             let is_killed = status.signal() == Some(Signal::KILL.as_raw());

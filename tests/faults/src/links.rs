@@ -183,7 +183,7 @@ impl Direction {
         let LinkFaults { delay_ms, lost_percent, cut_permille, .. } = self.faults();
         let mut rng = lock(&self.links.rng);
         if rng.u16(0..1_000) < cut_permille {
-            self.links.count("connections cut with an answer under way");
+            self.links.count("connections cut with data in flight");
             return None;
         }
         let mut delay = delay_ms.map_or(0, |(from, to)| rng.u64(from..=to));

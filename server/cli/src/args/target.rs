@@ -8,8 +8,8 @@ use raftlock::auth_token::{AuthToken, TokenSource};
 use raftlock::environment::ClientEnvironment;
 use raftlock::tls::{self, TlsDirectory, TlsFiles};
 use raftlock::{Client, ClientBuilder};
+use raftlock_server::auth::TOKEN_PREFIX;
 use raftlock_server::host;
-use raftlock_server::rights::TOKEN_PREFIX;
 
 use crate::output::failure::Failure;
 

@@ -10,7 +10,7 @@ use std::io::{ErrorKind, IsTerminal, Write};
 
 use comfy_table::{ColumnConstraint, Table, Width, presets};
 use raftlock_proto::v1::Mode;
-use raftlock_server::rights::TOKEN_PREFIX;
+use raftlock_server::auth::TOKEN_PREFIX;
 use serde_json::Value;
 
 pub use crate::output::durations::{brief, brief_ms, in_utc, unix_ms};

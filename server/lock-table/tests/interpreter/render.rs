@@ -167,7 +167,8 @@ pub fn resumed(label: &str, view: Option<SessionView>) -> String {
         if items.is_empty() { "none".to_owned() } else { items.join(" ") }
     };
     let held = view.held.iter().map(|(ticket, token)| format!("{ticket}:token={token}")).collect();
-    let queued = view.queued.iter().map(|(ticket, position)| format!("{ticket}:position={position}")).collect();
+    let queued =
+        view.queued.iter().map(|(ticket, position)| format!("{ticket}:position={position}")).collect();
     let finished = view.finished.iter().map(ToString::to_string).collect();
     let revoked =
         view.revoked.iter().map(|hold| format!(" ({} revoked{})", hold.ticket, by(&hold.revocation)));
@@ -216,7 +217,9 @@ fn contention(why: &Contention) -> String {
     let by = match why.kind {
         ContentionKind::Held => format!("{} is held by {}", why.name, why.owner),
         ContentionKind::QueuedBehind => format!("{} has earlier waiter {}", why.name, why.owner),
-        ContentionKind::Done => format!("{} was marked done by {}{}", why.name, why.owner, note(&why.metadata)),
+        ContentionKind::Done => {
+            format!("{} was marked done by {}{}", why.name, why.owner, note(&why.metadata))
+        }
     };
     let token = why.token.map_or(String::new(), |token| format!(" token={token}"));
     let left = seconds(why.remaining_ms);

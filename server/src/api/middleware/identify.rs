@@ -41,7 +41,9 @@ impl Step for Identify {
             Some(_) if request.uri().path().starts_with(HEALTH) => {
                 let response = timeout(HEALTH_LIMIT, inner.call(request));
                 let too_late = || Ok(status::too_slow().into_http());
-                return Either::Left(response.map(move |response| response.unwrap_or_else(|_| too_late())).boxed());
+                return Either::Left(
+                    response.map(move |response| response.unwrap_or_else(|_| too_late())).boxed(),
+                );
             }
             Some(acl) => match Requester::identify(acl, remote(&request), authorization(&request)) {
                 Err(AccessDenied::UnknownKey { issuer, .. }) => {

@@ -306,7 +306,11 @@ mod tests {
     }
 
     /// Opens up to `size` connections from one address, stopping at the first rejection.
-    fn connect_many(gate: &Arc<Gate>, address: [u8; 4], size: usize) -> Vec<(LimitedConnection, DuplexStream)> {
+    fn connect_many(
+        gate: &Arc<Gate>,
+        address: [u8; 4],
+        size: usize,
+    ) -> Vec<(LimitedConnection, DuplexStream)> {
         (0..size).map_while(|_| connect(gate, address)).collect()
     }
 

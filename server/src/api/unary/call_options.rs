@@ -35,7 +35,9 @@ impl CallOptions<'static> {
         let forwarding = match metadata.contains_key(NO_FORWARD_KEY) {
             false => Forwarding::Allowed,
             // A follower forwarded this call. If that follower fails, the client needs time to retry through another server.
-            true if metadata.contains_key(ENVELOPE_METADATA) => Forwarding::Forbidden { grace: ABANDON_GRACE },
+            true if metadata.contains_key(ENVELOPE_METADATA) => {
+                Forwarding::Forbidden { grace: ABANDON_GRACE }
+            }
             true => Forwarding::Forbidden { grace: Duration::ZERO },
         };
         CallOptions { limit: deadline(metadata.as_ref()), forwarding, batch: None }

@@ -138,7 +138,8 @@ impl UnaryCalls {
         options: CallOptions<'_>,
     ) -> Result<v1::LockResponse, Status> {
         let (resource_id, client_id) = (request.resource_id.clone(), request.client_id.clone());
-        let response = self.try_lock(v1::LockRequest { wait_ms: 0, answer_ms: 0, ..request }, options).await?;
+        let response =
+            self.try_lock(v1::LockRequest { wait_ms: 0, answer_ms: 0, ..request }, options).await?;
         if response.message == convert::ALREADY_HELD {
             return Ok(response);
         }

@@ -124,7 +124,8 @@ impl Bootstrap {
         if let Some(promise) = &seen.promise {
             let is_proposer = promise.proposer == id;
             seen.is_abandoned |= is_proposer && hello.abandoned.contains(&promise.cluster_id);
-            seen.proposer_is_gone |= !is_proposer && [name, address].contains(&&*proposer_of(promise).peer_address);
+            seen.proposer_is_gone |=
+                !is_proposer && [name, address].contains(&&*proposer_of(promise).peer_address);
         }
         if let Some(cluster) = ClusterId::from_slice(&hello.cluster_id) {
             let ids = hello.members.iter().map(|member| member.id).chain([id]).collect();

@@ -167,7 +167,8 @@ impl Bootstrap {
             }
         }
         let cluster = self.cluster();
-        let is_active = |promise: &Proposal| cluster.is_none_or(|cluster| promise.cluster_id == cluster.0[..]);
+        let is_active =
+            |promise: &Proposal| cluster.is_none_or(|cluster| promise.cluster_id == cluster.0[..]);
         let state = lock(&self.state);
         let is_open = state.disclosure == Disclosure::Open;
         Ok(HelloReply {

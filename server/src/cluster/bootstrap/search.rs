@@ -6,8 +6,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use raftlock_proto::peer::{HelloReply, Proposal};
 
-use super::discovery::{RESPONSE_LIMIT, MemberSeen, Seen, hello};
-use super::{Bootstrap, BootstrapPlan, BootstrapOutcome, proposer_of, wire_member};
+use super::discovery::{MemberSeen, RESPONSE_LIMIT, Seen, hello};
+use super::{Bootstrap, BootstrapOutcome, BootstrapPlan, proposer_of, wire_member};
 use crate::peers::identity::ClusterId;
 use crate::peers::links::PeerLinks;
 use crate::raft::{RaftHandle, random_u64};
@@ -380,8 +380,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lost_cluster_is_replaced_after_its_last_server_stops_and_its_leases_expire()
-     {
+    async fn a_lost_cluster_is_replaced_after_its_last_server_stops_and_its_leases_expire() {
         const LEASES: Duration = Duration::from_secs(1);
         let start = async |name, id| TestServer::start(name, id, "127.0.0.1:0").await;
         let [one, other, lost] = [start("a", 1).await, start("b", 2).await, start("c", 3).await];
@@ -399,7 +398,11 @@ mod tests {
         };
         let gone = async {
             tokio::time::sleep(2 * LEASES).await;
-            assert_eq!([&one, &other].map(|server| server.bootstrap.cluster()), [None; 2], "they do not join it");
+            assert_eq!(
+                [&one, &other].map(|server| server.bootstrap.cluster()),
+                [None; 2],
+                "they do not join it"
+            );
             let gone = clock.monotonic();
             lost.end().await;
             gone
@@ -525,7 +528,8 @@ mod tests {
         let plan = BootstrapPlan { seeds: vec!["all:1".to_owned()], expect: Some(3), ..Default::default() };
         let links = PeerLinks::new(Arc::new(OneName(addresses)), Duration::from_secs(1));
         let found =
-            soon("it finds the others", proposer.bootstrap.find(&plan, &links, &*SystemClock::shared())).await;
+            soon("it finds the others", proposer.bootstrap.find(&plan, &links, &*SystemClock::shared()))
+                .await;
         let outcome = found.expect("no disk error");
         assert_eq!(outcome.initial_members.map(|members| members.into_keys().collect()), Some(vec![1, 2, 3]));
     }

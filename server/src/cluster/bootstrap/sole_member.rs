@@ -101,11 +101,21 @@ struct SoleMember {
 
 impl SoleMember {
     fn new(rank: Rank, other: Option<(String, String)>, grant_after: Duration, now: Instant) -> SoleMember {
-        SoleMember { rank, probing_since: other.is_none().then_some(now), other, gone_since: None, grant_after }
+        SoleMember {
+            rank,
+            probing_since: other.is_none().then_some(now),
+            other,
+            gone_since: None,
+            grant_after,
+        }
     }
 
     /// Records the results of a round, and returns whether this server may serve. `round` is when the round began and ended.
-    fn take(&mut self, round: Range<Instant>, found: impl IntoIterator<Item = (String, ProbeResult)>) -> bool {
+    fn take(
+        &mut self,
+        round: Range<Instant>,
+        found: impl IntoIterator<Item = (String, ProbeResult)>,
+    ) -> bool {
         let (mut yields, mut is_unclear, mut others_probe) = (false, false, false);
         let (mut serves, mut is_gone) = (None, false);
         for (seed, found) in found {
@@ -175,7 +185,8 @@ impl Bootstrap {
         self.note_other_cluster(noted.as_ref().map(described));
         // Resolve first, so that a slow initial DNS lookup does not count as an unresponsive seed.
         links.resolve_all(seeds).await;
-        let mut sole_member = SoleMember::new((self.last_log, Reverse(self.nonce)), noted, grant_after, Instant::now());
+        let mut sole_member =
+            SoleMember::new((self.last_log, Reverse(self.nonce)), noted, grant_after, Instant::now());
         // By removing the seed, the operator declares that the other cluster was gone before this start.
         if sole_member.other.as_ref().is_some_and(|(seed, _)| !seeds.contains(seed)) {
             sole_member.gone_since = Some(Instant::now());
@@ -186,7 +197,9 @@ impl Bootstrap {
             let takeover = sole_member.pending_takeover(Instant::now());
             self.note_other_cluster(sole_member.other.as_ref().map(described));
             self.note_takeover(takeover.clone());
-            self.set_disclosure(sole_member.probing_since.map_or(Disclosure::Yielded, |_| Disclosure::Probing));
+            self.set_disclosure(
+                sole_member.probing_since.map_or(Disclosure::Yielded, |_| Disclosure::Probing),
+            );
             if let Some(other) = &sole_member.other
                 && warned
                     .is_none_or(|(at, was_gone)| at.elapsed() >= LOG_EVERY || was_gone != takeover.is_some())
@@ -255,7 +268,8 @@ impl Bootstrap {
     async fn probe(&self, seeds: &[String], links: &PeerLinks) -> Vec<(String, ProbeResult)> {
         let rounds = seeds.iter().map(|seed| async move {
             let responses = hello_all(links, seed, RESPONSE_LIMIT).await.into_iter();
-            let found = responses.map(|(_, response)| response.map_or(ProbeResult::Unclear, |hello| self.read(hello)));
+            let found = responses
+                .map(|(_, response)| response.map_or(ProbeResult::Unclear, |hello| self.read(hello)));
             found.map(|found| (seed.clone(), found)).collect::<Vec<_>>()
         });
         join_all(rounds).await.concat()
@@ -370,9 +384,12 @@ mod tests {
     async fn silence_never_starts_a_takeover() {
         let mut now = Instant::now();
         let mut server = yielded(GRANT_AFTER, now);
-        for found in
-            [ProbeResult::Unclear, ProbeResult::Probing((1, Reverse(1))), ProbeResult::Nobody, ProbeResult::Empty("n3".to_owned())]
-        {
+        for found in [
+            ProbeResult::Unclear,
+            ProbeResult::Probing((1, Reverse(1))),
+            ProbeResult::Nobody,
+            ProbeResult::Empty("n3".to_owned()),
+        ] {
             now += 1_000 * GRANT_AFTER;
             assert!(!server.round(now, at("a:1", found)));
             assert_eq!((server.probing_since, server.pending_takeover(now)), (None, None));
@@ -424,7 +441,11 @@ mod tests {
         };
         let serves = || ProbeResult::Serves("n1".to_owned());
         let read = |hello| server.read(hello);
-        assert_eq!(read(HelloReply { serves: true, ..hello(7, 70, Some(ours)) }), ProbeResult::Nobody, "itself");
+        assert_eq!(
+            read(HelloReply { serves: true, ..hello(7, 70, Some(ours)) }),
+            ProbeResult::Nobody,
+            "itself"
+        );
         assert_eq!(read(HelloReply { serves: true, ..hello(7, 71, Some(ours)) }), serves(), "a copy");
         assert_eq!(read(HelloReply { serves: true, ..hello(8, 80, Some(theirs)) }), serves());
         let members = [8, 9, 10].map(member).into();
@@ -441,7 +462,10 @@ mod tests {
             ProbeResult::Nobody,
             "it has yielded"
         );
-        assert_eq!(read(HelloReply { asks: Some(5), ..hello(8, 80, None) }), ProbeResult::Probing((5, Reverse(80))));
+        assert_eq!(
+            read(HelloReply { asks: Some(5), ..hello(8, 80, None) }),
+            ProbeResult::Probing((5, Reverse(80)))
+        );
         let another = HelloReply { cluster_name: "d".into(), serves: true, ..hello(8, 80, Some(theirs)) };
         assert_eq!(read(another), ProbeResult::Nobody);
         // An older server sends none of these fields, and lists members only if its cluster is running.

@@ -23,7 +23,7 @@ use super::checks::{
 use super::obstacles::{ChangeObstacle, RecentVoters, check_replacement, voters_delay};
 use super::plan::{Change, ClusterView, KnownMember};
 use super::roster::Roster;
-use super::version_upgrade::{UpgradeCountdown, SERVED_FOR};
+use super::version_upgrade::{SERVED_FOR, UpgradeCountdown};
 use crate::config::{MEMBERS_MAX, VOTERS_MAX};
 use crate::proposer::{CommandClass, Proposer};
 use crate::raft::handle::MemberPosition;

@@ -185,7 +185,12 @@ impl Roster {
 /// The servers to ask for the addresses of unresponsive members: the seeds, and one live member in rotation. Asking all live
 /// members would cost too much in a large cluster. `None` if all members respond, unless this server knows no members
 /// (`is_lost`).
-fn servers_to_ask(seeds: &[String], others: &[MemberView], is_lost: bool, turn: usize) -> Option<Vec<String>> {
+fn servers_to_ask(
+    seeds: &[String],
+    others: &[MemberView],
+    is_lost: bool,
+    turn: usize,
+) -> Option<Vec<String>> {
     let responds = |view: &&MemberView| view.last_contact.is_some() && view.liveness == Liveness::Alive;
     let there: Vec<&MemberView> = others.iter().filter(responds).collect();
     let other = there.get(turn % there.len().max(1)).map(|view| view.peer_address.clone());

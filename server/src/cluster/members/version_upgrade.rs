@@ -56,7 +56,8 @@ impl UpgradeCountdown {
 
     /// Runs the countdown. Returns only if the disk fails.
     pub async fn run(&self, raft: &RaftHandle, store: &Store, clock: &dyn Clock) -> Result<(), StoreError> {
-        *lock(&self.0) = store.value(PROGRESS_KEY).and_then(|bytes| UpgradeProgress::decode(&bytes)).unwrap_or_default();
+        *lock(&self.0) =
+            store.value(PROGRESS_KEY).and_then(|bytes| UpgradeProgress::decode(&bytes)).unwrap_or_default();
         let (mut looked, mut stored) = (clock.monotonic(), *lock(&self.0));
         loop {
             tokio::time::sleep(CHECK_EVERY).await;

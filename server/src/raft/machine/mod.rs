@@ -311,7 +311,8 @@ impl Machine {
         self.check_version(batch.rules)?;
         let (stamp, wall_ms) = (batch.stamp, batch.wall_ms);
         // The history also records the entries that this server catches up on, provided that they have a timestamp.
-        let is_recorded = self.is_committed_since_start(id.index) || (wall_ms > 0 && id.index > self.0.logged_before);
+        let is_recorded =
+            self.is_committed_since_start(id.index) || (wall_ms > 0 && id.index > self.0.logged_before);
         let awaited = self.0.streams.expects(stamp);
         let (budget, mut yields) = if awaited { (STEP_BUDGET, false) } else { (STEP_BUDGET_UNAWAITED, true) };
         // Each command has one outcome; events are few.

@@ -90,7 +90,11 @@ async fn full(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
             // exited.
             let ended = testbed.servers.has_ended(*host)?;
             let is_low = testbed.servers.status(*host).await.is_some_and(|seen| seen.disk_low);
-            ensure!(ended.is_none_or(|code| code == Some(DISK_FULL)), "{} exited with {ended:?}", host.name());
+            ensure!(
+                ended.is_none_or(|code| code == Some(DISK_FULL)),
+                "{} exited with {ended:?}",
+                host.name()
+            );
             ensure!(ended.is_some() || is_low, "{} did not notice that its disk is full", host.name());
             testbed.count("full disks detected");
         }
@@ -169,7 +173,13 @@ async fn slow(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
         testbed.add("slow fsyncs", hits);
         testbed.servers.ready().await?;
         let leader = testbed.servers.leader().await?;
-        let elections = testbed.servers.status(leader).await.context("the server does not respond")?.term.saturating_sub(term);
+        let elections = testbed
+            .servers
+            .status(leader)
+            .await
+            .context("the server does not respond")?
+            .term
+            .saturating_sub(term);
         testbed.add("elections under slow disks", elections);
         ensure!(elections <= ELECTIONS_OF_A_SLOW_DISK, "{elections} elections with an fsync of {time:?}");
     }

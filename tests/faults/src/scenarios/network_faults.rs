@@ -32,7 +32,7 @@ pub(super) const LOST_RESPONSES: Scenario = Scenario {
     secs: 90,
     prepare: no_setup,
     run: |testbed, length| Box::pin(lost_responses(testbed, length)),
-    min_counts: &[("connections cut with an answer under way", 2_000)],
+    min_counts: &[("connections cut with data in flight", 2_000)],
 };
 
 async fn partitions(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {

@@ -22,7 +22,8 @@ fn a_new_cluster_starts_with_the_newest_version() {
 fn the_version_is_upgraded_a_day_after_the_last_member_supports_it() {
     const TOKEN_FLOOR: u64 = 1 << 60;
     scenario(async |cluster| {
-        let all_use = |version| cluster.running().iter().all(|server| cluster.status(server).rules == version);
+        let all_use =
+            |version| cluster.running().iter().all(|server| cluster.status(server).rules == version);
         cluster.configure_all(|settings| settings.max_version = RULES_OLDEST);
         grow_to_three(cluster).await;
         let load = Load::start(cluster);

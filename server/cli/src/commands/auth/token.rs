@@ -1,6 +1,6 @@
 //! `raftlock token`: generates an auth token.
 
-use raftlock_server::rights::new_token;
+use raftlock_server::auth::new_token;
 
 use crate::output::failure::Failure;
 use crate::output::print;

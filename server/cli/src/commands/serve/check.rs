@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use raftlock_server::auth::{AclFile, KeySet};
 use raftlock_server::config::Config;
-use raftlock_server::rights::{AclFile, KeySet};
 
 use crate::commands::serve;
 use crate::output::failure::Failure;

@@ -186,7 +186,7 @@ impl Run {
             assert!(seen.tally.get(what) > 0, "no {what}");
         }
         for what in
-            ["pieces delayed", "pieces and connections held up", "connections cut with an answer under way"]
+            ["pieces delayed", "pieces and connections held up", "connections cut with data in flight"]
         {
             assert!(links.get(what) > 0, "no {what}");
         }
