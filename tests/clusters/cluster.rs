@@ -184,8 +184,8 @@ async fn a_server_without_a_quorum_serves_neither_writes_nor_reads() {
     cluster.restart(alone).await;
     let mut client = cluster.client(alone).await;
     let watched = tokio::time::Instant::now();
-    // Keep checking for two seconds, which is this cluster's minimum election timeout.
-    while watched.elapsed() < Duration::from_secs(2) {
+    // Keep checking until the server has had time to campaign: more than twice the longest election timeout of 3 s.
+    while watched.elapsed() < Duration::from_secs(7) {
         let read = client.get_lock(GetLockRequest { resource_id: "k".into(), ..Default::default() }).await;
         assert_eq!(read.expect_err("no quorum").code(), Code::Unavailable);
         let list = client.list_locks(ListLocksRequest::default()).await;

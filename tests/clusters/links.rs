@@ -59,9 +59,9 @@ async fn a_partitioned_follower_rejoins_without_an_election() {
     let (leader, term) = leader_and_term(&cluster).await;
     let follower = cluster.follower().await;
     cluster.switchboard.isolate(&cluster.peers()[follower], &cluster.peers());
-    // The partition lasts at least two seconds, this cluster's minimum election timeout. The follower must not raise its term.
+    // The partition lasts 7 s, more than twice the longest election timeout. The follower must not raise its term.
     let mut client = cluster.client(leader).await;
-    for n in 0..20 {
+    for n in 0..70 {
         client.lock(lock(&format!("k{n}"))).await.expect("the other two are a quorum");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
