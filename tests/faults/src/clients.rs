@@ -64,6 +64,8 @@ pub(crate) struct Clients {
     /// The certificate directory of all clients.
     tls: Option<PathBuf>,
     clients: Vec<Process>,
+    /// How many processes have been started. Gives each one its own name and seed.
+    started: usize,
     seen: Arc<Seen>,
     /// Environment variables that override the defaults, by host.
     environment: BTreeMap<Host, Vec<(String, String)>>,
@@ -150,6 +152,7 @@ impl Clients {
             dir: dir.to_owned(),
             tls,
             clients: Vec::new(),
+            started: 0,
             seen,
             environment: BTreeMap::new(),
         }
@@ -168,7 +171,8 @@ impl Clients {
 
     /// Starts one more process on a host.
     pub(crate) fn add(&mut self, host: Host) -> anyhow::Result<()> {
-        let number = self.clients.len();
+        let number = self.started;
+        self.started += 1;
         let name = format!("{}.{number}", host.name());
         let endpoints: Vec<String> =
             initial_members().map(|server| format!("{}:{CLIENT_PORT}", server.shared())).collect();
