@@ -133,6 +133,8 @@ async fn basic_commands_with_host_and_port_work_on_every_server() {
             run("raftlock unlock my-resource");
         }
     }
-    let nowhere = ["--host", "example.invalid", "--port", "8080", "lock", "my-resource"];
-    finish(raftlock(nowhere)).exits(69).complains(&["example.invalid:8080", "nothing was done"]);
+    let dead = cli_support::dead_endpoint();
+    let (_, port) = dead.rsplit_once(':').expect("host:port");
+    let nowhere = ["--host", "localhost", "--port", port, "lock", "my-resource"];
+    finish(raftlock(nowhere)).exits(69).complains(&[&format!(":{port}"), "nothing was done"]);
 }
