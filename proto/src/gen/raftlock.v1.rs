@@ -34,7 +34,7 @@ pub struct LockRequest {
     #[prost(string, tag = "9")]
     pub request_id: ::prost::alloc::string::String,
     /// Key-value pairs that `GetLock` shows with the holder. Keys and values may total up to 4 KiB.
-    /// A retry keeps the old metadata after `Annotate`, or if the new would exceed the `memory` quota.
+    /// A retry keeps the old metadata after `Annotate`, or if the new metadata would exceed the `memory` quota.
     #[prost(btree_map = "string, string", tag = "10")]
     pub metadata: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,
@@ -103,7 +103,7 @@ pub struct LockResponse {
         ::prost::alloc::string::String,
     >,
     /// Whether the request is still waiting after `answer_ms`. The request keeps its queue position for 10 seconds.
-    /// Repeat the call immediately to keep waiting, or call `Unlock` with the `request_id` to leave the queue.
+    /// Retry the call immediately to keep waiting, or call `Unlock` with the `request_id` to leave the queue.
     #[prost(bool, tag = "10")]
     pub queued: bool,
     /// If `success` is true: the lease version, to pass to the next `Renew`. Always 0 before state machine version 3.
@@ -224,7 +224,7 @@ pub struct AnnotateRequest {
 /// The response to `Annotate`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AnnotateResponse {
-    /// Whether the metadata is that of this update or a later one. False if `client_id` does not hold the lock with this fencing token.
+    /// Whether this update or a newer one has been applied. False if `client_id` does not hold the lock with this fencing token.
     #[prost(bool, tag = "1")]
     pub success: bool,
     /// A human-readable description of the result.
@@ -261,7 +261,7 @@ pub mod batch_operation {
         Renew(super::RenewRequest),
     }
 }
-/// The results that became known together. In JSON, fields with default values are omitted.
+/// One or more results of a `Batch`, streamed as operations complete. In JSON, fields with default values are omitted.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BatchResponse {
     /// The results. Each operation gets exactly one.
@@ -1022,7 +1022,7 @@ pub struct SessionResumed {
     /// Whether more parts follow. All parts have the same `key`, and differ only in their lists of tickets.
     #[prost(bool, tag = "7")]
     pub more: bool,
-    /// The tickets at or above `acked` that have finished: released, canceled, refused or timed out.
+    /// The tickets at or above `acked` that have finished: released, canceled, denied or timed out.
     #[prost(uint64, repeated, tag = "8")]
     pub finished: ::prost::alloc::vec::Vec<u64>,
 }
@@ -1400,7 +1400,7 @@ pub mod session_lost {
 /// The server is about to shut down. The sessions stay alive: connect to another server and resume them there.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Draining {}
-/// The server's route to the leader changed, so unanswered operations may have been lost. Resume the sessions on this stream,
+/// The server's route to the leader changed, so pending operations may have been lost. Resume the sessions on this stream,
 /// then resend the operations that the cluster has not seen.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Moved {}
@@ -1408,7 +1408,7 @@ pub struct Moved {}
 /// only holds locks should reconnect or resume at a random time within the spread, if its leases allow. Clients may ignore this event.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReconnectSpread {
-    /// The time that the servers need to take all clients back, in milliseconds.
+    /// The time that the servers need to accept all reconnecting clients, in milliseconds.
     #[prost(uint64, tag = "1")]
     pub spread_ms: u64,
 }
@@ -2184,7 +2184,7 @@ pub mod raft_lock_client {
         /// Multiplexes any number of sessions and their locks over one bidirectional stream. The Rust client uses this method. Not available over JSON.
         ///
         /// Sessions outlive the stream. To retry after a failure, open a new stream on any server, send `ResumeSession` for each session,
-        /// and resend unanswered operations with their original tickets. The cluster executes each ticket at most once.
+        /// and resend pending operations with their original tickets. The cluster executes each ticket at most once.
         ///
         /// `OpenSession` requires the `lock` or `share` permission on at least one lock name. `Acquire` requires `lock` on each requested name,
         /// or `share` for `MODE_SHARED`. The other operations require no permission, because they affect only the principal's own sessions.
@@ -2360,7 +2360,7 @@ pub mod raft_lock_server {
         /// Multiplexes any number of sessions and their locks over one bidirectional stream. The Rust client uses this method. Not available over JSON.
         ///
         /// Sessions outlive the stream. To retry after a failure, open a new stream on any server, send `ResumeSession` for each session,
-        /// and resend unanswered operations with their original tickets. The cluster executes each ticket at most once.
+        /// and resend pending operations with their original tickets. The cluster executes each ticket at most once.
         ///
         /// `OpenSession` requires the `lock` or `share` permission on at least one lock name. `Acquire` requires `lock` on each requested name,
         /// or `share` for `MODE_SHARED`. The other operations require no permission, because they affect only the principal's own sessions.
@@ -3120,7 +3120,7 @@ pub mod admin_client {
         /// and the leader executes it.
         ///
         /// Safe to retry after `UNAVAILABLE`. After `OUTCOME_UNKNOWN`, check `Status` first. Setting `voters` or `limit` is idempotent,
-        /// but repeating a completed `remove` or `replace` can fail with `NO_SUCH_MEMBER`, and repeating an empty `transfer_leader` moves leadership again.
+        /// but retrying a completed `remove` or `replace` can fail with `NO_SUCH_MEMBER`, and retrying an empty `transfer_leader` moves leadership again.
         ///
         /// Requires the `operate` permission.
         pub async fn change_members(
@@ -3216,7 +3216,7 @@ pub mod admin_server {
         /// and the leader executes it.
         ///
         /// Safe to retry after `UNAVAILABLE`. After `OUTCOME_UNKNOWN`, check `Status` first. Setting `voters` or `limit` is idempotent,
-        /// but repeating a completed `remove` or `replace` can fail with `NO_SUCH_MEMBER`, and repeating an empty `transfer_leader` moves leadership again.
+        /// but retrying a completed `remove` or `replace` can fail with `NO_SUCH_MEMBER`, and retrying an empty `transfer_leader` moves leadership again.
         ///
         /// Requires the `operate` permission.
         async fn change_members(
