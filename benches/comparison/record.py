@@ -1,4 +1,4 @@
-"""The raw results, and their medians. In results.json, the comparison is one step beside those of `benches/results`."""
+"""The raw results, and their medians. In results.json, the comparison is one step beside those of `workloads.py`."""
 
 import json
 import os
