@@ -40,8 +40,8 @@ const LATENCY_FACTOR: u32 = 4;
 /// later renewal *confirms* it. This interval leaves time for three renewals.
 const RENEWAL_INTERVAL_WAITING: Duration = Duration::from_secs(3);
 
-/// The maximum renewal interval until a renewal confirms a grant to a waiter. Only a confirmed lock survives an outage. One
-/// renewal confirms all earlier grants, so a contended lock needs no extra messages.
+/// The maximum renewal interval until a renewal confirms a grant to a waiter. Only a confirmed lock survives an outage. Renewing
+/// immediately would cost one message per grant, whereas one delayed renewal confirms all earlier grants.
 const RENEWAL_INTERVAL_GRANTED: Duration = Duration::from_millis(500);
 
 /// The session has expired, so its locks are lost.
@@ -517,7 +517,8 @@ impl ClientSession {
             } else if ticket == Ticket::NONE {
                 self.close_later(now, error);
             } else if error.is_busy() {
-                // Renew soon, because a renewal distinguishes an overloaded leader from a partitioned one.
+                // A partitioned leader also responds "busy" once its queue is full. Renew soon: only a leader with a quorum can
+                // confirm that.
                 self.renew_at = self.renew_at.map(|at| at.min(now.at + BUSY_LIMIT));
             }
         }

@@ -1,4 +1,4 @@
-//! Tests two edge cases of the lock table that clients of a healthy cluster never reach:
+//! Tests two edge cases of the lock table that the simulated clients do not reach:
 //!
 //! - An unlock with a stale fencing token.
 //! - A command from an expired session that is still in the table, because more sessions expired than one batch (log entry) can

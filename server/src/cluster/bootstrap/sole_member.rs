@@ -6,10 +6,9 @@
 //! it does not serve, and tells the operator what to do. If several sole members start together, the one with the longest log
 //! serves. A sole member keeps probing while it serves.
 //!
-//! A server that yields records the other cluster on disk. An unresponsive seed does not mean that the other cluster is gone,
-//! because it may be restarting. If this server served in the meantime, it would grant locks that are held in the other cluster,
-//! which would then yield to it in turn. So it waits until the other cluster has lost its data, or until the operator removes
-//! that seed.
+//! A server that yields records the other cluster on disk. An unresponsive seed may only be restarting, and serving in the
+//! meantime would grant locks that are held in the other cluster. So this server waits until the other cluster has lost its data,
+//! or until the operator removes that seed.
 //!
 //! Even then, the other cluster's clients may hold leases and fencing tokens that this server does not know. The server therefore
 //! takes over only after `--grant-after`, counted from when it found the other cluster gone. `takeover.rs` then raises the
@@ -287,8 +286,9 @@ impl Bootstrap {
         let Some(cluster) = ClusterId::from_slice(&hello.cluster_id) else {
             return if hello.knows_cluster { ProbeResult::Nobody } else { ProbeResult::Empty(name) };
         };
-        // An older server sends no nonce, and does not report whether it serves. If it has this cluster's id but a different
-        // server id, it cannot be serving, because this server is the only member. It was removed, or is waiting to join.
+        // A seed that runs an older release sends no nonce, and does not report whether it serves. Assume that such a seed serves
+        // if it belongs to another cluster, or is a clone with this server's id. Any other seed was removed from this cluster, or
+        // is waiting to join.
         let says_nothing = hello.nonce == 0;
         let is_other = Some(cluster) != self.cluster() || me.id == self.me().0;
         let serves = hello.serves || (says_nothing && is_other && !hello.members.is_empty());

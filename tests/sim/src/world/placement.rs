@@ -138,8 +138,8 @@ impl World {
         Ok(())
     }
 
-    /// Waits for a leader with a term above `old_term`. The new leader must be the last-resort server if `is_last_resort` is set,
-    /// and a near server otherwise.
+    /// Waits for a leader with a term above `old_term`. The new leader must be the last-resort server if `is_last_resort` is set.
+    /// Otherwise, with three voters, the new leader must be a near server.
     fn expect_successor(
         &mut self,
         old_term: u64,

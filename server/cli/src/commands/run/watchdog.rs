@@ -159,8 +159,8 @@ impl Watchdog {
         self.deadline.is_some_and(|at| at <= (self.clock)())
     }
 
-    /// Whether any of the command's processes are alive. Reaps the watchdog, so call it again only after it has returned
-    /// `StillRunning`.
+    /// Whether any of the command's processes are alive. Unless the result is `StillRunning`, the watchdog has been reaped, and
+    /// this method must not be called again.
     pub fn left(&self) -> Remaining {
         let mut status = 0;
         // SAFETY: `status` outlives the call.
