@@ -9,16 +9,18 @@ use std::time::Duration;
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use lock_table::*;
 
-/// The work budget of one `LockTable::step`, the same as in the server.
+/// The table applies a batch in steps, so that the server can run other tasks in between. This is the work budget of one
+/// `LockTable::step`, the same as in the server.
 const STEP_BUDGET: usize = 2_048;
 
-/// The maximum number of records in one snapshot step, the same as in the server.
+/// A snapshot is also taken in steps. This is the maximum number of records per step, the same as in the server.
 const SNAPSHOT_STEP_RECORDS: usize = 4_096;
 
 /// The number of names in the hash map baseline. It equals the size of the largest batch in this bench.
 const FLOOR_NAMES: u64 = 1024;
 
-/// The restart benchmarks build a table of `HELD` locks, held by `HOLDERS` sessions, in batches of `HELD_PER_BATCH`.
+/// The `hold`, `snapshot` and `restore` benchmarks use a table of `HELD` locks. `HOLDERS` sessions acquire these locks in batches
+/// of `HELD_PER_BATCH`.
 const HELD: u64 = 200_000;
 const HOLDERS: u64 = 1_000;
 const HELD_PER_BATCH: u64 = 200;
@@ -89,7 +91,7 @@ fn lock_table(c: &mut Criterion) {
         bencher.iter_batched(renewals, |batch| apply(&mut table, batch), BatchSize::LargeInput);
     });
 
-    // The work of a restart: it restores the snapshot and applies the log entries after it.
+    // A restarting server restores a snapshot (`restore`), and then decodes and applies the later log entries (`hold`).
     group.throughput(Throughput::Elements(HELD));
     group.bench_function(BenchmarkId::new("hold", HELD), |bencher| {
         bencher.iter_batched(held_batches, table_with_held, BatchSize::PerIteration);
@@ -155,14 +157,14 @@ fn table_with_held(batches: Vec<Vec<u8>>) -> LockTable {
     table
 }
 
-/// The next ticket and the next fencing token.
+/// The next ticket (the number of a request within its session) and the next fencing token.
 struct Next {
     ticket: u64,
     token: u64,
 }
 
-/// A batch that acquires `count` locks, and a batch that releases them. The table increments tokens by one, so they are known
-/// in advance.
+/// A batch that acquires `count` locks, and a batch that releases them. A release needs the fencing token of its grant. Tokens
+/// increase by one per grant, so the releases can be built before the acquires are applied.
 fn acquires_and_releases(session: SessionId, next: &mut Next, count: u64) -> [Batch; 2] {
     let acked = Ticket::new(next.ticket);
     let numbers = (0..count).map(|number| (number, next.ticket + number, next.token + number));

@@ -1,7 +1,7 @@
 //! Measures acquire/release pairs through the SDK. Several pairs run concurrently, each on its own lock.
 //!
-//! Each pair takes two round trips and two log entries. Every entry is fsynced before its response. The more pairs run
-//! concurrently, the more entries share an fsync.
+//! Each pair takes two round trips and two commits, and every commit waits for an fsync. The more pairs run concurrently, the
+//! more operations share an fsync.
 
 use criterion::{BenchmarkId, Criterion, SamplingMode, Throughput, criterion_group, criterion_main};
 use futures_util::future::join_all;

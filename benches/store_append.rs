@@ -1,8 +1,9 @@
-//! Measures appending batches to the log on disk. A batch is one row, and each append is committed. The baseline is a bare write
-//! and fsync of the same number of bytes: no commit can be faster.
+//! Measures appending batches to the Raft log on disk. A batch is one SQLite row, and each append is committed. The `floor_*`
+//! benchmarks are the baseline: a bare write and fsync of the same number of bytes. No commit can be faster.
 //!
-//! The baseline is measured alone, and concurrently with two other writers, as with three servers on one machine. On a virtual
-//! disk the two results can differ a lot, in either direction: an idle disk may complete a write only at the next timer tick.
+//! The baseline is measured alone, and also next to two other writers, to mimic three servers on one machine. The other writers
+//! compete for the disk. On a virtual disk they can also speed up the baseline, because an otherwise idle disk may complete a
+//! write only at the next timer tick.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;

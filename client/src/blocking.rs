@@ -1,8 +1,8 @@
 //! Runs DNS lookups and file reads on separate threads, so that they cannot block lease renewals.
 //!
-//! `tokio::task::spawn_blocking` panics if the process cannot start a thread. The calling task would never report a result, so
-//! even briefly hitting the thread limit would leave a lookup pending forever. This module returns an ordinary error instead, and
-//! the caller retries.
+//! This module replaces `tokio::task::spawn_blocking`, which panics if the process cannot start a thread. The panic would kill
+//! the task that performs the lookup, and the client would wait forever for that task's result. `run` returns an ordinary error
+//! instead, so the client can retry once threads are available again.
 
 use std::io;
 

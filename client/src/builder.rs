@@ -101,8 +101,8 @@ pub struct ClientBuilder {
     hook: Option<EventHook>,
     event_queues: Vec<EventSender>,
     connect_timeout: Option<Duration>,
-    /// `None` selects the production environment. Each client creates its own, because a forked process must not use its
-    /// parent's.
+    /// The clock, executor and network to use. `None` means the real ones. They are created with the client rather than with the
+    /// builder, so that a forked child can reuse the builder without sharing its parent's environment.
     environment: Option<ClientEnvironment>,
 }
 
@@ -246,9 +246,10 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets how long a call waits when no server is reachable, up to 1 h. Default: 5 s. An acquire with a
-    /// [`wait`](crate::LockBuilder::wait) uses that timeout instead. An acquire without one waits through outages, provided that
-    /// the client has reached a server before.
+    /// Sets how long a call waits when no server is reachable, up to 1 h. Default: 5 s.
+    ///
+    /// Acquires are the exception. An acquire with a nonzero [`wait`](crate::LockBuilder::wait) uses that timeout instead. An
+    /// acquire without `wait` waits through any outage, provided that the client has reached a server before.
     ///
     /// The default timeout excludes the first DNS lookup of each name, which can take up to 30 s. An explicit timeout includes
     /// the lookup.
@@ -355,7 +356,8 @@ pub fn default_owner() -> String {
 /// The host's name, if it has one. For the server; not part of the stable API.
 #[cfg(unix)]
 pub fn host_name() -> Option<String> {
-    // A host name has at most 64 bytes on Linux and 255 elsewhere. 200 bytes leave room for the process ID in an owner.
+    // Host names have at most 64 bytes on Linux and 255 elsewhere. The buffer is smaller than 255, so that `HOST:PID` always fits
+    // in the 256 bytes of an owner name.
     let mut name = [0u8; 200];
     // SAFETY: the pointer and the length describe `name`, which outlives the call.
     let failed = unsafe { libc::gethostname(name.as_mut_ptr().cast(), name.len()) };

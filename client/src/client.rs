@@ -126,8 +126,8 @@ impl Client {
     /// # Ok(()) }
     /// ```
     ///
-    /// Stable Rust cannot express that bound in a function that is generic over async closures. Have such a function take a
-    /// [`LockGuard`] instead.
+    /// If your own function takes `work` as a generic async closure, stable Rust cannot require the closure's future to be
+    /// `Send`. Have such a function take a [`LockGuard`] instead.
     ///
     /// # Errors
     ///
@@ -151,7 +151,7 @@ impl Client {
     ///
     /// Returns `Some` if `work` ran here and the cluster recorded the done mark, or `None` if the lock was already marked done.
     /// If `work` fails, the lock is lost or the process dies, the next client to acquire the lock runs the work again. Execution
-    /// is therefore at-least-once: for payments, use a lock together with a unique key and the fencing token.
+    /// is therefore at-least-once. For payments, also have your database enforce a unique key and check the fencing token.
     ///
     /// Tasks spawned by `work` keep running if the lock is lost, concurrently with the next holder. See [`LockGuard::run`].
     ///
@@ -189,8 +189,9 @@ impl Client {
     /// them in each period. `schedule` is the period, or a [`Schedule`]. This method does not start a timer.
     ///
     /// The job is due unless a successful run started less than the [minimum gap](Schedule::min_gap) before this call. Returns
-    /// `Some` if `work` ran here, or `None` if the run was skipped. Skipping is logged through `tracing` at WARN level if the last
-    /// run started more than half a period ago. As with [`once`](Client::once), the next waiter retries work that failed.
+    /// `Some` if `work` ran here, or `None` if the run was skipped. If the last run started more than half a period ago, a skip
+    /// may leave this period without any run, so the skip is logged through `tracing` at WARN level. As with
+    /// [`once`](Client::once), the next waiter retries work that failed.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -205,7 +206,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// The same as [`once`](Client::once). A full quota is an error, never a skipped run.
+    /// The same as [`once`](Client::once). If the cluster rejects the acquire because a quota is full, this returns an error, not
+    /// `None`.
     ///
     /// # Cancel safety
     ///
@@ -265,8 +267,8 @@ impl Client {
     }
 
     /// Returns whether the lock is held with this fencing token. The result may be stale by the time it arrives, so it is no
-    /// substitute for checking fencing tokens at the resource. It is useful for a service that has just started and has not seen
-    /// a token yet.
+    /// substitute for checking fencing tokens at the resource. It is useful when the protected service has just started, and has
+    /// no earlier fencing token to compare with.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {

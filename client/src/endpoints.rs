@@ -7,10 +7,11 @@
 //! - Each address of a DNS name is a separate endpoint. Names are resolved again in every round, and the known addresses are used
 //!   until the lookup completes.
 //! - The first response pins the client's cluster ID, and an endpoint with a different ID counts as failed. The client switches
-//!   clusters only if a majority of the endpoints report the new ID, none reports the old ID, and no session could hold a lock.
-//! - A server's *leader hint* may point to an address that is not configured. That address is used only for the next attempt, and
-//!   only if the cluster ID is pinned, so that the response can be verified. Hints are accepted only from configured endpoints,
-//!   because unknown servers that point to each other would otherwise be retried forever, without backoff.
+//!   to the new ID only if a majority of the endpoints report it, none reports the old ID, and the client has no live lease.
+//! - A server may send a *leader hint*: the leader's address. The client tries that address next, but does not remember it. An
+//!   address that is not configured is tried only once the cluster ID is pinned, so that its cluster can be verified.
+//! - Only hints from configured endpoints are followed. A round does not track other servers, so two of them that pointed to each
+//!   other would be retried forever, without backoff.
 
 use crate::environment::{ConnectTarget, is_missed};
 use crate::error::{EndpointFailure, Error, ServerFailure};
@@ -235,7 +236,8 @@ impl EndpointRotation {
         }
     }
 
-    /// Checks the cluster ID that an endpoint reported. Set `is_free` if no session is alive, so that no lock can be lost.
+    /// Checks the cluster ID that an endpoint reported. `is_free` means that the client has no live session, and can therefore
+    /// switch clusters without losing a lock.
     pub(crate) fn reached(
         &mut self,
         target: &ConnectTarget,
@@ -265,8 +267,8 @@ impl EndpointRotation {
     }
 
     /// Whether the other endpoints confirm the new cluster ID that `target` reported. Some may be down, but a majority must
-    /// report the new ID, and none may report a different ID. This keeps a single reinstalled server from drawing clients away
-    /// from an unreachable cluster.
+    /// report the new ID, and none may report a different ID. One report is not enough: that server may have been wiped and have
+    /// bootstrapped its own cluster, while the real cluster is only temporarily unreachable.
     fn others_agree(&self, target: &ConnectTarget, cluster: &str) -> bool {
         let mut naming = vec![target];
         let mut silent = Vec::new();
@@ -312,7 +314,8 @@ impl EndpointRotation {
         self.known.iter().find_map(|known| known.failure.as_ref()?.auth_error())
     }
 
-    /// Whether an endpoint asked this client to retry later, for example because it lacks the signing key of the client's JWT.
+    /// Whether an endpoint asked this client to retry later, for example because the server does not yet have the key to verify
+    /// the client's JWT.
     pub(crate) fn is_asked_to_retry(&self) -> bool {
         self.known
             .iter()

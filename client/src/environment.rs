@@ -101,15 +101,16 @@ impl fmt::Debug for ClientEnvironment {
 /// 8305, section 8, which exceeds nearly all round-trip times.
 pub const HEAD_START: Duration = Duration::from_millis(250);
 
-/// How long a server may be silent after a request before the client sends a health check, and how long that check may take
-/// before the client also tries other servers. Exceeds the round-trip time between any two regions.
+/// If a request gets no response for this long, the client sends a health check. If the check takes this long too, the client
+/// also tries other servers. Exceeds the round-trip time between any two regions.
 pub const PROBE_DELAY: Duration = Duration::from_millis(500);
 
-/// Time limit for a DNS lookup. A default resolver spends 5 s on each name server that is down, for each search domain.
+/// Time limit for a DNS lookup. It is generous, because a resolver with default settings spends 5 s on each name server that is
+/// down, and does so again for each search domain.
 pub const LOOKUP_LIMIT: Duration = Duration::from_secs(30);
 
 /// How long a connection attempt runs before the same address is dialed again in parallel. A load balancer may have routed the
-/// first attempt to a frozen server.
+/// first attempt to a frozen server, and may route the second to a healthy one.
 pub const REDIAL_DELAY: Duration = Duration::from_secs(1);
 
 /// Time limit for TCP, TLS and the start of HTTP/2 together. Allows for two lost packets.
@@ -125,9 +126,11 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 /// A connection, over TCP or any other transport.
 pub type Connection = Box<dyn ByteStream>;
 
-/// Whether the unresponsive address `silent` counts as a server that is down. `responsive` lists the addresses of the same DNS name
-/// that did respond. If they all belong to the other IP family, `silent` does not count, because a server may listen on only the
-/// IPv4 or only the IPv6 address of a name such as `localhost`.
+/// Whether the unresponsive address `silent` counts as a server that is down. `responsive` lists the addresses of the same DNS
+/// name that did respond.
+///
+/// A name such as `localhost` has an IPv4 and an IPv6 address, and a healthy server may listen on only one of them. So a silent
+/// IPv6 address does not count if only IPv4 addresses responded, and vice versa.
 pub fn is_missed<'a>(silent: &str, mut responsive: impl Iterator<Item = &'a str>) -> bool {
     let is_v6 = |address: &str| address.contains('[');
     responsive.next().is_none_or(|first| {
@@ -141,7 +144,7 @@ pub async fn look_up(address: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = address.parse() {
         return Ok(vec![address]);
     }
-    // The standard library parses only numeric interface IDs. The system resolver accepts interface names, but not brackets.
+    // The standard library parses `%2` but not `%eth0`. The system resolver accepts `%eth0`, but only without the brackets.
     let bracketed = address.strip_prefix('[').and_then(|rest| rest.rsplit_once("]:"));
     if let Some((host, port)) = bracketed
         && host.contains('%')
@@ -227,8 +230,8 @@ pub(crate) fn start(
     match executor {
         Executor::Given(run) => run(Box::pin(keeper)),
         Executor::OwnThread => {
-            // Build the runtime on the new thread. If the thread could not start, a runtime built here would be dropped inside
-            // the caller's runtime, which panics.
+            // Build the runtime on the new thread. A runtime built on the caller's thread would be dropped there if the spawn
+            // failed, and tokio panics when a runtime is dropped in async code.
             let (started, is_started) = std::sync::mpsc::sync_channel(1);
             std::thread::Builder::new().name("raftlock-keeper".into()).spawn(move || {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build();

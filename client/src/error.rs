@@ -157,7 +157,7 @@ impl Error {
         match self {
             Error::LimitReached(_) | Error::QueueFull(_) => true,
             Error::Refused { reason: why, .. } => why == reason::DISK_LOW,
-            // A server rejects the client's stream if the `streams` quota is exhausted, which the client sees as an outage.
+            // A server rejects the stream of a client that has exhausted its `streams` quota. The caller then gets `Unavailable`.
             Error::Unavailable(outage) => outage.endpoints.iter().any(|failure| {
                 let status =
                     failure.source.as_deref().and_then(|source| source.downcast_ref::<tonic::Status>());
@@ -200,8 +200,8 @@ pub struct WaitTimeout {
     pub name: String,
     /// How long the caller waited.
     pub waited: Duration,
-    /// The owner of the holder whose lease expires last. If the request was blocked by an earlier waiter rather than by a holder,
-    /// this is the owner of that waiter, and `token` is `None`. `None` if no server responded.
+    /// The owner name of the holder (with several holders, the one whose lease expires last), or `None` if no server responded.
+    /// If an earlier waiter rather than a holder blocked the request, this names that waiter, and `token` is `None`.
     pub holder: Option<String>,
     /// That holder's fencing token.
     pub token: Option<FencingToken>,
@@ -463,7 +463,7 @@ pub fn innermost_text(mut error: &(dyn StdError + 'static)) -> String {
 #[derive(Clone, Debug)]
 pub(crate) enum CallFailure {
     Again(ServerFailure),
-    // Retry on the same server, which is healthy and aborted only this call, because a watch missed some changes.
+    // Retry on the same server. The server is healthy, and only aborted a watch that had missed some changes.
     AgainHere,
     Final(Error),
 }

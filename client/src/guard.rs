@@ -93,9 +93,11 @@ impl LockGuard {
         LockGuard { cell, request, handle, is_release_sent: false, aborts_work: false }
     }
 
-    /// Marks this guard as protecting work that is aborted when the lock is lost. Tasks and threads spawned by that work may keep
-    /// running, so after the maximum hold time the guard lets the lease expire instead of releasing the lock. For the Python
-    /// package; not part of the stable API.
+    /// Marks this guard as protecting work that is aborted when the lock is lost. Aborting does not stop the tasks and threads
+    /// that the work has spawned. So once the maximum hold time has passed, this guard no longer releases the lock. The lock
+    /// stays held until its lease expires, which gives those tasks time to finish.
+    ///
+    /// For the Python package; not part of the stable API.
     #[doc(hidden)]
     pub fn for_aborted_work(mut self) -> LockGuard {
         self.aborts_work = true;
@@ -143,8 +145,8 @@ impl LockGuard {
         }
     }
 
-    /// Explains why the lock was lost, or returns `None` if it was not. For an expired lease, the text includes each server's last
-    /// error, once the client's thread has noticed the loss too.
+    /// Explains why the lock was lost, or returns `None` if it was not. For an expired lease, the client's background thread adds
+    /// each server's last error. A call immediately after the expiry may not include those errors yet.
     pub fn loss_detail(&self) -> Option<String> {
         let GuardState::Lost(reason) = self.state() else { return None };
         Some(self.cell.detail().map_or_else(|| reason.to_string(), str::to_owned))
@@ -284,7 +286,8 @@ impl LockGuard {
     pub async fn run<F: Future>(&self, work: F) -> Result<F::Output, Error> {
         let (mut lost, mut work) = (pin!(self.lost()), pin!(sigterm::under_lock(work)));
         let output = poll_fn(|cx| {
-            // After a process pause, a timer in `work` can wake this future before the keeper has signaled the loss.
+            // Check the clock instead of relying on `lost`. After a process pause, a timer in `work` can wake this future before
+            // the keeper has signaled the loss.
             self.cell.check()?;
             match lost.as_mut().poll(cx) {
                 Poll::Ready(reason) => Poll::Ready(Err(reason)),
@@ -382,8 +385,8 @@ impl LockGuard {
         }
     }
 
-    /// Lets the lock expire at the end of its current lease, as a revocation does. Use this when the lock may still be in use: no
-    /// other client can acquire the lock before the holder has lost it.
+    /// Lets the lock expire at the end of its current lease, as a revocation does. Use this instead of a release if some code may
+    /// still be using the lock. That code then sees the loss before another client can acquire the lock.
     #[doc(hidden)]
     pub fn expire(&self, reason: &str) {
         if self.handle.check_process().is_ok() {
@@ -395,7 +398,8 @@ impl LockGuard {
     /// Releases an exclusive lock and marks it done for the retention period `keep` (1 s to 366 days). Current waiters, and any
     /// acquire during that period, fail with [`Error::Done`], which carries your owner name and the lock's metadata.
     ///
-    /// Use this for jobs and webhooks. For payments, use a unique key and a fencing token in the database.
+    /// Use this for jobs and webhooks. A crash just before this call lets the work run again, so for payments, also use a unique
+    /// key and a fencing token in the database.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -464,7 +468,8 @@ impl LockGuard {
             if !matches!(finished, Err(Error::Lost(reason)) if reason != LostReason::MaxHold) {
                 return finished;
             }
-            // Either the response was lost, or the lock was lost before it could be marked done. Read the lock to find out which.
+            // `Lost` is ambiguous here. The lock may have been lost before it could be marked done. Or it was marked done, but
+            // the response went missing, and the client only learned that it no longer holds the lock. Look for the done mark.
             let (request, query) = (handle.next_request(), Query::Lock { name, token });
             match handle.ask(|reply| KeeperCommand::Read { request, query, reply }).await {
                 Ok(QueryResponse::Lock(info)) if info.holders.iter().any(|holder| holder.done) => Ok(()),

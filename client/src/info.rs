@@ -189,7 +189,8 @@ pub struct Waiter {
 pub struct LockSummary {
     /// The lock name.
     pub name: String,
-    /// The owner of the holder whose lease expires last, or `None` if the lock only has waiters.
+    /// The owner name of the holder, or `None` if the lock only has waiters. With several holders, this is the one whose lease
+    /// expires last.
     pub owner: Option<String>,
     /// That holder's fencing token.
     pub token: Option<FencingToken>,
@@ -235,7 +236,7 @@ pub struct LockPage {
 pub(crate) struct LockContention {
     /// The name that could not be granted.
     pub name: String,
-    /// The owner of the holder whose lease expires last or, if the lock has no holder, of the first waiter.
+    /// The owner name of the holder whose lease expires last. If the lock has no holder, the owner name of the first waiter.
     pub owner: String,
     pub token: Option<FencingToken>,
     /// The time remaining on that holder's lease, or `None` if the lock has no holder.

@@ -30,7 +30,8 @@ pub struct Call {
     warning: Option<PendingWarning>,
 }
 
-/// A warning from a call. It is logged only after the poll, because log handlers are Python code that may block or raise.
+/// A warning that a call has produced but not yet logged. Python's log handlers may block or raise, so they must not run inside
+/// the future. `Call::poll` logs the warning after polling the future.
 pub type PendingWarning = Arc<Mutex<Option<String>>>;
 
 impl Call {
@@ -55,8 +56,8 @@ impl Call {
 
 #[pymethods]
 impl Call {
-    /// Returns `(result,)` if the call has completed. Otherwise returns `None`, and signals `doorbell` with `number` when the
-    /// call should be polled again.
+    /// Returns `(result,)` if the call has completed, and otherwise `None`. `number` is Python's ID for this call. When the call
+    /// should be polled again, `doorbell` becomes readable and reports that number.
     #[pyo3(signature = (doorbell, number))]
     fn poll(
         &self,
@@ -96,7 +97,7 @@ pub struct Doorbell(Arc<DoorbellState>);
 struct DoorbellState {
     /// The numbers of the calls to poll. While this list is not empty, the socket contains exactly one byte.
     numbers: Mutex<Vec<u64>>,
-    /// Both ends are dropped together, because writing to a closed socket would raise SIGPIPE.
+    /// This struct owns both ends of the socket, so the reader cannot close first. A write would then raise SIGPIPE.
     writer: UnixStream,
     reader: UnixStream,
 }

@@ -96,7 +96,7 @@ fn class_name(error: &Error) -> &'static str {
         Error::Closed => "ClientClosed",
         Error::QueueFull(_) | Error::LimitReached(_) => "LimitReached",
         Error::PermissionDenied(_) => "PermissionDenied",
-        // No server confirmed the done mark before the lease expired, so the lock is lost.
+        // The client tried to mark the lock done until its lease expired, and no server responded. The lock is therefore lost.
         Error::MayRunAgain(why) if matches!(**why, Error::Unavailable(_)) => "LockLost",
         Error::MayRunAgain(why) => class_name(why),
         _ => "RaftLockError",

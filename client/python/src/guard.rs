@@ -19,7 +19,8 @@ pub struct Guard {
     #[pyo3(get)]
     token: u64,
     held: OfProcess<Mutex<Option<LockGuard>>>,
-    /// The explanation of the loss. `take_overdue` saves it here when it removes the guard from `held`.
+    /// The error text for an *overdue* lock: one that has exceeded its maximum hold time. `take_overdue` removes the guard from
+    /// `held` and saves the text here, so that later calls still report the lock as lost rather than released.
     overdue: OnceLock<String>,
 }
 
@@ -52,8 +53,8 @@ impl Guard {
         Some(guard)
     }
 
-    /// Takes the guard in order to release it. If the lock is lost and there is nothing left to release, fails and keeps the
-    /// guard, so that its state remains readable.
+    /// Takes the guard in order to release it. Fails if the lock is lost, and leaves the guard in place so that Python can still
+    /// read its state. An overdue lock is the exception: it is still held on the cluster, so its guard is returned.
     fn take(&self, py: Python<'_>) -> PyResult<LockGuard> {
         if let Err(lost) = self.check(py) {
             return self.take_overdue().ok_or(lost);
@@ -134,8 +135,8 @@ impl Guard {
         let _ = self.ask(py, |guard| guard.expire(reason));
     }
 
-    /// Lets the lease expire if the lock has exceeded its maximum hold time. Used for canceled work, whose threads may still be
-    /// running.
+    /// If the lock is overdue, drops the guard without releasing the lock. Python calls this after canceling the work that the
+    /// lock protects. Threads started by that work may still be running, so the lock must stay held until its lease expires.
     fn abandon_if_overdue(&self) {
         drop(self.take_overdue().map(LockGuard::for_aborted_work));
     }

@@ -28,8 +28,8 @@ use process::OfProcess;
 struct Client {
     settings: ClientBuilder,
     is_stub: bool,
-    /// This mutex is locked only while holding the GIL. Forking also requires the GIL, so the mutex is never locked during a
-    /// fork.
+    /// A forked child cannot inherit this mutex in a locked state: it is locked only while holding the GIL, and forking also
+    /// requires the GIL.
     started: Mutex<Option<OfProcess<Started>>>,
 }
 
@@ -90,8 +90,8 @@ impl Client {
         if let Some(limit) = default_max_hold {
             settings = settings.default_max_hold(convert::limit(&limit, "default_max_hold")?);
         }
-        // Do not pass the default value to the builder: an explicit timeout includes the first DNS lookup, whereas the SDK's
-        // default timeout does not.
+        // If the timeout equals the default, leave it unset. The SDK counts the first DNS lookup against any timeout that was set
+        // explicitly, but not against its default.
         let connect_timeout =
             connect_timeout.map(|timeout| duration(&timeout, "connect_timeout")).transpose()?;
         if let Some(timeout) = connect_timeout.filter(|&timeout| timeout != raftlock::DEFAULT_CONNECT_TIMEOUT)
@@ -255,7 +255,7 @@ impl Watch {
     }
 }
 
-/// Validates a done mark's retention period, so that an invalid value fails before the work starts.
+/// Validates `keep`, the time for which a lock stays marked done, so that an invalid value fails before the work starts.
 #[pyfunction]
 fn check_keep(py: Python<'_>, keep: Bound<'_, PyAny>) -> PyResult<()> {
     raftlock::check_keep(duration(&keep, "keep")?).map_err(|error| convert::error(py, &error))

@@ -39,7 +39,7 @@ pub struct EventSender {
     pub(super) delivered: CancellationToken,
 }
 
-/// The hook's side of a queue. Closing the client waits briefly until this is dropped.
+/// The hook's side of a queue. `Client::close` waits briefly for this to be dropped, so that the hook gets the last events.
 #[derive(Debug)]
 pub struct EventReceiver {
     events: mpsc::Receiver<LockEvent>,
@@ -122,7 +122,8 @@ pub(crate) struct HookThread {
 }
 
 impl HookThread {
-    /// If called on the hook's thread, lets the client close without waiting for the hook, which would be waiting for itself.
+    /// If called on the hook's thread, lets the client close without waiting for the hook. `Client::close` normally waits for the
+    /// hook to finish, so a hook that closes the client would be waiting for itself.
     pub(crate) fn detach_if_current(&self) {
         if std::thread::current().id() == self.id {
             self.delivered.cancel();

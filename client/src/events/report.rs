@@ -37,14 +37,17 @@ impl Reporter {
         debug!(name = cell.name(), token = cell.token.get(), ?held, "lock released");
     }
 
-    /// Like [`lost_with_session`](Self::lost_with_session), but also logs a warning for this lock.
+    /// Reports the loss of a single lock: calls [`lost_with_session`](Self::lost_with_session), and logs a warning.
     pub(crate) fn lost(&self, now: BootTime, cell: &GuardCell, reason: LostReason, why_expired: &str) {
         let (cause, reason) = self.lost_with_session(now, cell, reason, why_expired);
         warn!(name = cell.name(), token = cell.token.get(), cause = cause.code(), %reason, "lock lost");
     }
 
-    /// Signals the loss to the guard, sends a `Lost` event, and returns the cause and its explanation. If the guard has already
-    /// observed a cause, that cause overrides `reason`. `why_expired` may be empty.
+    /// Signals the loss to the guard, sends a `Lost` event, and returns the cause and its explanation. Logs nothing, so that the
+    /// caller can log one warning for all locks of a lost session.
+    ///
+    /// If the guard has already observed a cause, that cause overrides `reason`. `why_expired` explains why the lease was not
+    /// renewed, and may be empty.
     pub(crate) fn lost_with_session(
         &self,
         now: BootTime,

@@ -17,8 +17,9 @@ use crate::info::LockContention;
 use crate::lease::{GuardCell, Now};
 use crate::transport::{self, Query, QueryResponse};
 
-/// The grace period after a wait timeout: two ticks of the cluster's clock plus a round trip. It gives the cluster's own timeout
-/// response, which identifies the holder, time to arrive. There is no grace period while the client is disconnected.
+/// How much longer a connected client waits after its wait timeout. The cluster times out the wait too, and its response
+/// identifies the holder, which makes for a better error. This allows for a round trip and two of the 200 ms ticks at which the
+/// cluster checks timeouts.
 const WAIT_GRACE: Duration = Duration::from_millis(500);
 
 /// The delay before a failed read is retried.
@@ -46,7 +47,7 @@ pub(super) enum CallState {
     Holding { slot: Slot, cell: Arc<GuardCell> },
     // The guard has reported a loss because its maximum hold time elapsed, but the cluster still considers the lock held.
     Overdue { slot: Slot },
-    // The outcome of the release decides whether the lock in `unreported` is reported as released or as lost.
+    // `unreported` is the lock, if its final event is still to be sent. The outcome decides between `Released` and `Lost`.
     Releasing { reply: Option<ReplySender<()>>, unreported: Option<Arc<GuardCell>>, marks_done: bool },
     Extending { slot: Slot, reply: ReplySender<()> },
     Annotating { reply: ReplySender<()> },
@@ -56,8 +57,8 @@ pub(super) enum CallState {
 }
 
 impl Call {
-    /// Whether the call needs a stream to a server. `false` for calls in a session, because `Keeper::need` checks sessions
-    /// itself.
+    /// Whether the call itself needs a stream to a server. Lock operations return `false`: they belong to a session, and the
+    /// keeper keeps a stream open as long as any session exists.
     pub(super) fn needs_stream(&self) -> bool {
         matches!(self.state, CallState::Connecting { .. } | CallState::Reading { .. })
     }
@@ -82,12 +83,12 @@ pub(super) enum Timer {
     WaitGrace,
     ReadAgain,
     PauseEnd,
-    /// Fires after a long wait in the queue, to check whether this client itself holds the lock.
+    /// Fires after a long wait in the queue, to warn if this client is waiting for a lock that it already holds.
     OwnLock,
 }
 
-/// All pending timers, at most three per call. Most are cleared before they fire, and timers that are set together share a
-/// deadline. Grouping them by deadline therefore makes setting and clearing cheap. No group is empty.
+/// All pending timers, at most three per call, grouped by deadline. Calls that arrive in one burst share a deadline, so setting
+/// or clearing a timer usually changes only a hash set, not the tree. No group is empty.
 #[derive(Debug, Default)]
 pub(super) struct Timers(BTreeMap<Instant, FxHashSet<(AcquireId, Timer)>>);
 
@@ -127,7 +128,7 @@ impl Keeper {
         match command {
             KeeperCommand::Close { done } => self.close(Some(done)),
             KeeperCommand::Skipped { name, last_run } => self.reporter.skipped(&name, last_run),
-            // The dropped reply tells the caller that the client is closed.
+            // Dropping the command's reply channel tells the caller that the client is closed.
             _ if self.closing_until.is_some() => {}
             KeeperCommand::Acquire { request, wanted, reply } if self.exit_stage.is_some() => {
                 self.acquire_while_exiting(now, request, wanted, reply);
@@ -202,7 +203,8 @@ impl Keeper {
         self.calls.remove(&request).map(|call| call.state)
     }
 
-    /// Completes a call and sends `result` to its caller, if still waiting. For acquires and reads, only errors are delivered.
+    /// Completes a call and sends `result` to its caller, if still waiting. Acquires and reads use this only to fail, because
+    /// their successful results carry a value.
     pub(super) fn respond(&mut self, request: AcquireId, result: Result<(), Error>) {
         match self.finish(request) {
             Some(
@@ -250,7 +252,7 @@ impl Keeper {
     }
 
     /// Cancels all acquires in the cluster, because the process is exiting. Their callers keep waiting, as if the locks were held
-    /// elsewhere, because an error could make the application drop work that it should complete.
+    /// elsewhere. An error could propagate through the application and abort work that is still finishing under another lock.
     pub(super) fn end_acquires(&mut self) {
         for request in self.calls_that(|state| matches!(state, CallState::Acquiring { .. })) {
             let call = self.calls.get_mut(&request).map(|call| &mut call.state);
@@ -283,7 +285,7 @@ impl Keeper {
             match self.finish(request) {
                 Some(CallState::Holding { cell, .. }) => self.reporter.closed(self.turn, &cell),
                 Some(CallState::Acquiring { slot, .. }) => self.abandon(slot, request),
-                // The dropped reply tells the caller that the client is closed.
+                // Dropping the call's reply channel tells the caller that the client is closed.
                 _ => {}
             }
         }
@@ -346,8 +348,9 @@ impl Keeper {
         }
     }
 
-    /// Handles a wait that timed out on the client's clock. Cancels the request, retrying until the cluster confirms. If the
-    /// cluster never responded to the request, the lock may have been free, so the caller gets [`Error::Unavailable`].
+    /// Handles a wait that timed out on the client's clock. Cancels the request, retrying until the cluster confirms. A request
+    /// that was queued fails with [`Error::WaitTimeout`]. A request that never got a response fails with [`Error::Unavailable`],
+    /// because nothing shows that the lock was busy.
     fn stop_waiting(&mut self, now: Now, request: AcquireId) {
         let Some(Call { state: CallState::Acquiring { slot, position, .. }, .. }) = self.calls.get(&request)
         else {
@@ -447,7 +450,7 @@ impl Keeper {
                 *task = None;
                 self.unsent_reads.remove(&request);
                 self.set_timer(request, now.at + READ_PAUSE, Timer::ReadAgain);
-                // Fail over only if there are no sessions. Otherwise, their renewals show whether the stream works.
+                // Fail over only if there are no sessions. A client with sessions fails over when a renewal times out.
                 if let CallFailure::Again(failure) = again
                     && self.sessions.is_empty()
                 {
