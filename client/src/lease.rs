@@ -67,7 +67,7 @@ pub(crate) enum RenewalResponse {
 pub(crate) struct LeaseTerms {
     /// How long the lease lasts on the client.
     pub ttl: Duration,
-    /// How much longer the lease lasts on the cluster.
+    /// How much longer the lease lasts on the cluster. This delays the next grant after the holder has lost its lock.
     pub lock_delay: Duration,
 }
 
@@ -81,8 +81,8 @@ impl From<Duration> for LeaseTerms {
 ///
 /// - The client counts the lease from just before it *first* queued the acknowledged renewal. The cluster counts from when it
 ///   applied that renewal, which is later.
-/// - A renewal that shortens the lease takes effect as soon as it is queued, because the cluster may apply it before the response
-///   arrives.
+/// - A renewal with a lower TTL can shorten the lease. The client moves its deadline as soon as it queues such a renewal, because
+///   the cluster may apply the renewal even if no response ever arrives.
 #[derive(Debug)]
 pub(crate) struct Lease {
     /// The TTL for future renewals.
@@ -198,15 +198,18 @@ impl Lease {
 /// The minimum response timeout, which must cover a round trip and a commit.
 const RESPONSE_LIMIT_MIN: Duration = Duration::from_millis(100);
 
-/// The maximum response timeout, regardless of the TTL. A stream that does not acknowledge a renewal for this long delivers
-/// nothing else either, so waiters would not learn of their grants. HTTP/2 pings (`transport.rs`) detect dead connections, but
-/// not a live server that cannot reach the leader. Five seconds is longer than an election, and a needless failover is cheap,
-/// because resuming a session costs the cluster only one read.
+/// The maximum response timeout, regardless of the TTL.
+///
+/// With a long TTL, the lease could afford a longer timeout, but waiters cannot: a stream that delivers no renewal responses
+/// delivers no grants either. HTTP/2 pings (`transport.rs`) do not replace this timeout, because a server that cannot reach the
+/// leader still responds to pings.
+///
+/// Five seconds is longer than an election. A needless failover is cheap anyway: it costs the cluster one read per session.
 const RESPONSE_LIMIT_MAX: Duration = Duration::from_secs(5);
 
-/// How long to wait for a renewal response before trying the next endpoint: a ninth of the TTL, but at most an equal share of the
-/// time `left` on the lease, so that all `endpoints` can be tried before it expires. The share is the tighter limit late in a
-/// lease, and while the cluster has yet to grant a longer TTL.
+/// How long to wait for a renewal response before trying the next endpoint. This is normally a ninth of the TTL. It is capped at
+/// an equal share of the time `left` on the lease, so that all `endpoints` can be tried before the lease expires. The cap matters
+/// late in a lease, and when `extend` has raised `ttl` but the old, shorter lease still applies.
 pub(crate) fn response_limit(ttl: Duration, left: Option<Duration>, endpoints: u32) -> Duration {
     let share = left.map_or(Duration::MAX, |left| left / (endpoints + 1));
     (ttl / 9).min(share).clamp(RESPONSE_LIMIT_MIN, RESPONSE_LIMIT_MAX)

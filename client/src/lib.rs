@@ -44,8 +44,8 @@
 //!
 //! # Testing
 //!
-//! The `raftlock-testing` crate has a stub for unit tests, and starts a cluster inside a test and can kill its servers. Add it to
-//! `[dev-dependencies]`, from the same source as this crate. To inject errors, mock [`Locker`].
+//! The `raftlock-testing` crate provides a stub client for unit tests, and an in-process cluster whose servers a test can kill.
+//! Add the crate to `[dev-dependencies]`, from the same source as this crate. To inject errors, mock [`Locker`].
 //!
 //! The examples in this documentation run against such a cluster: `cluster` is the test cluster, and
 //! `client` is a [`Client`] connected to it.

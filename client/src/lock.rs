@@ -99,13 +99,14 @@ impl LockBuilder {
     /// Sets the maximum hold time, counted from the grant, so that a forgotten guard or hung work cannot hold the lock forever.
     /// Defaults to the client's [`default_max_hold`](crate::ClientBuilder::default_max_hold); `Duration::MAX` means unlimited.
     ///
-    /// At the limit, the guard reports [`LostReason::MaxHold`] and renewals stop. The lock is freed only when you release or drop the
-    /// guard, or when the lease expires; with a lock delay, only the latter. [`LockGuard::extend`] does not move the limit, but a
-    /// longer TTL keeps other clients out for longer.
+    /// At the limit, the guard reports [`LostReason::MaxHold`] and renewals stop. Other clients cannot acquire the lock until you
+    /// release or drop the guard, or the lease expires. A lock with a [lock delay](LockBuilder::lock_delay) always stays held
+    /// until the lease expires. [`LockGuard::extend`] lengthens the lease, but does not move the limit.
     ///
-    /// `with_lock`, `once`, `every` and `lead` drop their work at the limit and let the lease expire, because spawned tasks may still
-    /// be running. The first three fail with [`Error::Lost`] and set no done mark, and `lead` rejoins the queue. After
-    /// [`LockGuard::run`], stop any spawned tasks before you drop the guard.
+    /// `with_lock`, `once`, `every` and `lead` drop their work at the limit. Tasks spawned by that work may still be running, so
+    /// these methods let the lease expire instead of releasing the lock. `lead` then rejoins the queue. The others fail with
+    /// [`Error::Lost`], without marking the lock done. If you use [`LockGuard::run`], dropping the guard does release the lock,
+    /// so stop any spawned tasks first.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -130,7 +131,7 @@ impl LockBuilder {
     }
 
     /// Fails the acquire with [`Error::Stopped`] when `stop` is canceled. A lock that has already been granted stays held, so the
-    /// holder can finish gracefully. This lets you stop a candidate whether it is leading or still waiting:
+    /// holder can finish gracefully. One signal can thus stop an election candidate, whether it is leading or still waiting:
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -190,8 +191,9 @@ impl LockBuilder {
         self
     }
 
-    /// Makes the request one run of a periodic job, which started `elapsed` ago. If the run is due, the request replaces the last
-    /// run's done mark; otherwise it fails with [`Error::Done`]. Clones of this builder keep the same start.
+    /// Makes the request one run of a periodic job. The run started `elapsed` ago, and clones of this builder keep that start
+    /// time. If the run is due, it gets the lock even if the last run left it [marked done](LockGuard::finish). Otherwise the
+    /// request fails with [`Error::Done`].
     ///
     /// Prefer [`every`](LockBuilder::every), unless you need to finish the guard yourself:
     ///
@@ -257,8 +259,8 @@ impl LockBuilder {
     /// The client logs each lost lock through `tracing` at WARN level. A revoked leader keeps leading until its lease expires;
     /// use [`LockGuard::revoked`] to step down earlier.
     ///
-    /// While a quota, the lock table, the lock's queue or the leader's disk is full, the candidate retries about once a second and
-    /// logs the reason once a minute. It returns that error only when its [`wait`](LockBuilder::wait) timeout expires.
+    /// While a quota, the lock table, the lock's queue or the Raft leader's disk is full, the candidate retries about once a
+    /// second and logs the error once a minute. It returns the error only when its [`wait`](LockBuilder::wait) timeout expires.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -386,8 +388,8 @@ impl LockBuilder {
         let guard = match self.for_run(run.clone()).acquire_job().await? {
             Ok(guard) => guard,
             Err(done) => {
-                // Skipping is routine when several hosts trigger the job together. Warn only if the last run is old, because the
-                // job may then not run at all in this period.
+                // Skipping is routine when another host has just run the job. But a run that is over half a period old probably
+                // belongs to the previous period. The current period may then get no run at all, so warn.
                 if let Some(last_run) = done.last_run.filter(|&ago| ago > run.schedule.period() / 2) {
                     let (name, owner, last_run) = (&done.name, &done.owner, HumanDuration(last_run));
                     tracing::warn!(name, owner, %last_run, "job skipped, although its last run is over half a period old");
@@ -458,8 +460,9 @@ impl LockBuilder {
         Either::Right(Box::pin(unless_stopped(stop, acquiring)))
     }
 
-    /// Returns the future that acquires the lock, which sends nothing until polled. It is a single flat future to keep it small:
-    /// a nested future would be stored twice, and an application may have thousands of pending acquires.
+    /// Returns the future that acquires the lock, which sends nothing until polled. An application may have thousands of these
+    /// futures, so they must be small. That is why this is one `async` block: an outer block that captured and awaited an inner
+    /// future would reserve space for it twice.
     fn acquire_now(self) -> impl Future<Output = Result<LockGuard, Error>> + Send {
         let name = self.wanted.lock.names.first().map(String::as_str);
         let span =
@@ -489,7 +492,7 @@ impl LockBuilder {
                 // The lock may already be lost if the caller polls late, after a blocked runtime or a suspended machine.
                 match cell.check() {
                     Ok(()) => return Ok(guard),
-                    // Do not retry: with a very short maximum hold time, the loop might never finish.
+                    // Do not retry: a very short maximum hold time could elapse before this check on every attempt.
                     Err(lost @ LostReason::MaxHold) => return Err(lost.into()),
                     Err(lost) if wanted.wait == Some(Duration::ZERO) => return Err(lost.into()),
                     // The caller is willing to wait, so retry. Dropping the guard releases the lock if the cluster still holds
@@ -549,7 +552,7 @@ impl Drop for PendingAcquire<'_> {
 mod tests {
     use crate::Client;
 
-    // An application may have thousands of pending acquires, and every 64 bytes of each future take up a cache line.
+    // An application may have thousands of pending acquires, so each future should fit in four 64-byte cache lines.
     #[tokio::test]
     async fn the_acquire_future_is_small() {
         let client = Client::builder().endpoints("localhost:1").lazy().expect("a good endpoint");

@@ -21,9 +21,10 @@ use crate::info::{FencingToken, LockContention};
 pub type LockerFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send + 'a>>;
 
 /// The basic operations of a [`Client`], as a trait that your tests can mock. Accept a `&dyn Locker` where a test must inject
-/// errors. A mock gets its guards from `raftlock_testing::Stub`, which also implements this trait.
+/// errors. A mock cannot construct a [`LockGuard`]. To return one, delegate to `raftlock_testing::Stub`, which also implements
+/// this trait.
 ///
-/// Code that needs more, such as `once` or per-lock options, can accept a `Client`: the stub provides one.
+/// Code that needs more operations, such as `once` or per-lock options, can accept a `Client`. Test it with `Stub::client`.
 ///
 /// ```
 /// # use std::time::Duration;

@@ -1,5 +1,8 @@
 //! Detects forks. A forked child inherits copies of the client and its guards, but not the thread that renews leases. Clients and
-//! guards therefore check which process they are in before every operation, so the check must be very cheap.
+//! guards therefore check which process they are in before every operation.
+//!
+//! The check must be very cheap, so on Linux it avoids the `getpid` system call. Each process takes an ID from a counter, and
+//! caches the ID in a memory page that the kernel zeroes on fork. A child finds the zero, and takes a new ID.
 
 #[cfg(target_os = "linux")]
 use std::sync::OnceLock;
@@ -25,7 +28,7 @@ impl ProcessId {
 #[cfg(target_os = "linux")]
 static PAGE: OnceLock<Option<Page>> = OnceLock::new();
 
-/// The newest ID that this process or one of its ancestors has assigned.
+/// The last ID taken. A forked child inherits this counter, so its own ID is higher than those of all its ancestors.
 #[cfg(target_os = "linux")]
 static LAST: AtomicU64 = AtomicU64::new(0);
 
@@ -45,7 +48,7 @@ impl Page {
         if at == libc::MAP_FAILED {
             return None;
         }
-        // SAFETY: `at` is the mapping created above, which no other code uses. The advice has no effect in this process.
+        // SAFETY: `at` is the mapping created above, which no other code uses. `MADV_WIPEONFORK` affects only forked children.
         if unsafe { libc::madvise(at, LEN, libc::MADV_WIPEONFORK) } != 0 {
             // SAFETY: nothing refers to the mapping.
             unsafe { libc::munmap(at, LEN) };

@@ -1,4 +1,4 @@
-//! The backoff between rounds of failed connection attempts. Only this file uses the `backoff` crate.
+//! The pause after a client has tried every endpoint without success. Only this file uses the `backoff` crate.
 
 use std::time::Duration;
 

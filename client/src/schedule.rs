@@ -29,7 +29,8 @@ impl Schedule {
     }
 
     /// Sets the minimum time between the starts of two successful runs, which must be at least 1 ms and less than the period.
-    /// Lower it if your timer adds a random delay. Default: five sixths of the period.
+    /// Lower it if your timer adds a random delay, or a punctual run that follows a delayed run may be skipped. Default: five
+    /// sixths of the period.
     #[doc(alias = "lockAtLeastFor")]
     #[must_use = "this returns a new schedule"]
     pub const fn min_gap(self, gap: Duration) -> Schedule {
@@ -43,12 +44,14 @@ impl Schedule {
 
     /// Returns the minimum gap that was set, or the default.
     pub fn gap(&self) -> Duration {
-        // A run may start up to a sixth of the period early. For periods above 6 hours, that covers a daylight saving change.
+        // The default lets a run start up to a sixth of the period early. For periods above 6 hours, that is more than the hour
+        // by which a daylight saving change can move a run.
         self.min_gap.unwrap_or(self.period / 6 * 5)
     }
 
-    /// Returns how long to keep the lock marked done after a run that started `elapsed` ago: the rest of the minimum gap, but at
-    /// least a twelfth of the period and at least 1 s, so that a host that starts late does not rerun a long job.
+    /// Returns how long to keep the lock marked done after a run that started `elapsed` ago. This is the rest of the minimum gap,
+    /// but at least a twelfth of the period and at least 1 s. Without that lower bound, a run that outlasts the gap would leave
+    /// no mark, and a host whose request for the same period arrives late would run the job again.
     pub fn keep(&self, elapsed: Duration) -> Duration {
         self.gap().saturating_sub(elapsed).max(self.period / 12).max(KEEP_MIN)
     }
@@ -60,8 +63,8 @@ impl From<Duration> for Schedule {
     }
 }
 
-/// When one run of a periodic job started. Uses the lease clock, which keeps counting while the machine is suspended, as the
-/// leader's wall clock does.
+/// When one run of a periodic job started. The client sends the run's age, and the cluster subtracts it from the leader's wall
+/// clock time. The age must therefore include any time for which this machine was suspended, which the lease clock does.
 pub(crate) struct RunStart {
     pub schedule: Schedule,
     clock: LeaseClock,

@@ -1,12 +1,13 @@
 //! The state machine of one session: its lease, its requests (tickets), and whether it is attached to a stream.
 //!
-//! An open or a resume operation *attaches* the session to a stream. There is no I/O here: the keeper (the client's background
-//! thread) passes in the time, renewal numbers and responses, and sends the resulting operations.
+//! An *open* creates the session on the cluster, and a *resume* recovers its state after a failover. Both *attach* the session to
+//! a stream. There is no I/O here: the keeper (the client's background thread) passes in the time and the responses, and sends
+//! the resulting operations.
 //!
 //! - When the cluster ends a session or its local deadline passes, its locks are permanently lost. The cluster's clock stops
 //!   during an outage, though, so the cluster may still consider the locks held. The client then resumes the session once more,
 //!   only to close it. See [`ClientSession::left_behind`].
-//! - Only an attached session sends lock operations and renewals. Those lost in an outage are recreated from the resume response.
+//! - Only an attached session sends lock operations and renewals. The resume response shows which of them must be resent.
 
 mod end;
 mod idle;
@@ -32,16 +33,18 @@ const ATTACH_LIMIT_MIN: Duration = Duration::from_secs(1);
 /// The maximum timeout for an open, resume or close, whatever the TTL: a caller is waiting, and another endpoint may respond.
 const ATTACH_LIMIT_MAX: Duration = Duration::from_secs(2);
 
-/// The response timeout is at least this multiple of the usual latency, even late in a lease. Otherwise the client would abandon
-/// every server just before it responds. A follower can take three times as long as a nearby leader.
+/// The response timeout shrinks as the lease runs out, but not below this multiple of the usual latency. Otherwise the client
+/// would abandon every server just before it responds. The factor allows for failing over from a nearby leader to a follower,
+/// which can take three times as long.
 const LATENCY_FACTOR: u32 = 4;
 
 /// The maximum renewal interval while waiting for a lock. A waiter may have died, so its grant lasts only ten seconds unless a
-/// later renewal *confirms* it. This interval leaves time for three renewals.
+/// later renewal *confirms* it. The client does not know when the grant happened, so it counts those seconds from its last
+/// renewal before the grant. Frequent renewals leave most of that time for confirming.
 const RENEWAL_INTERVAL_WAITING: Duration = Duration::from_secs(3);
 
-/// The maximum renewal interval until a renewal confirms a grant to a waiter. Only a confirmed lock survives an outage. Renewing
-/// immediately would cost one message per grant, whereas one delayed renewal confirms all earlier grants.
+/// The maximum renewal interval while a grant is unconfirmed. It is short, because an outage before the confirmation can lose the
+/// lock. It is not zero, so that one renewal can confirm many grants.
 const RENEWAL_INTERVAL_GRANTED: Duration = Duration::from_millis(500);
 
 /// The session has expired, so its locks are lost.
@@ -59,7 +62,7 @@ enum Stage {
 /// Which locks use the lease of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LeaseUse {
-    /// All locks with the same TTL and lock delay. The lease is renewed as long as the session is used.
+    /// All locks with the same [`LeaseTerms`]. The lease is renewed as long as the session is used.
     Shared,
     /// One lock with `auto_renew(false)`. The lease is renewed only while waiting, once after the grant, and on `extend`.
     Manual,
@@ -93,8 +96,8 @@ pub(crate) struct ClientSession {
     busy_since: Option<Instant>,
     attach_at: Option<Instant>,
     attached_at: Option<Instant>,
-    /// Until when the cluster may keep a session that has no local lease, because its open got no response or it expired
-    /// locally.
+    /// Until when the session may exist on the cluster, and is therefore worth closing. Used only while the client has no lease
+    /// for it: either the open got no response, or the lease has expired locally.
     exists_until: Option<Instant>,
     idle_since: Option<Instant>,
     closing: CloseState,
@@ -201,8 +204,8 @@ impl ClientSession {
         self.remaining(now).map_or(pause, |left| pause.min((left / 4).max(RETRY_PAUSE)))
     }
 
-    /// Records a transient rejection. A busy leader counts as responsive, so the client stays with it for a while. If the server
-    /// cannot reach a leader, the response timeout keeps running.
+    /// Records a transient rejection. "Busy" shows that the leader is reachable, so the failover timeout is reset to at most
+    /// [`BUSY_LIMIT`] after the first such rejection. "No leader" leaves the timeout running.
     fn note_rejection(&mut self, now: Now, error: &OpError) {
         self.rejection = Some(error.clone());
         if !error.is_leaderless() {
@@ -279,7 +282,7 @@ impl ClientSession {
         self.note_rejection(now, error);
     }
 
-    /// Schedules a resume on the same stream after `NOT_ATTACHED`: immediately, unless the session was only just attached.
+    /// Schedules a resume after the server reports the session as not attached. Waits briefly if the last attach was just now.
     pub(crate) fn attach_again(&mut self, now: Now) {
         if self.stage == Stage::Attached {
             self.stage = Stage::Detached;
@@ -442,8 +445,8 @@ impl ClientSession {
         Ok(())
     }
 
-    /// Limits a revoked lock to the current lease, as the cluster does. This is safe because the client learns of a revocation
-    /// before any later renewal. If the lock is held, returns its request and expiry time.
+    /// Limits a revoked lock to the current lease, as the cluster does. A revocation arrives before the response to any later
+    /// renewal, so the current lease includes no time gained after it. If the lock is held, returns its request and expiry time.
     pub(crate) fn revoked(&mut self, ticket: Ticket) -> Option<(AcquireId, BootTime)> {
         let (held_until, free_at) = (self.lease.deadline()?, self.lease.free_at()?);
         self.tickets.revoke(ticket, LockEnd { held_until, free_at })
@@ -517,8 +520,8 @@ impl ClientSession {
             } else if ticket == Ticket::NONE {
                 self.close_later(now, error);
             } else if error.is_busy() {
-                // A partitioned leader also responds "busy" once its queue is full. Renew soon: only a leader with a quorum can
-                // confirm that.
+                // The leader may be overloaded, or partitioned with a full queue. Renew soon to find out. An overloaded leader
+                // still commits renewals. A partitioned leader cannot, so the renewal times out and the client fails over.
                 self.renew_at = self.renew_at.map(|at| at.min(now.at + BUSY_LIMIT));
             }
         }
@@ -546,7 +549,7 @@ impl ClientSession {
         let (Stage::Attached, Some(session)) = (&self.stage, self.id) else { return };
         match self.closing {
             CloseState::No => self.tickets.take_ops(session, now.at, ops),
-            // Closing the session now would free a lock too early, or without its done mark.
+            // Postpone the close. It would free a lock that is still being marked done, or a lost lock that may still be in use.
             CloseState::Wanted if self.must_stay_open() => self.tickets.take_ops(session, now.at, ops),
             CloseState::Wanted if self.close_at.is_none_or(|at| at <= now.at) => {
                 // Send the releases first, so that they can still get responses.

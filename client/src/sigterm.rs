@@ -39,11 +39,11 @@ pub(crate) fn stop_of_inner_wait() -> Option<CancellationToken> {
 /// When the signal arrives:
 ///
 /// - The returned cancellation token fires. **Work that runs indefinitely, such as a leader's, must observe it.**
-/// - Clients in this process stop acquiring locks, as if every lock were held elsewhere. Inside the work passed to `lead`,
-///   `once`, `every`, `with_lock` or `run`, waiting for another lock fails with [`Error::Stopped`]. Other waits, including those in tasks
-///   spawned by that work, are not canceled: if a held lock depends on one, pass the cancellation token to
-///   [`until`](crate::LockBuilder::until). `try_acquire` returns `None`, whereas
+/// - Clients in this process stop acquiring locks, as if every lock were held elsewhere. `try_acquire` returns `None`, whereas
 ///   [`try_acquire_or_stop`](crate::LockBuilder::try_acquire_or_stop) fails with [`Error::Stopped`].
+/// - Inside the work passed to `lead`, `once`, `every`, `with_lock` or `run`, waiting for another lock fails with
+///   [`Error::Stopped`]. All other acquires keep waiting, even in tasks spawned by that work. Work that awaits such a task would
+///   never finish, so pass the cancellation token to that acquire's [`until`](crate::LockBuilder::until).
 /// - Each lock stays held until its work completes or is dropped, and is then released immediately. During an outage, `once` and
 ///   `every` keep trying to set their done mark until the lease expires.
 /// - Once the last lock is released, the signal terminates the process, so do your cleanup inside the work. A second SIGTERM,

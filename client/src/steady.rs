@@ -2,8 +2,8 @@
 //!
 //! A time service corrects a small error by slewing: CLOCK_MONOTONIC and CLOCK_BOOTTIME then run up to 8.33 % faster or slower
 //! (chrony's default `maxslewrate`). CLOCK_MONOTONIC_RAW is not slewed, but stops while the machine is suspended. So this clock
-//! reads two clocks and compares the time that elapsed on each. A holder uses the larger value, so that it never overestimates
-//! its lease. The cluster uses the smaller value, so that it never expires a lease early.
+//! reads both a slewed clock and the raw clock, and compares the time that elapsed on each. A lock holder uses the larger value,
+//! so that it never overestimates its lease. The cluster uses the smaller value, so that it never expires a lease early.
 //!
 //! Linux and macOS have a raw clock, and the Windows clock is never slewed. On other systems, a time service must not slew by
 //! more than 1%, which is the safety margin that a holder subtracts from each lease.
@@ -11,8 +11,9 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// Time is measured in spans of this length, and one of the two clocks is chosen for each span. Longer spans would admit a larger
-/// slewing error. Shorter spans would accumulate more measurement error, because each span adds a few nanoseconds.
+/// Time is measured in spans of this length, and one of the two clocks is chosen for each span. In a longer span, fast and slow
+/// slewing could cancel out and go unnoticed. Shorter spans would accumulate more error: the two clocks are read a few
+/// nanoseconds apart, and each span can add that difference.
 const SPAN: Duration = Duration::from_millis(100);
 
 /// Whether to use the larger or the smaller of the two elapsed times.
@@ -78,7 +79,7 @@ fn read(counts: ClockChoice) -> [Duration; 2] {
         ClockChoice::AtLeast => [libc::CLOCK_BOOTTIME, libc::CLOCK_MONOTONIC_RAW],
         ClockChoice::AtMost => [libc::CLOCK_MONOTONIC, libc::CLOCK_MONOTONIC_RAW],
     };
-    // These systems use CLOCK_MONOTONIC, because none of their other clocks is better at counting suspended time.
+    // Outside Linux, holders use CLOCK_MONOTONIC too, because no other clock there is better at counting suspended time.
     #[cfg(target_vendor = "apple")]
     let clocks = [libc::CLOCK_MONOTONIC, libc::CLOCK_MONOTONIC_RAW];
     #[cfg(not(any(target_os = "linux", target_os = "android", target_vendor = "apple")))]

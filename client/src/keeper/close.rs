@@ -18,8 +18,9 @@ impl Keeper {
         let now = self.now();
         self.closing_until.get_or_insert(now.at + CLOSE_LIMIT);
         self.closers.extend(done);
-        // Check maximum hold times first. A lock that has just exceeded its limit and has a lock delay must be left to expire,
-        // because closing its session would free the lock without that delay.
+        // Check maximum hold times first. A lock that has just exceeded its limit is lost, so its lock delay (the wait before a
+        // lost lock is granted again) must apply. Closing its session would free the lock immediately. The check removes such a
+        // session from `sessions`, so that it expires instead of being closed below.
         self.sessions.wake_all();
         self.end_overdue_holds(now);
         self.end_calls();

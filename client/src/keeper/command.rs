@@ -24,8 +24,8 @@ use crate::wire::{LockArguments, WaitLimit};
 /// Delivers a command's result. If the sender is dropped, the caller gets [`Error::Closed`].
 pub(crate) type ReplySender<T> = oneshot::Sender<Result<T, Error>>;
 
-/// A command for the keeper. The channel is unbounded but cannot grow indefinitely: a call posts at most two commands, a guard
-/// posts at most three, and the limit on locks per session bounds the number of guards.
+/// A command for the keeper. The command channel needs no capacity limit: each call or guard posts only a few commands, and the
+/// cluster's limit on locks per session bounds the number of guards.
 #[derive(Debug)]
 pub(crate) enum KeeperCommand {
     Connect {
@@ -61,7 +61,8 @@ pub(crate) enum KeeperCommand {
         guard: AcquireId,
         why: Revocation,
     },
-    // Leaves a lock to expire. Replaces `Release` if the maximum hold time has elapsed and the work may still be running.
+    // Leaves a lock to expire. Sent instead of `Release` if the maximum hold time has elapsed, but the work that the lock
+    // protects may still be running.
     LetExpire {
         guard: AcquireId,
     },
@@ -115,8 +116,8 @@ pub(crate) struct Acquired {
     pub endpoint: Arc<str>,
 }
 
-/// With a shorter TTL, a lock may be lost during a leader election at the default server timeouts. To survive `g` seconds without
-/// a leader, the TTL must exceed 1.6·(g + 0.5 s).
+/// The shortest TTL with which a lock survives a leader election at the default server timeouts. To survive `g` seconds without a
+/// leader, the TTL must exceed 1.6·(g + 0.5 s).
 const TTL_SAFE: Duration = Duration::from_secs(4);
 
 /// Sends commands to the keeper. Every client, guard and pending acquire owns a handle, and the keeper exits when the last handle

@@ -1,5 +1,5 @@
-//! The ways in which a client stops holding a lock: release, loss, or the maximum hold time. Each outcome is reported exactly
-//! once.
+//! The ways in which a client stops holding a lock: release, loss, or the maximum hold time. The keeper (the client's background
+//! thread) reports exactly one `Released` or `Lost` event per lock.
 //!
 //! At its maximum hold time a lock becomes *overdue*: its guard reports a loss, and its session, which no other lock shares, is
 //! no longer renewed. Nothing is sent to the cluster, which keeps the lock held until it is released or its lease expires.
@@ -35,7 +35,7 @@ impl Keeper {
                     self.reporter.released(now.boot, cell);
                     (slot, None)
                 }
-                // In the next two arms, the guard saw a deadline pass before the keeper did.
+                // Guards check the clock themselves. In the next two arms, the guard noticed a loss that is not yet reported.
                 Some(LostReason::MaxHold) => {
                     self.end_overdue_hold(now, slot);
                     return self.release(now, request, None, reply);
@@ -64,8 +64,8 @@ impl Keeper {
     /// Reports the outcome of a release that its caller waited for.
     pub(super) fn report_release(&self, cell: &GuardCell, marks_done: bool, result: &Result<(), Error>) {
         match *result {
-            // A release that marks the lock done yields `NotHolder` if its response was lost. Such a release has almost always
-            // succeeded, so do not report a loss.
+            // If the response to marking a lock done goes missing, the client only learns that it no longer holds the lock:
+            // `NotHolder`. The request has almost always succeeded in that case, so do not report a loss.
             Err(Error::Lost(LostReason::NotHolder)) if marks_done => self.reporter.released(self.turn, cell),
             Err(Error::Lost(reason)) => self.reporter.lost(self.turn, cell, reason, &self.why_expired(None)),
             _ => self.reporter.released(self.turn, cell),
@@ -99,8 +99,8 @@ impl Keeper {
             if cell.end_quietly(LostReason::MaxHold) != LostReason::Released {
                 self.reporter.lost(now.boot, cell, LostReason::MaxHold, "");
                 call.state = CallState::Overdue { slot };
-                // The lock delay applies only when a lease expires, so a release would let another client acquire the lock too
-                // early.
+                // A lock delay keeps other clients out for a while after a loss. The cluster applies it only when a lease
+                // expires, not after a release. So forget the lock now, which keeps its guard from releasing it.
                 if has_lock_delay {
                     self.let_expire(now, request);
                 }

@@ -16,10 +16,10 @@ use crate::session::{ClientSession, LeaseUse};
 use crate::tickets::{Effect, Effects};
 use crate::wire::{LockArguments, OpError};
 
-/// How long a request waits before the keeper checks whether this client itself holds the lock.
+/// How long a request waits before the keeper checks whether it is blocked by a lock that this same client holds.
 const OWN_LOCK_WAIT: Duration = Duration::from_secs(10);
 
-/// The minimum interval between checks for a client that is waiting for its own lock.
+/// The minimum interval between two of those checks.
 const OWN_LOCKS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Outages are logged only if they last longer than this. Most elections are shorter.
@@ -63,7 +63,7 @@ impl Keeper {
         }
     }
 
-    /// Resubmits a request whose session or response was lost, using a session that accepts new requests.
+    /// Resubmits a request whose session or response was lost. Creates a new session if necessary.
     fn submit(&mut self, now: Now, request: AcquireId) {
         if let Some(CallState::Acquiring { wanted, .. }) = self.calls.get(&request).map(|call| &call.state) {
             let (kind, terms) = (wanted.kind, wanted.terms);
@@ -203,7 +203,7 @@ impl Keeper {
 
     // ------------------------------------------------------------------------------------------- effects
 
-    /// Reports the effects to the callers, and leaves `effects` empty.
+    /// Delivers a session's *effects* (results such as a grant or a loss) to the waiting callers, and leaves `effects` empty.
     pub(super) fn apply_effects(&mut self, now: Now, slot: Slot, effects: &mut Effects) {
         for (request, effect) in effects.drain(..) {
             match effect {
@@ -232,8 +232,8 @@ impl Keeper {
         }
     }
 
-    /// Passes a grant to its caller. Rechecks the lease first, so that no guard is returned for an expired session. In that case
-    /// the request stays pending, and moves to a new session when the expired session is dropped.
+    /// Passes a grant to its caller, unless the session's lease has expired. In that case the request stays pending, and `lose`
+    /// later resubmits it in a new session.
     fn granted(
         &mut self,
         now: Now,
@@ -256,7 +256,7 @@ impl Keeper {
         let holding = CallState::Holding { slot, cell: cell.clone() };
         if let CallState::Acquiring { reply, .. } = std::mem::replace(&mut call.state, holding) {
             let endpoint = self.streams.current.as_ref().map(|stream| stream.endpoint.clone());
-            // If the caller is gone, it has posted `KeeperCommand::Release`, so the lock does not leak.
+            // If the caller has dropped its future, the drop has posted `KeeperCommand::Release`, so the lock does not leak.
             let _ = reply.send(Ok(Acquired { cell, attempts, endpoint: endpoint.unwrap_or_default() }));
         }
     }
@@ -302,8 +302,9 @@ impl Keeper {
         }
     }
 
-    /// Handles the renewal that confirms a waiter's provisional grant (see `tickets/expiry.rs`). The lock now lasts as long as
-    /// its session, unless the guard has already seen the confirmation deadline pass, in which case the lock is lost.
+    /// Handles the confirmation of a grant to a waiter. The waiter may have died, so such a grant expires at a short deadline
+    /// unless a renewal confirms it (see `tickets/expiry.rs`). This removes that deadline. If the guard has already seen the
+    /// deadline pass, the lock stays lost.
     fn confirmed(&mut self, slot: Slot, request: AcquireId) {
         if let Some(CallState::Holding { cell, .. }) = self.calls.get(&request).map(|call| &call.state)
             && !cell.confirm()
@@ -378,7 +379,7 @@ impl Keeper {
     /// requests holds a lock.
     pub(super) fn end_session(&mut self, slot: Slot, result: Result<(), OpError>) {
         let Some(session) = self.forget(slot) else { return };
-        // Pending done marks were not recorded, because closing the session freed their locks.
+        // Requests to mark a lock done must fail: closing the session freed their locks without marking them.
         for request in session.tickets.finishing() {
             self.respond(request, Err(LostReason::SessionEnded.into()));
         }

@@ -1,8 +1,8 @@
 //! The keeper owns all of a client's sessions. It renews leases, fails over, and releases locks whose guards were dropped.
 //!
-//! It runs on a dedicated thread, so a blocked application cannot stall it. Callers post commands and await responses, while
-//! guards check their leases directly. One `select!` loop receives all events. Leases (`lease.rs`), requests (`tickets.rs`) and
-//! sessions (`session.rs`) get the time from the keeper and tell it what is due. `endpoints.rs` chooses the server.
+//! It runs on a dedicated thread, so a blocked application cannot stall it. Callers post commands, and one `select!` loop handles
+//! all events. A *session* (`session.rs`) is one lease (`lease.rs`) and its lock requests (`tickets.rs`). An *open* creates a
+//! session on the cluster, and a *resume* recovers its state after a failover. Both *attach* the session to the current stream.
 
 mod calls;
 mod close;
@@ -80,7 +80,7 @@ const RENEWAL_SPREAD: f64 = 0.1;
 /// The maximum number of sessions per renewal operation, which keeps it far below the message size limit.
 const RENEWED_TOGETHER: usize = 1_000;
 
-/// The health check timer is skipped if no call awaits a response. With more calls than this, it is set without scanning them.
+/// Health checks need a timer only if a call awaits a response. With more calls than this, assume so instead of scanning them.
 const CALLS_SCANNED_MAX: usize = 8;
 
 /// The keeper's local ID for a session. Unlike the [`SessionId`], which the cluster assigns, it exists from the start.
@@ -105,7 +105,7 @@ pub(crate) struct Keeper {
     reporter: Reporter,
     streams: ServerStreams,
     sessions: Sessions,
-    /// The shared sessions that accept new requests, keyed by the TTL and lock delay that they were opened with.
+    /// The sessions that several locks can share, keyed by the lease settings they were opened with. Excludes closing sessions.
     shared: BTreeMap<LeaseTerms, Slot>,
     by_id: BTreeMap<SessionId, Slot>,
     /// The sessions whose open or resume is awaiting a response.
@@ -126,7 +126,7 @@ pub(crate) struct Keeper {
     /// The number of events in the last message. Reset to 0 after lingering; see [`LINGER_EVENTS_MIN`].
     new_responses: usize,
     exit: Arc<ExitSignal>,
-    /// The stage that the process is waiting for, once its exit handler is running or it has received SIGTERM.
+    /// Set while the process is exiting: the stage of the shutdown that this keeper must complete. See `exit.rs`.
     exit_stage: Option<EndStage>,
     /// When the keeper last checked whether a caller is waiting for a lock that this client holds.
     own_locks_seen: Option<Instant>,
@@ -206,7 +206,7 @@ impl Keeper {
                     }
                 },
                 () = self.exit.requested() => {
-                    // This precedes `take_commands`, so that the exit waits for every release that was posted earlier.
+                    // `take_commands` runs before progress is reported below, so the exit also waits for releases already posted.
                     self.exit_stage = self.exit.asked();
                     self.end_acquires();
                 }
@@ -285,7 +285,7 @@ impl Keeper {
         }
     }
 
-    /// Like `need`, but skips scanning all leases, which matter only when a connection attempt starts or completes.
+    /// A cheaper `need` that leaves out the lease times. They matter only when a connection attempt starts or completes.
     fn need_of_stream(&self, now: Now) -> Need {
         let sessions = !self.sessions.is_empty();
         let stream = (sessions || self.calls.values().any(Call::needs_stream)) && !self.is_paused(now);
@@ -389,7 +389,7 @@ impl Keeper {
         }
     }
 
-    /// Renews all sessions that are due, under one renewal number. Sessions whose TTL is unchanged share an operation.
+    /// Renews all sessions that are due, under one sequence number. Sessions that request no new TTL share an operation.
     fn renew(&mut self, now: Now) {
         if !self.sessions.any_awake(|session| session.wants_renewal(now)) {
             return;
@@ -492,9 +492,10 @@ impl Keeper {
         }
     }
 
-    /// Handles one server event. Renewals, revocations and lost sessions are accepted from any stream: accepting a renewal but
-    /// not an earlier revocation would wrongly extend the revoked lock. Other events count only on the current stream, whose
-    /// resume supersedes older streams. `effects` is a scratch buffer for the whole message, and is left empty.
+    /// Handles one server event. `effects` is a scratch buffer, and is left empty.
+    ///
+    /// After a failover, most events from the previous stream are ignored, because the resume reports the current state. Lost
+    /// sessions and renewals still count. So must revocations, or a renewal that follows one would extend the revoked lock.
     fn on_event(&mut self, now: Now, stream: Attachment, event: ServerEvent, effects: &mut Effects) {
         match event {
             ServerEvent::Spread(spread) => self.note_spread_hint(spread),
@@ -521,6 +522,7 @@ impl Keeper {
                     self.lose(slot, LostReason::SessionEnded);
                 }
             }
+            // `Moved` means that the server's route to the leader has changed, so operations in flight may have been lost.
             ServerEvent::Moved if self.streams.return_to(stream, now.at) => {
                 self.resume_all();
                 self.connected();

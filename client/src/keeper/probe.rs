@@ -1,7 +1,10 @@
 //! Decides when to send a health check (a probe) to the current server. A server is *suspect* if its probe fails or is overdue.
 //!
-//! Silence alone cannot distinguish a frozen or partitioned server from a slow commit or a long wait, but a health check can. The
-//! stream to a suspect server stays in use until another stream is open, so a false alarm cancels nothing.
+//! A silent server may be frozen or partitioned. It may also be healthy, and waiting for a slow commit or a busy lock. A health
+//! check waits for neither, so a healthy server passes it promptly.
+//!
+//! The client looks for another server while its own is suspect. It keeps using the current stream until a new one is open, so a
+//! false alarm cancels nothing.
 
 use std::time::Duration;
 
@@ -10,8 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::environment::PROBE_DELAY;
 
-/// How long the server may be silent before a client that is only queued or watching probes it. Probing continues for the whole
-/// wait.
+/// The interval between probes of a silent server while the client is only waiting in a lock's queue or watching a lock.
 const WAITING_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) struct Probe {

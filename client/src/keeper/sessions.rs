@@ -1,8 +1,9 @@
 //! A client's sessions and their timers. A client may have thousands of sessions, one per lock with `auto_renew(false)`, so
 //! handling an event must touch only the affected sessions.
 //!
-//! The client's background thread (the keeper) runs an event loop. A session that may have changed is *awake* until the end of
-//! the current iteration. The keeper then sets the session's *alarm*: the time at which it next needs attention.
+//! The client's background thread (the keeper) runs an event loop, and each iteration examines only the *awake* sessions. A
+//! session wakes when it is borrowed mutably, or at its *alarm*: the time at which it next needs attention. At the end of the
+//! iteration, each awake session gets a new alarm and goes back to sleep.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,8 +14,8 @@ use super::Slot;
 use crate::lease::Now;
 use crate::session::ClientSession;
 
-/// All sessions are woken at least this often. Alarms use tokio's timers, which stop while the machine is suspended, but leases
-/// keep running.
+/// All sessions are woken at least this often, to check their leases. Alarms alone would fire too late after the machine was
+/// suspended, because tokio's timers stop during that time while leases keep running.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]

@@ -14,18 +14,20 @@ use super::calls::Call;
 use crate::environment::PROBE_DELAY;
 use crate::lease::Now;
 
-/// A client never delays anything during this final part of a lease, which is long enough to try several unresponsive servers.
+/// A client never pauses or extends a timeout once its lease has only this much time left. That is enough to try several
+/// unresponsive servers.
 const RESERVE: Duration = Duration::from_secs(5);
 
 /// The longest pause, as a fraction of the time until the next renewal. The rest is for reconnecting before the lease is at risk.
 const PAUSE_SHARE_MAX: f64 = 0.9;
 
-/// The upper bound on a spread hint. It suffices because a cluster has at most 65,536 streams.
+/// The upper bound on a spread hint. The leader asks for 1 ms per client stream and has at most 65,536 streams, so real hints
+/// barely exceed this.
 const SPREAD_MAX: Duration = Duration::from_secs(60);
 
 impl Keeper {
-    /// Records the leader's spread hint. A smaller hint takes effect only gradually, because a new leader underestimates the
-    /// fleet until all clients have reconnected.
+    /// Records the leader's spread hint, unless the stored hint is larger. A new leader counts only the clients that have already
+    /// reconnected, so its first hints are too small. Only `fade_spread` lowers the stored hint.
     pub(super) fn note_spread_hint(&mut self, spread: Duration) {
         self.streams.spread = self.streams.spread.max(spread.min(SPREAD_MAX));
     }
@@ -47,8 +49,9 @@ impl Keeper {
         spare.min().unwrap_or_default().min(self.streams.spread)
     }
 
-    /// Starts a pause if the client is idle and not already paused. The fleet's renewals are already evenly distributed in time,
-    /// so a pause proportional to the time until the next renewal spreads the load without putting the lease at risk.
+    /// Starts a pause if the client is idle and not already paused. The pause is a fraction of the time until the next renewal,
+    /// so it ends before that renewal is due. Different clients renew at different times, so their pauses end at different times
+    /// too.
     pub(super) fn pause_if_idle(&mut self, now: Now) {
         let slack = self.slack(now);
         if slack.is_zero() || self.is_paused(now) {
@@ -62,8 +65,8 @@ impl Keeper {
             None => random,
         });
         self.paused_until = pauses.min().map(|pause| now.at + pause.min(slack));
-        // Postpone dialing the standby connection until the fleet has resumed its sessions, because TLS handshakes cost the
-        // servers more than resumes do.
+        // Also postpone dialing the standby connection (a spare connection to a second server). Its TLS handshake is expensive,
+        // and would slow the servers down while other clients are still resuming their sessions.
         self.streams.standby.postpone(now.at, spread, &mut self.streams.random);
     }
 

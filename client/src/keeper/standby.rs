@@ -1,7 +1,7 @@
 //! A standby connection to a second server, so that a failover does not have to wait for a handshake.
 //!
-//! The connection carries no gRPC stream, so no session secret is sent on it. The server's cluster ID is verified when the client
-//! starts using the connection.
+//! The server's cluster ID is verified only when the client fails over to this connection. Until then, the connection carries no
+//! gRPC stream, so a server of the wrong cluster cannot learn the secrets that authenticate the client's sessions.
 
 use std::time::Duration;
 
@@ -92,8 +92,9 @@ impl Standby {
         }
     }
 
-    /// Delays the next attempt if the leader has sent a spread hint. An attempt that is already scheduled late enough is not
-    /// moved, because taking the latest of several random times would concentrate a fleet's handshakes at the end of the period.
+    /// If the leader has sent a spread hint, moves the next attempt to a random time at least `spread` from now. An attempt that
+    /// is already that far away keeps its time. One failover calls this several times, and if each call could push the attempt
+    /// back further, most clients would end up dialing near the maximum delay.
     pub(super) fn postpone(&mut self, now: Instant, spread: Duration, random: &mut Random) {
         if !spread.is_zero() && self.next_at < Some(now + spread) {
             self.next_at = Some(now + random.around(spread * SPREAD_FACTOR, 0.75));

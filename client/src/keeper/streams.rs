@@ -5,15 +5,15 @@
 //! aborted when its handle is dropped. A *round* tries every endpoint once; see `endpoints.rs`.
 //!
 //! The client starts with one endpoint. If no stream is open after [`HEAD_START`], it tries the next endpoint in parallel, so a
-//! black-holed address or a frozen server adds at most that delay. An overdue attempt counts as failed but keeps running, so a
-//! slow handshake can still complete.
+//! black-holed address or a frozen server adds at most that delay. An attempt that outlasts its *patience* (at most a second,
+//! normally) is *overdue*. It counts as failed but keeps running, so a slow handshake can still complete.
 //!
 //! A server that fails a health check is *suspect* (`probe.rs`). The client then tries all endpoints while it keeps using the
 //! current stream. The suspect address is also tried, last, because it may be a load balancer in front of other servers.
 //!
-//! A client's first stream may reach a follower, which reports the leader's address. If that address is a known endpoint, the
-//! client tries it once, while still using the first stream, to avoid forwarding. After that, the client stays with its server,
-//! because moving all clients after every election would cost more than forwarding does.
+//! A client's first stream may reach a follower, which forwards requests and reports the leader's address. If that address is a
+//! known endpoint, the client tries once to move there, to save the extra hop. It does not follow later leaders, because moving
+//! all clients after every election would cost more than forwarding does.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -49,9 +49,9 @@ const SHARES_MAX: u32 = 5;
 /// Otherwise, endpoints that accept a stream, respond and then close it would be retried in a busy loop.
 const STEADY: Duration = Duration::from_secs(1);
 
-/// The longest that an idle client (see `spread.rs`) waits for a stream to open on its standby connection. It exceeds the dial
-/// timeout, because giving up costs a busy cluster another TLS handshake. With the default TTL, [`Need::slack`] is the tighter
-/// limit.
+/// The longest that an *idle* client (one that only holds locks; see `spread.rs`) waits for a stream to open on its *standby*
+/// connection (a spare connection to a second server). The limit is generous, because dialing a new connection instead would cost
+/// a busy cluster another TLS handshake.
 const STANDBY_SLACK_MAX: Duration = Duration::from_secs(10);
 
 /// Whether, and how urgently, the client currently needs a stream.
@@ -260,7 +260,7 @@ impl ServerStreams {
             stream.leader_to_try.is_some() || drains || stream.probe.is_suspect()
         });
         let needs_lookup = || self.endpoints.is_empty() && self.lookups.is_idle();
-        // An idle client waits for a slow attempt, even if the old stream closes meanwhile.
+        // While an idle client is giving an attempt extra time, it starts no other attempt, even if the old stream closes.
         let is_extended =
             |attempt: &ConnectAttempt| attempt.patience.is_some() && attempt.usual_patience.is_some();
         need.stream
@@ -283,8 +283,8 @@ impl ServerStreams {
         self.look_names_up();
         let Some(target) = chosen else { return };
         let conn = self.standby.take(&target);
-        // While a draining stream stays in use, the standby connection would be redialed right away. Wait until after the
-        // failover.
+        // If the standby connection was just taken, a replacement would be dialed right away, as long as the old stream is still
+        // open. Postpone that handshake, so that it does not compete with the failover.
         self.standby.postpone(need.now, self.spread, &mut self.random);
         let slack = need.slack.min(if conn.is_some() { STANDBY_SLACK_MAX } else { DIAL_LIMIT });
         let usual_patience = (slack > HEAD_START).then(|| self.patience(need));
@@ -467,8 +467,8 @@ impl ServerStreams {
         self.next_try = round_is_over.then(|| need.now + self.pause(failure.retry_after, need));
     }
 
-    /// Returns the backoff between rounds. The backoff is short while the client holds a lock and has no stream, unless every
-    /// server rejects the client: each retry then costs a TLS handshake and is unlikely to succeed.
+    /// Returns the backoff between rounds. It is short if a lock is held and there is no stream, because the lease is running
+    /// out. The exception is a client that every server rejects: each retry costs a TLS handshake and is unlikely to succeed.
     fn pause(&mut self, asked: Option<Duration>, need: Need) -> Duration {
         match need.held {
             Some(_) if self.current.is_none() && !self.endpoints.is_rejected_by_all() => {
@@ -536,8 +536,8 @@ impl ServerStreams {
         }
     }
 
-    /// Handles a draining server's request to move to another server. If the stream was opened only recently, it counts as a
-    /// failed attempt, because the next server may be draining too.
+    /// Handles a draining server's request to move to another server. A recently opened stream counts as a failed attempt, so
+    /// that the client backs off instead of cycling through servers that are all draining.
     pub(super) fn drain(&mut self, need: Need) {
         let Some(stream) = self.current.as_mut().filter(|stream| !stream.draining) else { return };
         stream.draining = true;
@@ -662,7 +662,7 @@ impl ServerStreams {
         }
     }
 
-    /// Queues an operation for the current stream. Without a stream, the operation is dropped, and the next resume recreates it.
+    /// Queues an operation for the current stream, or drops it if there is none. Sessions resend it after reconnecting.
     pub(super) fn push(&mut self, op: Op) {
         if self.current.is_some() {
             self.send_queue.push(op);

@@ -23,7 +23,7 @@ pub(crate) struct GuardCell {
     /// When the maximum hold time expires.
     hold_limit: Deadline,
     /// A grant to a waiter is provisional, because the waiter may have died. The grant expires at this *confirmation deadline*
-    /// unless the cluster first applies a newer renewal.
+    /// unless the client first proves that it is alive, with a renewal that the cluster applies after the grant.
     unconfirmed: Deadline,
     /// Created lazily, when the lock is revoked or a caller first waits for a revocation.
     revoked: OnceLock<Box<SetOnce<RevokedLock>>>,

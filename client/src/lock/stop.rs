@@ -10,8 +10,8 @@ use crate::{exit, sigterm};
 
 impl LockBuilder {
     /// Like [`try_acquire`](LockBuilder::try_acquire), but `None` always means that another client holds the lock or is waiting
-    /// for it, never that this process is shutting down. Use this in a queue consumer that discards a message as a duplicate on
-    /// `None`.
+    /// for it. `try_acquire` also returns `None` while this process is shutting down. The difference matters to a queue consumer
+    /// that treats `None` as a duplicate message: during a shutdown, it would discard messages that nobody is processing.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -36,8 +36,8 @@ impl LockBuilder {
     }
 }
 
-/// Awaits `waiting`, but fails with [`Error::Stopped`] when `stop` is canceled, or on SIGTERM if the caller is running under
-/// another lock.
+/// Awaits `waiting`, but fails with [`Error::Stopped`] when `stop` is canceled. Also fails on SIGTERM if the caller is running
+/// under another lock. No lock is acquired after SIGTERM, so that caller would otherwise wait forever and block the exit.
 pub(super) async fn unless_stopped<T>(
     stop: Option<CancellationToken>,
     waiting: impl Future<Output = Result<T, Error>>,

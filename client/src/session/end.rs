@@ -7,8 +7,8 @@ use crate::lease::{BootTime, LeaseTerms, Now, margin};
 use crate::tickets::AcquireId;
 use crate::wire::OpError;
 
-/// How long the client keeps trying to close a lost session. If that fails, the session's locks are freed one TTL after the
-/// outage.
+/// How long the client keeps trying to close a session that expired locally during an outage. The cluster's clock stops in an
+/// outage, so without the close, the session's locks stay held for up to one TTL after the cluster recovers.
 pub(super) const LEFT_BEHIND_LIMIT: Duration = Duration::from_secs(60 * 60);
 
 /// The maximum hold time of the session's only lock.
@@ -51,8 +51,8 @@ impl ClientSession {
         was_paused.then_some("the process was paused or had no CPU time")
     }
 
-    /// Whether closing must wait, because it would free a lock that is still being marked done, or a lost lock that must not be
-    /// granted to another client yet.
+    /// Whether the close must wait. Closing frees all of the session's locks immediately. That is too early for a lock that is
+    /// still being marked done, and for a lock that was just lost, whose holder may still be stopping its work.
     pub(super) fn must_stay_open(&self) -> bool {
         self.tickets.finishing().next().is_some() || self.tickets.has_lost()
     }
@@ -72,18 +72,20 @@ impl ClientSession {
         }
     }
 
-    /// Whether the session cannot exist on the cluster, because the open was never sent or its lease must have expired.
-    /// Otherwise, an open that got no response may have created the session, so the client reopens it with the same secret and
-    /// closes it.
+    /// Whether the cluster certainly has no such session: the request to open it was never sent, or its lease must have expired.
+    ///
+    /// An open that got no response may still have created the session. To close such a session, the client first needs its ID.
+    /// It gets the ID by resending the open with the same secret.
     pub(crate) fn has_no_server_session(&self, now: Now) -> bool {
         let may_exist = self.exists_until.is_some_and(|until| until > now.at);
         self.cell.is_none() && self.stage == Stage::Detached && !may_exist
     }
 
-    /// Converts a locally expired session into a session that exists only to be closed, and can no longer back a guard. Returns
-    /// `None` if the cluster cannot have any locks or queue positions for it.
+    /// Converts a locally expired session into one whose only task is to send a close, because the cluster may still consider the
+    /// session alive. Returns `None` if the cluster cannot have any locks or queue positions for it.
     ///
-    /// The close is delayed slightly, so that the gap between the loss and the next grant is as long as after a normal expiry.
+    /// A lease normally expires later on the cluster than on the client, which gives the holder time to stop its work. The close
+    /// waits until that later time, so that it does not free the locks any sooner.
     pub(crate) fn left_behind(self, now: Now) -> Option<ClientSession> {
         // A lock that has exceeded its maximum hold time may still be in use, so let its lease expire instead of closing the
         // session.

@@ -18,8 +18,9 @@ impl ClientSession {
         Some(at - now.at)
     }
 
-    /// Clears the timer for retrying an open or resume if it has elapsed. While reconnecting is paused, an elapsed timer would
-    /// make the client's event loop spin. The open or resume is sent after the pause.
+    /// Clears the timer for reattaching the session to a stream, if the timer has elapsed. Called while the client delays
+    /// reconnecting. Nothing is sent during that delay, so the elapsed timer would keep waking the event loop. The session still
+    /// reattaches after the delay.
     pub(crate) fn skip_attach_timer(&mut self, now: Now) {
         self.attach_at.take_if(|at| *at <= now.at);
     }
