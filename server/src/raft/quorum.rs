@@ -1,8 +1,8 @@
 //! Detects that a leader has lost contact with its quorum.
 //!
 //! In openraft, a leader that has lost its quorum stays leader until it learns of another one. It rejects new entries, and those
-//! that it has already appended stay uncommitted. Clients must not hang on those entries, so such a leader stops serving. It
-//! begins a new [`ServingTerm`](super::ServingTerm) if the quorum is restored.
+//! that it has already appended stay uncommitted. Clients must not hang on those entries, so such a leader stops serving. If the
+//! quorum is restored, the leader begins a new [`ServingTerm`](super::ServingTerm): an uninterrupted period of serving.
 //!
 //! A leader counts toward the quorum for an entry only once its own disk has stored that entry. A leader whose stalled disk
 //! blocks commits is therefore treated as having lost its quorum too, even though its heartbeats are acknowledged.
@@ -43,7 +43,8 @@ impl QuorumContact {
         }
     }
 
-    /// Records whether the entry after `committed` is on another voter's disk, and not on this leader's.
+    /// Records whether this leader's disk lags. `is_behind` means that another voter has stored the entry after `committed`, and
+    /// this leader has not.
     pub fn note_own_disk(&mut self, committed: Option<u64>, is_behind: bool) {
         let known = self.blocked_since.filter(|(index, _)| *index == committed);
         self.blocked_since = is_behind.then(|| known.unwrap_or_else(|| (committed, Instant::now())));
@@ -58,8 +59,8 @@ impl QuorumContact {
             _ => now,
         };
         self.leads_since = Some((leader, since));
-        // The disk gets twice the quorum's timeout: a slow disk still commits, and an election would not help if all disks are
-        // slow.
+        // A stalled disk is tolerated twice as long as a silent quorum. The disk may only be slow, and an election would not help
+        // if all disks are slow.
         let blocked_for = self.blocked_since.map_or(Duration::ZERO, |(_, since)| now - since);
         let left = self.silence_max.saturating_sub(silence.unwrap_or(now - since));
         let left = left.min((2 * self.silence_max).saturating_sub(blocked_for));

@@ -36,7 +36,7 @@ impl LeaderRank {
     }
 }
 
-/// What a follower reports about itself. An older server sends only `disk_low`, so its rank is `Normal` or `LowDisk`.
+/// What a follower reports about itself. Older releases report only whether the disk is low, so they never rank as `LastResort`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RankReport {
     pub rank: LeaderRank,
@@ -110,7 +110,7 @@ impl Ranks {
         *lock(&self.leader_heard)
     }
 
-    /// An append response in which only the fields of this server's report are set.
+    /// Returns this server's [`RankReport`] in its wire format: an append response whose other fields are unset.
     pub fn report(&self) -> AppendReply {
         AppendReply {
             disk_low: self.disk_is_low(),
@@ -137,7 +137,7 @@ impl Ranks {
         self.peer(peer).is_some_and(|report| report.rank == LeaderRank::LowDisk)
     }
 
-    /// A peer's rank. Without a current report, it has the worst one.
+    /// A peer's rank. A peer without a current report gets the worst rank, `LowDisk`.
     pub fn of_peer(&self, peer: u64) -> LeaderRank {
         self.peer(peer).map_or(LeaderRank::LowDisk, |report| report.rank)
     }

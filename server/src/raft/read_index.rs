@@ -1,8 +1,9 @@
 //! Linearizable reads (Raft thesis 6.4, ReadIndex).
 //!
-//! openraft chooses the read index, sends a round of heartbeats, and waits until the index is applied. Its own check that a quorum
-//! has responded cannot be trusted: 0.10.0-alpha.37 credits an acknowledgement to the last queued append that ends at the same log
-//! ID, which may have been sent much later. Delayed acknowledgements would then confirm a deposed leader.
+//! openraft chooses the read index, sends a round of heartbeats, and waits until the index is applied. Its own check that a
+//! quorum has responded cannot be trusted. If several pending appends end at the same log ID, openraft 0.10.0-alpha.37 treats a
+//! response to any of them as a response to the newest. A delayed response from before the read can thus look recent, and confirm
+//! a leader that has since been deposed.
 //!
 //! So a read also waits until a quorum has accepted a heartbeat or an append that was sent after the read began, in the same term
 //! (`confirmations`). Concurrent reads share those requests. This check sends no messages of its own, so it adds no round trip
@@ -46,7 +47,8 @@ impl RaftHandle {
         let (mut confirmations, mut metrics) = (self.confirmations.changes(), self.raft.server_metrics());
         loop {
             {
-                // The metrics lag by at most one membership change, and the quorums of consecutive memberships overlap.
+                // The membership in openraft's metrics can be one change out of date. That is safe, because the quorums of
+                // consecutive memberships overlap.
                 let now = metrics.borrow_watched();
                 if now.vote.leader_id != leader {
                     return Err(ReadError::NotLeader);

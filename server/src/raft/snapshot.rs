@@ -50,8 +50,7 @@ pub async fn make_current(store: &Store, info: &peer::SnapshotMeta) -> io::Resul
     Ok(store.switch_snapshot(pointer, None).await?)
 }
 
-/// Copies a snapshot with all its chunks from another store in the same process. (A peer's snapshot arrives in chunks
-/// over the network instead.)
+/// Copies a snapshot with all its chunks from another store in the same process. Transfers between servers use [`send`].
 pub async fn copy_into(store: &Store, from: &SnapshotRef) -> io::Result<()> {
     let info = &from.info;
     store.begin_snapshot(&info.id, info.encode_to_vec().into()).await?;
@@ -83,7 +82,8 @@ impl Transfers {
     }
 }
 
-/// Sends `snapshot` to `target`. Returns the receiver's vote once the snapshot is installed there.
+/// Sends `snapshot` to `target`, and waits until it is installed there. Returns the receiver's vote, which tells openraft whether
+/// the receiver has seen a newer term.
 pub async fn send(
     links: &ClusterLinks,
     target: u64,

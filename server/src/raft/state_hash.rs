@@ -23,7 +23,8 @@ use tokio::sync::watch;
 
 use crate::system::mutex::lock;
 
-/// The number of log entries between two marks. Even a cluster whose entries only advance time reaches a mark in under a minute.
+/// The number of log entries between two marks. Even the periodic entries that only advance the lease clock add up to this number
+/// in under a minute.
 pub const MARK_EVERY: u64 = 256;
 
 /// How many of its own marks a server keeps, and how many from leaders. With 16, a follower can still compare when it is up to

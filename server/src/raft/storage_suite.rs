@@ -1,4 +1,4 @@
-//! openraft's own storage suite, against the real SQLite store.
+//! Runs openraft's storage test suite against the real SQLite store.
 
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};

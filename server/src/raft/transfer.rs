@@ -22,8 +22,8 @@ pub struct TransferTarget {
     pub silence: Duration,
     /// The last log index that the voter is known to have.
     pub matched: Option<u64>,
-    /// Whether the connection that carries the transfer is open. openraft sends that message only once, and after a restart of the
-    /// target, appends can arrive before this connection is back.
+    /// Whether the control connection to the voter is open. openraft sends the transfer request only once, on that connection.
+    /// Appends use a different connection, so a restarted voter can catch up while its control connection is still down.
     pub is_connected: bool,
 }
 
@@ -102,7 +102,8 @@ impl RaftHandle {
             let is_connected = self.links.is_connected(Lane::Control, &address);
             Some(TransferTarget { id, rank: self.ranks.of_peer(id), silence, matched, is_connected })
         });
-        // `silence` counts from when the last acknowledged heartbeat was sent, so even a healthy voter reaches two round trips.
+        // The limit must be generous. `silence` counts from when the last acknowledged heartbeat was sent, so even for a healthy
+        // voter it grows to two round trips before the next acknowledgement arrives.
         targets.filter(|target| target.silence <= self.election_max).collect()
     }
 }
@@ -114,7 +115,7 @@ fn transfer_readiness(targets: &[TransferTarget], candidates: usize, last_log: u
         return if targets.is_empty() { TransferReadiness::Nobody } else { TransferReadiness::Behind };
     };
     let has_last_resort = targets.iter().any(|target| target.rank == LeaderRank::LastResort);
-    // Right after an election, a healthy voter may not have responded yet.
+    // A voter with a better rank may be missing from `targets`: right after an election, it may not have responded yet.
     let may_be_unheard = targets.len() < candidates && ready.rank > LeaderRank::Normal;
     match has_last_resort && (may_be_unheard || targets.iter().any(|target| target.rank < ready.rank)) {
         true => TransferReadiness::SecondBest(ready.id),

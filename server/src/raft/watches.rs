@@ -1,7 +1,8 @@
 //! Tracks which locks have changed, for the watchers on this server.
 //!
-//! All watchers of the same name or prefix share one list of changed lock names, and each keeps its own position in that list. A
-//! watcher reads the current states from the lock table, so intermediate states cost nothing. Nothing here is replicated.
+//! All watchers of the same name or prefix share one list of changed lock names, and each keeps its own position in that list.
+//! The list holds only names. A watcher reads the current states from the lock table, so intermediate states are never stored.
+//! Nothing here is replicated.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,7 +18,7 @@ use crate::system::mutex::lock;
 /// The maximum number of watchers on one server. Each costs a gRPC stream.
 const WATCHERS_MAX: usize = 10_000;
 
-/// The maximum number of names in one list. A watcher that falls further behind must resynchronize.
+/// The maximum number of names in one list. A watcher that falls further behind must resynchronize: read all its locks again.
 const NAMES_MAX: usize = 65_536;
 
 /// The maximum number of names across all lists: about 100 MB. Beyond this limit, a list with more than [`NAMES_FREE`] names
@@ -25,8 +26,8 @@ const NAMES_MAX: usize = 65_536;
 const ALL_NAMES_MAX: usize = 1 << 20;
 const NAMES_FREE: usize = 64;
 
-/// The time reserved for each lock that a watcher reads. A read takes one or two microseconds, so all watchers together hold the
-/// table's mutex for at most a fifth of the time.
+/// Watchers take turns reading the lock table, and a turn lasts this long per lock. Reading a lock takes only one or two
+/// microseconds, so all watchers together hold the table's mutex for at most a fifth of the time.
 const READ_TIME: Duration = Duration::from_micros(10);
 
 /// The locks that a watch covers.
@@ -137,7 +138,7 @@ impl Watcher {
     /// Waits until there is an undelivered change. Cancel safe.
     pub async fn changed(&mut self) {
         let delivered = self.delivered;
-        // The sender lives as long as `self`.
+        // Cannot fail, because `self.list` keeps the sender alive.
         let _ = self.last.wait_for(|last| *last > delivered).await;
     }
 

@@ -2,7 +2,7 @@
 //! `client_id` of unary calls to a lock name and an owner.
 //!
 //! Requests are checked here for errors that do not depend on the cluster: invalid text, fixed bounds and conflicting fields. The
-//! cluster's own limits are checked when the command is applied, because only then are they the same on all servers.
+//! cluster's configured limits are checked when the command is applied, because only then are they the same on all servers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -132,13 +132,13 @@ pub fn revoke_command(request: v1::RevokeRequest) -> Checked<Command> {
     })
 }
 
-/// Converts a renewal. Like an older leader, ignores fields that the cluster's state machine version (`rules`) does not support.
+/// Converts a renewal. Ignores fields that the cluster's state machine version (`rules`) does not support, as older releases do.
 pub fn renew_command(request: v1::RenewRequest, rules: u32) -> Checked<Command> {
     let (owner, name) = (owner(&request.client_id)?, name(&request.resource_id)?);
     let ttl = ttl(request.ttl_seconds, request.ttl_ms)?;
     let at_least = match request.at_least_ms {
         0 => None,
-        // Reject the combination, because an older server would ignore `at_least_ms` and could shorten the lease to `ttl`.
+        // Reject the combination, because an older release would ignore `at_least_ms` and could shorten the lease to `ttl`.
         _ if ttl.is_some() => {
             return Err(invalid("at_least_ms", "cannot be combined with ttl_seconds or ttl_ms"));
         }
@@ -206,7 +206,7 @@ fn metadata(entries: BTreeMap<String, String>) -> Checked<Metadata> {
     Ok(Metadata::new(entries))
 }
 
-/// The message for the call that acquired the lock. Do not reword this or any other `message` of a unary response.
+/// The message for the call that acquired the lock. Clients match on the `message` of unary responses, so do not reword any.
 pub const ACQUIRED: &str = "Lock acquired";
 
 /// The message for a later call by the same holder. It warns threads that share a `client_id` that they do not exclude each
@@ -392,7 +392,7 @@ pub fn secret(bytes: &[u8]) -> Checked<Secret> {
     Ok(Secret::new(bytes))
 }
 
-/// A session stream has no default TTL: the client must know how long its lease is.
+/// Validates a session's TTL. There is no default, because the client must know how long its lease is.
 pub fn session_ttl(ttl_ms: u64) -> Checked<Ttl> {
     ttl_within_bounds("ttl_ms", ttl_ms)
 }
@@ -465,7 +465,7 @@ pub fn session_error(key: u64, session: u64, error: v1::OpError) -> Event {
     Event::Error(v1::SessionError { key, session, error: Some(error) })
 }
 
-/// The event for a lost session. `key` identifies the resume that it responds to, or is 0 if it is unsolicited.
+/// The event for a lost session. `key` identifies the client's request to resume the session, or is 0 if there was none.
 pub fn lost(key: u64, session: SessionId, reason: session_lost::Reason) -> Event {
     Event::Lost(v1::SessionLost { session: session.get(), key, reason: reason.into() })
 }

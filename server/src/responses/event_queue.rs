@@ -3,8 +3,9 @@
 //! The task that applies log entries pushes events, and never blocks. The connection's task takes as many events at a time as fit
 //! into one message. If a client stops reading, its stream is closed once the queue is full, so it cannot delay the lock table.
 //!
-//! When a client resumes a session, the response lists all of the session's requests, and may exceed the queue's size limit. It
-//! is therefore queued as an iterator over its parts, and each part is built only after the client has read the previous one.
+//! After a reconnect or a leader change, a client *resumes* its sessions. The response lists all of a session's requests, and may
+//! exceed the queue's size limit. It is therefore queued as an iterator over its parts, and each part is built only after the
+//! client has read the previous one.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -24,8 +25,8 @@ use crate::responses::stream_event::StreamEvent;
 use crate::system::mutex::lock;
 use crate::system::wakeups;
 
-/// The maximum number of bytes queued for one client: many times the responses to one full message of requests. A client that is
-/// this far behind has stopped reading.
+/// The maximum number of bytes queued for one client. The responses to a full message of requests need only a fraction of this,
+/// so a client that is this far behind has stopped reading.
 pub const QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The maximum number of bytes queued for all clients together. Beyond that, any stream with more than [`UNREAD_BYTES_FREE`]
@@ -158,8 +159,11 @@ impl EventQueue {
         self.pushed.notify_one();
     }
 
-    /// If the response to an earlier resume of the session is still queued, restarts it as the response to the resume `key`. That
-    /// is correct because all later events of the session are queued behind it. Returns false if there is no such response.
+    /// Reuses the session's queued resume response for a newer resume request, identified by `key`. Returns false if none is
+    /// queued.
+    ///
+    /// The response restarts from its first part. It may be out of date, but all later events of the session are queued behind
+    /// it, so the client still ends up with the current state.
     pub fn resumed_again(&self, session: SessionId, key: u64) -> bool {
         let mut state = lock(&self.state);
         let waiting = state.waiting.iter_mut().find_map(|waiting| match waiting {
@@ -174,8 +178,8 @@ impl EventQueue {
         lock(&self.state).forget_resumed(|other| other == session);
     }
 
-    /// Tells the client that the route to the leader has changed. Drops unsent resume responses, because the client will resume
-    /// again.
+    /// Sends `Moved`, which tells the client to resume its sessions because this server's route to the leader has changed. Drops
+    /// the unsent responses to earlier resumes.
     pub fn moved(&self) {
         lock(&self.state).forget_resumed(|_| true);
         self.push(Event::Moved(Moved {}));

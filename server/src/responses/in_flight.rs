@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use lock_table::Growth;
 
-/// The total growth that a set of requests in flight has reserved, such as all requests of one principal.
+/// The total growth of the lock table that is reserved for a group of requests in flight, such as those of one principal.
 #[derive(Debug, Default)]
 pub struct InFlightGrowth {
     locks: AtomicU64,

@@ -1,5 +1,5 @@
-//! The response to a client that resumes a session. It lists all of the session's tickets (requests), split across several
-//! events.
+//! The response to a client that resumes a session after a reconnect or a leader change. It lists all of the session's tickets
+//! (requests), and is split into parts of one event each.
 
 use lock_table::{SessionId, SessionView};
 use raftlock_proto::v1;

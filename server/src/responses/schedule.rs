@@ -28,8 +28,8 @@ pub fn convert(
     Ok(Some(Box::new(JobSchedule { period_ms, min_gap_ms, elapsed_ms })))
 }
 
-/// Adds `waited` to the schedule of a request that is resent, so that `elapsed_ms` still counts from when the client started this
-/// run of the job.
+/// Updates the schedule of a request that this server resends after a delay of `waited`. `elapsed_ms` is the time since the
+/// client started this run of the job, so it must include that delay.
 pub fn after(schedule: Option<v1::Schedule>, waited: Duration) -> Option<v1::Schedule> {
     schedule.map(|schedule| v1::Schedule {
         elapsed_ms: schedule.elapsed_ms.saturating_add(waited.as_millis() as u64),

@@ -1,7 +1,7 @@
 //! Sends the lock table's outputs to the session streams and unary calls that wait for them, on the leader.
 //!
-//! The lock table makes all decisions. Nothing here is replicated: when the leader changes, clients resume their sessions on the
-//! new leader, which also recovers any lost events.
+//! The lock table makes all decisions. Nothing here is replicated. When the leader changes, clients *resume* their sessions on
+//! the new leader. It responds with each session's current state, which makes up for any lost events.
 //!
 //! Invariants:
 //! - The recipients of a batch's outcomes are registered under the batch's ID (its stamp) before the batch is proposed.
@@ -9,9 +9,9 @@
 //!   reader sees a state of the table, all outputs that led to that state have been sent.
 //! - A session is attached to at most one stream: the one with the highest attachment number, which the client increments for
 //!   each new stream.
-//! - A session cannot be resumed on a new stream while a `Cancel` from its old stream is in flight. A server may have sent that
-//!   `Cancel` without the client's knowledge (`api/stream/wait_gate.rs`), and it would release a lock that the new stream reports
-//!   as granted.
+//! - A session cannot be resumed on a new stream while a `Cancel` from its old stream is in flight. The client may not know of
+//!   that `Cancel`, because servers also cancel waits, when a client loses its permission (`api/stream/wait_gate.rs`). A `Cancel`
+//!   releases the lock if it was granted meanwhile. So the resume could report a lock as held just before the `Cancel` frees it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,8 +40,8 @@ const SPREAD_STREAMS_MIN: usize = 256;
 /// The approximate server CPU time for one client that reconnects with TLS.
 const SPREAD_MS_PER_STREAM: u64 = 1;
 
-/// When there are many clients, how long a resume waits to share a ReadIndex with others. Each resume would otherwise cost a
-/// round of heartbeats, up to a thousand times per second.
+/// When there are many clients, how long a resume waits for other resumes. A resume is a linearizable read (ReadIndex), which
+/// costs a round of heartbeats. Waiting lets resumes share a round, instead of causing up to a thousand rounds per second.
 const RESUME_LINGER: Duration = Duration::from_millis(20);
 
 /// Identifies a session stream on the leader, whether the client is connected directly or through a follower.
@@ -112,8 +112,8 @@ pub enum CallResult {
     Outcome(Outcome),
     /// The event that ended the wait of a parked call.
     Parked(TableEvent),
-    /// The parked call is first in the queue, and a release is about to be proposed. The call is no longer parked, and must
-    /// propose its command again.
+    /// The parked call is first in the queue, and the holder's release is about to be proposed. The call is no longer parked, and
+    /// must propose its command again, so that it can get its grant from the same commit as the release.
     UpNext,
     /// The command was not proposed, and can be retried on any server.
     NotProposed,
@@ -180,8 +180,8 @@ impl Streams {
     }
 
     /// Attaches a session to the stream that resumes it, unless it is attached to a stream with a higher attachment number. The
-    /// previous stream receives a `Lost` event. Must be called while the table is locked, so that no event of the session
-    /// intervenes. `key` identifies the request in the response.
+    /// losing stream receives a `Lost` event. `key` identifies the request in the response. The caller must keep the table locked
+    /// until the response is queued, so that no event of the session overtakes the response.
     ///
     /// Returns whether the caller must send the session's tickets. If the response to an earlier resume of the session is still
     /// queued, that response is reused instead.
@@ -245,7 +245,8 @@ impl Streams {
         }
     }
 
-    /// Returns the sessions of the unary calls that are still parked on this server. Removes calls that were dropped.
+    /// Returns the sessions of the parked calls (the lock table gives each unary lock a session). Removes calls that were
+    /// dropped.
     pub fn parked_sessions(&self) -> Vec<SessionId> {
         let mut state = self.0.lock();
         state.parked.retain(|_, callers| {
@@ -259,7 +260,7 @@ impl Streams {
     pub fn unpark_only_call(&self, session: SessionId) -> Option<Caller> {
         let mut state = self.0.lock();
         let callers = state.parked.get_mut(&session)?;
-        // Each completed long poll leaves a closed entry behind.
+        // A client that long-polls makes a series of calls. Those that have already returned are still listed, so remove them.
         callers.retain(|caller| !caller.answer.is_closed());
         if callers.len() == 1 { state.parked.remove(&session)?.pop() } else { None }
     }
@@ -280,7 +281,7 @@ impl Streams {
     }
 
     /// Cleans up after the loss of leadership, when the batches in flight will deliver no outcomes. Unary calls get `Unknown`.
-    /// Session streams are notified by `api/stream`, when the route changes.
+    /// Session streams are notified separately, by `api/stream`, when it sees that the route to the leader has changed.
     pub fn stop_leading(&self) {
         let mut state = self.0.lock();
         let callers =

@@ -1,8 +1,9 @@
 //! Group commit for one SQLite file: runs all pending jobs in one transaction, sends their replies, and then checkpoints if the
 //! WAL is large enough. `writer.rs` calls this code, on a dedicated thread or inline.
 //!
-//! No caller gets a reply before COMMIT has returned, and replies are sent in the order of the jobs. After an error the writer
-//! does nothing more with the file: no second COMMIT, no rollback, no checkpoint. It does not even drop the connection.
+//! No caller gets a reply before COMMIT has returned, and replies are sent in the order of the jobs. After an error, the state of
+//! the disk is unknown, so the writer does nothing more with the file: no second COMMIT, no rollback, no checkpoint. It does not
+//! even drop the connection.
 
 use super::connect::{checkpoint, restart_wal};
 use super::error::Poison;
@@ -17,7 +18,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The writer overwrites the WAL from its start once it holds this many frames (4 KiB each, so 8 MiB).
+/// Once the WAL holds this many frames (4 KiB each, so 8 MiB), the writer checkpoints it, and then overwrites it from the start.
 ///
 /// A checkpoint blocks commits while it copies and syncs, so it must take much less time than a heartbeat interval: 8 MiB take
 /// roughly ten milliseconds on a suitable disk. A smaller limit would sync the main file more often than needed.
@@ -96,7 +97,7 @@ pub(super) struct Core<F: FileOps> {
     pub(super) simulated_fsync: Duration,
     /// Frames in the WAL after the last commit. SQLite reports them at each commit that wrote something.
     frames: Arc<AtomicI64>,
-    /// The value of `frames` at the last check.
+    /// The value of `frames` when the `wal_bytes` statistic was last updated.
     frames_counted: i64,
 }
 
@@ -222,7 +223,7 @@ impl<F: FileOps> Core<F> {
         F::run(&self.db, sql, sql, []).map(drop)
     }
 
-    /// Runs between batches, after the replies, so that only the next batch waits for it.
+    /// Checkpoints if the WAL is large enough. Runs after a batch's replies are sent, so that it delays only the next batch.
     fn checkpoint_if_due(&mut self) -> Result<(), StoreError> {
         let frames = self.frames.load(Ordering::Relaxed);
         // Fewer frames than before: SQLite has restarted the WAL.

@@ -1,8 +1,9 @@
 //! Opens and configures one of the two SQLite files. Each setting is read back to verify that it took effect.
 //!
-//! If an I/O error occurs while SQLite switches to WAL mode, a statement that is not stepped to completion loses the error. The
-//! read-back then says `wal`, but the connection uses a rollback journal, and the last acknowledged commit can be lost. Every
-//! PRAGMA is therefore stepped to completion, and a checkpoint confirms WAL mode.
+//! Reading back is not enough for WAL mode. SQLite may report an I/O error of `PRAGMA journal_mode=WAL` only at the statement's
+//! last `sqlite3_step`, so a caller that stops at the first row misses it. The setting then reads `wal`, but the connection uses
+//! a rollback journal, and the last acknowledged commit can be lost. Every PRAGMA is therefore stepped to completion. WAL mode is
+//! also confirmed with a checkpoint, whose result shows whether a WAL exists.
 
 use super::schema::{self, DatabaseFile, pragma};
 use super::{StoreError, StoreOptions};
@@ -36,14 +37,14 @@ pub(super) fn connect(file: &DatabaseFile, options: &StoreOptions) -> Result<(Co
     // By default, dropping a connection checkpoints and deletes the WAL. Only `close` may write at shutdown.
     db.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(failed("opening"))?;
 
-    // Set before the first access, this excludes other processes, needs no shared memory, and avoids SQLITE_BUSY later.
+    // Must precede the first access. SQLite then locks out other processes, needs no shared memory, and avoids SQLITE_BUSY later.
     set(&db, file.name, "locking_mode", "EXCLUSIVE", &text("exclusive"))?;
     // Reject a foreign file or a newer format before changing anything.
     let is_new = schema::is_new(&db, file)?;
     switch_to_wal(&db, file.name)?;
     // One sync of the WAL per commit. NORMAL syncs only at checkpoints, and a power failure then loses commits.
     set(&db, file.name, "synchronous", "FULL", &Value::Integer(2))?;
-    // An I/O error in a memory-mapped file is a SIGBUS, not an error code. A VFS that cannot map files returns no row.
+    // Disable mmap, which turns an I/O error into a SIGBUS. The PRAGMA returns no row if the VFS cannot map files at all.
     let mapped = pragma(&db, file.name, "PRAGMA mmap_size=0")?;
     if !mapped.iter().all(|row| row == &[Value::Integer(0)]) {
         return Err(StoreError::Unfit { file: file.name, what: format!("mmap_size is {mapped:?}") });
@@ -68,7 +69,8 @@ pub(super) fn connect(file: &DatabaseFile, options: &StoreOptions) -> Result<(Co
     Ok((db, is_new))
 }
 
-/// Restarts the WAL after a complete checkpoint, with a no-op write.
+/// Invalidates the WAL's frames after a complete checkpoint. SQLite does that only at the next write, so this makes a no-op
+/// write.
 ///
 /// Without this write, the checkpointed frames would stay valid. If one of them were corrupted while the server is down, the next
 /// start would read only the frames before it. Those contain old pages, which would hide newer pages of the main file. The result
@@ -155,7 +157,7 @@ mod tests {
         simdisk::unmount("connect-1");
     }
 
-    /// Fails the `call`-th disk call while `switch` changes a fresh database to WAL mode, and none after it.
+    /// Runs `switch`, which changes a fresh database to WAL mode, and injects an I/O error into its `call`-th disk operation.
     fn switched<T>(disk: &str, call: u64, switch: impl Fn(&Connection) -> T) -> (Connection, T) {
         let path = format!("{disk}/x.db");
         let disk = simdisk::mount(disk, Disk::new());
@@ -197,7 +199,7 @@ mod tests {
             let (db, result) = switched("connect-4", call, stepped);
             if result.is_ok_and(|mode| mode == "wal") && !is_in_wal_mode(&db) {
                 false_reports += 1;
-                // Our function either returns an error or leaves the database in WAL mode.
+                // Even on this connection, `switch_to_wal` must either return an error or really switch to WAL mode.
                 let switched = switch_to_wal(&db, "x.db");
                 assert!(switched.is_err() || is_in_wal_mode(&db), "call {call}");
             }

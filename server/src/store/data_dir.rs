@@ -1,4 +1,4 @@
-//! The data directory: suitable file systems, directory syncs, free space and the ballast file.
+//! Manages the data directory: checks its file system, syncs it, measures free space, and reserves space in a *ballast* file.
 //!
 //! A simulated disk has no directory in the operating system; then these functions check and change nothing.
 
@@ -36,7 +36,7 @@ fn make_private(dir: &Path) -> io::Result<()> {
         fs::create_dir_all(parent)?;
     }
     fs::DirBuilder::new().mode(0o700).create(dir).or_else(|error| match error.kind() {
-        io::ErrorKind::AlreadyExists => Ok(()), // another store won the race; opening the files detects that
+        io::ErrorKind::AlreadyExists => Ok(()), // created concurrently; SQLite's lock admits only one store
         _ => Err(error),
     })
 }
@@ -108,9 +108,9 @@ impl FileLocation {
         }
     }
 
-    /// Syncs the directory entries of the files and of the data directory itself. SQLite syncs the directory only once, for a
-    /// journal, and ignores errors there. This runs at every start, because the process that created the files may have crashed
-    /// before this point.
+    /// Syncs the data directory and its parent, so that the files can still be found after a power failure. SQLite's own
+    /// directory sync is not enough: it happens only when a journal is created, and its errors are ignored. This runs at every
+    /// start, because the process that created the files may have crashed before syncing.
     pub(super) fn sync_names(&self) -> Result<(), StoreError> {
         let Self::Directory(dir) = self else {
             return Ok(());
@@ -122,8 +122,8 @@ impl FileLocation {
         }
     }
 
-    /// Creates the ballast file, a reserve that is deleted when the disk fills up, if twice its size is free. The file is
-    /// optional, so an error is only logged.
+    /// Creates the ballast file, which reserves space and is deleted when the disk fills up. Skipped unless twice its size is
+    /// free. The file is optional, so an error is only logged.
     pub(super) fn make_ballast(&self, bytes: u64) {
         let Self::Directory(dir) = self else { return };
         let path = dir.join(BALLAST);
@@ -186,7 +186,8 @@ fn check_permissions(dir: &Path) -> Result<(), StoreError> {
 enum Suitability {
     Fit,
     Overlay,
-    /// Possibly a network file system. Existing data is still opened, because an upgrade must not keep a server from starting.
+    /// Possibly a network file system, but accepted with a warning: a server that already has data there must still start after
+    /// an upgrade.
     Doubtful(&'static str),
     Volatile(&'static str),
     Remote(&'static str),
@@ -203,7 +204,7 @@ fn classify(magic: i64, allow_volatile: bool, has_data: bool) -> Suitability {
         0xFE53_4D42 => Suitability::Remote("SMB"),
         0x00C3_6400 if has_data => Suitability::Doubtful("Ceph"),
         0x00C3_6400 => Suitability::Remote("Ceph"),
-        // A developer's machine may share a local directory with its containers through FUSE.
+        // `allow_volatile` also permits FUSE, through which a developer's machine may share a local directory with containers.
         0x6573_5546 if has_data || allow_volatile => Suitability::Doubtful("FUSE"),
         0x6573_5546 => Suitability::Remote("FUSE"),
         0x794C_7630 => Suitability::Overlay,
@@ -255,8 +256,8 @@ fn space(dir: &Path) -> io::Result<Space> {
     Ok(Space { free_bytes: bytes(stats.f_bavail), total_bytes: bytes(stats.f_blocks) })
 }
 
-/// Windows is for development only, so the server checks neither free space nor directory permissions there. A total size of zero
-/// makes all watermarks zero, so the disk never counts as low on space.
+/// Windows is for development only, so free space is not measured there. The thresholds for low space are capped at a fraction of
+/// the total size. With a total of zero, the disk therefore never counts as low on space.
 #[cfg(windows)]
 fn space(_: &Path) -> io::Result<Space> {
     Ok(Space { free_bytes: 0, total_bytes: 0 })

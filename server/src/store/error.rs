@@ -1,8 +1,9 @@
 //! Storage errors, grouped by what the operator can do about them.
 //!
-//! There are three kinds. The store fails to *open*, and the message says why and what to do. It rejects a *call*, which
-//! indicates a bug in the caller and changes nothing. Or the *disk* has failed, which is permanent (see [`Poison`]), and
-//! `node/lifecycle.rs` stops serving.
+//! There are three kinds:
+//! - The store fails to *open*. The message says why, and what to do.
+//! - The store rejects a *call*. This indicates a bug in the caller, and changes nothing.
+//! - The *disk* has failed. This is permanent (see [`Poison`]), and the server stops serving (`node/lifecycle.rs`).
 
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -132,8 +133,8 @@ impl StoreError {
         }
     }
 
-    /// Reclassifies a write that exceeded a quota or a file size limit, which SQLite reports as an I/O error, as `DiskFull`. Such
-    /// a write leaves the data intact. A failed fsync may not, so it is never reclassified.
+    /// Turns an I/O error into `DiskFull` if `errno` shows that a write exceeded a quota or a file size limit. Such a write
+    /// leaves the stored data intact. A failed fsync may have lost data, so it always remains an I/O error.
     pub(super) fn with_errno(self, errno: i32) -> Self {
         let is_write = |source: &(dyn std::error::Error + 'static)| {
             let code = source.downcast_ref().and_then(rusqlite::Error::sqlite_extended_error_code);
@@ -167,7 +168,7 @@ impl StoreError {
     }
 }
 
-/// The first error of a transaction, a checkpoint or a read. Shared by both files, because they are on the same disk.
+/// Holds the store's first disk error. `raft.db` and `snapshots.db` share one `Poison`, because they are on the same disk.
 ///
 /// The error is permanent. After a failed sync Linux marks the pages clean, so a second sync reports success for bytes that never
 /// reached the disk. A failed COMMIT may also turn out to be committed after a crash. The store therefore returns this error to

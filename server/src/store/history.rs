@@ -2,8 +2,8 @@
 //! grant to its end) once the hold has ended. No locking decision depends on it.
 //!
 //! A thread writes the queued holds once per second (`history_writer.rs`). A corrupt file is renamed and replaced by a new one.
-//! While the file cannot be written, the thread keeps retrying, and afterwards records the gap. The server keeps serving in both
-//! cases.
+//! While the file cannot be written, the thread discards the holds, and later records that period as a *gap* in the history.
+//! Neither failure stops the server.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -80,7 +80,8 @@ impl HistoryFile {
         HistoryFile { path, queue, thread: Mutex::new(thread.ok()) }
     }
 
-    /// Queues the holds that a log entry ended, with the entry's time if known. Never blocks: under load, it skips short holds.
+    /// Queues the holds that ended when a log entry was applied. `at_ms` is the entry's timestamp, if it has one. Never blocks:
+    /// under load, it skips short holds.
     pub fn add(&self, at_ms: Option<i64>, holds: impl IntoIterator<Item = PastHold>) {
         let mut queued = lock(&self.queue.state);
         queued.next.seen_ms = at_ms.or(queued.next.seen_ms);
@@ -98,7 +99,8 @@ impl HistoryFile {
         self.queue.left_out.fetch_add(left_out, Ordering::Relaxed);
     }
 
-    /// Records a gap from the last timestamped entry until `to_ms`. After a restart, the time of that entry comes from the file.
+    /// Records a gap that ends at `to_ms`. It begins at the last timestamp passed to `add` or, if there was none since startup,
+    /// at the last one stored in the file.
     pub fn add_gap(&self, to_ms: i64) {
         let mut queued = lock(&self.queue.state);
         let HistoryUpdate { gaps, seen_ms, .. } = &mut queued.next;
@@ -170,8 +172,8 @@ impl Drop for HistoryFile {
 }
 
 impl Queue {
-    /// The writer thread. Do not lower its priority: the thread takes SQLite's global mutexes, and on a busy machine, commits
-    /// would wait for hundreds of milliseconds until the thread is scheduled again.
+    /// The writer thread. Do not lower its priority, because it shares SQLite's global mutexes with the Raft log's writer. If it
+    /// were preempted while holding one, Raft commits could wait for hundreds of milliseconds on a busy machine.
     fn run(&self, path: &Path, bytes_max: u64, now_ms: impl Fn() -> i64) {
         let (mut writer, mut turns, warnings) = (None, 0, LogThrottle::new(LOG_EVERY));
         let report = |error: rusqlite::Error| {
@@ -318,7 +320,7 @@ mod tests {
         assert_eq!(read_now(&path, &all(1)).expect("readable").holds, [revoked]);
         assert_eq!(read_now(&path, &all(1)).expect("readable").gaps, [(1, 2)]);
 
-        // After a restart, only entries later than the last recorded one make a gap.
+        // After a restart, a gap begins at the file's last timestamp (40_000). A gap that also ends there is empty, and ignored.
         drop(writer);
         let file = HistoryFile::open(dir.path(), 1 << 20, || 70_000);
         let gaps = || file.read(&all(1), 70_000, || true).expect("readable").gaps;
@@ -343,7 +345,7 @@ mod tests {
         }
         let long = PastHold { from_ms: 0, ..hold("long", 50_000_000) };
         writer.write(&update(&[long], 50_000_000), 50_000_000).expect("room");
-        // Each search may pass 3 progress checks. A scan of all rows would need more than 20.
+        // Stop each search after 3 calls of its `may_continue` callback. A scan of all rows would make more than 20 calls.
         let search = |filter: HoldFilter| {
             let mut turns = 0..3;
             let found = read(&path, &filter, &[], move || turns.next().is_some()).expect("readable");

@@ -5,8 +5,9 @@
 //! full, a new one is started, and when the total size exceeds the limit, the oldest one is dropped. Expiring old rows therefore
 //! needs no scan.
 //!
-//! Older releases must be able to write the same file after a downgrade, so the `hold` tables cannot get more columns. Those
-//! releases create parts without time indexes. Such parts are left unchanged until they are dropped.
+//! Older releases must be able to write the same file after a downgrade, so the `hold` tables cannot get more columns. That is
+//! why a hold's flags are in a separate `flag` table. This release indexes each new part by the end time of its holds. Parts that
+//! an older release created have no such indexes, and are left unchanged until they are dropped.
 
 use std::path::Path;
 use std::time::Duration;
@@ -24,8 +25,8 @@ const PARTS: u64 = 16;
 /// The maximum number of gaps in the history to keep, see [`HistoryUpdate::gaps`].
 pub(super) const GAPS_MAX: u32 = 100;
 
-/// The estimated size of a row and its index entry, excluding strings. It covers the integer columns, and the third of each page
-/// that stays empty because names are inserted in random order.
+/// The estimated size of a row and its index entry, excluding strings. It covers the integer columns and unused page space: names
+/// are inserted in random order, which leaves B-tree pages about one-third empty.
 const ROW_BYTES: u64 = 90;
 
 /// The size of a row in the `flag` table.
@@ -35,10 +36,10 @@ const FLAG_BYTES: u64 = 30;
 #[derive(Debug, Default)]
 pub(super) struct HistoryUpdate {
     pub holds: Vec<PastHold>,
-    /// Periods in which holds may have ended unrecorded. A gap without a start begins at the last entry that the file has
-    /// recorded.
+    /// Periods (start, end) in which holds may have ended unrecorded. A gap without a start begins at the `seen_ms` that was last
+    /// written to the file.
     pub gaps: Vec<(Option<i64>, i64)>,
-    /// The time of the last recorded log entry.
+    /// The timestamp of the last Raft log entry that the history covers.
     pub seen_ms: Option<i64>,
 }
 
@@ -76,7 +77,8 @@ impl HistoryWriter {
         db.execute_batch(
             "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; PRAGMA journal_size_limit=4194304;",
         )?;
-        // Dropping a large part needs a statement journal, and a read-only root file system has no directory for temporary files.
+        // Keep temporary data in memory. Dropping a large part would otherwise need a temporary file (a statement journal), which
+        // cannot be created on a read-only root file system.
         db.execute_batch("PRAGMA temp_store=MEMORY")?;
         let health: String = db.query_row("PRAGMA quick_check(1)", [], |row| row.get(0))?;
         if health != "ok" {
@@ -163,7 +165,7 @@ impl HistoryWriter {
         let seen_ms: i64 = self.db.query_row("SELECT at FROM seen", [], |row| row.get(0))?;
         let gaps = gaps.iter().map(|(from_ms, to_ms)| (from_ms.unwrap_or(seen_ms), *to_ms));
         for gap in gaps.filter(|(from_ms, to_ms)| from_ms < to_ms) {
-            // A gap grows for as long as its cause lasts.
+            // An ongoing gap is reported repeatedly, with the same start and a later end. Extend its row if it has one.
             if self.db.execute("UPDATE gap SET ends = max(ends, ?2) WHERE begins = ?1", gap)? == 0 {
                 self.db.execute("INSERT INTO gap VALUES (?1, ?2)", gap)?;
             }

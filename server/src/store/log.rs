@@ -23,7 +23,7 @@ pub(super) const WAITING_BYTES_MAX: usize = 64 << 20;
 const ROW_BYTES: usize = 64;
 
 impl Store {
-    /// Appends rows, which must directly follow the last entry. An empty log without a floor may start at any index.
+    /// Appends rows, which must directly follow the last entry. An empty log that was never purged may start at any index.
     ///
     /// The rows are readable as soon as this returns `Ok`. The writer calls `done` once, with `Ok` after the rows are on
     /// disk or with an error if the store fails first. Callbacks run in append order. On `Err`, nothing was changed and
@@ -225,8 +225,8 @@ impl Tail {
         self.evict();
     }
 
-    /// Adds rows that are not on disk yet. They must follow the last entry without a gap; a log without entries and
-    /// floor may begin anywhere.
+    /// Adds rows that are not on disk yet. They must directly follow the last entry. An empty log that was never purged may start
+    /// at any index.
     pub(super) fn append(&mut self, rows: &[(u64, Bytes)]) -> Result<TruncationCount, StoreError> {
         let begins_at = rows.first().map_or(0, |(index, _)| *index);
         let start = if self.begin.is_some() { self.next() } else { begins_at };

@@ -30,11 +30,11 @@ pub(super) enum LogWork {
     /// Writes a named value. The name includes its prefix.
     Put(String, Bytes),
     Switch(SnapshotPointer, Option<Floor>),
-    /// Reads a range that was in the log when this was queued.
+    /// Reads a range of entries, up to a byte limit. The entries were in the log when the read was queued.
     Read(Range<u64>, usize),
 }
 
-/// Data for the next transaction: newer values replace older ones.
+/// Values that are written along with the next transaction, but never trigger one. Newer values replace older ones.
 #[derive(Default)]
 pub(super) struct LogPiggyback {
     pub(super) committed: Option<Bytes>,

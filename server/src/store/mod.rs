@@ -79,15 +79,16 @@ pub type OnWritten = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 /// Log entries, each with its index.
 pub type Entries = Vec<(u64, Bytes)>;
 
-/// The recommended size of one log read for replication. The peer port accepts 8 MiB, and two such reads saturate a fast
-/// network.
+/// The recommended size of one log read for replication. It is well below the 8 MiB limit on messages between servers, yet two
+/// messages of this size in flight saturate a fast network.
 pub const READ_BYTES_MAX: usize = 2 << 20;
 
 /// The maximum size of a snapshot chunk. A transfer acknowledges each chunk, so a larger chunk would delay the following
 /// ones.
 pub const CHUNK_BYTES_MAX: usize = 1 << 20;
 
-/// The maximum size of a log entry, which matches the peer port's limit of 8 MiB. Batches are at most 1 MiB before encoding.
+/// The maximum size of a log entry, which matches the 8 MiB limit on messages between servers. Real entries are much smaller:
+/// their commands total at most 1 MiB before encoding.
 pub const ENTRY_BYTES_MAX: usize = 8 << 20;
 
 /// The end of the purged part of the log.
@@ -150,7 +151,7 @@ pub struct FileStats {
     pub commits: u64,
     /// The number of calls served from the file. Exceeds `commits` if calls shared a transaction.
     pub jobs: u64,
-    /// The number of checkpoints between batches.
+    /// The number of WAL checkpoints, excluding those at startup and shutdown.
     pub checkpoints: u64,
     /// The total time spent committing, including writes and fsync.
     pub committing: Duration,
@@ -242,8 +243,8 @@ impl Store {
         self.inner.location.is_emptied()
     }
 
-    /// Deletes the ballast file, so that a full disk has room for a final checkpoint. Returns `false` if there is no ballast
-    /// file.
+    /// Deletes the ballast file, which only reserves space, so that a full disk has room for a final checkpoint. Returns `false`
+    /// if there is no such file.
     pub fn drop_ballast(&self) -> Result<bool, StoreError> {
         self.inner.location.drop_ballast()
     }

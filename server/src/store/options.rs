@@ -23,22 +23,22 @@ pub struct StoreOptions {
     /// Allow a data directory on tmpfs or ramfs. For demos and tests only: a reboot erases the vote, so the server could
     /// vote twice in one term.
     pub allow_volatile: bool,
-    /// The size of the ballast file, which can be deleted on a full disk to make room for a final checkpoint. 64 MiB in
-    /// production; 0 disables it.
+    /// The size of the ballast file, which only reserves space. Deleting it on a full disk makes room for a final WAL checkpoint.
+    /// 64 MiB in production; 0 disables it.
     pub ballast_bytes: u64,
     /// How many bytes of already persisted entries to cache in memory. Use [`CACHE_BYTES`] unless memory is scarce. Entries
     /// that are not on disk yet always stay in memory.
     pub cache_bytes: usize,
 }
 
-/// Where each file's writer runs.
+/// Where the writers run. Each SQLite file has one writer, which executes the queued reads and writes (jobs).
 #[derive(Debug, Clone)]
 pub enum WriterMode {
     /// On a dedicated thread per file, as in production.
     Thread,
     /// On the caller's thread, inside the call, for single-threaded simulations. Uses the same queue and batching code.
     Inline,
-    /// Like `Inline`, but jobs wait while the valve is shut, which simulates a stalled disk.
+    /// Like `Inline`, but a test can simulate a stalled disk: jobs wait while the given [`Valve`] is shut.
     Behind(Valve),
 }
 

@@ -1,4 +1,7 @@
 //! Searches the lock history that `history_writer.rs` has written, using a separate read-only connection to the file.
+//!
+//! The history lists *holds*: periods from a lock's grant to its end. It is partitioned by time into *parts*, each with its own
+//! table. A *gap* is a period that this server did not record, so holds that ended in it may be missing.
 
 use std::cmp::Reverse;
 use std::path::Path;
@@ -12,7 +15,7 @@ const SHORT_HOLD_MS: i64 = 10_000;
 /// The number of SQLite VM steps between checks of whether a query may continue: a few tens of microseconds.
 const STEPS_PER_CHECK: i32 = 10_000;
 
-/// A hold (the period from a lock's grant to its end) that has ended. Timestamps are Unix time in milliseconds.
+/// A hold that has ended. Timestamps are Unix time in milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PastHold {
     pub name: String,
@@ -105,7 +108,7 @@ pub struct PastHolds {
     /// The history is complete from this time on, except for `gaps` and holds that were skipped under load.
     pub reaches_back_ms: i64,
     pub gaps: Vec<(i64, i64)>,
-    /// The search was stopped, so any matching hold may be missing.
+    /// The search was stopped early, so `holds` may be incomplete.
     pub is_cut_short: bool,
 }
 
@@ -147,8 +150,8 @@ pub(super) fn read(
     let reaches_back_ms = parts.first().map_or(0, |part| part.begins_ms);
     let mut found = PastHolds { reaches_back_ms, gaps: gaps(&db, queued_gaps)?, ..Default::default() };
     found.gaps.retain(|(from_ms, to_ms)| from_ms < to_ms && *to_ms >= reaches_back_ms);
-    // Search the likeliest parts first, in case the search is stopped. That is newest first, except in a search for a single
-    // moment: most holds that were active at that moment ended soon after it.
+    // Search the likeliest parts first, in case the search is stopped early. That is usually newest first. A search for a single
+    // moment goes oldest first, because most holds that were active at that moment ended soon after it.
     if filter.since_ms != filter.until_ms {
         parts.reverse();
     }
@@ -185,13 +188,14 @@ fn search(
     let oldest = found.holds.last().filter(|_| found.holds.len() >= filter.most);
     let since_ms = oldest.map_or(filter.since_ms, |hold| hold.to_ms);
     let has_indexes = has_object(db, &HoldClass::Short.index(part.number))?;
-    // A part without indexes was written by an older release, which timed parts and holds with the same clock. Such a part can
-    // therefore be skipped if it ended before the search range.
+    // Skipping a part that ended before the search range is safe only if the part's and the holds' timestamps are comparable.
+    // Older releases, whose parts have no indexes, took both from one clock. This release timestamps parts with the local clock
+    // and holds with the leader's, so its parts are never skipped. Their indexes keep the search cheap.
     if !has_indexes && part.ends_ms.is_some_and(|ends_ms| ends_ms < since_ms) {
         return Ok(());
     }
-    // If the whole part is in range, the time index does not help: the primary key finds rare names directly, and a table scan
-    // finds rare holders faster.
+    // If the whole part is within the time range, the time index excludes no rows. A filter by name prefix is then faster with
+    // the primary key, which starts with the name. A filter by holder is faster with a table scan.
     let is_selective = !filter.prefix.is_empty() || !filter.holder.is_empty();
     let is_in_range = since_ms <= part.begins_ms && filter.until_ms == i64::MAX;
     let by_time = has_indexes && filter.name.is_none() && !(is_selective && is_in_range);
@@ -222,7 +226,7 @@ fn select(
         (None, None) => "substr(name, 1, length(:name)) = :name AND :below IS NULL",
     };
     let source = match class {
-        // With the join, a row is looked up only if its index entry matches.
+        // The self-join makes SQLite filter on the index first (`entry`), and fetch the full row (`stored`) only for matches.
         Some(class) => format!(
             "AS entry INDEXED BY {} CROSS JOIN hold{part} AS stored USING (name, to_ms, token, from_ms) WHERE {} AND",
             class.index(part),

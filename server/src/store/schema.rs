@@ -1,7 +1,7 @@
 //! The schema of `raft.db` and `snapshots.db`: their tables, their format version, and how numbers and small records are stored
 //! in columns.
 //!
-//! A newer server can read older files, while an older server rejects newer files with [`StoreError::Newer`]. A file whose first
+//! A release can read the files of older releases, and rejects a newer format with [`StoreError::Newer`]. A file whose first
 //! transaction was never committed counts as absent, and is created again.
 
 use super::{Floor, SnapshotPointer, StoreError};

@@ -1,6 +1,6 @@
 //! The writer's operations on `snapshots.db`: write, finish, read and delete snapshots.
 //!
-//! - A snapshot's number is not reused while any of its chunks remain.
+//! - Each snapshot gets a local number, which is part of its chunks' keys. The number is not reused while any such chunk remains.
 //! - A snapshot is finished once its row records the number of chunks. Unfinished snapshots are deleted at startup.
 //! - Deleting a snapshot removes its row immediately. Its chunks become garbage, which is deleted incrementally while the writer
 //!   is idle.
@@ -39,7 +39,8 @@ pub(super) struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Loads the finished snapshots and deletes unfinished ones. `current` must be finished.
+    /// Loads the finished snapshots and deletes unfinished ones. Fails if the current snapshot, whose ID is `current`, is not
+    /// among the finished ones.
     pub(super) fn open(db: &Connection, current: Option<&str>) -> Result<Self, StoreError> {
         Self::run(db, "sweeping", "DELETE FROM snapshot WHERE chunks IS NULL", [])?;
         let snapshots = load(db)?;

@@ -1,7 +1,8 @@
 //! The rows of `snapshots.db`: their keys, and how they are read and checked.
 //!
-//! A chunk's key is its snapshot's number times 2^24 plus its position, so a snapshot is one range of keys, appended at the end
-//! of the table. A chunk whose snapshot has no row is garbage.
+//! Snapshots are numbered in order, and stored in chunks. A chunk's key is `snapshot number * 2^24 + chunk position`. Each
+//! snapshot is therefore one range of keys, and a new one goes at the end of the `chunk` table. Chunks of a snapshot that is no
+//! longer in the `snapshot` table are garbage.
 
 use super::schema::{SNAPSHOTS, checksum, checksum_at, from_sql, to_sql};
 use super::{SnapshotInfo, StoreError};

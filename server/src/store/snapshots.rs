@@ -1,8 +1,9 @@
 //! The [`Store`] methods for snapshots, which are written and read in chunks, and made current by one small transaction in
 //! `raft.db`.
 //!
-//! Snapshots have their own file and writer, so writing one does not block commits of the log. A snapshot is complete once it
-//! is finished, and is used only once it is current.
+//! Snapshots have their own file and writer, so writing one does not block commits of the log. To store a snapshot, call
+//! `begin_snapshot`, `append_chunk` for each chunk, and `finish_snapshot`. `switch_snapshot` then makes it the *current*
+//! snapshot, from which the server recovers at its next start.
 
 use super::log_file::LogWork;
 use super::schema::to_sql;

@@ -1,7 +1,7 @@
 //! Measures free disk space, and defines the thresholds below which a server is low on space.
 //!
-//! A server with little space rejects new locks but still serves renewals and releases. These need the log too, and must
-//! not fail because new locks filled the disk. This module only measures; `node/disk_space.rs` acts on the result.
+//! A server with little space rejects new locks. That saves the remaining space for renewals and releases, which must be written
+//! to the log too. This module only measures; `node/disk_space.rs` acts on the result.
 
 use super::batch::CHECKPOINT_BYTES;
 use super::{Store, StoreError};
@@ -42,7 +42,8 @@ pub struct Watermarks {
     pub low_bytes: u64,
     /// At or above this, the server accepts new locks again. The gap prevents flapping.
     pub high_bytes: u64,
-    /// Below this, the server deletes the ballast file. The remaining space should be enough to checkpoint both files.
+    /// Below this, the server deletes the ballast file, which only reserves space. There should then be enough room to checkpoint
+    /// both database files.
     pub critical_bytes: u64,
 }
 
@@ -64,7 +65,7 @@ impl Watermarks {
     }
 }
 
-/// Tracks whether the server is low on disk space, which determines the threshold that applies next.
+/// Tracks whether the server is low on disk space, with hysteresis between the low and high [`Watermarks`].
 #[derive(Debug, Clone, Default)]
 pub struct SpaceGauge {
     is_low: bool,

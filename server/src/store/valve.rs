@@ -1,4 +1,7 @@
-//! A valve that holds back the writers of a simulated disk, to simulate a stalled disk or slow fsyncs.
+//! A valve that holds back the store's writers, to simulate a stalled disk or slow fsyncs.
+//!
+//! In a simulation, writers are *inline*: they have no thread, and whoever queues a job also runs it. If the valve is shut or has
+//! an fsync time, the job stays queued, and [`Valve::tend`] runs it later.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, Weak};
@@ -47,7 +50,7 @@ impl Valve {
         self.let_through();
     }
 
-    /// Lets [`tend`](Self::tend) run the pending jobs. Later jobs wait again.
+    /// Lets [`tend`](Self::tend) run the pending jobs once, without opening the valve.
     pub fn let_through(&self) {
         self.1.notify_one();
     }
@@ -69,7 +72,8 @@ impl Valve {
             if !syncing.is_empty() {
                 tokio::time::sleep(fsync_time).await;
                 syncing.into_iter().for_each(|(writer, jobs)| writer.do_first_jobs(jobs));
-                // Wakes this loop again unless the valve is shut, so that background work starts once no job is left.
+                // Called for its side effect: unless the valve is shut, it triggers another pass of this loop. That pass runs any
+                // remaining jobs, or else the writers' background work.
                 self.holds_back();
             }
         }
@@ -83,7 +87,8 @@ impl Valve {
         lock(&self.0).writers.push(writer);
     }
 
-    /// Whether a writer must leave its queued jobs to [`tend`](Self::tend). If only the fsync time holds them back, wakes `tend`.
+    /// Whether a writer must leave its queued jobs to [`tend`](Self::tend). If the valve is open but simulates slow fsyncs, this
+    /// also wakes `tend`, which runs the jobs after the delay.
     pub(super) fn holds_back(&self) -> bool {
         let state = lock(&self.0);
         let is_slow = !state.fsync_time.is_zero();

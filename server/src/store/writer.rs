@@ -3,11 +3,11 @@
 //! - Jobs run in queue order. All jobs that are pending when a transaction ends go into the next one.
 //! - *Piggyback* data, such as the commit index, never triggers a transaction. It is kept outside the queue, and written with the
 //!   next job's transaction.
-//! - The queue itself is unbounded. An append waits for capacity before it is queued (`log.rs`), and all other callers wait for
-//!   their reply, so there are at most as many jobs as callers.
+//! - The queue needs no limit of its own. Appends are limited before they are queued (`log.rs`). Every other caller waits for its
+//!   reply, and so has at most one job in the queue.
 //! - In inline mode, a job that is queued from a reply callback is picked up by the loop that is already running. A batch can
 //!   therefore contain several jobs even on a single thread.
-//! - In inline mode behind a shut [`Valve`], queued jobs wait until the valve lets them through.
+//! - A simulation can stall an inline writer by shutting its [`Valve`]. Queued jobs then wait until the valve lets them through.
 
 use super::batch::{Core, FileOps, Job};
 use super::error::Poison;
@@ -39,7 +39,7 @@ struct WriterShared<F: FileOps> {
     /// Excludes the number and duration of commits, which are in `commit_times`.
     stats: Arc<Mutex<FileStats>>,
     commit_times: Arc<Histogram>,
-    /// The connection's owner in inline mode. Otherwise the writer thread owns the `Core`.
+    /// In inline mode, holds the `Core`, which owns the SQLite connection. `None` if the writer thread owns the `Core`.
     inline: Option<Mutex<Option<Core<F>>>>,
     /// Can make queued jobs wait, in a simulation.
     valve: Option<Valve>,
@@ -146,7 +146,7 @@ impl<F: FileOps> Writer<F> {
     }
 
     /// Queues a job. The caller must then call [`start_jobs`](Self::start_jobs). The steps are separate so that the caller can
-    /// enqueue while holding a mutex that the reply callbacks also take.
+    /// release its mutex in between. In inline mode, `start_jobs` runs the reply callbacks, which may take that same mutex.
     pub(super) fn enqueue(&self, job: Job<F>) -> Result<(), StoreError> {
         let mut queue = self.open_queue()?;
         queue.jobs.push(job);
