@@ -1,9 +1,9 @@
 //! A copy-on-write ordered map, whose point-in-time snapshot can be read incrementally while the map keeps changing.
 //!
 //! [`scan_begin`](CowMap::scan_begin) starts a scan. [`scan_next`](CowMap::scan_next) then yields the entries as they were at
-//! that moment, in key order, a few at a time. Modifying an entry that the scan has yet to reach first saves its old value. Other
-//! changes save nothing, and with no scan in progress they cost the same as in a plain map. If new keys are always the highest,
-//! entries that are added during a scan are never copied.
+//! that moment, in key order, a few at a time. Before the map modifies an entry that the scan has yet to reach, it saves a copy
+//! for the scan. No other change needs a copy. The scan ends at the key that was highest when it began, so adding higher keys
+//! costs nothing extra.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow, RangeBounds};

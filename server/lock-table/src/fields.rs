@@ -1,8 +1,8 @@
 //! Encodes and decodes this crate's types directly as protobuf, one field at a time.
 //!
 //! A message is declared as a list of field numbers and names, from which [`messages!`] and [`oneof!`] generate the encoder and
-//! decoder. There are no intermediate prost types, because every server decodes every batch and they would copy each string
-//! twice.
+//! decoder. Going through prost-generated structs would copy each string twice: into the struct, and from there into this crate's
+//! type. That cost matters, because every server decodes every batch.
 //!
 //! The encoding follows proto3: zero and empty values are omitted, unknown fields are skipped, and the last value of a field
 //! wins. Field numbers never change meaning, and the number of a removed field is never reused.
@@ -81,8 +81,8 @@ macro_rules! messages {
     )*};
 }
 
-/// Encodes an enum as a `oneof`, with one field of the enclosing message per variant. `Variant { … }` is encoded as a nested
-/// message, and `Variant.member` as just that member.
+/// Encodes an enum as a `oneof`, with one field of the enclosing message per variant. A variant listed as `Variant { … }` becomes
+/// a nested message. A variant listed as `Variant.member` has only that member, which is encoded without a wrapper.
 macro_rules! oneof {
     ($oneof:ident {
         $($number:literal $variant:ident { $($tag:literal $(..= $last:literal)? $name:ident),* })*

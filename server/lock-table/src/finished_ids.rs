@@ -12,8 +12,8 @@ use crate::cow::CowMap;
 use crate::session::Fnv;
 use crate::types::{ClusterTime, Name, Owner, RequestId};
 
-/// How long an ID is retained. A duplicate is delayed by at most 30 s: a server closes a connection after 20 s without a ping
-/// response, and times out a call after 10 s. The other 30 s allow for automatic retries by callers and proxies.
+/// How long an ID is retained. A duplicate `Lock` is delayed by at most 30 s: 20 s on a stalled connection until the server's
+/// keepalive closes it, plus 10 s until the call times out. Another 30 s allow for automatic retries by callers and proxies.
 const KEPT_MS: u64 = 60_000;
 
 /// Maximum number of IDs. Beyond it, the oldest IDs are evicted early. At 30,000 locks per second that happens after 33 s, and

@@ -12,16 +12,17 @@
 //!
 //! [`LockTable::check`] verifies the table's invariants. Tests run it after every batch.
 //!
-//! - An exclusive lock has at most one holder. Shared holders coexist only with other shared holders. The permits held on a
-//!   semaphore never exceed the capacity that its newest holder specified.
+//! - An exclusive lock has at most one holder. Shared holders coexist only with other shared holders. Each request for a
+//!   semaphore specifies a capacity, and the permits held never exceed the capacity that the newest holder specified.
 //! - Each grant gets a higher fencing token than every earlier grant, across all locks.
-//! - Waiters are served in FIFO order. The oldest waiter in the table is blocked only by holders, so requests for multiple locks
-//!   cannot deadlock, and no waiter starves.
+//! - Waiters are served in FIFO order. A request for multiple locks joins all their queues together, and holds none of the locks
+//!   while it waits. The oldest waiter in the table is therefore first in each of its queues, so waiters cannot deadlock each
+//!   other or starve.
 //! - No request stays queued when it could be granted. A session whose lease has expired is never granted a lock.
 //! - Cluster time advances only by the elapsed time in the batches. A lease expires when cluster time has advanced by its TTL
 //!   since the last renewal, never earlier. No command takes a lock from its holder before the current lease expires, except a
 //!   revocation with `at_once`.
-//! - A unary renewal with an outdated [`LeaseVersion`] never shortens a lease.
+//! - A delayed `Renew` call never shortens a lease if its [`LeaseVersion`] shows that the lease has been renewed since.
 //! - A ticket (a session's numbered request) is executed at most once, even if its command arrives several times. A unary `Lock`
 //!   call with a request ID is not granted if it arrives after its own `Unlock`.
 //!
@@ -115,7 +116,7 @@
 //! | commands and outcomes | `command.rs`, `outcome.rs`, `types.rs`, `limits.rs` |
 //! | the table, and the order in which a batch is applied | `table/mod.rs` |
 //! | what each command does | `table/`: `session_life.rs`, `tickets.rs` (streams), `unary.rs`, `unary_lease.rs`, `revoke.rs` |
-//! | done marks | `table/done.rs` |
+//! | done marks, which keep a lock unavailable after its work is finished | `table/done.rs` |
 //! | whether a periodic job is due | `table/schedule.rs` |
 //! | when a request is granted, and the work after a lock is released | `table/grant.rs` |
 //! | reads | `table/`: `view.rs`, `waited_for.rs`, `principals.rs`, `changes.rs`, `ended.rs`, `check.rs` |

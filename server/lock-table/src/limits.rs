@@ -9,10 +9,10 @@ use crate::types::{NAME_BYTES_CEILING, OWNER_BYTES_CEILING, REQUEST_ID_BYTES_CEI
 pub const NAMES_PER_REQUEST_CEILING: u64 = 64;
 /// Hard upper bound on the size of metadata, in bytes. Bounds the size of a snapshot record.
 pub const METADATA_BYTES_CEILING: u64 = 65_536;
-/// Hard upper bound on the ticket window. Bounds the number of finished tickets that are stored per session.
+/// Hard upper bound on [`Limits::ticket_window`]. Bounds the number of finished requests that the table remembers per session.
 pub const TICKET_WINDOW_CEILING: u64 = 65_536;
 
-/// Shortest retention period of a done mark, in milliseconds.
+/// Shortest retention period of a done mark, in milliseconds. A done mark keeps a lock unavailable after its work is finished.
 pub const KEEP_MS_MIN: u64 = 1_000;
 /// Longest retention period of a done mark, in milliseconds: 366 days, enough for a yearly job.
 pub const KEEP_MS_MAX: u64 = 366 * 24 * 3600 * 1000;

@@ -1,7 +1,8 @@
 //! One lock: the sequence numbers of the requests that hold it and wait for it.
 //!
-//! Sequence numbers are assigned in arrival order. A lock is an index entry, derived from the table's requests, and exists only
-//! while a request holds it or waits for it. The common case, one holder and no waiter, is stored as a single number.
+//! The table stores the requests themselves, and numbers them in arrival order. A `Lock` is only an entry in the index that finds
+//! those requests by lock name. It exists while at least one request holds the lock or waits for it. The common case, one holder
+//! and no waiter, is stored as a single number.
 
 use crate::types::{LockMode, Sequence};
 
@@ -141,7 +142,8 @@ impl HoldersAndWaiters {
     }
 }
 
-/// Maximum number of entries in one chunk of a [`SequenceSet`] (2 KB). Shifting that many entries is faster than one map lookup.
+/// Maximum number of entries in one chunk of a [`SequenceSet`] (2 KB). A removal shifts up to this many entries, which is still
+/// faster than one lookup in a map.
 const CHUNK_LEN: usize = 256;
 /// A chunk shorter than this is merged with its neighbor if their combined length is at most half of [`CHUNK_LEN`].
 const CHUNK_LEN_LOW: usize = 64;

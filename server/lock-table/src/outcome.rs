@@ -62,7 +62,7 @@ pub enum Outcome {
         /// The current holder of the ticket's first lock. `None` if that lock has no holder, or the ticket is unknown.
         holder: Option<(Owner, Token)>,
     },
-    /// The owner already held this unary lock. The grant is unchanged, and its lease is renewed.
+    /// An earlier call of the same owner already acquired this unary lock. The grant is unchanged, and its lease is renewed.
     AlreadyHeld { token: Token, remaining_ms: u64, version: LeaseVersion },
     /// The lock is unavailable, and the unary call was not queued. The table stores nothing about the call.
     UnaryRefused { contention: Contention },
@@ -92,7 +92,8 @@ pub struct Contention {
     pub kind: ContentionKind,
     /// The first lock name on which the request is blocked.
     pub name: Name,
-    /// The owner of the blocking request: the holder whose lease expires last (among the newest 64), or the oldest waiter.
+    /// The owner of the blocking request. For `QueuedBehind`, that is the oldest waiter. Otherwise it is the holder whose lease
+    /// expires last, among the 64 newest holders.
     pub owner: Owner,
     /// The holder's fencing token; `None` for a waiter.
     pub token: Option<Token>,
@@ -104,7 +105,7 @@ pub struct Contention {
     pub queue_length: u32,
     /// The metadata of the done mark, if the lock is marked done. Otherwise empty.
     pub metadata: Metadata,
-    /// For a periodic job that is blocked by a done mark, the time between the starts of the last run and this one. Otherwise 0.
+    /// If a done mark blocks a run of a periodic job: how long after the previous run this run started. Otherwise 0.
     pub last_run_ms: u64,
 }
 
@@ -174,8 +175,9 @@ pub enum Event {
         token: Token,
         /// The time left on the lease, or the shorter time in which the client must confirm the grant (see `renewal`).
         remaining_ms: u64,
-        /// `Some` if the client must confirm the grant with another renewal or a retry of the request. If it does not, the locks
-        /// are released after `remaining_ms`. The value is the session's highest renewal number.
+        /// The client may have died while it waited. If this is `Some`, the client must therefore confirm the grant with another
+        /// renewal or a retry of the request, or else it loses the locks after `remaining_ms`. The value is the highest renewal
+        /// number that the session has received so far.
         renewal: Option<RenewalNumber>,
         /// How long the request waited, in cluster time.
         waited_ms: u64,
@@ -185,7 +187,7 @@ pub enum Event {
     /// A hold has ended without a release: it was revoked, or its client did not confirm the grant in time (see
     /// [`Event::Granted`]).
     TakenBack { session: SessionId, ticket: Ticket, how: ReleaseCause },
-    /// A wait ended without a grant. A unary session ends with its wait.
+    /// A wait ended without a grant. A waiting unary call has a session of its own, which ends too.
     WaitEnded {
         session: SessionId,
         ticket: Ticket,
@@ -207,6 +209,6 @@ pub enum EndCause {
     Closed,
     /// The session was a unary lock that was revoked with immediate effect.
     Revoked,
-    /// The session was a done mark whose retention period ended, or that was cleared early.
+    /// A done mark, which the table stores as a session, expired or was cleared early.
     Reopened,
 }

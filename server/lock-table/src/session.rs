@@ -1,4 +1,7 @@
-//! Sessions, their requests, and finished tickets: the records of a snapshot.
+//! The records that the lock table stores and writes to snapshots: sessions, their lock requests, and finished requests.
+//!
+//! A session is one lease. It belongs to a client on a stream, to a single unary `Lock` call, or to a *done mark*, which keeps a
+//! lock unavailable after its work is finished. For example:
 //!
 //! ```text
 //! session                                       its requests
@@ -8,9 +11,9 @@
 //! 4 done    owner web-1, lease until 86,400,000 holds report, token 4: a done mark
 //! ```
 //!
-//! Times are cluster time in milliseconds. Session 1 expires at 31,000 unless its client renews it first. That frees `a` and
-//! empties the queue of `b`. A ticket is the number of a request within its session. A released request leaves a finished ticket
-//! behind until the client acknowledges the response.
+//! Times are cluster time in milliseconds. Session 1 expires at 31,000 unless its client renews it first. Its expiry frees `a`
+//! and empties the queue of `b`. A ticket is the number of a request within its session. When a request ends, the table keeps a
+//! *finished ticket* in order to respond to retries, until the client acknowledges the response.
 //!
 //! The logic that operates on these records is in `table/tickets.rs`, `table/unary.rs` and `table/grant.rs`.
 
@@ -23,8 +26,8 @@ use crate::types::{
     RequestId, ScheduledRun, Secret, SessionId, Ticket, Token, Ttl, Wait,
 };
 
-/// The index of a principal's usage counters. Indexes can differ between servers and are not replicated state, so all values
-/// compare equal.
+/// The index of a principal's usage counters in `table/principals.rs`. Servers can assign different indexes to the same
+/// principal. That must not make their tables unequal, so all values of this type compare equal.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PrincipalId(u32);
 
@@ -86,7 +89,8 @@ impl Session {
 }
 
 /// An upper bound on a session's queued, held and finished tickets, so that a higher ticket is known to be new without a lookup.
-/// This is an optimization rather than replicated state: it may be lower after restoring a snapshot.
+/// Snapshots omit the bound, and a restore may compute a lower one from the remaining tickets. That must not make two tables
+/// unequal, so all values of this type compare equal.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct HighestTicket(Ticket);
 
@@ -113,9 +117,10 @@ pub(crate) enum SessionKind {
     Unary {
         name: Name,
         request_id: Option<RequestId>,
-        /// The call whose cancellation releases this lock; [`CallId::NONE`] once another call relies on the lock.
+        /// The `Lock` call whose cancellation releases this lock. Set to [`CallId::NONE`] once a second `Lock` call or a `Renew`
+        /// relies on the lock, so that canceling the first call no longer releases it.
         call: CallId,
-        /// Changes whenever the lease is confirmed to a caller.
+        /// Changes with every response that grants or renews the lease: see `table/unary_lease.rs`.
         version: LeaseVersion,
         /// The sequence number of the last metadata update, or 0 if there was none.
         annotation: u64,
@@ -174,9 +179,9 @@ pub(crate) enum RequestState {
 /// Longer than an election, and longer than three renewal intervals of a waiting SDK client.
 pub(crate) const UNCONFIRMED_MS: u64 = 10_000;
 
-/// Replaces [`UNCONFIRMED_MS`] if the client had already been silent for longer than that before the grant, and is therefore
-/// probably dead. It is short because each such session delays the next waiter by this long, and there may be many. A live client
-/// responds sooner.
+/// Replaces [`UNCONFIRMED_MS`] for a client that is probably dead, because at the time of the grant it has not renewed for longer
+/// than that. Each dead waiter in a queue blocks the lock for this long in turn, so the time is short. It is still enough for a
+/// live client to confirm the grant.
 pub(crate) const ABSENT_MS: u64 = 1_000;
 
 impl RequestState {

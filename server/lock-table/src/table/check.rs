@@ -246,7 +246,7 @@ impl LockTable {
         self.check_head(lock)
     }
 
-    /// The head of a queue must be blocked, unless its lease has expired.
+    /// Checks that no grant was missed: something must block the first waiter, unless its lease has expired.
     fn check_head(&self, lock: &Lock) -> Result<(), String> {
         let Some(head) = lock.queue().first() else {
             return Ok(());

@@ -49,11 +49,14 @@ impl LockTable {
         Ok(())
     }
 
-    /// Processes the next waiter of a lock that was just marked done: ends its wait, unless it is a run of a periodic job that is
-    /// already due. After the last waiter, removes the mark if any such run is still queued.
+    /// Processes the next waiter of a lock that was just marked done. Normally this ends the wait, because the work is done.
     ///
-    /// Even a due run stops waiting if it was queued before the completed run acquired the lock, because the completed run has
-    /// covered its work. Otherwise a job that takes longer than its period would build an ever-growing queue.
+    /// The exception is a run of a periodic job that is *due*: it started long enough after the completed run. A due run stays
+    /// queued. Once all waiters have been processed, the mark is removed so that this run can acquire the lock.
+    ///
+    /// The exception does not apply to a run that was already queued when the completed run acquired the lock. The work was done
+    /// after that run asked for it, so there is no need to do it again. Without this rule, a job that takes longer than its
+    /// period would build an ever-growing queue.
     pub(crate) fn notify_next_waiter(&mut self, mut new_done_mark: NewDoneMark, out: &mut Vec<Output>) {
         let Some(lock) = self.locks.get(&new_done_mark.name) else { return };
         let Some(waiter) = lock.queue().partition(|waiter| Some(waiter) <= new_done_mark.last_due).1 else {

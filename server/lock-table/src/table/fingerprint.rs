@@ -1,9 +1,9 @@
 //! The fingerprint: a running hash of a table's history, which servers compare to detect divergence.
 //!
 //! Each batch adds its outputs (outcomes and events) and a summary of the resulting state (time, counters, sizes) to the hash.
-//! Tables that applied the same batches have the same fingerprint, regardless of platform or step size. Each hash update is a
-//! bijection of the previous fingerprint, so fingerprints that have diverged stay different after identical outputs. Servers can
-//! therefore compare one number instead of whole tables. Snapshots include the fingerprint.
+//! Tables that applied the same batches have the same fingerprint, on any platform and however a batch was split into calls of
+//! `LockTable::step`. Adding the same data to two different fingerprints always gives different results, so a divergence remains
+//! visible later. Servers can therefore compare one number instead of whole tables. Snapshots include the fingerprint.
 //!
 //! Hashing costs a few multiplications per output and never scans the table. It detects corruption caused by bugs or faulty
 //! memory as soon as that affects an output or a size. It does not protect against an attacker.
@@ -118,7 +118,8 @@ impl Fingerprint {
         }
     }
 
-    /// Adds nothing for a lease without a version, which preserves the fingerprints of state machine versions 1 and 2.
+    /// Adds nothing for `LeaseVersion::NONE`. State machine versions 1 and 2 have no lease versions, and hashing even a 0 would
+    /// change their fingerprints.
     fn lease_version(&mut self, version: LeaseVersion) {
         if version != LeaseVersion::NONE {
             self.number(version.get());
@@ -175,7 +176,7 @@ impl Fingerprint {
         self.text(owner.as_str());
         self.numbers([kind, token.map_or(0, |token| token.get()), *remaining_ms]);
         self.numbers([u64::from(*holder_count), u64::from(*queue_length)]);
-        // Always 0 in state machine versions 1 and 2, whose fingerprints are frozen.
+        // This field is always 0 in state machine versions 1 and 2. Hashing that 0 would change their fingerprints.
         if contention.last_run_ms > 0 {
             self.number(contention.last_run_ms);
         }
@@ -203,7 +204,7 @@ impl LockTable {
         self.header.fingerprint.0
     }
 
-    /// Adds caller-supplied values for the last batch to the hash: its log index and a checksum of its bytes.
+    /// Adds further values to the hash. After each batch, the server passes the batch's log index and a checksum of its bytes.
     pub fn hash_entry(&mut self, numbers: &[u64]) {
         numbers.iter().for_each(|number| self.header.fingerprint.number(*number));
     }

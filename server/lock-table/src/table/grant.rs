@@ -1,13 +1,15 @@
 //! Decides whether a request can be granted, and grants released locks to waiters. Immediate grants of free locks are in
 //! `tickets.rs` and `unary.rs`.
 //!
-//! A request is granted when, on each of its locks, it is compatible with the holders and no earlier request is waiting. The
-//! oldest waiter in the table is therefore blocked only by holders, so requests for several locks cannot deadlock, and exclusive
-//! requests do not starve.
+//! A request is granted when, on each of its locks, it is compatible with the holders and no earlier request is waiting. A
+//! request for several locks joins all their queues together, and holds none of the locks while it waits. The oldest waiter in
+//! the table is therefore first in each of its queues, so waiters cannot deadlock each other. Shared requests never overtake an
+//! exclusive waiter, so it cannot starve.
 //!
 //! The table never scans for grantable requests. When a holder or the first waiter leaves a lock, the head of the queue becomes a
-//! *candidate*. Candidates are checked in arrival order. The work is split into small units, so that even ending a session with a
-//! million locks proceeds in short steps. The order of the units does not depend on the step size.
+//! *candidate*. Candidates are checked in arrival order. The work is split into small units, and each call of `LockTable::step`
+//! runs a limited number of them. So even ending a session with a million locks does not block the thread. The order of the units
+//! does not depend on that limit.
 
 use std::collections::BTreeSet;
 
@@ -20,8 +22,8 @@ use crate::types::{
     ClusterTime, LockMode, Metadata, Name, Owner, Rejection, ScheduledRun, Sequence, SessionId, Ticket, Token,
 };
 
-/// How many of the newest holders are compared to find the one whose lease expires last. Without this bound, denying one request
-/// would take time proportional to the number of holders of a shared lock.
+/// A denied request is told which holder's lease expires last. Only this many of the newest holders are compared. Otherwise each
+/// denial would take time proportional to the number of holders of a shared lock.
 pub(super) const HOLDERS_COMPARED: usize = 64;
 
 /// What blocks a request.
@@ -46,7 +48,8 @@ pub(crate) struct NewDoneMark {
     pub(crate) name: Name,
     /// When the holder that did the work was granted the lock.
     pub(crate) granted: ClusterTime,
-    /// The position of the scan through the queue: the last waiter that was left queued because it is a periodic job that is due.
+    /// The last waiter that was left in the queue, because it is the next run of a periodic job (see `done.rs`). All other
+    /// waiters are removed as they are notified, so the next one to process is the first after this one.
     pub(crate) last_due: Option<Sequence>,
 }
 
@@ -57,7 +60,8 @@ pub(crate) struct FollowUpWork {
     pub(crate) ending: Option<EndingSession>,
     /// A new done mark whose waiters are being notified.
     pub(crate) new_done_mark: Option<NewDoneMark>,
-    /// A session that was renewed after its deadline had passed. Its requests from this ticket on must be checked again.
+    /// A session that was renewed after its deadline had passed. Its waiters could not be granted in between, so its requests are
+    /// being checked again. The ticket says where to continue.
     pub(crate) rechecking: Option<(SessionId, Ticket)>,
     /// A session whose finished and acknowledged tickets are being removed.
     pub(crate) forgetting: Option<SessionId>,
@@ -321,7 +325,7 @@ impl LockTable {
         if request.is_queued()
             && !self.is_overdue(request.session)
             && self.obstacle(names, request.mode, Some(sequence)).is_none()
-            // Nothing is granted once the fencing tokens are exhausted, which only a forged `token_start` can cause.
+            // Nothing is granted once the 64-bit fencing tokens are exhausted. That takes a starting value close to `u64::MAX`.
             && let Ok(token) = self.next_token()
         {
             self.grant(sequence, token, out);

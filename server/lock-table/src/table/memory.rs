@@ -96,8 +96,9 @@ impl LockTable {
             .or_else(|| reached("locks", self.locks.len() as u64, limits.locks_max))
     }
 
-    /// Rejects new records once the table has reached its memory limit. The table can exceed the limit by one request (about 100
-    /// KB at most), and by the records of finished requests.
+    /// Rejects new records once the table has reached its memory limit. The check ignores the size of the new record, so the
+    /// table can exceed the limit by one request (about 100 KB at most). A release must always work, so the record that it leaves
+    /// for deduplication can exceed the limit too.
     pub(crate) fn check_memory(&self) -> Result<(), Rejection> {
         let max = self.limits().table_bytes_max;
         if self.memory_bytes() < max { Ok(()) } else { Err(Rejection::TableFull { max }) }

@@ -1,4 +1,4 @@
-//! The reads that are safe between two steps of a batch.
+//! The reads that are safe while a batch is only partly applied, that is, between two calls of [`LockTable::step`].
 //!
 //! In the middle of a batch, a session may be gone while its requests remain, and a free lock may still have waiters. Most reads
 //! of [`LockTable`] would panic in that state. `tests/mid_batch.rs` calls every method here after each step of randomly generated
@@ -32,7 +32,7 @@ macro_rules! safe_reads {
 
 impl<'a> MidBatchView<'a> {
     safe_reads! {
-        // The header, and totals.
+        // Table-wide state and totals.
         now() -> ClusterTime;
         rules() -> u32;
         settings() -> Option<&'a Settings>;

@@ -60,8 +60,8 @@ pub use view::{HolderView, LockLine, LockView, SessionView, WaiterView};
 use waited_for::WaitedFor;
 pub use waited_for::WaitedForPlace;
 
-/// Maximum number of sessions, waits and unconfirmed grants that expire in one batch. The rest expire in later batches, so
-/// renewals that arrive in between can still keep their sessions alive.
+/// Maximum number of deadlines (of sessions, waits and holds) that one batch processes. The rest are left for later batches.
+/// Until then, a renewal can still revive a session whose deadline has passed.
 const DUE_PER_BATCH: usize = 4096;
 
 /// All locks of a cluster, their holders and their waiters.
@@ -69,8 +69,9 @@ const DUE_PER_BATCH: usize = 4096;
 /// - Call [`begin`](Self::begin), then [`step`](Self::step) until the batch is done. A partly applied batch is not a valid state:
 ///   between steps, only read through [`MidBatchView`] or continue a snapshot.
 /// - The same batches produce identical tables and outputs, regardless of platform or step size.
-/// - The replicated state consists of the header, sessions, requests, finished tickets, finished request IDs and revocations.
-///   Everything else is derived from them and rebuilt when a snapshot is loaded.
+/// - The replicated state consists of the header (settings and counters), sessions, requests and revocations, plus the finished
+///   tickets and request IDs that are kept to recognize retries. The indexes are derived from that state, and are rebuilt when a
+///   snapshot is loaded.
 #[derive(Debug, Default)]
 pub struct LockTable {
     pub(crate) header: TableHeader,
@@ -120,7 +121,7 @@ pub(crate) struct TableHeader {
     pub(crate) token_last: Token,
     pub(crate) session_last: SessionId,
     pub(crate) sequence_last: Sequence,
-    /// 0 in state machine versions 1 and 2, so their snapshots omit the field.
+    /// The last lease version issued. Always 0 in state machine versions 1 and 2, so their snapshots omit the field.
     pub(crate) lease_version_last: LeaseVersion,
     pub(crate) fingerprint: Fingerprint,
     /// In a snapshot, the number of sessions, requests, finished tickets and finished request IDs that follow. Otherwise 0.
@@ -259,7 +260,7 @@ impl LockTable {
         self.sessions.len() > 0 || self.finished_ids.len() > 0
     }
 
-    /// The fencing token of the newest grant, or the token floor if that is higher.
+    /// The fencing token of the newest grant, or the lower bound set by [`Command::RaiseTokenFloor`] if that is higher.
     pub fn last_token(&self) -> Token {
         self.header.token_last
     }

@@ -202,8 +202,11 @@ impl LockTable {
         }
     }
 
-    /// An upper bound on the size of the record that a command can create or replace, regardless of what is applied before it.
-    /// `None` if there is no such record, as for a ticket that was already executed.
+    /// The size of the session, request or metadata that a command asks the table to store. `None` if the command stores nothing,
+    /// as for a retry of an acquire on a stream.
+    ///
+    /// The size of any record that the command would replace is not subtracted, because another command may remove that record
+    /// first. The result is therefore an upper bound on the table's growth.
     pub fn requested(&self, command: &Command) -> Option<Growth> {
         match command {
             Command::Acquire { session, ticket, .. } if !self.is_new(*session, *ticket) => None,
@@ -234,7 +237,8 @@ impl LockTable {
         Some((record_size(command, &metadata)?, metadata))
     }
 
-    /// For a run of a periodic job: the name, owner and size of the done mark that it would replace if it is due.
+    /// If the command is a run of a periodic job and its lock is marked done, returns the mark's lock name, owner and size. The
+    /// run replaces that mark if the job is due.
     pub fn mark_to_succeed<'a>(&'a self, command: &'a Command) -> Option<(&'a Name, &'a Owner, Growth)> {
         let name = AcquireArguments::of(command).filter(|acquire| acquire.is_periodic)?.names.first()?;
         let mark = self.request(self.locks.get(name).filter(|lock| self.is_done(lock))?.first_holder()?);
@@ -242,8 +246,8 @@ impl LockTable {
         Some((name, &session.owner, Growth { locks: 1, bytes: session.memory_bytes() + mark.memory_bytes() }))
     }
 
-    /// Whether a command can add a deduplication record (a receipt): it has a new ticket, or finishes an unknown request ID. The
-    /// table retains such records for a while, even if no lock is involved.
+    /// Whether a command can add a *receipt*: a record that the table keeps for a while to recognize duplicates, even if no lock
+    /// was acquired. An acquire or cancel with a new ticket can add one, and so can an `Unlock` with an unknown request ID.
     pub fn adds_receipt(&self, command: &Command) -> bool {
         match command {
             Command::Acquire { session, ticket, .. } | Command::Cancel { session, ticket, .. } => {
@@ -296,14 +300,15 @@ impl LockTable {
         let acquire = AcquireArguments::of(command).filter(|_| !self.is_repeat(command))?;
         let obstacle = self.obstacle(acquire.names, acquire.mode, None)?;
         let is_denied = match obstacle.kind {
-            // Whether a periodic job is due depends on the batch's wall clock time, so it cannot be decided here.
+            // A periodic job that is due replaces the mark. Whether it is due depends on the wall clock time of the batch that
+            // will carry the command, which is not known yet.
             ContentionKind::Done => !acquire.is_periodic,
             ContentionKind::Held | ContentionKind::QueuedBehind => !acquire.waits,
         };
         is_denied.then(|| self.contention(&obstacle, None))
     }
 
-    /// Whether a unary request holds its lock, waits for it, or has a finished ID.
+    /// Whether a unary request holds its lock or waits for it, or a recent `Unlock` has finished its request ID.
     fn knows_request(&self, key: &UnaryKey) -> bool {
         let is_finished = |id| self.finished_ids.contains(IdHash::of(&key.owner, &key.name, id));
         self.unary.get(key).is_some() || key.request_id.as_ref().is_some_and(is_finished)

@@ -133,7 +133,8 @@ pub(crate) fn read_revocation(body: &[u8]) -> Result<(Sequence, EndingHold), Dec
     Ok((sequence, EndingHold { ends, revocation: RevocationCause { by, reason } }))
 }
 
-/// A cause is encoded as its 1-based index in this array. `Forgotten` is absent because such a ticket has no record.
+/// How a request ended is encoded as a 1-based index into this array. `Forgotten` is never encoded: it means that the table no
+/// longer has a record of the request.
 const CAUSES: [ReleaseCause; 6] = [
     ReleaseCause::Released,
     ReleaseCause::Cancelled,

@@ -342,7 +342,8 @@ impl TicketRow {
         self.entries.range(start..).filter(|(_, sequence)| *sequence != HOLE).copied()
     }
 
-    /// Inserting a ticket out of order shifts all higher entries. The `ticket_window` limit bounds them to 1 MB.
+    /// Inserting a ticket out of order shifts all higher entries. That is at most 1 MB, because the `ticket_window` limit lets no
+    /// more than 65,536 tickets overtake it.
     fn insert(&mut self, ticket: Ticket, sequence: Sequence) {
         if self.entries.len() == self.entries.capacity() {
             // Grow by 25%: the usual doubling would leave a quarter of the capacity unused on average.

@@ -15,12 +15,14 @@ use crate::types::{ClusterTime, Name, Rejection, RevocationCause, Sequence, Toke
 /// holds, and they must all fit into its 4 MiB send queue.
 const REVOCATIONS_MAX: u64 = 4_096;
 
-/// From this state machine version on, [`REVOCATIONS_MAX`] applies per holder. In earlier versions, it applies to the whole
-/// table.
+/// From this state machine version on, [`REVOCATIONS_MAX`] applies per holder, where all owners of one principal count as one
+/// holder. In earlier versions, it applies to the whole table.
 const RULES_OF_REVOCATIONS_BY_HOLDER: u32 = 3;
 
-/// Each holder's revoked holds, possibly including some that have since ended. This is only a cache, and is empty after a
-/// restore. It always yields the same decision as counting all revocations would.
+/// Each holder's revoked holds, cached so that checking [`REVOCATIONS_MAX`] need not scan all revocations.
+///
+/// The cache can differ between servers: it is empty after a restore, and may list holds that have ended. All servers still
+/// decide alike, because `count_revocation` rebuilds an incomplete cache, and drops ended holds before it rejects anything.
 #[derive(Debug, Default)]
 pub(crate) struct RevokedIndex {
     by_holder: BTreeMap<Box<str>, Vec<Sequence>>,
@@ -103,8 +105,8 @@ impl LockTable {
     fn end_hold_by(&mut self, sequence: Sequence, ends: ClusterTime) {
         let request = self.request(sequence);
         let names = request.names.clone();
-        // Only a hold on a stream needs its own deadline. A unary lock's lease already expires at `ends` and can no longer be
-        // renewed.
+        // A stream session can still be renewed, so the revoked hold needs a deadline of its own. A unary lock does not: its
+        // lease already expires at `ends`, and can no longer be renewed.
         if let Some(token) = request.token().filter(|_| self.stream(request.session).is_some()) {
             let ends = request.state.due().map_or(ends, |before| before.min(ends));
             self.set_state(sequence, RequestState::held(token, request.state.since(), Some(ends)));
@@ -195,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn pending_revocations_block_only_their_own_holder() {
+    fn the_limit_on_pending_revocations_applies_per_holder() {
         let (mut live, mut upgraded) = (full(3), full(2));
         assert_eq!(
             rejected(&mut upgraded, 2, [revoke(REVOCATIONS_MAX + 3, false)]),

@@ -32,8 +32,8 @@ pub struct EarlyRun {
 const EARLY_RUNS_MAX: usize = 256;
 
 impl LockTable {
-    /// The run that a new request starts. Ignores the schedule in older state machine versions, and unless the request is for a
-    /// single exclusive lock.
+    /// Builds the record of a run, with its start time, for a new request that has a schedule. Returns `None` if the schedule
+    /// does not apply. It applies only to a single exclusive lock, and only from state machine version 3 on.
     pub(crate) fn scheduled_run(
         &self,
         schedule: Option<Box<JobSchedule>>,
@@ -75,7 +75,8 @@ impl LockTable {
         }
     }
 
-    /// Removes a done mark immediately instead of in a later step of the batch, so that the caller can grant the lock right away.
+    /// Removes a done mark, so that the caller can grant the lock right away. `end_session` alone would leave the mark holding
+    /// the lock until after the current command.
     pub(crate) fn remove_mark(&mut self, mark: Sequence) {
         self.end_session(self.request(mark).session, EndCause::Reopened);
         let ended = self.work.ending.take();
@@ -90,7 +91,8 @@ impl LockTable {
         };
         let started_ms = match &mark.run {
             Some(last) => last.started_ms,
-            // The mark has no schedule, so only the time when it was set is known, in cluster time. The result is a lower bound.
+            // A mark without a schedule has no start time, so use the time when the mark was set. The work started before that,
+            // so the result is a lower bound.
             None => self.wall_ms.saturating_sub(self.header.now.since(mark.state.since())),
         };
         run.started_ms.saturating_sub(started_ms)

@@ -16,7 +16,8 @@ use crate::types::{
     ClusterTime, Owner, Rejection, RenewalNumber, Secret, Sequence, SessionId, Ticket, Token, Ttl,
 };
 
-/// The deadlines of leases, of waits, and of holds that end before their session, in order of time.
+/// All deadlines, in order of time: those of leases, of waits, and of holds that can end before their session does. Such a hold
+/// was revoked, or its client has yet to confirm the grant.
 ///
 /// Derived from the sessions and requests. On a tie, leases expire before requests, so a lock freed at that instant still goes to
 /// a waiter that is about to time out. Remaining ties are broken by session ID or sequence number.
@@ -214,8 +215,9 @@ impl LockTable {
         }
     }
 
-    /// The renewal with the highest number sets the TTL. A renewal that arrives after a newer one still renews
-    /// the lease, but does not change the TTL or shorten the lease: the client relies on the newer one.
+    /// Renews a stream session, and returns its highest renewal number. Clients number their renewals, which can arrive out of
+    /// order. A renewal that arrives after a newer one still renews the lease. But it neither changes the TTL nor shortens the
+    /// lease, because the client relies on the newer renewal.
     fn renew_stream(&mut self, id: SessionId, number: RenewalNumber, ttl: Option<Ttl>) -> RenewalNumber {
         let now = self.header.now;
         let session = self.session_mut(id);

@@ -1,8 +1,8 @@
 //! Writes a point-in-time snapshot of the lock table, chunk by chunk, while the table continues to apply batches.
 //!
-//! Each chunk has a format byte, a checksum and a chunk number. Together, the chunks contain the table header, then the sessions,
-//! requests, finished tickets, finished request IDs and revocations in key order, then an end marker. The table's indexes are not
-//! written, because `restore.rs` rebuilds them when it reads the snapshot.
+//! Each chunk has a format byte, a checksum and a chunk number. The first chunk starts with the table header (settings and
+//! counters). Then come the sessions, requests, finished tickets, finished request IDs and revocations, each in key order, and an
+//! end marker. The table's indexes are not written, because `restore.rs` rebuilds them when it reads the snapshot.
 
 use std::ops::ControlFlow;
 
@@ -15,7 +15,8 @@ use crate::fields::Field;
 /// stays below 1 MiB.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// A snapshot in progress. Each `CowMap` tracks its own scan position.
+/// A snapshot in progress. It needs no position of its own: the records are in copy-on-write maps (`cow.rs`), each of which
+/// tracks how far it has been read.
 #[derive(Debug)]
 pub(crate) struct Snapshot {
     /// `None` once it has been written to the first chunk.

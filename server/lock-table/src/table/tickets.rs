@@ -1,8 +1,10 @@
 //! The commands of stream sessions: acquire, cancel, release, annotate.
 //!
 //! A command may be duplicated or delayed, so each request has a ticket: its number within the session. A ticket is executed at
-//! most once, and a retry gets the ticket's current state or the way it ended. A rejected command changes nothing, except that
-//! its acknowledgment (`acked`) still applies.
+//! most once, and a retry gets the ticket's current state or the way it ended.
+//!
+//! Each command also carries `acked`: the client has received the responses for the tickets below that number, so the table can
+//! forget the finished ones. A rejected command changes nothing, except that its `acked` still applies.
 
 use super::requests::Entered;
 use super::{HoldEnd, LockTable};
@@ -223,14 +225,14 @@ impl LockTable {
         Err(Outcome::Finished { session, ticket, how })
     }
 
-    /// Ends a wait without a grant. A unary session ends together with its wait.
+    /// Ends a wait without a grant. A waiting unary call has a session of its own, which ends too.
     pub(crate) fn end_wait(&mut self, sequence: Sequence, out: &mut Vec<Output>) {
         let request = self.request(sequence);
         let (session, ticket) = (request.session, request.ticket);
         let obstacle = self.obstacle(request.names.as_slice(), request.mode, Some(sequence));
         let contention = obstacle.map(|obstacle| {
             let mut contention = self.contention(&obstacle, request.run.as_deref());
-            contention.queue_length = contention.queue_length.saturating_sub(1); // this request has left the queue
+            contention.queue_length = contention.queue_length.saturating_sub(1); // do not count this request
             contention
         });
         let place = self.queue_position(sequence);

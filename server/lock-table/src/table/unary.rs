@@ -22,7 +22,8 @@ use crate::types::{
 /// queue within this time. Longer than an election, so that the call survives a leader change.
 ///
 /// Also caps the initial lease of a lock granted after such a wait, regardless of the requested TTL, because the caller may be
-/// gone. When the server learns of the grant, it proposes the call again, which extends the lease to the full TTL.
+/// gone. If the caller is still waiting, the server proposes its `Lock` command again. The table treats that like a retry, and
+/// extends the lease to the full TTL.
 pub(crate) const UNARY_WAIT_LEASE_MS: u64 = 10_000;
 
 /// The key of a unary lock. Ordered by name and owner first, so that an owner's requests for one lock are contiguous.
@@ -83,7 +84,8 @@ impl LockTable {
             return self.unary_lock_new(key, asked);
         };
         let (sequence, request) = self.unary_request(session);
-        // A delayed duplicate of this call must not undo a metadata update.
+        // A retry normally replaces the metadata. But after an `Annotate`, this call may be a delayed duplicate with outdated
+        // metadata, so keep what is stored.
         let metadata = if self.annotation(session) > 0 { request.metadata.clone() } else { asked.metadata };
         if request.mode != mode {
             return Err(Rejection::RequestIdReused);
@@ -109,9 +111,10 @@ impl LockTable {
                 return Ok(Outcome::UnaryRefused { contention: self.contention(&obstacle, None) });
             }
         }
-        // The session stores the ID of the one call whose cancellation ends the request. While the request is queued, a retry
-        // takes over that role, because the earlier calls have lost their connections without receiving a grant. Only a call with
-        // a request ID counts as a retry: without one, the calls could come from different callers.
+        // Several calls can share this request. The session stores the ID of the one call whose cancellation ends the request. If
+        // the request is still queued, a retry becomes that call: the earlier calls have lost their connections without receiving
+        // a grant. Only a call with a request ID counts as a retry, because calls without one could come from different callers.
+        // Any other second call clears the stored ID, so that neither caller can cancel a request that the other relies on.
         let is_retry =
             self.request(sequence).is_queued() && key.request_id.is_some() && self.rules() >= RULES_OF_WAITS;
         // Detect a second call for the same request. A server that proposes its call again after a grant reuses the call ID, and
@@ -150,7 +153,8 @@ impl LockTable {
         self.check_arguments(names, mode, &metadata)?;
         let sequence = self.next_sequence()?;
         if let Some(mark) = self.mark_to_replace(&key.name, run.as_deref()) {
-            // The new session replaces the done mark's session, so only these checks could still reject the call.
+            // A periodic job is due, and replaces its done mark. A rejected call must leave the mark in place, so run the
+            // remaining checks first. The session limit needs no check, because removing the mark frees a session.
             self.next_token()?;
             self.check_room(0, names)?;
             self.note_if_early(mark, Some(key.owner.clone()), run.as_deref().copied());
@@ -212,13 +216,13 @@ impl LockTable {
             if let Some(token) = token.filter(|token| keep.is_some() && self.is_done_by(&key, *token)) {
                 return Ok(Outcome::Unlocked { token });
             }
-            // A waiter has no fencing token yet, so an `Unlock` with a token refers to an earlier hold. Without a request ID, it
-            // is unclear which of the owner's calls to cancel.
+            // An `Unlock` can also cancel a wait. It must have a request ID, to identify which of the owner's calls to cancel. It
+            // must not have a fencing token: a waiter has none yet, so a token refers to an earlier hold.
             let names_a_wait = key.request_id.is_some() && token.is_none() && self.rules() >= RULES_OF_WAITS;
             if let Some(session) = self.unary.queued.get(&key).copied().filter(|_| names_a_wait) {
                 self.end_session(session, EndCause::Closed);
             }
-            // The `Lock` that this `Unlock` belongs to may arrive later.
+            // This `Unlock` may have overtaken its `Lock`. Remember the request ID, so that the late `Lock` is rejected.
             if self.unary.get(&key).is_none() {
                 self.finish_id(&key);
             }
@@ -257,7 +261,7 @@ impl LockTable {
         if key.request_id.is_some() {
             return Ok(self.unary.held.get(key).copied().and_then(with_token));
         }
-        // `None` sorts before all request IDs.
+        // The key's request ID is `None`, which sorts first. So this range starts with all of the owner's holds on the lock.
         let all = self.unary.held.range(key..);
         let all = all.take_while(|(other, _)| other.name == key.name && other.owner == key.owner);
         let mut two = all.map(|(_, session)| *session).take(2);
@@ -271,7 +275,7 @@ impl LockTable {
     /// without a request ID matches any request ID.
     pub(super) fn unary_holder(&self, key: &UnaryKey, token: Token) -> Option<SessionId> {
         let request = self.request(self.holder_under(&key.name, token)?);
-        // In the middle of a batch, a request can outlive its session.
+        // While a session is being ended, it is removed before its requests. A read in the middle of a batch can see that state.
         let session = self.sessions.get(request.session)?;
         let SessionKind::Unary { request_id, .. } = &session.kind else {
             return None;

@@ -1,8 +1,10 @@
-//! Renews the lease of a unary lock, and prevents a delayed renewal from shortening a lease that was confirmed in the meantime.
+//! Renews the lease of a lock that was acquired with a unary call.
 //!
-//! A client on a session stream numbers its renewals, but a unary caller may be stateless. The table therefore numbers its
-//! responses instead: each one that confirms a lease carries a new [`LeaseVersion`]. A renewal with the current version must have
-//! been sent after the latest confirmation, so it may shorten the lease. A renewal with an outdated version can only extend it.
+//! A renewal may ask for a shorter TTL. If it is delayed, it could cut short a longer lease that the caller has since been
+//! promised. A client on a session stream prevents this by numbering its renewals, but a unary caller may be stateless. The table
+//! therefore numbers its responses: each one that grants or renews a lease carries a new [`LeaseVersion`], which the caller
+//! passes back in its next renewal. A renewal with the current version was sent after the latest response, so it may shorten the
+//! lease. A renewal with an outdated version can only extend it.
 
 use super::LockTable;
 use super::unary::UnaryKey;
@@ -39,7 +41,8 @@ impl LockTable {
         let is_outdated = version != LeaseVersion::NONE && version != *current;
         let may_shorten = !has_versions || (ttl.is_some() && !is_outdated);
         if has_versions {
-            // The caller relies on the lock from now on, so the late cancellation of its `Lock` call must not release the lock.
+            // Canceling a `Lock` call normally releases its lock, in case the caller never saw the grant. This renewal shows that
+            // the caller relies on the lock. So forget the call's ID, which makes a late cancellation do nothing.
             *call = CallId::NONE;
         }
         let requested = requested.unwrap_or(lease.ttl);
@@ -66,8 +69,8 @@ impl LockTable {
 
     /// Gives a unary lease a new version. Every response that confirms the lease needs one, even if the deadline has not moved.
     ///
-    /// All leases share one counter. A delayed renewal without a fencing token can arrive after its owner has released and
-    /// reacquired the lock, and its version must not match the new lease.
+    /// All leases share one counter, so that a version is never reused. Suppose an owner releases and reacquires a lock, and then
+    /// a delayed renewal without a fencing token arrives. With a counter per lease, its version could match the new lease.
     pub(super) fn issue_lease_version(&mut self, session: SessionId) -> LeaseVersion {
         if self.rules() < RULES_OF_LEASE_VERSIONS {
             return LeaseVersion::NONE;

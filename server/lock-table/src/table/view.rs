@@ -68,7 +68,7 @@ pub struct WaiterView {
 #[allow(missing_docs, reason = "fields named after their types")]
 pub struct LockLine {
     pub name: Name,
-    /// The holder whose lease expires last (among the newest 64); `None` if the lock has only waiters.
+    /// The holder whose lease expires last, among the 64 newest holders; `None` if the lock has only waiters.
     pub holder: Option<HolderView>,
     /// The holders' mode, or the oldest waiter's mode if there are no holders.
     pub mode: LockMode,
@@ -78,7 +78,8 @@ pub struct LockLine {
     pub waiting_ms: u64,
 }
 
-/// The state of a session, for a client that resumes it.
+/// The state of a session, for a client that resumes it after reconnecting. A ticket is the number of a request within the
+/// session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionView {
     /// The tickets that hold locks, with their tokens.
